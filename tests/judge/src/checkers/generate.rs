@@ -131,7 +131,7 @@ pub fn run(shape: Shape) -> Run {
         shards: SHARDS,
         ..About::default()
     };
-    Run { about, history, events: events(last_micros, &mut store.rng) }
+    Run { about, history, transactions: Vec::new(), events: events(last_micros, &mut store.rng) }
 }
 
 fn key_number(call: &Call) -> usize {

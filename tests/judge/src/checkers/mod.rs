@@ -15,8 +15,9 @@
 //! | `wait_durable` tells the truth | [`durable`] |
 //! | A read is no older than it says, and than was asked | [`age`] |
 //! | A list loses and doubles nothing, a counter counts | [`values`] |
+//! | Transactions on lists are strictly serializable | [`appends`] |
 //!
-//! Histories of one register from other stores are judged by [`register`], and reads of several keys at one moment
+//! Histories of registers from other stores are judged by [`register`], and reads of several keys at one moment
 //! by [`cycles`].
 //!
 //! A broken promise is shown by the smallest set of operations that proves it. If a search is given up, its promise is
@@ -24,6 +25,7 @@
 //! takes a few seconds.
 
 pub mod age;
+pub mod appends;
 pub mod cycles;
 pub mod durable;
 pub mod generate;
@@ -45,7 +47,7 @@ use crate::history::{
 /// The result of judging a run.
 #[derive(Clone, Debug)]
 pub struct Judged {
-    /// One for each promise, in the order of the table.
+    /// One for each promise, in the order of the table. That of transactions is there only if the run has any.
     pub findings: Vec<Finding>,
 }
 
@@ -79,6 +81,8 @@ pub enum Promise {
     Age,
     /// Lists and counters.
     Values,
+    /// Strict serializability of transactions.
+    Serializable,
 }
 
 /// The status of a promise.
@@ -105,6 +109,8 @@ pub struct Violated {
     pub operations: Vec<Operation>,
     /// How many operations were searched.
     pub among: usize,
+    /// The proof, if it consists of transactions instead of operations.
+    pub anomaly: Option<Box<appends::Anomaly>>,
 }
 
 /// The verdict on the whole.
@@ -137,6 +143,17 @@ fn has_split(run: &Run) -> bool {
 /// are then judged over all of its keys.
 #[must_use]
 pub fn judge_by(run: &Run, index: &Index) -> Judged {
+    let mut findings = Vec::new();
+    if run.transactions.is_empty() || !run.history.operations().is_empty() {
+        findings = judge_operations(run, index);
+    }
+    if !run.transactions.is_empty() {
+        findings.push(Finding { promise: Promise::Serializable, status: appends::judge(&run.transactions) });
+    }
+    Judged { findings }
+}
+
+fn judge_operations(run: &Run, index: &Index) -> Vec<Finding> {
     let operations = run.history.operations();
     let (revisions, forward) = revisions::judge(operations, index);
     let settings = &run.about.settings;
@@ -163,7 +180,7 @@ pub fn judge_by(run: &Run, index: &Index) -> Judged {
         (Promise::Age, age::judge(operations, index, settings)),
         (Promise::Values, values::judge(operations, index, &run.about.workload)),
     ];
-    Judged { findings: findings.map(|(promise, status)| Finding { promise, status }).to_vec() }
+    findings.map(|(promise, status)| Finding { promise, status }).to_vec()
 }
 
 impl Judged {
@@ -205,6 +222,9 @@ impl Promise {
             Self::Durable => "wait_durable tells the truth",
             Self::Age => "a read that may be old is no older than it says, and than was asked",
             Self::Values => "lists lose and double nothing, counters count each increment once",
+            Self::Serializable => {
+                "strict serializability: transactions appear to run one at a time, in real-time order"
+            }
         }
     }
 }
@@ -217,7 +237,7 @@ impl Status {
         operations.sort_by_key(|operation| operation.invoked);
         operations.dedup_by_key(|operation| operation.id);
         let key = operations.iter().find_map(|operation| operation.call.key().cloned());
-        Self::Violated(Violated { why, key, operations, among })
+        Self::Violated(Violated { why, key, operations, among, anomaly: None })
     }
 }
 

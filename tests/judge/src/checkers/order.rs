@@ -128,5 +128,5 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
 
     core.sort_by_key(|operation| operation.invoked);
     core.dedup_by_key(|operation| operation.id);
-    Status::Violated(Violated { why, key, operations: core, among })
+    Status::Violated(Violated { why, key, operations: core, among, anomaly: None })
 }

@@ -2,10 +2,11 @@
 
 use std::fmt::Write;
 
-use super::{Judged, Status, Verdict, Violated, words};
+use super::{Judged, Status, Verdict, Violated, appends::Anomaly, words};
 use crate::history::{
-    Answer, Call, Operation,
+    Answer, Call, End, Operation,
     run::{Run, What},
+    transactions::Step,
 };
 
 /// How operations ended.
@@ -28,18 +29,19 @@ pub struct Counts {
 }
 
 impl Counts {
-    /// Of these operations.
+    /// Of a run, in which a transaction counts as one operation.
     #[must_use]
-    pub fn of(operations: &[Operation]) -> Self {
-        let mut counts = Self { operations: operations.len(), ..Self::default() };
+    pub fn of(run: &Run) -> Self {
+        let mut counts = Self::default();
         let mut clients = std::collections::HashSet::new();
         let mut keys = std::collections::HashSet::new();
-        for operation in operations {
-            match how(operation) {
-                How::Ok => counts.ok += 1,
-                How::Fail => counts.fail += 1,
-                How::Unknown => counts.unknown += 1,
-            }
+        for transaction in &run.transactions {
+            counts.add(transaction.end());
+            clients.insert(transaction.client);
+            keys.extend(transaction.steps.iter().map(Step::key));
+        }
+        for operation in run.history.operations() {
+            counts.add(how(operation));
             counts.gets += usize::from(matches!(operation.call, Call::Get { .. }));
             clients.insert(operation.client);
             keys.extend(operation.call.key());
@@ -48,27 +50,25 @@ impl Counts {
         counts.keys = keys.len();
         counts
     }
-}
 
-/// How an operation ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum How {
-    /// Done, or accepted.
-    Ok,
-    /// Refused without effect.
-    Fail,
-    /// Of unknown outcome.
-    Unknown,
+    fn add(&mut self, end: End) {
+        self.operations += 1;
+        match end {
+            End::Ok => self.ok += 1,
+            End::Fail => self.fail += 1,
+            End::Info => self.unknown += 1,
+        }
+    }
 }
 
 /// How an operation ended.
 #[must_use]
-pub fn how(operation: &Operation) -> How {
+pub fn how(operation: &Operation) -> End {
     match operation.answer() {
-        None => How::Unknown,
-        Some(Answer::Failed { outcome: kv_core::error::Outcome::Unknown, .. }) => How::Unknown,
-        Some(Answer::Failed { .. }) => How::Fail,
-        Some(_) => How::Ok,
+        None => End::Info,
+        Some(Answer::Failed { outcome: kv_core::error::Outcome::Unknown, .. }) => End::Info,
+        Some(Answer::Failed { .. }) => End::Fail,
+        Some(_) => End::Ok,
     }
 }
 
@@ -77,6 +77,7 @@ pub fn how(operation: &Operation) -> How {
 pub fn headline(judged: &Judged) -> String {
     let held = judged.findings.iter().filter(|finding| matches!(finding.status, Status::Held(_))).count();
     match judged.verdict() {
+        Verdict::Ok if held == 1 => "ok: the one promise that this history asks for was held".into(),
         Verdict::Ok => format!("ok: all {held} promises that this history asks for were held"),
         Verdict::Violated => "VIOLATED: what was promised was not held".into(),
         Verdict::Undecided => "UNDECIDED, which is no pass: not everything can be told".into(),
@@ -87,7 +88,7 @@ pub fn headline(judged: &Judged) -> String {
 #[must_use]
 pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     let about = &run.about;
-    let counts = Counts::of(run.history.operations());
+    let counts = Counts::of(run);
     let number = words::number;
 
     let mut what =
@@ -95,7 +96,9 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     if !about.program.is_empty() {
         what.push(format!("by {} {}", about.program, about.version).trim_end().to_owned());
     }
-    what.push(format!("seed {}", about.seed));
+    if about.seed != 0 || !about.program.is_empty() {
+        what.push(format!("seed {}", about.seed));
+    }
     if !about.nodes.is_empty() {
         what.push(format!("{} nodes", about.nodes.len()));
     }
@@ -110,11 +113,11 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     lines.push((
         "history",
         format!(
-            "{} operations of {} clients on {} keys in {}: {} ok, {} failed, {} unknown",
+            "{} operations of {} clients on {} keys{}: {} ok, {} failed, {} unknown",
             number(counts.operations),
             number(counts.clients),
             number(counts.keys),
-            words::span(run.until_micros()),
+            if run.until_micros() == 0 { String::new() } else { format!(" in {}", words::span(run.until_micros())) },
             number(counts.ok),
             number(counts.fail),
             number(counts.unknown)
@@ -165,6 +168,10 @@ pub fn violation(violated: &Violated) -> String {
         let _ = write!(out, "key {key}: ");
     }
     let _ = writeln!(out, "{}.", violated.why);
+    if let Some(anomaly) = &violated.anomaly {
+        return out + &proof(anomaly);
+    }
+
     let few = words::number(violated.operations.len());
     let all = words::number(violated.among);
     let _ = writeln!(out, "These {few} of {all} operations are enough to see it:\n");
@@ -176,6 +183,22 @@ pub fn violation(violated: &Violated) -> String {
         let [first, second, third, fourth] = widths;
         let _ =
             writeln!(out, "  {called:>first$} - {answered:<second$}  {client:<third$}  {asked:<fourth$}  -> {told}");
+    }
+    out
+}
+
+fn proof(anomaly: &Anomaly) -> String {
+    let mut out = String::from("\n");
+    for transaction in &anomaly.transactions {
+        let _ = writeln!(out, "  {}: {}", transaction.heading(), transaction.words().join(", "));
+    }
+    out += if anomaly.cycle.is_empty() {
+        "\n"
+    } else {
+        "\nEach must come before the next, and the last before the first:\n\n"
+    };
+    for sentence in &anomaly.sentences {
+        let _ = writeln!(out, "  {sentence}.");
     }
     out
 }

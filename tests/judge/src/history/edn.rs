@@ -6,6 +6,8 @@
 //! puts. A conditional put is `:cas [old new]` if the value at the expected revision is known, and a plain `:write`
 //! otherwise, which is a weaker check. Revisions, ages and previous entries are left out.
 //!
+//! Transactions are `:txn`, as Elle's `list-append` has them.
+//!
 //! A Jepsen process has one call open and ends with an unknown outcome, so processes do not correspond to our clients:
 //! each call takes a free process.
 
@@ -16,13 +18,19 @@ use std::{
 
 use kv_core::{command::Condition, error::Outcome, types::Revision};
 
-use super::{Answer, Call, Consistency, History, Moment, Name, Operation, Previous};
+use super::{
+    Answer, Call, Consistency, End, History, Moment, Name, Operation, Previous,
+    run::Run,
+    transactions::{Element, Step, Transaction},
+};
 
 /// Writes a history; only the operations of `key` if one is given.
 ///
 /// # Errors
 /// If writing fails.
-pub fn write(history: &History, key: Option<&Name>, mut out: impl Write) -> io::Result<()> {
+pub fn write(run: &Run, key: Option<&Name>, mut out: impl Write) -> io::Result<()> {
+    let history = &run.history;
+    let transactions = if key.is_none() { run.transactions.as_slice() } else { &[] };
     let shown: Vec<_> = history.operations().iter().filter(|operation| is_shown(operation, key)).collect();
     let values = values(history);
 
@@ -31,30 +39,44 @@ pub fn write(history: &History, key: Option<&Name>, mut out: impl Write) -> io::
         lines.push((operation.invoked, true, place));
         lines.extend(operation.completed.as_ref().map(|(at, _)| (*at, false, place)));
     }
+    for (place, transaction) in (shown.len()..).zip(transactions) {
+        lines.push((transaction.invoked, true, place));
+        lines.extend(transaction.completed.map(|(at, _)| (at, false, place)));
+    }
     lines.sort_unstable();
 
     // In Jepsen's format a process whose call ended with `:info` never calls again, so only `:ok` and `:fail` free one.
     let mut free: BTreeSet<u64> = BTreeSet::new();
     let mut processes = 0;
-    let mut process_of = vec![0; shown.len()];
+    let mut process_of = vec![0; shown.len() + transactions.len()];
     for (index, (at, is_call, place)) in lines.into_iter().enumerate() {
-        let operation = shown[place];
+        let (end, f, value) = if let Some(operation) = shown.get(place) {
+            let (f, value) = function(operation, is_call, &values);
+            match (key, operation.call.key()) {
+                (None, Some(own)) => (end(operation), f, format!("[{} {value}]", text(own))),
+                _ => (end(operation), f, value),
+            }
+        } else {
+            let transaction = &transactions[place - shown.len()];
+            (transaction.end(), ":txn", steps(transaction, is_call))
+        };
+
         if is_call {
             process_of[place] = free.pop_first().unwrap_or_else(|| {
                 processes += 1;
                 processes - 1
             });
         }
-        let kind = if is_call { ":invoke" } else { kind(operation) };
+        let kind = match end {
+            _ if is_call => ":invoke",
+            End::Ok => ":ok",
+            End::Fail => ":fail",
+            End::Info => ":info",
+        };
         if kind == ":ok" || kind == ":fail" {
             free.insert(process_of[place]);
         }
 
-        let (f, value) = function(operation, is_call, &values);
-        let value = match (key, operation.call.key()) {
-            (None, Some(own)) => format!("[{} {value}]", text(own)),
-            _ => value,
-        };
         writeln!(
             out,
             "{{:index {index}, :time {}, :process {}, :type {kind}, :f {f}, :value {value}}}",
@@ -71,11 +93,11 @@ fn is_shown(operation: &Operation, key: Option<&Name>) -> bool {
     !is_old && operation.call.key().is_some_and(is_asked)
 }
 
-fn kind(operation: &Operation) -> &'static str {
+fn end(operation: &Operation) -> End {
     match operation.answer() {
-        None | Some(Answer::Accepted { .. } | Answer::Failed { outcome: Outcome::Unknown, .. }) => ":info",
-        Some(Answer::Failed { .. }) => ":fail",
-        Some(_) => ":ok",
+        None | Some(Answer::Accepted { .. } | Answer::Failed { outcome: Outcome::Unknown, .. }) => End::Info,
+        Some(Answer::Failed { .. }) => End::Fail,
+        Some(_) => End::Ok,
     }
 }
 
@@ -123,6 +145,21 @@ fn function(
             _ => (":read", "nil".into()),
         },
     }
+}
+
+fn steps(transaction: &Transaction, is_call: bool) -> String {
+    let word = |element: &Element| match element {
+        Element::Number(number) => number.to_string(),
+        Element::Text(name) => text(name),
+    };
+    let steps = transaction.steps.iter().map(|step| match step {
+        Step::Append(key, element) => format!("[:append {} {}]", text(key), word(element)),
+        Step::Read(key, _) if is_call || transaction.end() != End::Ok => format!("[:r {} nil]", text(key)),
+        Step::Read(key, list) => {
+            format!("[:r {} [{}]]", text(key), list.iter().map(word).collect::<Vec<_>>().join(" "))
+        }
+    });
+    format!("[{}]", steps.collect::<Vec<_>>().join(" "))
 }
 
 /// A name as an EDN string.

@@ -18,6 +18,7 @@ pub mod json;
 pub mod recorder;
 pub mod run;
 pub mod text;
+pub mod transactions;
 
 use std::{fmt, sync::Arc};
 
@@ -55,6 +56,17 @@ pub struct Moment {
     pub event: u64,
     /// Simulated time in microseconds since the run began; many events may share it.
     pub micros: u64,
+}
+
+/// How an operation ended.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum End {
+    /// It happened.
+    Ok,
+    /// It did not happen.
+    Fail,
+    /// It may have happened, or still may.
+    Info,
 }
 
 /// A key or a value as a history holds it: text without blanks, equal iff the bytes are equal.

@@ -14,9 +14,10 @@ use std::{
 };
 
 use super::{
-    Answer, Call, Moment, Stamp,
+    Answer, Call, End, Moment, Stamp,
     json::Writer,
     run::{About, RunEvent, What},
+    transactions::Step,
 };
 
 /// Records calls, answers and events; cheap to clone, one for each client task.
@@ -81,6 +82,25 @@ impl Recorder {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let written = state.writer.complete(call.id, answer, stamps, at);
+        state.note(written);
+    }
+
+    /// Records the call of a transaction. Make the call right after this.
+    pub fn invoke_transaction(&self, client: u64, steps: &[Step]) -> Recorded {
+        let mut state = self.lock();
+        let at = self.next(&mut state);
+        let id = state.calls;
+        state.calls += 1;
+        let written = state.writer.invoke_transaction(id, client, steps, at);
+        state.note(written);
+        Recorded { id }
+    }
+
+    /// Records the end of a transaction, with the lists that it read.
+    pub fn complete_transaction(&self, call: Recorded, end: End, steps: &[Step]) {
+        let mut state = self.lock();
+        let at = self.next(&mut state);
+        let written = state.writer.complete_transaction(call.id, end, steps, at);
         state.note(written);
     }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::{History, Mode};
+use super::{History, Mode, transactions::Transaction};
 
 /// The number of the format that [`super::json`] writes and reads.
 pub const FORMAT: u32 = 1;
@@ -20,6 +20,8 @@ pub struct Run {
     pub about: About,
     /// The operations.
     pub history: History,
+    /// The transactions on lists. Their keys are not those of the operations.
+    pub transactions: Vec<Transaction>,
     /// The events of the cluster, faults included, in the order of the file.
     pub events: Vec<RunEvent>,
 }
@@ -195,6 +197,10 @@ impl Run {
             .iter()
             .map(|operation| operation.completed.as_ref().map_or(operation.invoked.micros, |(at, _)| at.micros));
         let events = self.events.iter().map(|event| event.until_micros.unwrap_or(event.from_micros));
-        operations.chain(events).max().unwrap_or_default()
+        let transactions = self
+            .transactions
+            .iter()
+            .map(|transaction| transaction.completed.map_or(transaction.invoked, |(at, _)| at).micros);
+        operations.chain(transactions).chain(events).max().unwrap_or_default()
     }
 }

@@ -25,7 +25,7 @@ use crate::{
 #[must_use]
 pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
     let axis = Axis::of(run.until_micros());
-    let slices = Slices::of(run.history.operations(), &axis);
+    let slices = Slices::of(run, &axis);
     let title = if run.about.workload.is_empty() { "A history".to_owned() } else { run.about.workload.clone() };
 
     let mut body = banner(judged);
@@ -97,7 +97,7 @@ fn heading(run: &Run) -> String {
 }
 
 fn tiles(run: &Run, slices: &Slices) -> String {
-    let counts = text::Counts::of(run.history.operations());
+    let counts = text::Counts::of(run);
     let seconds = (run.until_micros() as f64 / 1e6).max(1e-6);
     let faults = run.events.iter().filter(|event| matches!(event.what, What::Fault { .. })).count();
     let tile = |figure: &str, what: &str| format!("<div><b>{figure}</b><span>{what}</span></div>");

@@ -2,8 +2,8 @@
 
 use super::axis::Axis;
 use crate::{
-    checkers::text::{How, how},
-    history::Operation,
+    checkers::text::how,
+    history::{End, run::Run},
 };
 
 /// Number of slices of a run. Each is some pixels wide.
@@ -30,7 +30,7 @@ pub(super) struct Slice {
 }
 
 impl Slices {
-    pub(super) fn of(operations: &[Operation], axis: &Axis) -> Self {
+    pub(super) fn of(run: &Run, axis: &Axis) -> Self {
         let slice_micros = axis.until_micros.div_ceil(SLICES).max(1);
         let count = axis.until_micros / slice_micros + 1;
         let mut all: Vec<_> =
@@ -38,18 +38,23 @@ impl Slices {
         let mut spans: Vec<Vec<u64>> = vec![Vec::new(); all.len()];
         let mut answered: Vec<u64> = Vec::new();
 
-        for operation in operations {
+        let operations =
+            run.history.operations().iter().map(|operation| {
+                (operation.invoked, operation.completed.as_ref().map(|(at, _)| (*at, how(operation))))
+            });
+        let transactions = run.transactions.iter().map(|transaction| (transaction.invoked, transaction.completed));
+        for (invoked, completed) in operations.chain(transactions) {
             // An operation without an answer belongs to the slice of its call.
-            let at = operation.completed.as_ref().map_or(operation.invoked, |(at, _)| *at);
+            let (at, end) = completed.unwrap_or((invoked, End::Info));
             let place = usize::try_from(at.micros / slice_micros).unwrap_or(usize::MAX).min(all.len() - 1);
-            match how(operation) {
-                How::Ok => {
+            match end {
+                End::Ok => {
                     all[place].ok += 1;
-                    spans[place].push(at.micros.saturating_sub(operation.invoked.micros));
+                    spans[place].push(at.micros.saturating_sub(invoked.micros));
                     answered.push(at.micros);
                 }
-                How::Fail => all[place].fail += 1,
-                How::Unknown => all[place].unknown += 1,
+                End::Fail => all[place].fail += 1,
+                End::Info => all[place].unknown += 1,
             }
         }
 
@@ -101,11 +106,11 @@ mod tests {
                                 3 c1 6@232000 get k linearizable => 7@232000 read 1:a age:0\n"
             .parse()
             .unwrap();
-        let slices = Slices::of(history.operations(), &Axis::of(232_000));
+        let slices = Slices::of(&Run { history, ..Run::default() }, &Axis::of(232_000));
         let count = |place: usize| (slices.all[place].ok, slices.all[place].fail, slices.all[place].unknown);
         assert_eq!((slices.all.len(), count(0), count(1), count(232)), (233, (0, 0, 1), (1, 0, 0), (1, 1, 0)));
         assert_eq!((slices.quantile(0.5), slices.quantile(0.0)), (Some(1_000), Some(0)));
         assert_eq!((slices.longest_silence_micros(), slices.per_second(3)), (231_000, 3_000.0));
-        assert_eq!(Slices::of(&[], &Axis::of(0)).quantile(0.5), None);
+        assert_eq!(Slices::of(&Run::default(), &Axis::of(0)).quantile(0.5), None);
     }
 }

@@ -13,7 +13,10 @@ use std::{
 use super::{NIL, Plain, steps};
 use crate::{
     consistency::linearizability::search::{Verdict, attempt, stuck_at},
-    history::jepsen::{End, RegisterCall, RegisterOperation},
+    history::{
+        End,
+        jepsen::{RegisterCall, RegisterOperation},
+    },
 };
 
 /// Steps after which one trial is given up.
@@ -48,9 +51,9 @@ pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option
     })
 }
 
-/// The same, with the operation that was called at this line as the last, and up to this many operations before it.
+/// The same, with the operation that was called at this event as the last, and up to this many operations before it.
 fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<Core> {
-    let (end, _) = operations.iter().find(|operation| operation.line == last)?.end?;
+    let (end, _) = operations.iter().find(|operation| operation.event == last)?.end?;
     let beginning = until(operations, end);
     let mut trials = Trials { last, steps, were_given_up: false };
     // A write without a condition depends on nothing.
@@ -79,12 +82,12 @@ impl Trials {
     ) -> Option<Vec<RegisterOperation>> {
         let is_before = |operation: &&RegisterOperation| operation.end.is_some_and(|(end, _)| end < self.last);
         let mut before: Vec<_> = beginning.iter().filter(is_before).filter(|one| is_meant(one)).collect();
-        before.sort_by_key(|operation| Reverse(operation.line));
+        before.sort_by_key(|operation| Reverse(operation.event));
         let mut count = 1;
         loop {
-            let mut lines: HashSet<_> = before.iter().take(count).map(|operation| operation.line).collect();
-            lines.insert(self.last);
-            let kept = with_what_they_need(beginning, lines);
+            let mut events: HashSet<_> = before.iter().take(count).map(|operation| operation.event).collect();
+            events.insert(self.last);
+            let kept = with_what_they_need(beginning, events);
             if self.has_no_order(&kept) {
                 return Some(kept);
             }
@@ -148,35 +151,35 @@ impl Trials {
 /// after another was left out.
 fn holds_all_needed(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
     let needs = Needs::of(left);
-    let is_left = |line| left.binary_search_by_key(&line, |operation| operation.line).is_ok();
-    is_left(last) && beginning.iter().all(|operation| needs.may_go(operation) || is_left(operation.line))
+    let is_left = |event| left.binary_search_by_key(&event, |operation| operation.event).is_ok();
+    is_left(last) && beginning.iter().all(|operation| needs.may_go(operation) || is_left(operation.event))
 }
 
-/// The operations called at these lines, and all whose values any of them may have seen.
-fn with_what_they_need(operations: &[RegisterOperation], mut lines: HashSet<usize>) -> Vec<RegisterOperation> {
+/// The operations called at these events, and all whose values any of them may have seen.
+fn with_what_they_need(operations: &[RegisterOperation], mut events: HashSet<usize>) -> Vec<RegisterOperation> {
     loop {
-        let kept: Vec<_> = operations.iter().filter(|operation| lines.contains(&operation.line)).cloned().collect();
+        let kept: Vec<_> = operations.iter().filter(|operation| events.contains(&operation.event)).cloned().collect();
         let needs = Needs::of(&kept);
-        let needed = operations.iter().filter(|operation| !needs.may_go(operation)).map(|operation| operation.line);
-        lines.extend(needed);
-        if lines.len() == kept.len() {
+        let needed = operations.iter().filter(|operation| !needs.may_go(operation)).map(|operation| operation.event);
+        events.extend(needed);
+        if events.len() == kept.len() {
             return kept;
         }
     }
 }
 
-/// The facts known at a line: calls and ends on later lines are ignored.
-fn until(operations: &[RegisterOperation], line: usize) -> Vec<RegisterOperation> {
-    let mut kept: Vec<_> = operations.iter().filter(|operation| operation.line <= line).cloned().collect();
+/// The facts known at an event: calls and ends at later events are ignored.
+fn until(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOperation> {
+    let mut kept: Vec<_> = operations.iter().filter(|operation| operation.event <= event).cloned().collect();
     for operation in &mut kept {
-        operation.end = operation.end.filter(|(end, _)| *end <= line);
+        operation.end = operation.end.filter(|(end, _)| *end <= event);
     }
     kept
 }
 
 /// The values that the remaining operations need, which shows the writes that are not needed.
 struct Needs<'a> {
-    /// For each value that an operation finds or compares with, the line up to which its writes can't be the one that
+    /// For each value that an operation finds or compares with, the event up to which its writes can't be the one that
     /// was seen, since another write lies between; 0 if every write may be.
     superseded: HashMap<&'a Option<String>, usize>,
 }
@@ -198,10 +201,10 @@ impl<'a> Needs<'a> {
                 RegisterCall::Cas(old, _) if !matches!(operation.end, Some((_, End::Fail))) => old,
                 _ => continue,
             };
-            let before = writes.partition_point(|(end, _)| *end < operation.line);
+            let before = writes.partition_point(|(end, _)| *end < operation.event);
             let latest = before.checked_sub(1).map_or(0, |last| writes[last].1);
-            let line = superseded.entry(needed).or_insert(latest);
-            *line = latest.min(*line);
+            let event = superseded.entry(needed).or_insert(latest);
+            *event = latest.min(*event);
         }
         Self { superseded }
     }
@@ -215,7 +218,7 @@ impl<'a> Needs<'a> {
         };
         match (gone.end, self.superseded.get(leaves)) {
             (Some((_, End::Fail)), _) | (_, None) => true,
-            (Some((end, End::Ok)), Some(line)) => end < *line,
+            (Some((end, End::Ok)), Some(event)) => end < *event,
             (Some((_, End::Info)) | None, Some(_)) => false,
         }
     }
@@ -224,7 +227,7 @@ impl<'a> Needs<'a> {
 /// End and call of a write that happened.
 fn write_that_happened(operation: &RegisterOperation) -> Option<(usize, usize)> {
     match (&operation.call, operation.end) {
-        (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, End::Ok))) => Some((end, operation.line)),
+        (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, End::Ok))) => Some((end, operation.event)),
         _ => None,
     }
 }
@@ -243,7 +246,7 @@ mod tests {
         // The open call of each process, and whether it has taken effect.
         let mut open: Vec<Option<(usize, bool)>> = vec![None; processes];
 
-        for line in 1.. {
+        for event in 1.. {
             let process = rng.usize(0..processes);
             let Some((place, is_done)) = open[process] else {
                 if log.len() == operations {
@@ -256,7 +259,7 @@ mod tests {
                     _ => RegisterCall::Cas(value(&mut rng), value(&mut rng)),
                 };
                 open[process] = Some((log.len(), false));
-                log.push(RegisterOperation { line, process: process as u64, call, end: None });
+                log.push(RegisterOperation { event, lines: [event; 2], process: process.to_string(), call, end: None });
                 continue;
             };
 
@@ -265,7 +268,7 @@ mod tests {
                 let end = log[place]
                     .end
                     .map_or(End::Info, |(_, end)| if place > 0 && rng.u8(0..20) == 0 { End::Info } else { end });
-                log[place].end = Some((line, end));
+                log[place].end = Some((event, end));
                 continue;
             }
 
@@ -285,7 +288,7 @@ mod tests {
                 RegisterCall::Cas(..) => End::Fail,
             };
 
-            // The call has taken effect. The line of its answer is filled in at the next step of this process.
+            // The call has taken effect. The event of its answer is filled in at the next step of this process.
             log[place].end = Some((usize::MAX, end));
             open[process] = Some((place, true));
         }
@@ -298,7 +301,7 @@ mod tests {
             let log = busy(60, 1 + seed as usize % 8, seed);
             assert_eq!(super::super::judge(&log), super::super::Judged::Ok, "seed {seed}");
             for last in log.iter().filter(|operation| matches!(operation.end, Some((_, End::Ok)))) {
-                assert_eq!(core_at(&log, last.line, usize::MAX, 0), None, "seed {seed}, {last}");
+                assert_eq!(core_at(&log, last.event, usize::MAX, 0), None, "seed {seed}, {last}");
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Judges a history of one plain register with compare-and-set, as Jepsen logs it.
+//! Judges histories of plain registers with compare-and-set, as Jepsen logs them.
 //!
 //! Values repeat and have no revision, so the search has more branches than on our own histories. It still takes a read
 //! of the current value at once, and treats writes of unknown outcome with the same effect as one.
 
 mod core;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 
 use xxhash_rust::xxh3::xxh3_128;
 
@@ -15,7 +15,10 @@ use crate::{
         shrink::CUT_SHORT,
         steps::{Step, Steps},
     },
-    history::jepsen::{End, RegisterCall, RegisterOperation},
+    history::{
+        End,
+        jepsen::{RegisterCall, RegisterOperation},
+    },
 };
 
 pub use self::core::Core;
@@ -92,35 +95,40 @@ pub fn judge(operations: &[RegisterOperation]) -> Judged {
     Judged::Undecided
 }
 
-/// The verdict as text, for a terminal.
+/// Judges each register up to the first violation. Returns the verdict on all, and a report for a terminal.
 #[must_use]
-pub fn report(operations: &[RegisterOperation], judged: &Judged) -> String {
-    let ends = |end| operations.iter().filter(|operation| operation.end.map(|(_, end)| end) == end).count();
-    let mut out = format!(
-        "history  one register, {} operations: {} ok, {} failed, {} unknown\n",
-        operations.len(),
-        ends(Some(End::Ok)),
-        ends(Some(End::Fail)),
-        ends(Some(End::Info)) + ends(None),
-    );
+pub fn judge_all(registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>) -> (super::Verdict, String) {
+    let ends = || registers.values().flatten().map(|operation| operation.end.map_or(End::Info, |(_, end)| end));
+    let [ok, failed, unknown] = [End::Ok, End::Fail, End::Info].map(|kind| ends().filter(|end| *end == kind).count());
+    let what = if registers.len() == 1 { "one register".into() } else { format!("{} registers", registers.len()) };
+    let mut out =
+        format!("history  {what}, {} operations: {ok} ok, {failed} failed, {unknown} unknown\n", ends().count());
 
-    match judged {
-        Judged::Ok => out += "verdict  ok: some order of the operations explains every answer\n",
-        Judged::Undecided => {
-            out += &format!("verdict  UNDECIDED, which is no pass: the search was given up after {STEPS_MAX} steps\n");
-        }
-        Judged::Violated(core) => {
-            out += "verdict  VIOLATED: no order of the operations explains every answer\n\n";
-            let few = core.operations.len();
-            let all = operations.len();
-            out += &format!("These {few} of {all} operations are enough to see it:\n\n");
-            core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
-            if core.is_cut_short {
-                out += &format!("\n{CUT_SHORT}\n");
+    let mut undecided = None;
+    for (key, operations) in registers {
+        let of_key = key.as_ref().map(|key| format!(" of key {key}")).unwrap_or_default();
+        match judge(operations) {
+            Judged::Ok => {}
+            Judged::Undecided => undecided = Some(of_key),
+            Judged::Violated(core) => {
+                out += "verdict  VIOLATED: linearizability: no order of the operations explains every answer\n\n";
+                let few = core.operations.len();
+                out += &format!("These {few} of {} operations{of_key} are enough to see it:\n\n", operations.len());
+                core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
+                if core.is_cut_short {
+                    out += &format!("\n{CUT_SHORT}\n");
+                }
+                return (super::Verdict::Violated, out);
             }
         }
     }
-    out
+
+    if let Some(of_key) = undecided {
+        out +=
+            &format!("verdict  UNDECIDED, which is no pass: the search{of_key} was given up after {STEPS_MAX} steps\n");
+        return (super::Verdict::Undecided, out);
+    }
+    (super::Verdict::Ok, out + "verdict  ok: linearizability: some order of the operations explains every answer\n")
 }
 
 /// Events of the register, certain and possible.
@@ -133,10 +141,10 @@ fn steps(operations: &[RegisterOperation]) -> Steps<Plain> {
             RegisterCall::Write(value) => Plain::Write(names.number(value)),
             RegisterCall::Cas(old, new) => Plain::Cas(names.number(old), names.number(new)),
         };
-        let id = operation.line as u64;
-        let from = operation.line as u64;
+        let id = operation.event as u64;
+        let from = operation.event as u64;
         match operation.end {
-            Some((line, End::Ok)) => steps.must.push(Step { id, from, until: line as u64, effect }),
+            Some((end, End::Ok)) => steps.must.push(Step { id, from, until: end as u64, effect }),
             Some((_, End::Fail)) => {}
             Some((_, End::Info)) | None if effect.looks() => {}
             Some((_, End::Info)) | None => steps.may.push(Step { id, from, until: u64::MAX, effect }),
@@ -163,7 +171,7 @@ mod tests {
     use crate::history::jepsen::read;
 
     fn judged(text: &str) -> Judged {
-        judge(&read(text).unwrap())
+        judge(&read(text).unwrap().registers[&None])
     }
 
     #[test]

@@ -1,8 +1,11 @@
 //! A history that is written in Jepsen's form is judged as a register in the same way.
 
 use crate::{
-    checkers::register::{Judged, judge},
-    history::{History, Name, edn::write, jepsen::read},
+    checkers::{
+        self, Verdict,
+        register::{Judged, judge, judge_all},
+    },
+    history::{History, Name, edn::write, jepsen::read, run::Run},
 };
 
 const HISTORY: &str = "\
@@ -19,7 +22,7 @@ const HISTORY: &str = "\
 fn written(key: Option<&str>, found: &str) -> String {
     let history: History = HISTORY.replace("FOUND", found).parse().unwrap();
     let mut out = Vec::new();
-    write(&history, key.map(Name::from).as_ref(), &mut out).unwrap();
+    write(&Run { history, ..Run::default() }, key.map(Name::from).as_ref(), &mut out).unwrap();
     String::from_utf8(out).unwrap()
 }
 
@@ -29,9 +32,9 @@ fn one_key_is_a_register_with_compare_and_set() {
     assert_eq!(text.lines().count(), 11, "{text}");
     assert!(text.contains(":type :ok, :f :cas, :value [\"v0\" \"v1\"]}"), "{text}");
     assert!(text.contains(":type :invoke, :f :write, :value nil}"), "{text}");
-    assert_eq!(judge(&read(&text).unwrap()), Judged::Ok);
-    assert_eq!(judge(&read(&written(Some("k"), "absent")).unwrap()), Judged::Ok);
-    assert!(matches!(judge(&read(&written(Some("k"), "6:v0")).unwrap()), Judged::Violated(_)));
+    assert_eq!(judge(&read(&text).unwrap().registers[&None]), Judged::Ok);
+    assert_eq!(judge(&read(&written(Some("k"), "absent")).unwrap().registers[&None]), Judged::Ok);
+    assert!(matches!(judge(&read(&written(Some("k"), "6:v0")).unwrap().registers[&None]), Judged::Violated(_)));
 }
 
 #[test]
@@ -43,4 +46,32 @@ fn of_many_keys_each_value_has_its_key_and_no_process_lives_on() {
         !after.contains(":process 0,"),
         "a process that does not know what came of its call asks nothing more: {text}"
     );
+}
+
+#[test]
+fn a_history_of_many_keys_keeps_its_verdict() {
+    let verdict = |found| judge_all(&read(&written(None, found)).unwrap().registers).0;
+    assert_eq!(verdict("7:v1"), Verdict::Ok);
+    assert_eq!(verdict("6:v0"), Verdict::Violated);
+}
+
+#[test]
+fn transactions_keep_their_verdict_through_json_and_edn() {
+    for (end, list, verdict) in [
+        (":ok", "[1 :b]", Verdict::Ok),
+        (":ok", "[]", Verdict::Violated),
+        (":info", "[1 :b]", Verdict::Ok),
+        (":info", "[]", Verdict::Ok),
+        (":fail", "[1 :b]", Verdict::Violated),
+    ] {
+        let run_of = |text: &str| Run { transactions: read(text).unwrap().transactions, ..Run::default() };
+        let appends = ":txn [[:append x 1] [:append x :b]]";
+        let log =
+            format!("0 :invoke {appends}\n0 {end} {appends}\n1 :invoke :txn [[:r x nil]]\n1 :ok :txn [[:r x {list}]]");
+
+        let json = run_of(&log).write(Vec::new()).unwrap();
+        let mut edn = Vec::new();
+        write(&Run::read(json.as_slice()).unwrap(), None, &mut edn).unwrap();
+        assert_eq!(checkers::judge(&run_of(str::from_utf8(&edn).unwrap())).verdict(), verdict, "{log}");
+    }
 }

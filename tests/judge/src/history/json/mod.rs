@@ -31,14 +31,16 @@
 //! - `get`: `key`; optional `consistency`: `linearizable` (if left out), `stale`, or `bounded` with `age_micros_max`, microseconds;
 //! - `put`: `key`, `value`; `delete`: `key`; both: optional `if_absent` (true) or `if_revision`, `previous` (true if the entry before was
 //!   asked for), `mode` (`sync` or `async`);
-//! - `wait_durable`: `token`.
+//! - `wait_durable`: `token`;
+//! - `txn`: `steps`, such as `[["append","k1",7],["r","k2",[]]]`. No element is appended to a key twice.
 //!
 //! **`ok`**, by the call:
 //! - `get`: `found` (`null`, or `revision` and `value`); optional `at` (the shard's revision at that state), `age_micros` (how old the
 //!   state was at most, microseconds by the node's clock: 0 if left out; `null` if the node could not say);
 //! - `put` and `delete`: `revision` (0 for the delete of an absent key); optional `previous` (`null`: absent; left out: not told), `token`;
 //! - the same with `"accepted":true` and `token` in place of `revision`: acknowledged before it was committed, it may yet be lost;
-//! - `wait_durable`: `durability`: `durable`, `lost`, or `unknown` (too old to tell).
+//! - `wait_durable`: `durability`: `durable`, `lost`, or `unknown` (too old to tell);
+//! - `txn`: the same `steps`, with the lists that were read.
 //!
 //! **`fail`**: it took no effect and never will. **`unknown`**: it may have, or may yet. Both: optional `kind` (a word of
 //! [`kv_core::error::ErrorKind`]; `Internal` if left out), `current` (with `Conflict`: the key's revision, 0 if it was absent).
@@ -139,6 +141,8 @@ struct Line<'a> {
     term: Option<u64>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
     text: Option<Cow<'a, str>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    steps: Option<Vec<(String, String, serde_json::Value)>>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]

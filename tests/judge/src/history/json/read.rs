@@ -11,11 +11,14 @@ use kv_core::{
     error::{ErrorKind, Outcome},
     types::{LogIndex, Revision, Sequence, SessionId, ShardId, Term, Token},
 };
+use serde_json::Value;
 
 use super::{Entry, LINE_BYTES_MAX, Line, Told};
 use crate::history::{
-    Answer, Call, Consistency, Durability, History, Mode, Moment, Name, Operation, Previous, ReadError, Seen, Stamp,
+    Answer, Call, Consistency, Durability, End, History, Mode, Moment, Name, Operation, Previous, ReadError, Seen,
+    Stamp,
     run::{About, FORMAT, Run, RunEvent, What},
+    transactions::{Element, Step, Transaction},
 };
 
 impl Run {
@@ -56,6 +59,9 @@ struct RunReader {
     operations: Vec<Operation>,
     /// The place of the operation of each id.
     places: HashMap<u64, usize>,
+    transactions: Vec<Transaction>,
+    /// The place of the transaction of each id.
+    transaction_places: HashMap<u64, usize>,
     events: Vec<RunEvent>,
     /// Each name once. A run of a million operations has few keys, and reads repeat the values of puts.
     names: HashSet<std::sync::Arc<str>>,
@@ -83,14 +89,62 @@ impl RunReader {
 
     fn invoke(&mut self, line: &Line<'_>) -> Parsed<()> {
         let id = needed(line.id, "id")?;
+        if self.places.contains_key(&id) || self.transaction_places.contains_key(&id) {
+            return Err(format!("expected an operation with an `id` of its own: {id} was called before"));
+        }
+
+        if line.f.as_deref() == Some("txn") {
+            return self.invoke_transaction(id, line);
+        }
+
         let call = self.call(line)?;
         let client = needed(line.client, "client")?;
         let operation = Operation { id, client, call, invoked: moment(line)?, stamps: Vec::new(), completed: None };
-        if self.places.insert(id, self.operations.len()).is_some() {
-            return Err(format!("expected an operation with an `id` of its own: {id} was called before"));
-        }
+        self.places.insert(id, self.operations.len());
         self.operations.push(operation);
         Ok(())
+    }
+
+    fn invoke_transaction(&mut self, id: u64, line: &Line<'_>) -> Parsed<()> {
+        let client = needed(line.client, "client")?;
+        let steps = self.steps(line)?;
+        self.transaction_places.insert(id, self.transactions.len());
+        self.transactions.push(Transaction { id, line: None, client, invoked: moment(line)?, completed: None, steps });
+        Ok(())
+    }
+
+    fn complete_transaction(&mut self, place: usize, line: &Line<'_>, at: Moment) -> Parsed<()> {
+        let end = match &*line.kind_of_line {
+            "ok" => {
+                let steps = self.steps(line)?;
+                self.transactions[place].fill(steps)?;
+                End::Ok
+            }
+            "fail" => End::Fail,
+            _ => End::Info,
+        };
+
+        let transaction = &mut self.transactions[place];
+        if transaction.completed.replace((at, end)).is_some() || at.event <= transaction.invoked.event {
+            return Err(format!("expected one completion of transaction {}, after its call", transaction.id));
+        }
+        Ok(())
+    }
+
+    fn steps(&mut self, line: &Line<'_>) -> Parsed<Vec<Step>> {
+        let element = |value: &Value| match (value.as_i64(), value.as_str()) {
+            (Some(number), _) => Ok(Element::Number(number)),
+            (_, Some(text)) => Ok(Element::Text(Name::foreign(text))),
+            _ => Err("expected an element to be a whole number or a text".to_owned()),
+        };
+        let steps = needed(line.steps.as_ref(), "steps")?.iter().map(|(f, key, value)| match (f.as_str(), value) {
+            ("append", _) => Ok(Step::Append(self.name(key), element(value)?)),
+            ("r", Value::Array(list)) => {
+                Ok(Step::Read(self.name(key), list.iter().map(element).collect::<Parsed<_>>()?))
+            }
+            _ => Err(r#"expected a step such as ["append","k",7] or ["r","k",[7]]"#.to_owned()),
+        });
+        steps.collect()
     }
 
     fn call(&mut self, line: &Line<'_>) -> Parsed<Call> {
@@ -112,7 +166,7 @@ impl RunReader {
             }
             "put" => Some(self.name(needed(line.value.as_deref(), "value")?)),
             "delete" => None,
-            other => return Err(format!("expected `f` to be get, put, delete or wait_durable, found {other:?}")),
+            other => return Err(format!("expected `f` to be get, put, delete, wait_durable or txn, found {other:?}")),
         };
 
         let condition = match (line.if_absent, line.if_revision) {
@@ -139,6 +193,9 @@ impl RunReader {
     fn complete(&mut self, line: &Line<'_>) -> Parsed<()> {
         let id = needed(line.id, "id")?;
         let at = moment(line)?;
+        if let Some(&place) = self.transaction_places.get(&id) {
+            return self.complete_transaction(place, line, at);
+        }
         let place = *self.places.get(&id).ok_or_else(|| format!("expected the completion of a call, found id {id}"))?;
 
         let answer = match &*line.kind_of_line {
@@ -227,15 +284,15 @@ impl RunReader {
         // Other programs may write calls in another order than they made them.
         let history = History::from_operations(self.operations).in_order();
         let history = history.map_err(|what| ReadError { line: 0, what })?;
-        Ok(Run { about, history, events: self.events })
+        Ok(Run { about, history, transactions: self.transactions, events: self.events })
     }
 }
 
 fn about(bytes: &[u8]) -> Parsed<About> {
     let expected = |fault| format!("expected an `about` line: {fault}");
-    let mut line: serde_json::Value = serde_json::from_slice(bytes).map_err(|fault| expected(fault.to_string()))?;
+    let mut line: Value = serde_json::from_slice(bytes).map_err(|fault| expected(fault.to_string()))?;
     let kind = line.as_object_mut().and_then(|fields| fields.remove("type"));
-    if kind.as_ref().and_then(serde_json::Value::as_str) != Some("about") {
+    if kind.as_ref().and_then(Value::as_str) != Some("about") {
         return Err(expected("its `type` is another".into()));
     }
     let about: About = serde_json::from_value(line).map_err(|fault| expected(fault.to_string()))?;

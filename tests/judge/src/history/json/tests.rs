@@ -17,7 +17,7 @@ fn sample() -> Run {
     let event = |(from_micros, until_micros, what)| RunEvent { from_micros, until_micros, what };
     let mut about = About { program: "chaos".into(), seed: 7, nodes: vec!["n1".into()], ..About::default() };
     about.settings.others.insert("keys".into(), 12.into());
-    Run { about, history: SAMPLE.parse().unwrap(), events: events.map(event).to_vec() }
+    Run { about, history: SAMPLE.parse().unwrap(), transactions: Vec::new(), events: events.map(event).to_vec() }
 }
 
 fn read(text: &str) -> Result<Run, ReadError> {

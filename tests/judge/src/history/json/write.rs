@@ -3,11 +3,13 @@
 use std::io::{self, Write};
 
 use kv_core::{command::Condition, error::Outcome, types::Token};
+use serde_json::Value;
 
 use super::{Entry, Line, Told};
 use crate::history::{
-    Answer, Call, Consistency, Durability, Mode, Moment, Previous, Seen, Stamp,
+    Answer, Call, Consistency, Durability, End, Mode, Moment, Previous, Seen, Stamp,
     run::{About, Run, RunEvent, What},
+    transactions::{Element, Step},
 };
 
 /// Writes a run while it happens.
@@ -121,6 +123,30 @@ impl<W: Write> Writer<W> {
         self.line(&line)
     }
 
+    /// Writes the call of a transaction.
+    ///
+    /// # Errors
+    /// If writing fails.
+    pub fn invoke_transaction(&mut self, id: u64, client: u64, steps: &[Step], at: Moment) -> io::Result<()> {
+        let steps = Some(steps.iter().map(step_of).collect());
+        let f = Some("txn".into());
+        self.line(&Line { kind_of_line: "invoke".into(), client: Some(client), f, steps, ..Line::at(id, at) })
+    }
+
+    /// Writes the end of a transaction.
+    ///
+    /// # Errors
+    /// If writing fails.
+    pub fn complete_transaction(&mut self, id: u64, end: End, steps: &[Step], at: Moment) -> io::Result<()> {
+        let kind = match end {
+            End::Ok => "ok",
+            End::Fail => "fail",
+            End::Info => "unknown",
+        };
+        let steps = (end == End::Ok).then(|| steps.iter().map(step_of).collect());
+        self.line(&Line { kind_of_line: kind.into(), steps, ..Line::at(id, at) })
+    }
+
     /// Writes an event of the run.
     ///
     /// # Errors
@@ -189,6 +215,12 @@ impl Run {
                 writer.complete(operation.id, answer, &operation.stamps, *at)?;
             }
         }
+        for transaction in &self.transactions {
+            writer.invoke_transaction(transaction.id, transaction.client, &transaction.steps, transaction.invoked)?;
+            if let Some((at, end)) = transaction.completed {
+                writer.complete_transaction(transaction.id, end, &transaction.steps, at)?;
+            }
+        }
         self.events.iter().try_for_each(|event| writer.event(event))?;
         writer.finish()
     }
@@ -197,6 +229,17 @@ impl Run {
 impl Line<'_> {
     fn at(id: u64, at: Moment) -> Self {
         Self { id: Some(id), event: Some(at.event), micros: Some(at.micros), ..Self::default() }
+    }
+}
+
+fn step_of(step: &Step) -> (String, String, Value) {
+    let value = |element: &Element| match element {
+        Element::Number(number) => Value::from(*number),
+        Element::Text(text) => text.as_str().into(),
+    };
+    match step {
+        Step::Append(key, element) => ("append".into(), key.to_string(), value(element)),
+        Step::Read(key, list) => ("r".into(), key.to_string(), list.iter().map(value).collect()),
     }
 }
 

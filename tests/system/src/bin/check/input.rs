@@ -9,7 +9,7 @@ use std::{
 use kv_client::text;
 use kv_judge::history::{
     History,
-    jepsen::{self, RegisterOperation},
+    jepsen::{self, Jepsen},
     run::Run,
 };
 
@@ -21,8 +21,8 @@ const TEXT_BYTES_MAX: u64 = 1 << 30;
 pub(crate) enum Input {
     /// A run of our own programs.
     Run(Box<Run>),
-    /// A history of one register.
-    Register(Vec<RegisterOperation>),
+    /// A history of Jepsen.
+    Jepsen(Jepsen),
 }
 
 /// Reads a file in any encoding that editors write: UTF-8 or UTF-16, with or without a byte-order mark, with any line
@@ -36,7 +36,7 @@ pub(crate) fn read(path: &Path) -> Result<Input, String> {
         input.consume(BYTE_ORDER_MARK.len());
     }
 
-    if is_json(input.fill_buf().map_err(|fault| fault.to_string())?) {
+    if is_run(input.fill_buf().map_err(|fault| fault.to_string())?) {
         return read_run(BufReader::with_capacity(1 << 20, LineEnds { input, after_return: false }));
     }
 
@@ -46,6 +46,13 @@ pub(crate) fn read(path: &Path) -> Result<Input, String> {
         return Err(format!("larger than {TEXT_BYTES_MAX} bytes, and not in JSON lines of UTF-8"));
     }
 
+    // A large history is plain UTF-8, and is not copied.
+    if let Ok(text) = str::from_utf8(&bytes)
+        && !bytes.contains(&b'\r')
+        && !bytes.contains(&0)
+    {
+        return read_text(text);
+    }
     match text::decode(&bytes) {
         Ok(text) => {
             drop(bytes);
@@ -53,9 +60,7 @@ pub(crate) fn read(path: &Path) -> Result<Input, String> {
         }
         // A register's log may have other text between the operations. These forms may not.
         Err(fault) => match jepsen::read(&String::from_utf8_lossy(&bytes)) {
-            Ok(log) if log.iter().all(|operation| !operation.to_string().contains('\u{fffd}')) => {
-                Ok(Input::Register(log))
-            }
+            Ok(log) if !has_replaced_bytes(&log) => Ok(Input::Jepsen(log)),
             _ => Err(fault.to_string()),
         },
     }
@@ -64,9 +69,16 @@ pub(crate) fn read(path: &Path) -> Result<Input, String> {
 /// The possible beginnings of UTF-8.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-fn is_json(beginning: &[u8]) -> bool {
+fn has_replaced_bytes(log: &Jepsen) -> bool {
+    format!("{log:?}").contains(char::REPLACEMENT_CHARACTER)
+}
+
+/// Whether this begins as JSON, but not with an operation of Jepsen, which has a `process`.
+fn is_run(beginning: &[u8]) -> bool {
     let rest = beginning.trim_ascii_start().strip_prefix(b"{");
-    rest.is_some_and(|rest| rest.trim_ascii_start().starts_with(b"\""))
+    let first = serde_json::Deserializer::from_slice(beginning).into_iter::<serde_json::Value>().next();
+    let is_jepsen = matches!(first, Some(Ok(first)) if first.get("process").is_some() && first["type"] != "about");
+    rest.is_some_and(|rest| rest.trim_ascii_start().starts_with(b"\"")) && !is_jepsen
 }
 
 fn read_run(input: impl BufRead) -> Result<Input, String> {
@@ -74,14 +86,14 @@ fn read_run(input: impl BufRead) -> Result<Input, String> {
 }
 
 fn read_text(text: &str) -> Result<Input, String> {
-    if is_json(text.as_bytes()) {
+    if is_run(text.as_bytes()) {
         return read_run(text.as_bytes());
     }
     if is_printed(text) {
         let history = text.parse::<History>().map_err(|fault| fault.to_string())?.in_order()?;
         return Ok(Input::Run(Box::new(Run { history, ..Run::default() })));
     }
-    jepsen::read(text).map(Input::Register).map_err(|fault| fault.to_string())
+    jepsen::read(text).map(Input::Jepsen).map_err(|fault| fault.to_string())
 }
 
 /// JSON lines that may end with a carriage return, with or without a line feed. Each return ends the line, and a line

@@ -4,7 +4,7 @@
 //! [`kv_tests::workloads::data`] run too. Their findings count for the exit status, but are not in the file.
 //!
 //! `check FILE` reads a run as JSON lines (`tests/judge/src/history/json/mod.rs` describes the format, which other programs may
-//! write too), a history as the simulator prints it, or a register's log as Jepsen writes it, and prints a verdict. A
+//! write too), a history as the simulator prints it, or a history as Jepsen writes it, and prints a verdict. A
 //! broken promise is shown by the smallest set of operations that proves it. An undecided promise has not passed.
 //!
 //! Exit status: 0 all promises were held, 1 one was broken, 2 undecided, 3 nothing was judged, because the file could
@@ -25,14 +25,15 @@ use clap::Parser;
 use input::Input;
 use kv_judge::{
     checkers::{self, Verdict, generate, register, text},
-    history::{Name, edn, run::Run},
+    history::{Name, edn, jepsen::Jepsen, run::Run},
     report,
 };
 use kv_tests::workloads::data::Finding;
 
 /// Judges a saved history by the store's promises.
 ///
-/// Reads JSON lines as `chaos` writes them, histories of the simulator, and register logs of Jepsen (`0 :invoke :read nil`).
+/// Reads JSON lines as `chaos` writes them, histories of the simulator, and Jepsen's histories of registers or
+/// list appends, as EDN, JSON or a log.
 /// Exit status: 0 all promises held, 1 one was broken, 2 can't be decided (no pass), 3 nothing could be judged.
 #[derive(Debug, Parser)]
 #[command(name = "check", version)]
@@ -55,7 +56,8 @@ struct Arguments {
     /// With --cluster: the seconds of load.
     #[arg(long, default_value_t = 30)]
     secs: u64,
-    /// With --cluster: register, append, counter, mix, sessions, async, or mixed for all of them.
+    /// With --cluster: the workloads, joined by commas: register, append, counter, mix, sessions, async, or mixed for
+    /// these six; and transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, default_value = "mixed")]
     workload: String,
     /// With --cluster: also run four workloads with judges of their own: transfers and counters, watches with a final
@@ -119,31 +121,9 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
     let began = Instant::now();
     let input = input::read(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
     let read_secs = began.elapsed().as_secs_f64();
-    let verdict = match &input {
-        Input::Run(run) => {
-            let judged = checkers::judge(run);
-            print(&text::report(run, &judged));
-            if let Some(out) = &arguments.page {
-                let page = report::html(run, &judged, &format!("check {shown}"));
-                std::fs::write(out, page).map_err(|fault| format!("{}: {fault}", out.display()))?;
-            }
-            if let Some(out) = &arguments.edn {
-                write_edn(run, out, arguments.key.as_deref())?;
-            }
-            judged.verdict()
-        }
-        Input::Register(_) if arguments.page.is_some() || arguments.edn.is_some() => {
-            return Err(format!("{shown} is a register's log, of which no page is made and which is in EDN as it is"));
-        }
-        Input::Register(operations) => {
-            let judged = register::judge(operations);
-            print(&register::report(operations, &judged));
-            match judged {
-                register::Judged::Ok => Verdict::Ok,
-                register::Judged::Violated(_) => Verdict::Violated,
-                register::Judged::Undecided => Verdict::Undecided,
-            }
-        }
+    let verdict = match input {
+        Input::Run(run) => judge_run(&run, arguments)?,
+        Input::Jepsen(history) => judge_jepsen(history, arguments)?,
     };
     say(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
 
@@ -153,6 +133,40 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
         print(&format!("{word}: see the workloads of --data above\n"));
     }
     Ok(all)
+}
+
+fn judge_run(run: &Run, arguments: &Arguments) -> Result<Verdict, String> {
+    let judged = checkers::judge(run);
+    print(&text::report(run, &judged));
+    if let Some(out) = &arguments.page {
+        let page = report::html(run, &judged, &format!("check {}", arguments.file.display()));
+        std::fs::write(out, page).map_err(|fault| format!("{}: {fault}", out.display()))?;
+    }
+    if let Some(out) = &arguments.edn {
+        write_edn(run, out, arguments.key.as_deref())?;
+    }
+    Ok(judged.verdict())
+}
+
+fn judge_jepsen(history: Jepsen, arguments: &Arguments) -> Result<Verdict, String> {
+    let Jepsen { registers, transactions, remarks } = history;
+    if !registers.is_empty() && (arguments.page.is_some() || arguments.edn.is_some()) {
+        return Err("Jepsen's histories of registers get only a report as text; leave out --page and --edn".into());
+    }
+    if remarks > 0 {
+        print(&format!("ignored  {remarks} entries of the nemesis or lines of other text\n"));
+    }
+
+    let mut verdicts = Vec::new();
+    if !registers.is_empty() {
+        let (verdict, report) = register::judge_all(&registers);
+        print(&report);
+        verdicts.push(verdict);
+    }
+    if !transactions.is_empty() {
+        verdicts.push(judge_run(&Run { transactions, ..Run::default() }, arguments)?);
+    }
+    Ok(worst(Verdict::Ok, verdicts.into_iter()))
 }
 
 /// A violation outweighs an undecided verdict, and that outweighs a pass.
@@ -179,5 +193,5 @@ fn say(line: &str) {
 fn write_edn(run: &Run, out: &Path, key: Option<&str>) -> Result<(), String> {
     let error = |fault| format!("{}: {fault}", out.display());
     let file = File::create(out).map_err(error)?;
-    edn::write(&run.history, key.map(Name::from).as_ref(), BufWriter::new(file)).map_err(error)
+    edn::write(run, key.map(Name::from).as_ref(), BufWriter::new(file)).map_err(error)
 }

@@ -6,10 +6,9 @@
 //!
 //! A history may be incomplete. A version that was read, but that no transaction wrote, counts as written at an unknown time.
 
-use std::{
-    collections::{BTreeMap, VecDeque},
-    fmt,
-};
+mod weakest;
+
+use std::{collections::BTreeMap, fmt};
 
 /// An operation that claims to take effect at one moment between its call and its answer.
 #[derive(Clone, Debug)]
@@ -55,7 +54,7 @@ pub fn check<K: Ord + fmt::Debug>(history: &[Transaction<K>]) -> Result<(), Cycl
     for transaction in history {
         graph.add_node(Some(transaction.name.clone()));
     }
-    graph.add_real_time(history);
+    graph.add_real_time(history.iter().map(|transaction| (transaction.invoked, transaction.completed)));
     graph.add_versions(history);
 
     graph.node_on_a_cycle().map_or(Ok(()), |node| Err(graph.shortest_cycle_through(node)))
@@ -63,8 +62,8 @@ pub fn check<K: Ord + fmt::Debug>(history: &[Transaction<K>]) -> Result<(), Cycl
 
 /// The first nodes are the transactions, in the order of the history.
 #[derive(Default)]
-struct Graph {
-    /// A node without a name is a point in time.
+pub(super) struct Graph {
+    /// A node without a name only joins edges, as a point in time does.
     names: Vec<Option<String>>,
     edges: Vec<Vec<(usize, Dependency)>>,
 }
@@ -78,23 +77,23 @@ struct Version {
 }
 
 impl Graph {
-    fn add_node(&mut self, name: Option<String>) -> usize {
+    pub(super) fn add_node(&mut self, name: Option<String>) -> usize {
         self.names.push(name);
         self.edges.push(Vec::new());
         self.edges.len() - 1
     }
 
-    fn add_edges(&mut self, earlier: &[usize], later: &[usize], dependency: Dependency) {
+    pub(super) fn add_edges(&mut self, earlier: &[usize], later: &[usize], dependency: Dependency) {
         for &from in earlier {
             self.edges[from].extend(later.iter().filter(|&&to| to != from).map(|&to| (to, dependency)));
         }
     }
 
     /// An edge for each pair would take quadratic room, so the edges lead through a chain of the answers' times.
-    fn add_real_time<K>(&mut self, history: &[Transaction<K>]) {
+    pub(super) fn add_real_time(&mut self, spans: impl Iterator<Item = (u64, Option<u64>)> + Clone) {
         let mut times = BTreeMap::new();
-        for (node, transaction) in history.iter().enumerate() {
-            if let Some(completed) = transaction.completed {
+        for (node, (_, completed)) in spans.clone().enumerate() {
+            if let Some(completed) = completed {
                 let time = *times.entry(completed).or_insert_with(|| self.add_node(None));
                 self.add_edges(&[node], &[time], Dependency::RealTime);
             }
@@ -104,8 +103,8 @@ impl Graph {
             self.add_edges(&[earlier], &[later], Dependency::RealTime);
         }
 
-        for (node, transaction) in history.iter().enumerate() {
-            if let Some((_, &time)) = times.range(..transaction.invoked).next_back() {
+        for (node, (invoked, _)) in spans.enumerate() {
+            if let Some((_, &time)) = times.range(..invoked).next_back() {
                 self.add_edges(&[time], &[node], Dependency::RealTime);
             }
         }
@@ -161,23 +160,9 @@ impl Graph {
     }
 
     fn shortest_cycle_through(&self, start: usize) -> Cycle {
-        // Points in time don't lengthen the report, so they go to the front of the queue.
-        let mut parents = vec![None; self.edges.len()];
-        let mut queue = VecDeque::from([start]);
-        while let Some(node) = queue.pop_front() {
-            for &(next, dependency) in &self.edges[node] {
-                if parents[next].is_none() {
-                    parents[next] = Some((node, dependency));
-                    if self.names[next].is_some() { queue.push_back(next) } else { queue.push_front(next) }
-                }
-            }
-        }
-
-        let backwards = std::iter::successors(parents[start], |&(node, _)| parents[node].filter(|_| node != start));
-        let named = backwards.filter_map(|(node, dependency)| Some((self.names[node].clone()?, dependency)));
-        let mut steps: Vec<_> = named.collect();
-        steps.reverse();
-        Cycle { steps }
+        let path = self.shortest_path(start, start, |_, _| true).expect("the node is on a cycle");
+        let named = path.into_iter().filter_map(|(node, dependency)| Some((self.names[node].clone()?, dependency)));
+        Cycle { steps: named.collect() }
     }
 }
 

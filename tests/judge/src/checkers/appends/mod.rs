@@ -1,0 +1,281 @@
+//! Strict serializability of transactions that append to lists, by the method of Elle (Kingsbury and Alvaro).
+//!
+//! Every read of a key must be a prefix of its longest read, which so gives the order of the key's appends. Appends that
+//! nobody read come after these, in any order. A transaction of unknown outcome counts as committed if one of its
+//! elements was read. From this follow all dependencies, and [`super::cycles`] looks for a cycle among them.
+//!
+//! The verdict is exact, and time and memory grow about linearly with the size of the history.
+//!
+//! *Caveat*: only one anomaly is reported. A wrong list comes before any cycle, since it leaves the order in doubt.
+
+mod anomaly;
+
+use std::collections::{BTreeMap, HashMap};
+
+pub use self::anomaly::{Anomaly, Class};
+use super::{
+    Status, Violated,
+    cycles::{Dependency, Graph},
+    words::number,
+};
+use crate::history::{
+    End, Name,
+    transactions::{Element, Step, Transaction},
+};
+
+/// Judges the transactions of a history.
+#[must_use]
+pub fn judge(history: &[Transaction]) -> Status {
+    let mut lists = match lists(history) {
+        Ok(lists) => lists,
+        Err(why) => return Status::Undecided(why),
+    };
+
+    let checked = lists.values_mut().try_for_each(|list| list.find_order().and_then(|()| list.check_reads()));
+    if let Some(anomaly) = checked.err().or_else(|| find_cycle(history, &lists)) {
+        let why = anomaly.summary();
+        let anomaly = Some(Box::new(anomaly));
+        return Status::Violated(Violated { why, key: None, operations: Vec::new(), among: history.len(), anomaly });
+    }
+
+    match history.iter().filter(|transaction| transaction.end() == End::Ok).count() {
+        0 => Status::Undecided("no transaction is known to have committed".into()),
+        count => Status::Held(format!("{} committed transactions on {} keys", number(count), number(lists.len()))),
+    }
+}
+
+/// All uses of one key. Transactions are known by their place in the history.
+struct List<'a> {
+    history: &'a [Transaction],
+    key: &'a Name,
+    /// In the order of the history, so those of one transaction are neighbours.
+    appends: Vec<Append<'a>>,
+    /// The place of each element in `appends`.
+    places: HashMap<&'a Element, usize>,
+    reads: Vec<Read<'a>>,
+    /// The longest read, as places in `appends`.
+    order: Vec<usize>,
+}
+
+struct Append<'a> {
+    writer: usize,
+    element: &'a Element,
+    /// Its position in the list, if anybody read it.
+    position: Option<usize>,
+}
+
+struct Read<'a> {
+    reader: usize,
+    elements: &'a [Element],
+    /// The reader's own earlier appends, as places in [`List::appends`].
+    own: std::ops::Range<usize>,
+}
+
+type Lists<'a> = BTreeMap<&'a Name, List<'a>>;
+
+fn lists(history: &[Transaction]) -> Result<Lists<'_>, String> {
+    let mut lists = Lists::new();
+    for (node, transaction) in history.iter().enumerate() {
+        for step in &transaction.steps {
+            let list = lists.entry(step.key()).or_insert_with(|| List::new(history, step.key()));
+            match step {
+                Step::Append(_, element) => list.add_append(node, element)?,
+                Step::Read(_, elements) if transaction.end() == End::Ok => {
+                    let own = list.appends.partition_point(|append| append.writer < node)..list.appends.len();
+                    list.reads.push(Read { reader: node, elements, own });
+                }
+                Step::Read(..) => {}
+            }
+        }
+    }
+    Ok(lists)
+}
+
+impl<'a> List<'a> {
+    fn new(history: &'a [Transaction], key: &'a Name) -> Self {
+        Self { history, key, appends: Vec::new(), places: HashMap::new(), reads: Vec::new(), order: Vec::new() }
+    }
+
+    fn add_append(&mut self, writer: usize, element: &'a Element) -> Result<(), String> {
+        // A client may use the elements of a failed transaction again.
+        let earlier = self.places.get(element).map(|&place| &self.history[self.appends[place].writer]);
+        match earlier.filter(|earlier| earlier.end() != End::Fail) {
+            None => {
+                self.places.insert(element, self.appends.len());
+                self.appends.push(Append { writer, element, position: None });
+                Ok(())
+            }
+            Some(_) if self.history[writer].end() == End::Fail => Ok(()),
+            Some(earlier) => Err(format!(
+                "{} and {} both append {element} to key {}; give each append an element of its own",
+                earlier.heading(),
+                self.history[writer].heading(),
+                self.key
+            )),
+        }
+    }
+
+    /// Takes the order of the appends from the longest read, and checks that all reads agree with it.
+    fn find_order(&mut self) -> Result<(), Anomaly> {
+        let Some(longest) = self.reads.iter().max_by_key(|read| read.elements.len()) else { return Ok(()) };
+        let reader = longest.reader;
+
+        for (position, element) in longest.elements.iter().enumerate() {
+            let Some(&place) = self.places.get(element) else {
+                return Err(self.wrong(Class::Garbage, reader, None, format!("{element}, which nobody appended")));
+            };
+            let writer = self.appends[place].writer;
+            let id = self.history[writer].id;
+            if self.history[writer].end() == End::Fail {
+                return Err(self.wrong(Class::G1a, reader, Some(writer), format!("{element}, though T{id} failed")));
+            }
+            if self.appends[place].position.replace(position).is_some() {
+                return Err(self.wrong(Class::Duplicate, reader, Some(writer), format!("{element} twice")));
+            }
+            if let Some(before) = self.appends[..place].last()
+                && before.writer == writer
+                && before.position.is_none()
+            {
+                let what = format!("{element} without {} before it, which T{id} appended first", before.element);
+                return Err(self.wrong(Class::IncompatibleOrder, reader, Some(writer), what));
+            }
+            self.order.push(place);
+        }
+
+        for read in &self.reads {
+            if let Some((one, other)) = read.elements.iter().zip(longest.elements).find(|(one, other)| one != other) {
+                let what = format!("{one} where T{} read {other}", self.history[reader].id);
+                return Err(self.wrong(Class::IncompatibleOrder, read.reader, Some(reader), what));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that each read has whole transactions of others, and then the reader's own appends so far.
+    fn check_reads(&self) -> Result<(), Anomaly> {
+        for Read { reader, elements, own } in &self.reads {
+            let seen = &self.order[..elements.len()];
+            let (foreign, end) = seen.split_at(seen.len().saturating_sub(own.len()));
+            if !end.iter().copied().eq(own.clone()) {
+                let what = "a list that does not end with its own appends".to_owned();
+                return Err(self.wrong(Class::Internal, *reader, None, what));
+            }
+
+            let Some(&last) = foreign.last() else { continue };
+            let Append { writer, element, .. } = self.appends[last];
+            if writer == *reader {
+                return Err(self.wrong(Class::Internal, *reader, None, format!("{element} before appending it")));
+            }
+            if let Some(next) = self.appends.get(last + 1).filter(|next| next.writer == writer) {
+                let what =
+                    format!("{element} without {}, though T{} appended both", next.element, self.history[writer].id);
+                return Err(self.wrong(Class::G1b, *reader, Some(writer), what));
+            }
+        }
+        Ok(())
+    }
+
+    fn wrong(&self, class: Class, reader: usize, other: Option<usize>, what: String) -> Anomaly {
+        let nodes = other.filter(|other| *other != reader).into_iter().chain([reader]);
+        Anomaly {
+            class,
+            transactions: nodes.map(|node| self.history[node].clone()).collect(),
+            cycle: Vec::new(),
+            sentences: vec![format!("In key {}, T{} read {what}", self.key, self.history[reader].id)],
+        }
+    }
+
+    /// The writer of each element that was read, in the order of the list.
+    fn writers(&self) -> impl Iterator<Item = usize> {
+        self.order.iter().map(|&place| self.appends[place].writer)
+    }
+
+    fn add_dependencies(&self, graph: &mut Graph, is_committed: &[bool]) {
+        let writers: Vec<_> = self.writers().collect();
+        for pair in writers.windows(2) {
+            graph.add_edges(&pair[..1], &pair[1..], Dependency::WriteWrite);
+        }
+
+        let mut last_readers = Vec::new();
+        for read in &self.reads {
+            let (seen, missed) = writers.split_at(read.elements.len() - read.own.len());
+            graph.add_edges(seen.last().copied().as_slice(), &[read.reader], Dependency::WriteRead);
+            match missed.first() {
+                Some(&next) => graph.add_edges(&[read.reader], &[next], Dependency::ReadWrite),
+                None => last_readers.push(read.reader),
+            }
+        }
+
+        let unread = self.appends.iter().filter(|append| append.position.is_none() && is_committed[append.writer]);
+        let late_writers: Vec<_> = unread.map(|append| append.writer).collect();
+        graph.add_edges(writers.last().copied().as_slice(), &late_writers, Dependency::WriteWrite);
+
+        // Each last reader precedes each late writer. An edge for each pair would take quadratic room, so they lead
+        // through one node. A transaction that is both must not reach itself that way, and two such form a cycle.
+        let (both, only_readers): (Vec<_>, Vec<_>) =
+            last_readers.into_iter().partition(|reader| late_writers.binary_search(reader).is_ok());
+        let junction = graph.add_node(None);
+        graph.add_edges(&only_readers, &[junction], Dependency::ReadWrite);
+        graph.add_edges(&[junction], &late_writers, Dependency::WriteWrite);
+        if let Some((&first, others)) = both.split_first() {
+            graph.add_edges(&[first], &late_writers, Dependency::ReadWrite);
+            graph.add_edges(others, &[first], Dependency::ReadWrite);
+        }
+    }
+
+    /// An element that nobody read comes after all others.
+    fn position(&self, element: &Element) -> usize {
+        self.appends[self.places[element]].position.unwrap_or(usize::MAX)
+    }
+}
+
+fn find_cycle(history: &[Transaction], lists: &Lists<'_>) -> Option<Anomaly> {
+    let mut is_committed: Vec<_> = history.iter().map(|transaction| transaction.end() == End::Ok).collect();
+    for writer in lists.values().flat_map(List::writers) {
+        is_committed[writer] = true;
+    }
+
+    let mut graph = Graph::default();
+    for _ in history {
+        graph.add_node(Some(String::new()));
+    }
+    // A transaction of unknown outcome may commit long after its client has given up.
+    graph.add_real_time(history.iter().map(|transaction| {
+        let committed = transaction.completed.filter(|(_, end)| *end == End::Ok);
+        (transaction.invoked.event, committed.map(|(at, _)| at.event))
+    }));
+    for list in lists.values() {
+        list.add_dependencies(&mut graph, &is_committed);
+    }
+
+    let (transactions, cycle): (Vec<_>, Vec<_>) =
+        graph.weakest_cycle()?.into_iter().map(|(node, dependency)| (history[node].clone(), dependency)).unzip();
+    let pairs = transactions.iter().zip(transactions.iter().cycle().skip(1));
+    let sentences = pairs.zip(&cycle).map(|((from, to), dependency)| explain(from, to, *dependency, lists)).collect();
+    Some(Anomaly { class: Class::of_cycle(&cycle), transactions, cycle, sentences })
+}
+
+/// Says why one transaction precedes another.
+fn explain(from: &Transaction, to: &Transaction, dependency: Dependency, lists: &Lists<'_>) -> String {
+    let [earlier, later] = [from.id, to.id];
+    if dependency == Dependency::RealTime {
+        return format!("T{earlier} ended before T{later} began");
+    }
+
+    let pairs = from.steps.iter().flat_map(|one| to.steps.iter().map(move |other| (one, other)));
+    let reason = pairs.filter(|(one, other)| one.key() == other.key()).find_map(|pair| match (dependency, pair) {
+        (Dependency::WriteWrite, (Step::Append(key, first), Step::Append(_, second))) => (lists[key].position(first)
+            < lists[key].position(second))
+        .then(|| format!("T{earlier} appended {first} to key {key} before T{later} appended {second}")),
+        (Dependency::WriteRead, (Step::Append(key, element), Step::Read(_, list))) => {
+            list.contains(element).then(|| format!("T{earlier} appended {element} to key {key}, and T{later} read it"))
+        }
+        (Dependency::ReadWrite, (Step::Read(key, list), Step::Append(_, element))) => (!list.contains(element))
+            .then(|| format!("T{earlier} read key {key} without {element}, which T{later} appended")),
+        _ => None,
+    });
+    reason.expect("each edge was made from two such steps")
+}
+
+#[cfg(test)]
+mod tests;

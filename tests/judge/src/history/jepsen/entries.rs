@@ -1,0 +1,134 @@
+//! Finds the calls and answers in a history or a log, without regard to their meaning.
+
+use super::syntax::{Parser, Value, unclosed};
+use crate::history::ReadError;
+
+/// A call or an answer.
+pub(super) struct Entry<'a> {
+    pub(super) line: usize,
+    pub(super) process: &'a str,
+    /// Jepsen's `:type`.
+    pub(super) kind: &'a str,
+    /// Jepsen's `:f`.
+    pub(super) function: &'a str,
+    pub(super) value: Value<'a>,
+    /// Some tests name the register in a field of its own.
+    pub(super) key: Option<Value<'a>>,
+    pub(super) nanos: Option<u64>,
+}
+
+type Take<'t, 'a> = &'t mut dyn FnMut(Entry<'a>) -> Result<(), ReadError>;
+
+/// Passes each entry to `take`. Returns the number of a log's lines that hold no entry.
+pub(super) fn for_each<'a>(text: &'a str, take: Take<'_, 'a>) -> Result<usize, ReadError> {
+    let parser = Parser::new(text, 1);
+    if begins_with_map(parser.clone())? { read_maps(parser, take).map(|()| 0) } else { read_log(text, take) }
+}
+
+/// A log may begin with a bracket too, as in `[main] INFO`.
+fn begins_with_map(mut parser: Parser<'_>) -> Result<bool, ReadError> {
+    if matches!(parser.peek()?, Some(b'[' | b'(')) {
+        parser.skip_bracket();
+    }
+    Ok(matches!(parser.peek()?, Some(b'{' | b'[' | b'(')))
+}
+
+fn read_maps<'a>(mut parser: Parser<'a>, take: Take<'_, 'a>) -> Result<(), ReadError> {
+    let mut enclosing = None;
+    while let Some(byte) = parser.peek()? {
+        let line = parser.line;
+        enclosing = match (byte, enclosing) {
+            (b'[', None) => Some((line, b']')),
+            (b'(', None) => Some((line, b')')),
+            (_, Some((_, closing))) if byte == closing => None,
+            _ => {
+                take(entry_of_map(parser.value()?, line).map_err(|what| ReadError { line, what })?)?;
+                continue;
+            }
+        };
+        parser.skip_bracket();
+    }
+    enclosing.map_or(Ok(()), |(line, closing)| Err(unclosed(line, closing)))
+}
+
+fn entry_of_map(map: Value<'_>, line: usize) -> Result<Entry<'_>, String> {
+    const NAMES: [&str; 6] = ["process", "type", "f", "value", "key", "time"];
+    let Value::Map(items) = map else {
+        return Err("expected a map such as {:process 0, :type :invoke, :f :read, :value nil}".into());
+    };
+
+    let mut fields = [const { None }; NAMES.len()];
+    let mut items = items.into_iter();
+    while let Some((name, value)) = items.next().zip(items.next()) {
+        let name = name.word();
+        if let Some(place) = NAMES.iter().position(|known| name == Some(known))
+            && fields[place].replace(value).is_some()
+        {
+            return Err(format!("expected :{} only once", NAMES[place]));
+        }
+    }
+
+    let [process, kind, function, value, key, time] = fields;
+    Ok(Entry {
+        line,
+        process: process.as_ref().and_then(Value::word).ok_or("expected a :process")?,
+        kind: kind.as_ref().and_then(Value::word).ok_or("expected a :type")?,
+        // Elle needs no :f.
+        function: function.as_ref().and_then(Value::word).unwrap_or("txn"),
+        value: value.unwrap_or(Value::Nil),
+        key,
+        nanos: time.and_then(|time| time.word()?.parse().ok()),
+    })
+}
+
+fn read_log<'a>(text: &'a str, take: Take<'_, 'a>) -> Result<usize, ReadError> {
+    let mut others = 0;
+    let mut has_logged_entries = false;
+    for (line, text) in (1..).zip(text.lines().map(str::trim)).filter(|(_, text)| !text.is_empty()) {
+        let has_fields = text.contains(":type") || text.contains("\"type\"");
+        let is_map = text.starts_with('{') && text.ends_with('}') && text.contains(":process");
+
+        if let Some(entry) = entry_of_line(text, line)? {
+            has_logged_entries = true;
+            take(entry)?;
+        } else if is_map || (has_fields && text.contains("process") && !has_logged_entries) {
+            // Parts of maps after logged entries are no operations: Jepsen's analysis quotes them there.
+            read_maps(Parser::new(text, line), take)?;
+        } else {
+            others += 1;
+        }
+    }
+    Ok(others)
+}
+
+/// Reads `PROCESS :TYPE :F VALUE`, with any text around it.
+fn entry_of_line(text: &str, line: usize) -> Result<Option<Entry<'_>>, ReadError> {
+    let mut rest = text;
+    while !rest.is_empty() && !rest.starts_with([';', '{']) {
+        let (process, after_process) = first_word(rest);
+        let (kind, after_kind) = first_word(after_process);
+        let (function, value) = first_word(after_kind);
+        rest = after_process;
+
+        // Two of the three are enough, so that a damaged entry is refused and not taken for other text.
+        let signs = [
+            process.parse::<u64>().is_ok(),
+            [":invoke", ":ok", ":fail", ":info"].contains(&kind),
+            [":read", ":write", ":cas", ":txn"].contains(&function) && kind != ":f",
+        ];
+        if signs.into_iter().filter(|sign| *sign).count() < 2 {
+            continue;
+        }
+
+        let [process, kind, function] = [process, kind, function].map(|word| word.trim_start_matches(':'));
+        let has_value = matches!(kind, "invoke" | "ok") && !value.is_empty();
+        let value = if has_value { Parser::new(value, line).value()? } else { Value::Nil };
+        return Ok(Some(Entry { line, process, kind, function, value, key: None, nanos: None }));
+    }
+    Ok(None)
+}
+
+fn first_word(text: &str) -> (&str, &str) {
+    let is_blank = |letter: char| letter.is_whitespace() || letter == ',';
+    text.split_once(is_blank).map_or((text, ""), |(word, rest)| (word, rest.trim_start_matches(is_blank)))
+}

@@ -1,0 +1,266 @@
+//! Histories as Jepsen writes them, so that the checkers can judge other stores.
+//!
+//! A history is a series of maps such as `{:process 0, :type :ok, :f :read, :value 3}`, in EDN or JSON, bare or within
+//! a list. A log has lines such as `0 :invoke :read nil`, among other text. The order of the file is that of real time.
+//!
+//! | Model | Operations |
+//! |---|---|
+//! | a register | `:read`, `:write` and `:cas [old new]`; it holds `nil` at first |
+//! | independent registers | the same, with `[key value]` for each value |
+//! | lists | `:txn [[:append key element] [:r key list]]` |
+//!
+//! A call without an end counts as `:info`. An operation that can't be read is an error, and is never skipped.
+
+mod entries;
+mod syntax;
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    fmt,
+};
+
+use self::{entries::Entry, syntax::Value};
+use super::{
+    End, Moment, Name, ReadError,
+    transactions::{Element, Step, Transaction},
+};
+
+/// A history of Jepsen.
+#[derive(Debug, Default)]
+pub struct Jepsen {
+    /// The operations of each register. The only register of a history has no key.
+    pub registers: BTreeMap<Option<String>, Vec<RegisterOperation>>,
+    /// The transactions on lists.
+    pub transactions: Vec<Transaction>,
+    /// The number of entries and lines that are no operations of clients, such as those of the nemesis.
+    pub remarks: usize,
+}
+
+/// An operation on a register.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RegisterOperation {
+    /// The place of its call among all calls and ends, from 1.
+    pub event: usize,
+    /// The lines of its call and its end, for people.
+    pub lines: [usize; 2],
+    /// The process that called.
+    pub process: String,
+    /// The request, with the value that was found if it is an `:ok` read.
+    pub call: RegisterCall,
+    /// The place and kind of its end; `None` if it has none.
+    pub end: Option<(usize, End)>,
+}
+
+/// A request to the register. Values are as in the text; `None` is `nil`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RegisterCall {
+    /// Read it. The value that was found counts only with [`End::Ok`].
+    Read(Option<String>),
+    /// Write it.
+    Write(Option<String>),
+    /// Write the second value if the register holds the first.
+    Cas(Option<String>, Option<String>),
+}
+
+impl fmt::Display for RegisterOperation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let word = |value: &Option<String>| value.clone().unwrap_or_else(|| "nil".into());
+        let (asked, found) = match &self.call {
+            RegisterCall::Read(found) => ("read".to_owned(), Some(word(found))),
+            RegisterCall::Write(value) => (format!("write {}", word(value)), None),
+            RegisterCall::Cas(old, new) => (format!("cas [{} {}]", word(old), word(new)), None),
+        };
+        let [call_line, line] = self.lines;
+        let end = match self.end {
+            None => "no end".into(),
+            Some((_, End::Fail)) => format!("fail at line {line}"),
+            Some((_, End::Info)) => format!("info at line {line}"),
+            Some((_, End::Ok)) => {
+                format!("ok{} at line {line}", found.map(|found| format!(" {found}")).unwrap_or_default())
+            }
+        };
+        write!(f, "line {call_line}: process {} {asked} -> {end}", self.process)
+    }
+}
+
+/// Reads a history.
+///
+/// # Errors
+/// The first line that is malformed or fits no model; an end without a call; a text without any operation.
+pub fn read(text: &str) -> Result<Jepsen, ReadError> {
+    let mut pairing = Pairing::default();
+    let other_lines = entries::for_each(text, &mut |entry| {
+        pairing.take(&entry).map_err(|what| ReadError { line: entry.line, what })
+    })?;
+
+    let mut history = pairing.history;
+    history.remarks += other_lines;
+    if history.registers.is_empty() && history.transactions.is_empty() {
+        let what = "expected lines such as `0 :invoke :read nil`, or maps with :process and :type, found none";
+        return Err(ReadError { line: 0, what: what.into() });
+    }
+    Ok(history)
+}
+
+/// Joins each call with its end.
+#[derive(Default)]
+struct Pairing<'a> {
+    history: Jepsen,
+    /// The function and place of the open call of each process.
+    open: HashMap<&'a str, (&'a str, Place)>,
+    /// A number for each process.
+    clients: HashMap<&'a str, u64>,
+    /// Each key of a list once.
+    keys: HashMap<String, Name>,
+    events: usize,
+    first_nanos: Option<u64>,
+}
+
+enum Place {
+    Register(Option<String>, usize),
+    Transaction(usize),
+}
+
+impl<'a> Pairing<'a> {
+    fn take(&mut self, entry: &Entry<'a>) -> Result<(), String> {
+        // Any process may log remarks of its own between its calls.
+        let is_known = matches!(entry.function, "read" | "write" | "cas" | "txn");
+        let is_remark = entry.kind == "info" && !is_known && !self.open.contains_key(entry.process);
+        if is_remark || entry.process == "nemesis" {
+            self.history.remarks += 1;
+            return Ok(());
+        }
+
+        self.events += 1;
+        match entry.kind {
+            "invoke" => self.invoke(entry),
+            "ok" => self.complete(entry, End::Ok),
+            "fail" => self.complete(entry, End::Fail),
+            "info" => self.complete(entry, End::Info),
+            other => Err(format!("expected :invoke, :ok, :fail or :info, found {other:?}")),
+        }
+    }
+
+    fn invoke(&mut self, entry: &Entry<'a>) -> Result<(), String> {
+        let place = if entry.function == "txn" { self.add_transaction(entry)? } else { self.add_operation(entry)? };
+        match self.open.insert(entry.process, (entry.function, place)) {
+            None => Ok(()),
+            Some(_) => Err("expected an end: the process has a call open".into()),
+        }
+    }
+
+    fn add_transaction(&mut self, entry: &Entry<'a>) -> Result<Place, String> {
+        let place = self.history.transactions.len();
+        let new_client = self.clients.len() as u64;
+        let transaction = Transaction {
+            id: place as u64,
+            line: Some(entry.line),
+            client: *self.clients.entry(entry.process).or_insert(new_client),
+            invoked: self.moment(entry),
+            completed: None,
+            steps: self.steps(&entry.value)?,
+        };
+        self.history.transactions.push(transaction);
+        Ok(Place::Transaction(place))
+    }
+
+    fn add_operation(&mut self, entry: &Entry<'_>) -> Result<Place, String> {
+        let (key, call) = register_call(entry)?;
+        if self.history.registers.keys().next().is_some_and(|other| other.is_some() != key.is_some()) {
+            return Err("expected [key value] in all operations or in none".into());
+        }
+
+        let operations = self.history.registers.entry(key.clone()).or_default();
+        let process = entry.process.to_owned();
+        operations.push(RegisterOperation { event: self.events, lines: [entry.line; 2], process, call, end: None });
+        Ok(Place::Register(key, operations.len() - 1))
+    }
+
+    fn complete(&mut self, entry: &Entry<'_>, end: End) -> Result<(), String> {
+        let (function, place) = self.open.remove(entry.process).ok_or("expected a call before its end")?;
+        if function != entry.function {
+            return Err(format!("expected the end of :{function}, which the process has called"));
+        }
+
+        match place {
+            Place::Transaction(place) => {
+                self.history.transactions[place].completed = Some((self.moment(entry), end));
+                if end == End::Ok {
+                    let steps = self.steps(&entry.value)?;
+                    self.history.transactions[place].fill(steps)?;
+                }
+            }
+            Place::Register(key, place) => {
+                let operation = &mut self.history.registers.get_mut(&key).expect("its call added the key")[place];
+                operation.end = Some((self.events, end));
+                operation.lines[1] = entry.line;
+
+                // The answer to a write need not repeat the value.
+                if end == End::Ok && (function == "read" || entry.value != Value::Nil) {
+                    let (answered_key, answered) = register_call(entry)?;
+                    if answered_key != key {
+                        return Err("expected the answer to have the key of its call".into());
+                    }
+                    if function != "read" && answered != operation.call {
+                        return Err("expected the answer to have the value of its call".into());
+                    }
+                    operation.call = answered;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn moment(&mut self, entry: &Entry<'_>) -> Moment {
+        let nanos = entry.nanos.map_or(0, |nanos| nanos.saturating_sub(*self.first_nanos.get_or_insert(nanos)));
+        Moment { event: self.events as u64, micros: nanos / 1_000 }
+    }
+
+    fn steps(&mut self, value: &Value<'_>) -> Result<Vec<Step>, &'static str> {
+        const EXPECTED: &str = "expected a transaction such as [[:append 1 2] [:r 1 [2]]], or the :f of a register";
+        let Value::List(steps) = value else { return Err(EXPECTED) };
+        steps.iter().map(|step| self.step(step).ok_or(EXPECTED)).collect()
+    }
+
+    fn step(&mut self, value: &Value<'_>) -> Option<Step> {
+        let Value::List(parts) = value else { return None };
+        let [function, key, value] = parts.as_slice() else { return None };
+        let key = self.keys.entry(key.to_string()).or_insert_with_key(|key| Name::foreign(key)).clone();
+        match (function.word()?, value) {
+            ("append", _) => Some(Step::Append(key, element(value))),
+            ("r", Value::Nil) => Some(Step::Read(key, Vec::new())),
+            ("r", Value::List(list)) => Some(Step::Read(key, list.iter().map(element).collect())),
+            _ => None,
+        }
+    }
+}
+
+fn element(value: &Value<'_>) -> Element {
+    // Most of a history is such numbers, so they skip the allocation of a text.
+    if let Value::Atom(atom) = value
+        && let Ok(number) = atom.parse()
+    {
+        return Element::Number(number);
+    }
+    value.to_string().as_str().into()
+}
+
+/// The key, if there is one, and the request.
+fn register_call(entry: &Entry<'_>) -> Result<(Option<String>, RegisterCall), String> {
+    let (key, value) = match (&entry.key, entry.value.pair()) {
+        (_, Some([key, value])) if entry.function != "cas" || value.pair().is_some() => (Some(key), value),
+        (key, _) => (key.as_ref(), &entry.value),
+    };
+
+    let text = |value: &Value<'_>| (*value != Value::Nil).then(|| value.to_string());
+    let call = match entry.function {
+        "read" => RegisterCall::Read(text(value).filter(|_| entry.kind == "ok")),
+        "write" => RegisterCall::Write(text(value)),
+        "cas" => value.pair().map(|[old, new]| RegisterCall::Cas(text(old), text(new))).ok_or("expected [old new]")?,
+        other => return Err(format!("expected :read, :write, :cas or :txn, found {other:?}")),
+    };
+    Ok((key.map(ToString::to_string), call))
+}
+
+#[cfg(test)]
+mod tests;
