@@ -19,8 +19,8 @@ const LONG_BYTES: usize = 700;
 /// A client with its own number, which makes one call at a time.
 #[derive(Debug)]
 pub struct Caller {
-    client: Client,
-    recorder: Recorder,
+    pub(super) client: Client,
+    pub(super) recorder: Recorder,
     number: u64,
     values: u64,
     /// Deadline of each call.

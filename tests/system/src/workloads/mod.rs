@@ -8,8 +8,9 @@
 //! | `mix` | puts, deletes, puts of absent keys, previous entries |
 //! | `sessions` | writes with so little time that many end unanswered while the client still sends them; then the same key again |
 //! | `async` | writes that are acknowledged early, some with `wait_durable` at once, some later, some never |
+//! | `transactions` | append to [`lists`] in several shards, and read them by transactions and snapshots |
 //!
-//! All of them also read: most reads are linearizable, the others stale or bounded. Every call is recorded, and no two
+//! The first six also read: most reads are linearizable, the others stale or bounded. Every call is recorded, and no two
 //! puts of a run write the same value. A task has one call open at a time, so only calls of different tasks overlap.
 //!
 //! *Caveat*: the keys are few and busy, since wrong orders are most likely there. These workloads do not test a store
@@ -18,6 +19,7 @@
 mod caller;
 pub mod data;
 pub mod drill;
+mod lists;
 pub mod own_reads;
 mod tasks;
 
@@ -26,7 +28,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -36,7 +38,7 @@ use tokio::task::JoinHandle;
 
 pub use caller::{Caller, Change, Told};
 
-use kv_judge::history::{Consistency, recorder::Recorder};
+use kv_judge::history::{Consistency, Name, recorder::Recorder, transactions::Step};
 
 /// How often a final read is tried. The cluster is whole then, so a read that fails this often is an error of the
 /// store.
@@ -60,10 +62,12 @@ pub enum Workload {
     Sessions,
     /// Asynchronous writes.
     Async,
+    /// Transactions and snapshots over several shards.
+    Transactions,
 }
 
 impl Workload {
-    /// All of them.
+    /// All on single keys, which every release serves.
     pub const ALL: [Self; 6] = [Self::Register, Self::Append, Self::Counter, Self::Mix, Self::Sessions, Self::Async];
 
     /// Its name.
@@ -76,13 +80,28 @@ impl Workload {
             Self::Mix => "mix",
             Self::Sessions => "sessions",
             Self::Async => "async",
+            Self::Transactions => "transactions",
         }
     }
 
-    /// The one of this name.
-    #[must_use]
-    pub fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|workload| workload.name() == name)
+    /// Those of these names, joined by commas. `all` and `mixed` stand for [`Self::ALL`].
+    ///
+    /// # Errors
+    /// If a name is unknown.
+    pub fn named(names: &str) -> Result<Vec<Self>, String> {
+        let known = || Self::ALL.into_iter().chain([Self::Transactions]);
+        let mut workloads = Vec::new();
+        for name in names.split(',').map(str::trim) {
+            match known().find(|workload| workload.name() == name) {
+                Some(workload) => workloads.push(workload),
+                None if ["all", "mixed"].contains(&name) => workloads.extend(Self::ALL),
+                None => {
+                    let names: Vec<_> = known().map(Self::name).collect();
+                    return Err(format!("there is no workload {name}: take mixed, {}", names.join(", ")));
+                }
+            }
+        }
+        Ok(workloads)
     }
 }
 
@@ -129,6 +148,10 @@ struct Common {
     stops: AtomicBool,
     /// All keys that were written.
     keys: Mutex<BTreeSet<String>>,
+    /// The next element for a list of `transactions`.
+    elements: AtomicI64,
+    /// The number of snapshots that `transactions` has read.
+    snapshots: AtomicU64,
 }
 
 impl Load {
@@ -140,6 +163,8 @@ impl Load {
             recorder: recorder.clone(),
             stops: AtomicBool::new(false),
             keys: Mutex::default(),
+            elements: AtomicI64::new(1),
+            snapshots: AtomicU64::new(0),
         });
         let tasks = clients.iter().cycle().take(shape.tasks).zip(shape.workloads.iter().cycle()).zip(0..);
         let tasks = tasks.map(|((client, workload), number)| {
@@ -166,9 +191,20 @@ impl Load {
         self.common.written(key);
     }
 
-    /// All keys that were written so far.
+    /// The number of snapshots that were read, if a workload takes any.
+    #[must_use]
+    pub fn snapshots(&self) -> Option<u64> {
+        let takes_any = self.common.shape.workloads.contains(&Workload::Transactions);
+        takes_any.then(|| self.common.snapshots.load(Ordering::Relaxed))
+    }
+
+    /// The keys that puts and deletes have written so far. Only these may be read by a recorded get.
     #[must_use]
     pub fn keys(&self) -> Vec<String> {
+        self.all_keys().into_iter().filter(|key| !key.starts_with(lists::PREFIX)).collect()
+    }
+
+    fn all_keys(&self) -> Vec<String> {
         self.common.keys.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
 
@@ -180,7 +216,7 @@ impl Load {
         self.recorder.final_reads();
         let number = self.common.shape.tasks as u64;
         let caller = Caller::new(client, self.recorder.clone(), number, self.deadline.max(Duration::from_secs(5)));
-        let keys = self.keys();
+        let keys = self.all_keys();
         let mut unread = Vec::new();
         for key in &keys {
             if unread.len() >= UNREAD_MAX {
@@ -188,7 +224,7 @@ impl Load {
                 continue;
             }
             let mut attempts = 0;
-            while caller.get(key, Consistency::Linearizable).await.is_none() {
+            while !read_finally(&caller, key).await {
                 attempts += 1;
                 if attempts == FINAL_READ_ATTEMPTS {
                     unread.push(key.clone());
@@ -198,6 +234,14 @@ impl Load {
         }
         (keys.len(), unread)
     }
+}
+
+/// Reads a key in the form that its checker knows, and returns whether that succeeded.
+async fn read_finally(caller: &Caller, key: &str) -> bool {
+    if key.starts_with(lists::PREFIX) {
+        return caller.transact(lists::Method::Get, &[Step::Read(Name::whole(key), Vec::new())]).await;
+    }
+    caller.get(key, Consistency::Linearizable).await.is_some()
 }
 
 impl Common {

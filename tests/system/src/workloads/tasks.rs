@@ -10,7 +10,7 @@ use kv_core::{command::Condition, types::Revision};
 use kv_judge::history::{Consistency, Mode};
 use tokio::time::sleep;
 
-use super::{Caller, Change, Common, Told, Workload};
+use super::{Caller, Change, Common, Told, Workload, lists};
 
 /// Maximum number of elements in a list, since each append writes all of them.
 const LIST_ELEMENTS_MAX: usize = 60;
@@ -35,6 +35,7 @@ pub(super) async fn run(common: Arc<Common>, workload: Workload, caller: Caller)
             Workload::Mix => task.mix().await,
             Workload::Sessions => task.hasty().await,
             Workload::Async => task.early().await,
+            Workload::Transactions => lists::transact(&task.common, &task.caller, &mut task.random).await,
         }
         task.pause().await;
     }

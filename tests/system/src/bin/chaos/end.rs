@@ -12,8 +12,8 @@ use std::{
 use futures_util::future::join_all;
 use kv_client::ClientBuilder;
 use kv_judge::{
-    checkers::{self, Status},
-    history::{Answer, Name, Operation, index::Index, run::Run},
+    checkers::{self, Status, text},
+    history::{Answer, End, Name, index::Index, run::Run, transactions::Step},
     report,
 };
 use kv_tests::workloads::Workload;
@@ -70,6 +70,9 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     let load = world.load.borrow_mut().take();
     if let Some(mut load) = load {
         load.stop().await?;
+        if let Some(count) = load.snapshots() {
+            println!("snapshots   {count} among the transactions");
+        }
         // A new client, so that the result does not depend on what the others have cached.
         let client = builder.connect().await.unwrap_or_else(|error| {
             world.violated(format!("no client could connect in the end: {error}"));
@@ -170,16 +173,27 @@ pub(crate) fn judge(
         *answers.entry(name).or_default() += 1;
     }
 
+    for transaction in &run.transactions {
+        let name = match transaction.end() {
+            End::Ok => "transaction/committed",
+            End::Fail => "transaction/NotApplied",
+            End::Info => "transaction/Unknown",
+        };
+        *answers.entry(name.to_owned()).or_default() += 1;
+    }
+
     if run.final_reads_from().is_none() {
         return Err("the run has no final reads".to_owned());
     }
-    let silent = workloads.iter().filter(|workload| !is_heard(**workload, run.history.operations())).copied().collect();
+    let silent = workloads.iter().filter(|workload| !is_heard(**workload, &run)).copied().collect();
 
     // This program knows the shard of each key, so that the promises about a shard are judged over all of its keys.
     let index = Index::with_shards(&run.history, |key| arcs.shard_of(key.as_str()));
     let judged = checkers::judge_by(&run, &index);
-    let mut violations: Vec<_> =
-        judged.violations().map(|(promise, violated)| format!("{}: {}", promise.words(), violated.why)).collect();
+    let mut violations: Vec<_> = judged
+        .violations()
+        .map(|(promise, violated)| format!("{}\n{}", promise.words(), text::violation(violated)))
+        .collect();
     // An undecided promise has not passed.
     violations.extend(judged.findings.iter().filter_map(|finding| match &finding.status {
         Status::Undecided(why) => Some(format!("undecided: {}: {why}", finding.promise.words())),
@@ -191,13 +205,24 @@ pub(crate) fn judge(
     let command = format!("check {}", path.display());
     fs::write(&page, report::html(&run, &judged, &command)).map_err(|error| format!("{}: {error}", page.display()))?;
     let waits = Waits::of(run.history.operations());
-    Ok(Judged { operations: run.history.operations().len(), answers, waits, violations, silent })
+    Ok(Judged {
+        operations: run.history.operations().len() + run.transactions.len(),
+        answers,
+        waits,
+        violations,
+        silent,
+    })
 }
 
 /// Whether any write of a workload was acknowledged.
-fn is_heard(workload: Workload, operations: &[Operation]) -> bool {
+fn is_heard(workload: Workload, run: &Run) -> bool {
+    if workload == Workload::Transactions {
+        let committed = run.transactions.iter().filter(|transaction| transaction.end() == End::Ok);
+        return committed.flat_map(|transaction| &transaction.steps).any(|step| matches!(step, Step::Append(..)));
+    }
+
     let is_own = |key: &Name| key.as_str().split('/').next() == Some(workload.name());
-    operations.iter().any(|operation| {
+    run.history.operations().iter().any(|operation| {
         operation.call.key().is_some_and(is_own)
             && matches!(operation.answer(), Some(Answer::Written { .. } | Answer::Accepted { .. }))
     })

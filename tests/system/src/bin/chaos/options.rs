@@ -40,7 +40,8 @@ pub(crate) struct Options {
     /// Number of shards at the founding.
     #[arg(long, default_value_t = 12)]
     pub(crate) shards: u32,
-    /// The workloads of the clients, joined by commas: register, append, counter, mix, sessions, async; or `all`.
+    /// The workloads of the clients, joined by commas: register, append, counter, mix, sessions, async, or `all` for
+    /// these six; and transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, default_value = "all")]
     pub(crate) workload: String,
     /// Also run four workloads with judges of their own: transfers and counters, watches with a final scan, locks with
@@ -175,11 +176,7 @@ impl Options {
 
     /// The workloads of the clients.
     pub(crate) fn workloads(&self) -> Result<Vec<Workload>, String> {
-        let named = |name: &str| Workload::named(name.trim()).ok_or_else(|| format!("there is no workload {name}"));
-        let workloads: Vec<_> = match self.workload.as_str() {
-            "all" => Workload::ALL.to_vec(),
-            names => names.split(',').map(named).collect::<Result<_, _>>()?,
-        };
+        let workloads = Workload::named(&self.workload)?;
         if self.tasks < workloads.len() {
             return Err(format!("{} workloads need as many tasks, not {}", workloads.len(), self.tasks));
         }

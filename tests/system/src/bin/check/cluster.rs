@@ -40,13 +40,7 @@ const LOOK_PAUSE: Duration = Duration::from_millis(250);
 
 /// Runs a load and records it into the file. Returns the findings of the workloads of `--data`.
 pub(crate) fn record(arguments: &Arguments) -> Result<Vec<Finding>, String> {
-    let workloads = match arguments.workload.as_str() {
-        "mixed" => Workload::ALL.to_vec(),
-        name => vec![Workload::named(name).ok_or_else(|| {
-            let names: Vec<_> = Workload::ALL.iter().map(|workload| workload.name()).collect();
-            format!("there is no workload {name}: take mixed, {}", names.join(", "))
-        })?],
-    };
+    let workloads = Workload::named(&arguments.workload)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|fault| format!("no runtime: {fault}"))?;
     let deadline = DEADLINE;
