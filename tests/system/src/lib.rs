@@ -1,6 +1,9 @@
-//! What the programs `check`, `chaos` and `attack` and the tests on real clusters share. `tests/README.md` is the guide.
+//! The program `kv-test`, and what it shares with `attack` and the tests on real clusters. `tests/README.md` is the guide.
 
+mod chaos;
+mod check;
 pub mod harness;
+pub mod program;
 pub mod workloads;
 
 /// Runs the program of the README.

@@ -7,7 +7,7 @@ use std::{
 };
 
 /// The server's program. It is the given one; or cargo builds it now, if cargo runs this program; or it is in this
-/// program's directory.
+/// program's directory, or on the `PATH`.
 ///
 /// # Errors
 /// If there is none, or it can't be built.
@@ -17,14 +17,22 @@ pub fn find_server(given: Option<PathBuf>) -> Result<PathBuf, String> {
     }
     let own = env::current_exe().map_err(|error| error.to_string())?;
     let directory = own.parent().ok_or("this program is in no directory")?;
-    if let Some(cargo) = env::var_os("CARGO") {
+
+    // An installed program also has this variable, if the tests of an application run it.
+    if let Some(cargo) = env::var_os("CARGO")
+        && directory.join(".cargo-lock").exists()
+    {
         build(Path::new(&cargo), directory)?;
     }
-    let server = directory.join("kv-server");
-    match server.is_file() {
-        true => Ok(server),
-        false => Err(format!("there is no {}; build it, or name one with --server", server.display())),
-    }
+
+    let path = env::var_os("PATH").unwrap_or_default();
+    let places = [directory.to_owned()].into_iter().chain(env::split_paths(&path));
+    places.map(|place| place.join("kv-server")).find(|server| server.is_file()).ok_or_else(|| {
+        format!(
+            "there is no kv-server in {} or on the PATH; install it, or name one with --server",
+            directory.display()
+        )
+    })
 }
 
 /// Builds the server into the directory of this program, so that the tests never run an old one.

@@ -4,7 +4,7 @@
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
-use crate::{
+use crate::chaos::{
     machines::tools::{aside, run},
     world::World,
 };

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 
-use crate::{
+use crate::chaos::{
     machines::{disks::Disk, tools::aside},
     world::{Taken, World},
 };

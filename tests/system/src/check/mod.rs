@@ -1,7 +1,7 @@
 //! `check` judges saved histories: it says whether the store's promises allow the answers that clients had.
 //!
 //! `check FILE --cluster ADDRESSES` makes the history first, on a running cluster. With `--data` the workloads of
-//! [`kv_tests::workloads::data`] run too. Their findings count for the exit status, but are not in the file.
+//! [`crate::workloads::data`] run too. Their findings count for the exit status, but are not in the file.
 //!
 //! `check FILE` reads a run as JSON lines (`tests/judge/src/history/json/mod.rs` describes the format, which other programs may
 //! write too), a history as the simulator prints it, or a history as Jepsen writes it, and prints a verdict. A
@@ -21,23 +21,22 @@ use std::{
     time::Instant,
 };
 
-use clap::Parser;
 use input::Input;
 use kv_judge::{
     checkers::{self, Verdict, generate, register, text},
     history::{Name, edn, jepsen::Jepsen, run::Run},
     report,
 };
-use kv_tests::workloads::data::Finding;
+
+use crate::workloads::data::Finding;
 
 /// Judges a saved history by the store's promises.
 ///
 /// Reads JSON lines as `chaos` writes them, histories of the simulator, and Jepsen's histories of registers or
 /// list appends, as EDN, JSON or a log.
 /// Exit status: 0 all promises held, 1 one was broken, 2 can't be decided (no pass), 3 nothing could be judged.
-#[derive(Debug, Parser)]
-#[command(name = "check", version)]
-struct Arguments {
+#[derive(Debug, clap::Args)]
+pub(crate) struct Arguments {
     /// The history.
     file: PathBuf,
     /// Write a page with pictures to this file: a single HTML file.
@@ -86,16 +85,8 @@ struct Arguments {
     unknown: u64,
 }
 
-fn main() -> ExitCode {
-    let arguments = match Arguments::try_parse() {
-        Ok(arguments) => arguments,
-        Err(wrong) => {
-            let is_asked = !wrong.use_stderr();
-            let _ = wrong.print();
-            return ExitCode::from(if is_asked { 0 } else { 3 });
-        }
-    };
-    match run(&arguments) {
+pub(crate) fn main(arguments: &Arguments) -> ExitCode {
+    match run(arguments) {
         Ok(Verdict::Ok) => ExitCode::SUCCESS,
         Ok(Verdict::Violated) => ExitCode::from(1),
         Ok(Verdict::Undecided) => ExitCode::from(2),
@@ -139,7 +130,7 @@ fn judge_run(run: &Run, arguments: &Arguments) -> Result<Verdict, String> {
     let judged = checkers::judge(run);
     print(&text::report(run, &judged));
     if let Some(out) = &arguments.page {
-        let page = report::html(run, &judged, &format!("check {}", arguments.file.display()));
+        let page = report::html(run, &judged, &format!("kv-test check {}", arguments.file.display()));
         std::fs::write(out, page).map_err(|fault| format!("{}: {fault}", out.display()))?;
     }
     if let Some(out) = &arguments.edn {

@@ -16,7 +16,6 @@ use kv_judge::{
     history::{Answer, End, Name, index::Index, run::Run, transactions::Step},
     report,
 };
-use kv_tests::workloads::Workload;
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
     net::TcpStream,
@@ -24,8 +23,11 @@ use tokio::{
 };
 
 use crate::{
-    waits::{self, Waits},
-    world::{World, arcs::Arcs, changes, watch},
+    chaos::{
+        waits::{self, Waits},
+        world::{World, arcs::Arcs, changes, watch},
+    },
+    workloads::Workload,
 };
 
 /// The cluster must be whole this long after all faults are undone.
@@ -202,7 +204,7 @@ pub(crate) fn judge(
     violations.extend(patience.and_then(|time| waits::impatient(run.history.operations(), time)));
 
     let page = path.with_extension("html");
-    let command = format!("check {}", path.display());
+    let command = format!("kv-test check {}", path.display());
     fs::write(&page, report::html(&run, &judged, &command)).map_err(|error| format!("{}: {error}", page.display()))?;
     let waits = Waits::of(run.history.operations());
     Ok(Judged {

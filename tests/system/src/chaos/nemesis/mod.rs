@@ -22,7 +22,7 @@ use std::{fmt, time::Duration};
 
 use tokio::time::sleep;
 
-use crate::{
+use crate::chaos::{
     machines::tools::{self, Tool},
     world::World,
 };

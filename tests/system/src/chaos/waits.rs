@@ -7,7 +7,8 @@ use std::{fmt, time::Duration};
 
 use kv_core::error::ErrorKind;
 use kv_judge::history::{Answer, Operation};
-use kv_tests::workloads::Workload;
+
+use crate::workloads::Workload;
 
 /// A call that took this share of its deadline failed because of it.
 const DEADLINE_SHARE: f64 = 0.9;

@@ -7,7 +7,7 @@
 
 use std::time::Duration;
 
-use crate::world::World;
+use crate::chaos::world::World;
 
 /// Milliseconds that a partition holds.
 const HELD_MS: std::ops::Range<u64> = 1_000..10_000;

@@ -7,10 +7,9 @@ use std::time::{Duration, Instant};
 
 use kv_client::admin::Layout;
 use kv_core::level::Level;
-use kv_tests::harness::Tampered;
 
 use super::{process::busiest, sync::SYNCS};
-use crate::world::World;
+use crate::{chaos::world::World, harness::Tampered};
 
 /// Additional milliseconds of each sync. They are too few for the node to count as stalled.
 const DELAY_MS: std::ops::Range<u64> = 80..200;

@@ -5,7 +5,7 @@
 //! can't run. In the end all faults are undone, the cluster has to become whole, every key is read, and the history is
 //! judged.
 //!
-//! With `--data` the workloads of [`kv_tests::workloads::data`] run too. They have judges of their own, and their calls
+//! With `--data` the workloads of [`crate::workloads::data`] run too. They have judges of their own, and their calls
 //! are not in the history.
 //!
 //! A run leaves a directory, which is printed at the end. It holds `run.jsonl` (the history, with faults and leaders),
@@ -33,21 +33,19 @@ mod world;
 
 use std::process::ExitCode;
 
-use clap::Parser;
-use kv_tests::harness::find_server;
+use self::nemesis::Nemesis;
+pub(crate) use self::options::Options;
+use crate::harness::find_server;
 
-use self::{nemesis::Nemesis, options::Options};
-
-fn main() -> ExitCode {
-    let options = Options::parse();
+pub(crate) fn main(options: &Options) -> ExitCode {
     if options.list {
-        list(&options);
+        list(options);
         return ExitCode::SUCCESS;
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let ran = runtime.map_err(|error| error.to_string()).and_then(|runtime| {
         let server = find_server(options.server.clone())?;
-        let ran = runtime.block_on(run::run(&options, server));
+        let ran = runtime.block_on(run::run(options, server));
         // Commands that still run in the background are not awaited.
         runtime.shutdown_background();
         ran

@@ -15,25 +15,27 @@ use kv_judge::{
     },
     records::chaos::Line,
 };
-use kv_tests::workloads::{
-    Load, Shape, Workload,
-    data::{Chosen, DataLoad, Finding},
-};
 use tokio::{
     signal::unix::{SignalKind, signal},
     time::sleep,
 };
 
 use crate::{
-    campaign,
-    end::{self, Judged},
-    machines::{
-        cluster::{Cluster, Setup},
-        disks, namespaces, tools,
+    chaos::{
+        campaign,
+        end::{self, Judged},
+        machines::{
+            cluster::{Cluster, Setup},
+            disks, namespaces, tools,
+        },
+        nemesis::{self, Need, Nemesis},
+        options::Options,
+        world::{World, watch},
     },
-    nemesis::{self, Need, Nemesis},
-    options::Options,
-    world::{World, watch},
+    workloads::{
+        Load, Shape, Workload,
+        data::{Chosen, DataLoad, Finding},
+    },
 };
 
 /// The cluster must be whole this long after its start.

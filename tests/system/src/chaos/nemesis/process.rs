@@ -14,10 +14,12 @@ use std::{
 use futures_util::future::join_all;
 use kv_client::ClusterStatus;
 use kv_core::types::ShardId;
-use kv_tests::harness::usage::{cpu, stands_still};
 use tokio::time::sleep;
 
-use crate::world::World;
+use crate::{
+    chaos::world::World,
+    harness::usage::{cpu, stands_still},
+};
 
 /// How long the next kill of all nodes waits for the cluster to be whole.
 const WHOLE_WAIT: Duration = Duration::from_secs(15);

@@ -14,7 +14,7 @@ use kv_client::{
 };
 use kv_proto::v1;
 
-use crate::world::{
+use crate::chaos::world::{
     REPLICAS, Taken, World,
     changes::{self, Change},
 };

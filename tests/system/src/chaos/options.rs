@@ -2,22 +2,21 @@
 
 use std::path::PathBuf;
 
-use clap::Parser;
-use kv_tests::workloads::Workload;
-
 use crate::{
-    machines::{
-        namespaces::Namespaces,
-        tools::{self, Tool},
+    chaos::{
+        machines::{
+            namespaces::Namespaces,
+            tools::{self, Tool},
+        },
+        nemesis::{Need, Nemesis},
     },
-    nemesis::{Need, Nemesis},
+    workloads::Workload,
 };
 
 /// Runs a cluster of real processes under faults, and judges every answer that its clients got.
 ///
 /// Exit status: 0 nothing was violated, 1 something was, 2 the run could not be done.
-#[derive(Clone, Debug, Parser)]
-#[command(name = "chaos")]
+#[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     /// The nemeses, joined by commas; `all` for all that can run here, `none` for none.
     #[arg(long, default_value = "kill,pause,partition")]
@@ -75,8 +74,7 @@ pub(crate) struct Options {
     /// Average milliseconds between two faults of a nemesis: from half of it to twice as many.
     #[arg(long, default_value_t = 2_500)]
     pub(crate) every_ms: u64,
-    /// The kv-server to test. By default cargo builds it; if this program was not started by cargo, it takes the one in
-    /// its own directory.
+    /// The kv-server to test. By default the one beside this program, or else on the PATH. Under `cargo run` it is built.
     #[arg(long)]
     pub(crate) server: Option<PathBuf>,
     /// An older kv-server, which all nodes run until the nemesis `upgrade` exchanges it.

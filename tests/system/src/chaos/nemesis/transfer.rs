@@ -8,7 +8,7 @@ use kv_proto::v1::{TransferLeaderRequest, cluster_client::ClusterClient};
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
-use crate::world::World;
+use crate::chaos::world::World;
 
 /// Longest wait for one transfer.
 const TRANSFER_WAIT: Duration = Duration::from_secs(2);

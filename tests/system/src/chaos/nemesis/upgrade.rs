@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use kv_core::level::Level;
 
-use crate::world::{World, changes::Change};
+use crate::chaos::world::{World, changes::Change};
 
 /// A node that is told to end must have ended within this time.
 const END_WAIT: Duration = Duration::from_secs(30);

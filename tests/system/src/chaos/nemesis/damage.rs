@@ -16,11 +16,13 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use kv_tests::workloads::{Load, own_reads};
 
 use crate::{
-    machines::flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
-    world::{Alone, Taken, World},
+    chaos::{
+        machines::flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
+        world::{Alone, Taken, World},
+    },
+    workloads::{Load, own_reads},
 };
 
 /// How long a node may take to refuse its start.

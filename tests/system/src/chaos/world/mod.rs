@@ -19,21 +19,21 @@ use kv_judge::history::{
     recorder::Recorder,
     run::{RunEvent, What},
 };
-use kv_tests::{
+use tokio::time::sleep;
+
+use self::{arcs::Arcs, changes::Changes, failovers::Failovers};
+use crate::{
+    chaos::machines::{
+        cluster::Cluster,
+        links::Links,
+        namespaces::{Network, Rule},
+        tools::aside,
+    },
     harness::until,
     workloads::{
         Caller, Change, Load, Told,
         data::{DataLoad, Finding},
     },
-};
-use tokio::time::sleep;
-
-use self::{arcs::Arcs, changes::Changes, failovers::Failovers};
-use crate::machines::{
-    cluster::Cluster,
-    links::Links,
-    namespaces::{Network, Rule},
-    tools::aside,
 };
 
 /// Deadline of a write that tests when a shard takes writes again.

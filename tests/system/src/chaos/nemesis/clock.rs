@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::world::World;
+use crate::chaos::world::World;
 
 /// How often a node that was just started is checked for the library.
 const LOOKS: u32 = 50;

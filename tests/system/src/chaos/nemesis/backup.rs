@@ -5,9 +5,12 @@
 use std::time::Duration;
 
 use kv_client::backup::{Error, Store, StoreOptions};
-use kv_tests::{harness::LocalCluster, workloads::drill::Drill};
 
-use crate::world::{World, changes};
+use crate::{
+    chaos::world::{World, changes},
+    harness::LocalCluster,
+    workloads::drill::Drill,
+};
 
 /// Pause after a drill, since five more nodes take much of a small machine.
 const PAUSE: Duration = Duration::from_secs(10);

@@ -11,13 +11,15 @@ use kv_judge::history::{
     recorder::Recorder,
     run::{About, RunEvent, Settings, What},
 };
-use kv_tests::workloads::{
-    Load, Shape, Workload,
-    data::{Chosen, DataLoad, Finding},
-};
 use tokio::time::sleep;
 
-use crate::Arguments;
+use crate::{
+    check::Arguments,
+    workloads::{
+        Load, Shape, Workload,
+        data::{Chosen, DataLoad, Finding},
+    },
+};
 
 /// Number of clients, each with connections and a router of its own.
 const CLIENTS: usize = 4;
@@ -59,7 +61,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
     let nodes: Vec<_> = status.nodes.iter().map(|node| format!("n{}", node.node.0)).collect();
 
     let keys = keys(shape, secs);
-    crate::say(&format!("check: {} nodes, {shards} shards; clearing {} keys", nodes.len(), keys.len()));
+    crate::check::say(&format!("check: {} nodes, {shards} shards; clearing {} keys", nodes.len(), keys.len()));
     clear(&steady, &keys).await?;
 
     // Each node may have a clock of its own. Quartz clocks differ by less than this.
@@ -82,7 +84,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
     }
     let chosen = Chosen { data: arguments.data, topics: arguments.topics, ..Chosen::default() };
     let data = DataLoad::start(&clients, chosen, shape.seed).await?;
-    crate::say(&format!("check: {TASKS} tasks for {secs} s"));
+    crate::check::say(&format!("check: {TASKS} tasks for {secs} s"));
     let mut load = Load::start(&clients, &recorder, shape);
     tokio::select! {
         () = watch(&steady, &recorder) => {}
@@ -91,21 +93,21 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
 
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
-    crate::say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
+    crate::check::say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
     recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
 
     let mut findings = Vec::new();
     if let Some(mut data) = data {
-        crate::say("check: waiting for watchers to catch up and for keys to expire");
+        crate::check::say("check: waiting for watchers to catch up and for keys to expire");
         findings = data.finish().await?;
         if let Err(fault) = data.clear(&steady).await {
-            crate::say(&format!("check: {fault}"));
+            crate::check::say(&format!("check: {fault}"));
         }
     }
 
     // The history is complete. Keys that can't be deleted only take up disk space.
     if let Err(fault) = clear(&steady, &keys).await {
-        crate::say(&format!("check: {fault}; its keys stay"));
+        crate::check::say(&format!("check: {fault}; its keys stay"));
     }
     Ok(findings)
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use tokio::time::sleep;
 
-use crate::world::World;
+use crate::chaos::world::World;
 
 /// Milliseconds that links are slow.
 const SLOW_MS: std::ops::Range<u64> = 2_000..10_000;

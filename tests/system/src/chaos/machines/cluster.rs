@@ -10,14 +10,13 @@ use std::{
     process::Command,
 };
 
-use kv_tests::harness::{Addresses, LocalCluster, Tampered, last_lines};
-
 use super::{
     disks::Disk,
     links::Links,
     namespaces::{Namespaces, Network},
     tools::Tool,
 };
+use crate::harness::{Addresses, LocalCluster, Tampered, last_lines};
 
 /// Ports inside a namespace, where nobody else listens.
 const CLIENT_PORT: u16 = 7101;

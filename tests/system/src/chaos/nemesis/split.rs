@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use crate::world::{
+use crate::chaos::world::{
     World,
     changes::{self, Change},
 };

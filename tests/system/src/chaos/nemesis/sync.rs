@@ -5,10 +5,9 @@
 
 use std::time::{Duration, Instant};
 
-use kv_tests::harness::Tampered;
 use tokio::time::sleep;
 
-use crate::world::World;
+use crate::{chaos::world::World, harness::Tampered};
 
 /// The system calls that sync.
 pub(super) const SYNCS: &str = "fdatasync,fsync";

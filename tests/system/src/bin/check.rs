@@ -1,0 +1,5 @@
+//! `kv-test check` under its released name.
+
+fn main() -> std::process::ExitCode {
+    kv_tests::program::main(Some("check"))
+}
