@@ -182,7 +182,8 @@ pub(super) fn detail(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId,
         let report = told.answer.as_ref().map_err(Clone::clone).map(|NodeAnswer { status, .. }| {
             let commit = Some(status.commit.clone()).filter(|commit| !commit.is_empty());
             let host_members = (status.host_members > 0).then_some(status.host_members as usize);
-            details.insert(node.node, NodeDetail { commit, caught_up: status.caught_up, host_members });
+            let snapshots = status.snapshots.map(|count| count as usize);
+            details.insert(node.node, NodeDetail { commit, caught_up: status.caught_up, host_members, snapshots });
             replicas.extend(status.shards.iter().map(|shard| ((ShardId(shard.shard), node.node), shard)));
             report(status)
         });

@@ -40,6 +40,8 @@ pub struct NodeDetail {
     pub caught_up: Option<bool>,
     /// The members that its process runs, with those that have not joined yet; `None` if it does not report this.
     pub host_members: Option<usize>,
+    /// The open snapshots that end if it stops; `None` if it does not report this. Those of one moment may count as one.
+    pub snapshots: Option<usize>,
 }
 
 /// The state of a node.

@@ -10,7 +10,7 @@ use std::{
 
 use nix::sys::signal::Signal;
 
-use crate::cli_data::{Cluster, Running, until, words};
+use crate::cli_data::{Cluster, Running, json, until, words};
 
 /// A node with more bytes than a scan reads ahead.
 fn filled() -> Cluster {
@@ -87,4 +87,21 @@ fn an_export_that_loses_its_snapshot_cannot_pass_for_complete() {
     cluster.run(&words("import -"), last_line.as_bytes()).fails(2, "incomplete; export again");
     let piped = [r#"{"key":"a","value":"1"}"#, last_line].join("\n");
     cluster.run(&words("import -"), piped.as_bytes()).fails(2, "Keys of earlier lines are written.");
+}
+
+#[test]
+#[ignore = "slow"]
+fn the_check_before_a_stop_names_an_export_and_the_export_names_the_stop() {
+    let mut cluster = filled();
+    assert!(!cluster.kv("node can-stop 1").err.contains("snapshot"));
+
+    let (export, out) = stalled_export(&cluster);
+    until(|| cluster.kv("node can-stop 1").err.contains("stopping node 1 ends 1 open snapshot; an export"));
+    assert_eq!(json(&cluster.kv("node can-stop 1 -o json").out)["ends_snapshots"], 1);
+
+    cluster.nodes.kill(1).unwrap();
+    read_to_string(out).unwrap();
+    let (_, err) = export.end();
+    assert!(err.contains("A snapshot ends when one of its nodes stops"), "{err}");
+    assert!(!err.contains("--endpoints"), "{err}");
 }

@@ -126,6 +126,10 @@ fn advice(error: &Error) -> &'static str {
     }
 
     match error.kind() {
+        ErrorKind::Unavailable | ErrorKind::Timeout if error.message().contains("which keeps the snapshot") => {
+            "A snapshot ends when one of its nodes stops. Run the command again; `kv status` shows which nodes answer. If \
+             that node is only slow, allow more time with --timeout."
+        }
         ErrorKind::Unavailable => {
             "Check that the nodes run and that --endpoints (or KV_ENDPOINTS) names them; `kv status` shows which answer. If \
              they are slow to answer, allow more time with --timeout."

@@ -79,7 +79,8 @@ pub(crate) async fn upgrade(common: &Common, command: UpgradeCommand, output: &O
     report(sentence, true, output)
 }
 
-/// Succeeds once every shard can do without the node.
+/// Succeeds once every shard can do without the node. Snapshots only get a warning, or any reader could hold up a
+/// restart for hours.
 pub(super) async fn can_stop(client: &Client, named: &Named, wait: Duration, output: &Output) -> Result<(), Exit> {
     let began = Instant::now();
     loop {
@@ -93,9 +94,22 @@ pub(super) async fn can_stop(client: &Client, named: &Named, wait: Duration, out
             tokio::time::sleep(LOOK_EVERY).await;
             continue;
         }
+
+        // The members of a host stop together, and mostly keep parts of the same snapshots.
+        let stopping = detail.layout.members_of(detail.layout.host_of(node));
+        let snapshots = stopping.iter().filter_map(|member| detail.nodes.get(member)?.snapshots).max();
+        if let Some(count @ 1..) = snapshots {
+            let noun = if count == 1 { "snapshot" } else { "snapshots" };
+            eprintln!(
+                "kv: stopping node {node} ends {count} open {noun}; an export or scan that reads one fails, and must start again"
+            );
+        }
+
         let ids: Vec<_> = needing.iter().map(|shard| shard.0).collect();
         match output.format {
-            Format::Json => output.line(json!({ "node": node.0, "can_stop": ids.is_empty(), "needed_by": ids }))?,
+            Format::Json => output.line(
+                json!({ "node": node.0, "can_stop": ids.is_empty(), "needed_by": ids, "ends_snapshots": snapshots }),
+            )?,
             _ if ids.is_empty() => output.line(format!("node {node} can stop"))?,
             _ => {}
         }
