@@ -3,7 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_core::{level::Level, snapshot::SnapshotId};
+use kv_core::{
+    level::Level,
+    snapshot::{IDLE_MICROS_MAX, SnapshotId},
+};
 use kv_proto::v1::{self, kv_client::KvClient, snapshot_request::Action};
 use kv_server::testing::{TestCluster, until};
 use tonic::{
@@ -121,6 +124,27 @@ async fn a_scan_closes_its_own_snapshot_at_its_end_and_when_it_is_cancelled() {
     }
     assert_eq!(found, all);
     until_closed(&cluster).await;
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_scan_keeps_its_snapshot_while_its_stream_has_no_room() {
+    let (cluster, client) = cluster(1, 2, |_| {}).await;
+    let all = fill(&client, "k/", 80, 100_000).await;
+    let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
+    let mut slow = KvClient::new(endpoint.initial_stream_window_size(65_535).connect().await.unwrap());
+    let mut pages = slow.scan(scan_of("", "k/")).await.unwrap().into_inner();
+
+    // A later snapshot that nobody renews shows when the minute is over.
+    open(&mut node(&cluster, 1).await, "k/").await.unwrap();
+    tokio::time::sleep(Duration::from_micros(IDLE_MICROS_MAX)).await;
+    until(async || metric(&cluster, 1, "kv_snapshots_lost_total{reason=\"idle\"}").await >= 1.0).await;
+
+    let mut found = Vec::new();
+    while let Some(page) = pages.message().await.unwrap() {
+        found.extend(page.entries.into_iter().map(|entry| entry.key));
+    }
+    assert_eq!(found, all);
 }
 
 #[tokio::test]

@@ -1,5 +1,6 @@
 //! Listings of one moment.
 
+use kv_client::Keys;
 use kv_server::testing::until;
 use serde_json::Value;
 
@@ -58,4 +59,29 @@ async fn the_pages_of_a_snapshot_are_of_one_moment_and_the_last_closes_it() {
     until(async || one.ask(&next).await.status != 200).await;
     let gone = other.ask(&next).await.refused(410, "open a new snapshot");
     assert_eq!(gone.json()["kind"], "ERROR_KIND_HISTORY_LOST");
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn abandoned_first_pages_give_way_to_new_snapshots() {
+    let (cluster, one) = start_with(2, |config| config.settings.raise_ticks = 4).await;
+    let other = Caller::of(&cluster, 2);
+    for number in 1..=5 {
+        one.put(&format!("a/{number}"), number.to_string()).await;
+    }
+    let client = cluster.client().await.unwrap();
+    let export = until(async || client.snapshot(Keys::prefix("a/")).await).await;
+
+    let mut second_pages = Vec::new();
+    for caller in [&one, &other].into_iter().cycle().take(68) {
+        let first = caller.ask(&format!("GET {FIRST_PAGE}")).await.expect(200).json();
+        second_pages.push(format!("GET {}", first["next"].as_str().unwrap()));
+    }
+    let _second_export = client.snapshot(Keys::prefix("a/")).await.unwrap();
+
+    for oldest in &second_pages[..2] {
+        one.ask(oldest).await.refused(410, "a new one needed its place");
+    }
+    one.ask(&second_pages[67]).await.expect(200);
+    assert_eq!(export.count(Keys::prefix("a/")).await.unwrap().keys, 5);
 }

@@ -6,7 +6,7 @@ mod turns;
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::stream::BoxStream;
+use futures_util::{future::BoxFuture, stream::BoxStream};
 use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind},
@@ -43,7 +43,7 @@ const SHARDS_AT_ONCE: usize = 64;
 const OVERLOAD_PAUSE_MILLIS: u64 = 50;
 /// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
 const AHEAD_DIVISOR: usize = 32;
-/// A scan renews its snapshot so often while its pages are taken. A scan that nobody reads loses its snapshot.
+/// A scan renews its snapshot so often.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A scan that has begun.
@@ -75,8 +75,8 @@ struct OpenScan {
     reader: RangeReader,
     merge: Merge,
     state: State,
-    /// The last renewal of its snapshot.
-    renewed: Instant,
+    /// The task that [renews](renew) its snapshot, if it reads one.
+    renewal: JoinSet<Error>,
     /// The entries in `merge`.
     unread: Unread,
     line: Option<OpenLine>,
@@ -111,13 +111,18 @@ pub(super) async fn open(
         State::Snapshot(snapshot) => Some(Arc::clone(snapshot)),
     };
 
+    let mut renewal = JoinSet::new();
+    if let Some(snapshot) = &snapshot {
+        renewal.spawn(renew(Arc::clone(snapshot), reader::revoked(shared, &reader.caller)));
+    }
+
     let ahead_bytes = shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
     let scan = OpenScan {
         scans: Arc::clone(&gateway.scans),
         is_here_only: gateway.is_here_only,
         merge: Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes),
         unread: Unread::new(reader.caller.connection(), 0),
-        renewed: Instant::now(),
+        renewal,
         turn: None,
         reader,
         state,
@@ -161,7 +166,12 @@ impl Source for OpenScan {
     async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
         let scans = Arc::clone(&self.scans);
         while !self.merge.is_done() {
-            self.until_paid().await?;
+            tokio::select! {
+                biased;
+                Some(Ok(error)) = self.renewal.join_next() => return Err(error),
+                () = self.reader.until_paid() => {}
+            }
+
             let counted = scans.shared.metrics.requests.call(Method::Scan);
             if self.turn.as_ref().is_none_or(Turn::is_over) {
                 let place = self.reader.caller.connection().map(|connection| Arc::clone(&connection.scan_place));
@@ -183,21 +193,6 @@ impl Source for OpenScan {
 }
 
 impl OpenScan {
-    /// Waits until the caller's limit allows another page, and keeps the snapshot alive, however long that takes.
-    async fn until_paid(&mut self) -> Result<(), Error> {
-        loop {
-            if let State::Snapshot(snapshot) = &self.state
-                && self.renewed.elapsed() >= RENEW_INTERVAL
-            {
-                Box::pin(snapshot.renew()).await?;
-                self.renewed = Instant::now();
-            }
-            if tokio::time::timeout(RENEW_INTERVAL, self.reader.until_paid()).await.is_ok() {
-                return Ok(());
-            }
-        }
-    }
-
     /// Asks the shards that are short of entries, and merges a page. It may be empty.
     async fn round(&mut self) -> Result<Vec<Found>, Error> {
         let mut requests = self.merge.requests().into_iter();
@@ -227,6 +222,23 @@ impl OpenScan {
         self.unread.set(self.unread.bytes().saturating_sub(memory_bytes(&entries)));
         self.reader.give(entries.iter().map(Found::bytes).sum())?;
         Ok(entries)
+    }
+}
+
+/// Renews a scan's snapshot until that is lost, or the caller loses a right.
+///
+/// A client's library buffers megabytes. So the node can't tell a slow reader from one that pauses, and may not poll the
+/// stream of either for many minutes. The scan of a client that is gone ends with its connection.
+async fn renew(snapshot: Arc<Snapshot>, mut revoked: BoxFuture<'static, Error>) -> Error {
+    loop {
+        if let Ok(error) = tokio::time::timeout(RENEW_INTERVAL, &mut revoked).await {
+            return error;
+        }
+        if let Err(error) = snapshot.renew().await
+            && error.kind() == ErrorKind::HistoryLost
+        {
+            return error;
+        }
     }
 }
 
