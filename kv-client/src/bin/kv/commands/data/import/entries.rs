@@ -8,8 +8,8 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Deserializer;
 
 use super::{
-    etcd::{Dump, DumpOptions, Part, Report},
-    objects::{Mistake, Object, Objects, Quotes},
+    etcd::{Dump, DumpOptions, Report},
+    objects::{Mistake, Object, Objects, Part, Quotes},
 };
 use crate::commands::data::record::{self, NO_VALUE, Record};
 
@@ -59,8 +59,8 @@ enum Recognized {
 }
 
 fn recognize(object: &Object) -> Result<Recognized, String> {
-    if object.is_in_dump {
-        return Ok(Recognized::Etcd(Part::KeyValue));
+    if let Some(part) = object.part {
+        return Ok(Recognized::Etcd(part));
     }
     parse(object).map(Recognized::Entry).or_else(|cause| Part::of(object).map(Recognized::Etcd).ok_or(cause))
 }
@@ -187,7 +187,7 @@ mod tests {
             for text in
                 [format!(r#"{{"key":"value","value":{written}}}"#), format!(r#"{{ "value" : {written} , "key":"a"}}"#)]
             {
-                let object = Object { line: 1, offset: 0, next_line: 2, text, is_in_dump: false };
+                let object = Object { line: 1, offset: 0, next_line: 2, text, part: None };
                 assert_eq!(parse(&object).unwrap().value, stored);
             }
         }
@@ -211,6 +211,7 @@ mod tests {
             (r#"{"key":"a","value":null}"#, "the value is missing"),
             (r#"{"value":"1"}"#, "the key is missing"),
             (r#"{"key":"","value":"1"}"#, "key"),
+            (r#"{"header":{},"kvs":[],}"#, "trailing comma"),
             (r#"{"op":"del","key":"a","value":"1"}"#, "kv txn"),
         ] {
             let mistake = lines(&format!("{GOOD}\n\n{wrong}\n{GOOD}"), 1).unwrap_err();

@@ -19,7 +19,7 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
     entries::Entry,
-    objects::{Mistake, Object},
+    objects::{Mistake, Object, Part},
 };
 use crate::output::shown;
 
@@ -62,15 +62,8 @@ impl Leased {
     }
 }
 
-/// The objects of a dump, by the names of etcd's API.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Part {
-    KeyValue,
-    RangeResponse,
-}
-
 impl Part {
-    /// Recognizes an object outside of `kvs` by the fields that only etcd writes.
+    /// Recognizes an object that stands alone by the fields that only etcd writes.
     pub(super) fn of(object: &Object) -> Option<Self> {
         let fields: BTreeMap<String, IgnoredAny> = serde_json::from_str(&object.text).ok()?;
         fields.keys().find_map(|name| match name.as_str() {

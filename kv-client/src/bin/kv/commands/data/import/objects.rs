@@ -29,8 +29,15 @@ pub(super) struct Object {
     /// The lowest line in which a later object may begin.
     pub(super) next_line: u64,
     pub(super) text: String,
-    /// Whether it is an element of a dump's `kvs`.
-    pub(super) is_in_dump: bool,
+    /// Set if it stands in or around the `kvs` of a dump.
+    pub(super) part: Option<Part>,
+}
+
+/// The objects of a dump, by the names of etcd's API.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Part {
+    KeyValue,
+    RangeResponse,
 }
 
 /// A line that can't be read. All objects of earlier lines have been given out.
@@ -58,6 +65,7 @@ pub(super) struct Objects<R> {
 struct OpenObject {
     line: u64,
     offset: usize,
+    part: Option<Part>,
     bytes: Vec<u8>,
     brackets: Brackets,
 }
@@ -92,7 +100,7 @@ impl<R: Read> Objects<R> {
                     if !object.is_at_kvs() {
                         return self.close_object(object).map(Some);
                     }
-                    self.dump = Some(object);
+                    self.dump = Some(OpenObject { part: Some(Part::RangeResponse), ..object });
                 }
             }
         }
@@ -114,14 +122,15 @@ impl<R: Read> Objects<R> {
     }
 
     fn open_object(&self) -> OpenObject {
-        OpenObject { line: self.line, offset: self.offset, bytes: Vec::new(), brackets: Brackets::new() }
+        let part = self.dump.is_some().then_some(Part::KeyValue);
+        OpenObject { line: self.line, offset: self.offset, part, bytes: Vec::new(), brackets: Brackets::new() }
     }
 
-    fn close_object(&mut self, OpenObject { line, offset, bytes, .. }: OpenObject) -> Result<Object, Mistake> {
+    fn close_object(&mut self, OpenObject { line, offset, part, bytes, .. }: OpenObject) -> Result<Object, Mistake> {
         let text = self.text.checked(&bytes).map_err(|cause| Mistake { line, cause })?.to_owned();
         self.skip_gap(Some(line))?;
         let next_line = self.line + u64::from(self.peek()? != Some(b'{'));
-        Ok(Object { line, offset, next_line, text, is_in_dump: self.dump.is_some() })
+        Ok(Object { line, offset, next_line, text, part })
     }
 
     /// Reads up to the closing brace, or up to the keys of a dump. The inner error says why neither comes.
