@@ -79,9 +79,22 @@ fn a_dump_of_only_keys_empties_no_value_unasked() {
     from_file(&cluster, &keys, "").fails(2, "without --keys-only");
     from_pipe(&cluster, &keys, "").fails(2, "add --empty-values");
     assert_eq!(cluster.ok("get /app/name"), "before");
+    from_pipe(&cluster, &format!("{DUMP}{keys}"), "").fails(2, "without --keys-only");
+    assert_eq!(cluster.ok("get /app/name"), "shop");
 
     assert_eq!(from_pipe(&cluster, &keys, "--empty-values --leased skip").ok(), "4\n");
     assert_eq!(cluster.ok("get /app/name"), "");
+}
+
+#[test]
+fn a_dump_that_has_lost_its_fields_gets_a_warning() {
+    let cluster = Cluster::start();
+    let stripped = changed(|pair| pair.retain(|name, _| name == "key" || name == "value"));
+    from_pipe(&cluster, &stripped, "").fails(0, "if `lease` was one");
+
+    let pair = json(&stripped)["kvs"][0].to_string();
+    from_pipe(&cluster, &pair, "").fails(0, "look like base64");
+    assert_eq!(from_pipe(&cluster, &format!("{pair}{UNLEASED}"), "").err, "");
 }
 
 #[test]

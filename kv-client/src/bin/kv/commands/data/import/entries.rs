@@ -39,8 +39,7 @@ pub(super) fn read(
         let goes_on = match recognize(&object).map_err(|cause| Mistake { line: object.line, cause })? {
             Recognized::Etcd(part) => dump.take(part, &object)?.all(&mut take),
             Recognized::Entry(entry) => {
-                // It must not overtake keys that are held back.
-                dump.check_values()?;
+                dump.pass(&entry)?;
                 take(entry)
             }
         };

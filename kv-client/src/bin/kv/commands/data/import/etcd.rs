@@ -83,8 +83,7 @@ struct KeyValue {
     lease: Option<serde_json::Value>,
     #[serde(rename = "create_revision")]
     _create_revision: Option<IgnoredAny>,
-    #[serde(rename = "mod_revision")]
-    _mod_revision: Option<IgnoredAny>,
+    mod_revision: Option<IgnoredAny>,
     #[serde(rename = "version")]
     _version: Option<IgnoredAny>,
 }
@@ -111,6 +110,11 @@ pub(super) struct Dump {
     held: Vec<Entry>,
     held_bytes: usize,
     is_limited: bool,
+    /// Whether fields were removed from a key, perhaps with its lease.
+    is_stripped: bool,
+    /// Whether an entry of kv's own format has base64 with padding, and whether one has anything but base64.
+    has_padded_entry: bool,
+    has_plain_entry: bool,
     leased: u64,
     tagged: u64,
     reserved: u64,
@@ -119,7 +123,7 @@ pub(super) struct Dump {
     further_refusals: u64,
 }
 
-/// What an import says at its end. It is empty unless the input had a dump.
+/// What an import says at its end.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     /// The number of keys with a lease.
@@ -145,6 +149,12 @@ impl Dump {
         taken
             .map_err(|cause| Mistake { line: object.line, cause: format!("column {}: {cause}", object.offset + 1) })?;
 
+        // Another dump may follow, which needs values of its own.
+        if matches!(part, Part::RangeResponse) {
+            self.check_values()?;
+            self.has_values = self.options.empty_values;
+        }
+
         if self.has_values {
             self.held_bytes = 0;
             return Ok(self.held.drain(..));
@@ -159,6 +169,7 @@ impl Dump {
         let key = decode("key", &pair.key)?;
         let value = decode("value", &pair.value.unwrap_or_default())?;
         self.has_values |= !value.is_empty();
+        self.is_stripped |= pair.mod_revision.is_none();
 
         let mut ttl = None;
         if pair.lease.is_some_and(|id| id != 0 && id != "0") {
@@ -181,6 +192,18 @@ impl Dump {
         self.held_bytes += size_of::<Entry>() + key.len();
         self.held.push(Entry { line: object.line, next_line: object.next_line, key, value, ttl, is_from_etcd: true });
         Ok(())
+    }
+
+    /// Looks at an entry of kv's own format. A dump with only `key` and `value` has that format, and can't be told apart.
+    pub(super) fn pass(&mut self, entry: &Entry) -> Result<(), Mistake> {
+        if !self.has_plain_entry {
+            let texts = [&entry.key, &entry.value];
+            self.has_plain_entry = texts.iter().any(|text| STANDARD.decode(text).is_err());
+            self.has_padded_entry |= texts.iter().any(|text| text.ends_with(b"="));
+        }
+
+        // It must not overtake keys that are held back.
+        self.check_values()
     }
 
     fn refuse(&mut self, key: &[u8], cause: &str) {
@@ -210,8 +233,9 @@ impl Dump {
             left_out.push(format!("also left out for the size of key or value: {}", counted(self.further_refusals)));
         }
         if self.is_limited {
-            left_out
-                .push("etcd has more keys than this dump; make it without --limit, or import the other pages".into());
+            left_out.push(
+                "a dump ends at its limit; make it without --limit, or check that its later pages are imported".into(),
+            );
         }
 
         let mut notes = Vec::new();
@@ -225,6 +249,17 @@ impl Dump {
             Some(Leased::Skip) => notes.push(format!("skipped {leased}")),
             Some(Leased::Permanent) => notes.push(format!("{leased} will never expire")),
             Some(Leased::Ttl(time)) => notes.push(format!("{leased} will expire after {}", console::time_left(Some(time)))),
+        }
+
+        if self.is_stripped && self.leased == 0 {
+            notes.push(
+                "fields were removed from this dump; if `lease` was one, keys with a lease will never expire".into(),
+            );
+        }
+        if self.has_padded_entry && !self.has_plain_entry {
+            let note = "all keys and values look like base64, and are stored as that text; if they come from etcd, delete \
+                        them, and import the dump with all its fields";
+            notes.push(note.to_owned());
         }
 
         if self.tagged > 0 {
