@@ -3,11 +3,13 @@
     python copy_from_redis.py redis://127.0.0.1:6379/0 kv://127.0.0.1:7101
 
 It only reads the source, and overwrites keys in kv. Stop the writers first: the copy is not of one moment.
+The source's password comes from the variable REDISCLI_AUTH.
 Exit codes: 0 all is copied, 1 failure, 2 usage, 4 some keys are left.
 """
 
 import argparse
 import asyncio
+import os
 import re
 import sys
 import time
@@ -22,6 +24,7 @@ import kv_client
 from kv_client.aio import Client
 
 VALUE_BYTES_MAX = 1 << 20
+RESERVED_PREFIXES = (b"topics/", b"blobs/", b"tickets/")
 # About so many keys are in memory at once.
 PAGE_KEYS = 100
 
@@ -79,6 +82,10 @@ async def write_item(kv: Client, item: Item, counts: Counts) -> None:
     if item.kind != "string":
         counts.left[item.kind] += 1
         return
+    if item.key.startswith(RESERVED_PREFIXES):
+        print(f"left {item.key[:200]!r}: kv keeps its own records under this prefix", file=sys.stderr)
+        counts.left["string under a reserved prefix"] += 1
+        return
 
     try:
         await kv.put(item.key, item.value, ttl=ttl, durability="sync")
@@ -109,7 +116,8 @@ async def warn_of_other_keys(source: Redis) -> None:
 
 async def copy(source_url: str, kv_url: str, pattern: str) -> Counts:
     counts = Counts()
-    async with Redis.from_url(source_url, socket_timeout=30) as source, Client(kv_url, timeout=30) as kv:
+    source = Redis.from_url(source_url, password=os.environ.get("REDISCLI_AUTH"), socket_timeout=30)
+    async with source, Client(kv_url, timeout=30) as kv:
         await warn_of_other_keys(source)
         async for items in read_pages(source, pattern):
             await asyncio.gather(*(write_item(kv, item, counts) for item in items))
@@ -118,7 +126,7 @@ async def copy(source_url: str, kv_url: str, pattern: str) -> Counts:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("source", help="redis://[USER:PASSWORD@]HOST:PORT/DATABASE, also for Valkey; rediss:// for TLS")
+    parser.add_argument("source", help="redis://[USER@]HOST:PORT/DATABASE, also for Valkey; rediss:// for TLS")
     parser.add_argument("kv", help="kv://HOST:PORT")
     parser.add_argument("--match", default="*", metavar="PATTERN", help="copy only these keys, as in 'session:*'")
     arguments = parser.parse_args()

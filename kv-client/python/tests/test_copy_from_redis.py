@@ -65,7 +65,7 @@ def test_strings_keep_their_bytes_and_expiry_and_the_rest_is_counted(serve, shar
         source.mset(strings)
         source.expire(f"{name}/1", 3600)
 
-        source.mset({f"{name}/large": bytes(2 << 20), name * 400: "long key", "": "no key"})
+        source.mset({f"{name}/large": bytes(2 << 20), name * 400: "long key", "": "no key", "topics/a": "reserved"})
         source.set(f"{name}/far", "200 years", ex=200 * 365 * 86400)
         source.hset(f"{name}/hash", "a", "1")
         source.rpush(f"{name}/list", "a")
@@ -84,6 +84,7 @@ def test_strings_keep_their_bytes_and_expiry_and_the_rest_is_counted(serve, shar
         "left, set: 1",
         "left, stream: 1",
         "left, string beyond kv's limits: 4",
+        "left, string under a reserved prefix: 1",
         "left, zset: 1",
     ]
     assert f"{name}/large': the value has more than 1 MiB" in ran.stderr
@@ -112,12 +113,14 @@ def test_a_key_that_goes_during_the_copy_is_not_written(serve, shared_cluster, k
     assert kv.get(name) is None
 
 
-def test_a_node_of_a_cluster_is_copied_by_a_pattern(serve, shared_cluster, kv, name):
+def test_a_node_of_a_cluster_is_copied_by_a_pattern_and_with_a_password(serve, shared_cluster, kv, name, monkeypatch):
     with serve("--cluster-enabled", "yes", "--cluster-port", str(free_port())) as (source, url):
         source.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
         until(lambda: source.cluster("INFO")["cluster_state"] == "ok")
         for key in "abc":
             source.set(name + key, key)
+        source.config_set("requirepass", name)
+        monkeypatch.setenv("REDISCLI_AUTH", name)
         ran = copy(url, shared_cluster.url, "--match", "*[ab]")
 
     assert ran.returncode == 0, ran.stderr
