@@ -274,7 +274,7 @@ fn every_listing_says_what_the_cluster_lacks() {
     assert_eq!(json(&kv(&cluster, &["status", "-o", "json"]))["notes"], serde_json::json!([]));
     cluster.kill(2);
     says(&cluster, "add a node with `kv-server serve --peers ");
-    says(&cluster, "--data DIR`, and run `kv node remove 2`");
+    says(&cluster, "like the others), and run `kv node remove 2`");
     let waited = kv(&cluster, &["status", "--wait", "300ms"]);
     assert!(text(&waited.stderr).contains("node 2 does not answer"), "{waited:?}");
     cluster.kill(3);

@@ -84,8 +84,8 @@ impl Failure {
 /// Advice for a node whose data is damaged.
 const STAYS_OUT: &str = "Keep the directory as it is, and check the disk. The node stays out, and an older copy of the \
                          directory must never be started, since it has forgotten what the node acknowledged. \
-                         If most nodes are damaged, empty no directory: stop all nodes, and pass their directories to \
-                         `kv-server recover`, which also works without logs. Otherwise you can replace the node";
+                         If most nodes are damaged, empty no directory, and run `kv-server recover`. If not, replace \
+                         this node";
 
 impl From<LogError> for Failure {
     fn from(error: LogError) -> Self {

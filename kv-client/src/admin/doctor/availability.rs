@@ -90,7 +90,7 @@ fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     let takers = layout.active_hosts();
     let wanted = layout.replication.unwrap_or(3);
     let advice = match wanted.max(3).saturating_sub(takers) {
-        lacking @ 1.. => format!("Add {} with `{}`.", count(lacking as u64, "node"), layout.command_to_add_node()),
+        lacking @ 1.. => format!("Add {} with {}.", count(lacking as u64, "node"), layout.command_to_add_node()),
         _ if wanted < 3 => "`kv config set replication 3` adds replicas.".to_owned(),
         _ => "Stop no node until all replicas are there. `kv status` shows what they wait for.".to_owned(),
     };

@@ -36,14 +36,18 @@ impl Layout {
         self.nodes.iter().filter(|node| node.node == node.host && node.standing.takes_replicas()).count()
     }
 
-    /// The command that adds a node, for advice. It works however the other nodes were started.
+    /// The command that adds a node, quoted for advice. It also joins a cluster that was founded with `--cluster`.
     #[doc(hidden)]
     #[must_use]
     pub fn command_to_add_node(&self) -> String {
         // The new node may take a silent node's address, and only a node that is not listed can never found a cluster.
         let hosts = self.nodes.iter().filter(|node| node.node == node.host && !node.is_silent());
         let peers: Vec<_> = hosts.take(3).map(|node| crate::text::shown(node.peer_address.as_bytes())).collect();
-        format!("kv-server serve --peers {} --peer HOST:PORT --client HOST:PORT --data DIR", peers.join(","))
+        let peers = if peers.is_empty() { "HOST:PORT".to_owned() } else { peers.join(",") };
+        format!(
+            "`kv-server serve --peers {peers} --peer HOST:PORT --client HOST:PORT --data DIR` (plus TLS or --insecure, like \
+             the others)"
+        )
     }
 
     /// Whether one of `others` is on the host of a node.

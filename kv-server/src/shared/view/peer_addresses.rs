@@ -39,6 +39,8 @@ impl PeerAddresses {
     pub(crate) fn with_likely_cause(&self, reason: String) -> String {
         match self.loopback_advice.get() {
             Some(advice) => format!("{reason}; {advice}"),
+            // Each first start has this pause.
+            None if reason.starts_with("waiting a moment") => reason,
             None if self.configured.iter().any(|address| has_machine_name(address)) => {
                 format!(
                     "{reason}; if that lasts while all nodes run, check that no /etc/hosts maps a node's name to 127.0.1.1"

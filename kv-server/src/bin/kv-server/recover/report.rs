@@ -188,7 +188,8 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
     let moves = moves.collect::<String>();
 
     format!(
-        "{moves}The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories:\n    \
+        "{moves}The cluster goes on with {}. Start {them} as before. Then start new machines with empty directories, \
+         and with TLS or --insecure like the others:\n    \
          kv-server serve --peers {address} --peer HOST:PORT --client HOST:PORT --data DIR\nThe cluster makes its replicas \
          there by itself; `kv node list` shows how far it is.",
         nodes(&members)

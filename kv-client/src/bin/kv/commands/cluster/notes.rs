@@ -141,7 +141,7 @@ fn pairs(layout: &Layout) -> Option<String> {
 }
 
 fn if_too_few_hosts(layout: &Layout) -> String {
-    if layout.hosts().len() < 3 { format!("; `{}` adds a node", layout.command_to_add_node()) } else { String::new() }
+    if layout.hosts().len() < 3 { format!("; {} adds a node", layout.command_to_add_node()) } else { String::new() }
 }
 
 /// Whether a further member is in a condition that the line of its host does not tell.
@@ -184,7 +184,7 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
             let first = if has_room {
                 String::new()
             } else {
-                format!("add a node with `{}`, and ", layout.command_to_add_node())
+                format!("add a node with {}, and ", layout.command_to_add_node())
             };
             format!("node {id} is silent. If it is lost for good, {first}run `kv node remove {id}`")
         }
