@@ -30,7 +30,11 @@ impl Origins {
             let mistake = || {
                 format!("{text:?} in --origins is not like https://app.example.com, with a scheme and no path or `*`")
             };
-            origins.push(origin(&text).ok_or_else(mistake)?);
+            let origin = origin(&text).ok_or_else(mistake)?;
+            if origin.contains('.') && !origin.starts_with("http://") && !origin.starts_with("https://") {
+                tracing::warn!("only an app can have the origin {text:?}; for a web page, check its scheme");
+            }
+            origins.push(origin);
         }
         Ok(Self(origins))
     }

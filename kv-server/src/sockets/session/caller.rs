@@ -28,6 +28,7 @@ use crate::sockets::{
     hub::{
         Admitted, Hub,
         account::{Account, Charge},
+        reads::{Read, Reservation},
         socket::Socket,
         users::User,
     },
@@ -67,6 +68,8 @@ pub(super) struct Caller {
     pub(super) streams: RefCell<HashMap<Id, Rc<Notify>>>,
     pub(super) publishes: Queues,
     pub(super) catch_up_turns: Semaphore,
+    /// One read of the socket at a time waits for memory, so that the sockets take turns.
+    read_turn: Semaphore,
     pub(super) batch_memory: Rc<Account>,
     /// Whether a drain has stopped taking the socket's calls.
     pub(super) is_drained: Cell<bool>,
@@ -106,6 +109,7 @@ impl Caller {
             streams: RefCell::default(),
             publishes: Queues::default(),
             catch_up_turns: Semaphore::new(allowance.batches),
+            read_turn: Semaphore::new(1),
             batch_memory: socket.memory.child(),
             is_drained: Cell::new(false),
             allowance,
@@ -114,6 +118,11 @@ impl Caller {
 
     pub(super) fn user(&self) -> Option<&User> {
         self.user.as_ref().map(|(user, _)| &**user)
+    }
+
+    pub(super) async fn reserve(&self, read: Read) -> Reservation<'_> {
+        let _turn = self.read_turn.acquire().await;
+        self.hub.reserve(read).await
     }
 
     pub(super) fn answer(&self, id: &Id, result: Result<Value>) {

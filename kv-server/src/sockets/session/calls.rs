@@ -111,17 +111,17 @@ fn admit(caller: &Caller, bytes: usize) -> Result<()> {
 }
 
 /// Lets a read wait until there is memory for its answer.
-fn within_budget(caller: &Caller, read: Read, timeout: Duration, call: Call) -> Call {
-    let hub = caller.hub.clone();
+fn within_budget(caller: &Rc<Caller>, read: Read, timeout: Duration, call: Call) -> Call {
+    let caller = caller.clone();
     let deadline = Instant::now() + timeout;
     Box::pin(async move {
         // Without a wait, the call's own deadline ends it, with a more exact error.
-        if let Some(reservation) = hub.try_reserve(read) {
+        if let Some(reservation) = caller.hub.try_reserve(read) {
             return reservation.hold_during(call).await;
         }
 
         let busy = |_| Failure::overloaded("the server has no memory for more reads; try again");
-        let reservation = timeout_at(deadline, hub.reserve(read)).await.map_err(busy)?;
+        let reservation = timeout_at(deadline, caller.reserve(read)).await.map_err(busy)?;
         timeout_at(deadline, reservation.hold_during(call)).await.map_err(|_| Failure::timeout())?
     })
 }

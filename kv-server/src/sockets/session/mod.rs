@@ -66,7 +66,7 @@ pub(super) async fn run(admitted: Admitted, io: Box<dyn Io>, has_origin: bool) {
             let ending = poll_fn(|context| session.poll(&mut connection, context)).await;
             log_ending(&admitted, ending);
             if matches!(ending, Ending::ByServer(code, _) if code == CloseCode::POLICY_VIOLATION) {
-                Box::pin(session.finish_calls()).await;
+                Box::pin(session.finish_calls(&mut connection)).await;
             }
             session.caller.outbox.move_to(&mut connection);
             ending
@@ -153,9 +153,16 @@ impl Session {
     }
 
     /// Ends the streams, and answers the open calls. The client can then repeat all other calls with its next ticket.
-    async fn finish_calls(&mut self) {
+    async fn finish_calls(&mut self, connection: &mut Connection) {
         self.jobs.clear();
-        if timeout(LAST_CALLS_MAX, self.calls.by_ref().count()).await.is_ok() {
+        let answering = poll_fn(|context| {
+            while self.calls.poll_next_unpin(context) == Poll::Ready(Some(())) {}
+            let is_over = self.calls.is_empty() || self.poll_frames(connection, context).is_ready();
+            if is_over { Poll::Ready(()) } else { Poll::Pending }
+        });
+        _ = timeout(LAST_CALLS_MAX, answering).await;
+
+        if self.calls.is_empty() {
             self.caller.outbox.push(Message::text(BEAT_BEFORE_CLOSE));
         }
     }

@@ -106,7 +106,7 @@ impl Reader {
         self.stream.wait_for_allowance().await;
         let server_turn = caller.hub.catch_up_turns.acquire().await;
         caller.hub.wait_for_memory().await;
-        let reservation = caller.hub.reserve(Read::Page).await;
+        let reservation = caller.reserve(Read::Page).await;
         if self.feed.trouble.borrow().as_ref().is_some_and(|(time, _)| *time > started) {
             return Ok(());
         }

@@ -140,7 +140,7 @@ impl Stream {
                 false => Poll::Ready(None),
             });
             let batch = if has_backlog {
-                Box::pin(async { self.caller.hub.reserve(Read::Page).await.hold_during(reading).await }).await
+                Box::pin(async { self.caller.reserve(Read::Page).await.hold_during(reading).await }).await
             } else {
                 reading.await
             };

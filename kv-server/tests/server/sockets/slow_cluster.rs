@@ -184,3 +184,23 @@ fn the_last_beat_of_an_expired_ticket_comes_only_if_all_open_calls_are_answered(
         }
     });
 }
+
+#[test]
+fn the_hanging_reads_of_one_socket_starve_no_other() {
+    const GET: &str = r#"get {"key":"a","timeout":"60s"}"#;
+    paused(async {
+        let kv = MemoryKv::new();
+        let client = Client::relayed(SlowCluster(kv.client()), 5 * SECOND);
+        let server = TestServer::on(&kv, client, |limits| limits.memory_bytes = 16 << 20).await;
+        let mut other = server.login(ALL).await;
+        let mut stuck = server.login(ALL).await;
+        for _ in 0..200 {
+            stuck.send(GET).await;
+        }
+        sleep(MOMENT).await;
+
+        let began = Instant::now();
+        other.script(r#"get {"key":"a","with_ttl":true} -> null"#).await;
+        assert!(began.elapsed() <= 2 * SECOND);
+    });
+}
