@@ -49,6 +49,8 @@ export interface Call extends Manner {
   refusals: number;
   refusal?: KvError;
   pause?: Timer;
+  /** The call shares no request. */
+  goesAlone?: boolean;
   isSent?: boolean;
   isAbandoned?: boolean;
   /** An earlier attempt of this write may have taken effect. */

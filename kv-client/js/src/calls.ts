@@ -13,7 +13,7 @@ import { isTemporary, KvError, mayPass, unknownOutcome } from "./errors.js";
 import { Lanes, laneNames } from "./lanes.js";
 import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
-import { pack, type Request } from "./requests.js";
+import { pack, type Request, unpack } from "./requests.js";
 import { readError } from "./results.js";
 import { backoffMs, stopwatch, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
@@ -117,8 +117,13 @@ export class Calls implements Listener {
     this.connection.send(requestText(++this.#lastId, "cancel", { stream }));
   }
 
-  /** Moves to a new connection without failing a call. */
+  /** Moves to a new connection once the requests are answered. */
   renewConnection(): void {
+    // Before the first connection, nothing shows whether the next ticket is of the same user.
+    for (const call of this.#unfinished) {
+      if (isWrite(call) && !call.user) this.#fail(call, new KvError("Denied", "the new ticket may name another user"));
+    }
+
     this.#leave = () => this.connection.restart();
     if (this.#sent.size === 0) this.#leave();
   }
@@ -243,15 +248,19 @@ export class Calls implements Listener {
     this.#sentCharacters += text.length;
     for (const member of request.calls) member.isSent = true;
 
-    // Leaving early helps only a call that can be resent. An older server's long answer would look like silence.
-    if (isPublish || (!isWrite(call) && limits.batch_messages)) {
+    // An older server's long answer would look like silence.
+    if (isWrite(call) || limits.batch_messages) {
       this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), sent);
     }
   }
 
   #probeEvery(ms: number, sent: Sent): void {
     sent.probe = setTimeout(() => {
-      this.connection.probe(ms + this.#sentCharacters / CHARACTERS_PER_MS);
+      // Leaving early helps only a call that can be resent, or those that wait behind it.
+      const first = sent.calls[0] as Call;
+      const helps =
+        !isWrite(first) || first.method === "publish" || this.#lanes.queueOf(first).size > sent.calls.length;
+      if (helps) this.connection.probe(ms + this.#sentCharacters / CHARACTERS_PER_MS);
       this.#probeEvery(ms, sent);
     }, ms);
   }
@@ -271,7 +280,7 @@ export class Calls implements Listener {
     if (!first) return;
 
     // These lines throw if the answer is malformed. The request then still counts as under way.
-    const answers = frame.error ? request.calls.map(() => frame) : request.split(frame.result);
+    const answers = unpack(request, frame);
     const errors = answers.map((answer) => answer?.error && readError(answer.error));
     if (first.receiver && !frame.error) {
       // The stream's first events may be handled before any promise settles.

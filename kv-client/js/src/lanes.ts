@@ -31,8 +31,8 @@ export class Lanes {
   }
 
   /** The calls of this call's first lane, in their order. */
-  queueOf(call: Call): Iterable<Call> {
-    return this.#lanes.get(call.lanes[0]) ?? [];
+  queueOf(call: Call): ReadonlySet<Call> {
+    return this.#lanes.get(call.lanes[0]) ?? new Set();
   }
 
   /** Returns the calls that have moved to the front of a lane. */

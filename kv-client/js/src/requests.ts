@@ -51,12 +51,24 @@ export function pack(first: Call, queue: Iterable<Call>, hello: wire.Hello, mayS
   return { calls, method, params, split: (result) => calls.map(() => ({ result })) };
 }
 
+/** Each call's part of an answer. If one of several calls may be at fault, each is sent again by itself. */
+export function unpack({ calls, split }: Request, answer: wire.Answer): (wire.Answer | null)[] {
+  if (!answer.error) return split(answer.result);
+
+  const { kind, outcome } = answer.error.data;
+  const isMistake = outcome === "NotApplied" && (kind === "Invalid" || kind === "Denied");
+  if (!isMistake || calls.length === 1 || calls[0]?.isUncertain) return calls.map(() => answer);
+
+  for (const call of calls) call.goesAlone = true;
+  return calls.map(() => null);
+}
+
 function sizeOf(call: Call): number {
   return toBytes(JSON.stringify(call.params)).length + SPREAD_BYTES;
 }
 
 function mayJoin(first: Call, call: Call): boolean {
-  if (call.method !== first.method) return false;
+  if (call.method !== first.method || first.goesAlone) return false;
 
   const both = [first.params, call.params];
   const hasSameLifetime = call.params.ttl === first.params.ttl && call.params.keep_ttl === first.params.keep_ttl;

@@ -201,3 +201,10 @@ scripted("a refresh of the ticket fails no write, and keeps the streams", async 
   assert.equal(script.tickets, 2);
   assert.deepEqual(script.log, []);
 });
+
+scripted("a refresh before the first connection passes no write to the next user", async (script, kv) => {
+  const publish = later(kv.topic("room").publish("1"));
+  later(kv.refreshTicket());
+  assert.deepEqual((await script.accept({}, "grace")).requests, []);
+  await assert.rejects(publish, { kind: "Denied", outcome: "NotApplied" });
+});

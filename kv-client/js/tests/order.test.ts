@@ -112,3 +112,22 @@ scripted("a batch stays within the server's limit of bytes", async (script, kv) 
   for (let count = 0; count < 3; count++) later(kv.topic("room").publish("€".repeat(10_000)));
   assert.equal(values((await script.accept(BATCHES)).take("publish_batch").params).length, 20_000);
 });
+
+scripted("a forbidden publish fails alone", async (script, kv) => {
+  const good = kv.topic("room").publish("a");
+  const bad = kv.topic("room").publish("b", { key: "grace" });
+  const socket = await script.accept(BATCHES);
+  socket.take("publish_batch").refuse("Denied");
+  socket.take("publish").answer(PUBLISHED);
+  socket.take("publish").refuse("Denied");
+  await Promise.all([good, assert.rejects(bad, { kind: "Denied" })]);
+});
+
+scripted("a put on a dead link does not take the next one with it", async (script, kv) => {
+  await script.accept();
+  const lost = later(kv.put("a", "1"));
+  later(kv.put("a", "2"));
+  await script.pass(5_100);
+  assert.equal((await script.accept()).take("put").params.value, "2");
+  await assert.rejects(lost, OutcomeUnknown);
+});
