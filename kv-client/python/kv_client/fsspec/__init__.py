@@ -21,6 +21,7 @@ from fsspec.utils import stringify_path
 
 from kv_client import Blob, Bucket
 from kv_client._blocking import chunks_of
+from kv_client._report import warn
 from kv_client._shared import client_for, warn_of_options
 from kv_client.fsspec.changes import BlobTransaction, Changes, Draft, Removal
 from kv_client.fsspec.errors import os_error, os_errors
@@ -155,6 +156,8 @@ class BlobFileSystem(AbstractFileSystem):
     def _copy_blob(self, source: str, target: str) -> int | None:
         """Returns the revision that it has copied, unless the source is a file of the transaction."""
         with self._read(source) as (blob, chunks):
+            if (changes := self._changes) and changes.closed_files(*self._split(source)):
+                warn(f"{target} gets the old content of {source}: a transaction commits opened files last; use pipe()")
             self._write(target, chunks)
             return blob.revision
 
@@ -186,8 +189,14 @@ class BlobFileSystem(AbstractFileSystem):
 
         # A directory goes with its last file.
         paths = self.expand_path(given, recursive=recursive, maxdepth=maxdepth)
-        for file in [one for one in paths if not (recursive and self.isdir(one))]:
-            self.rm_file(file)
+        directories = {one for one in paths if recursive and self.isdir(one)}
+        for one in paths:
+            if one not in directories:
+                self.rm_file(one)
+
+        if maxdepth is None and (changes := self._changes):
+            for directory in directories:
+                changes.discard_closed_below(*self._split(directory))
 
     def open(
         self,

@@ -109,6 +109,12 @@ class Changes:
         for file in self.closed_files(bucket, name):
             file.discard()
 
+    def discard_closed_below(self, bucket: Bucket, directory: str) -> None:
+        prefix = f"{directory}/" if directory else ""
+        for _, name in list(self._opened):
+            if name.startswith(prefix):
+                self.discard_closed(bucket, name)
+
     def add(self, step: Draft | Removal) -> None:
         with self._lock:
             if self._is_open:

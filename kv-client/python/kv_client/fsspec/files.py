@@ -84,12 +84,13 @@ class BlobFile(AbstractBufferedFile):
 
         layers = self._layers()
         binary = next(layer for layer in layers if not isinstance(layer, TextWriter))
-        if binary.loc == 0:
+        may_be_incomplete = binary is layers[0]
+        if binary.loc == 0 or (may_be_incomplete and self.fs.isfile(self.path)):
             raise ValueError(
-                f"kvblob://{self.path} is still open and has got no data, so its transaction has stored nothing; "
+                f"kvblob://{self.path} is still open and may lack data, so its transaction has stored nothing; "
                 "close the file inside the transaction"
             )
-        if binary is layers[0]:
+        if may_be_incomplete:
             self._warn("was not closed; its transaction stores it, but it may be incomplete")
 
         for layer in layers:

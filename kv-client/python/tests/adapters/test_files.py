@@ -124,6 +124,7 @@ def test_every_change_waits_for_its_transaction(files, outsider):
         lambda fs, top: (fs.write_text(f"{top}/t", "4"), fs.copy(f"{top}/d/one", f"{top}/t")),
         lambda fs, top: (fs.write_text(f"{top}/t", "4"), fs.mv(f"{top}/d/one", f"{top}/t")),
         lambda fs, top: (fs.write_text(f"{top}/t", "4"), fs.rm_file(f"{top}/t")),
+        lambda fs, top: (fs.write_text(f"{top}/d/new", "4"), fs.rm(f"{top}/d", recursive=True)),
         lambda fs, top: (fs.write_text(f"{top}/d/one", "4"), fs.rm(f"{top}/d", recursive=True)),
     ],
 )
@@ -141,6 +142,13 @@ def test_a_transaction_sees_its_own_changes(files, change):
     assert dict(files.get_mapper("b")) == dict(files.get_mapper("plain"))
 
 
+def test_a_part_of_an_open_file_replaces_no_whole_one(files):
+    with pytest.raises(ValueError, match="still open"), files.transaction:
+        file = fsspec.core.OpenFile(files, "b/d/one", "w").open()
+        file.writelines(["tea"] * 4_000)
+    assert tree_of(files) == TREE
+
+
 def test_an_exclusive_write_spares_an_opened_file_of_its_transaction(files):
     with files.transaction:
         files.write_text("b/new", "first")
@@ -151,9 +159,9 @@ def test_an_exclusive_write_spares_an_opened_file_of_its_transaction(files):
 
 @pytest.mark.parametrize(("wrap", "data"), [(io.BufferedWriter, b"tea"), (io.TextIOWrapper, "tea")])
 def test_a_transaction_refuses_an_open_file_whose_data_is_held_back(files, wrap, data):
-    with pytest.raises(ValueError, match="b/d/one is still open"), files.transaction:
+    with pytest.raises(ValueError, match="b/open is still open"), files.transaction:
         files.pipe("b/new", b"4")
-        file = wrap(files.open("b/d/one", "wb"))
+        file = wrap(files.open("b/open", "wb"))
         file.write(data)
     assert tree_of(files) == TREE
 
@@ -167,7 +175,7 @@ def test_a_transaction_stores_an_open_binary_file_with_a_warning(files, compress
 
 
 def test_the_opened_files_of_a_transaction_come_last(files):
-    with files.transaction:
+    with pytest.warns(RuntimeWarning, match="the old content"), files.transaction:
         files.write_text("b/d/one", "newer")
         files.mv("b/d/one", "b/backup")
     assert tree_of(files) == {**TREE, "b/d/one": b"newer", "b/backup": b"1"}
