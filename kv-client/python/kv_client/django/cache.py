@@ -135,7 +135,8 @@ class Cache(BaseCache):
     def incr(self, key: str, delta: int = 1, version: int | None = None, *, ignore_key_check: bool = False) -> int:
         """Adds atomically. With `ignore_key_check`, an absent key becomes a permanent counter."""
         stored = self._key(key, version)
-        entry = self._kv.ttl(stored)
+        with self._patience(key) as wait:
+            entry = self._kv.ttl(stored, timeout=wait)
         if entry is None and not ignore_key_check:
             raise ValueError(f"Key {key!r} not found")
         if entry is not None and not is_counter(entry):
@@ -150,7 +151,8 @@ class Cache(BaseCache):
     def incr_version(self, key: str, delta: int = 1, version: int | None = None) -> int:
         """Keeps the key's timeout, as django-redis does. Django's own method deletes the key even if `set` fails."""
         version = self.version if version is None else version
-        entry = self._kv.ttl(self._key(key, version))
+        with self._patience(key) as wait:
+            entry = self._kv.ttl(self._key(key, version), timeout=wait)
         if entry is None or entry.ttl == 0:
             raise ValueError(f"Key {key!r} not found")
 
@@ -313,18 +315,25 @@ class Cache(BaseCache):
 
     @contextmanager
     def _tolerance(self, key: str = "") -> Iterator[float | None]:
-        """With `IGNORE_EXCEPTIONS`, an outage or a full disk only ends the block, unless the key is a session.
+        """With `IGNORE_EXCEPTIONS`, an outage or a full disk only ends the block, unless the key is a session."""
+        try:
+            with self._patience(key) as wait:
+                yield wait
+        except KvError as error:
+            if not (self._ignores_outages and error.may_pass) or is_session(key):
+                raise
+            _log.warning("a call of the cache has failed, and IGNORE_EXCEPTIONS is set: %s", error)
 
-        Gives the timeout for the block's calls to kv.
-        """
+    @contextmanager
+    def _patience(self, key: str) -> Iterator[float | None]:
+        """Gives the timeout for the block's calls to kv, and notes an outage."""
         wait = self._outage.timeout if self._ignores_outages else None
         try:
             yield None if wait is None or is_session(key) else wait
         except KvError as error:
-            if not (self._ignores_outages and error.may_pass) or is_session(key):
-                raise
-            self._outage.begin()
-            _log.warning("a call of the cache has failed, and IGNORE_EXCEPTIONS is set: %s", error)
+            if self._ignores_outages and error.may_pass:
+                self._outage.begin()
+            raise
 
     def _key(self, key: str, version: int | None) -> bytes:
         return stored_key(f"{self._prefix}{self.make_and_validate_key(key, version=version)}")

@@ -8,6 +8,7 @@ import warnings
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
+from unittest.mock import Mock
 
 import pytest
 import redis.exceptions
@@ -420,3 +421,15 @@ def test_calls_have_a_short_timeout_until_an_ignored_outage_ends(configure, kv_m
     assert cache.set("a", 2)
     until(lambda: timeout_of(cache.get) is None)
     assert kv_memory.client().count("django/").keys == 1
+
+
+@pytest.mark.parametrize("method", ["incr", "incr_version"])
+def test_an_increment_fails_quickly_in_a_known_outage(configure, kv_memory, monkeypatch, method):
+    cache = configure(default=TOLERANT)
+    read = Mock(wraps=cache._kv.ttl)
+    monkeypatch.setattr(cache._kv, "ttl", read)
+    kv_memory.fail(Unavailable, times=None)
+    for _ in range(2):
+        with pytest.raises(Unavailable):
+            getattr(cache, method)("hits")
+    assert [call.kwargs["timeout"] for call in read.call_args_list] == [None, 0.1]
