@@ -30,6 +30,8 @@ _CALL_SECS_MAX = 5
 
 # Celery calls `store_result` alike for the end of a task and for its `update_state`.
 _is_ending = ContextVar("is_ending", default=False)
+# The tasks that run in this process. One may call `update_state` from a thread of its own.
+_running_ids: set[str] = set()
 
 
 class Backend(KeyValueStoreBackend):
@@ -115,8 +117,12 @@ class Backend(KeyValueStoreBackend):
         return stored
 
     def _is_running(self, task_id: str) -> bool:
-        task = None if _is_ending.get() else self.app.current_worker_task
-        return task is not None and task.request.id == task_id
+        if _is_ending.get():
+            return False
+
+        # A task may have begun before this module was loaded.
+        task = self.app.current_worker_task
+        return task_id in _running_ids or (task is not None and task.request.id == task_id)
 
     def mark_as_done(self, *arguments: Any, **options: Any) -> None:
         with _ending():
@@ -297,6 +303,8 @@ def _count_own_state(task: Any, task_id: str, state: str | None = None, retval: 
             task.backend.chords.end_part(task_id, places, meta["status"], meta["result"])
 
 
+signals.task_prerun.connect(lambda task_id, **_: _running_ids.add(task_id), weak=False)
+signals.task_postrun.connect(lambda task_id, **_: _running_ids.discard(task_id), weak=False)
 signals.task_postrun.connect(_count_own_state)
 
 

@@ -183,6 +183,8 @@ def test_a_part_that_sets_a_final_state_counts_at_its_end(app, work, take, error
     @app.task(bind=True, shared=False, lazy=False)
     def report(task):
         task.update_state(state="SUCCESS", meta="set")
+        with ThreadPoolExecutor() as threads:
+            threads.submit(task.update_state, task.request.id, "SUCCESS", "set").result()
         sweep(app)
         early.extend(take())
         if error:
