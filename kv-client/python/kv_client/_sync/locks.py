@@ -9,7 +9,7 @@ from typing import Literal, overload
 from weakref import WeakSet, ref
 
 from kv_client import _native
-from kv_client._blocking import caller, run
+from kv_client._blocking import RUNS_COROUTINES, caller, run
 from kv_client._report import warn
 from kv_client._sync.streams import EndlessStream, Stream
 from kv_client.arguments import Data, Time
@@ -103,7 +103,7 @@ class Lock:
         # Several callers may share this object, and one may enter before another has noticed its loss.
         self._holds: dict[object, _Hold] = {}
         self._in_blocks: list[object] = []
-        # The callers whose last `acquire` has not succeeded.
+        # The callers whose last `acquire` has not succeeded, and the tasks whose lock another has released.
         self._contenders: WeakSet[object] = WeakSet()
         # Whether the application holds the lock through this object, as in `threading`, and not through its guards.
         self._is_used_as_holder = False
@@ -147,6 +147,9 @@ class Lock:
         for owner, earlier in self._holds.copy().items():
             if earlier.is_released and owner not in self._in_blocks:
                 self._holds.pop(owner, None)
+                # A pool's thread serves many callers, so its next release may be rightful.
+                if earlier.is_released_by_another and RUNS_COROUTINES:
+                    self._contenders.add(owner)
         self._holds[caller()] = guard._hold
         self._contenders.discard(caller())
         return guard
@@ -172,8 +175,8 @@ class Lock:
         holds = self._holds.copy()
         if caller() in self._contenders and caller() not in holds:
             raise Invalid(
-                "this caller does not hold the lock, since its acquire() has failed, and nothing was released; "
-                "check the result of acquire(), or release the holder's Guard"
+                "this caller does not hold the lock, so nothing was released: its acquire() has failed, or another has "
+                "released its lock; check the result of acquire(), or release the holder's Guard"
             )
 
         # Some of the holds may be lost.

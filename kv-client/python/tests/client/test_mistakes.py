@@ -152,6 +152,19 @@ def test_a_task_whose_acquire_was_cancelled_releases_nothing(kv_memory):
     asyncio.run(main())
 
 
+def test_a_task_whose_lock_another_has_released_spares_the_next_holder(kv_memory):
+    async def main():
+        lock = kv_memory.aio_client().lock("a")
+        await lock.acquire()
+        await asyncio.create_task(lock.release())
+        successor = await asyncio.create_task(lock.acquire())
+        with pytest.raises(Invalid, match="nothing was released"):
+            await lock.release()
+        await successor.release()
+
+    asyncio.run(main())
+
+
 def test_a_block_learns_that_another_thread_has_released_its_lock(kv_memory):
     lock = kv_memory.client().lock("a")
     with pytest.raises(Conflict, match="another thread"), lock:
