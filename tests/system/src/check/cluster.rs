@@ -1,8 +1,7 @@
 //! Makes a history on a running cluster: clients read and write keys of their own, and every answer is recorded.
 //!
-//! This program makes no faults. Kill nodes or cut networks meanwhile, by any means. The keys (`register/0/3` and the
-//! like) are deleted before, since values of an earlier run would look like values that no client wrote, and
-//! afterwards. The workloads of `--data` have new keys in each run, which are deleted afterwards.
+//! In the store, each key has a random name of the run at its end: `register/0/3.kv-test-NAME`. So a run meets no key of
+//! the user or of another run, and deletes only its own. The workloads of `--data` have such a name at the beginning.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,7 +13,8 @@ use kv_judge::history::{
 use tokio::time::sleep;
 
 use crate::{
-    check::Arguments,
+    check::{Arguments, faults::Faults, say, target},
+    harness::Interrupts,
     workloads::{
         Load, Shape, Workload,
         data::{Chosen, DataLoad, Finding},
@@ -40,8 +40,17 @@ const CLOCK_DRIFT_PPM: u64 = 500;
 /// Pause between two requests for the leaders.
 const LOOK_PAUSE: Duration = Duration::from_millis(250);
 
-/// Runs a load and records it into the file. Returns the findings of the workloads of `--data`.
-pub(crate) fn record(arguments: &Arguments) -> Result<Vec<Finding>, String> {
+/// What a run has found apart from its history.
+#[derive(Default)]
+pub(super) struct Ran {
+    /// Those of the workloads of `--data`.
+    pub(super) findings: Vec<Finding>,
+    /// Why the run is not the one that was asked for. Its history can still show a violation.
+    pub(super) cut_short: Option<String>,
+}
+
+/// Runs a load and records it into the file.
+pub(super) fn record(arguments: &Arguments) -> Result<Ran, String> {
     let workloads = Workload::named(&arguments.workload)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|fault| format!("no runtime: {fault}"))?;
@@ -51,18 +60,23 @@ pub(crate) fn record(arguments: &Arguments) -> Result<Vec<Finding>, String> {
     runtime.block_on(run(arguments, &shape))
 }
 
-async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, String> {
-    let Arguments { cluster: endpoints, workload, file, .. } = arguments;
+async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
+    let Arguments { cluster, context, workload, file, .. } = arguments;
     let secs = arguments.secs;
-    let connect = |deadline| Client::builder().endpoints(endpoints.to_vec()).deadline(deadline);
+    let builder = target::builder(cluster.as_deref().unwrap_or_default(), context.as_deref())?;
+    let connect = |deadline| builder.clone().deadline(deadline);
     let steady = connected(connect(PATIENCE)).await?;
     let status = steady.status().await.map_err(|fault| format!("no status of the cluster: {fault}"))?;
     let shards = status.shards.iter().filter(|shard| shard.shard.0 != 0).count();
     let nodes: Vec<_> = status.nodes.iter().map(|node| format!("n{}", node.node.0)).collect();
 
-    let keys = keys(shape, secs);
-    crate::check::say(&format!("check: {} nodes, {shards} shards; clearing {} keys", nodes.len(), keys.len()));
-    clear(&steady, &keys).await?;
+    let suffix = format!(".kv-test-{:016x}", fastrand::u64(..));
+    say(&format!("check: {} nodes, {shards} shards; the keys of this run end with {suffix}", nodes.len()));
+    for workload in &shape.workloads {
+        // Without this, a user who may only read would pass.
+        let tried = steady.delete(format!("{workload}/0/0{suffix}")).await;
+        tried.map_err(|fault| format!("keys below {workload}/ can't be written: {fault}"))?;
+    }
 
     // Each node may have a clock of its own. Quartz clocks differ by less than this.
     let settings = Settings { clock_drift_ppm: CLOCK_DRIFT_PPM, ..Settings::default() };
@@ -84,52 +98,61 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Vec<Finding>, Strin
     }
     let chosen = Chosen { data: arguments.data, topics: arguments.topics, ..Chosen::default() };
     let data = DataLoad::start(&clients, chosen, shape.seed).await?;
-    crate::check::say(&format!("check: {TASKS} tasks for {secs} s"));
-    let mut load = Load::start(&clients, &recorder, shape);
-    tokio::select! {
-        () = watch(&steady, &recorder) => {}
-        () = sleep(Duration::from_secs(secs)) => {}
+    say(&format!("check: {TASKS} tasks for {secs} s"));
+    let mut interrupts = Interrupts::catch()?;
+    let load = Load::start_with_suffix(&clients, &recorder, shape, &suffix);
+    let faults = Faults::start(arguments.fault.clone(), Duration::from_secs(arguments.fault_secs), recorder.clone());
+    let is_interrupted = tokio::select! {
+        () = watch(&steady, &recorder) => false,
+        () = sleep(Duration::from_secs(secs)) => false,
+        () = faults.ended() => false,
+        () = interrupts.next() => true,
+    };
+
+    let mut cut_short = faults.stop().await.err();
+    if is_interrupted {
+        cut_short = Some(cut_short.map_or("interrupted".to_owned(), |why| format!("interrupted, and {why}")));
+    }
+    // A fault may still be active, and the user must not learn that only after the final reads have timed out.
+    if let Some(why) = &cut_short {
+        say(&format!("check: cleaning up early: {why}"));
     }
 
+    let findings = tokio::select! {
+        findings = finish(load, data, &steady) => findings,
+        () = interrupts.next() => Err(format!("interrupted; keys that end with {suffix} may be left")),
+    };
+    recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
+    Ok(Ran { findings: findings?, cut_short })
+}
+
+/// Stops the workloads, reads their keys a last time, and deletes them.
+async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<Vec<Finding>, String> {
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
-    crate::check::say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
-    recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
+    say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
+    if let Some(count) = load.snapshots() {
+        say(&format!("check: {count} snapshots among the transactions"));
+    }
 
     let mut findings = Vec::new();
     if let Some(mut data) = data {
-        crate::check::say("check: waiting for watchers to catch up and for keys to expire");
+        say("check: waiting for watchers to catch up and for keys to expire");
         findings = data.finish().await?;
-        if let Err(fault) = data.clear(&steady).await {
-            crate::check::say(&format!("check: {fault}"));
+        if let Err(fault) = data.clear(steady).await {
+            say(&format!("check: {fault}"));
         }
     }
 
     // The history is complete. Keys that can't be deleted only take up disk space.
-    if let Err(fault) = clear(&steady, &keys).await {
-        crate::check::say(&format!("check: {fault}; its keys stay"));
+    if let Err(fault) = load.clear(steady).await {
+        say(&format!("check: some keys of this run stay: {fault}"));
     }
     Ok(findings)
 }
 
 async fn connected(builder: ClientBuilder) -> Result<Client, String> {
     builder.connect().await.map_err(|fault| format!("no node of the cluster can be reached: {fault}"))
-}
-
-/// All keys that a run of this many seconds may write.
-fn keys(shape: &Shape, secs: u64) -> Vec<String> {
-    // Late calls at the end, or a slow start, may reach the next set of keys.
-    let ages = 0..=(secs + 2 * DEADLINE.as_secs()) / shape.key_secs.max(1);
-    let of = |workload: &Workload, age: u64| (0..shape.keys).map(move |key| (*workload, age, key)).collect::<Vec<_>>();
-    let all = shape.workloads.iter().flat_map(|workload| ages.clone().flat_map(move |age| of(workload, age)));
-    all.map(|(workload, age, key)| format!("{workload}/{age}/{key}")).collect()
-}
-
-async fn clear(client: &Client, keys: &[String]) -> Result<(), String> {
-    for key in keys {
-        client.delete(key).await.map_err(|fault| format!("key {key} can't be deleted: {fault}"))?;
-    }
-    Ok(())
 }
 
 /// Records the leaders until the future is dropped.

@@ -7,11 +7,13 @@
 //! write too), a history as the simulator prints it, or a history as Jepsen writes it, and prints a verdict. A
 //! broken promise is shown by the smallest set of operations that proves it. An undecided promise has not passed.
 //!
-//! Exit status: 0 all promises were held, 1 one was broken, 2 undecided, 3 nothing was judged, because the file could
-//! not be read or the command was wrong.
+//! Exit status: 0 all promises were held, 1 one was broken, 2 undecided, 3 the file could not be read, the
+//! command was wrong, or the run was cut short.
 
 mod cluster;
+mod faults;
 mod input;
+mod target;
 
 use std::{
     fs::File,
@@ -30,12 +32,13 @@ use kv_judge::{
 
 use crate::workloads::data::Finding;
 
-/// Judges a saved history by the store's promises.
+/// Checks a saved history, or records one on your cluster and checks that.
 ///
 /// Reads JSON lines as `chaos` writes them, histories of the simulator, and Jepsen's histories of registers or
 /// list appends, as EDN, JSON or a log.
-/// Exit status: 0 all promises held, 1 one was broken, 2 can't be decided (no pass), 3 nothing could be judged.
+/// Exit status: 0 all promises held, 1 one was broken, 2 can't be decided (no pass), 3 the check could not be done.
 #[derive(Debug, clap::Args)]
+#[command(group = clap::ArgGroup::new("live").multiple(true))]
 pub(crate) struct Arguments {
     /// The history.
     file: PathBuf,
@@ -48,10 +51,21 @@ pub(crate) struct Arguments {
     /// With --edn: only this key, as Knossos' model cas-register reads it.
     #[arg(long, requires = "edn")]
     key: Option<String>,
-    /// First make a history and write it to FILE: run a load on this cluster (addresses of nodes, joined by commas).
-    /// Its keys begin with the workload's name and a slash; such keys are deleted before and after.
-    #[arg(long, value_delimiter = ',', value_name = "ADDRESSES", conflicts_with = "generate")]
-    cluster: Vec<String>,
+    /// First run a load on this cluster, and record it in FILE. Give the addresses as for kv, with ?tls=ca.pem for TLS
+    /// and a token in KV_TOKEN. Without addresses: KV_ENDPOINTS, KV_CONTEXT, or kv's current context. The load writes
+    /// and deletes only new keys, which begin with a workload's name and a slash.
+    #[arg(long, num_args = 0..=1, value_name = "ADDRESSES", group = "live", conflicts_with = "generate")]
+    cluster: Option<Vec<String>>,
+    /// As --cluster, with the addresses and the token of this context of kv.
+    #[arg(long, value_name = "NAME", group = "live", conflicts_with = "generate")]
+    context: Option<String>,
+    /// With --cluster: two shell commands that begin and end a fault, within 60 s each. Several faults take turns. END
+    /// also runs if BEGIN fails, and after Ctrl-C.
+    #[arg(long, num_args = 2, value_names = ["BEGIN", "END"], requires = "live")]
+    fault: Vec<String>,
+    /// With --fault: the seconds that a fault lasts, and the seconds of calm before it.
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
+    fault_secs: u64,
     /// With --cluster: the seconds of load.
     #[arg(long, default_value_t = 30)]
     secs: u64,
@@ -63,10 +77,10 @@ pub(crate) struct Arguments {
     /// scan, locks with fencing, and keys with deadlines. They check invariants, not linearizability. Their calls are
     /// not in FILE or the page, so only this run judges them. Their keys begin with kv-check/ and are deleted afterwards.
     /// No node may run release 0.1.0.
-    #[arg(long, requires = "cluster", conflicts_with = "generate")]
+    #[arg(long, requires = "live", conflicts_with = "generate")]
     data: bool,
     /// With --cluster: also publish, subscribe and consume on two topics named kv-check.*, which it deletes in the end.
-    #[arg(long, requires = "cluster", conflicts_with = "generate")]
+    #[arg(long, requires = "live", conflicts_with = "generate")]
     topics: bool,
     /// Make up a run of this many operations on a store without faults, write it to FILE, and judge it.
     #[arg(long, value_name = "OPERATIONS")]
@@ -106,7 +120,9 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
         made_up.write(BufWriter::new(file)).map_err(|fault| format!("{shown}: {fault}"))?;
     }
 
-    let findings = if arguments.cluster.is_empty() { Vec::new() } else { cluster::record(arguments)? };
+    let is_live = arguments.cluster.is_some() || arguments.context.is_some();
+    let cluster::Ran { findings, cut_short } =
+        if is_live { cluster::record(arguments)? } else { cluster::Ran::default() };
     findings.iter().for_each(print_finding);
 
     let began = Instant::now();
@@ -123,7 +139,7 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
         let word = if all == Verdict::Violated { "VIOLATED" } else { "UNDECIDED, which is no pass" };
         print(&format!("{word}: see the workloads of --data above\n"));
     }
-    Ok(all)
+    cut_short.filter(|_| all != Verdict::Violated).map_or(Ok(all), Err)
 }
 
 fn judge_run(run: &Run, arguments: &Arguments) -> Result<Verdict, String> {
@@ -173,12 +189,17 @@ fn print_finding(finding: &Finding) {
 
 /// Prints to the standard output. A closed pipe is not an error of the history.
 fn print(text: &str) {
-    let _ = std::io::stdout().write_all(text.as_bytes());
+    let _ = std::io::stdout().write_all(printable(text).as_bytes());
 }
 
 /// Prints a remark about the work itself, apart from the verdict.
 fn say(line: &str) {
-    let _ = writeln!(std::io::stderr(), "{line}");
+    let _ = writeln!(std::io::stderr(), "{}", printable(line));
+}
+
+/// Text from a history must not control the terminal.
+fn printable(text: &str) -> String {
+    text.replace(|letter: char| letter.is_control() && letter != '\n', "\u{fffd}")
 }
 
 fn write_edn(run: &Run, out: &Path, key: Option<&str>) -> Result<(), String> {

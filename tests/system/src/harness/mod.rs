@@ -4,6 +4,7 @@
 //! stored id, so the harness can't hit a process that it does not own.
 
 mod cluster;
+mod interrupts;
 mod ports;
 mod process;
 mod server;
@@ -11,6 +12,7 @@ mod tamper;
 pub mod usage;
 mod wait;
 
+pub(crate) use self::interrupts::Interrupts;
 pub use self::{
     cluster::{Addresses, LocalCluster, what_is_missing},
     ports::free_ports,

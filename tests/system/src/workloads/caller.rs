@@ -23,6 +23,8 @@ pub struct Caller {
     pub(super) recorder: Recorder,
     number: u64,
     values: u64,
+    /// The end of its keys in the store, which the history leaves out.
+    suffix: String,
     /// Deadline of each call.
     pub deadline: Duration,
 }
@@ -59,7 +61,16 @@ impl Caller {
     /// A client with this number, which no other client of the run may have.
     #[must_use]
     pub fn new(client: Client, recorder: Recorder, number: u64, deadline: Duration) -> Self {
-        Self { client, recorder, number, values: 0, deadline }
+        Self { client, recorder, number, values: 0, suffix: String::new(), deadline }
+    }
+
+    pub(super) fn with_suffix(self, suffix: &str) -> Self {
+        Self { suffix: suffix.to_owned(), ..self }
+    }
+
+    /// A key as the store has it.
+    pub(super) fn stored(&self, key: &str) -> String {
+        format!("{key}{}", self.suffix)
     }
 
     /// Its number.
@@ -90,7 +101,7 @@ impl Caller {
             Consistency::Stale => kv_client::Consistency::Stale,
         };
         let recorded = self.recorder.invoke(self.number, &call);
-        let result = self.client.get(key).consistency(asked).deadline(self.deadline).read().await;
+        let result = self.client.get(self.stored(key)).consistency(asked).deadline(self.deadline).read().await;
         match result {
             Ok(read) => {
                 let answer = Answer::Read {
@@ -135,8 +146,11 @@ impl Caller {
         };
         match &change.value {
             Some(value) => {
-                let mut put =
-                    self.client.put(&change.key, value.clone()).durability(durability).deadline(self.deadline);
+                let mut put = self
+                    .client
+                    .put(self.stored(&change.key), value.clone())
+                    .durability(durability)
+                    .deadline(self.deadline);
                 put = match change.condition {
                     Condition::Always => put,
                     Condition::Absent => put.if_absent(),
@@ -145,7 +159,8 @@ impl Caller {
                 if change.return_previous { put.return_previous().await } else { put.await }
             }
             None => {
-                let mut delete = self.client.delete(&change.key).durability(durability).deadline(self.deadline);
+                let mut delete =
+                    self.client.delete(self.stored(&change.key)).durability(durability).deadline(self.deadline);
                 delete = match change.condition {
                     Condition::Always => delete,
                     // A delete has no condition for an absent key. Revision 0 has the same meaning.

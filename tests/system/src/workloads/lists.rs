@@ -74,7 +74,7 @@ impl Caller {
     }
 
     async fn send_steps(&self, method: Method, steps: &[Step]) -> Result<Vec<Step>> {
-        let keys: Vec<_> = steps.iter().map(|step| step.key().to_string()).collect();
+        let keys: Vec<_> = steps.iter().map(|step| self.stored(step.key().as_str())).collect();
         let entries = match method {
             Method::Interactive => {
                 self.client.transaction(|txn| interact(txn, &keys, steps)).deadline(self.deadline).await?

@@ -136,6 +136,7 @@ pub struct Shape {
 pub struct Load {
     recorder: Recorder,
     deadline: Duration,
+    suffix: String,
     common: Arc<Common>,
     tasks: Vec<JoinHandle<()>>,
 }
@@ -158,6 +159,12 @@ impl Load {
     /// Starts the tasks on these clients, in turn. Must be called in a runtime of Tokio.
     #[must_use]
     pub fn start(clients: &[Client], recorder: &Recorder, shape: &Shape) -> Self {
+        Self::start_with_suffix(clients, recorder, shape, "")
+    }
+
+    /// The same on a cluster that has other keys. In the store, but not in the history, each key ends with `suffix`.
+    #[must_use]
+    pub fn start_with_suffix(clients: &[Client], recorder: &Recorder, shape: &Shape, suffix: &str) -> Self {
         let common = Arc::new(Common {
             shape: shape.clone(),
             recorder: recorder.clone(),
@@ -168,10 +175,16 @@ impl Load {
         });
         let tasks = clients.iter().cycle().take(shape.tasks).zip(shape.workloads.iter().cycle()).zip(0..);
         let tasks = tasks.map(|((client, workload), number)| {
-            let caller = Caller::new(client.clone(), recorder.clone(), number, shape.deadline);
+            let caller = Caller::new(client.clone(), recorder.clone(), number, shape.deadline).with_suffix(suffix);
             tokio::spawn(tasks::run(Arc::clone(&common), *workload, caller))
         });
-        Self { recorder: recorder.clone(), deadline: shape.deadline, tasks: tasks.collect(), common }
+        Self {
+            recorder: recorder.clone(),
+            deadline: shape.deadline,
+            suffix: suffix.to_owned(),
+            tasks: tasks.collect(),
+            common,
+        }
     }
 
     /// Stops the tasks, each after its current call.
@@ -204,6 +217,17 @@ impl Load {
         self.all_keys().into_iter().filter(|key| !key.starts_with(lists::PREFIX)).collect()
     }
 
+    /// Deletes the keys that the load has written, and no others.
+    ///
+    /// # Errors
+    /// If a delete fails.
+    pub async fn clear(&self, client: &Client) -> kv_client::Result<()> {
+        for key in self.all_keys() {
+            client.delete(key + &self.suffix).await?;
+        }
+        Ok(())
+    }
+
     fn all_keys(&self) -> Vec<String> {
         self.common.keys.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
     }
@@ -215,7 +239,8 @@ impl Load {
     pub async fn final_reads(&self, client: Client) -> (usize, Vec<String>) {
         self.recorder.final_reads();
         let number = self.common.shape.tasks as u64;
-        let caller = Caller::new(client, self.recorder.clone(), number, self.deadline.max(Duration::from_secs(5)));
+        let caller = Caller::new(client, self.recorder.clone(), number, self.deadline.max(Duration::from_secs(5)))
+            .with_suffix(&self.suffix);
         let keys = self.all_keys();
         let mut unread = Vec::new();
         for key in &keys {

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod chaos;
+mod check;
 mod e2e;
 mod layers;
 mod manual;

@@ -1,0 +1,107 @@
+//! Finds the cluster and the token as `kv` does: an option counts before a variable, and that before the current context.
+//!
+//! Invariant: the token of a context goes only to the endpoints of that context, and into no message.
+
+use std::{
+    collections::BTreeMap,
+    env, fs, io,
+    os::unix::fs::PermissionsExt,
+    path::{Path, PathBuf},
+};
+
+use kv_client::{
+    Client, ClientBuilder, TOKEN_VARIABLE,
+    text::{self, pasted},
+};
+use serde::{Deserialize, de::DeserializeOwned};
+
+/// The file that `kv context` writes.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Contexts {
+    current: Option<String>,
+    contexts: BTreeMap<String, Context>,
+}
+
+#[derive(Deserialize)]
+struct Context {
+    endpoints: String,
+    token: Option<String>,
+}
+
+/// An entry of the file beside it: the id of the cluster that has answered at a context's endpoints.
+#[derive(Deserialize)]
+struct Remembered {
+    endpoints: String,
+    cluster: String,
+}
+
+/// The builder of a client, from the values of `--cluster` and `--context`.
+pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<ClientBuilder, String> {
+    let address = addresses.join(",");
+    if has_token(&address) {
+        return Err("other users of this machine see arguments; put the token into KV_TOKEN or a context".into());
+    }
+
+    let Context { endpoints, token } = match (context, variable("KV_CONTEXT"), variable("KV_ENDPOINTS")) {
+        (Some(_), ..) if !addresses.is_empty() => return Err("give either addresses or --context".into()),
+        _ if !addresses.is_empty() => Context { endpoints: address, token: None },
+        (Some(name), ..) => saved(Some(name))?,
+        (None, Some(_), Some(_)) => return Err("both KV_CONTEXT and KV_ENDPOINTS are set; unset one of them".into()),
+        (None, None, Some(endpoints)) => Context { endpoints, token: None },
+        (None, name, None) => saved(name.as_deref())?,
+    };
+
+    let builder = Client::builder().url(&endpoints).map_err(|error| error.to_string())?;
+    match (token, env::var(TOKEN_VARIABLE).ok()) {
+        (Some(saved), given) if given.is_none() || context.is_some() => Ok(builder.token(saved)),
+        // The load would run as the user of the context or of the certificate, who often has more rights.
+        (saved, Some(given)) if pasted::bare(&given).is_empty() && (saved.is_some() || endpoints.contains("tls=")) => {
+            Err("KV_TOKEN is empty; set it to a token, or unset it".into())
+        }
+        (Some(_), Some(given)) => Ok(builder.token(given)),
+        _ => Ok(builder),
+    }
+}
+
+/// The context of this name, or the current one.
+fn saved(name: Option<&str>) -> Result<Context, String> {
+    let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
+    let path = variable("KV_CONTEXTS").or_else(|| Some(settings? + "/kv/contexts.toml"));
+    let path = path.ok_or("HOME is not set; name the file of contexts in KV_CONTEXTS")?;
+    let path = fs::canonicalize(&path).unwrap_or_else(|_| PathBuf::from(path));
+
+    let Contexts { current, mut contexts } = read(&path)?;
+    let name = name.or(current.as_deref()).ok_or("name the cluster by its addresses, KV_ENDPOINTS or a context")?;
+    let mut context = contexts.remove(name).ok_or("there is no such context; `kv context list` shows all")?;
+    let is_open = fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 != 0);
+    if is_open && (context.token.is_some() || has_token(&context.endpoints)) {
+        return Err(format!("{} holds tokens, and is open to other users; run chmod 600 on it", path.display()));
+    }
+
+    let mut beside = path.into_os_string();
+    beside.push(".clusters");
+    let clusters: BTreeMap<String, Remembered> = read(Path::new(&beside))?;
+    if let Some(known) = clusters.get(name).filter(|known| known.endpoints == context.endpoints) {
+        let joint = if known.endpoints.contains('?') { '&' } else { '?' };
+        context.endpoints = format!("{}{joint}cluster={}", known.endpoints.trim_end(), known.cluster);
+    }
+    Ok(context)
+}
+
+fn read<T: DeserializeOwned + Default>(path: &Path) -> Result<T, String> {
+    let parsed = match fs::read(path) {
+        Ok(bytes) => text::decode(&bytes).ok().and_then(|text| toml::from_str(&text).ok()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Some(T::default()),
+        Err(_) => None,
+    };
+    parsed.ok_or_else(|| format!("{} can't be read; `kv context list` says why", path.display()))
+}
+
+fn variable(name: &str) -> Option<String> {
+    Some(pasted::bare(&env::var(name).ok()?).to_owned()).filter(|value| !value.is_empty())
+}
+
+fn has_token(address: &str) -> bool {
+    address.split('?').next().is_some_and(|list| list.contains('@'))
+}
