@@ -16,11 +16,7 @@ use kv_judge::{
     history::{Answer, End, Name, index::Index, run::Run, transactions::Step},
     report,
 };
-use tokio::{
-    io::{AsyncReadExt, AsyncWriteExt},
-    net::TcpStream,
-    time::timeout,
-};
+use tokio::time::timeout;
 
 use crate::{
     chaos::{
@@ -108,20 +104,16 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
 }
 
 async fn keep_metrics(world: &World) {
+    let access = world.cluster.borrow().access.clone();
     for node in world.nodes() {
         let (address, directory) = {
             let cluster = world.cluster.borrow();
             (cluster.addresses(node).http, cluster.setup().directory.clone())
         };
-        let asked = async {
-            let mut stream = TcpStream::connect(address).await?;
-            stream.write_all(b"GET /metrics HTTP/1.0\r\nHost: kv\r\nConnection: close\r\n\r\n").await?;
-            let mut text = Vec::new();
-            stream.read_to_end(&mut text).await?;
-            fs::write(directory.join(format!("node-{node}.metrics")), text)
-        };
         // A node that stays out has no metrics.
-        let _kept = timeout(METRICS_WAIT, asked).await;
+        if let Ok(Some(text)) = timeout(METRICS_WAIT, access.metrics(address)).await {
+            let _kept = fs::write(directory.join(format!("node-{node}.metrics")), text);
+        }
     }
 }
 

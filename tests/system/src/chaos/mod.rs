@@ -8,6 +8,8 @@
 //! With `--data` the workloads of [`crate::workloads::data`] run too. They have judges of their own, and their calls
 //! are not in the history.
 //!
+//! A command after `--` is the user's [`application`]. It runs under the same faults, and its failure fails the run.
+//!
 //! A run leaves a directory, which is printed at the end. It holds `run.jsonl` (the history, with faults and leaders),
 //! `run.html` (its page), the nodes' logs and metrics, and `seed`. If a promise was broken, it also holds the data of
 //! all nodes.
@@ -22,6 +24,7 @@
 //! *Caveat*: unlike the simulator's, a run can't be repeated exactly. The seed repeats the faults and their order, but
 //! not the state in which they find the processes.
 
+mod application;
 mod campaign;
 mod end;
 mod machines;

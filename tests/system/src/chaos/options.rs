@@ -1,6 +1,6 @@
 //! The options of a run, and the checks whether this machine can run them.
 
-use std::path::PathBuf;
+use std::{ffi::OsString, path::PathBuf};
 
 use crate::{
     chaos::{
@@ -15,7 +15,7 @@ use crate::{
 
 /// Runs a cluster of real processes under faults, and judges every answer that its clients got.
 ///
-/// Exit status: 0 nothing was violated, 1 something was, 2 the run could not be done.
+/// Exit status: 0 nothing was violated, 1 something was or your command failed, 2 the run could not be done.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     /// The nemeses, joined by commas; `all` for all that can run here, `none` for none.
@@ -24,9 +24,9 @@ pub(crate) struct Options {
     /// Describe each nemesis, say whether it can run here, and end.
     #[arg(long)]
     pub(crate) list: bool,
-    /// The time in which faults are made, in seconds.
-    #[arg(long, default_value_t = 60)]
-    pub(crate) secs: u64,
+    /// The time in which faults are made, in seconds. By default 60, or for as long as COMMAND runs.
+    #[arg(long)]
+    secs: Option<u64>,
     /// End after this number of faults, if that is before the time is over.
     #[arg(long)]
     pub(crate) faults: Option<u64>,
@@ -99,9 +99,26 @@ pub(crate) struct Options {
     /// Add the run to this file of JSON lines.
     #[arg(long)]
     pub(crate) campaign: Option<PathBuf>,
+    /// Run the cluster with TLS and users. The workloads and COMMAND use a token. Not with --older.
+    #[arg(long, conflicts_with = "older")]
+    pub(crate) secure: bool,
+    /// A shell command that checks your application's data, once COMMAND has succeeded and the cluster is healed.
+    #[arg(long, value_name = "SCRIPT", requires = "command")]
+    pub(crate) verify: Option<String>,
+    /// Seconds after which COMMAND or the script of --verify is killed, and has failed.
+    #[arg(long, default_value_t = 600)]
+    pub(crate) timeout_secs: u32,
+    /// Your application, which runs under the faults beside the workloads. It finds the cluster in KV_ENDPOINTS.
+    #[arg(last = true)]
+    pub(crate) command: Vec<OsString>,
 }
 
 impl Options {
+    /// The longest time in which faults are made, in seconds.
+    pub(crate) fn secs(&self) -> u64 {
+        self.secs.unwrap_or(if self.command.is_empty() { 60 } else { self.timeout_secs.into() })
+    }
+
     /// Whether nodes get network namespaces, or the reason why not.
     pub(crate) fn namespaces(&self) -> Result<(), String> {
         if self.loopback {

@@ -3,7 +3,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
@@ -15,13 +15,11 @@ use kv_judge::{
     },
     records::chaos::Line,
 };
-use tokio::{
-    signal::unix::{SignalKind, signal},
-    time::sleep,
-};
+use tokio::time::sleep;
 
 use crate::{
     chaos::{
+        application::{Application, Orphans},
         campaign,
         end::{self, Judged},
         machines::{
@@ -32,6 +30,7 @@ use crate::{
         options::Options,
         world::{World, watch},
     },
+    harness::Interrupts,
     workloads::{
         Load, Shape, Workload,
         data::{Chosen, DataLoad, Finding},
@@ -50,6 +49,8 @@ const PATIENT_DEADLINE: Duration = Duration::from_secs(10);
 const CLIENTS: usize = 4;
 /// Time to connect to a node. It is short, so that a stopped node does not delay checks of the others.
 const CONNECT_WAIT: Duration = Duration::from_millis(500);
+/// The same with a TLS handshake. On a busy machine, clients that give up too early keep the nodes busy with new ones.
+const SECURE_CONNECT_WAIT: Duration = Duration::from_secs(3);
 /// A run that is this many milliseconds longer than the longest pause between faults has time for each nemesis.
 const TURN_MS: u64 = 20_000;
 /// Seconds after which the load turns to new keys.
@@ -66,13 +67,15 @@ pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Vec<String
         namespaces::clear_leftovers();
         disks::clear_leftovers();
     }
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
-    let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
+
+    let mut interrupts = Interrupts::catch()?;
+    let orphans = (!options.command.is_empty()).then(Orphans::adopt).transpose()?;
     let ran = tokio::select! {
         ran = run_in(options, server, &nemeses, namespaces, &directory) => ran,
-        _ = interrupt.recv() => Err("interrupted".to_owned()),
-        _ = terminate.recv() => Err("told to end".to_owned()),
+        () = interrupts.next() => Err("interrupted".to_owned()),
     };
+    drop(orphans);
+
     let keeps = options.keep || !ran.as_ref().is_ok_and(Vec::is_empty);
     if !keeps {
         remove_data(&directory);
@@ -115,6 +118,7 @@ fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespa
     let names: Vec<_> = nemeses.iter().map(|nemesis| nemesis.name()).collect();
     settings.others.insert("nemeses".to_owned(), names.join(",").into());
     settings.others.insert("namespaces".to_owned(), namespaces.into());
+    settings.others.insert("secure".to_owned(), options.secure.into());
     let workload = if workloads.len() == 1 { workloads[0].name() } else { "mixed" };
     About {
         program: "chaos".to_owned(),
@@ -150,6 +154,7 @@ async fn run_in(
         disks: Options::need(nemeses, Need::Disks),
         clocks: Options::need(nemeses, Need::Clocks),
         lies: options.lying_syncs,
+        secure: options.secure,
         flags: options.flags_of_servers(nemeses),
     };
     describe(options, nemeses, &setup, namespaces.as_ref().err());
@@ -162,8 +167,10 @@ async fn run_in(
 
     let endpoints = cluster.endpoints();
     let deadline = if options.patient { PATIENT_DEADLINE } else { DEADLINE };
-    let builder = || Client::builder().endpoints(endpoints.clone()).connect_timeout(CONNECT_WAIT).deadline(deadline);
-    let client = builder().connect().await.map_err(|error| error.to_string())?;
+    let connect_wait = if options.secure { SECURE_CONNECT_WAIT } else { CONNECT_WAIT };
+    let access = cluster.access.clone();
+    let admin = access.admin().endpoints(&endpoints).connect_timeout(connect_wait).deadline(deadline);
+    let client = admin.connect().await.map_err(|error| error.to_string())?;
 
     let path = directory.join("run.jsonl");
     let about = about(options, nemeses, &workloads, namespaces.is_ok());
@@ -171,9 +178,13 @@ async fn run_in(
     let world = World::new(cluster, links, recorder, client);
     world.wait_whole(START_WAIT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
 
+    let url = access.url(&endpoints);
+    let token = access.add_users(&endpoints).await.map_err(|error| format!("users can't be added: {error}"))?;
+    let builder = Client::builder().url(&url).map_err(|error| error.to_string())?;
+    let builder = builder.token(token.clone().unwrap_or_default()).connect_timeout(connect_wait).deadline(deadline);
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
-        clients.push(builder().connect().await.map_err(|error| error.to_string())?);
+        clients.push(builder.clone().connect().await.map_err(|error| error.to_string())?);
     }
     let shape = Shape {
         workloads,
@@ -194,14 +205,29 @@ async fn run_in(
     *world.data.borrow_mut() = data;
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
 
-    let injected = tokio::select! {
-        _ = watch::watch(&world) => Ok(()),
-        injected = inject_faults(&world, options, nemeses) => injected,
+    let application = Application { options, directory, url: &url, token: token.as_deref() };
+    let under_faults = async {
+        sleep(CALM).await;
+        tokio::join!(inject_faults(&world, options, nemeses), run_application(&world, &application))
+    };
+    let (injected, mut outcome) = tokio::select! {
+        () = watch::watch(&world) => unreachable!("the watch has no end"),
+        results = under_faults => results,
     };
 
-    end::heal(&world, builder()).await?;
+    end::heal(&world, builder).await?;
+    if outcome.is_ok() {
+        outcome = application.verify().await;
+    }
     world.recorder.finish().map_err(|error| format!("{}: {error}", path.display()))?;
-    let (violations, silent) = finish(options, nemeses, &world, &path)?;
+    let (mut violations, silent) = finish(options, nemeses, &world, &path)?;
+    match &outcome {
+        _ if options.command.is_empty() => {}
+        Ok(()) if world.faults.borrow().is_empty() => println!("application passed, but met no fault"),
+        Ok(()) => println!("application passed"),
+        Err(how) => println!("APPLICATION {how}"),
+    }
+    violations.extend(outcome.err());
 
     // A violation counts whatever else failed. Without one, a run that tested less than it was asked to has not passed.
     match injected.and_then(|()| proves_something(options, nemeses, &world, &silent)) {
@@ -235,7 +261,7 @@ fn proves_something(options: &Options, nemeses: &[Nemesis], world: &World, silen
     let idle = idle.join(", ");
     // A short run need not have time for each nemesis.
     let longest_pause_ms = options.every_ms.max(2) * 2;
-    if options.faults.is_some() || options.secs * 1_000 <= TURN_MS + longest_pause_ms {
+    if options.faults.is_some() || !options.command.is_empty() || options.secs() * 1_000 <= TURN_MS + longest_pause_ms {
         println!("idle        {idle}");
         return Ok(());
     }
@@ -244,17 +270,29 @@ fn proves_something(options: &Options, nemeses: &[Nemesis], world: &World, silen
 
 fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces: Option<&String>) {
     let names: Vec<_> = nemeses.iter().map(|nemesis| nemesis.name()).collect();
-    println!("chaos       {} for {} s, seed {}", names.join(","), options.secs, options.seed);
+    let limit = if options.command.is_empty() { "for" } else { "while the command runs, at most" };
+    println!("chaos       {} {limit} {} s, seed {}", names.join(","), options.secs(), options.seed);
     println!("cluster     {} nodes of {}, {} shards", setup.nodes, setup.server.display(), setup.shards);
+    if setup.secure {
+        println!("access      TLS and users");
+    }
     match no_namespaces {
         None => println!("network     a namespace for each node{}", if setup.proxies { ", with proxies" } else { "" }),
         Some(why) => println!("network     loopback{}: {why}", if setup.proxies { " with proxies" } else { "" }),
     }
 }
 
+/// Runs the user's command, if there is one. Its end is the end of the faults.
+async fn run_application(world: &World, application: &Application<'_>) -> Result<(), String> {
+    let outcome = application.run().await;
+    if !application.options.command.is_empty() {
+        world.stops.set(true);
+    }
+    outcome
+}
+
 /// Runs the nemeses for the time of the run.
 async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) -> Result<(), String> {
-    sleep(CALM).await;
     let every = options.every_ms.max(2);
 
     let runs = nemeses.iter().enumerate().map(|(number, nemesis)| {
@@ -263,13 +301,12 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
     });
 
     let time = async {
-        let mut left = options.secs * 10;
-        while left > 0
+        let began = Instant::now();
+        while began.elapsed().as_secs() < options.secs()
             && !world.stops.get()
             && options.faults.is_none_or(|most| world.faults.borrow().values().sum::<u64>() < most)
         {
             sleep(Duration::from_millis(100)).await;
-            left -= 1;
         }
         world.stops.set(true);
         Ok(())

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use kv_client::{Client, ClusterStatus};
+use kv_client::{Client, ClientBuilder, ClusterStatus};
 use rustix::process::Signal;
 
 use super::{Process, free_ports, last_lines, process::open_log, until};
@@ -56,6 +56,7 @@ pub struct LocalCluster {
     /// Further flags of `serve`, for all nodes.
     flags: Vec<String>,
     nodes: Vec<Node>,
+    builder: ClientBuilder,
 }
 
 #[derive(Debug)]
@@ -71,7 +72,13 @@ impl LocalCluster {
     /// A cluster without nodes, with its files in `directory`. Each node will get these further flags of `serve`.
     #[must_use]
     pub fn new(directory: &Path, flags: &[&str]) -> Self {
-        Self { directory: directory.to_owned(), flags: owned(flags), nodes: Vec::new() }
+        Self { directory: directory.to_owned(), flags: owned(flags), nodes: Vec::new(), builder: Client::builder() }
+    }
+
+    /// Makes its clients with this builder, which may bring certificates.
+    #[must_use]
+    pub fn with_builder(self, builder: ClientBuilder) -> Self {
+        Self { builder, ..self }
     }
 
     /// Starts `nodes` founders on loopback, and waits until the cluster is whole.
@@ -179,7 +186,7 @@ impl LocalCluster {
     /// # Errors
     /// If no node answers.
     pub async fn client(&self, deadline: Duration) -> Result<Client, String> {
-        let client = Client::builder().endpoints(self.endpoints()).deadline(deadline).connect().await;
+        let client = self.builder.clone().endpoints(self.endpoints()).deadline(deadline).connect().await;
         client.map_err(|error| format!("no client could be made: {error}"))
     }
 

@@ -14,7 +14,7 @@ use kv_proto::{
     HERE_ONLY,
     v1::{self, kv_client::KvClient},
 };
-use tonic::{Request, metadata::MetadataValue, transport::Endpoint};
+use tonic::{Request, metadata::MetadataValue, transport::Channel};
 
 use super::caller::{micros, value};
 
@@ -23,19 +23,9 @@ const AGE_MAX: Duration = Duration::from_millis(500);
 /// Time for each read.
 const READ_WAIT: Duration = Duration::from_secs(10);
 
-/// Reads every key at the node with this address, as client `number`. Returns the keys that it did not answer, each with the reason.
-///
-/// # Errors
-/// If no connection can be made.
-pub async fn read_at(
-    address: &str,
-    recorder: &Recorder,
-    number: u64,
-    keys: &[String],
-) -> Result<Vec<(String, String)>, String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    let channel = endpoint.connect_timeout(READ_WAIT).connect().await;
-    let mut client = KvClient::new(channel.map_err(|error| format!("{address} does not answer: {error}"))?);
+/// Reads every key at the node of this channel, as client `number`. Returns the keys that it did not answer, each with the reason.
+pub async fn read_at(channel: Channel, recorder: &Recorder, number: u64, keys: &[String]) -> Vec<(String, String)> {
+    let mut client = KvClient::new(channel);
 
     let mut unanswered = Vec::new();
     for key in keys {
@@ -60,7 +50,7 @@ pub async fn read_at(
         };
         recorder.complete(recorded, &answer, &[]);
     }
-    Ok(unanswered)
+    unanswered
 }
 
 fn read(response: &v1::GetResponse) -> Answer {

@@ -1,8 +1,10 @@
-//! One short run of `chaos`: real processes under faults, with every answer judged.
+//! Short runs of `chaos`: real processes under faults, with every answer judged.
 
-use std::{fs, process::Command};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use kv_judge::records::chaos;
+use kv_tests::harness::{Process, until};
+use rustix::process::Signal;
 
 use crate::programs;
 
@@ -28,4 +30,46 @@ fn real_processes_give_no_wrong_answer_under_kills_pauses_and_partitions() {
 
     let runs = chaos::read_all(&fs::read_to_string(record).unwrap()).unwrap();
     assert!(runs[0].faults.values().sum::<u64>() >= FAULTS, "{report}");
+}
+
+/// Starts a small run in this directory, with its output in `log` there.
+fn start(directory: &Path, arguments: &[&str]) -> Process {
+    let mut run = Command::new(env!("CARGO_BIN_EXE_kv-test"));
+    run.args(["chaos", "--loopback", "--shards", "3", "--tasks", "3", "--directory", "run"]);
+    run.args(["--workload", "transactions", "--server"]).arg(programs::directory().join("kv-server"));
+    run.args(arguments).current_dir(directory).env("KV", programs::directory().join("kv")).env("KV_TIMEOUT", "2m");
+    Process::spawn_logged(&mut run, &directory.join("log")).unwrap()
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
+    for (command, status, said) in [
+        (r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#, 0, "application passed"),
+        ("true", 1, "APPLICATION --verify failed: exit status: 3"),
+        ("exit 7", 1, "APPLICATION the command failed: exit status: 7"),
+    ] {
+        let directory = tempfile::tempdir().unwrap();
+        let ended =
+            start(directory.path(), &["--secure", "--verify", r#""$KV" get a"#, "--", "sh", "-c", command]).wait();
+
+        let log = fs::read_to_string(directory.path().join("log")).unwrap();
+        assert_eq!(ended.unwrap().code(), Some(status), "{log}");
+        assert!(log.contains(said), "{log}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn an_interrupt_ends_even_the_daemons_of_an_application() {
+    let directory = tempfile::tempdir().unwrap();
+    let script = "(setsid sleep 600 & echo $! $$ > new; mv new ids); sleep 600";
+    let mut run = start(directory.path(), &["--", "sh", "-c", script]);
+    let ids = until(Duration::from_secs(180), async || fs::read_to_string(directory.path().join("ids"))).await.unwrap();
+
+    run.signal(Signal::INT);
+    assert_eq!(run.wait().unwrap().code(), Some(2));
+    for id in ids.split_whitespace() {
+        assert!(!Path::new("/proc").join(id).exists(), "{id} of {ids}");
+    }
 }

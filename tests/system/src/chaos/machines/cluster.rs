@@ -11,6 +11,7 @@ use std::{
 };
 
 use super::{
+    access::Access,
     disks::Disk,
     links::Links,
     namespaces::{Namespaces, Network},
@@ -50,6 +51,8 @@ pub(crate) struct Setup {
     pub(crate) clocks: bool,
     /// Whether all syncs of all logs only pretend to sync. Power cuts must expose this planted bug.
     pub(crate) lies: bool,
+    /// Whether nodes require TLS and users.
+    pub(crate) secure: bool,
     /// Further flags of the server.
     pub(crate) flags: Vec<String>,
 }
@@ -58,6 +61,7 @@ pub(crate) struct Setup {
 /// their disks and removes their network.
 pub(crate) struct Cluster {
     setup: Setup,
+    pub(crate) access: Access,
     local: LocalCluster,
     nodes: Vec<Node>,
     disks: Vec<Disk>,
@@ -80,11 +84,21 @@ impl Cluster {
     pub(crate) fn prepare(setup: Setup) -> Result<(Self, Links), String> {
         let machines = setup.nodes + setup.spares;
         let namespaces = setup.namespaces.then(|| Namespaces::new(machines)).transpose()?;
-        let mut flags = vec!["--insecure"];
-        flags.extend(setup.flags.iter().map(String::as_str));
-        let local = LocalCluster::new(&setup.directory, &flags);
 
-        let mut cluster = Self { setup, local, nodes: Vec::new(), disks: Vec::new(), namespaces };
+        let mut access = Access::Plain;
+        if setup.secure {
+            let mut hosts = vec!["127.0.0.1".to_owned()];
+            if let Some(namespaces) = &namespaces {
+                hosts.extend((1..=machines).map(|node| namespaces.network().address(node)));
+            }
+            access = Access::secure(&setup.server, setup.directory.join("certificates"), hosts)?;
+        }
+
+        let flags = access.server_flags();
+        let flags: Vec<_> = flags.iter().chain(&setup.flags).map(String::as_str).collect();
+        let local = LocalCluster::new(&setup.directory, &flags).with_builder(access.admin());
+
+        let mut cluster = Self { setup, access, local, nodes: Vec::new(), disks: Vec::new(), namespaces };
         for node in 1..=machines {
             cluster.add_machine(node)?;
         }

@@ -214,8 +214,10 @@ impl<'a> Victim<'a> {
         }
 
         let keys = self.keys().await;
-        let address = world.cluster.borrow().addresses(node).client.to_string();
-        let unanswered = own_reads::read_at(&address, &world.recorder, world.caller().number(), &keys).await;
+        let unanswered = match world.channel(node).await {
+            Ok(channel) => Ok(own_reads::read_at(channel, &world.recorder, world.caller().number(), &keys).await),
+            Err(why) => Err(why),
+        };
         let unanswered =
             unanswered.map(|keys| keys.first().map(|(key, why)| format!("{} keys, first {key}: {why}", keys.len())));
         match unanswered {

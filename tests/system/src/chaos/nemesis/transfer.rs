@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use kv_proto::v1::{TransferLeaderRequest, cluster_client::ClusterClient};
 use tokio::time::timeout;
-use tonic::transport::Endpoint;
 
 use crate::chaos::world::World;
 
@@ -30,11 +29,10 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
         let to = others[random.usize(0..others.len())];
 
         let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
-        let address = world.cluster.borrow().addresses(node).client;
         let request = TransferLeaderRequest { shard: shard.shard.0, to: to.0 };
         asked += 1;
         // The node rightly refuses if the leader has changed or the other replica lags.
-        if let Ok(Ok(())) = timeout(TRANSFER_WAIT, hand_over(address.to_string(), request)).await {
+        if let Ok(Ok(())) = timeout(TRANSFER_WAIT, hand_over(world, node, request)).await {
             done += 1;
         }
     }
@@ -45,9 +43,8 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
     Ok(done > 0)
 }
 
-async fn hand_over(address: String, request: TransferLeaderRequest) -> Result<(), String> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
-    let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+async fn hand_over(world: &World, node: usize, request: TransferLeaderRequest) -> Result<(), String> {
+    let channel = world.channel(node).await?;
     let answer = ClusterClient::new(channel).transfer_leader(request).await;
     answer.map(drop).map_err(|status| status.message().to_owned())
 }

@@ -146,12 +146,10 @@ impl<'a> Change<'a> {
     pub(crate) async fn request(&mut self, node: NodeId, standing: v1::Standing) -> bool {
         let nodes = self.world.nodes();
         self.operations += 1;
-        let address = self.world.cluster.borrow().addresses(nodes[self.operations % nodes.len()]).client;
+        let contact = nodes[self.operations % nodes.len()];
         let request = ChangeNodeRequest { node: node.0, standing: standing.into(), forwarded: false };
         let asked = async {
-            let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{address}"));
-            let endpoint = endpoint.map_err(|error| error.to_string())?;
-            let channel = endpoint.connect().await.map_err(|error| error.to_string())?;
+            let channel = self.world.channel(contact).await?;
             ClusterClient::new(channel).change_node(request).await.map_err(|status| status.message().to_owned())
         };
         let answer = timeout(OPERATION_WAIT, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));

@@ -20,6 +20,7 @@ use kv_judge::history::{
     run::{RunEvent, What},
 };
 use tokio::time::sleep;
+use tonic::transport::Channel;
 
 use self::{arcs::Arcs, changes::Changes, failovers::Failovers};
 use crate::{
@@ -257,6 +258,13 @@ impl World {
                 ));
             }
         }
+    }
+
+    /// A connection to one node, for calls that kv-client would send elsewhere or repeat.
+    pub(crate) async fn channel(&self, node: usize) -> Result<Channel, String> {
+        let address = self.cluster.borrow().addresses(node).client;
+        let access = self.cluster.borrow().access.clone();
+        access.channel(address).await
     }
 
     /// The status of the cluster.
