@@ -75,6 +75,12 @@ fn a_cycle_is_short_and_explained() {
     );
 }
 
+#[test]
+fn one_stale_read_keeps_its_name_among_many_harmless_anti_dependencies() {
+    let harmless: Vec<_> = (0..1_500).map(|key| format!("[r {key} []] | [a {key} 1]")).collect();
+    assert_eq!(verdict(&history(&format!("[a x 1]; {}; [r x []]", harmless.join(";")))), "G-single-realtime");
+}
+
 type State = BTreeMap<Name, Vec<Element>>;
 
 /// Runs steps, and returns them with what they read.

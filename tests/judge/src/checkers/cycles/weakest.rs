@@ -3,7 +3,10 @@
 //! Whether there is a cycle is always decided, in linear time. Only the search for a shorter one, or for one with a
 //! single anti-dependency, has a budget.
 
-use std::collections::{HashMap, VecDeque, hash_map::Entry};
+use std::{
+    cmp::Reverse,
+    collections::{HashMap, VecDeque, hash_map::Entry},
+};
 
 use super::{
     Dependency::{self, ReadWrite, RealTime, WriteRead, WriteWrite},
@@ -38,16 +41,24 @@ impl Graph {
     fn short_cycle(&self, first: Dependency, others: &[Dependency]) -> Option<Path> {
         let components = self.components(&[others, &[first]].concat());
         let edges = self.edges.iter().enumerate().flat_map(|(from, edges)| edges.iter().map(move |edge| (from, edge)));
+        let on_cycles = edges.filter(|&(from, &(to, kind))| kind == first && components[from] == components[to]);
+        let mut candidates: Vec<_> = on_cycles.map(|(from, &(to, _))| (from, to)).collect();
+        if candidates.is_empty() {
+            return None;
+        }
+
+        // One stale read can put most of a history on cycles. The other edges never lead to a higher rank, so the
+        // candidate that climbs most is the likeliest to have a way back.
+        let ranks = self.components(others);
+        candidates.retain(|&(from, to)| ranks[to] >= ranks[from]);
+        candidates.sort_by_key(|&(from, to)| Reverse(ranks[to] - ranks[from]));
 
         let mut cycles = Vec::new();
         let mut visits = 0;
-        for (from, &(to, dependency)) in edges {
-            if dependency != first || components[from] != components[to] {
-                continue;
-            }
+        for (from, to) in candidates {
             let may_follow = |next: usize, dependency| {
                 visits += 1;
-                components[next] == components[from] && others.contains(&dependency)
+                components[next] == components[from] && ranks[next] >= ranks[from] && others.contains(&dependency)
             };
             if let Some(mut cycle) = self.shortest_path(to, from, may_follow) {
                 cycle.push((from, first));
@@ -91,8 +102,10 @@ impl Graph {
     }
 
     /// The strongly connected component of each node along these kinds of edges: Tarjan's algorithm without recursion.
-    fn components(&self, kinds: &[Dependency]) -> Vec<Option<usize>> {
+    /// No such edge leads to a component with a higher number.
+    fn components(&self, kinds: &[Dependency]) -> Vec<usize> {
         let mut components = vec![None; self.edges.len()];
+        let mut count = 0;
         // For each visited node, the lowest place on the stack that it is known to reach.
         let mut lowest = vec![None; self.edges.len()];
         let mut stack = Vec::new();
@@ -118,12 +131,13 @@ impl Graph {
                         path.push((node, place, edge + 1));
                     }
                     None if lowest[node] == Some(place) => {
-                        stack.drain(place..).for_each(|member| components[member] = Some(node));
+                        stack.drain(place..).for_each(|member| components[member] = Some(count));
+                        count += 1;
                     }
                     None => {}
                 }
             }
         }
-        components
+        components.into_iter().flatten().collect()
     }
 }
