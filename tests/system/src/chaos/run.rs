@@ -284,7 +284,7 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
 
 /// Runs the user's command, if there is one. Its end is the end of the faults.
 async fn run_application(world: &World, application: &Application<'_>) -> Result<(), String> {
-    let outcome = application.run().await;
+    let outcome = application.run().await.inspect_err(|how| eprintln!("chaos: {how}"));
     if !application.options.command.is_empty() {
         world.stops.set(true);
     }

@@ -57,7 +57,18 @@ pub(super) fn record(arguments: &Arguments) -> Result<Ran, String> {
     let deadline = DEADLINE;
     let seed = arguments.seed;
     let shape = Shape { workloads, tasks: TASKS, keys: KEYS, pause: PAUSE, deadline, key_secs: KEY_SECS, seed };
-    runtime.block_on(run(arguments, &shape))
+    let ran = runtime.block_on(run(arguments, &shape))?;
+
+    // Tokio never gives signals back, and Ctrl-C must still end a long search.
+    std::thread::spawn(move || {
+        runtime.block_on(async {
+            if let Ok(mut interrupts) = Interrupts::catch() {
+                interrupts.next().await;
+                std::process::exit(3);
+            }
+        });
+    });
+    Ok(ran)
 }
 
 async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
@@ -118,16 +129,16 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
         say(&format!("check: cleaning up early: {why}"));
     }
 
-    let findings = tokio::select! {
-        findings = finish(load, data, &steady) => findings,
+    let finished = tokio::select! {
+        finished = finish(load, data, &steady) => finished,
         () = interrupts.next() => Err(format!("interrupted; keys that end with {suffix} may be left")),
     };
     recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
-    Ok(Ran { findings: findings?, cut_short })
+    finished.map(|ran| Ran { cut_short: cut_short.or(ran.cut_short), ..ran })
 }
 
 /// Stops the workloads, reads their keys a last time, and deletes them.
-async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<Vec<Finding>, String> {
+async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<Ran, String> {
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
     say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
@@ -148,7 +159,8 @@ async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Resu
     if let Err(fault) = load.clear(steady).await {
         say(&format!("check: some keys of this run stay: {fault}"));
     }
-    Ok(findings)
+    let cut_short = unread.first().map(|key| format!("{key} could not be read in the end; is the cluster back?"));
+    Ok(Ran { findings, cut_short })
 }
 
 async fn connected(builder: ClientBuilder) -> Result<Client, String> {

@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
     #[arg(long, requires = "edn")]
     key: Option<String>,
     /// First run a load on this cluster, and record it in FILE. Give the addresses as for kv, with ?tls=ca.pem for TLS
-    /// and a token in KV_TOKEN. Without addresses: KV_ENDPOINTS, KV_CONTEXT, or kv's current context. The load writes
+    /// and a token in KV_TOKEN. Without addresses, KV_ENDPOINTS or KV_CONTEXT must name the cluster. The load writes
     /// and deletes only new keys, which begin with a workload's name and a slash.
     #[arg(long, num_args = 0..=1, value_name = "ADDRESSES", group = "live", conflicts_with = "generate")]
     cluster: Option<Vec<String>>,
@@ -60,7 +60,7 @@ pub(crate) struct Arguments {
     #[arg(long, value_name = "NAME", group = "live", conflicts_with = "generate")]
     context: Option<String>,
     /// With --cluster: two shell commands that begin and end a fault, within 60 s each. Several faults take turns. END
-    /// also runs if BEGIN fails, and after Ctrl-C.
+    /// also runs if BEGIN fails, and after Ctrl-C. Neither can ask for a password.
     #[arg(long, num_args = 2, value_names = ["BEGIN", "END"], requires = "live")]
     fault: Vec<String>,
     /// With --fault: the seconds that a fault lasts, and the seconds of calm before it.
@@ -173,7 +173,12 @@ fn judge_jepsen(history: Jepsen, arguments: &Arguments) -> Result<Verdict, Strin
     if !transactions.is_empty() {
         verdicts.push(judge_run(&Run { transactions, ..Run::default() }, arguments)?);
     }
-    Ok(worst(Verdict::Ok, verdicts.into_iter()))
+
+    let all = worst(Verdict::Ok, verdicts.iter().copied());
+    if verdicts.last() != Some(&all) {
+        print("\nThe history as a whole has NOT passed: see the verdict on its registers above.\n");
+    }
+    Ok(all)
 }
 
 /// A violation outweighs an undecided verdict, and that outweighs a pass.

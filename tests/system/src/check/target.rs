@@ -1,4 +1,5 @@
-//! Finds the cluster and the token as `kv` does: an option counts before a variable, and that before the current context.
+//! Finds the cluster and the token as `kv` does: an option counts before a variable.
+//! The current context is never taken, since it may be production.
 //!
 //! Invariant: the token of a context goes only to the endpoints of that context, and into no message.
 
@@ -19,7 +20,6 @@ use serde::{Deserialize, de::DeserializeOwned};
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Contexts {
-    current: Option<String>,
     contexts: BTreeMap<String, Context>,
 }
 
@@ -46,10 +46,11 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
     let Context { endpoints, token } = match (context, variable("KV_CONTEXT"), variable("KV_ENDPOINTS")) {
         (Some(_), ..) if !addresses.is_empty() => return Err("give either addresses or --context".into()),
         _ if !addresses.is_empty() => Context { endpoints: address, token: None },
-        (Some(name), ..) => saved(Some(name))?,
+        (Some(name), ..) => saved(name)?,
         (None, Some(_), Some(_)) => return Err("both KV_CONTEXT and KV_ENDPOINTS are set; unset one of them".into()),
         (None, None, Some(endpoints)) => Context { endpoints, token: None },
-        (None, name, None) => saved(name.as_deref())?,
+        (None, Some(name), None) => saved(&name)?,
+        (None, None, None) => return Err("name the cluster by its addresses, KV_ENDPOINTS or --context".into()),
     };
 
     let builder = Client::builder().url(&endpoints).map_err(|error| error.to_string())?;
@@ -64,15 +65,14 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
     }
 }
 
-/// The context of this name, or the current one.
-fn saved(name: Option<&str>) -> Result<Context, String> {
+/// The context of this name.
+fn saved(name: &str) -> Result<Context, String> {
     let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
     let path = variable("KV_CONTEXTS").or_else(|| Some(settings? + "/kv/contexts.toml"));
     let path = path.ok_or("HOME is not set; name the file of contexts in KV_CONTEXTS")?;
     let path = fs::canonicalize(&path).unwrap_or_else(|_| PathBuf::from(path));
 
-    let Contexts { current, mut contexts } = read(&path)?;
-    let name = name.or(current.as_deref()).ok_or("name the cluster by its addresses, KV_ENDPOINTS or a context")?;
+    let Contexts { mut contexts } = read(&path)?;
     let mut context = contexts.remove(name).ok_or("there is no such context; `kv context list` shows all")?;
     let is_open = fs::metadata(&path).is_ok_and(|file| file.permissions().mode() & 0o077 != 0);
     if is_open && (context.token.is_some() || has_token(&context.endpoints)) {

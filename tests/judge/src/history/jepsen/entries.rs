@@ -85,13 +85,13 @@ fn read_log<'a>(text: &'a str, take: Take<'_, 'a>) -> Result<usize, ReadError> {
     let mut others = 0;
     let mut has_logged_entries = false;
     for (line, text) in (1..).zip(text.lines().map(str::trim)).filter(|(_, text)| !text.is_empty()) {
-        let has_fields = text.contains(":type") || text.contains("\"type\"");
+        let is_part_of_map = text.contains(":process ") || text.contains("\"process\"");
         let is_map = text.starts_with('{') && text.ends_with('}') && text.contains(":process");
 
         if let Some(entry) = entry_of_line(text, line)? {
             has_logged_entries = true;
             take(entry)?;
-        } else if is_map || (has_fields && text.contains("process") && !has_logged_entries) {
+        } else if is_map || (is_part_of_map && !has_logged_entries) {
             // Parts of maps after logged entries are no operations: Jepsen's analysis quotes them there.
             read_maps(Parser::new(text, line), take)?;
         } else {
@@ -121,6 +121,9 @@ fn entry_of_line(text: &str, line: usize) -> Result<Option<Entry<'_>>, ReadError
         }
 
         let [process, kind, function] = [process, kind, function].map(|word| word.trim_start_matches(':'));
+        if value.is_empty() && matches!((kind, function), ("ok", "read") | ("invoke", "write")) {
+            return Err(ReadError { line, what: format!("expected a value after :{function}") });
+        }
         let has_value = matches!(kind, "invoke" | "ok") && !value.is_empty();
         let value = if has_value { Parser::new(value, line).value()? } else { Value::Nil };
         return Ok(Some(Entry { line, process, kind, function, value, key: None, nanos: None }));

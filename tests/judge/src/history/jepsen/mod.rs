@@ -124,8 +124,8 @@ enum Place {
 impl<'a> Pairing<'a> {
     fn take(&mut self, entry: &Entry<'a>) -> Result<(), String> {
         // Any process may log remarks of its own between its calls.
-        let is_known = matches!(entry.function, "read" | "write" | "cas" | "txn");
-        let is_remark = entry.kind == "info" && !is_known && !self.open.contains_key(entry.process);
+        let may_write = matches!(entry.function, "write" | "cas" | "txn");
+        let is_remark = entry.kind == "info" && !may_write && !self.open.contains_key(entry.process);
         if is_remark || entry.process == "nemesis" {
             self.history.remarks += 1;
             return Ok(());
@@ -196,7 +196,9 @@ impl<'a> Pairing<'a> {
                 operation.lines[1] = entry.line;
 
                 // The answer to a write need not repeat the value.
-                if end == End::Ok && (function == "read" || entry.value != Value::Nil) {
+                if end == End::Ok
+                    && (function == "read" || !matches!(entry.value, Value::Nil | Value::Atom("true" | ":ok")))
+                {
                     let (answered_key, answered) = register_call(entry)?;
                     if answered_key != key {
                         return Err("expected the answer to have the key of its call".into());
@@ -247,7 +249,8 @@ fn element(value: &Value<'_>) -> Element {
 
 /// The key, if there is one, and the request.
 fn register_call(entry: &Entry<'_>) -> Result<(Option<String>, RegisterCall), String> {
-    let (key, value) = match (&entry.key, entry.value.pair()) {
+    let pair = entry.value.pair().filter(|[first, _]| entry.key.as_ref().is_none_or(|key| key == first));
+    let (key, value) = match (&entry.key, pair) {
         (_, Some([key, value])) if entry.function != "cas" || value.pair().is_some() => (Some(key), value),
         (key, _) => (key.as_ref(), &entry.value),
     };

@@ -62,10 +62,18 @@ fn pairs_are_keys_with_their_values() {
 }
 
 #[test]
+fn a_pair_is_a_value_if_the_key_has_a_field_of_its_own() {
+    let history = read("{:process 0 :type :invoke :f :write :key :a :value [1 2]}").unwrap();
+    assert_eq!(history.registers[&Some(":a".to_owned())][0].call, RegisterCall::Write(Some("[1 2]".into())));
+}
+
+#[test]
 fn malformed_input_is_refused_with_its_line() {
     for (text, line, what) in [
         ("", 0, "expected lines such as"),
         ("0 :invoke :enqueue 4", 1, "expected :read, :write, :cas or :txn"),
+        ("0 :invoke :read nil\n0 :ok :read", 2, "expected a value"),
+        (&format!("title\n{MAPS}\n{{:process 5,\n :type :invoke,\n :f :read}}"), 7, "closing `}`"),
         ("0 :invoke :cas 4", 1, "expected [old new]"),
         ("0 :invoke :txn [[:w 1 2]]", 1, "expected a transaction"),
         ("0 :invoke :txn [[:r 1 nil]]\n0 :ok :txn []", 2, "the same reads and appends"),
