@@ -209,19 +209,25 @@ impl Judged {
 }
 
 impl Promise {
-    /// The promise in words.
+    /// Its usual term.
+    #[must_use]
+    pub fn term(self) -> &'static str {
+        self.words().split(':').next().unwrap_or_default()
+    }
+
+    /// Its usual term, and after a colon what that means.
     #[must_use]
     pub fn words(self) -> &'static str {
         match self {
-            Self::Order => "each key behaves like one copy: some order of its operations explains every answer",
-            Self::Revisions => "revisions grow with every change of a shard, and stand for one entry each",
-            Self::Forward => "who asks for the latest never sees a key go back",
-            Self::Once => "a write takes effect at most once, and not at all if it was refused",
-            Self::Present => "what was acknowledged is there in the end",
-            Self::Suffix => "of async writes only the last of what a leader acknowledged are lost, within the bound",
-            Self::Durable => "wait_durable tells the truth",
-            Self::Age => "a read that may be old is no older than it says, and than was asked",
-            Self::Values => "lists lose and double nothing, counters count each increment once",
+            Self::Order => "linearizability: each key behaves like a single copy",
+            Self::Revisions => "monotonic revisions: each change of a shard gets a new, higher revision",
+            Self::Forward => "monotonic reads: a linearizable read never returns an older value than an earlier one",
+            Self::Once => "exactly once: a write never takes effect twice, and a refused write has no effect",
+            Self::Present => "durability: no committed write is lost",
+            Self::Suffix => "bounded loss: a failing leader loses only its latest async writes, within the limit",
+            Self::Durable => "confirmed durability: wait_durable says correctly whether a write survived",
+            Self::Age => "bounded staleness: a read is no older than it reports, or than its caller allowed",
+            Self::Values => "no lost updates: lists and counters hold each update once",
             Self::Serializable => {
                 "strict serializability: transactions appear to run one at a time, in real-time order"
             }

@@ -79,8 +79,11 @@ pub fn headline(judged: &Judged) -> String {
     match judged.verdict() {
         Verdict::Ok if held == 1 => "ok: the one promise that this history asks for was held".into(),
         Verdict::Ok => format!("ok: all {held} promises that this history asks for were held"),
-        Verdict::Violated => "VIOLATED: what was promised was not held".into(),
-        Verdict::Undecided => "UNDECIDED, which is no pass: not everything can be told".into(),
+        Verdict::Violated => {
+            let terms: Vec<_> = judged.violations().map(|(promise, _)| promise.term()).collect();
+            format!("VIOLATED: {}", terms.join(", "))
+        }
+        Verdict::Undecided => "UNDECIDED, which is no pass: some promises could not be checked".into(),
     }
 }
 

@@ -27,7 +27,7 @@ pub(super) fn section(promise: Promise, violated: &Violated) -> String {
     format!(
         "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{key}{}. These {few} of {} operations are enough to see it; each bar goes from the \
          call to its answer, and moments stand in their order, not to scale.</p>\n{}</div>\n",
-        escaped(promise.words()),
+        escaped(promise.term()),
         escaped(&violated.why),
         words::number(violated.among),
         picture(&violated.operations[..violated.operations.len().min(SHOWN_MAX)])

@@ -8,6 +8,7 @@ pub mod svg;
 
 mod axis;
 mod clash;
+mod cycle;
 mod lanes;
 mod rates;
 mod slices;
@@ -31,19 +32,29 @@ pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
     let mut body = banner(judged);
     body +=
         &format!("<h1>{}</h1>\n<p class=\"lead\">{}</p>\n", escaped(&heading(run)), escaped(&text::about(run)[0].1));
-    body += &tiles(run, &slices);
+    // A history of Jepsen need not have times.
+    let has_times = run.until_micros() > 0;
+    if has_times {
+        body += &tiles(run, &slices);
+    }
     for (promise, violated) in judged.violations() {
-        body += &clash::section(promise, violated);
+        body += &match &violated.anomaly {
+            Some(anomaly) => cycle::section(promise, anomaly),
+            None => clash::section(promise, violated),
+        };
     }
 
-    body += "<h2>What happened</h2>\n<p>All on one axis of time. Point at a picture for its figures; shaded is when something was \
-             being done to the cluster.</p>\n<div class=\"stack\">\n";
-    body += &lanes::faults(run, &axis);
-    body += &rates::operations(run, &slices, &axis);
-    body += &rates::latency(run, &slices, &axis);
-    body += &lanes::leaders(run, &axis);
+    if has_times {
+        body += "<h2>What happened</h2>\n<p>Faults are shaded. Point at a picture to see its figures.</p>\n";
+        body += "<div class=\"stack\">\n";
+        body += &lanes::faults(run, &axis);
+        body += &rates::operations(run, &slices, &axis);
+        body += &rates::latency(run, &slices, &axis);
+        body += &lanes::leaders(run, &axis);
+        body += "</div>\n";
+    }
 
-    body += "</div>\n<h2>What was promised</h2>\n";
+    body += "<h2>What was promised</h2>\n";
     body += &promises(judged);
     body += "<h2>The run</h2>\n";
     body += &settings(run);
@@ -52,9 +63,10 @@ pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
     format!(
         "<!doctype html>\n<html lang=\"en\"><head><meta charset=\"utf-8\">\
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
-         <title>{}: {}</title>\n<style>{STYLE}</style></head>\n<body><main>\n{body}</main></body></html>\n",
+         <title>{}: {}</title>\n<style>{STYLE}{}</style></head>\n<body><main>\n{body}</main></body></html>\n",
         escaped(&title),
         word(judged.verdict()),
+        cycle::STYLE
     )
 }
 
@@ -70,7 +82,7 @@ fn banner(judged: &Judged) -> String {
     let (sign, words) = match judged.verdict() {
         Verdict::Ok => ("&#10003;", "Every promise was held"),
         Verdict::Violated => ("&#10007;", "A promise was broken"),
-        Verdict::Undecided => ("?", "Not everything can be told"),
+        Verdict::Undecided => ("?", "Undecided"),
     };
     let line = text::headline(judged);
     let line = line.split_once(": ").map_or(line.as_str(), |(_, rest)| rest);
@@ -89,6 +101,7 @@ fn heading(run: &Run) -> String {
         .collect();
     let span = words::span(run.until_micros());
     match faults.len() {
+        0 if run.until_micros() == 0 => "A history without times".to_owned(),
         0 if !run.records_faults() => format!("{span}, faults not recorded"),
         0 => format!("{span} without faults"),
         1..=6 => format!("{span} with {}", faults.into_iter().collect::<Vec<_>>().join(", ")),
@@ -140,8 +153,11 @@ fn settings(run: &Run) -> String {
         row(label, text);
     }
     row("nodes", about.nodes.join(", "));
-    row("durability", format!("{:?}", settings.durability).to_lowercase());
-    row("clock drift allowed", format!("{} ppm", settings.clock_drift_ppm));
+    // These settings bear only on operations on single keys.
+    if !run.history.operations().is_empty() {
+        row("durability", format!("{:?}", settings.durability).to_lowercase());
+        row("clock drift allowed", format!("{} ppm", settings.clock_drift_ppm));
+    }
     for (name, value) in &settings.others {
         row(name, value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     }

@@ -73,3 +73,18 @@ fn an_empty_run_and_odd_events_make_a_page() {
     assert_whole(&page(&Run::default()));
     assert_whole(&page(&Run { events, ..Run::default() }));
 }
+
+#[test]
+fn a_cycle_is_drawn_and_its_text_stays_text() {
+    let log = "0 :invoke :txn [[:append <i> <u>]]\n0 :ok :txn [[:append <i> <u>]]\n\
+               0 :invoke :txn [[:r <i> nil]]\n0 :ok :txn [[:r <i> LIST]]";
+    for (list, name, edges) in [("[]", "G-single-realtime", 2), ("[<u> <u>]", "duplicate-elements", 0)] {
+        let transactions = crate::history::jepsen::read(&log.replace("LIST", list)).unwrap().transactions;
+        let page = page(&Run { transactions, ..Run::default() });
+        assert_whole(&page);
+        assert!(page.contains(name), "{page}");
+        assert_eq!(page.matches("class=\"edge\"").count(), edges);
+        assert!(!page.contains("<i>"), "{page}");
+        assert!(!page.contains("<u>"), "{page}");
+    }
+}
