@@ -148,6 +148,13 @@ fn every_command_is_one_that_exists() {
                 let package = if name == "kv" { "kv-client" } else { name };
                 assert!(binaries(package).iter().any(|binary| binary == name), "{line}");
             }
+            ["kv-test", ..] => {
+                // The shell splits the words, and `--help` ends the program once it has accepted them.
+                let arguments = line.split(" -- ").next().unwrap().replacen("kv-test", "\"$0\"", 1);
+                let script = format!("{arguments} --help");
+                let ran = Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_kv-test")]).output().unwrap();
+                assert!(ran.status.success(), "{line}: {}", String::from_utf8_lossy(&ran.stderr));
+            }
             [script, ..] if script.starts_with(".ci/") => assert!(root().join(script).is_file(), "{line}"),
             ["venv/bin/python", script, ..] => assert!(root().join(script).is_file(), "{line}"),
             ["export", ..] | ["python3", "-m", "venv", ..] => {}
