@@ -162,7 +162,7 @@ async fn is_not_believed(by: By) {
             from_two(RaftMessageType::Unspecified),
         ];
         let mut messages: Vec<_> = nonsense.into_iter().map(|raft| said(row.shard, Body::Raft(raft))).collect();
-        messages.push(PeerMessage { shard: row.shard, body: None });
+        messages.push(PeerMessage { shard: row.shard, ..PeerMessage::default() });
         messages.push(said(row.shard, Body::SnapshotChunk(v1::SnapshotChunk { stream: 5, ..Default::default() })));
         messages.push(said(row.shard, Body::SnapshotOffer(v1::SnapshotOffer::default())));
         messages.push(said(row.shard, Body::MapTell(v1::ShardMap { version: u64::MAX, ..Default::default() })));
@@ -204,7 +204,7 @@ async fn is_not_believed(by: By) {
 }
 
 fn said(shard: u64, body: Body) -> PeerMessage {
-    PeerMessage { shard, body: Some(body) }
+    PeerMessage { shard, body: Some(body), ..PeerMessage::default() }
 }
 
 /// Copies a directory with its contents to a new path.
