@@ -102,7 +102,7 @@ impl Waiter {
         self.0.get().is_err()
     }
 
-    /// Starts a call, and returns its number. Every call is a task, since a write that nobody polls holds up its session.
+    /// Starts a call, and returns its number.
     fn start(&self, call: &Call) -> Result<u64> {
         let inbox = self.0.get()?;
         let permit = self.0.runtime.admit(call.argument_bytes)?;

@@ -2,7 +2,7 @@
 
 use std::{
     any::Any,
-    slice,
+    fmt, slice,
     sync::{Arc, atomic::Ordering},
     time::{Duration, UNIX_EPOCH},
 };
@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// A publish; made by [`Topic::publish`] and [`Topic::publish_batch`].
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 #[must_use = "nothing is published until it is awaited"]
 pub struct Publish {
     topic: Topic,
@@ -39,6 +39,12 @@ pub struct Publish {
     id: Option<Bytes>,
     deadline: Option<Duration>,
     route: Route,
+}
+
+impl fmt::Debug for Publish {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Publish").field("topic", &self.topic).field("delay", &self.delay).finish_non_exhaustive()
+    }
 }
 
 /// The way in which a publish finds its partition.

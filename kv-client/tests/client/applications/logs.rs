@@ -27,6 +27,7 @@ async fn a_client_shows_neither_its_token_nor_the_calls_under_way() {
     let _queued = park(client.put("a", "hidden"));
     assert_discreet(&client);
     assert_discreet(&client.admin());
+    assert_discreet(&client.topic("topic").publish("hidden"));
     assert_discreet(&client.put("a", "v").if_absent().return_previous().await.unwrap_err());
 }
 
