@@ -2,7 +2,7 @@
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
-use kv_client::{Client, Durability, admin::doctor::Severity};
+use kv_client::{Client, Durability, NodeId, admin::doctor::Severity};
 use kv_server::{
     disk::DataDirectory,
     testing::{TestCluster, until},
@@ -155,6 +155,22 @@ async fn no_write_is_acknowledged_until_the_repair_succeeds() {
     read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
 }
 
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_node_that_lacks_files_leaves_the_writes_to_others_and_must_not_stop() {
+    let cluster = start_cluster(3, 3, |_| {}).await;
+    let client = cluster.client().await.unwrap();
+    let segment = cluster.data(2).join(FIRST_SEGMENT);
+    fs::create_dir(segment.with_extension("back.new")).unwrap();
+    fs::remove_file(&segment).unwrap();
+    finds(&client, "files-lost", "are missing on node 2").await;
+
+    write_all(&client, 0..20).await;
+    let detail = client.detailed_status().await.unwrap();
+    assert_eq!(detail.layout.tolerance.node_failures, 0);
+    assert_eq!(detail.shards_that_need(NodeId(2)).len(), detail.layout.shards.len());
+}
+
 /// A cluster that has a value in a checkpoint of each node, and makes no further checkpoints for now.
 async fn with_a_checkpoint(nodes: u64) -> (TestCluster, Vec<u8>) {
     let mut cluster = start_cluster(nodes, 1, |config| config.settings.checkpoint_ticks = 4).await;
@@ -183,7 +199,7 @@ async fn a_whole_directory_is_written_back_and_locked_again() {
         until(async || needed.iter().all(|path| path.exists())).await;
         until_repaired(&cluster).await;
     }
-    let refused = DataDirectory::open(&data, kv_client::NodeId(1)).unwrap_err();
+    let refused = DataDirectory::open(&data, NodeId(1)).unwrap_err();
     assert!(refused.to_string().contains("another process uses"), "{refused}");
 
     let client = crash_and_restart(&mut cluster).await;

@@ -81,10 +81,13 @@ impl ClusterDetail {
                 |own: &ReplicaReport| own.verified && own.trouble.is_empty() && (follows || own.role == Role::Leader);
             stays(replica.node) && replica.report.as_ref().is_some_and(serves)
         };
+        // A node that lacks files could not start again, so all its replicas would be lost.
+        let is_lost = |other: NodeId| stops(other) && self.layout.node(other).is_some_and(|other| other.lacks_files);
         let needs_it = |shard: &&ShardStatus| {
             let sound: Vec<_> = shard.replicas.iter().filter(is_sound).map(|replica| replica.node).collect();
             let plan = self.layout.shard(shard.shard).and_then(|shard| shard.plan.as_ref());
             2 * sound.len() <= shard.replicas.len()
+                || shard.replicas.iter().any(|replica| is_lost(replica.node))
                 || plan.is_some_and(|plan| {
                     let planned = || plan.replicas.iter().map(|replica| replica.node);
                     planned().any(stops)

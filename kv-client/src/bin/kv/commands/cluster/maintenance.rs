@@ -113,6 +113,11 @@ pub(super) async fn can_stop(client: &Client, named: &Named, wait: Duration, out
             _ if ids.is_empty() => output.line(format!("node {node} can stop"))?,
             _ => {}
         }
+        if stopping.iter().any(|member| detail.layout.node(*member).is_some_and(|member| member.lacks_files)) {
+            return Err(Exit::Failure(format!(
+                "node {node} lacks data files, and could not start again; see `kv doctor`"
+            )));
+        }
         return shards_have(&detail.layout, |shard| needing.contains(&shard.shard)).map_or(Ok(()), |shards| {
             Err(Exit::Failure(format!("without node {node}, {shards} no majority that has caught up; see `kv status`")))
         });
