@@ -2,9 +2,10 @@
 //! or a snapshot of either.
 
 use std::{
+    collections::HashMap,
     fmt::{self, Debug},
     panic::{RefUnwindSafe, UnwindSafe},
-    sync::{Arc, OnceLock},
+    sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
@@ -14,8 +15,7 @@ use kv_core::{
 };
 use kv_proto::{limits, v1};
 use tokio::{
-    runtime::Handle,
-    sync::Mutex,
+    runtime::{self, Handle},
     time::{Instant, timeout_at},
 };
 use tracing::{Instrument, Span};
@@ -28,6 +28,7 @@ use crate::{
     model::{
         error::{Error, ErrorKind, Outcome, Result},
         operation::{Answer, Feed, Operation, Subscription},
+        poison::lock,
         snapshot::{View, check_read},
         types::{Consistency, Durability},
     },
@@ -172,17 +173,25 @@ enum Store {
 #[derive(Clone)]
 struct Lazy {
     found: Arc<OnceLock<Connected>>,
-    /// Held by the one search that runs at a time.
-    search: Arc<Mutex<()>>,
+    /// Each runtime has one search at a time. It waits for no other runtime, which may have stopped running.
+    turns: Arc<Mutex<HashMap<runtime::Id, Turn>>>,
 }
 
+type Turn = Arc<tokio::sync::Mutex<()>>;
+
 impl Lazy {
+    fn turn(&self) -> Turn {
+        let mut turns = lock(&self.turns);
+        turns.retain(|_, turn| Arc::strong_count(turn) > 1);
+        turns.entry(Handle::current().id()).or_default().clone()
+    }
+
     /// Looks for the cluster, unless the search of an earlier caller finds it.
     ///
     /// A search outlives its caller. With a frozen node it takes half a second, which callers may never have.
     async fn find(self, settings: Settings, deadline: Instant) -> Result<()> {
         let late = |_| Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline");
-        let turn = timeout_at(deadline, self.search.lock_owned()).await.map_err(late)?;
+        let turn = timeout_at(deadline, self.turn().lock_owned()).await.map_err(late)?;
         if self.found.get().is_some() {
             return Ok(());
         }
@@ -201,7 +210,7 @@ impl Backend {
     /// A cluster. If it is not found yet, the first call looks for it.
     pub(super) fn of_cluster(settings: Settings, connected: Option<Connected>) -> Self {
         let found = Arc::new(connected.map(OnceLock::from).unwrap_or_default());
-        Self::new(Store::Cluster(Lazy { found, search: Arc::default() }), settings)
+        Self::new(Store::Cluster(Lazy { found, turns: Arc::default() }), settings)
     }
 
     pub(crate) fn local(store: impl LocalStore + 'static) -> Self {

@@ -1,7 +1,10 @@
 //! The releases of locks and jobs that run in the background after a drop. [`Client::close`](crate::Client::close) waits
 //! for them.
 
-use std::sync::{Arc, Mutex};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use futures_util::FutureExt;
 use tokio::{
@@ -19,6 +22,9 @@ use crate::{
     net::driven::runtime_ended,
 };
 
+/// A failure is reported for so long. By default, the lock or the job is free afterwards anyway.
+const FAILURE_AGE_MAX: Duration = Duration::from_secs(30);
+
 /// The releases of a client and its clones. Each ends by its own deadline.
 #[derive(Default)]
 pub(crate) struct Releases {
@@ -29,8 +35,8 @@ pub(crate) struct Releases {
 #[derive(Default)]
 struct State {
     running: usize,
-    /// The last failure since a time at which none was running.
-    failure: Option<Error>,
+    /// The last failure that was not reported yet, and its time.
+    failure: Option<(Error, Instant)>,
 }
 
 impl Releases {
@@ -60,15 +66,16 @@ impl Releases {
     pub(crate) async fn finish(&self, deadline: Instant) -> Result<()> {
         // The wait begins before the count is read, so that an end in between is not missed.
         let all_ended = self.all_ended.notified();
-        if lock(&self.state).running == 0 {
-            return Ok(());
+        let is_any_running = lock(&self.state).running > 0;
+        if is_any_running && timeout_at(deadline, all_ended).await.is_err() {
+            let message = "a lock or a job was not released in time; it is free once its own time has ended";
+            return Err(Error::not_applied(ErrorKind::Timeout, message).with_outcome(Outcome::Unknown));
         }
 
-        timeout_at(deadline, all_ended).await.map_err(|_| {
-            let message = "a lock or a job was not released in time; it is free once its own time has ended";
-            Error::not_applied(ErrorKind::Timeout, message).with_outcome(Outcome::Unknown)
-        })?;
-        lock(&self.state).failure.clone().map_or(Ok(()), Err)
+        match lock(&self.state).failure.take() {
+            Some((error, at)) if at.elapsed() < FAILURE_AGE_MAX => Err(error),
+            _ => Ok(()),
+        }
     }
 }
 
@@ -80,11 +87,7 @@ struct Running {
 
 impl Running {
     fn begin(releases: &Arc<Releases>) -> Self {
-        let mut state = lock(&releases.state);
-        if state.running == 0 {
-            state.failure = None;
-        }
-        state.running += 1;
+        lock(&releases.state).running += 1;
         Self { releases: Arc::clone(releases), failure: Some(runtime_ended().with_outcome(Outcome::Unknown)) }
     }
 
@@ -98,7 +101,9 @@ impl Drop for Running {
     fn drop(&mut self) {
         let mut state = lock(&self.releases.state);
         state.running -= 1;
-        state.failure = self.failure.take().or(state.failure.take());
+        if let Some(error) = self.failure.take() {
+            state.failure = Some((error, Instant::now()));
+        }
         if state.running == 0 {
             self.releases.all_ended.notify_waiters();
         }

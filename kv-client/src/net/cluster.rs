@@ -93,7 +93,7 @@ impl Cluster {
         drop(self.home());
     }
 
-    /// After a failure, checks in the background whether the fault is with the client's runtime. One with a single thread
+    /// Checks in the background whether the client's runtime runs, and leaves it otherwise. One with a single thread
     /// runs only while somebody blocks on it.
     pub(crate) fn check_runtime(self: &Arc<Self>) {
         let Ok(here) = Handle::try_current() else { return };

@@ -9,6 +9,7 @@ use std::{
         Arc, Mutex,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use futures_util::{
@@ -20,9 +21,17 @@ use kv_core::{
     types::{Sequence, ShardId},
 };
 use kv_proto::v1;
-use tokio::{sync::Notify, task::AbortHandle, time::Instant};
+use tokio::{
+    runtime::{self, Handle},
+    sync::Notify,
+    task::AbortHandle,
+    time::Instant,
+};
 
 use crate::model::{error::Result, poison::lock};
+
+/// A caller waits so long for an opening in another runtime, which may have stopped running. Then it begins its own.
+const FOREIGN_OPENING_WAIT: Duration = Duration::from_secs(1);
 
 /// The sessions of a client, by shard.
 #[derive(Debug, Default)]
@@ -62,6 +71,8 @@ pub(crate) struct Opening {
     /// The reason for the delay, for callers whose deadline passes first.
     pub(crate) last_error: LastError,
     task: AbortHandle,
+    runtime: runtime::Id,
+    began: Instant,
 }
 
 /// Why a session is not open yet, if that is known.
@@ -87,7 +98,21 @@ impl Opening {
         let last_error = LastError::default();
         let opening = tokio::spawn(open(last_error.clone()));
         let task = opening.abort_handle();
-        Self { deadline, window: opening.map(|opened| opened.ok()).boxed().shared(), last_error, task }
+        Self {
+            deadline,
+            window: opening.map(|opened| opened.ok()).boxed().shared(),
+            last_error,
+            task,
+            runtime: Handle::current().id(),
+            began: Instant::now(),
+        }
+    }
+
+    /// A share in it for the current caller, if it is still worth a wait.
+    fn join(&self) -> Option<Self> {
+        let is_foreign = self.runtime != Handle::current().id();
+        let deadline = if is_foreign { self.deadline.min(self.began + FOREIGN_OPENING_WAIT) } else { self.deadline };
+        (!self.task.is_finished() && Instant::now() < deadline).then(|| Self { deadline, ..self.clone() })
     }
 }
 
@@ -100,12 +125,7 @@ impl ShardSession {
     /// The opening under way. Begins one if there is none.
     pub(crate) fn opening(&self, begin: impl FnOnce() -> Opening) -> Opening {
         let mut opening = lock(&self.opening);
-        match &*opening {
-            Some(under_way) if !under_way.task.is_finished() && Instant::now() < under_way.deadline => {
-                under_way.clone()
-            }
-            _ => opening.insert(begin()).clone(),
-        }
+        opening.as_ref().and_then(Opening::join).unwrap_or_else(|| opening.insert(begin()).clone())
     }
 
     /// Makes a newly opened session the current one.

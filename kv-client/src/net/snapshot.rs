@@ -1,6 +1,6 @@
 //! Keeps a snapshot of a cluster open, and reads from the nodes that have its pins.
 //!
-//! One task opens the snapshot, renews it, and closes it. So a caller that is cancelled leaves nothing open.
+//! Tasks open the snapshot, renew it, and close it. So a caller that is cancelled leaves nothing open.
 //!
 //! Invariant: once a snapshot has ended for any reason, all its reads fail with that reason.
 
@@ -19,6 +19,7 @@ use kv_proto::{
     v1,
 };
 use tokio::{
+    runtime::Handle,
     sync::{Notify, OnceCell, oneshot, watch},
     time::{Instant, sleep, timeout},
 };
@@ -40,7 +41,7 @@ const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
 /// Opens a snapshot.
 pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Instant) -> Result<Box<dyn View>> {
     let (caller, opened) = oneshot::channel();
-    cluster.runtime().spawn(keep(Arc::clone(cluster), range, deadline, caller));
+    tokio::spawn(keep(Arc::clone(cluster), range, deadline, caller));
     let owner = opened.await.map_err(|_| Error::not_applied(ErrorKind::Unavailable, "the runtime shuts down"))??;
     Ok(Box::new(owner))
 }
@@ -54,6 +55,15 @@ async fn keep(cluster: Arc<Cluster>, range: KeyRange, deadline: Instant, caller:
     let pins = Arc::new(pins);
     drop(caller.send(Ok(Owner(Arc::clone(&pins)))));
 
+    // Either the caller's runtime or the client's may end first, so each keeps the snapshot.
+    let home = pins.cluster.runtime();
+    if home.id() != Handle::current().id() {
+        home.spawn(renew_and_close(Arc::clone(&pins)));
+    }
+    renew_and_close(pins).await;
+}
+
+async fn renew_and_close(pins: Arc<Pins>) {
     tokio::select! {
         _ = pins.ended() => {}
         loss = pins.renew_until_lost() => pins.end(loss),

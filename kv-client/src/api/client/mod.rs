@@ -309,7 +309,7 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// That of a release that fails meanwhile; `Timeout` after the client's deadline.
+    /// That of a release that has failed in the last 30 s; `Timeout` after the client's deadline.
     pub async fn close(&self) -> Result<()> {
         self.backend.releases().finish(self.backend.end_of_call(None)).await
     }

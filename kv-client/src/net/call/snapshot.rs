@@ -80,7 +80,7 @@ impl Cluster {
 
     /// Asks one node until it has a result, an error that won't pass, or the deadline is near.
     pub(crate) async fn ask_node(
-        &self,
+        self: &Arc<Self>,
         node: NodeId,
         shard: ShardId,
         request: v1::op::Operation,
@@ -88,6 +88,8 @@ impl Cluster {
     ) -> Result<Option<v1::result::Result>> {
         let mut pause = PAUSE_MIN;
         loop {
+            // An attempt lasts until the deadline, so a check after its failure would come too late.
+            self.check_runtime();
             let error = match self.ask_node_once(node, shard, request.clone(), deadline).await {
                 Ok(Some(v1::result::Result::Error(detail))) => error_from_wire(detail).into(),
                 Ok(result) => return Ok(result),

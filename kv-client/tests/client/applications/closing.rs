@@ -56,3 +56,12 @@ async fn close_reports_a_release_that_fails() {
     let error = client.close().await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error}");
 }
+
+#[test]
+fn close_reports_a_release_that_has_just_failed() {
+    let runtime = || tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let client = MemoryKv::new().client();
+    let guard = runtime().block_on(client.lock("lock").into_future()).unwrap();
+    drop(guard);
+    assert_eq!(runtime().block_on(client.close()).unwrap_err().kind(), ErrorKind::Unavailable);
+}

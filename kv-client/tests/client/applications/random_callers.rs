@@ -4,7 +4,10 @@
 use std::time::Duration;
 
 use fastrand::Rng;
-use futures_util::{FutureExt, future::maybe_done};
+use futures_util::{
+    FutureExt,
+    future::{join_all, maybe_done},
+};
 use kv_client::Outcome;
 use kv_server::testing::TestCluster;
 use tokio::time::sleep;
@@ -58,13 +61,13 @@ async fn play(seed: u64, rounds: u64) {
     }
 
     outrun_the_window(&client, "other").await;
+    join_all(calls.iter_mut().flatten().map(|(call, _)| call)).await;
     let entries = client.get_many((0..calls.len()).map(key)).await;
     for (number, (call, entry)) in calls.into_iter().zip(entries).enumerate() {
         let entry = entry.unwrap();
         assert!(entry.as_ref().is_none_or(|entry| entry.value == "1"), "call {number} has run twice");
 
         let Some((mut call, deadline)) = call else { continue };
-        (&mut call).await;
         match std::pin::Pin::new(&mut call).take_output().unwrap() {
             Ok(sum) => assert_eq!((sum, entry.is_some()), (1, true), "call {number}"),
             Err(error) if deadline == PATIENCE => panic!("call {number} had time enough: {error}"),

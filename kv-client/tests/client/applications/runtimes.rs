@@ -4,9 +4,12 @@ use std::time::Duration;
 
 use kv_client::{Consistency, Outcome, Revision};
 use kv_server::testing::{TestCluster, until};
-use tokio::runtime::{Builder, Runtime};
+use tokio::{
+    runtime::{Builder, Runtime},
+    time::timeout,
+};
 
-use super::{park, patient};
+use super::{PATIENCE, park, patient};
 use crate::fake::{Cluster, Plan};
 
 fn runtime() -> Runtime {
@@ -78,4 +81,36 @@ fn a_call_that_outlives_its_own_runtime_names_the_cause() {
     let error = runtime().block_on(put).unwrap_err();
     assert!(error.to_string().contains("runtime"), "{error}");
     assert_eq!(error.outcome(), Outcome::Unknown);
+}
+
+#[test]
+fn a_search_or_a_session_that_an_idle_runtime_has_begun_blocks_no_other() {
+    let cluster = Cluster::start(1);
+    let abandon_a_put = |client: &kv_client::Client| {
+        let idle = runtime();
+        let put = client.put("a", "1").deadline(2 * PATIENCE);
+        idle.block_on(async { timeout(Duration::from_millis(300), put).await.unwrap_err() });
+        idle
+    };
+
+    let client = patient(&cluster.url()).connect_lazy().unwrap();
+    let map = std::mem::take(&mut cluster.store.lock().map);
+    let _searches = abandon_a_put(&client);
+    cluster.store.lock().map = map;
+    let busy = runtime();
+    busy.block_on(client.get("a").into_future()).unwrap();
+
+    let _opens_a_session = abandon_a_put(&client);
+    busy.block_on(client.put("a", "2").into_future()).unwrap();
+}
+
+#[test]
+fn a_snapshot_does_not_need_the_runtime_that_has_connected() {
+    let cluster = runtime().block_on(TestCluster::start_with(1, None, |config| config.shards = 1)).unwrap();
+    let idle = runtime();
+    let client = idle.block_on(patient(&cluster.url()).connect()).unwrap();
+    runtime().block_on(async {
+        let snapshot = timeout(PATIENCE, client.snapshot(..)).await.unwrap().unwrap();
+        assert_eq!(snapshot.get("a").await.unwrap(), None);
+    });
 }
