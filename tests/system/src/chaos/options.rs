@@ -57,7 +57,7 @@ pub(crate) struct Options {
     /// nemesis `backup` takes its own. Not with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) snapshots: bool,
-    /// Number of concurrent tasks of the clients.
+    /// Number of concurrent tasks of the clients. Among other workloads, `transactions` gets five more.
     #[arg(long, default_value_t = 12)]
     pub(crate) tasks: usize,
     /// Average pause of a task between two calls, in milliseconds.

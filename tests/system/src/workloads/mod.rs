@@ -47,6 +47,9 @@ const FINAL_READ_ATTEMPTS: u32 = 3;
 /// After this many keys that could not be read, the others are not tried, since the cluster does not serve.
 const UNREAD_MAX: usize = 3;
 
+/// Among other workloads, `transactions` gets so many further tasks. Its share may be one, which races with nobody.
+const FURTHER_TRANSACTION_TASKS: usize = 5;
+
 /// A kind of load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Workload {
@@ -131,6 +134,17 @@ pub struct Shape {
     pub seed: u64,
 }
 
+impl Shape {
+    /// The workload of each task.
+    fn assignments(&self) -> Vec<Workload> {
+        let mut tasks: Vec<_> = self.workloads.iter().copied().cycle().take(self.tasks).collect();
+        if self.workloads.len() > 1 && self.workloads.contains(&Workload::Transactions) {
+            tasks.extend([Workload::Transactions; FURTHER_TRANSACTION_TASKS]);
+        }
+        tasks
+    }
+}
+
 /// A load that runs.
 #[derive(Debug)]
 pub struct Load {
@@ -173,10 +187,10 @@ impl Load {
             elements: AtomicI64::new(1),
             snapshots: AtomicU64::new(0),
         });
-        let tasks = clients.iter().cycle().take(shape.tasks).zip(shape.workloads.iter().cycle()).zip(0..);
+        let tasks = clients.iter().cycle().zip(shape.assignments()).zip(0..);
         let tasks = tasks.map(|((client, workload), number)| {
             let caller = Caller::new(client.clone(), recorder.clone(), number, shape.deadline).with_suffix(suffix);
-            tokio::spawn(tasks::run(Arc::clone(&common), *workload, caller))
+            tokio::spawn(tasks::run(Arc::clone(&common), workload, caller))
         });
         Self {
             recorder: recorder.clone(),
@@ -238,7 +252,7 @@ impl Load {
     /// Stop the tasks before, and wait until the cluster is whole.
     pub async fn final_reads(&self, client: Client) -> (usize, Vec<String>) {
         self.recorder.final_reads();
-        let number = self.common.shape.tasks as u64;
+        let number = self.common.shape.assignments().len() as u64;
         let caller = Caller::new(client, self.recorder.clone(), number, self.deadline.max(Duration::from_secs(5)))
             .with_suffix(&self.suffix);
         let keys = self.all_keys();
