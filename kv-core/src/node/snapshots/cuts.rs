@@ -183,10 +183,11 @@ impl Cuts {
             _ => {}
         }
 
-        // A node has judged its room only for the users and keys that `Ready` has named. It may have room for others.
+        // A node has judged its room only for the users and keys that it was told of. It may have room for others.
+        let named_at = self.sharing.iter().map(|caller| caller.since).max().unwrap_or(attempt.began);
         self.waiting.append(&mut self.sharing);
         let only = self.only.take();
-        let is_judged = |caller: &Caller| caller.since <= attempt.began && is_served(caller, only.as_ref());
+        let is_judged = |caller: &Caller| caller.since <= named_at && is_served(caller, only.as_ref());
         let judged: Vec<_> = self.waiting.iter().filter(|caller| is_judged(caller)).collect();
         let is_one_range = judged.windows(2).all(|pair| pair[0].range == pair[1].range);
 

@@ -309,6 +309,12 @@ fn writes_that_outrun_the_disk_leave_pins_their_share_and_keep_to_the_budget() {
     let during = scene.open_prefix("k").unwrap();
     assert_eq!(scene.read(&before).unwrap(), "old");
     assert_eq!(scene.read(&during).unwrap(), "old");
+
+    // If no checkpoint ends at all, only small pins keep their memory.
+    scene.cluster.run_ticks(4 * TICKS_IN_A_SECOND);
+    assert_eq!(scene.read(&before), Err(Loss::Memory));
+    assert_eq!(scene.read(&during).unwrap(), "old");
+    assert_eq!(scene.fill("last/", 20), 20);
 }
 
 #[test]

@@ -27,7 +27,7 @@ const CHUNK_BYTES: usize = 64 * 1024;
 /// together.
 const CHUNK_BYTES_MIN: usize = 512;
 /// Longest value that is stored in a chunk.
-const SHORT_BYTES_MAX: usize = 4096;
+pub(super) const SHORT_BYTES_MAX: usize = 4096;
 /// Number of bits of a [`Place`] that have the record's offset in its chunk, in units of 8 bytes.
 const OFFSET_BITS: u32 = (CHUNK_BYTES / HEAD_BYTES).trailing_zeros();
 
@@ -102,6 +102,11 @@ impl Arena {
     /// Bytes of all records, of unused old places, and of long values. The unused ends of chunks are not counted.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The part of those bytes that long values take.
+    pub(super) fn long_bytes(&self) -> usize {
+        self.bytes - self.chunks.iter().map(|chunk| chunk.len()).sum::<usize>()
     }
 
     /// Seals all records but those of the last chunk, so that a clone shares them.

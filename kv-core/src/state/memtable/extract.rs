@@ -91,6 +91,19 @@ mod tests {
     use super::*;
     use crate::model::{range::KeyRange, types::LogIndex};
 
+    #[test]
+    fn a_long_value_in_the_sample_does_not_inflate_the_estimate() {
+        let keys = RangeSet::covering(vec![KeyRange::prefix(b"r")]);
+        for seed in 0..30 {
+            let mut memtables = Memtables::with_seed(seed);
+            memtables.active.set(&[SPACE_ENTRIES, b'r'], Some(&[0; 10_000]));
+            for [high, low] in (0..1_000).map(u16::to_be_bytes) {
+                memtables.active.set(&[SPACE_ENTRIES, high, low], Some(&[0; 50]));
+            }
+            assert!(Extract::estimate(&memtables, &keys) <= 10_000, "seed {seed}");
+        }
+    }
+
     proptest! {
         #[test]
         fn a_copy_has_the_newest_record_of_each_key_in_its_ranges_and_no_other(

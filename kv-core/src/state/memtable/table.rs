@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::arena::{Arena, Place};
+use super::arena::{Arena, Place, SHORT_BYTES_MAX};
 
 /// Number of slots of the first index. It is a power of two, as all later sizes are.
 const SLOTS_MIN: usize = 16;
@@ -122,12 +122,19 @@ impl Memtable {
         self.count * size_of::<Place>()
     }
 
-    /// Estimates the sum of `weigh` over all records, from so many in the first slots. The hash makes these a
+    /// Estimates the bytes that `weigh` gives all records, from so many in the first slots. The hash makes these a
     /// random sample.
     pub(super) fn estimate(&self, samples: usize, weigh: impl Fn(&[u8], Option<&[u8]>) -> usize) -> usize {
         let sample = self.slots.iter().filter_map(|slot| slot.place()).take(samples).map(|place| self.record(place));
-        let sum: usize = sample.map(|(key, value)| weigh(key, value)).sum();
-        sum.saturating_mul(self.count) / self.count.clamp(1, samples)
+        let mut sums = [0_usize; 2];
+        for (key, value) in sample {
+            let is_long = value.is_some_and(|value| value.len() > SHORT_BYTES_MAX);
+            sums[usize::from(is_long)] += weigh(key, value);
+        }
+
+        // One of a few long values among many short ones must not pass for hundreds.
+        let [short, long] = sums.map(|sum| sum.saturating_mul(self.count) / self.count.clamp(1, samples));
+        short + long.min(self.records.long_bytes())
     }
 
     /// The places of its records, ascending by key, for [`Memtable::record`].

@@ -85,7 +85,9 @@ impl Pins {
                 return Err(CutRefusal::NoRoom);
             }
             if !self.drop_for_fairness(demand.users, scope) {
-                self.ask_for_abandoned(demand.users, scope);
+                if !has_place || self.bytes_beside_the_largest() > shares.small {
+                    self.ask_for_abandoned(demand.users, scope);
+                }
                 return Err(CutRefusal::NoRoom);
             }
         }
@@ -108,6 +110,13 @@ impl Pins {
     fn final_bytes(&self, new: &[Cost], scope: &Scope<'_>) -> usize {
         let costs = self.all().map(|pinned| pinned.cost()).chain(new.iter().copied());
         replaced(self.all(), scope).memory_bytes as usize + final_bytes(costs)
+    }
+
+    /// The memory of all cuts but the largest. If that is little, the end of further cuts would make no room.
+    fn bytes_beside_the_largest(&self) -> usize {
+        let sizes =
+            self.cuts.values().map(|cut| cut.shards.values().map(|pinned| pinned.cost().narrow_bytes).sum::<usize>());
+        sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0)
     }
 
     /// Has the memtables with many of the wanted keys written to files, where a pin needs no memory for them.

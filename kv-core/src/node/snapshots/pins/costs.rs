@@ -9,7 +9,7 @@ use crate::{replica::cut::Origin, state::memtable::tables::Footprint, storage::d
 pub(super) struct Shares {
     /// Pins never keep more. With a smaller rest, checkpoints would be tiny.
     pub(super) most: usize,
-    /// Pins may keep so much, whatever writers want.
+    /// Pins may keep so much, whatever writers want, while checkpoints work.
     pub(super) assured: usize,
     /// Up to here, all pins together are small.
     pub(super) small: usize,

@@ -1,8 +1,8 @@
 //! The pins of a node, and the room that they may take.
 //!
-//! Invariant: a pin delays no checkpoint and no merge, and never stops writes. Pins may keep half of the memtables'
-//! budget, so that a burst of writes waits for checkpoints sooner, and ends no snapshot. They give up any further memory
-//! as soon as writers need it, and so disk space and file descriptors.
+//! Invariant: a pin delays no checkpoint and no merge. While checkpoints work, pins may keep half of the memtables'
+//! budget, so that a burst of writes waits for checkpoints sooner, and ends no snapshot. Pins give up any further
+//! memory as soon as writers need it, and likewise disk space and file descriptors.
 //!
 //! [`admission`] decides on new pins, [`room`] narrows and drops pins, and [`costs`] counts for both.
 //!
@@ -53,6 +53,8 @@ pub(super) struct Pins {
     /// The pins that are to narrow, the next one last.
     narrowing: Vec<(CutName, Position)>,
     shortage: Option<Shortage>,
+    /// The time since which the memtables have been full beside pins.
+    full_since: Option<Time>,
 }
 
 struct PinnedCut {

@@ -10,6 +10,9 @@ use crate::{
     storage::disk::Replaced,
 };
 
+/// Checkpoints count as stuck once the memtables have been full for so many microseconds.
+const STUCK_MICROS: u64 = 4_000_000;
+
 impl Pins {
     pub(crate) fn recount_soon(&mut self) {
         self.must_recount |= !self.cuts.is_empty();
@@ -28,7 +31,8 @@ impl Pins {
     pub(crate) fn give_way(&mut self, scope: &mut Scope<'_>) -> usize {
         let shares = Shares::of(scope);
         let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.tables_bytes());
-        let spare_bytes = spare_bytes.min(shares.most).max(shares.assured);
+        let assured_bytes = if self.are_checkpoints_stuck(scope) { shares.small } else { shares.assured };
+        let spare_bytes = spare_bytes.min(shares.most).max(assured_bytes);
 
         self.narrow(scope);
         loop {
@@ -46,6 +50,14 @@ impl Pins {
                 return shares.most.min(self.kept.memory_bytes as usize);
             }
         }
+    }
+
+    /// Whether writers would wait in vain for checkpoints to make room. Even the deletes that free a disk need some.
+    fn are_checkpoints_stuck(&mut self, scope: &Scope<'_>) -> bool {
+        let now = scope.time();
+        let is_full = scope.cx.pressure.are_memtables_full() && !self.cuts.is_empty();
+        self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
+        scope.cx.pressure.is_disk_full() || self.full_since.is_some_and(|since| now.micros_since(since) >= STUCK_MICROS)
     }
 
     /// Chooses the pins that free memory if they narrow, unless the last ones are still at it.
