@@ -133,6 +133,7 @@ async fn a_scan_keeps_its_snapshot_while_its_stream_has_no_room() {
     let all = fill(&client, "k/", 80, 100_000).await;
     let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
     let mut slow = KvClient::new(endpoint.initial_stream_window_size(65_535).connect().await.unwrap());
+    let _forgotten = slow.scan(scan_of("", "k/")).await.unwrap();
     let mut pages = slow.scan(scan_of("", "k/")).await.unwrap().into_inner();
 
     // A later snapshot that nobody renews shows when the minute is over.
@@ -145,6 +146,13 @@ async fn a_scan_keeps_its_snapshot_while_its_stream_has_no_room() {
         found.extend(page.entries.into_iter().map(|entry| entry.key));
     }
     assert_eq!(found, all);
+
+    // The forgotten scan gives way at the limit.
+    let kv = &mut node(&cluster, 1).await;
+    for _ in 0..64 {
+        until(async || open(kv, "{tag}").await).await;
+    }
+    until(async || metric(&cluster, 1, "kv_snapshots_lost_total{reason=\"fairness\"}").await == 1.0).await;
 }
 
 #[tokio::test]

@@ -80,7 +80,7 @@ async fn abandoned_first_pages_give_way_to_new_snapshots() {
     let _second_export = client.snapshot(Keys::prefix("a/")).await.unwrap();
 
     for oldest in &second_pages[..2] {
-        one.ask(oldest).await.refused(410, "a new one needed its place");
+        one.ask(oldest).await.refused(410, "open a new snapshot");
     }
     one.ask(&second_pages[67]).await.expect(200);
     assert_eq!(export.count(Keys::prefix("a/")).await.unwrap().keys, 5);

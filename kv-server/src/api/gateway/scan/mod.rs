@@ -6,7 +6,7 @@ mod turns;
 
 use std::{sync::Arc, time::Duration};
 
-use futures_util::{future::BoxFuture, stream::BoxStream};
+use futures_util::{FutureExt, future::select, stream::BoxStream};
 use kv_client::forward::Forwarder;
 use kv_core::{
     error::{Error, ErrorKind},
@@ -17,8 +17,9 @@ use kv_core::{
 };
 use kv_proto::{limits::DEADLINE_DEFAULT, v1};
 use tokio::{
+    sync::Notify,
     task::JoinSet,
-    time::{Instant, sleep},
+    time::{Instant, sleep, timeout},
 };
 
 use self::turns::{Turn, Turns};
@@ -45,6 +46,10 @@ const OVERLOAD_PAUSE_MILLIS: u64 = 50;
 const AHEAD_DIVISOR: usize = 32;
 /// A scan renews its snapshot so often.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// A scan is stalled once no page of it was taken for so long.
+const STALL: Duration = Duration::from_secs(50);
+/// It then renews so seldom that its snapshot mostly counts as abandoned.
+const STALLED_RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A scan that has begun.
 pub(crate) struct ScanPages {
@@ -77,6 +82,8 @@ struct OpenScan {
     state: State,
     /// The task that [renews](renew) its snapshot, if it reads one.
     renewal: JoinSet<Error>,
+    /// Tells that task that the caller wants another page.
+    progress: Arc<Notify>,
     /// The entries in `merge`.
     unread: Unread,
     line: Option<OpenLine>,
@@ -104,6 +111,7 @@ pub(super) async fn open(
     let map = shared.view.known_map()?;
     let (reader, revoked, mut line) = RangeReader::admit(shared, caller, Method::Scan.label(), scan.range.clone())?;
 
+    let is_own = matches!(consistency, ScanConsistency::NewSnapshot);
     let state = State::open(gateway, reader.user, timeout, consistency, &scan.range).await;
     let state = state.inspect_err(|error| line.take().into_iter().for_each(|line| line.end(Some(error))))?;
     let snapshot = match &state {
@@ -111,9 +119,11 @@ pub(super) async fn open(
         State::Snapshot(snapshot) => Some(Arc::clone(snapshot)),
     };
 
+    let progress = Arc::new(Notify::new());
     let mut renewal = JoinSet::new();
     if let Some(snapshot) = &snapshot {
-        renewal.spawn(renew(Arc::clone(snapshot), reader::revoked(shared, &reader.caller)));
+        let lost = renew(Arc::clone(snapshot), is_own, Arc::clone(&progress)).boxed();
+        renewal.spawn(select(lost, reader::revoked(shared, &reader.caller)).map(|ended| ended.factor_first().0));
     }
 
     let ahead_bytes = shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
@@ -123,6 +133,7 @@ pub(super) async fn open(
         merge: Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes),
         unread: Unread::new(reader.caller.connection(), 0),
         renewal,
+        progress,
         turn: None,
         reader,
         state,
@@ -166,6 +177,7 @@ impl Source for OpenScan {
     async fn next(&mut self) -> Result<Option<v1::ScanResponse>, Error> {
         let scans = Arc::clone(&self.scans);
         while !self.merge.is_done() {
+            self.progress.notify_one();
             tokio::select! {
                 biased;
                 Some(Ok(error)) = self.renewal.join_next() => return Err(error),
@@ -225,15 +237,23 @@ impl OpenScan {
     }
 }
 
-/// Renews a scan's snapshot until that is lost, or the caller loses a right.
+/// Renews a scan's snapshot until that is lost.
 ///
-/// A client's library buffers megabytes. So the node can't tell a slow reader from one that pauses, and may not poll the
-/// stream of either for many minutes. The scan of a client that is gone ends with its connection.
-async fn renew(snapshot: Arc<Snapshot>, mut revoked: BoxFuture<'static, Error>) -> Error {
+/// A client's library buffers megabytes, so the node can't tell a slow reader from one that has forgotten its stream.
+/// A stalled scan therefore keeps its own snapshot only until its user's new ones find no room.
+async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> Error {
+    let mut progressed = Instant::now();
     loop {
-        if let Ok(error) = tokio::time::timeout(RENEW_INTERVAL, &mut revoked).await {
-            return error;
+        sleep(RENEW_INTERVAL).await;
+        let mut patience = Duration::ZERO;
+        if is_own && progressed.elapsed() >= STALL {
+            snapshot.give_way().await;
+            patience = STALLED_RENEW_INTERVAL;
         }
+        if timeout(patience, progress.notified()).await.is_ok() {
+            progressed = Instant::now();
+        }
+
         if let Err(error) = snapshot.renew().await
             && error.kind() == ErrorKind::HistoryLost
         {
