@@ -93,6 +93,7 @@ fn an_export_that_loses_its_snapshot_cannot_pass_for_complete() {
 #[ignore = "slow"]
 fn the_check_before_a_stop_names_an_export_and_the_export_names_the_stop() {
     let mut cluster = filled();
+    cluster.variables.push(("KV_TIMEOUT", "8s".to_owned()));
     assert!(!cluster.kv("node can-stop 1").err.contains("snapshot"));
 
     let (export, out) = stalled_export(&cluster);
