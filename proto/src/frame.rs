@@ -396,7 +396,7 @@ mod tests {
         let message = |body| v1::PeerMessage { shard: 300, body: Some(body), cut_keys: None };
         let bytes = envelope(vec![
             message(peer_message::Body::Raft(raft(6))),
-            message(peer_message::Body::SnapshotOffer(offer)),
+            message(peer_message::Body::SnapshotOffer(Box::new(offer))),
             message(peer_message::Body::MapTell(map)),
             message(peer_message::Body::Raft(raft(1))),
             message(peer_message::Body::Marks(marks)),

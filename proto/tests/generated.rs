@@ -29,6 +29,8 @@ fn generate() -> Vec<(&'static str, Vec<u8>)> {
     // Every operation of a stream would be as large as these.
     let services = services.boxed(".kv.v1.Op.operation.execute").boxed(".kv.v1.Committed.topic");
     let services = services.boxed(".kv.v1.Op.operation.snapshot");
+    // Likewise every message between peers.
+    let services = services.boxed(".kv.v1.PeerMessage.body.snapshot_offer");
     services.out_dir(out.path()).compile_fds(full).expect("code from the protos");
     vec![
         ("kv.v1.rs", fs::read(out.path().join("kv.v1.rs")).expect("the generated code")),

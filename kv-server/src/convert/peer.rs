@@ -78,11 +78,13 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         PeerMessage::StateAsk { at_least, at_most, .. } => {
             Body::StateAsk(v1::StateAsk { at_least: at_least.0, at_most: at_most.0 })
         }
-        PeerMessage::SnapshotOffer { stream, manifest, message, .. } => Body::SnapshotOffer(v1::SnapshotOffer {
-            stream,
-            manifest: Some(manifest_to_wire(manifest)),
-            message: message.map(|message| raft_to_wire(*message)),
-        }),
+        PeerMessage::SnapshotOffer { stream, manifest, message, .. } => {
+            Body::SnapshotOffer(Box::new(v1::SnapshotOffer {
+                stream,
+                manifest: Some(manifest_to_wire(manifest)),
+                message: message.map(|message| raft_to_wire(*message)),
+            }))
+        }
         PeerMessage::SnapshotWant { stream, file, offset, ahead, .. } => {
             Body::SnapshotWant(v1::SnapshotWant { stream, file, offset, ahead })
         }

@@ -6615,7 +6615,7 @@ pub mod peer_message {
         ReadProbeAnswer(super::ReadProbeAnswer),
         /// Names the files of a snapshot.
         #[prost(message, tag = "5")]
-        SnapshotOffer(super::SnapshotOffer),
+        SnapshotOffer(::prost::alloc::boxed::Box<super::SnapshotOffer>),
         /// Asks for the state of another replica.
         #[prost(message, tag = "6")]
         StateAsk(super::StateAsk),

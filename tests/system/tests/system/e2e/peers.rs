@@ -164,7 +164,7 @@ async fn is_not_believed(by: By) {
         let mut messages: Vec<_> = nonsense.into_iter().map(|raft| said(row.shard, Body::Raft(raft))).collect();
         messages.push(PeerMessage { shard: row.shard, ..PeerMessage::default() });
         messages.push(said(row.shard, Body::SnapshotChunk(v1::SnapshotChunk { stream: 5, ..Default::default() })));
-        messages.push(said(row.shard, Body::SnapshotOffer(v1::SnapshotOffer::default())));
+        messages.push(said(row.shard, Body::SnapshotOffer(Box::default())));
         messages.push(said(row.shard, Body::MapTell(v1::ShardMap { version: u64::MAX, ..Default::default() })));
         messages.push(said(999, Body::ReadProbe(v1::ReadProbe { number: 1, is_watched: false })));
         messages.push(said(0, Body::Founding(vec![0xff; 50].into())));
