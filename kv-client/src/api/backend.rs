@@ -143,7 +143,11 @@ impl RefUnwindSafe for Backend {}
 impl Debug for Backend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.shared.store {
-            Store::Cluster(_) => f.debug_tuple("Cluster").field(&self.shared.settings.dial.endpoints).finish(),
+            Store::Cluster(lazy) => f
+                .debug_struct("Cluster")
+                .field("endpoints", &self.shared.settings.dial.endpoints)
+                .field("nodes", &lazy.first_addresses())
+                .finish(),
             Store::Local(_) => f.write_str("Memory"),
             Store::Relayed(_) => f.write_str("Relayed"),
             Store::Snapshot { origin, .. } => f.debug_tuple("Snapshot").field(origin).finish(),
@@ -180,6 +184,14 @@ struct Lazy {
 type Turn = Arc<tokio::sync::Mutex<()>>;
 
 impl Lazy {
+    /// The addresses of the first few nodes that the client knows by now.
+    fn first_addresses(&self) -> Vec<String> {
+        const SHOWN_MAX: usize = 5;
+        let Some(found) = self.found.get() else { return Vec::new() };
+        let routing = &found.cluster.routing;
+        routing.members().into_iter().filter_map(|node| routing.address(node)).take(SHOWN_MAX).collect()
+    }
+
     fn turn(&self) -> Turn {
         let mut turns = lock(&self.turns);
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
