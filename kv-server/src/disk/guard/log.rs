@@ -3,7 +3,7 @@
 //! Invariant: a shortened segment that is in use is never filled up. It would then pass for a log that ends earlier, and
 //! a start would forget acknowledged writes in silence.
 
-use std::{collections::BTreeMap, fs::File, os::unix::fs::FileExt, sync::Arc};
+use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, sync::Arc};
 
 use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber};
 
@@ -26,9 +26,9 @@ struct Segment {
     stamp: Stamp,
     /// Whether some of its content is gone.
     is_damaged: bool,
-    /// A write from before the last check, and the newest write. An older copy that was written over the file has the
-    /// same inode and length, but lacks one of these.
-    samples: [Option<Sample>; 2],
+    /// The start of its last write. An older copy that was written over the file has the same inode and length, but
+    /// lacks this.
+    sample: Option<Sample>,
 }
 
 #[derive(Clone, Copy)]
@@ -38,25 +38,24 @@ struct Sample {
 }
 
 impl Sample {
-    fn read(file: &File, offset: u64) -> Option<Self> {
+    fn read(file: &File, offset: u64) -> io::Result<Self> {
         let mut bytes = [0; SAMPLE_BYTES];
-        file.read_exact_at(&mut bytes, offset).ok().map(|()| Self { offset, bytes })
+        file.read_exact_at(&mut bytes, offset).map(|()| Self { offset, bytes })
     }
 }
 
 impl Segment {
-    fn note_write(&mut self, offset: u64, bytes: &[u8]) {
-        let newest = bytes.first_chunk().map(|bytes| Sample { offset, bytes: *bytes });
-        // Writes ascend, except when a start repairs the log's end.
-        let earlier = self.samples[0].filter(|earlier| earlier.offset < offset);
-        self.samples = [earlier.or(newest), newest];
+    fn check_sample(&mut self, file: &File) {
+        let Some(sample) = &self.sample else { return };
+        self.is_damaged |= match Sample::read(file, sample.offset) {
+            Ok(now) => now.bytes != sample.bytes,
+            Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
+        };
     }
 
     fn check_content(&mut self, file: &File) {
-        let differs = |sample: &Sample| Sample::read(file, sample.offset).is_some_and(|now| now.bytes != sample.bytes);
         self.is_damaged |= file.metadata().is_ok_and(|now| now.len() != self.stamp.bytes);
-        self.is_damaged |= self.samples.iter().flatten().any(differs);
-        self.samples = [self.samples[1].or(self.samples[0]), None];
+        self.check_sample(file);
     }
 }
 
@@ -73,7 +72,7 @@ impl GuardedLog {
         let path = self.log.path(number);
         let file = self.log.file(number)?;
         let stamp = Stamp::of(&file.metadata().map_err(|error| disk_error("look at", &path, &error))?);
-        self.segments.insert(number, Segment { stamp, is_damaged: false, samples: [Sample::read(file, 0), None] });
+        self.segments.insert(number, Segment { stamp, is_damaged: false, sample: Sample::read(file, 0).ok() });
         Ok(())
     }
 
@@ -110,8 +109,8 @@ impl GuardedLog {
         let source = if is_spare { Source::Zeros } else { Source::Open(&self.log.open[&number]) };
         let (file, stamp) = self.guard.write_back(&self.log.path(number), source, segment.stamp.bytes)?;
 
-        let samples = if is_spare { [None; 2] } else { segment.samples };
-        *segment = Segment { stamp, is_damaged: false, samples };
+        let sample = segment.sample.filter(|_| !is_spare);
+        *segment = Segment { stamp, is_damaged: false, sample };
         self.log.open.insert(number, file);
         Some(())
     }
@@ -189,7 +188,14 @@ impl LogDisk for GuardedLog {
 
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.current = self.current.max(segment);
-        self.segments.entry(segment).and_modify(|written| written.note_write(offset, bytes));
+        if let Some(written) = self.segments.get_mut(&segment) {
+            // This write hides whether the last one is still there. That one's page is cached, so the check is cheap.
+            written.check_sample(&self.log.open[&segment]);
+            if written.is_damaged {
+                self.guard.found(&self.log.path(segment), Loss::Changed);
+            }
+            written.sample = bytes.first_chunk().map(|bytes| Sample { offset, bytes: *bytes });
+        }
         self.log.write(segment, offset, bytes)
     }
 
