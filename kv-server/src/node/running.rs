@@ -27,6 +27,7 @@ use crate::{
     disk::FileGuard,
     net::{accept::listener::PortListener, port::Port},
     shared::Shared,
+    support::stop::Failure,
 };
 
 /// How long a shutdown waits for the repair of lost files.
@@ -171,9 +172,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     }
 
     // The repair of a shortened segment needs the node's memory and its peers, and no start would succeed without it.
-    if timeout(REPAIR_WAIT, until_repaired(&shared.guard)).await.is_err() {
-        tracing::error!("the node stops although it lacks data files, and may not start again");
-    }
+    let _or_it_fails_below = timeout(REPAIR_WAIT, until_repaired(&shared.guard)).await;
 
     // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.
     shared.inbox.hand_over();
@@ -207,5 +206,10 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     #[cfg(feature = "traces")]
     if let Some(traces) = shared.traces.get() {
         traces.finish().await;
+    }
+
+    // A supervisor must not take this for a clean stop.
+    if let Some(loss) = shared.guard.unrepaired() {
+        shared.stop.failed(Failure::damaged(format!("{loss}, and the node was stopped before it had repaired that")));
     }
 }

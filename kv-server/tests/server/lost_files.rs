@@ -4,6 +4,7 @@ use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
 
 use kv_client::{Client, Durability, NodeId, admin::doctor::Severity};
 use kv_server::{
+    Ending, Trouble,
     disk::DataDirectory,
     testing::{TestCluster, until},
 };
@@ -169,6 +170,10 @@ async fn a_node_that_lacks_files_leaves_the_writes_to_others_and_must_not_stop()
     let detail = client.detailed_status().await.unwrap();
     assert_eq!(detail.layout.tolerance.node_failures, 0);
     assert_eq!(detail.shards_that_need(NodeId(2)).len(), detail.layout.shards.len());
+
+    cluster.server(2).unwrap().shutdown();
+    let Ending::Failed(failure) = cluster.server(2).unwrap().ended().await else { panic!("it seems a clean stop") };
+    assert_eq!(failure.trouble, Trouble::Damaged, "{failure}");
 }
 
 /// A cluster that has a value in a checkpoint of each node, and makes no further checkpoints for now.

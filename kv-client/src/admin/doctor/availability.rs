@@ -83,7 +83,9 @@ fn damage(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, trouble) = evidence.nodes_with(|node| troubled(node).next().map(|it| shown(it.trouble.as_bytes())))?;
     let shards: BTreeSet<_> = evidence.layout.nodes.iter().flat_map(troubled).map(|it| ShardId(it.shard)).collect();
     let what = format!("Damage in {} on {nodes}: {trouble}", shard_names(&Vec::from_iter(shards)));
-    Some(Finding::warning("replica-damaged", what, "Read the node's log, check its disk and memory, and restart it."))
+    let advice = "Read the node's log, check its disk and memory, and restart it. A restart does not help if all replicas \
+                  of a shard have lost their state. Then `kv restore` gets its keys back from a backup.";
+    Some(Finding::warning("replica-damaged", what, advice))
 }
 
 fn tolerance(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {

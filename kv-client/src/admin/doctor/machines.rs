@@ -42,8 +42,8 @@ fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {
 
     if let Some((nodes, loss)) = losses(true) {
         let what = format!("Data files are missing on {nodes}, so writes are refused there: {loss}");
-        let advice = "Do not stop such a node: it is repairing the loss, and could not start again. If this lasts, read \
-                      its log, and save the data with `kv export`.";
+        let advice = "Do not stop such a node: it is repairing the loss, and could not start again. The repair needs \
+                      free disk space, and a majority of the nodes: start those that are down. If it lasts, read the log.";
         return Some(Finding::critical("files-lost", what, format!("{advice} {PREVENTION}")));
     }
     let (nodes, loss) = losses(false)?;
