@@ -204,6 +204,11 @@ impl World {
 
     /// In the quiet phase: the forger deletes its keys.
     pub(super) fn end_forgery(&mut self) {
+        // A recovery rebuilds the model from the first entry on, so the judges would see every effect a second time.
+        if self.data.is_after_loss {
+            return;
+        }
+
         let limit = self.now + self.plan.quiet_micros_max;
         let range = KeyRange::prefix(FORGED_PREFIX);
         while self.plan.data.forge_millis > 0 && self.failure.is_none() && self.now < limit {
