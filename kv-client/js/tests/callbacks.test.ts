@@ -1,4 +1,4 @@
-// What frameworks need: streams with callbacks, and events that can be copied.
+// Frameworks need streams with callbacks, and events that can be copied.
 
 import assert from "node:assert/strict";
 import { inspect } from "node:util";

@@ -40,7 +40,7 @@ pub struct LeftCluster {
     /// The content of each of them.
     survivors: Vec<SurvivingNode>,
     recovery: Recovery,
-    /// What is wrong with the first log that can't be read.
+    /// Describes the damage of the first log that can't be read.
     log_damage: Option<String>,
 }
 

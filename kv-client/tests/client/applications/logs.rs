@@ -1,4 +1,4 @@
-//! What an application's logs get to see, by `{:?}` and by spans.
+//! `{:?}` and spans bring no values or secrets into an application's logs.
 
 use std::{fmt::Debug, fs};
 

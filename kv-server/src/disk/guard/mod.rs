@@ -99,7 +99,7 @@ struct Losses {
     last: Option<(Instant, String)>,
 }
 
-/// What has happened to a file.
+/// The way in which a file was lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Loss {
     Deleted,
@@ -124,7 +124,7 @@ impl Stamp {
         fs::metadata(path).map(|metadata| Self::of(&metadata))
     }
 
-    /// What has happened to the file that had this stamp. A failing disk is left to the next read or write.
+    /// Checks the file that had this stamp. A failing disk is left to the next read or write.
     fn loss(self, path: &Path) -> Option<Loss> {
         match Self::at(path) {
             Ok(now) if now.inode != self.inode => Some(Loss::Replaced),

@@ -44,7 +44,7 @@ pub(super) struct DumpOptions {
     empty_values: bool,
 }
 
-/// What becomes of a key with a lease.
+/// The treatment of keys with leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Leased {
     Skip,
@@ -123,7 +123,7 @@ pub(super) struct Dump {
     further_refusals: u64,
 }
 
-/// What an import says at its end.
+/// The facts that an import reports at its end.
 #[derive(Debug, Default)]
 pub(super) struct Report {
     /// The number of keys with a lease.
