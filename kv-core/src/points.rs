@@ -174,6 +174,7 @@ points! {
     TurnCut: "more waited for a turn than one takes",
     ApplyCut: "more was committed than one turn applies",
     RefusedForDisk: "a write was refused because the disk is nearly full",
+    WriteDelayed: "a write waited because checkpoints had fallen behind",
     RefusedForTables: "a write was refused because the node's memtables are full",
     RefusedForLogFiles: "a write was refused because the node's log is past its bound",
     RefusedForLog: "a write was refused because the shard's log in memory is at its bound",

@@ -44,9 +44,18 @@ impl Node {
         match input {
             Input::Tick => self.tick(outputs),
             Input::Peer { from, message } => self.peer_message(from, message, outputs),
-            Input::Request(request) => self.request(request, outputs),
+            Input::Request(request) => {
+                if self.pacer.admits(&request, &self.replicas, &self.surroundings) {
+                    self.request(request, outputs);
+                } else {
+                    self.pacer.delay(request, &self.surroundings);
+                }
+            }
             Input::Synced(report) => self.synced(&report, outputs),
-            Input::Checkpoint(event) => self.checkpoint_event(*event, outputs),
+            Input::Checkpoint(event) => {
+                self.pacer.note_checkpoint();
+                self.checkpoint_event(*event, outputs);
+            }
             Input::Fetched(fetch) => self.fetched(&fetch, outputs),
             Input::Undelivered { to, shard } => {
                 self.replicas.undelivered(to, shard, &mut self.surroundings.lend(outputs))
@@ -92,6 +101,7 @@ impl Node {
         outputs.extend(pressure.note_log_silence(outbox.batcher.tick(), settings).map(Output::Notice));
         let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
         self.surroundings.pressure.note_sessions_bytes(sessions_bytes);
+        self.pacer.tick();
 
         self.watch_peers(outputs);
         self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
@@ -292,7 +302,7 @@ impl Node {
     }
 
     #[inline]
-    fn request(&mut self, request: Request, outputs: &mut Vec<Output>) {
+    pub(super) fn request(&mut self, request: Request, outputs: &mut Vec<Output>) {
         debug_assert!(!request.id.is_of_node(), "the shell leaves the node's own numbers for requests alone");
         if let Err(error) = self.check_operation(&request.operation) {
             return outputs.push(Output::Reply { request: request.id, result: Err(error) });

@@ -14,6 +14,7 @@
 //!
 //! - [`surroundings`]: settings, clocks, map and log, which the node lends to all others.
 //! - [`replicas`]: the replicas, the loops over them, read rounds, and snapshots on their way out.
+//! - [`pacing`]: writes that wait while checkpoints fall behind.
 //! - [`members`]: peers, the map, users, replicas that come and go, repair and planning.
 //! - [`splits`]: this node's steps in the split of a shard.
 //! - [`local_shards`] and [`coordinator`]: requests, and transactions over shards.
@@ -32,6 +33,7 @@ mod first_start;
 mod local_shards;
 mod members;
 mod open;
+mod pacing;
 mod peer_watch;
 pub mod recovery;
 mod replicas;
@@ -49,6 +51,7 @@ use self::{
         levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
         repair::Repair, replacement::AddressClaims, user_sync::UserSync,
     },
+    pacing::Pacer,
     replicas::{
         Replicas,
         backup_files::BackupFiles,
@@ -87,6 +90,7 @@ const REPLY_ROUNDS_MAX: usize = 4;
 pub struct Node {
     surroundings: Surroundings,
     replicas: Replicas,
+    pacer: Pacer,
     upkeep: Upkeep,
     snapshot_sender: SnapshotSender,
     backup_files: BackupFiles,
@@ -133,6 +137,11 @@ impl Node {
             has_ticked |= matches!(input, Input::Tick);
             self.take(input, outputs);
         }
+        if self.pacer.has_waiting() {
+            for request in self.pacer.release(&self.replicas, &self.surroundings) {
+                self.request(request, outputs);
+            }
+        }
 
         // The rounds leave after the last pass, when every shard has added its claim.
         self.if_snapshots_are_active(outputs, Snapshots::before_pass);
@@ -172,6 +181,7 @@ impl Node {
     fn clock_went_back(&mut self, micros: u64) {
         point!(ClockWentBack);
         self.replicas.wake_all(|replica| replica.clock_went_back(micros));
+        self.pacer.clock_went_back(micros);
         self.coordinator.clock_went_back(micros);
     }
 

@@ -43,6 +43,8 @@ pub struct NodeStatus {
     pub has_undecided: bool,
     /// How many reads its leaders have answered on a lease since the start, with those for followers.
     pub leased_reads: u64,
+    /// How many writes have waited for checkpoints to make room since the start.
+    pub delayed_writes: u64,
 }
 
 impl Node {
@@ -110,6 +112,7 @@ impl Node {
             indivisible: self.planning.divisibility.indivisible(&self.replicas, settings.split_bytes),
             has_undecided: self.has_undecided(),
             leased_reads: outbox.rounds.leased(),
+            delayed_writes: self.pacer.delayed_writes(),
         }
     }
 

@@ -14,6 +14,7 @@ use crate::{
         types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
     },
     state::ShardState,
+    turn::settings::Settings,
 };
 
 /// A replica's role in its group.
@@ -284,6 +285,11 @@ impl Replica {
     /// Bytes of entries kept in memory.
     pub(crate) fn log_bytes(&self) -> usize {
         self.consensus.log().bytes()
+    }
+
+    /// The bytes that writes may still add to the log in memory, if few are left.
+    pub(crate) fn scarce_room(&self, settings: &Settings) -> Option<usize> {
+        self.machine.scarce_room(settings)
     }
 
     /// Bytes of the changes that are kept for watches.

@@ -118,6 +118,14 @@ impl WritePressure {
         Ok(())
     }
 
+    /// The bytes that writes may still add to the node's memory, if they are [scarce](scarce_room).
+    pub(crate) fn scarce_room(&self, settings: &Settings) -> Option<usize> {
+        if self.is_kept_full {
+            return Some(0);
+        }
+        scarce_room(self.tables_bytes, settings.tables_bytes_max.saturating_sub(self.pinned_bytes))
+    }
+
     /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
     pub(crate) fn begin_turn(&mut self, tables_bytes: usize, replicas: usize, settings: &Settings) {
         self.tables_bytes = tables_bytes;
@@ -263,6 +271,11 @@ impl WritePressure {
     pub(crate) fn sessions_bytes(&self) -> usize {
         self.sessions_bytes
     }
+}
+
+/// The room below a bound, if at most a quarter is left. Writes are then paced.
+pub(crate) fn scarce_room(bytes: usize, bytes_max: usize) -> Option<usize> {
+    Some(bytes_max.saturating_sub(bytes)).filter(|room| *room <= bytes_max / 4)
 }
 
 fn no_disk(message: &'static str) -> Error {

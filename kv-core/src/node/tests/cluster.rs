@@ -239,9 +239,13 @@ impl Cluster {
     }
 
     pub(super) fn ask(&mut self, node: NodeId, shard: ShardId, operation: Operation) -> RequestId {
+        self.ask_within(5_000_000, node, shard, operation)
+    }
+
+    pub(super) fn ask_within(&mut self, micros: u64, node: NodeId, shard: ShardId, operation: Operation) -> RequestId {
         self.hooks.next += 1;
         let id = RequestId(self.hooks.next);
-        let deadline = self.now.plus_micros(5_000_000);
+        let deadline = self.now.plus_micros(micros);
         let request = Request { id, shard, epoch: None, deadline, operation };
         self.give(node, Input::Request(request));
         id

@@ -44,6 +44,7 @@ mod locks;
 mod lost_hard_state;
 mod memtable_shares;
 mod offers;
+mod pacing;
 mod pings;
 mod previous;
 mod probes;

@@ -62,7 +62,8 @@ impl Scene {
     fn fill(&mut self, prefix: &str, percent: usize) -> usize {
         let succeeds = |number: &usize| {
             let write = write(&format!("{prefix}{{{}}}{number}", self.name), &"v".repeat(BUDGET_BYTES / 100));
-            let id = self.cluster.ask(self.leader, self.shard, put(write, Durability::Sync));
+            // A write with so little time is never paced, so the memtables fill without a tick.
+            let id = self.cluster.ask_within(100_000, self.leader, self.shard, put(write, Durability::Sync));
             self.cluster.settle();
             self.has_succeeded(id)
         };

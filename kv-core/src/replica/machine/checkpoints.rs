@@ -63,7 +63,7 @@ use crate::{
         record::{Footer, StateHeader},
     },
     storage::log::record::{Boundary, Record},
-    turn::{Context, message::MarkReport, settings::Settings},
+    turn::{Context, message::MarkReport, scarce_room, settings::Settings},
 };
 
 /// A checkpoint for which there was no room is tried again after so many ticks.
@@ -421,6 +421,14 @@ impl Machine {
             // Nothing waits for this record. Until it is synced, a start only finds more log than it needs.
             cx.outbox.batcher.push(vec![Record::Boundary { shard: self.shard, boundary }]);
         }
+    }
+
+    /// The bytes that writes may still add to the log in memory, if they are [scarce](scarce_room).
+    pub(crate) fn scarce_room(&self, settings: &Settings) -> Option<usize> {
+        if self.marks.is_unconfirmed_full() {
+            return Some(0);
+        }
+        scarce_room(self.checkpointing.log_bytes, LOG_FULL_TIMES * settings.kept_bytes_max)
     }
 
     /// Whether the log in memory is at its bound: checkpoints can't keep up, or there is no state to make one of. Only

@@ -138,6 +138,7 @@ pub(super) struct Gauges {
     round_trips: GaugeVec,
     log_written_bytes: IntCounter,
     leased_reads: IntCounter,
+    delayed_writes: IntCounter,
 }
 
 impl Gauges {
@@ -168,6 +169,8 @@ impl Gauges {
             log_written_bytes: registry
                 .counter("kv_log_written_bytes_total", "Bytes of the blocks written to the log."),
             leased_reads: registry.counter("kv_leased_reads_total", "Reads that leaders answered on a lease."),
+            delayed_writes: registry
+                .counter("kv_writes_delayed_total", "Writes that waited because checkpoints had fallen behind."),
         }
     }
 
@@ -178,6 +181,7 @@ impl Gauges {
         }
         take_over(&self.log_written_bytes, report.log_written_bytes);
         take_over(&self.leased_reads, report.node.as_ref().map_or(0, |node| node.leased_reads));
+        take_over(&self.delayed_writes, report.node.as_ref().map_or(0, |node| node.delayed_writes));
 
         for reason in SlowReason::ALL {
             let is_slow = report.node.as_ref().is_some_and(|node| node.slow == Some(reason));

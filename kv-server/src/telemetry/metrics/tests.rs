@@ -64,6 +64,7 @@ fn report(shards: Vec<ShardStatus>) -> Report {
         log_stalled: false,
         has_undecided: false,
         leased_reads: 0,
+        delayed_writes: 0,
     };
     Report { node: Some(node), ..Report::default() }
 }

@@ -1,0 +1,96 @@
+//! Writers that are faster than the checkpoints of their node.
+
+use super::*;
+
+const NODE: NodeId = NodeId(1);
+const KIB: usize = 1024;
+
+fn with_a_slow_disk(shards: u32, settings: &Settings) -> Cluster {
+    let mut cluster = Cluster::start(1, shards, settings);
+    cluster.hooks.unwritten = Some(Default::default());
+    cluster
+}
+
+fn put_a_new_key(cluster: &mut Cluster) -> RequestId {
+    let name = format!("k{}", cluster.hooks.next);
+    let (shard, _) = cluster.place(&key(&name));
+    cluster.ask(NODE, shard, put(write(&name, &"v".repeat(4 * KIB)), Durability::Sync))
+}
+
+/// A node whose checkpoints never end, and whose log in memory is full.
+fn full_node() -> Cluster {
+    let mut cluster = with_a_slow_disk(1, &Settings { kept_bytes_max: 16 * KIB, ..Settings::default() });
+    for _ in 0..30 {
+        put_a_new_key(&mut cluster);
+        cluster.run_ticks(1);
+    }
+    cluster.run_ticks(8);
+    cluster.hooks.replies.clear();
+    cluster
+}
+
+#[test]
+fn fast_writers_are_slowed_down_and_none_is_refused() {
+    let small_node = Settings { tables_bytes_max: 2_048 * KIB, ..Settings::default() };
+    let small_shard = Settings { kept_bytes_max: 256 * KIB, ..Settings::default() };
+    for (shards, settings) in [(4, small_node), (1, small_shard)] {
+        let mut cluster = with_a_slow_disk(shards, &settings);
+        let mut open = Vec::new();
+        for tick in 0..100 {
+            // Eight callers, each with up to four puts in a tick.
+            for _ in 0..4 {
+                while open.len() < 8 {
+                    open.push((put_a_new_key(&mut cluster), tick));
+                }
+                cluster.settle();
+                open.retain(|(id, _)| cluster.hooks.replies.remove(id).map(Result::unwrap).is_none());
+            }
+            assert!(open.iter().all(|(_, since)| tick - since < 6), "{open:?} at tick {tick}");
+
+            if tick % 10 == 0 {
+                cluster.end_a_checkpoint();
+            }
+            cluster.run_ticks(1);
+        }
+
+        assert!(cluster.nodes[&NODE].status().delayed_writes > 100);
+        assert!(cluster.hooks.next > 800, "only {} puts with {shards} shards", cluster.hooks.next);
+    }
+}
+
+#[test]
+fn a_write_that_gets_no_room_is_refused_soon_and_reads_do_not_wait() {
+    let mut cluster = full_node();
+    let write = put_a_new_key(&mut cluster);
+    let get = Operation::Get { key: key("k0"), consistency: Consistency::Linearizable };
+    let read = cluster.ask(NODE, ShardId(1), get);
+    cluster.settle();
+    assert_eq!(Vec::from_iter(cluster.hooks.replies.keys()), [&read]);
+
+    cluster.run_ticks(8);
+    let error = cluster.hooks.replies.remove(&write).unwrap().unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), (ErrorKind::Overloaded, Outcome::NotApplied));
+}
+
+#[test]
+fn the_oldest_writes_stop_waiting_when_too_many_bytes_wait() {
+    let mut cluster = full_node();
+    cluster.nodes.get_mut(&NODE).unwrap().surroundings.settings.uncommitted_bytes_max = 64 * KIB;
+    let writes: Vec<_> = (0..10).map(|_| put_a_new_key(&mut cluster)).collect();
+    cluster.settle();
+    assert_eq!(Vec::from_iter(cluster.hooks.replies.keys().copied()), writes[..3]);
+}
+
+#[test]
+fn no_write_waits_on_a_full_disk_or_before_a_stop() {
+    for trouble in [Input::DiskFree { bytes: 0 }, Input::HandOver] {
+        let mut cluster = full_node();
+        let write = put_a_new_key(&mut cluster);
+        cluster.settle();
+        assert!(cluster.hooks.replies.is_empty());
+
+        cluster.give(NODE, trouble);
+        cluster.settle();
+        assert!(cluster.hooks.replies[&write].is_err());
+    }
+}
