@@ -69,7 +69,10 @@ impl Node {
             Input::RelieveLog(shards) => {
                 let cx = &mut self.surroundings.lend(outputs);
                 for shard in shards {
-                    self.replicas.work_on(shard, cx, |replica, cx| replica.relieve_log(cx));
+                    self.replicas.work_on(shard, cx, |replica, cx| {
+                        replica.want_checkpoint();
+                        replica.relieve_log(cx);
+                    });
                 }
             }
             Input::Claim(by) => {
@@ -419,7 +422,10 @@ impl Node {
             self.replicas.work_on(*shard, cx, |replica, cx| replica.relieve_log(cx));
         }
         if report.wants_meta_checkpoint {
-            self.replicas.work_on(META_SHARD, cx, |replica, cx| replica.unpin_log(cx));
+            self.replicas.work_on(META_SHARD, cx, |replica, cx| {
+                replica.want_checkpoint();
+                replica.unpin_log(cx);
+            });
         }
     }
 

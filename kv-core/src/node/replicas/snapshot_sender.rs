@@ -137,7 +137,10 @@ impl SnapshotSender {
             // to send a snapshot.
             Some(_) if serves && replica.leads() => {
                 point!(StateTooNewToGive);
-                replicas.run(shard, cx, |replica, cx| replica.unpin_log(cx));
+                replicas.run(shard, cx, |replica, cx| {
+                    replica.want_checkpoint();
+                    replica.unpin_log(cx);
+                });
             }
             _ => {}
         }

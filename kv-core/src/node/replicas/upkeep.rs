@@ -88,7 +88,7 @@ pub(crate) fn trim_logs(mut total: usize, replicas: &mut Replicas, cx: &mut Cont
 
     let mut sizes: Vec<_> = replicas.iter().map(|replica| (replica.log_bytes(), replica.shard())).collect();
     sizes.sort_unstable_by(|a, b| b.cmp(a));
-    // Each shard that gives up log makes a checkpoint. That is not worth it for the small shards, which together hold
+    // Each shard that gives up log may make a checkpoint. That is not worth it for the small shards, which together hold
     // at most a quarter of the bound.
     let large = sizes.partition_point(|(bytes, _)| *bytes > bound / 4 / sizes.len());
 
@@ -104,6 +104,10 @@ pub(crate) fn trim_logs(mut total: usize, replicas: &mut Replicas, cx: &mut Cont
             if attempt < large {
                 replica.unpin_log(cx);
             } else {
+                // The node is about to stop its writers, so no checkpoint may be put off.
+                if !replica.is_writing_checkpoint() {
+                    replica.want_checkpoint();
+                }
                 replica.relieve_log(cx);
             }
             total -= before.saturating_sub(replica.log_bytes());

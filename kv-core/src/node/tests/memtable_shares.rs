@@ -1,4 +1,4 @@
-//! The checkpoints of a node whose memtables together take more than half of their bound.
+//! The checkpoints of a node whose memtables or logs together near their bound.
 
 use super::*;
 
@@ -42,4 +42,23 @@ fn only_memtables_above_their_share_are_written() {
     cluster.run_ticks(20);
     let written = shards.iter().zip(before).filter(|(shard, before)| checkpoint(&cluster, **shard) != *before);
     assert_eq!(Vec::from_iter(written.map(|(shard, _)| *shard)), shards[..2]);
+}
+
+#[test]
+fn log_behind_a_checkpoint_is_given_up_without_a_further_checkpoint() {
+    let settings = Settings { kept_bytes_max: 200 * KIB, kept_node_bytes_max: 200 * KIB, ..Settings::default() };
+    let mut cluster = Cluster::start(1, 2, &settings);
+    fill(&mut cluster, ShardId(1), 150 * KIB);
+    cluster.run_ticks(20);
+    let checkpoints_before = cluster.hooks.checkpoints;
+
+    fill(&mut cluster, ShardId(2), 100 * KIB);
+    cluster.run_ticks(20);
+    assert_eq!(cluster.nodes[&NODE].replicas.get(ShardId(1)).unwrap().log_bytes(), 0);
+    assert_eq!(cluster.hooks.checkpoints, checkpoints_before);
+
+    // Now all of the log is above the checkpoints.
+    fill(&mut cluster, ShardId(1), 110 * KIB);
+    cluster.run_ticks(20);
+    assert!(cluster.hooks.checkpoints > checkpoints_before);
 }

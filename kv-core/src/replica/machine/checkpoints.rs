@@ -54,7 +54,7 @@ use crate::{
     checkpoint::job::CheckpointJob,
     model::{
         configuration::Configuration,
-        types::{Digest, LogIndex, NodeId, ShardId},
+        types::{Digest, LogIndex, NodeId, ShardId, Time},
     },
     replica::consensus::Consensus,
     state::{
@@ -70,6 +70,8 @@ use crate::{
 const NO_ROOM_TICKS: u64 = 20;
 /// Ticks at its bounds after which a replica makes a checkpoint without a mark.
 const OVERDUE_TICKS: u64 = 4;
+/// The time in which a new checkpoint is usually confirmed, or the log on disk learns of entries that were given up.
+const RELIEF_MICROS: u64 = 200_000;
 
 /// A replica with a state takes no more entries once so many times `kept_bytes_max` are applied since its last
 /// checkpoint.
@@ -98,6 +100,8 @@ pub(super) struct Checkpointing {
     is_due: bool,
     /// The shard keeps the log's oldest segment, which is to be freed: no entries behind the checkpoint are kept.
     is_pinned: bool,
+    /// When a checkpoint last ended, or the log last shrank, on the steady clock.
+    progress_at: Option<Time>,
     /// Ticks in a row at its bounds.
     full_ticks: u64,
 
@@ -275,6 +279,7 @@ impl Machine {
     /// A checkpoint's records are in the key index: its memtable may go.
     pub(crate) fn checkpoint_inserted(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         self.checkpointing.is_writing = false;
+        self.checkpointing.progress_at = Some(cx.steady);
         if let Phase::Live(state) = &mut self.phase
             && let Some(table) = state.drop_frozen(index)
         {
@@ -378,11 +383,20 @@ impl Machine {
         self.checkpointing.is_wanted = true;
     }
 
-    /// Gives up all log behind the checkpoint that no receiver of a snapshot needs, and has a newer checkpoint made.
+    /// Gives up all log behind the checkpoint that no receiver of a snapshot needs. Has a newer checkpoint made, unless
+    /// the log has just shrunk or is about to: that may be enough, and a node that needs more calls this again.
     pub(crate) fn unpin_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
-        self.checkpointing.is_pinned = true;
-        self.checkpointing.is_wanted = true;
+        let was_pinned = std::mem::replace(&mut self.checkpointing.is_pinned, true);
         self.give_up_log(consensus, cx);
+
+        let checkpointing = &mut self.checkpointing;
+        let is_recent = checkpointing.progress_at.is_some_and(|at| cx.steady.micros_since(at) < RELIEF_MICROS);
+        let is_shrinking = checkpointing.is_writing || is_recent;
+
+        // A node that takes no writes may write no further block, and so may not call again.
+        checkpointing.is_wanted |= !is_shrinking || cx.pressure.is_troubled();
+        // An ordinary checkpoint must leave some log for a follower that is just behind it.
+        checkpointing.is_pinned &= was_pinned || checkpointing.is_wanted;
     }
 
     /// The node holds too much log, in memory or on disk. The replica gives up even the log that a replica being sent a
@@ -417,6 +431,7 @@ impl Machine {
             debug_assert!(boundary.index <= state.applied().0, "no entry is given up before it is applied");
             point!(LogPinned if self.checkpointing.is_pinned);
             self.checkpointing.is_pinned = false;
+            self.checkpointing.progress_at = Some(cx.steady);
             state.forget_configurations_before(boundary.index);
             // Nothing waits for this record. Until it is synced, a start only finds more log than it needs.
             cx.outbox.batcher.push(vec![Record::Boundary { shard: self.shard, boundary }]);
