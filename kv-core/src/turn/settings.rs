@@ -96,7 +96,16 @@ pub struct Settings {
 /// Lower limit for reduced bounds, so that entries and answers with the longest value still fit.
 const SHRUNK_BYTES_LEAST: usize = 2 * 1024 * 1024;
 
+/// The default of [`Settings::active_bytes_max`] and of [`Settings::kept_bytes_max`].
+const SHARD_BYTES_DEFAULT: usize = 16 * 1024 * 1024;
+
 impl Settings {
+    /// Bytes of a shard's entries since its last checkpoint, beyond which the next waits only a few ticks for a mark.
+    /// It takes more log to fill a memtable that is larger than usual.
+    pub(crate) fn checkpoint_log_bytes_max(&self) -> usize {
+        self.kept_bytes_max.saturating_add(self.active_bytes_max.saturating_sub(SHARD_BYTES_DEFAULT))
+    }
+
     /// Most bytes of the sessions of all shards of a node: 256 MiB.
     pub(crate) fn node_sessions_bytes_max(&self) -> usize {
         self.session_bounds.bytes_max.saturating_mul(16)
@@ -175,9 +184,9 @@ impl Default for Settings {
 
             checkpoint_ticks: 1_200,
             checkpoint_percent: 65,
-            active_bytes_max: 16 * MIB,
+            active_bytes_max: SHARD_BYTES_DEFAULT,
             tables_bytes_max: 256 * MIB,
-            kept_bytes_max: 16 * MIB,
+            kept_bytes_max: SHARD_BYTES_DEFAULT,
             kept_node_bytes_max: 256 * MIB,
 
             apply_bytes_max: 4 * MIB,

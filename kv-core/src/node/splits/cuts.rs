@@ -18,6 +18,8 @@ pub(super) const RETRY_TICKS: u64 = 10;
 const CHECKPOINTS_BEFORE_CUT_MAX: u32 = 4;
 /// Little is left if the memtable has at most one part in so many of its bound.
 const SMALL_MEMTABLE_PARTS: usize = 32;
+/// And at most so many bytes, so that more memory does not make callers wait longer.
+const SMALL_MEMTABLE_BYTES_MAX: usize = 512 * 1024;
 
 /// The cuts that this node is about to propose, by their children.
 #[derive(Debug, Default)]
@@ -48,9 +50,8 @@ impl Cuts {
             if is_copying || replica.is_checkpointing() {
                 return;
             }
-            if replica.table_bytes() > settings.active_bytes_max / SMALL_MEMTABLE_PARTS
-                && cut.checkpoints < CHECKPOINTS_BEFORE_CUT_MAX
-            {
+            let small_bytes = (settings.active_bytes_max / SMALL_MEMTABLE_PARTS).min(SMALL_MEMTABLE_BYTES_MAX);
+            if replica.table_bytes() > small_bytes && cut.checkpoints < CHECKPOINTS_BEFORE_CUT_MAX {
                 cut.checkpoints += 1;
                 replica.want_checkpoint();
                 return scope.replicas.touch(parent);

@@ -62,3 +62,24 @@ fn log_behind_a_checkpoint_is_given_up_without_a_further_checkpoint() {
     cluster.run_ticks(20);
     assert!(cluster.hooks.checkpoints > checkpoints_before);
 }
+
+#[test]
+fn a_follower_with_less_memory_than_its_leader_gets_marks_and_frees_its_log() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    let shard = ShardId(1);
+    let leader = cluster.leader(shard);
+    let follower = NodeId(leader.0 % 3 + 1);
+    let settings = &mut cluster.nodes.get_mut(&follower).unwrap().surroundings.settings;
+    settings.active_bytes_max = 128 * KIB;
+    settings.kept_bytes_max = 128 * KIB;
+
+    for number in 0..60 {
+        let write = write(&format!("k{number}"), &"v".repeat(16 * KIB));
+        cluster.answer(leader, shard, put(write, Durability::Sync)).unwrap();
+        let log_bytes = cluster.nodes[&follower].replicas.get(shard).unwrap().log_bytes();
+        assert!(log_bytes < 256 * KIB, "{log_bytes} bytes after put {number}");
+    }
+
+    let applied = |node| cluster.nodes[&node].replicas.state(shard).unwrap().applied();
+    assert_eq!(applied(follower), applied(leader));
+}

@@ -73,8 +73,8 @@ const OVERDUE_TICKS: u64 = 4;
 /// The time in which a new checkpoint is usually confirmed, or the log on disk learns of entries that were given up.
 const RELIEF_MICROS: u64 = 200_000;
 
-/// A replica with a state takes no more entries once so many times `kept_bytes_max` are applied since its last
-/// checkpoint.
+/// A replica with a state takes no more entries once so many times `checkpoint_log_bytes_max` are applied since
+/// its last checkpoint.
 const LOG_FULL_TIMES: usize = 2;
 /// The same for a replica without a state, which counts all committed entries that it keeps.
 const STATELESS_LOG_FULL_TIMES: usize = 3;
@@ -143,7 +143,7 @@ impl Checkpointing {
 
     /// Whether the active memtable, or the log since the last checkpoint, is at its bound.
     fn is_full(&self, state: &ShardState, settings: &Settings) -> bool {
-        state.active_bytes() >= settings.active_bytes_max || self.log_bytes >= settings.kept_bytes_max
+        state.active_bytes() >= settings.active_bytes_max || self.log_bytes >= settings.checkpoint_log_bytes_max()
     }
 
     /// Whether a tick would only count.
@@ -197,7 +197,7 @@ impl Machine {
         let share = |bytes_max: usize| due_bytes(bytes_max, settings.checkpoint_percent, self.shard);
         let has_grown = active >= share(settings.active_bytes_max)
             || cx.pressure.needs_checkpoint_of(active)
-            || log_bytes >= share(settings.kept_bytes_max)
+            || log_bytes >= share(settings.checkpoint_log_bytes_max())
             || self.checkpointing.ticks >= settings.checkpoint_ticks;
         let is_changed = state.is_changed();
         // Others may need a newer checkpoint even of a state that has not changed.
@@ -443,14 +443,14 @@ impl Machine {
         if self.marks.is_unconfirmed_full() {
             return Some(0);
         }
-        scarce_room(self.checkpointing.log_bytes, LOG_FULL_TIMES * settings.kept_bytes_max)
+        scarce_room(self.checkpointing.log_bytes, LOG_FULL_TIMES * settings.checkpoint_log_bytes_max())
     }
 
     /// Whether the log in memory is at its bound: checkpoints can't keep up, or there is no state to make one of. Only
     /// committed entries count. Uncommitted ones have a bound of their own at the leader, and to refuse them could keep
     /// them uncommitted for ever.
     pub(crate) fn is_log_full(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
-        let kept = cx.settings.kept_bytes_max;
+        let kept = cx.settings.checkpoint_log_bytes_max();
         match self.state() {
             Some(_) => self.checkpointing.log_bytes >= LOG_FULL_TIMES * kept,
             None => consensus.log().bytes_up_to(consensus.handed_out()) >= STATELESS_LOG_FULL_TIMES * kept,

@@ -19,7 +19,8 @@
 //! load of new keys.
 //!
 //! *Not included*: sessions, up to 256 MiB a node, and the locks of transactions, up to 16 MiB a replica, because their limits
-//! are part of the replicated state; writes that wait for locks, up to 8 MiB a shard; the one key for each 64 KiB that
+//! are part of the replicated state; writes that wait for locks, up to 8 MiB a shard, or for checkpoints, up to 8 MiB
+//! a node and less in a small budget; the one key for each 64 KiB that
 //! the index of a checkpoint file keeps even above its limit; and
 //! incomplete messages of peers, which have a limit of their own so that clients can't cost a peer its connection. The
 //! limits of watches and of coordinated transactions shrink too, but have no part: a node without them would lose that memory.
@@ -51,6 +52,10 @@ const INDEX_PERCENT: usize = 30;
 const GROWTH_DIVISOR: usize = 16;
 /// They grow by at most so much. Checkpoints are due at half of the tables' limit, and at 512 MiB of log in any case.
 const GROWTH_BYTES_MAX: usize = 768 * MIB;
+/// A shard's memtable may take one of so many bytes of its node's limit.
+const SHARD_DIVISOR: usize = 16;
+/// It takes at most so much. Twelve shards then checkpoint just before the log on disk would force them to.
+const MEMTABLE_BYTES_MAX: usize = 48 * MIB;
 
 /// Default limits, and the memory that each byte of them costs, in percent.
 const PARTS: [(usize, usize); 8] = [
@@ -106,6 +111,14 @@ impl MemoryBudget {
                 *limit += growth;
                 others += growth / 100 * percent;
             }
+        }
+
+        // A shard's limit follows those of its node, or the memory would lie idle. A larger memtable absorbs more
+        // overwrites, and makes fewer deltas to merge.
+        if settings.active_bytes_max == Settings::default().active_bytes_max && growth > 0 {
+            let node_bytes = settings.tables_bytes_max.min(settings.kept_node_bytes_max);
+            settings.active_bytes_max =
+                (node_bytes / SHARD_DIVISOR).clamp(settings.active_bytes_max, MEMTABLE_BYTES_MAX);
         }
 
         Self {
@@ -243,6 +256,17 @@ mod tests {
         let large = memory(32_768);
         assert!(large.index_bytes > 28_000 * MIB);
         assert_eq!(large.settings.tables_bytes_max, 1_024 * MIB);
+    }
+
+    #[test]
+    fn a_memtable_grows_with_a_large_budget_unless_its_limit_is_set() {
+        for (budget_mib, shard_mib) in [(2_048, 16), (4_096, 24), (8_192, 40), (65_536, 48)] {
+            let settings = memory(budget_mib).settings;
+            assert_eq!([settings.active_bytes_max, settings.kept_bytes_max], [shard_mib * MIB, 16 * MIB]);
+        }
+
+        let set = Settings { active_bytes_max: 4_000, ..Settings::default() };
+        assert_eq!(MemoryBudget::new(Some(8_192 * MIB), 0, &set).settings.active_bytes_max, 4_000);
     }
 
     #[test]

@@ -408,7 +408,7 @@ impl Marks {
             self.report_to_all(Wants::Answer, consensus, cx);
         }
 
-        let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.kept_bytes_max;
+        let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.checkpoint_log_bytes_max();
         self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus);
 
         // Each further mark in a dispute costs every replica a checkpoint, and may end nothing. So the pauses double.
