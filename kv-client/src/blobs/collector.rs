@@ -51,7 +51,8 @@ impl Bucket {
     ///
     /// # Errors
     /// As [`Client::delete`](crate::Client::delete). Whatever the outcome, it is safe to collect again.
-    /// `Invalid` names a key of the bucket that has a foreign value.
+    /// `Invalid` names a key of the bucket that has a foreign value. If that is the record of an upload, the other garbage
+    /// is deleted first.
     pub fn collect_garbage<'a>(&self) -> Collect<'a> {
         Collect {
             bucket: self.clone(),

@@ -37,7 +37,10 @@ impl fmt::Display for Bucket {
 }
 
 /// The bucket's own `put`, `get`, `head`, `list` and `delete` hide those of the trait, so use it as a `dyn ObjectStore`.
-/// It refuses attributes and versions, and ignores tags.
+/// It refuses attributes and versions, and ignores tags. `MultipartStore` and `PaginatedListStore` are not supported.
+///
+/// The ETag is the revision. A copy moves all bytes through the client, and a rename is not atomic. A listing fails if a
+/// blob's name is not a valid `Path`, such as `a//b`.
 #[async_trait]
 impl ObjectStore for Bucket {
     async fn put_opts(&self, path: &Path, payload: PutPayload, options: PutOptions) -> Result<PutResult> {

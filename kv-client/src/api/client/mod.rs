@@ -38,7 +38,9 @@ use crate::model::{
 /// their CPU.
 ///
 /// After a cluster is restored from copies of its directories, the client takes the older map once most nodes have
-/// reported that map for a second. It then opens new sessions, and empties its near-caches.
+/// reported that map for a second. It then opens new sessions, and empties its near-caches. Writes that were under way
+/// fail with `SessionExpired` and an unknown outcome. If the restore has skipped `kv-server recover`, two holders of a
+/// lock can get the same fencing token. The client tells them apart by the lock's value, so keep that value unique.
 ///
 /// # Runtimes
 /// The connections run in the Tokio runtime that has connected. If it ends or stops running, they move to the runtime of

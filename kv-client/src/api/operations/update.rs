@@ -50,6 +50,8 @@ impl<T: Into<Bytes>> From<T> for Next {
 /// [`Client::try_update`](crate::Client::try_update). `E` is the type of its error.
 ///
 /// The new value is written like a put: the key becomes permanent, unless [`ttl`](Self::ttl) or [`keep_ttl`](Self::keep_ttl) is set.
+///
+/// It stops retrying shortly before its deadline, so that it rarely ends with an unknown outcome.
 #[must_use = "nothing is read or written until it is awaited"]
 pub struct Update<'a, E = Error> {
     backend: Backend,
