@@ -5,6 +5,18 @@
     print(kv.get("session/7").text())
 
 `kv_client.aio` has the same classes for asyncio, and `kv_client.testing` has stores for tests.
+
+Warnings from the background go to the logger `kv_client`: at once if a call is waiting, and otherwise with the next
+call. Until then the client keeps the last 256.
+
+The child of a fork can keep using a client, although Python 3.12 and later warn about forking a process with threads.
+A watched map loads a new copy at its first read in the child. That read blocks, and fails during an outage.
+
+Ctrl-C or a cancelled task ends a call at once. An interrupted `lock` leaves no lock held, and an interrupted read of a
+stream or consumer skips no item.
+
+The end of the program waits up to 2 s to release locks and unfinished jobs. A `multiprocessing` child also releases
+its locks at its end. From Python 3.12 on, the child's jobs time out unless it closes the client.
 """
 
 from __future__ import annotations

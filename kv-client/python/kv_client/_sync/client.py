@@ -63,11 +63,12 @@ class Client:
         Args:
             url: `kv://host:port,host:port`, perhaps with `user:token@` and `?tls=ca.pem`; by default `KV_ENDPOINTS`.
             token: The token of a user. With TLS the default is `KV_TOKEN`.
-            tls: The files for encrypted connections, unless the URL names them.
+            tls: `Tls(ca, cert, key)`, the files for encrypted connections, unless the URL names them.
             timeout: The time for each call that sets none, with all its retries; 5 s by default.
-            consistency: That of reads which set none; linearizable by default.
-            durability: That of writes which set none; by default the cluster decides.
-            near_cache: Prefixes whose bounded gets a cache in this process answers, each with its size in bytes.
+            consistency: For reads that set none: `"linearizable"` (the default), `"stale"`, or a maximum age.
+            durability: For writes that set none: `"sync"` or `"async"`. By default the cluster decides.
+            near_cache: Prefixes whose bounded gets a cache in this process answers, each with its size in bytes,
+                as in `{"flags/": 16 << 20}`.
         """
         if url is None:
             url = os.environ.get("KV_ENDPOINTS", "")
@@ -194,6 +195,9 @@ class Client:
         """Writes a key. Raises `Conflict` if the condition of `if_absent` or `if_revision` does not hold.
 
         With `ttl` the key expires, never early and up to 2 s late. Without it or `keep_ttl`, it becomes permanent.
+
+        `if_revision=None` sets no condition, and warns. `None` can come from the receipt of an async write, or from
+        `Conflict.current` of an absent key. Pass 0 to require an absent key, or `ANY_REVISION` for no condition.
         """
         call = _native.put(
             self._native,

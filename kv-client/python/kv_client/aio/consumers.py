@@ -77,6 +77,7 @@ class Consumer:
 
     A delivery stays hidden until it is settled, Python frees it, this consumer closes, or `hold` ends. An unsettled one
     then comes again within the visibility time. A clean stop costs it no attempt. A `for` loop waits out outages.
+    The loop's variable keeps a skipped delivery alive, so a loop that waits beside one gives a `RuntimeWarning`.
 
     It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
     """

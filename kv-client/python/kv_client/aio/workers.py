@@ -76,7 +76,12 @@ class Worker:
         """Works until `stop`, or until an error that can't pass, such as `NotFound` for a deleted topic.
 
         Ctrl-C, `sys.exit` or a cancellation stop it too, and are raised after the drain. A second one ends the drain.
-        Raises `Timeout` if hung handlers keep the worker from working or ending.
+        `sys.exit` in a handler fails that attempt, even with status 0.
+
+        A hung handler keeps its thread. If all threads still hang 10 s after `hold` and `grace`, this raises `Timeout`.
+        It does so too if only hung handlers keep the worker from ending at `limit` or `until_idle`.
+
+        A child that is forked meanwhile does not inherit the handler of SIGTERM, so `multiprocessing` can terminate it.
         """
         if self._native is not None:
             raise Invalid("a worker runs once; make a new one")

@@ -34,7 +34,13 @@ _TTL_MIN = 0.001
 
 
 class Cache(BaseCache):
-    """Keeps its keys below `django/`, or below the option `prefix`. It evicts nothing."""
+    """Keeps its keys below `django/`, or below the option `prefix`. It evicts nothing.
+
+    With `IGNORE_EXCEPTIONS`, calls wait only 0.1 s from the first failure until the cluster works again. Those of
+    sessions and locks keep their timeout.
+
+    `keys`, `iter_keys` and `delete_pattern` see only the first 1,000 characters of a key over 4 KiB.
+    """
 
     def __init__(self, server: str | Sequence[str], params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -71,7 +77,10 @@ class Cache(BaseCache):
         nx: bool = False,
         xx: bool = False,
     ) -> bool:
-        """Says whether the value was stored. With `nx` the key must be absent, and with `xx` it must exist."""
+        """Says whether the value was stored. With `nx` the key must be absent, and with `xx` it must exist.
+
+        For a value over 1 MiB, it deletes the old value, logs a warning to `kv_client.django`, and returns `False`.
+        """
         if nx and xx:
             raise ValueError("nx and xx exclude each other; give one of them")
         if nx:
@@ -201,7 +210,14 @@ class Cache(BaseCache):
         return None
 
     def clear(self) -> None:
-        """Deletes all versions of the keys of this alias."""
+        """Deletes all versions of the keys of this alias, including its sessions and locks.
+
+        Use numbers as versions. With the `KEY_PREFIX` `shop` and the version `eu`, it spares the key `7:a`, which looks
+        like a key of the prefix `shop:eu`.
+
+        With a `KEY_FUNCTION`, it deletes the keys that begin with whatever the function puts before each key. If the
+        function puts nothing there, it deletes everything under `prefix`, except the keys of the other aliases.
+        """
         own = keys_of_alias(self._prefix, self)
         aliases = dict(self._aliases_of_cluster())
 

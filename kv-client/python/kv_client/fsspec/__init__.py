@@ -40,6 +40,25 @@ class BlobFileSystem(AbstractFileSystem):
     """The protocol `kvblob`. The option `endpoints` is the cluster's URL; by default `KV_ENDPOINTS` is.
 
     `url` means the same, but collides with a parameter of fsspec's functions, through which libraries pass options.
+
+    `rm` and `mv` raise `ValueError` rather than read an existing name with `?` or `[` as a pattern. `mv` leaves a file
+    that is already in its place. If one file of a move would overwrite another file of that move, `mv` raises
+    `ValueError` and moves nothing.
+
+    A file that is never closed gives a `RuntimeWarning`. A text file that Python collects is stored, and may be
+    incomplete. A binary file that Python collects is not stored. Neither is any file that is open at the end of the
+    program or of a `multiprocessing` child.
+
+    In a transaction:
+
+    - Later calls see the changes of `pipe`, `copy`, `mv` and `rm`. These are committed first, in order. Their data
+      waits in a local temporary file, so `TMPDIR` needs room for all of it.
+    - Later calls do not see files from `open`, or from calls that use it, such as `put` and `write_text`. These are
+      committed last. Their data waits in kv, with up to about 2 MiB of memory for each file.
+    - A closed file from `open` is dropped if a later call overwrites it, or deletes it or its directory.
+    - Close each file inside the block, since a wrapper such as that of `fsspec.open` may hold data back. Only a text
+      file from this object's `open` is sure to be whole. Any other open file is stored with a `RuntimeWarning`. If it
+      would replace a file, or if any open file is empty, the transaction raises `ValueError` and stores nothing.
     """
 
     protocol = "kvblob"
