@@ -32,7 +32,7 @@ pub struct DelayedMessage {
     pub key: Option<Bytes>,
     /// Its content.
     pub value: Bytes,
-    /// The rest of its delay.
+    /// The rest of its delay, rounded down.
     pub due_in: Duration,
 }
 

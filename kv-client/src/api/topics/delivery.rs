@@ -89,7 +89,9 @@ impl Delivery {
     /// Reports a failed attempt, with its reason or as a [`Nack`]. The message comes again after the topic's backoff.
     /// After its last attempt it is dead, and [`Group::dead`] shows the reason.
     ///
-    /// Among a group's retries, the one that has been due longest comes first.
+    /// Among a group's retries, the one that has been due longest comes first. Due retries and new messages take turns.
+    /// A message that waits for a retry stays stored for subscribers and other groups, including new ones. A topic that
+    /// drops its oldest messages drops this one in its turn.
     ///
     /// # Errors
     /// As [`Self::ack`].

@@ -140,6 +140,9 @@ impl Group {
     /// on it forgets which messages are pending or dead. A queue has only the messages that some group has not settled.
     /// A rewind never moves a group forward; [`Self::skip`] does.
     ///
+    /// A message that waits for a retry may arrive twice. In an ordered topic, the replay begins when the running job
+    /// has ended.
+    ///
     /// # Errors
     /// `NotFound` without the topic or the group; `Invalid` below level 4. After an unknown outcome, call it again.
     pub async fn rewind(&self, start: impl Into<Start>) -> Result<u64> {

@@ -20,6 +20,10 @@
 //! message once, or hears that it is gone. A [`Group`] gets each at least once, unless age or a limit drops it.
 //! A service takes its jobs by [`Consume::work`], which runs several at once and outlasts outages.
 //!
+//! An idle subscriber or consumer keeps a wait open at the leader of each partition. Beyond 64,000 waits of one client at
+//! one node, messages come about 1 s late. Beyond 65,536 waits of all clients at one shard, they come up to 13 s late,
+//! while the client retries. A reader that gets no place in that time reports `Overloaded`, and goes on.
+//!
 //! After a restore, a delivery that was in its last attempt comes once more. If you watch a group's key, the events
 //! have no value.
 

@@ -53,6 +53,10 @@ pub enum Start {
     /// This offset in each partition, or the end of a partition that has not reached it.
     Offset(u64),
     /// The first message from this time on. The times are those of the publishers' clocks, so the place is approximate.
+    ///
+    /// A delayed message is dated with the time at which it was due, even if an outage made it late. This start finds
+    /// every message dated from then on, so older delayed messages may come too. The search reads up to one earlier
+    /// message for each delay or retry that the partition has ever had.
     Time(SystemTime),
     /// The last so many stored messages of each partition, or all of a partition that has fewer.
     Last(u64),

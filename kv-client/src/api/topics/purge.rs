@@ -10,6 +10,9 @@ impl Topic {
     /// Deletes the messages that the topic has now, also delayed, pending and dead ones, and returns their number.
     /// Messages that are published meanwhile stay, as do delayed ones that become due meanwhile.
     ///
+    /// An ordered partition still waits until its running job ends, or until that job's visibility time does. Such a job
+    /// counts as pending until the group's next claim.
+    ///
     /// # Errors
     /// `NotFound` without the topic; `Invalid` below level 4. After an error with an unknown outcome, call it again.
     pub async fn purge(&self) -> Result<u64> {

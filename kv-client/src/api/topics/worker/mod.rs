@@ -45,6 +45,7 @@ const DRAIN_DEFAULT: Duration = Duration::from_secs(5);
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
 
 /// The error of a handler. `?` converts any error to it. A [`Nack`](super::Nack) also sets the fate of the message.
+/// The error's text becomes the reason of the failed attempt.
 pub type JobError = Box<dyn StdError + Send + Sync>;
 
 /// An event that any number of tasks can wait for.
