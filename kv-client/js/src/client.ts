@@ -202,7 +202,11 @@ export class Client {
     return followStream(this.#calls, watchSource(second, { onError: callback }), first, second);
   }
 
-  /** Applies all parts or none. Needs the right `all`. */
+  /**
+   * Applies all parts or none. Needs the right `all`.
+   *
+   * Its messages follow this client's earlier publishes to their topic. Later messages may overtake them.
+   */
   async transact(transaction: Transaction, options: CallOptions = {}): Promise<Committed> {
     const params = { ...encode(transaction, TRANSACTION, "the transaction"), ...encodeOptions(options) };
     const { revisions, reads, published } = await this.#calls.run<wire.Committed>("transact", params, options);

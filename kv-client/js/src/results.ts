@@ -72,6 +72,7 @@ export class Pair {
     return JSON.parse(this.text());
   }
 
+  /** Spread this to extend the JSON: `JSON.stringify({ ...message })` throws, since that copy has a `bigint`. */
   toJSON(): Record<string, unknown> {
     return toJSON.call(this);
   }

@@ -65,7 +65,12 @@ export class Topic {
     return "Topic";
   }
 
-  /** Stores a message once, even if the connection breaks. A client's publishes to a partition keep their order. */
+  /**
+   * Stores a message once, even if the connection breaks. A client's publishes to a partition keep their order.
+   *
+   * Waiting messages without an `id` travel as a batch. A batch that is larger than the topic's limits can be stored
+   * twice if somebody raises those limits while it is resent. An `id` rules that out.
+   */
   async publish(value: Bytes, options: PublishOptions = {}): Promise<Published> {
     const params = {
       id: randomHex(16),

@@ -31,6 +31,26 @@ scripted("no write to a key overtakes a refused one, and other keys don't wait",
   }
 });
 
+scripted("transactions wait for earlier publishes to their topic, but not for each other", async (script, kv) => {
+  const transact = (topic: string) => later(kv.transact({ publish: [..."xy"].map((value) => ({ topic, value })) }));
+  for (const value of "ab") {
+    later(kv.topic("room").publish(value));
+    transact("room");
+  }
+  transact("hall");
+
+  const socket = await script.accept(BATCHES);
+  assert.equal(socket.requests.length, 2);
+  socket.take("publish_batch").refuse("Overloaded");
+  socket.take("transact");
+  await script.pass(250);
+
+  assert.equal(socket.requests.length, 1);
+  socket.take("publish_batch").answer({ answers: [stored(0), stored(1)] });
+  transact("room");
+  assert.equal(socket.requests.length, 3);
+});
+
 scripted("waiting puts become the last one, unless a condition or a time to live parts them", async (script, kv) => {
   const options = [{}, {}, {}, { ifRevision: 2n }, { ttl: "1h" }, { keepTtl: true }];
   const puts = options.map((option, index) => kv.put("a", String(index), option));
