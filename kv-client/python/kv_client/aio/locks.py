@@ -168,6 +168,8 @@ class Lock:
         """Releases the lock. Raises `Conflict` if it was lost, and `Invalid` if this object has not acquired it.
 
         As in `threading`, a thread or task may release what another has acquired, unless its own `acquire` has failed.
+        `asyncio.to_thread` and Python 3.11's `wait_for` run `acquire` elsewhere, so after their failure this would
+        release another holder's lock. With these, release the `Guard` instead, or use `acquire(timeout=...)`.
         """
         self._is_used_as_holder = True
 
