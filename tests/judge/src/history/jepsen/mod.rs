@@ -158,7 +158,7 @@ impl<'a> Pairing<'a> {
             client: *self.clients.entry(entry.process).or_insert(new_client),
             invoked: self.moment(entry),
             completed: None,
-            steps: self.steps(&entry.value)?,
+            steps: self.steps(entry)?,
         };
         self.history.transactions.push(transaction);
         Ok(Place::Transaction(place))
@@ -186,7 +186,7 @@ impl<'a> Pairing<'a> {
             Place::Transaction(place) => {
                 self.history.transactions[place].completed = Some((self.moment(entry), end));
                 if end == End::Ok {
-                    let steps = self.steps(&entry.value)?;
+                    let steps = self.steps(entry)?;
                     self.history.transactions[place].fill(steps)?;
                 }
             }
@@ -218,15 +218,21 @@ impl<'a> Pairing<'a> {
         Moment { event: self.events as u64, micros: nanos / 1_000 }
     }
 
-    fn steps(&mut self, value: &Value<'_>) -> Result<Vec<Step>, &'static str> {
+    fn steps(&mut self, entry: &Entry<'_>) -> Result<Vec<Step>, &'static str> {
         const EXPECTED: &str = "expected a transaction such as [[:append 1 2] [:r 1 [2]]], or the :f of a register";
-        let Value::List(steps) = value else { return Err(EXPECTED) };
-        steps.iter().map(|step| self.step(step).ok_or(EXPECTED)).collect()
+        let Value::List(steps) = &entry.value else { return Err(EXPECTED) };
+        steps.iter().map(|step| self.step(step, entry.kind == "invoke").ok_or(EXPECTED)).collect()
     }
 
-    fn step(&mut self, value: &Value<'_>) -> Option<Step> {
+    fn step(&mut self, value: &Value<'_>, is_call: bool) -> Option<Step> {
         let Value::List(parts) = value else { return None };
-        let [function, key, value] = parts.as_slice() else { return None };
+        let (function, key, value) = match parts.as_slice() {
+            [function, key, value] => (function, key, value),
+            // In an answer, a missing list must not pass for an empty one.
+            [function, key] if is_call && function.word() == Some("r") => (function, key, &Value::Nil),
+            _ => return None,
+        };
+
         let key = self.keys.entry(key.to_string()).or_insert_with_key(|key| Name::foreign(key)).clone();
         match (function.word()?, value) {
             ("append", _) => Some(Step::Append(key, element(value))),

@@ -76,6 +76,8 @@ fn malformed_input_is_refused_with_its_line() {
         (&format!("title\n{MAPS}\n{{:process 5,\n :type :invoke,\n :f :read}}"), 7, "closing `}`"),
         ("0 :invoke :cas 4", 1, "expected [old new]"),
         ("0 :invoke :txn [[:w 1 2]]", 1, "expected a transaction"),
+        ("0 :invoke :txn [[:append 1]]", 1, "expected a transaction"),
+        ("0 :invoke :txn [[:r 1]]\n0 :ok :txn [[:r 1]]", 2, "expected a transaction"),
         ("0 :invoke :txn [[:r 1 nil]]\n0 :ok :txn []", 2, "the same reads and appends"),
         ("0 :invoke :read [:k nil]\n1 :invoke :write 2", 2, "in all operations or in none"),
         ("0 :invoke :read [:k nil]\n0 :ok :read [:j 2]", 2, "the key of its call"),
