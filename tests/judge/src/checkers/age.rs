@@ -7,7 +7,7 @@
 
 use kv_core::types::Revision;
 
-use super::Status;
+use super::{Status, words::counted};
 use crate::{
     consistency::revisions::highest_told,
     history::{Answer, Call, Consistency, Operation, index::Index, run::Settings},
@@ -77,6 +77,6 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
 
     match judged {
         0 => Status::NotAsked("no read allowed an old state"),
-        _ => Status::Held(format!("{judged} reads, the oldest of {:.1} ms", oldest_micros as f64 / 1e3)),
+        _ => Status::Held(format!("{}, the oldest of {:.1} ms", counted(judged, "read"), oldest_micros as f64 / 1e3)),
     }
 }

@@ -14,7 +14,7 @@ use std::{
 
 use kv_core::types::{LogIndex, ShardId, Term, Token};
 
-use super::Status;
+use super::{Status, words::counted};
 use crate::history::{Answer, Call, Durability, Name, Operation, Previous, index::token_of, run::Settings};
 
 /// The facts about one leader's term.
@@ -49,7 +49,7 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
     };
     let truth = truth.or_else(lost_and_kept).unwrap_or(match answers {
         0 => Status::NotAsked("wait_durable was not called"),
-        _ => Status::Held(format!("{answers} answers")),
+        _ => Status::Held(counted(answers, "answer")),
     });
     (suffix(operations, reigns, settings), truth)
 }
@@ -198,6 +198,9 @@ fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), Reign>, se
 
     match accepted {
         0 => Status::NotAsked("no write was acknowledged before it was committed"),
-        _ => Status::Held(format!("{accepted} writes acknowledged early, {lost_most} lost at most with one leader")),
+        _ => Status::Held(format!(
+            "{} acknowledged early, {lost_most} lost at most with one leader",
+            counted(accepted, "write")
+        )),
     }
 }

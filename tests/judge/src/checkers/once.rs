@@ -8,7 +8,7 @@ use std::collections::HashMap;
 
 use kv_core::{error::Outcome, types::Revision};
 
-use super::Status;
+use super::{Status, words::counted};
 use crate::history::{Answer, Call, Durability, Name, Operation, Previous, Seen, Stamp, index::token_of};
 
 /// A put, and the first operation that saw it with its revision.
@@ -87,7 +87,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
 
     match judged {
         0 => Status::NotAsked("no value was seen"),
-        _ => Status::Held(format!("{} puts, {judged} sights of their values", puts.len())),
+        _ => Status::Held(format!("{}, {}", counted(puts.len(), "put"), counted(judged, "observed value"))),
     }
 }
 

@@ -4,7 +4,7 @@
 //! async write must have taken effect if its leader's log is known to be kept up to its place. The steps of a search
 //! are bounded. If many writes of unknown outcome hit one key, there may be too many orders to try.
 
-use super::{Status, Violated, durable};
+use super::{Status, Violated, durable, words::counted};
 use crate::{
     consistency::linearizability::{judge as judge_key, search::Verdict, shrink},
     history::{
@@ -50,7 +50,7 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
 
     let Some(first) = given_up.first() else {
         let reads = operations.iter().filter(|operation| matches!(operation.call, Call::Get { .. })).count();
-        return Status::Held(format!("{} keys, {reads} reads", index.keys.len()));
+        return Status::Held(format!("{}, {}", counted(index.keys.len(), "key"), counted(reads, "read")));
     };
     let open = index.by_key[*first].iter().filter(|place| operations[**place].is_open_write()).count();
     Status::Undecided(format!(

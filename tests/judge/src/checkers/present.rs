@@ -6,7 +6,7 @@
 
 use kv_core::types::Revision;
 
-use super::Status;
+use super::{Status, words::counted};
 use crate::history::{Answer, Call, Consistency, Operation, Previous, index::Index};
 
 /// The facts that clients were told of a key before its final read.
@@ -60,8 +60,8 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
 
     match (judged, unread) {
         (0, 0) => Status::NotAsked("no write was acknowledged"),
-        (_, 0) => Status::Held(format!("{judged} keys read in the end")),
-        _ => Status::Undecided(format!("{unread} keys that were written were not read in the end, {judged} were")),
+        (_, 0) => Status::Held(format!("{} read in the end", counted(judged, "key"))),
+        _ => Status::Undecided(format!("{} not read in the end, {judged} read", counted(unread, "written key"))),
     }
 }
 

@@ -4,7 +4,7 @@
 //! The first two concern a whole shard. The check is the one of simulations, [`crate::consistency::revisions`]; the index
 //! knows shards only as far as the answers tell them.
 
-use super::Status;
+use super::{Status, words::counted};
 use crate::{
     consistency::revisions::{self, Broken, highest_told},
     history::{Operation, index::Index},
@@ -20,11 +20,13 @@ pub fn judge(operations: &[Operation], index: &Index) -> (Status, Status) {
     let shards = revisions::judge(operations, index).map(violated);
     let shards = shards.unwrap_or_else(|| match operations.iter().filter_map(highest_told).count() {
         0 => Status::NotAsked("nobody was told a revision"),
-        told => Status::Held(format!("{told} answers, {} shards or single keys", index.groups)),
+        told => {
+            Status::Held(format!("{} in {} of revisions", counted(told, "answer"), counted(index.groups, "sequence")))
+        }
     });
     let forward = match revisions::forward(operations, index) {
         Ok(0) => Status::NotAsked("no key was read after something was known of it"),
-        Ok(judged) => Status::Held(format!("{judged} reads")),
+        Ok(judged) => Status::Held(counted(judged, "read")),
         Err(broken) => violated(broken),
     };
     (shards, forward)

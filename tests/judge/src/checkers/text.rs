@@ -87,15 +87,17 @@ pub fn headline(judged: &Judged) -> String {
     }
 }
 
-/// The description of the run, in lines of label and text.
+/// The description of the run, in one or more lines of label and text.
 #[must_use]
 pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     let about = &run.about;
     let counts = Counts::of(run);
     let number = words::number;
 
-    let mut what =
-        vec![if about.workload.is_empty() { "a history".to_owned() } else { format!("workload {}", about.workload) }];
+    let mut what = Vec::new();
+    if !about.workload.is_empty() {
+        what.push(format!("workload {}", about.workload));
+    }
     if !about.program.is_empty() {
         what.push(format!("by {} {}", about.program, about.version).trim_end().to_owned());
     }
@@ -103,23 +105,26 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
         what.push(format!("seed {}", about.seed));
     }
     if !about.nodes.is_empty() {
-        what.push(format!("{} nodes", about.nodes.len()));
+        what.push(words::counted(about.nodes.len(), "node"));
     }
     if about.shards > 0 {
-        what.push(format!("{} shards", about.shards));
+        what.push(words::counted(about.shards, "shard"));
     }
     if !about.started.is_empty() {
         what.push(about.started.clone());
     }
 
-    let mut lines = vec![("run", what.join(", "))];
+    let mut lines = Vec::new();
+    if !what.is_empty() {
+        lines.push(("run", what.join(", ")));
+    }
     lines.push((
         "history",
         format!(
-            "{} operations of {} clients on {} keys{}: {} ok, {} failed, {} unknown",
-            number(counts.operations),
-            number(counts.clients),
-            number(counts.keys),
+            "{} of {} on {}{}: {} ok, {} failed, {} unknown",
+            words::counted(counts.operations, "operation"),
+            words::counted(counts.clients, "client"),
+            words::counted(counts.keys, "key"),
             if run.until_micros() == 0 { String::new() } else { format!(" in {}", words::span(run.until_micros())) },
             number(counts.ok),
             number(counts.fail),
@@ -175,9 +180,7 @@ pub fn violation(violated: &Violated) -> String {
         return out + &proof(anomaly);
     }
 
-    let few = words::number(violated.operations.len());
-    let all = words::number(violated.among);
-    let _ = writeln!(out, "These {few} of {all} operations are enough to see it:\n");
+    let _ = writeln!(out, "{}:\n", words::enough(violated.operations.len(), violated.among, ""));
     let rows: Vec<_> = violated.operations.iter().map(row).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let widths: [usize; 4] = [0, 1, 2, 3].map(width);

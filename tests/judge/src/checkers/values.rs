@@ -5,7 +5,7 @@
 
 use kv_core::{error::Outcome, types::Revision};
 
-use super::Status;
+use super::{Status, words::counted};
 use crate::history::{Answer, Call, Operation, Previous, index::Index};
 
 /// A value that a key is known to have had, with its revision and the operation that told it.
@@ -41,7 +41,11 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
 
     match keys {
         0 => Status::NotAsked("values of this workload say nothing"),
-        _ => Status::Held(format!("{keys} lists and counters, {judged} sights of their values")),
+        _ => Status::Held(format!(
+            "{} with a list or counter, {}",
+            counted(keys, "key"),
+            counted(judged, "observed value")
+        )),
     }
 }
 

@@ -96,6 +96,21 @@ pub fn number(number: impl ToString) -> String {
     out
 }
 
+/// A number with its noun, whose plural ends in "s".
+#[must_use]
+pub fn counted(count: impl ToString, noun: &str) -> String {
+    let count = number(count);
+    let ending = if count == "1" { "" } else { "s" };
+    format!("{count} {noun}{ending}")
+}
+
+/// Introduces the few operations that prove a violation.
+#[must_use]
+pub fn enough(few: usize, all: usize, of_key: &str) -> String {
+    let (these, are) = if few == 1 { ("This", "is") } else { ("These", "are") };
+    format!("{these} {} of {}{of_key} {are} enough to see it", number(few), counted(all, "operation"))
+}
+
 #[cfg(test)]
 mod tests {
     #[test]

@@ -23,13 +23,12 @@ const SHOWN_MAX: usize = 24;
 /// The section of one violation.
 pub(super) fn section(promise: Promise, violated: &Violated) -> String {
     let key = violated.key.as_ref().map(|key| format!("Key <b>{}</b>: ", escaped(key.as_str()))).unwrap_or_default();
-    let few = words::number(violated.operations.len());
     format!(
-        "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{key}{}. These {few} of {} operations are enough to see it; each bar goes from the \
+        "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{key}{}. {}; each bar goes from the \
          call to its answer, and moments stand in their order, not to scale.</p>\n{}</div>\n",
         escaped(promise.term()),
         escaped(&violated.why),
-        words::number(violated.among),
+        words::enough(violated.operations.len(), violated.among, ""),
         picture(&violated.operations[..violated.operations.len().min(SHOWN_MAX)])
     )
 }

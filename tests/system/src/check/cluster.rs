@@ -6,9 +6,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use kv_client::{Client, ClientBuilder};
-use kv_judge::history::{
-    recorder::Recorder,
-    run::{About, RunEvent, Settings, What},
+use kv_judge::{
+    checkers::words::counted,
+    history::{
+        recorder::Recorder,
+        run::{About, RunEvent, Settings, What},
+    },
 };
 use tokio::time::sleep;
 
@@ -82,7 +85,8 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
     let nodes: Vec<_> = status.nodes.iter().map(|node| format!("n{}", node.node.0)).collect();
 
     let suffix = format!(".kv-test-{:016x}", fastrand::u64(..));
-    say(&format!("check: {} nodes, {shards} shards; the keys of this run end with {suffix}", nodes.len()));
+    let size = format!("{}, {}", counted(nodes.len(), "node"), counted(shards, "shard"));
+    say(&format!("check: {size}; the keys of this run end with {suffix}"));
     for workload in &shape.workloads {
         // Without this, a user who may only read would pass.
         let tried = steady.delete(format!("{workload}/0/0{suffix}")).await;

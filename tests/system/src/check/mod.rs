@@ -18,6 +18,7 @@ mod target;
 use std::{
     fs::File,
     io::{BufWriter, Write},
+    iter,
     path::{Path, PathBuf},
     process::ExitCode,
     time::Instant,
@@ -164,20 +165,29 @@ fn judge_jepsen(history: Jepsen, arguments: &Arguments) -> Result<Verdict, Strin
         print(&format!("ignored  {remarks} entries of the nemesis or lines of other text\n"));
     }
 
-    let mut verdicts = Vec::new();
-    if !registers.is_empty() {
-        let (verdict, report) = register::judge_all(&registers);
-        print(&report);
-        verdicts.push(verdict);
-    }
-    if !transactions.is_empty() {
-        verdicts.push(judge_run(&Run { transactions, ..Run::default() }, arguments)?);
+    let lists = Run { transactions, ..Run::default() };
+    if registers.is_empty() {
+        return judge_run(&lists, arguments);
     }
 
-    let all = worst(Verdict::Ok, verdicts.iter().copied());
-    if verdicts.last() != Some(&all) {
-        print("\nThe history as a whole has NOT passed: see the verdict on its registers above.\n");
+    let (of_registers, report) = register::judge_all(&registers);
+    if lists.transactions.is_empty() {
+        print(&report);
+        return Ok(of_registers);
     }
+
+    // Only the whole history gets a line `verdict`, so that nobody takes the "ok" of one part for it.
+    let judged = checkers::judge(&lists);
+    for (part, report) in [("Registers", report), ("Transactions", text::report(&lists, &judged))] {
+        print(&format!("{part}\n{}\n\n", report.replacen("\nverdict", "\nresult ", 1).trim_end()));
+    }
+
+    let all = worst(of_registers, iter::once(judged.verdict()));
+    print(match all {
+        Verdict::Ok => "verdict  ok: both the registers and the transactions have passed\n",
+        Verdict::Violated => "verdict  VIOLATED: see the results above\n",
+        Verdict::Undecided => "verdict  UNDECIDED, which is no pass: see the results above\n",
+    });
     Ok(all)
 }
 

@@ -49,6 +49,23 @@ async fn the_model_is_told_from_the_file_and_its_text_does_not_control_the_termi
 }
 
 #[tokio::test]
+async fn registers_and_transactions_in_one_file_get_one_verdict() {
+    for (value, list, status, verdict) in
+        [("nil", "[]", 0, "ok"), ("7", "[]", 1, "VIOLATED"), ("nil", "[7]", 1, "VIOLATED")]
+    {
+        let text =
+            format!("0 :invoke :read nil\n0 :ok :read {value}\n0 :invoke :txn [[:r :x]]\n0 :ok :txn [[:r :x {list}]]");
+        let directory = tempfile::tempdir().unwrap();
+        fs::write(directory.path().join("history"), text).unwrap();
+        let log = expect_status(start(directory.path(), &[]), directory.path(), status).await;
+
+        assert_eq!(log.matches("verdict").count(), 1, "{log}");
+        assert!(log.contains(&format!("verdict  {verdict}")), "{log}");
+        assert!(log.contains("Transactions\nhistory  1 operation of 1 client on 1 key:"), "{log}");
+    }
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn a_context_of_kv_reaches_a_secure_cluster_whose_own_keys_stay() {
     let directory = tempfile::tempdir().unwrap();
@@ -66,7 +83,7 @@ async fn a_context_of_kv_reaches_a_secure_cluster_whose_own_keys_stay() {
 
     let check = start(directory, &["--context", "staging", "--secs", "3", "--workload", "register,transactions"]);
     let log = expect_status(check, directory, 0).await;
-    assert!(log.contains("committed transactions"), "{log}");
+    assert!(log.contains("committed transaction"), "{log}");
 
     let left: Vec<_> = client.scan_prefix("register/").await.unwrap().into_iter().map(|entry| entry.value).collect();
     assert_eq!(left, ["mine"]);

@@ -16,7 +16,7 @@ pub use self::anomaly::{Anomaly, Class};
 use super::{
     Status, Violated,
     cycles::{Dependency, Graph},
-    words::number,
+    words::counted,
 };
 use crate::history::{
     End, Name,
@@ -40,7 +40,9 @@ pub fn judge(history: &[Transaction]) -> Status {
 
     match history.iter().filter(|transaction| transaction.end() == End::Ok).count() {
         0 => Status::Undecided("no transaction is known to have committed".into()),
-        count => Status::Held(format!("{} committed transactions on {} keys", number(count), number(lists.len()))),
+        count => {
+            Status::Held(format!("{} on {}", counted(count, "committed transaction"), counted(lists.len(), "key")))
+        }
     }
 }
 

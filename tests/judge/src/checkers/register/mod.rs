@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::words::{counted, enough};
 use crate::{
     consistency::linearizability::{
         search::{Model, Verdict, attempt},
@@ -101,8 +102,8 @@ pub fn judge_all(registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>) -
     let ends = || registers.values().flatten().map(|operation| operation.end.map_or(End::Info, |(_, end)| end));
     let [ok, failed, unknown] = [End::Ok, End::Fail, End::Info].map(|kind| ends().filter(|end| *end == kind).count());
     let what = if registers.len() == 1 { "one register".into() } else { format!("{} registers", registers.len()) };
-    let mut out =
-        format!("history  {what}, {} operations: {ok} ok, {failed} failed, {unknown} unknown\n", ends().count());
+    let all = counted(ends().count(), "operation");
+    let mut out = format!("history  {what}, {all}: {ok} ok, {failed} failed, {unknown} unknown\n");
 
     let mut undecided = None;
     for (key, operations) in registers {
@@ -112,8 +113,7 @@ pub fn judge_all(registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>) -
             Judged::Undecided => undecided = Some(of_key),
             Judged::Violated(core) => {
                 out += "verdict  VIOLATED: linearizability: no order of the operations explains every answer\n\n";
-                let few = core.operations.len();
-                out += &format!("These {few} of {} operations{of_key} are enough to see it:\n\n", operations.len());
+                out += &format!("{}:\n\n", enough(core.operations.len(), operations.len(), &of_key));
                 core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
                 if core.is_cut_short {
                     out += &format!("\n{CUT_SHORT}\n");
