@@ -34,7 +34,7 @@ export function pack(first: Call, queue: Iterable<Call>, hello: wire.Hello, mayS
   const calls = [first];
   let bytes = 0;
   for (const call of queue) {
-    if (call === first || (isPublish && call.method === "transact")) continue;
+    if (call === first) continue;
     if (calls.length >= mostCalls || !mayJoin(first, call) || !maySend(call)) break;
 
     bytes ||= sizeOf(first);

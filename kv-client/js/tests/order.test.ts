@@ -33,11 +33,9 @@ scripted("no write to a key overtakes a refused one, and other keys don't wait",
 
 scripted("transactions wait for earlier publishes to their topic, but not for each other", async (script, kv) => {
   const transact = (topic: string) => later(kv.transact({ publish: [..."xy"].map((value) => ({ topic, value })) }));
-  for (const value of "ab") {
-    later(kv.topic("room").publish(value));
-    transact("room");
-  }
-  transact("hall");
+  for (const value of "ab") later(kv.topic("room").publish(value));
+  for (const topic of ["room", "room", "hall"]) transact(topic);
+  later(kv.topic("room").publish("c"));
 
   const socket = await script.accept(BATCHES);
   assert.equal(socket.requests.length, 2);
@@ -47,8 +45,7 @@ scripted("transactions wait for earlier publishes to their topic, but not for ea
 
   assert.equal(socket.requests.length, 1);
   socket.take("publish_batch").answer({ answers: [stored(0), stored(1)] });
-  transact("room");
-  assert.equal(socket.requests.length, 3);
+  for (const method of ["transact", "transact", "publish"]) socket.take(method);
 });
 
 scripted("waiting puts become the last one, unless a condition or a time to live parts them", async (script, kv) => {
