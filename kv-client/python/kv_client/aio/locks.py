@@ -170,6 +170,8 @@ class Lock:
         As in `threading`, a thread or task may release what another has acquired, unless its own `acquire` has failed.
         `asyncio.to_thread` and Python 3.11's `wait_for` run `acquire` elsewhere, so after their failure this would
         release another holder's lock. With these, release the `Guard` instead, or use `acquire(timeout=...)`.
+
+        If it fails in an outage, don't repeat it. The renewals have ended, so the lock is free after its `ttl`.
         """
         self._is_used_as_holder = True
 
