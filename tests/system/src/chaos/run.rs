@@ -208,9 +208,10 @@ async fn run_in(
     let application = Application { options, directory, url: &url, token: token.as_deref() };
     let under_faults = async {
         sleep(CALM).await;
-        tokio::join!(inject_faults(&world, options, nemeses), run_application(&world, &application))
+        let command = async { (run_application(&world, &application).await, world.recorder.micros()) };
+        tokio::join!(inject_faults(&world, options, nemeses), command)
     };
-    let (injected, mut outcome) = tokio::select! {
+    let (injected, (mut outcome, ended_micros)) = tokio::select! {
         () = watch::watch(&world) => unreachable!("the watch has no end"),
         results = under_faults => results,
     };
@@ -221,10 +222,15 @@ async fn run_in(
     }
     world.recorder.finish().map_err(|error| format!("{}: {error}", path.display()))?;
     let (mut violations, silent) = finish(options, nemeses, &world, &path)?;
+
+    // A nemesis that waits for a whole cluster may strike after the command has ended.
+    let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
     match &outcome {
         _ if options.command.is_empty() => {}
-        Ok(()) if world.faults.borrow().is_empty() => println!("application passed, but met no fault"),
-        Ok(()) => println!("application passed"),
+        Ok(()) if has_met_fault => println!("application passed"),
+        Ok(()) => println!(
+            "APPLICATION NOT TESTED: the command succeeded, but met no fault; let it run longer, or lower --every-ms"
+        ),
         Err(how) => println!("APPLICATION {how}"),
     }
     violations.extend(outcome.err());

@@ -44,14 +44,17 @@ fn start(directory: &Path, arguments: &[&str]) -> Process {
 #[test]
 #[ignore = "slow"]
 fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
-    for (command, status, said) in [
-        (r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#, 0, "application passed"),
-        ("true", 1, "APPLICATION --verify failed: exit status: 3"),
-        ("exit 7", 1, "APPLICATION the command failed: exit status: 7"),
+    let outlives_a_node = r#"nodes=$(grep -ls kv-server $(grep -ls "^PPid:.$PPID$" /proc/*/status))
+        [ "$nodes" ] && "$KV" put a b && while ls $nodes > /dev/null; do sleep 1; done"#;
+    for (command, every_ms, status, said) in [
+        (outlives_a_node, "2000", 0, "application passed"),
+        (r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#, "3600000", 0, "APPLICATION NOT TESTED"),
+        ("true", "2000", 1, "APPLICATION --verify failed: exit status: 3"),
+        ("exit 7", "2000", 1, "APPLICATION the command failed: exit status: 7"),
     ] {
         let directory = tempfile::tempdir().unwrap();
-        let ended =
-            start(directory.path(), &["--secure", "--verify", r#""$KV" get a"#, "--", "sh", "-c", command]).wait();
+        let arguments = ["--secure", "--every-ms", every_ms, "--verify", r#""$KV" get a"#, "--", "sh", "-c", command];
+        let ended = start(directory.path(), &arguments).wait();
 
         let log = fs::read_to_string(directory.path().join("log")).unwrap();
         assert_eq!(ended.unwrap().code(), Some(status), "{log}");

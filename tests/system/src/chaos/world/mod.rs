@@ -73,6 +73,8 @@ pub(crate) struct World {
     pub(crate) out: RefCell<BTreeSet<usize>>,
     /// How many faults of each name were made.
     pub(crate) faults: RefCell<BTreeMap<String, u64>>,
+    /// When the earliest of these faults began.
+    pub(crate) first_fault_micros: Cell<Option<u64>>,
     pub(crate) failovers: RefCell<Failovers>,
     pub(crate) violations: RefCell<Vec<String>>,
     /// How often each node has ended by itself.
@@ -134,6 +136,7 @@ impl World {
             may_end: RefCell::default(),
             out: RefCell::default(),
             faults: RefCell::default(),
+            first_fault_micros: Cell::default(),
             failovers: RefCell::default(),
             violations: RefCell::default(),
             deaths: RefCell::default(),
@@ -197,6 +200,9 @@ impl World {
     /// Counts and records a fault that is over.
     pub(crate) fn record(&self, name: &str, from_micros: u64, nodes: &[usize], detail: String) {
         *self.faults.borrow_mut().entry(name.to_owned()).or_default() += 1;
+        let first_micros = self.first_fault_micros.get().map_or(from_micros, |first| first.min(from_micros));
+        self.first_fault_micros.set(Some(first_micros));
+
         let until_micros = Some(self.recorder.micros());
         let nodes = nodes.iter().map(|node| *node as u64).collect();
         let what = What::Fault { name: name.to_owned(), nodes, detail };
