@@ -274,6 +274,7 @@ points! {
     ChainOfTwoFormats: "a delta of format 2 was written on top of files of format 1",
     OldRecordCached: "a checkpoint took the hash of a replaced record from its cache",
     FileTreeMerged: "a merged file took the place of its sources in a tree of files",
+    TombstoneCached: "a lookup ended at a tombstone in the cache of rows",
     SectionRotten: "a read from a tree of files found that a file has changed",
     DeltasMerged: "many unconfirmed deltas became one",
     SimilarDeltasMerged: "confirmed deltas became one, and the base stayed",

@@ -65,6 +65,14 @@ pub trait StateStore {
         Ok(self.get(tree, key)?)
     }
 
+    /// The same for a client's get. The store may cache the record for later lookups.
+    ///
+    /// # Errors
+    /// As [`StateStore::try_get`].
+    fn try_get_caching(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
+        self.try_get(tree, key)
+    }
+
     /// As [`StateStore::scan_in_turn`], without waiting for the disk.
     ///
     /// # Errors

@@ -177,7 +177,7 @@ impl Target {
 
         let (answer, cost) = match self {
             Self::Key(key) => {
-                let entry = pin.get(tree, key)?;
+                let entry = pin.get(tree.caching(), key)?;
                 let cost = entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
                 (Answer::Got { entry, revision: pin.revision, age_micros: None }, cost)
             }

@@ -332,7 +332,8 @@ impl Requests {
                 // A miss normally becomes a fetch, so that the loop does not wait for the disk. A read that keeps
                 // missing may wait, or a cache that keeps losing its record would hold it up for ever.
                 let may_wait = read.misses >= KEY_MISSES_MAX && cx.budget.take_wait_of_read();
-                let stored = match Tree::attempt(cx.store, self.replica, may_wait, |tree| state.stored(tree, key))? {
+                let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| state.stored(tree.caching(), key));
+                let stored = match found? {
                     Ok(stored) => stored,
                     Err(miss) => {
                         let get = ColdGet { read: read.clone(), index: state.applied().0, as_of: as_of(cx.now) };

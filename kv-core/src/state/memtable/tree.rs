@@ -14,6 +14,7 @@ pub struct Tree<'a> {
     store: &'a dyn StateStore,
     replica: ReplicaId,
     may_wait: bool,
+    is_caching: Cell<bool>,
     miss: Cell<Option<Box<Miss>>>,
 }
 
@@ -27,7 +28,7 @@ pub(crate) struct Miss {
 impl<'a> Tree<'a> {
     /// The tree of a replica. Its lookups wait for the disk.
     pub fn new(store: &'a dyn StateStore, replica: ReplicaId) -> Self {
-        Self { store, replica, may_wait: true, miss: Cell::new(None) }
+        Self { store, replica, may_wait: true, is_caching: Cell::new(false), miss: Cell::new(None) }
     }
 
     /// Runs `read` on the tree of a replica. Unless it `may_wait`, the first miss ends it as an error would. So it must
@@ -42,18 +43,28 @@ impl<'a> Tree<'a> {
         may_wait: bool,
         read: impl FnOnce(&Self) -> Result<T, StoreError>,
     ) -> Result<Result<T, Box<Miss>>, StoreError> {
-        let tree = Self { store, replica, may_wait, miss: Cell::new(None) };
+        let tree = Self { store, replica, may_wait, is_caching: Cell::new(false), miss: Cell::new(None) };
         match read(&tree) {
             Ok(found) => Ok(Ok(found)),
             Err(error) => tree.miss.into_inner().map(Err).ok_or(error),
         }
     }
 
+    /// Lets the store cache the records that are looked up from now on. For gets of clients.
+    pub(crate) fn caching(&self) -> &Self {
+        self.is_caching.set(true);
+        self
+    }
+
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if self.may_wait {
             return self.store.get(self.replica, key);
         }
-        let found = self.store.try_get(self.replica, key);
+        let found = if self.is_caching.get() {
+            self.store.try_get_caching(self.replica, key)
+        } else {
+            self.store.try_get(self.replica, key)
+        };
         found.map_err(|reason| self.give_up(reason, Lookup::Key(Bytes::copy_from_slice(key))))
     }
 

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::{block::decompress_all, index::FileIndex, section::Section};
+use super::{block::decompress_all, index::FileIndex, row_cache::Row, section::Section};
 use crate::storage::span::StoreError;
 
 /// The bytes of a section in its file.
@@ -73,6 +73,17 @@ pub trait OpenFile {
     fn read_all(extents: &[(&Self, Extent)]) -> Result<Vec<Bytes>, StoreError> {
         extents.iter().map(|(file, extent)| file.read(extent)).collect()
     }
+
+    /// Calls [`RowCache::get`](super::RowCache::get), if its node has that cache.
+    ///
+    /// # Errors
+    /// If the row has changed in memory.
+    fn cached_row(&self, _key: &[u8]) -> Result<Option<Row>, StoreError> {
+        Ok(None)
+    }
+
+    /// Calls [`RowCache::offer`](super::RowCache::offer), if its node has that cache.
+    fn offer_row(&self, _key: &[u8], _row: &Row) {}
 
     /// Its path when it was opened, for messages.
     fn path(&self) -> &str;

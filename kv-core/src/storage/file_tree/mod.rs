@@ -15,6 +15,7 @@ pub(crate) mod block;
 mod cursor;
 mod file;
 mod index;
+mod row_cache;
 mod section;
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,7 @@ use self::{cursor::Cursor, file::IndexedFile};
 pub use self::{
     file::{Extent, OpenFile, ReadExtent},
     index::{FileIndex, IndexPlan, SECTION_BYTES},
+    row_cache::{Row, RowCache},
 };
 use crate::{
     model::types::ReplicaId,
@@ -82,6 +84,16 @@ pub trait FileTrees: StateStore {
 #[derive(Debug)]
 pub struct FileTree<F> {
     files: Vec<Arc<IndexedFile<F>>>,
+}
+
+/// The reason for which a key is looked up.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// Only this fills the cache of rows. A write is about to replace the record that it reads.
+    Get,
+    /// A turn will repeat the lookup, and count it then.
+    Fetch,
+    Other,
 }
 
 impl<F> Default for FileTree<F> {
@@ -145,7 +157,7 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If a file can't be read or has changed.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.find(key, &F::read, true)
+        self.find(key, &F::read, Purpose::Other)
     }
 
     /// The same by reads that do not wait.
@@ -153,7 +165,15 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// Also at the first read that would.
     pub fn try_get(&self, key: &[u8], read: ReadExtent<'_, F, NotRead>) -> Result<Option<Bytes>, NotRead> {
-        self.find(key, read, true)
+        self.find(key, read, Purpose::Other)
+    }
+
+    /// The same for a client's get, which offers the rows that it reads to the cache.
+    ///
+    /// # Errors
+    /// As [`FileTree::try_get`].
+    pub fn try_get_caching(&self, key: &[u8], read: ReadExtent<'_, F, NotRead>) -> Result<Option<Bytes>, NotRead> {
+        self.find(key, read, Purpose::Get)
     }
 
     /// As [`FileTree::scan_in_turn`], by reads that do not wait.
@@ -170,7 +190,7 @@ impl<F: OpenFile> FileTree<F> {
     /// If a file can't be read or has changed.
     pub fn fetch(&self, lookup: &Lookup, read: ReadExtent<'_, F, StoreError>) -> Result<(), StoreError> {
         match lookup {
-            Lookup::Key(key) => self.find(key, read, false).map(drop),
+            Lookup::Key(key) => self.find(key, read, Purpose::Fetch).map(drop),
             Lookup::Span(span) => self.merge(&span.span(), read, true).map(drop),
         }
     }
@@ -179,19 +199,32 @@ impl<F: OpenFile> FileTree<F> {
         &self,
         key: &[u8],
         read: ReadExtent<'_, F, E>,
-        is_counted: bool,
+        purpose: Purpose,
     ) -> Result<Option<Bytes>, E> {
         let mut has_read = false;
-        for file in self.files.iter().rev() {
-            let Some(number) = file.index.section_for(key) else { continue };
-            let section = file.check(number, read(&file.file, &file.extent(number))?)?;
+        for file in self.files.iter().rev().filter(|file| file.index.may_have(key)) {
+            // A fetch skips the cache, since a row may be evicted before the turn repeats the lookup.
+            let cached = if purpose == Purpose::Fetch { None } else { file.file.cached_row(key)? };
+            let row = if let Some(row) = cached {
+                point!(TombstoneCached if matches!(row, Some(None)));
+                row
+            } else {
+                let Some(number) = file.index.section_by_bounds(key) else { continue };
+                let section = file.check(number, read(&file.file, &file.extent(number))?)?;
+                let row = section.find(key)?;
+                if purpose == Purpose::Get {
+                    file.file.offer_row(key, &row);
+                }
+                row
+            };
+
             // A tombstone ends the search too: it hides the values in older files.
-            if let Some(value) = section.find(key)? {
+            if let Some(value) = row {
                 return Ok(value);
             }
             has_read = true;
         }
-        if is_counted {
+        if purpose != Purpose::Fetch {
             self.count_absent_key(has_read);
         }
         Ok(None)

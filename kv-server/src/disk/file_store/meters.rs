@@ -12,6 +12,9 @@ pub(super) struct Meters {
     pub(super) reads: IntCounter,
     pub(super) fetches: IntCounter,
     pub(super) read_bytes: IntCounter,
+    pub(super) rows: Gauge,
+    pub(super) rows_max: Gauge,
+    pub(super) row_hits: IntCounter,
 }
 
 impl Meters {
@@ -33,6 +36,9 @@ impl Meters {
             reads: counter("kv_index_reads_total", "Sections that lookups and scans have read from checkpoint files."),
             fetches: counter("kv_index_fetches_total", "Lookups that the event loop has left to reader threads."),
             read_bytes: counter("kv_index_read_bytes_total", "Bytes of these sections."),
+            rows: gauge("kv_row_cache_bytes", "Memory of the cached rows of checkpoint files."),
+            rows_max: gauge("kv_memory_row_cache_max_bytes", "Limit of the cached rows: it falls as the indexes grow."),
+            row_hits: counter("kv_row_cache_hits_total", "Reads of a section that a cached row has saved."),
         }
     }
 }

@@ -1,9 +1,12 @@
 //! The key index: [`FileTree`]s on the real files of the checkpoints.
 //!
-//! Their indexes are in memory, and [stored](super::stored) for the next start. The system's page cache holds the records.
+//! Their indexes are in memory, and [stored](super::stored) for the next start. The system's page cache holds the records,
+//! and the node [caches] the hot ones.
+//!
 //! The files that were read last stay open, up to an eighth of those that the process may open.
 //! A replica usually has up to 30 files.
 
+mod caches;
 mod meters;
 mod page_cache;
 mod pins;
@@ -28,7 +31,7 @@ use std::{
 use bytes::Bytes;
 use kv_core::{
     disk::{NotRead, Replaced, Scanned, Span, StateStore, StoreError},
-    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, SECTION_BYTES},
+    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, RowCache, SECTION_BYTES},
     types::ReplicaId,
 };
 use lru::LruCache;
@@ -75,11 +78,13 @@ struct Share {
     stored_indexes_fit: bool,
     /// By the numbers of the [`TreeFile`]s.
     open: Mutex<LruCache<u64, Arc<File>>>,
+    /// No number is used twice, so the caches never take a file for an earlier one with the same path.
     next_number: AtomicU64,
     /// The number of [replaced](pins) files that a pin or a reader still holds.
     replaced_files: AtomicU64,
     readers: Readers,
     sections: SectionCache,
+    rows: Mutex<RowCache>,
     stalls: Mutex<Stalls>,
     /// Whether the system has turned out to have no reads that fail in place of waiting.
     lacks_cached_reads: AtomicBool,
@@ -128,11 +133,9 @@ impl Share {
         self.meters.memory.set(used.memory_bytes as f64);
         self.meters.filter_memory.set(used.filter_bytes as f64);
 
-        // The other half is for the indexes of the files that are being written, and for the cache of hashes.
-        let unused_bytes = self.limits.memory_bytes_max.saturating_sub(used.memory_bytes);
-        let extra_bytes = (unused_bytes / 2).min(used.decompressed_bytes);
+        let sums = *used;
         drop(used);
-        self.sections.set_extra_bytes(extra_bytes);
+        self.resize_caches(sums);
     }
 
     /// Closes the files that were read least recently, to leave a descriptor for each replaced file.
@@ -170,6 +173,7 @@ impl TreeFile {
     fn mark_replaced(&self) {
         self.share.replaced_files.fetch_add(1, Ordering::Relaxed);
         self.is_replaced.store(true, Ordering::Relaxed);
+        self.share.forget_rows(self.number);
         self.stop_counting();
         if self.kept.get().is_some() {
             lock(&self.share.open).pop(&self.number);
@@ -186,6 +190,8 @@ impl TreeFile {
 impl Drop for TreeFile {
     fn drop(&mut self) {
         let _closed_without_the_lock = lock(&self.share.open).pop(&self.number);
+        // The gets of a snapshot cache rows of replaced files too.
+        self.share.forget_rows(self.number);
         if *self.is_replaced.get_mut() {
             self.share.replaced_files.fetch_sub(1, Ordering::Relaxed);
         } else {
@@ -207,9 +213,11 @@ impl KeyIndex {
         let root = directory.join("checkpoints");
         let stored = StoredIndexes::open(&directory.join("index"));
         let open_max = usize::try_from(limits.open_max).ok().and_then(NonZeroUsize::new).unwrap_or(NonZeroUsize::MIN);
+        let seed = RandomState::new().hash_one(0);
+        let row_bytes_max = usize::try_from(limits.memory_bytes_max / 2).unwrap_or(usize::MAX);
         let share = Share {
             file_bytes_at_start: Mutex::new(bytes_below(&root).unwrap_or(0)),
-            seed: RandomState::new().hash_one(0),
+            seed,
             used: Mutex::default(),
             stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,
             open: Mutex::new(LruCache::sparse(open_max)),
@@ -217,6 +225,7 @@ impl KeyIndex {
             replaced_files: AtomicU64::new(0),
             readers: Readers::default(),
             sections: SectionCache::new(),
+            rows: Mutex::new(RowCache::new(row_bytes_max, seed)),
             stalls: Mutex::default(),
             lacks_cached_reads: AtomicBool::new(false),
             too_large: LogRateLimit::default(),
@@ -225,6 +234,7 @@ impl KeyIndex {
             stored,
             meters,
         };
+        share.resize_caches(Used::default());
         Self { trees: Arc::default(), pins: Arc::default(), share: Arc::new(share), faults: Faults::default() }
     }
 
@@ -386,6 +396,11 @@ impl StateStore for KeyIndex {
     fn try_get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
         self.faults.in_lookup();
         self.tree(tree)?.try_get(key, &TreeFile::try_read)
+    }
+
+    fn try_get_caching(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
+        self.faults.in_lookup();
+        self.tree(tree)?.try_get_caching(key, &TreeFile::try_read)
     }
 
     fn try_scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, NotRead> {

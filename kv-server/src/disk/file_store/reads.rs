@@ -13,7 +13,7 @@ use std::{
 use bytes::Bytes;
 use kv_core::{
     disk::{Lookup, NotRead, StoreError},
-    file_tree::{Extent, OpenFile},
+    file_tree::{Extent, OpenFile, Row},
     io::Fetch,
 };
 
@@ -166,6 +166,17 @@ impl OpenFile for TreeFile {
             all[at] = file.decompress(extent, stored)?;
         }
         Ok(all)
+    }
+
+    fn cached_row(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
+        let row = lock(&self.share.rows).get(self.number, key)?;
+        Ok(row.inspect(|_| self.share.meters.row_hits.inc()))
+    }
+
+    fn offer_row(&self, key: &[u8], row: &Row) {
+        let mut rows = lock(&self.share.rows);
+        rows.offer(self.number, key, row);
+        self.share.meters.rows.set(rows.bytes() as f64);
     }
 
     fn path(&self) -> &str {

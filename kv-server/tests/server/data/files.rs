@@ -51,6 +51,20 @@ async fn a_killed_node_serves_from_its_files_and_proves_them_whichever_engine_is
 }
 
 #[tokio::test]
+async fn a_hot_key_comes_from_the_cache_of_rows_until_it_changes() {
+    let (cluster, client) = cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    let keys = fill(&client, "k", 1, 12_000).await;
+    until(async || {
+        read_all(&client, &keys, 12_000).await;
+        metric(&cluster, 1, "kv_row_cache_hits_total").await > 0.0
+    })
+    .await;
+
+    client.delete(keys[0].clone()).await.unwrap();
+    assert_eq!(client.get(keys[0].clone()).await.unwrap(), None);
+}
+
+#[tokio::test]
 #[ignore = "slow"]
 async fn files_that_rot_under_a_running_node_give_no_wrong_answer() {
     let (cluster, client) = cluster(3, 3, |config| {

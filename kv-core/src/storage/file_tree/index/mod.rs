@@ -183,10 +183,11 @@ impl FileIndex {
 
     /// The only section that may have the key; `None` if the file certainly lacks it.
     pub(super) fn section_for(&self, key: &[u8]) -> Option<usize> {
-        if !self.may_have(key) {
-            return None;
-        }
+        if self.may_have(key) { self.section_by_bounds(key) } else { None }
+    }
 
+    /// The same without asking the filter.
+    pub(super) fn section_by_bounds(&self, key: &[u8]) -> Option<usize> {
         // The key can only be in the last section whose bound is not above it. If that section has one record, the
         // index alone tells whether it is this key.
         let number = self.count_while(|bound| bound <= key).checked_sub(1)?;

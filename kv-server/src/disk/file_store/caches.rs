@@ -1,0 +1,57 @@
+//! Lends the memory that the indexes leave unused to the caches of sections and of rows, and takes it back.
+
+use super::{Share, Used};
+use crate::support::locks::lock;
+
+impl Share {
+    /// Fits both caches to the indexes. When it returns, they have freed what is beyond their bounds.
+    pub(super) fn resize_caches(&self, used: Used) {
+        let (section_bytes, row_bytes) = divide(self.limits.memory_bytes_max, used);
+        self.sections.set_extra_bytes(section_bytes);
+        self.meters.rows_max.set(row_bytes as f64);
+
+        // The event loop gets the lock while the evicted rows are freed.
+        loop {
+            let mut rows = lock(&self.rows);
+            let evicted = rows.shrink(usize::try_from(row_bytes).unwrap_or(usize::MAX));
+            self.meters.rows.set(rows.bytes() as f64);
+            drop(rows);
+            if evicted.is_empty() {
+                return;
+            }
+        }
+    }
+
+    pub(super) fn forget_rows(&self, file: u64) {
+        let mut rows = lock(&self.rows);
+        let _freed_without_the_lock = rows.forget(file);
+        self.meters.rows.set(rows.bytes() as f64);
+        drop(rows);
+    }
+}
+
+/// The bytes for decompressed sections, and those for rows.
+fn divide(memory_bytes_max: u64, used: Used) -> (u64, u64) {
+    // The other half is for the indexes of the files that are being written, and for the cache of hashes.
+    let lent_bytes = memory_bytes_max.saturating_sub(used.memory_bytes) / 2;
+
+    // Sections hold many records in less memory than rows do. But if few sections fit, rows hold more of the hot keys.
+    let do_few_fit = used.decompressed_bytes / 4 > lent_bytes;
+    let section_bytes = if do_few_fit { lent_bytes / 2 } else { used.decompressed_bytes.min(lent_bytes / 8 * 7) };
+    (section_bytes, lent_bytes - section_bytes)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_caches_share_half_of_the_unused_memory() {
+        let cases = [(0, (0, 800)), (300, (300, 500)), (1_000, (700, 100)), (9_000, (400, 400))];
+        for (decompressed_bytes, expected) in cases {
+            let used = Used { memory_bytes: 400, decompressed_bytes, ..Used::default() };
+            assert_eq!(divide(2_000, used), expected);
+            assert_eq!(divide(300, used), (0, 0));
+        }
+    }
+}
