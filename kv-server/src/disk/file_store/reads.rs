@@ -46,6 +46,7 @@ impl KeyIndex {
     /// The event loop has taken the fetches that have ended.
     pub(crate) fn begin_turn(&self) {
         self.share.sections.begin_turn();
+        lock(&self.share.stalls).begin_turn();
     }
 
     /// Ends the reader threads, whose jobs would keep the index open. Nothing may be read afterwards.

@@ -3,8 +3,14 @@
 //! Some systems can't tell whether a read would wait, so the loop just reads. Even `RWF_NOWAIT` hands a miss to the
 //! device, and waits while that one's queue is full. So the loop times its reads. While too many were slow it makes
 //! none, and all go to the reader threads.
+//!
+//! On busy cores a read is also slow if the system preempts the loop in it. Reader threads would only add to that load,
+//! so such a read does not count, unless the loop has slept too. Only Linux tells the two apart.
 
-use std::time::{Duration, Instant};
+use std::{
+    ffi::c_long,
+    time::{Duration, Instant},
+};
 
 /// Slow reads may take one part in so many of the loop's time.
 const PARTS: u32 = 8;
@@ -20,24 +26,76 @@ const CACHED_BYTES_PER_MICRO: u64 = 256;
 pub(super) struct Stalls {
     /// The time by which the slow reads so far are within their share.
     paid_at: Option<Instant>,
+    /// As of this turn's first read, or its last slow one. A system call for each read would cost too much.
+    switches: Option<Switches>,
+}
+
+/// The context switches of a thread.
+#[derive(Clone, Copy, Default)]
+struct Switches {
+    sleeps: c_long,
+    preemptions: c_long,
 }
 
 impl Stalls {
-    pub(super) fn allow_a_read(&self, now: Instant) -> bool {
+    /// The loop sleeps between turns, which says nothing about its reads.
+    pub(super) fn begin_turn(&mut self) {
+        self.switches = None;
+    }
+
+    pub(super) fn allow_a_read(&mut self, now: Instant) -> bool {
+        self.switches.get_or_insert_with(Switches::of_this_thread);
         self.paid_at.is_none_or(|paid_at| paid_at <= now + BURST * (PARTS - 1))
     }
 
     pub(super) fn note_read(&mut self, began: Instant, took: Duration, bytes: usize) {
         if took > Duration::from_micros(CACHED_MICROS + bytes as u64 / CACHED_BYTES_PER_MICRO) {
+            self.note_slow_read(began, took, Switches::of_this_thread());
+        }
+    }
+
+    fn note_slow_read(&mut self, began: Instant, took: Duration, after: Switches) {
+        let before = self.switches.replace(after).unwrap_or(after);
+        let was_only_preempted = after.preemptions != before.preemptions && after.sleeps == before.sleeps;
+        if !was_only_preempted {
             let from = self.paid_at.map_or(began, |paid_at| paid_at.max(began));
             self.paid_at = Some(from + took + took.min(COUNTED_MAX) * (PARTS - 1));
         }
     }
 }
 
+impl Switches {
+    #[cfg(target_os = "linux")]
+    fn of_this_thread() -> Self {
+        use nix::sys::resource::{UsageWho, getrusage};
+
+        let Ok(usage) = getrusage(UsageWho::RUSAGE_THREAD) else { return Self::default() };
+        Self { sleeps: usage.voluntary_context_switches(), preemptions: usage.involuntary_context_switches() }
+    }
+
+    #[cfg(not(target_os = "linux"))]
+    fn of_this_thread() -> Self {
+        Self::default()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_slow_read_counts_unless_the_loop_was_only_preempted() {
+        let now = Instant::now();
+        for (sleeps, preemptions, is_excused) in [(0, 1, true), (1, 1, false), (1, 0, false), (0, 0, false)] {
+            let mut stalls = Stalls { switches: Some(Switches::default()), ..Stalls::default() };
+            let after = Switches { sleeps, preemptions };
+            stalls.note_slow_read(now, COUNTED_MAX, after);
+            assert_eq!(stalls.allow_a_read(now), is_excused);
+
+            stalls.note_slow_read(now, COUNTED_MAX, after);
+            assert!(!stalls.allow_a_read(now), "a preemption excuses one read");
+        }
+    }
 
     #[test]
     fn slow_reads_get_their_share_of_the_time_and_quick_ones_all() {
@@ -48,6 +106,8 @@ mod tests {
             let mut reads = 0;
             for now in (0..8_000).map(|step| start + took * step) {
                 if stalls.allow_a_read(now) {
+                    // A real preemption of the test must not excuse a read.
+                    stalls.switches = None;
                     stalls.note_read(now, took, 4_096);
                     reads += 1;
                 }
