@@ -1,9 +1,15 @@
 //! Trees that read the checkpoints' files on a simulated disk, so that damage of a file reaches the lookups.
 
-use std::cell::Cell;
+use std::{
+    cell::{Cell, RefCell},
+    rc::Rc,
+};
 
 use bytes::Bytes;
-use kv_core::{disk::StoreError, file_tree::OpenFile};
+use kv_core::{
+    disk::StoreError,
+    file_tree::{OpenFile, Row, RowCache},
+};
 
 use super::{SimDisk, SimFileDisk, tree::Inode};
 
@@ -13,6 +19,9 @@ pub(super) struct SimOpenFile {
     disk: SimDisk,
     path: String,
     inode: Inode,
+    /// The cache of its process, and its number there.
+    rows: Rc<RefCell<RowCache>>,
+    number: u64,
     /// Its bytes when it was opened. Reads get these once the disk has forgotten the file.
     opened: Bytes,
     /// The memory of its index.
@@ -22,11 +31,26 @@ pub(super) struct SimOpenFile {
 }
 
 impl SimOpenFile {
-    pub(super) fn open(disk: &SimDisk, path: &str, index_bytes: u64) -> Result<Self, StoreError> {
+    pub(super) fn open(
+        disk: &SimDisk,
+        path: &str,
+        index_bytes: u64,
+        rows: Rc<RefCell<RowCache>>,
+        number: u64,
+    ) -> Result<Self, StoreError> {
         let path = SimFileDisk::path(path);
         let found = disk.inner.borrow().tree.find(&path).zip(disk.content(&path));
         let (inode, opened) = found.ok_or_else(|| StoreError(format!("{path} is missing")))?;
-        Ok(Self { disk: disk.clone(), path, inode, opened: opened.into(), index_bytes, is_kept: Cell::new(false) })
+        Ok(Self {
+            disk: disk.clone(),
+            path,
+            inode,
+            rows,
+            number,
+            opened: opened.into(),
+            index_bytes,
+            is_kept: Cell::new(false),
+        })
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -39,6 +63,12 @@ impl SimOpenFile {
     }
 }
 
+impl Drop for SimOpenFile {
+    fn drop(&mut self) {
+        self.rows.borrow_mut().forget(self.number);
+    }
+}
+
 impl OpenFile for SimOpenFile {
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
         let disk = self.disk.inner.borrow();
@@ -46,6 +76,14 @@ impl OpenFile for SimOpenFile {
         let bytes = named.unwrap_or(&self.opened).get(usize::try_from(offset).unwrap_or(usize::MAX)..);
         let bytes = bytes.and_then(|bytes| bytes.get(..count)).map(Bytes::copy_from_slice);
         bytes.ok_or_else(|| StoreError(format!("{} is shorter than it was", self.path)))
+    }
+
+    fn cached_row(&self, key: &[u8]) -> Result<Option<Row>, StoreError> {
+        self.rows.borrow_mut().get(self.number, key)
+    }
+
+    fn offer_row(&self, key: &[u8], row: &Row) {
+        self.rows.borrow_mut().offer(self.number, key, row);
     }
 
     fn path(&self) -> &str {

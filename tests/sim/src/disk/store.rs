@@ -14,8 +14,8 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
-    disk::{Replaced, Scanned, Span, StateStore, StoreError},
-    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, SECTION_BYTES},
+    disk::{NotRead, Replaced, Scanned, Span, StateStore, StoreError},
+    file_tree::{FileIndex, FileTree, FileTrees, IndexPlan, OpenFile, RowCache, SECTION_BYTES},
     types::ReplicaId,
 };
 
@@ -23,6 +23,9 @@ use super::{SimDisk, SimFileDisk, file_trees::SimOpenFile};
 
 /// Indexes with all the memory that they want.
 pub const AMPLE_PLAN: IndexPlan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECTION_BYTES, seed: 1 };
+
+/// The sizes of the cache of rows, of which a process draws one: from no row to all.
+const ROW_CACHE_BYTES: [usize; 4] = [0, 500, 2_000, 1 << 16];
 
 /// The most writes of stored indexes that can be undone.
 const JOURNAL_WRITES_MAX: usize = 64;
@@ -50,6 +53,8 @@ struct Inner {
     journal: Option<VecDeque<(FileId, Option<Bytes>)>>,
     reads_until_failure: Option<u64>,
     scanned_bytes: usize,
+    rows: Rc<RefCell<RowCache>>,
+    opened_files: u64,
 }
 
 impl MemoryStore {
@@ -59,6 +64,9 @@ impl MemoryStore {
         let mut inner = self.inner.borrow_mut();
         inner.trees.clear();
         inner.process = Some((disk.clone(), plan));
+
+        let row_bytes = ROW_CACHE_BYTES[plan.seed as usize % ROW_CACHE_BYTES.len()];
+        inner.rows.replace(RowCache::new(row_bytes, plan.seed));
     }
 
     /// Closes the files of all pins, as the end of a process does.
@@ -157,8 +165,10 @@ impl MemoryStore {
     /// If the tree or the file is missing, or they don't fit.
     pub fn attach_from(&self, disk: &SimDisk, tree: ReplicaId, path: &str, index: FileIndex) -> Result<(), StoreError> {
         let mut inner = self.inner.borrow_mut();
+        inner.opened_files += 1;
+        let file = SimOpenFile::open(disk, path, index.memory_bytes(), Rc::clone(&inner.rows), inner.opened_files);
         let files = inner.trees.get_mut(&tree).ok_or_else(|| missing(tree))?;
-        *files = files.with(SimOpenFile::open(disk, path, index.memory_bytes())?, index)?;
+        *files = files.with(file?, index)?;
         inner.charge_disk();
         Ok(())
     }
@@ -286,6 +296,11 @@ impl StateStore for MemoryStore {
 
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         Ok(self.read(tree, |files| files.get(key))?.filter(|_| !self.misses(tree, key)))
+    }
+
+    fn try_get_caching(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
+        let found = self.read(tree, |files| Ok(files.try_get_caching(key, &|file, extent| Ok(file.read(extent)?))))?;
+        Ok(found?.filter(|_| !self.misses(tree, key)))
     }
 
     fn get_many(&self, tree: ReplicaId, keys: &[&[u8]]) -> Result<Vec<Option<Bytes>>, StoreError> {

@@ -110,6 +110,11 @@ impl StateStore for ColdStore {
         Ok(self.store.get(tree, key)?)
     }
 
+    fn try_get_caching(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
+        self.look(tree, key)?;
+        self.store.try_get_caching(tree, key)
+    }
+
     fn try_scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, NotRead> {
         self.look(tree, beginning(span))?;
         Ok(self.store.scan_in_turn(tree, span)?)
