@@ -98,9 +98,9 @@ impl RowCache {
     /// # Errors
     /// If it has changed in memory. It is dropped then.
     pub fn get(&mut self, file: u64, key: &[u8]) -> Result<Option<Row>, StoreError> {
-        let hash = self.hash(file, key);
-        let cached = self.files.get_mut(&file).and_then(|rows| rows.by_hash.get_mut(&hash));
-        let Some(cached) = cached.filter(|cached| cached.has_key(key)) else { return Ok(None) };
+        let Some(rows) = self.files.get_mut(&file) else { return Ok(None) };
+        let hash = row_hash(self.seed, file, key);
+        let Some(cached) = rows.by_hash.get_mut(&hash).filter(|cached| cached.has_key(key)) else { return Ok(None) };
         if cached.checksum(hash) != cached.crc {
             self.remove(file, hash);
             return Err(StoreError("a cached row has changed in memory".to_owned()));
@@ -124,7 +124,7 @@ impl RowCache {
         let Ok(key_bytes) = u16::try_from(key.len()) else { return };
         let row_bytes = key.len() + value.len();
         let bytes = memory_bytes(row_bytes);
-        let hash = self.hash(file, key);
+        let hash = row_hash(self.seed, file, key);
         if row_bytes > ROW_BYTES_MAX || !self.note_read(hash) || !self.make_room(bytes) {
             return;
         }
@@ -156,10 +156,6 @@ impl RowCache {
             evicted.extend(self.remove(file, hash));
         }
         evicted
-    }
-
-    fn hash(&self, file: u64, key: &[u8]) -> u64 {
-        xxh3_64_with_seed(key, self.seed.wrapping_add(file))
     }
 
     /// Remembers a read of a row. Returns whether an earlier one was remembered.
@@ -236,6 +232,10 @@ impl CachedRow {
         hasher.update(&self.buffer);
         hasher.finalize()
     }
+}
+
+fn row_hash(seed: u64, file: u64, key: &[u8]) -> u64 {
+    xxh3_64_with_seed(key, seed.wrapping_add(file))
 }
 
 /// The memory of a row. The allocator rounds its buffer up by as much as a quarter.
