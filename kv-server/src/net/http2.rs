@@ -1,5 +1,7 @@
-//! HTTP/2 settings of the node's gRPC connections, as server and as client. Every limit is set here; none is left to a
-//! default.
+//! HTTP/2 settings of the node's gRPC connections, as server and as client.
+//!
+//! The server's limits are set here, so that a new version of a library can't change them. As a client, the node keeps
+//! the protocol's frame size, and hyper's send buffer of 1 MiB for each stream, for which tonic has no setting.
 
 use std::time::Duration;
 
@@ -27,6 +29,8 @@ const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 pub(crate) const CONNECTION_WINDOW_BYTES: u32 = 16 * 1024 * 1024;
 /// Most bytes of one HTTP/2 frame.
 const FRAME_BYTES_MAX: u32 = 256 * 1024;
+/// Bytes of a response that wait for the socket. Beyond it the stream's next message is not taken.
+const SEND_BUFFER_BYTES_MAX: usize = 400 * 1024;
 
 /// Sets the limits of a connection to a peer.
 pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
@@ -59,6 +63,7 @@ pub(crate) fn server(pending_resets_max: usize) -> Server {
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .max_frame_size(FRAME_BYTES_MAX)
+        .max_send_buf_size(SEND_BUFFER_BYTES_MAX)
         // gRPC has no use for a date.
         .auto_date_header(false);
     server
