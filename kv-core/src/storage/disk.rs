@@ -84,7 +84,7 @@ pub trait LogDisk {
     /// If it can't be renamed or the directory can't be synced.
     fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError>;
 
-    /// Removes a segment and syncs the directory.
+    /// Removes a segment and syncs the directory. Its space may be freed later, but in time for a [`LogDisk::create`].
     ///
     /// # Errors
     /// If it can't be removed or the directory can't be synced.

@@ -149,7 +149,8 @@ impl FileDisk for RealFiles {
         if let Some(written_bytes) = &self.written_bytes {
             written_bytes.inc_by(bytes.len() as u64);
         }
-        self.unsynced[&path].write_all_at(bytes, offset).map_err(|error| disk_error("write", &path, &error))
+        removal::with_freed_space(|| self.unsynced[&path].write_all_at(bytes, offset))
+            .map_err(|error| disk_error("write", &path, &error))
     }
 
     fn sync(&mut self, path: &str) -> Result<(), DiskError> {
@@ -219,15 +220,7 @@ impl FileDisk for RealFiles {
     fn remove(&mut self, path: &str) -> Result<(), DiskError> {
         let path = self.path(path)?;
         self.forget(&path);
-        let removed = match fs::symlink_metadata(&path) {
-            Ok(metadata) if metadata.is_dir() => fs::remove_dir_all(&path),
-            Ok(metadata) => removal::remove(&path, metadata.len()),
-            Err(error) => Err(error),
-        };
-        match removed {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(disk_error("remove", &path, &error)),
-            _ => Ok(()),
-        }
+        removal::remove(&path).map_err(|error| disk_error("remove", &path, &error))
     }
 }
 

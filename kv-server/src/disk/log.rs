@@ -2,7 +2,10 @@
 //!
 //! A segment is created on a thread of its own ([`super::next_segment`]) under a name that ends in `.new`, and renamed
 //! when it is complete, so that a crash leaves no segment of a wrong length. Its blocks are allocated and written in
-//! advance, so later syncs have no metadata to write.
+//! advance, so later syncs have no metadata to write. That does not hold where the file system copies on write, as Btrfs
+//! does.
+//!
+//! A removed segment loses its name at once, but its blocks are freed on another thread ([`removal`]).
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +16,7 @@ use std::{
 
 use kv_core::disk::{DiskError, LogDisk, SegmentNumber};
 
-use super::{disk_error, next_segment::NextSegment, open, read_directory, sync_directory};
+use super::{disk_error, next_segment::NextSegment, open, read_directory, removal, sync_directory};
 
 /// The directory of a node's log.
 #[derive(Debug)]
@@ -115,10 +118,16 @@ impl LogDisk for RealLog {
     }
 
     fn remove(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
-        self.open.remove(&segment);
+        // While the file is open, the removal of its name frees no block. A running node has all its segments open.
+        let file = self.open.remove(&segment);
         let path = self.path(segment);
         fs::remove_file(&path).map_err(|error| disk_error("remove", &path, &error))?;
-        sync_directory(&self.directory)
+        sync_directory(&self.directory)?;
+
+        if let Some(file) = file {
+            removal::free(file);
+        }
+        Ok(())
     }
 
     fn read(&mut self, segment: SegmentNumber, offset: u64, into: &mut [u8]) -> Result<(), DiskError> {

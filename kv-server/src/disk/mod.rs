@@ -4,7 +4,7 @@
 //!
 //! Invariant: a failed write or sync is never retried, since the contents of the disk are unknown after it. The caller
 //! stops the node. The only exception is a full disk: a checkpoint or the next segment of the log is removed as far as
-//! it was written, and created later.
+//! it was written, and created later. Before that, the write is repeated once with the space of removed files.
 
 mod directory;
 mod file_store;

@@ -19,7 +19,7 @@ use std::{
 
 use kv_core::disk::{DiskError, DiskErrorKind};
 
-use super::{disk_error, open};
+use super::{disk_error, open, removal::with_freed_space};
 
 /// Bytes that are usually written and synced at a time. A sync of the log in between waits for at most this much. (Four
 /// times as much raises the p99.9 of puts by 3 to 5 ms, on a disk that writes 1 GiB a second. A pause between the pieces
@@ -183,7 +183,8 @@ fn write_zeros(path: &Path, bytes: u64, demand: &Demand) -> io::Result<File> {
             return Err(io::Error::other("it is not needed any more"));
         }
         let count = (bytes - offset).min(PIECE_BYTES);
-        file.write_all_at(&zeros[..usize::try_from(count).expect("at most a piece")], offset)?;
+        let piece = &zeros[..usize::try_from(count).expect("at most a piece")];
+        with_freed_space(|| file.write_all_at(piece, offset))?;
         offset += count;
         if demand.allows_a_sync(offset) {
             file.sync_data()?;
