@@ -13,6 +13,7 @@ mod guard;
 mod log;
 mod next_segment;
 mod offline_directory;
+mod page_cache;
 mod promises;
 mod removal;
 mod stored;

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, sync::Arc}
 use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber};
 
 use super::{FileGuard, Loss, Source, Stamp};
-use crate::disk::{RealLog, disk_error};
+use crate::disk::{RealLog, disk_error, page_cache};
 
 /// The start of a block has its number and checksum.
 const SAMPLE_BYTES: usize = 64;
@@ -29,6 +29,8 @@ struct Segment {
     /// The start of its last write. An older copy that was written over the file has the same inode and length, but
     /// lacks this.
     sample: Option<Sample>,
+    /// The sample before that one, if its page was not cached at the last write. The sync checks it.
+    postponed: Option<Sample>,
 }
 
 #[derive(Clone, Copy)]
@@ -45,17 +47,52 @@ impl Sample {
 }
 
 impl Segment {
-    fn check_sample(&mut self, file: &File) {
-        let Some(sample) = &self.sample else { return };
+    fn new(stamp: Stamp, sample: Option<Sample>) -> Self {
+        Self { stamp, is_damaged: false, sample, postponed: None }
+    }
+
+    /// Checks the last write before a new one takes its place as the sample. It does not wait for a page that has left
+    /// the cache: the kernel reads that one during the write and its sync.
+    fn before_write(&mut self, file: &File, offset: u64, bytes: &[u8]) {
+        // Only a start writes twice without a sync, and it may write over the postponed sample.
+        self.check_postponed(file);
+
+        let next = bytes.first_chunk().map(|bytes| Sample { offset, bytes: *bytes });
+        let Some(last) = std::mem::replace(&mut self.sample, next) else { return };
+
+        let mut found = [0; SAMPLE_BYTES];
+        match page_cache::read_cached(file, &mut found, last.offset) {
+            Ok(true) => self.is_damaged |= found != last.bytes,
+            Ok(false) => {
+                // The write could give a shortened file its length back.
+                self.check_length(file);
+                // A sample that is not before the write is no part of the log, but the old content of a spare.
+                self.postponed = (last.offset < offset).then_some(last);
+            }
+            Err(_unsupported) => self.check_sample(file, Some(last)),
+        }
+    }
+
+    fn check_postponed(&mut self, file: &File) {
+        let postponed = self.postponed.take();
+        self.check_sample(file, postponed);
+    }
+
+    fn check_sample(&mut self, file: &File, sample: Option<Sample>) {
+        let Some(sample) = sample else { return };
         self.is_damaged |= match Sample::read(file, sample.offset) {
             Ok(now) => now.bytes != sample.bytes,
             Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
         };
     }
 
-    fn check_content(&mut self, file: &File) {
+    fn check_length(&mut self, file: &File) {
         self.is_damaged |= file.metadata().is_ok_and(|now| now.len() != self.stamp.bytes);
-        self.check_sample(file);
+    }
+
+    fn check_content(&mut self, file: &File) {
+        self.check_length(file);
+        self.check_sample(file, self.sample);
     }
 }
 
@@ -72,7 +109,7 @@ impl GuardedLog {
         let path = self.log.path(number);
         let file = self.log.file(number)?;
         let stamp = Stamp::of(&file.metadata().map_err(|error| disk_error("look at", &path, &error))?);
-        self.segments.insert(number, Segment { stamp, is_damaged: false, sample: Sample::read(file, 0).ok() });
+        self.segments.insert(number, Segment::new(stamp, Sample::read(file, 0).ok()));
         Ok(())
     }
 
@@ -110,7 +147,7 @@ impl GuardedLog {
         let (file, stamp) = self.guard.write_back(&self.log.path(number), source, segment.stamp.bytes)?;
 
         let sample = segment.sample.filter(|_| !is_spare);
-        *segment = Segment { stamp, is_damaged: false, sample };
+        *segment = Segment::new(stamp, sample);
         self.log.open.insert(number, file);
         Some(())
     }
@@ -119,6 +156,15 @@ impl GuardedLog {
     fn set_strangers_aside(&mut self) -> Result<(), DiskError> {
         let mut strangers = self.log.segments()?.into_iter().filter(|(number, _)| !self.segments.contains_key(number));
         strangers.try_for_each(|(number, _)| self.log.set_aside(number))
+    }
+
+    /// Runs a check of a segment, and reports damage at once, so that the write under way is not acknowledged.
+    fn inspect(&mut self, number: SegmentNumber, check: impl FnOnce(&mut Segment, &File)) {
+        let Some(segment) = self.segments.get_mut(&number) else { return };
+        check(segment, &self.log.open[&number]);
+        if segment.is_damaged {
+            self.guard.found(&self.log.path(number), Loss::Changed);
+        }
     }
 
     /// Repeats the making of the next segment if its file or the directory has vanished meanwhile.
@@ -188,22 +234,55 @@ impl LogDisk for GuardedLog {
 
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.current = self.current.max(segment);
-        if let Some(written) = self.segments.get_mut(&segment) {
-            // This write hides whether the last one is still there. That one's page is cached, so the check is cheap.
-            written.check_sample(&self.log.open[&segment]);
-            if written.is_damaged {
-                self.guard.found(&self.log.path(segment), Loss::Changed);
-            }
-            written.sample = bytes.first_chunk().map(|bytes| Sample { offset, bytes: *bytes });
-        }
+        self.inspect(segment, |written, file| written.before_write(file, offset, bytes));
         self.log.write(segment, offset, bytes)
     }
 
     fn sync(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
-        self.log.sync(segment)
+        self.log.sync(segment)?;
+        self.inspect(segment, Segment::check_postponed);
+        Ok(())
     }
 
     fn sync_directory(&mut self) -> Result<(), DiskError> {
         self.log.sync_directory()
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use rustix::fs::{Advice, fadvise};
+
+    use super::*;
+
+    const BLOCK_BYTES: u64 = 8_192;
+
+    /// Whether a write at this offset finds damage, if the block before it was harmed and has left the cache.
+    fn finds_damage(offset: u64, harm: impl Fn(&File)) -> bool {
+        let file = tempfile::tempfile().unwrap();
+        file.write_all_at(&[1; 2 * BLOCK_BYTES as usize], 0).unwrap();
+        let mut segment = Segment::new(Stamp::of(&file.metadata().unwrap()), Sample::read(&file, 0).ok());
+        harm(&file);
+        file.sync_all().unwrap();
+        fadvise(&file, 0, None, Advice::DontNeed).unwrap();
+
+        let block = [2; BLOCK_BYTES as usize];
+        segment.before_write(&file, offset, &block);
+        file.write_all_at(&block, offset).unwrap();
+        segment.check_postponed(&file);
+        segment.is_damaged
+    }
+
+    #[test]
+    fn damage_to_a_cold_page_is_found_before_the_next_write_is_acknowledged() {
+        assert!(finds_damage(BLOCK_BYTES, |file| file.write_all_at(b"older", 0).unwrap()));
+        assert!(finds_damage(BLOCK_BYTES, |file| file.set_len(0).unwrap()));
+        assert!(finds_damage(0, |file| file.set_len(0).unwrap()));
+    }
+
+    #[test]
+    fn a_cold_page_is_no_damage() {
+        assert!(!finds_damage(BLOCK_BYTES, |_| {}));
+        assert!(!finds_damage(0, |_| {}), "the first block of a spare replaces its sample");
     }
 }
