@@ -12,11 +12,14 @@ use std::{
     fs::{self, File, OpenOptions},
     os::unix::fs::FileExt,
     path::{Path, PathBuf},
+    time::Instant,
 };
 
 use kv_core::disk::{DiskError, LogDisk, SegmentNumber};
 
-use super::{disk_error, next_segment::NextSegment, open, read_directory, removal, sync_directory};
+use super::{
+    disk_error, next_segment::NextSegment, open, read_ahead::ReadAhead, read_directory, removal, sync_directory,
+};
 
 /// The directory of a node's log.
 #[derive(Debug)]
@@ -24,6 +27,7 @@ pub struct RealLog {
     directory: PathBuf,
     pub(super) open: BTreeMap<SegmentNumber, File>,
     next: NextSegment,
+    read_ahead: ReadAhead,
 }
 
 impl RealLog {
@@ -50,7 +54,12 @@ impl RealLog {
     /// Uses a directory as it is. One that does not exist has no segments.
     pub(super) fn at(directory: PathBuf) -> Self {
         let next = NextSegment::new(directory.join("next.new"));
-        Self { directory, open: BTreeMap::new(), next }
+        Self { directory, open: BTreeMap::new(), next, read_ahead: ReadAhead::default() }
+    }
+
+    /// Begins to read the pages that the next writes need.
+    pub(super) fn read_ahead(&mut self, now: Instant) {
+        self.read_ahead.advance(&self.open, now);
     }
 
     /// Gives a segment a name under which it is no part of the log, and which no other file has.
@@ -136,6 +145,7 @@ impl LogDisk for RealLog {
 
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         self.next.note_log_write(bytes.len());
+        self.read_ahead.note_write(segment, offset, bytes.len());
         self.file(segment)?
             .write_all_at(bytes, offset)
             .map_err(|error| disk_error("write", &self.path(segment), &error))

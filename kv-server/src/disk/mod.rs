@@ -15,6 +15,7 @@ mod next_segment;
 mod offline_directory;
 mod page_cache;
 mod promises;
+mod read_ahead;
 mod removal;
 mod stored;
 

@@ -3,7 +3,7 @@
 //! Invariant: a shortened segment that is in use is never filled up. It would then pass for a log that ends earlier, and
 //! a start would forget acknowledged writes in silence.
 
-use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, sync::Arc};
+use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, sync::Arc, time::Instant};
 
 use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber};
 
@@ -111,6 +111,11 @@ impl GuardedLog {
         let stamp = Stamp::of(&file.metadata().map_err(|error| disk_error("look at", &path, &error))?);
         self.segments.insert(number, Segment::new(stamp, Sample::read(file, 0).ok()));
         Ok(())
+    }
+
+    /// Begins to read the pages that the next writes need.
+    pub(crate) fn read_ahead(&mut self, now: Instant) {
+        self.log.read_ahead(now);
     }
 
     /// Writes lost segments back. Returns the last one whose content is gone, which the log has to vacate.

@@ -73,6 +73,9 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
             next_check = Instant::now() + if damaged.is_some() { VACATE_INTERVAL } else { CHECK_INTERVAL };
         }
 
+        // The last batch is reported, so the device can read while the next one gathers.
+        log.disk_mut().read_ahead(now);
+
         let batch = match batches.recv_timeout(next_check.saturating_duration_since(now)) {
             Ok(batch) => batch,
             Err(RecvTimeoutError::Timeout) if !shared.stop.is_abrupt() => continue,

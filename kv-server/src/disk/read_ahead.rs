@@ -1,0 +1,149 @@
+//! Keeps the pages that the log writes next in the page cache.
+//!
+//! A block ends within a page. If that page is not cached, the kernel reads it before the write, and all puts wait.
+//! Spare segments are idle, so their pages are among the first to go. This module only gives advice, and writes nothing.
+
+use std::{
+    collections::BTreeMap,
+    fs::File,
+    io::{Seek, SeekFrom},
+    time::{Duration, Instant},
+};
+
+use kv_core::disk::SegmentNumber;
+
+use super::page_cache;
+
+/// So many bytes beyond the end of the log are kept in the cache.
+const WINDOW_BYTES: u64 = 1024 * 1024;
+/// Bytes of one request. Linux cuts a request down to a limit of the device, which is seldom lower than this.
+const PIECE_BYTES: u64 = 128 * 1024;
+/// Nothing is read after a longer block. To read all pages of such blocks costs more than to wait for their last one.
+const BLOCK_BYTES_MAX: u64 = WINDOW_BYTES / 2;
+/// The whole window is requested again after this time, since its pages may be evicted before a slow log reaches them.
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The end of the log, and how much beyond it was requested.
+#[derive(Debug, Default)]
+pub(super) struct ReadAhead {
+    segment: SegmentNumber,
+    tail: u64,
+    last_block_bytes: u64,
+    /// An offset in the segment. One beyond its end stands for the start of the next segment.
+    requested_until: u64,
+    /// `None` if nothing was requested since the log came to this segment.
+    renewed_at: Option<Instant>,
+}
+
+impl ReadAhead {
+    pub(super) fn note_write(&mut self, segment: SegmentNumber, offset: u64, bytes: usize) {
+        if segment != self.segment {
+            *self = Self { segment, ..Self::default() };
+        }
+        self.last_block_bytes = bytes as u64;
+        self.tail = offset + self.last_block_bytes;
+    }
+
+    /// Begins to read the rest of the window, and does not wait for it. Most calls find nothing to do.
+    pub(super) fn advance(&mut self, segments: &BTreeMap<SegmentNumber, File>, now: Instant) {
+        if self.renewed_at.is_none_or(|at| now >= at + RENEWAL_INTERVAL) {
+            self.renewed_at = Some(now);
+            self.requested_until = 0;
+        }
+
+        let from = self.requested_until.max(self.tail - self.tail % PIECE_BYTES);
+        let until = (self.tail + WINDOW_BYTES).next_multiple_of(PIECE_BYTES);
+        if from >= until || self.last_block_bytes > BLOCK_BYTES_MAX {
+            return;
+        }
+        self.requested_until = until;
+
+        let Some(mut current) = segments.get(&self.segment) else { return };
+        let Ok(segment_bytes) = current.seek(SeekFrom::End(0)) else { return };
+        let next = segments.get(&SegmentNumber(self.segment.0 + 1));
+        for offset in (from..until).step_by(PIECE_BYTES as usize) {
+            let (file, offset) = next.zip(offset.checked_sub(segment_bytes)).unwrap_or((current, offset));
+            page_cache::read_ahead(file, offset..offset + PIECE_BYTES);
+        }
+    }
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use kv_core::disk::LogDisk;
+    use rustix::fs::{Advice, fadvise};
+
+    use super::*;
+    use crate::disk::RealLog;
+
+    const SEGMENT_BYTES: u64 = 2 * WINDOW_BYTES;
+    const SEGMENTS: [SegmentNumber; 2] = [SegmentNumber(1), SegmentNumber(2)];
+    const BLOCK: [u8; 11 * 512] = [1; 11 * 512];
+
+    /// Whether this thread starts a read of the device during a call.
+    fn reads_device(call: impl FnOnce()) -> bool {
+        let count = || {
+            let counts = std::fs::read_to_string("/proc/thread-self/io").unwrap_or_default();
+            counts.lines().find(|line| line.starts_with("read_bytes")).map(str::to_owned)
+        };
+        let before = count();
+        call();
+        count() != before
+    }
+
+    fn evict(log: &mut RealLog) {
+        for file in log.open.values() {
+            // Pages that are being read or written would stay.
+            std::os::unix::fs::FileExt::read_exact_at(file, &mut vec![0; SEGMENT_BYTES as usize], 0).unwrap();
+            file.sync_all().unwrap();
+            fadvise(file, 0, None, Advice::DontNeed).unwrap();
+        }
+    }
+
+    /// A log with one block, and no other page in the cache. `None` where a write needs no read anyway, as on tmpfs.
+    fn cold_log(directory: &tempfile::TempDir) -> Option<RealLog> {
+        let mut log = RealLog::open(directory.path()).unwrap();
+        SEGMENTS.iter().for_each(|segment| log.create(*segment, SEGMENT_BYTES).unwrap());
+        evict(&mut log);
+        reads_device(|| log.write(SEGMENTS[0], 0, &BLOCK).unwrap()).then_some(log)
+    }
+
+    #[test]
+    fn writes_to_cold_segments_seldom_read_the_device() {
+        let directory = tempfile::tempdir().unwrap();
+        let Some(mut log) = cold_log(&directory) else { return };
+        let now = Instant::now();
+
+        let mut reading = Vec::new();
+        for segment in SEGMENTS {
+            for offset in (0..SEGMENT_BYTES - BLOCK.len() as u64).step_by(BLOCK.len()) {
+                log.read_ahead(now);
+                if reads_device(|| log.write(segment, offset, &BLOCK).unwrap()) {
+                    reading.push((segment, offset));
+                }
+            }
+        }
+        assert!(reading.len() < 10, "{} of 744 writes", reading.len());
+        assert!(!reading.contains(&(SEGMENTS[1], 0)), "the window reaches into the next segment");
+    }
+
+    #[test]
+    fn an_evicted_window_is_read_again() {
+        let directory = tempfile::tempdir().unwrap();
+        let Some(mut log) = cold_log(&directory) else { return };
+        let now = Instant::now();
+        log.read_ahead(now);
+        evict(&mut log);
+
+        assert!(!reads_device(|| log.read_ahead(now)));
+        assert!(reads_device(|| log.read_ahead(now + RENEWAL_INTERVAL)));
+    }
+
+    #[test]
+    fn nothing_is_read_ahead_of_a_very_long_block() {
+        let directory = tempfile::tempdir().unwrap();
+        let Some(mut log) = cold_log(&directory) else { return };
+        log.write(SEGMENTS[0], 0, &vec![1; BLOCK_BYTES_MAX as usize + 512]).unwrap();
+        assert!(!reads_device(|| log.read_ahead(Instant::now())));
+    }
+}
