@@ -27,6 +27,7 @@ use crate::{
     },
 };
 
+mod append_order;
 mod backup_cut;
 mod campaigns;
 mod catch_up;

@@ -52,6 +52,7 @@ fn offer(cluster: &Cluster, leader: NodeId, to: NodeId, (index, term): (LogIndex
         reject_hint: LogIndex(0),
         context: Bytes::new(),
         priority: 0,
+        follows_long_append: false,
     };
     let files = vec![FileDescription { name: "base-1".to_owned(), bytes: 100, hash: 1 }];
     let manifest = Manifest { files, index, term, digest: Digest(0) };

@@ -17,7 +17,9 @@
 //! The other files are their parts. [`validate`] checks a message before raft sees it. [`election`] draws timeouts.
 //! [`promise`] holds elections back while the leader may have a read lease. [`heartbeats`] stands in for raft while a
 //! replica has nothing else to do. [`catch_up`] and [`followers`] keep what operators want to know.
+//! [`append_order`] chooses the connection of an append.
 
+mod append_order;
 mod campaigns;
 mod catch_up;
 mod convert;
@@ -37,6 +39,7 @@ use raft::{RawNode, StateRole, eraftpb};
 
 pub use self::followers::FollowerStatus;
 use self::{
+    append_order::BulkFollower,
     campaigns::Campaigns,
     catch_up::CatchUp,
     convert::{entry_from_raft, entry_to_raft},
@@ -88,6 +91,7 @@ pub(crate) struct Consensus {
     stall: Stall,
     promise: Promise,
     followers: Followers,
+    bulk_followers: Vec<BulkFollower>,
     catch_up: CatchUp,
     plan_progress: PlanProgress,
     /// The newest level that this build understands.
@@ -185,6 +189,7 @@ impl Consensus {
             stall: Stall::default(),
             promise: Promise::at_start(settings),
             followers: Followers::default(),
+            bulk_followers: Vec::new(),
             catch_up: CatchUp::new(is_new),
             plan_progress: PlanProgress::default(),
             level: settings.level,

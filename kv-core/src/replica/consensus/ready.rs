@@ -362,7 +362,7 @@ impl Consensus {
         true
     }
 
-    fn send(&self, message: RaftMessage, cx: &mut Context<'_>, snapshots: &mut Vec<RaftMessage>) {
+    fn send(&mut self, mut message: RaftMessage, cx: &mut Context<'_>, snapshots: &mut Vec<RaftMessage>) {
         debug_assert!(!self.is_out_of_service, "a replica that is out of service sends nothing");
         debug_assert!(
             message.term <= self.flights.synced_term
@@ -378,6 +378,7 @@ impl Consensus {
             // raft's message has only the snapshot's index and term. The node sends it with an offer of the files.
             snapshots.push(message);
         } else if let Some(to) = self.place_of(message.to, cx.map) {
+            self.keep_append_order(&mut message);
             cx.send(to, PeerMessage::Raft { shard: self.shard, message });
         }
     }

@@ -296,7 +296,7 @@ pub const MAIN_LANE_BYTES_MAX: usize = 64 * 1024;
 pub enum Lane {
     /// Heartbeats, votes, acknowledgements, small appends and all other short messages.
     Main,
-    /// Large appends and steps.
+    /// Large appends and steps, and the small appends that must stay behind large ones.
     Bulk,
     /// Files.
     Snapshot,
@@ -307,6 +307,7 @@ impl PeerMessage {
     #[must_use]
     pub fn lane(&self) -> Lane {
         match self {
+            Self::Raft { message, .. } if message.follows_long_append => Lane::Bulk,
             Self::Raft { message, .. } if message.payload_bytes() > MAIN_LANE_BYTES_MAX => Lane::Bulk,
             Self::Step { .. } | Self::StepAnswer { .. } | Self::Cut(_) if self.bytes_about() > MAIN_LANE_BYTES_MAX => {
                 Lane::Bulk

@@ -400,6 +400,7 @@ fn raft(random: &mut Rng) -> RaftMessage {
         reject_hint: LogIndex(number_of(random)),
         context: bytes(random),
         priority: random.i64(..),
+        follows_long_append: false,
     }
 }
 

@@ -306,6 +306,7 @@ impl Cluster {
                 [script.below(3)]
             .clone(),
             priority: script.number(0) as i64,
+            follows_long_append: false,
         }
     }
 }

@@ -1,0 +1,105 @@
+//! A shard's appends to a follower keep their order, although long ones take another connection.
+
+use super::*;
+use crate::turn::message::{Lane, MAIN_LANE_BYTES_MAX};
+
+const LONG: usize = MAIN_LANE_BYTES_MAX + 1;
+
+fn start_put(cluster: &mut Cluster, name: &str, value_bytes: usize) -> RequestId {
+    let (shard, leader) = cluster.place(&key(name));
+    let request = cluster.ask(leader, shard, put(write(name, &"v".repeat(value_bytes)), Durability::Sync));
+    cluster.settle();
+    request
+}
+
+fn block_bulk_lane(cluster: &mut Cluster) {
+    cluster.delay(|_, message| message.lane() == Lane::Bulk);
+}
+
+/// The indexes of the entries that wait on the way to a node.
+fn delayed_entries(cluster: &Cluster, node: NodeId) -> Vec<u64> {
+    let inputs = cluster.hooks.delayed.iter().filter(|(to, _)| *to == node);
+    let entries = inputs.flat_map(|(_, input)| match input {
+        Input::Peer { message: PeerMessage::Raft { message, .. }, .. } if message.kind == RaftMessageKind::Append => {
+            &message.entries
+        }
+        other => panic!("only appends wait behind long ones: {other:?}"),
+    });
+    entries.map(|entry| entry.index.0).collect()
+}
+
+#[test]
+fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    let (shard, leader) = cluster.place(&key("a"));
+    let follower = NodeId(leader.0 % 3 + 1);
+    let last = |cluster: &Cluster, node| cluster.nodes[&node].shard_status(shard).unwrap().last_index.0;
+    let first = last(&cluster, leader) + 1;
+
+    cluster.delay(move |to, message| to == follower && message.lane() == Lane::Bulk);
+    start_put(&mut cluster, "a", LONG);
+    for _ in 0..40 {
+        start_put(&mut cluster, "a", 1);
+    }
+    // raft answers the heartbeat of a follower that lags with an empty append, which must not overtake either.
+    cluster.run_ticks(4);
+    assert_eq!(delayed_entries(&cluster, follower), Vec::from_iter(first..=last(&cluster, leader)));
+
+    // The long append is acknowledged, but ten short ones are still under way.
+    for (to, input) in cluster.hooks.delayed.drain(..31).collect::<Vec<_>>() {
+        cluster.give(to, input);
+    }
+    cluster.settle();
+    start_put(&mut cluster, "a", 1);
+    assert_eq!(delayed_entries(&cluster, follower), Vec::from_iter(first + 31..=last(&cluster, leader)));
+
+    cluster.end_delay();
+    cluster.settle();
+    assert_eq!(last(&cluster, follower), last(&cluster, leader));
+}
+
+#[test]
+fn heartbeats_reads_and_other_shards_do_not_wait_behind_a_long_append() {
+    let mut cluster = Cluster::start(3, 6, &Settings::default());
+    let (shard, leader) = cluster.place(&key("a"));
+    let is_neighbour = |(other, node)| other != shard && node == leader;
+    let neighbour = (0..100).map(|name| name.to_string()).find(|name| is_neighbour(cluster.place(&key(name)))).unwrap();
+
+    block_bulk_lane(&mut cluster);
+    let long = start_put(&mut cluster, "a", LONG);
+    cluster.run_ticks(3 * Settings::default().election_ticks);
+    assert!(!cluster.hooks.replies.contains_key(&long));
+    assert_eq!(cluster.leader(shard), leader);
+    assert_eq!(value_of(&cluster.answer(leader, shard, get("a", Consistency::Linearizable))), None);
+
+    let short = start_put(&mut cluster, &neighbour, 1);
+    assert!(cluster.hooks.replies[&short].is_ok());
+}
+
+#[test]
+fn appends_return_to_the_main_connection_after_a_run_of_short_ones() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    start_put(&mut cluster, "a", LONG);
+
+    let mut took_bulk_lane = Vec::new();
+    for _ in 0..20 {
+        block_bulk_lane(&mut cluster);
+        start_put(&mut cluster, "a", 1);
+        took_bulk_lane.push(!cluster.hooks.delayed.is_empty());
+        cluster.end_delay();
+        cluster.settle();
+    }
+    assert_eq!(took_bulk_lane, Vec::from_iter((0..20).map(|entry| entry < 16)));
+}
+
+#[test]
+fn a_long_append_that_is_lost_in_silence_is_sent_again() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    block_bulk_lane(&mut cluster);
+    let long = start_put(&mut cluster, "a", LONG);
+    cluster.hooks.delayed.clear();
+    cluster.end_delay();
+
+    cluster.run_ticks(4);
+    assert!(cluster.hooks.replies[&long].is_ok());
+}
