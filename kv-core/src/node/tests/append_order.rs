@@ -93,6 +93,17 @@ fn appends_return_to_the_main_connection_after_a_run_of_short_ones() {
 }
 
 #[test]
+fn appends_return_to_the_main_connection_after_a_quiet_second() {
+    let mut cluster = Cluster::start(3, 1, &Settings::default());
+    start_put(&mut cluster, "a", LONG);
+    cluster.run_ticks(21);
+
+    block_bulk_lane(&mut cluster);
+    let short = start_put(&mut cluster, "a", 1);
+    assert!(cluster.hooks.replies[&short].is_ok());
+}
+
+#[test]
 fn a_long_append_that_is_lost_in_silence_is_sent_again() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     block_bulk_lane(&mut cluster);

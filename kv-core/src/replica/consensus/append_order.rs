@@ -10,45 +10,59 @@
 
 use super::Consensus;
 use crate::{
-    model::types::{LogIndex, ReplicaId, Term},
+    model::types::{LogIndex, ReplicaId, Term, Time},
     turn::message::{MAIN_LANE_BYTES_MAX, RaftMessage, RaftMessageKind},
 };
 
-/// So many entries after a long append take the bulk connection in any case. A shard with appends of both kinds would
+/// So many entries after a long append take the bulk connection too. A shard with appends of both kinds would
 /// otherwise change connections all the time, and each change to the bulk one risks the order.
 const TRAILING_ENTRIES: u64 = 16;
+/// That holds only for so long, so that a quiet shard does not wait behind other shards' long appends.
+const TRAIL_MICROS: u64 = 1_000_000;
 
 /// A follower whose appends take the bulk connection.
 #[derive(Debug)]
 pub(super) struct BulkFollower {
     replica: ReplicaId,
     term: Term,
-    /// It returns to the main connection once it has acknowledged this index.
-    until: LogIndex,
+    /// The highest index that took the bulk connection.
+    sent: LogIndex,
+    /// The last of the [`TRAILING_ENTRIES`].
+    trail: LogIndex,
+    trail_ends: Time,
 }
 
 impl Consensus {
     /// Notes a message that is about to leave, and marks an append that must stay behind a long one.
-    pub(super) fn keep_append_order(&mut self, message: &mut RaftMessage) {
+    pub(super) fn keep_append_order(&mut self, message: &mut RaftMessage, steady: Time) {
+        static OFF: std::sync::LazyLock<bool> =
+            std::sync::LazyLock::new(|| std::env::var_os("OFF_APPEND_ORDER").is_some()); // SWITCH
+        if *OFF {
+            return;
+        } // SWITCH
         if message.kind != RaftMessageKind::Append {
             return;
         }
 
         let progress = self.raft.raft.prs();
         self.bulk_followers.retain(|follower| {
+            let until = if steady < follower.trail_ends { follower.sent.max(follower.trail) } else { follower.sent };
             follower.term == message.term
-                && progress.get(follower.replica.0).is_some_and(|progress| progress.matched < follower.until.0)
+                && progress.get(follower.replica.0).is_some_and(|progress| progress.matched < until.0)
         });
 
-        let is_long = message.payload_bytes() > MAIN_LANE_BYTES_MAX;
-        let last = message.entries.last().map_or(message.index, |entry| entry.index);
-        let until = if is_long { LogIndex(last.0.saturating_add(TRAILING_ENTRIES)) } else { last };
-
+        let mut sent = message.entries.last().map_or(message.index, |entry| entry.index);
         if let Some(follower) = self.bulk_followers.iter_mut().find(|follower| follower.replica == message.to) {
-            follower.until = follower.until.max(until);
+            sent = sent.max(follower.sent);
+            follower.sent = sent;
             message.follows_long_append = true;
-        } else if is_long {
-            self.bulk_followers.push(BulkFollower { replica: message.to, term: message.term, until });
+        }
+
+        if message.payload_bytes() > MAIN_LANE_BYTES_MAX {
+            let trail = LogIndex(sent.0.saturating_add(TRAILING_ENTRIES));
+            let trail_ends = steady.plus_micros(TRAIL_MICROS);
+            self.bulk_followers.retain(|follower| follower.replica != message.to);
+            self.bulk_followers.push(BulkFollower { replica: message.to, term: message.term, sent, trail, trail_ends });
         }
     }
 }

@@ -378,7 +378,7 @@ impl Consensus {
             // raft's message has only the snapshot's index and term. The node sends it with an offer of the files.
             snapshots.push(message);
         } else if let Some(to) = self.place_of(message.to, cx.map) {
-            self.keep_append_order(&mut message);
+            self.keep_append_order(&mut message, cx.steady);
             cx.send(to, PeerMessage::Raft { shard: self.shard, message });
         }
     }
