@@ -14,6 +14,7 @@
 //! A node that joins a cluster has no id before that, and its threads are named after node 0.
 //!
 //! Each member of a [`host`] has all of these. The program has two more for the whole process, which write stdout and stderr.
+//! A third, `free-files`, exists while it frees the blocks of removed files.
 //!
 //! The log has its own thread although waking it costs CPU. When the event loop synced the log itself, a put took about
 //! a third more CPU, and throughput fell by a third: nobody received requests during a sync, so turns and syncs became
