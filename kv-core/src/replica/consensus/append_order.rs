@@ -35,11 +35,6 @@ pub(super) struct BulkFollower {
 impl Consensus {
     /// Notes a message that is about to leave, and marks an append that must stay behind a long one.
     pub(super) fn keep_append_order(&mut self, message: &mut RaftMessage, steady: Time) {
-        static OFF: std::sync::LazyLock<bool> =
-            std::sync::LazyLock::new(|| std::env::var_os("OFF_APPEND_ORDER").is_some()); // SWITCH
-        if *OFF {
-            return;
-        } // SWITCH
         if message.kind != RaftMessageKind::Append {
             return;
         }
