@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, Either};
 use kv_core::{
     error::Error as CoreError, level::Level, range::KeyRange, shard_map::ShardMap, topic::Wait, watch::WatchToken,
 };
@@ -260,7 +260,11 @@ impl Backend {
 
     /// The end of a call that begins now, and has this deadline or the default.
     pub(crate) fn end_of_call(&self, deadline: Option<Duration>) -> Instant {
-        Instant::now() + deadline.unwrap_or(self.deadline()).min(TIMEOUT_MAX)
+        Instant::now() + self.time_of_call(deadline)
+    }
+
+    fn time_of_call(&self, deadline: Option<Duration>) -> Duration {
+        deadline.unwrap_or(self.deadline()).min(TIMEOUT_MAX)
     }
 
     /// The near-caches, if the client has found its cluster.
@@ -269,9 +273,20 @@ impl Backend {
         Some(&lazy.found.get()?.near_caches)
     }
 
+    /// Runs an operation. It may begin before the first poll.
     pub(super) fn run(&self, operation: Operation, deadline: Option<Duration>) -> impl Future<Output = Result<Answer>> {
         let span = span(|| operation.name());
-        self.run_in_store(operation, deadline).instrument(span)
+        if span.is_disabled()
+            && let Store::Cluster(lazy) = &self.shared.store
+            && let Some(connected) = lazy.found.get()
+            && !connected.near_caches.concern(&operation)
+        {
+            let time = self.time_of_call(deadline);
+            return Either::Left(connected.cluster.run_within(operation, &self.claims, time));
+        }
+
+        // Without the box, the future of every call would be as large as this one, and be copied several times.
+        Either::Right(Box::pin(self.run_in_store(operation, deadline).instrument(span)))
     }
 
     async fn run_in_store(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {

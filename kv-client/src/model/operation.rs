@@ -151,7 +151,22 @@ pub(crate) struct Subscription {
 
 /// A key, if it is within its bounds.
 pub(crate) fn key_of(key: &[u8]) -> Result<Key> {
-    Ok(Key::new(Bytes::copy_from_slice(key))?)
+    let mut short = ShortKey { bytes: [0; _], length: key.len() };
+    let Some(room) = short.bytes.get_mut(..key.len()) else { return Ok(Key::new(Bytes::copy_from_slice(key))?) };
+    room.copy_from_slice(key);
+    Ok(Key::new(Bytes::from_owner(short))?)
+}
+
+/// A key that shares one allocation with its reference count. A plain copy allocates again when it is first cloned.
+struct ShortKey {
+    bytes: [u8; 64],
+    length: usize,
+}
+
+impl AsRef<[u8]> for ShortKey {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
 }
 
 /// The error for an answer of the wrong kind. Neither backend gives one, unless it has a bug.

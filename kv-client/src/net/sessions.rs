@@ -45,6 +45,13 @@ impl Sessions {
         lock(&self.shards).entry(shard).or_default().clone()
     }
 
+    /// The next stamp of the shard's [current](ShardSession::current) session, if there is one and it has room.
+    pub(crate) fn try_stamp(&self, shard: ShardId, restores: u64) -> Option<Stamp> {
+        let window = lock(&self.shards).get(&shard)?.current(restores)?;
+        let sequence = lock(&window.sequences).take()?;
+        Some(Stamp { window, sequence })
+    }
+
     /// Aborts the openings under way.
     pub(crate) fn close(&self) {
         for opening in lock(&self.shards).values().filter_map(|session| lock(&session.opening).take()) {

@@ -45,6 +45,20 @@ impl NearCaches {
         self.caches.iter().for_each(|cache| cache.close());
     }
 
+    /// Whether the operation gets or writes a key under one of the prefixes. Any other may bypass the caches.
+    pub(crate) fn concern(&self, operation: &Operation) -> bool {
+        match operation {
+            Operation::Get { key, .. } => self.cover(key),
+            Operation::Write(write) => self.cover(&write.key),
+            Operation::Transact(transaction) => transaction.written_keys().any(|key| self.cover(key)),
+            Operation::Page { .. } | Operation::WaitDurable(_) | Operation::AwaitMessages(_) => false,
+        }
+    }
+
+    fn cover(&self, key: &Key) -> bool {
+        self.caches.iter().any(|cache| cache.range.contains(key.as_bytes()))
+    }
+
     /// Runs an operation: from memory if it can, and otherwise at the cluster.
     pub(crate) async fn run(
         &self,
@@ -60,7 +74,7 @@ impl NearCaches {
         }
 
         // The call takes the operation, so the keys that it writes are noted first.
-        let is_cached = |key: &&Key| self.caches.iter().any(|cache| cache.range.contains(key.as_bytes()));
+        let is_cached = |key: &&Key| self.cover(key);
         let (one, several) = match &operation {
             Operation::Write(write) => (Some(&write.key).filter(is_cached).cloned(), Vec::new()),
             Operation::Transact(transaction) => (None, transaction.written_keys().filter(is_cached).cloned().collect()),

@@ -51,12 +51,7 @@ impl Get {
     /// # Errors
     /// Those of [`Client::get`](crate::Client::get).
     pub async fn read(self) -> Result<Read> {
-        let consistency = self.consistency.unwrap_or(self.backend.consistency());
-        let operation = Operation::Get { key: self.key?, consistency, read: KeyRead::Entry };
-        match self.backend.run(operation, self.deadline).await? {
-            Answer::Read(read) => Ok(read),
-            other => Err(unexpected_answer(&other)),
-        }
+        read_of(start(&self.backend, self.key?, self.consistency, self.deadline).await?)
     }
 }
 
@@ -65,7 +60,11 @@ impl IntoFuture for Get {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(async { Ok(self.read().await?.entry) })
+        // A call of `read` would keep two more copies of the builder in the future.
+        Box::pin(async move {
+            let running = start(&self.backend, self.key?, self.consistency, self.deadline);
+            Ok(read_of(running.await?)?.entry)
+        })
     }
 }
 
@@ -108,5 +107,22 @@ impl IntoFuture for GetMany {
             async { Ok(get.read().await?.entry) }
         });
         Box::pin(stream::iter(gets).buffered(GET_MANY_AT_ONCE).collect())
+    }
+}
+
+fn start(
+    backend: &Backend,
+    key: Key,
+    consistency: Option<Consistency>,
+    deadline: Option<Duration>,
+) -> impl Future<Output = Result<Answer>> {
+    let consistency = consistency.unwrap_or(backend.consistency());
+    backend.run(Operation::Get { key, consistency, read: KeyRead::Entry }, deadline)
+}
+
+fn read_of(answer: Answer) -> Result<Read> {
+    match answer {
+        Answer::Read(read) => Ok(read),
+        other => Err(unexpected_answer(&other)),
     }
 }

@@ -123,7 +123,14 @@ impl<What> IntoFuture for Change<What> {
     type IntoFuture = Call<Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        Box::pin(run_write(self.backend, self.write, self.deadline))
+        let Self { backend, write, deadline, .. } = self;
+        Box::pin(async move {
+            let running = backend.run(operation_of(write?, backend.durability())?, deadline);
+            match running.await? {
+                Answer::Receipt(receipt) => Ok(receipt),
+                other => Err(unexpected_answer(&other)),
+            }
+        })
     }
 }
 
@@ -162,16 +169,12 @@ impl IntoFuture for WaitDurable {
     }
 }
 
-async fn run_write(backend: Backend, write: Result<Write>, deadline: Option<Duration>) -> Result<Receipt> {
-    let mut write = write?;
-    write.durability = write.durability.or(backend.durability());
+fn operation_of(mut write: Write, default: Option<Durability>) -> Result<Operation> {
+    write.durability = write.durability.or(default);
     let special = write.condition != Condition::Always || write.return_previous;
     if special && write.durability == Some(Durability::Async) {
         let message = "async is for unconditional writes that don't ask for the previous entry; use sync";
         return Err(Error::not_applied(ErrorKind::Invalid, message));
     }
-    match backend.run(Operation::Write(write), deadline).await? {
-        Answer::Receipt(receipt) => Ok(receipt),
-        other => Err(unexpected_answer(&other)),
-    }
+    Ok(Operation::Write(write))
 }

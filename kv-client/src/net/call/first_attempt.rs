@@ -7,13 +7,14 @@
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, MutexGuard},
     task::{Context, Poll, Waker},
     time::Duration,
 };
 
 use futures_util::FutureExt;
-use kv_core::router::Decision;
+use kv_core::{router::Decision, types::Time};
+use kv_proto::v1;
 use tokio::{runtime::Handle, time::Instant};
 
 use super::{Sending, retries::Call};
@@ -27,7 +28,7 @@ use crate::{
         claim::Claim,
         cluster::{Cluster, Lane},
         driven::Driven,
-        link::{Caller, Link, LinkResult, Reply},
+        link::{Caller, Link, LinkError, Reply, Ticket},
     },
 };
 
@@ -37,37 +38,50 @@ impl Cluster {
     ///
     /// # Errors
     /// The error of the last attempt, with the outcome of the whole operation.
-    pub(crate) fn run(
-        self: &Arc<Self>,
-        operation: Operation,
-        claims: &[Arc<Claim>],
-        deadline: Instant,
-    ) -> impl Future<Output = Result<Answer>> + Send + use<> {
-        let runtime = Handle::current();
+    pub(crate) fn run(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> Running {
         let now = Instant::now();
-        let mut call = Call::new(self, operation, deadline);
-        let target = if claims.is_empty() { call.first_target(now) } else { None };
-        let Some((sending, link)) = target else { return call.spawn(&runtime, claims.to_vec()).right_future() };
+        self.start(operation, claims, now, deadline.saturating_duration_since(now))
+    }
 
-        let message = call.message();
-        let pending = call.execution.pending(&sending, message, deadline);
+    /// The same, with a deadline that is this far away.
+    #[inline]
+    pub(crate) fn run_within(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], time: Duration) -> Running {
+        self.start(operation, claims, Instant::now(), time)
+    }
+
+    fn start(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], now: Instant, time: Duration) -> Running {
+        let deadline = now + time;
+        let began = self.routing.time(now);
+        let end = began.plus_micros(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
+
+        // A call is large, so it is put in its final place first.
+        let attempt = Arc::new(FirstAttempt { runtime: Handle::current(), state: Mutex::default() });
+        let mut state = lock(&attempt.state);
+        let call = state.call.insert(Call::new(self, operation, (deadline, end)));
+        let target = if claims.is_empty() { call.first_target(began) } else { None };
+        let Some((sending, link)) = target else {
+            attempt.go_on_in_task(state, claims);
+            return Running { attempt, ticket: None, is_done: false };
+        };
+
         let patience = call.execution.begin_wait(&sending, Duration::ZERO, now);
-        let runtime_id = runtime.id();
-        let state = Mutex::new(State { stage: Stage::Sent(call), waker: None });
-        let attempt = Arc::new(FirstAttempt { runtime, sending, state });
-        let ticket = link.send(pending, patience, Reply::Caller(attempt.clone()), runtime_id);
-        ticket.wait(Collect { attempt, is_done: false }).left_future()
+        let pending = call.execution.pending(&sending, call.message(), deadline);
+        state.stage = Stage::Sent(sending);
+        drop(state);
+
+        let ticket = link.send(pending, patience, Reply::Caller(attempt.clone()), attempt.runtime.id());
+        Running { attempt, ticket: Some(ticket), is_done: false }
     }
 }
 
 impl Call {
     /// The target of the first attempt, unless the call has to wait for something first.
-    fn first_target(&mut self, now: Instant) -> Option<(Sending, Arc<Link>)> {
+    fn first_target(&mut self, now: Time) -> Option<(Sending, Arc<Link>)> {
         if matches!(self.operation, Operation::AwaitMessages(_)) || !self.try_stamp() {
             return None;
         }
 
-        let decision = self.execution.decide(now);
+        let decision = self.execution.decide_at(now);
         if let Decision::Send { node, shard, epoch, answer_micros_max } = decision
             && self.is_stamp_valid_in(shard)
             && let Some(link) = self.execution.cluster.link(node, Lane::Calls)
@@ -77,92 +91,133 @@ impl Call {
         self.execution.decided = Some(Box::new(decision));
         None
     }
-
-    /// Takes the end of the first attempt. Returns the call's result, unless it must try again.
-    fn end_first(&mut self, sending: &Sending, result: LinkResult, address: &str) -> Option<Result<Answer>> {
-        let result = self.execution.end_wait(sending, result, Some(address));
-        if let Some(answer) = result.and_then(|result| self.answered(result)) {
-            return Some(Ok(answer));
-        }
-
-        // Conflicts are common, and need no task either.
-        match self.execution.decide(Instant::now()) {
-            Decision::GiveUp(error) => Some(Err(self.execution.give_up(error))),
-            decision => {
-                self.execution.decided = Some(Box::new(decision));
-                None
-            }
-        }
-    }
 }
 
 /// A call that its caller and a link share.
 struct FirstAttempt {
     /// The caller's runtime. That of the link may be the reason for a retry, by having ended.
     runtime: Handle,
-    sending: Sending,
     state: Mutex<State>,
 }
 
+#[derive(Default)]
 struct State {
     stage: Stage,
     waker: Option<Waker>,
+    call: Option<Call>,
 }
 
-#[allow(clippy::large_enum_variant, reason = "each begins as the largest, and a box would cost an allocation")]
+#[derive(Default)]
 enum Stage {
-    Sent(Call),
+    /// The call has not begun, or its caller has left.
+    #[default]
+    Idle,
+    Sent(Sending),
     Retrying(Driven<Answer>),
     Done(Option<Result<Answer>>),
 }
 
-impl Caller for FirstAttempt {
-    fn complete(&self, result: LinkResult, address: &str) {
-        let mut state = lock(&self.state);
-        let Stage::Sent(call) = &mut state.stage else { return };
-        if let Some(result) = call.end_first(&self.sending, result, address) {
-            state.stage = Stage::Done(Some(result));
-        } else if let Stage::Sent(call) = std::mem::replace(&mut state.stage, Stage::Done(None)) {
-            state.stage = Stage::Retrying(call.spawn(&self.runtime, Vec::new()));
+impl FirstAttempt {
+    /// Ends the call, or tries it again.
+    #[cold]
+    fn after_failure(&self, mut state: MutexGuard<'_, State>) {
+        let Some(Call { execution, .. }) = &mut state.call else { return };
+        match execution.decide() {
+            // Conflicts are common, and need no task either.
+            Decision::GiveUp(error) => {
+                state.stage = Stage::Done(Some(Err(execution.give_up(error))));
+                state.call = None;
+                wake(state);
+            }
+            decision => {
+                execution.decided = Some(Box::new(decision));
+                self.go_on_in_task(state, &[]);
+            }
         }
+    }
 
-        let waker = state.waker.take();
-        drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
+    #[cold]
+    fn go_on_in_task(&self, mut state: MutexGuard<'_, State>, claims: &[Arc<Claim>]) {
+        let Some(call) = state.call.take() else { return };
+        state.stage = Stage::Retrying(call.spawn(&self.runtime, claims.to_vec()));
+        wake(state);
     }
 }
 
-/// The caller's wait for the result.
-struct Collect {
+impl Caller for FirstAttempt {
+    fn answered(&self, result: Option<v1::result::Result>) {
+        let mut state = lock(&self.state);
+        let Some(call) = &mut state.call else { return };
+        call.execution.expects_answer = false;
+        let Some(answer) = call.answered(result) else { return self.after_failure(state) };
+
+        // A get holds no stamp and no value. If its caller frees the key, the allocator has that memory at hand for
+        // the caller's next key.
+        if !matches!(call.operation, Operation::Get { .. }) {
+            state.call = None;
+        }
+        state.stage = Stage::Done(Some(Ok(answer)));
+        wake(state);
+    }
+
+    fn failed(&self, failure: LinkError, address: &str) {
+        let mut state = lock(&self.state);
+        let State { stage: Stage::Sent(sending), call: Some(call), .. } = &mut *state else { return };
+        call.execution.end_wait(sending, Err(failure), Some(address));
+        self.after_failure(state);
+    }
+}
+
+/// The caller's wait for the result. Dropping it ends the call.
+pub(crate) struct Running {
     attempt: Arc<FirstAttempt>,
+    /// `None` if a task makes the first attempt too.
+    ticket: Option<Ticket>,
     is_done: bool,
 }
 
-impl Future for Collect {
+impl Future for Running {
     type Output = Result<Answer>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let mut state = lock(&this.attempt.state);
-        let polled = match &mut state.stage {
-            Stage::Sent(_) => {
-                state.waker = Some(context.waker().clone());
-                return Poll::Pending;
+        if matches!(state.stage, Stage::Sent(_)) {
+            state.waker = Some(context.waker().clone());
+            drop(state);
+            if let Some(ticket) = &mut this.ticket {
+                ticket.keep_time(context);
             }
+            return Poll::Pending;
+        }
+
+        if let Some(ticket) = &mut this.ticket {
+            ticket.completed();
+        }
+        match &mut state.stage {
             Stage::Retrying(retries) => retries.poll_unpin(context),
-            Stage::Done(result) => Poll::Ready(result.take().expect("a future is not polled after its end")),
-        };
-        this.is_done = polled.is_ready();
-        polled
+            Stage::Done(result) => {
+                this.is_done = true;
+                Poll::Ready(result.take().expect("a future is not polled after its end"))
+            }
+            Stage::Idle | Stage::Sent(_) => unreachable!("the call has begun, and its first attempt has ended"),
+        }
     }
 }
 
-impl Drop for Collect {
+impl Drop for Running {
     fn drop(&mut self) {
         if !self.is_done {
-            lock(&self.attempt.state).stage = Stage::Done(None);
+            *lock(&self.attempt.state) = State::default();
         }
+    }
+}
+
+/// Releases the lock and wakes the caller, if it waits.
+fn wake(mut state: MutexGuard<'_, State>) {
+    let waker = state.waker.take();
+    drop(state);
+    if let Some(waker) = waker {
+        waker.wake();
     }
 }

@@ -17,7 +17,7 @@ use std::{sync::Arc, time::Duration};
 use kv_core::{
     error::{Error as CoreError, ErrorKind as CoreKind},
     router::{ANSWER_MICROS_MIN, Attempt, Decision, Destination, Last, OperationKind},
-    types::{Epoch, NodeId, ShardId, UserId},
+    types::{Epoch, NodeId, ShardId, Time, UserId},
 };
 use kv_proto::v1;
 use tokio::time::Instant;
@@ -86,7 +86,7 @@ struct Execution {
     /// The message of the last answer, if it said that the shard has no leader or that another node leads.
     leaderless: Option<Arc<str>>,
     /// The key's current entry, if the last answer was a conflict that included it.
-    current_entry: Option<Entry>,
+    current_entry: Option<Box<Entry>>,
     was_turned_away: bool,
     /// The newest stream on which the operation may be sent.
     streams_max: Ordinal,
@@ -94,7 +94,11 @@ struct Execution {
 
 impl Execution {
     fn new(cluster: &Arc<Cluster>, kind: OperationKind, destination: Destination, deadline: Instant) -> Self {
-        let attempt = Attempt::new(kind, destination, cluster.routing.time(deadline));
+        Self::with_attempt(cluster, kind, Attempt::new(kind, destination, cluster.routing.time(deadline)), deadline)
+    }
+
+    #[inline]
+    fn with_attempt(cluster: &Arc<Cluster>, kind: OperationKind, attempt: Attempt, deadline: Instant) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             kind,
@@ -123,7 +127,7 @@ impl Execution {
             let mut map_changed = std::pin::pin!(routing.map_changed.notified());
             let decision = match self.decided.take() {
                 Some(decision) => *decision,
-                None => self.decide(Instant::now()),
+                None => self.decide(),
             };
 
             match decision {
@@ -145,7 +149,11 @@ impl Execution {
     }
 
     /// Tells the router how the last attempt has ended, and asks it for the next step.
-    fn decide(&mut self, now: Instant) -> Decision {
+    fn decide(&mut self) -> Decision {
+        self.decide_at(self.cluster.routing.time(Instant::now()))
+    }
+
+    fn decide_at(&mut self, now: Time) -> Decision {
         let last = match &self.last {
             None => Last::Nothing,
             Some(Failure::Refused(error)) => Last::Refused(error),
@@ -157,7 +165,7 @@ impl Execution {
         };
         let routing = &self.cluster.routing;
         let mut router = routing.router();
-        let decision = self.attempt.next(&mut router, last, routing.time(now), fastrand::u64(..));
+        let decision = self.attempt.next(&mut router, last, now, fastrand::u64(..));
         self.last = None;
 
         // A shard without a leader may be a sign of a restore, after which it is elsewhere or gone. A fresh map shows that.
@@ -213,6 +221,7 @@ impl Execution {
         self.end_wait(sending, result, Some(link.address()))
     }
 
+    #[inline]
     fn pending(&self, sending: &Sending, operation: v1::op::Operation, told: Instant) -> Pending {
         let pending = Pending::new(UserId::NOBODY, (sending.shard, sending.epoch), operation, told);
         Pending { streams_max: self.streams_max, ..pending }
@@ -292,9 +301,11 @@ impl Execution {
 
     /// Records that the node answered with a result.
     fn succeeded(&mut self) {
-        let routing = &self.cluster.routing;
-        let now = routing.time(Instant::now());
-        self.attempt.succeeded(&mut routing.router(), now);
+        self.succeeded_at(self.cluster.routing.time(Instant::now()));
+    }
+
+    fn succeeded_at(&mut self, now: Time) {
+        self.attempt.succeeded(&mut self.cluster.routing.router(), now);
     }
 
     fn outcome(&self) -> Outcome {
@@ -318,7 +329,7 @@ impl Execution {
 
     /// The router's final error, with the reason why a node was not reached, which the router does not know.
     fn give_up(&mut self, error: CoreError) -> Error {
-        let error = Error::from(error).with_current_entry(self.current_entry.take());
+        let error = Error::from(error).with_current_entry(self.current_entry.take().map(|entry| *entry));
         let message = match (&self.unreachable, &self.leaderless) {
             _ if error.kind() != ErrorKind::Timeout => return error,
             (None, None) => return error,
@@ -336,7 +347,7 @@ impl Drop for Execution {
     fn drop(&mut self) {
         if self.expects_answer {
             self.last = Some(Failure::NoAnswer);
-            let _nobody_goes_on = self.decide(Instant::now());
+            let _nobody_goes_on = self.decide();
             self.cluster.check_runtime();
         }
     }

@@ -8,8 +8,8 @@ use std::{sync::Arc, time::Duration};
 
 use kv_core::{
     error::ErrorKind as CoreKind,
-    router::{Destination, OperationKind, WINDOW_MAX},
-    types::ShardId,
+    router::{Attempt, Destination, OperationKind, WINDOW_MAX},
+    types::{ShardId, Time},
 };
 use kv_proto::v1;
 use tokio::{
@@ -45,9 +45,12 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, deadline: Instant) -> Self {
+    /// A call with its deadline, on Tokio's clock and on the router's.
+    #[inline]
+    pub(super) fn new(cluster: &Arc<Cluster>, operation: Operation, (deadline, end): (Instant, Time)) -> Self {
         let (kind, destination) = route(&operation);
-        Self { execution: Execution::new(cluster, kind, destination, deadline), operation, stamped: None }
+        let attempt = Attempt::new(kind, destination, end);
+        Self { execution: Execution::with_attempt(cluster, kind, attempt, deadline), operation, stamped: None }
     }
 
     /// Makes all further attempts in a task.
@@ -106,8 +109,7 @@ impl Call {
     pub(super) fn try_stamp(&mut self) -> bool {
         if let Some(shard) = self.session_shard() {
             let cluster = &self.execution.cluster;
-            let window = cluster.sessions.of(shard).current(cluster.routing.restores());
-            self.stamped = window.and_then(|window| Some((shard, window.take()?)));
+            self.stamped = cluster.sessions.try_stamp(shard, cluster.routing.restores()).map(|stamp| (shard, stamp));
         }
         self.stamped.is_some() || !self.needs_stamp()
     }
@@ -124,10 +126,11 @@ impl Call {
     }
 
     /// Takes a node's result. `None` if it is a refusal; then the router decides how to go on.
+    #[inline]
     pub(super) fn answered(&mut self, result: Option<v1::result::Result>) -> Option<Answer> {
         match convert::answer(&self.operation, result) {
             Ok(answer) => {
-                self.execution.succeeded();
+                self.execution.succeeded_at(self.execution.cluster.routing.heard_at());
                 Some(answer)
             }
             Err(error) => {
@@ -135,7 +138,7 @@ impl Call {
                 if error.kind() == CoreKind::SessionExpired {
                     self.forget_session();
                 }
-                self.execution.current_entry = error.current_entry().cloned().map(Entry::of);
+                self.execution.current_entry = error.current_entry().cloned().map(Entry::of).map(Box::new);
                 self.execution.refused(error);
                 None
             }

@@ -9,13 +9,14 @@
 //! A link never sends an operation twice and never sends it to another node. It reports whether the operation may have
 //! left, and the caller decides. A link connects when there is something to send, not before.
 
+mod codec;
 mod outgoing;
 mod pacing;
 mod shared;
 mod streams;
 mod task;
 
-use std::{fmt, pin::pin, sync::Arc, time::Duration};
+use std::{fmt, future::poll_fn, pin::Pin, sync::Arc, task::Context, time::Duration};
 
 use kv_core::{
     router::{ANSWER_MICROS_MIN, SILENCE_MICROS},
@@ -27,7 +28,7 @@ use tokio::{
     runtime::{self, Handle},
     sync::oneshot,
     task::AbortHandle,
-    time::{Instant, timeout_at},
+    time::{Instant, Sleep, sleep_until},
 };
 
 use super::transport::Dial;
@@ -151,10 +152,12 @@ impl Pending {
     }
 }
 
-/// A caller that acts on its result within the link's task.
+/// A caller that acts on its result within the link's task. The link calls one method once, and holds no lock meanwhile.
 pub(crate) trait Caller: Send + Sync {
-    /// Takes the result from the node at this address. The link holds no lock meanwhile.
-    fn complete(&self, result: LinkResult, address: &str);
+    /// Takes the node's result.
+    fn answered(&self, result: Option<v1::result::Result>);
+    /// Learns why the node at this address gave no result.
+    fn failed(&self, failure: LinkError, address: &str);
 }
 
 /// The receiver of an operation's result.
@@ -232,12 +235,22 @@ impl Link {
     /// # Errors
     /// If there is no result; the error says whether the operation may have reached the node.
     pub(crate) async fn call(self: &Arc<Self>, pending: Pending, patience: Patience) -> LinkResult {
-        let (reply, result) = oneshot::channel();
-        let ticket = Arc::clone(self).send(pending, patience, Reply::Channel(reply), Handle::current().id());
-        ticket.wait(result).await.unwrap_or_else(|_| Err(LinkError::Broken(CLOSED.into())))
+        let (reply, mut result) = oneshot::channel();
+        let mut ticket = Arc::clone(self).send(pending, patience, Reply::Channel(reply), Handle::current().id());
+        let result = poll_fn(|context| {
+            let polled = Pin::new(&mut result).poll(context);
+            if polled.is_ready() {
+                ticket.completed();
+            } else {
+                ticket.keep_time(context);
+            }
+            polled
+        });
+        result.await.unwrap_or_else(|_| Err(LinkError::Broken(CLOSED.into())))
     }
 
     /// Sends one operation for a caller in this runtime. `reply` gets one result, unless the ticket is dropped before.
+    #[inline]
     pub(crate) fn send(
         self: Arc<Self>,
         pending: Pending,
@@ -246,8 +259,8 @@ impl Link {
         runtime: runtime::Id,
     ) -> Ticket {
         let key = self.shared.push(pending, patience, reply);
-        let check_at = (runtime != self.runtime).then(|| patience.end(None, None).0);
-        Ticket { link: self, key, check_at }
+        let timer = (runtime != self.runtime).then(|| Box::pin(sleep_until(patience.end(None, None).0)));
+        Ticket { link: self, key, timer }
     }
 
     /// Fails all operations, also later ones.
@@ -277,22 +290,23 @@ pub(crate) struct Ticket {
     /// `None` once the link is known to have completed the operation.
     key: Option<DefaultKey>,
     /// A caller in another runtime keeps the time too, since the link's runtime may not be running.
-    check_at: Option<Instant>,
+    timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Ticket {
-    /// Waits for a future that ends only after the operation's [`Reply`] has its result.
-    pub(crate) async fn wait<F: Future>(mut self, result: F) -> F::Output {
-        let mut result = pin!(result);
-        let result = loop {
-            let Some(check_at) = self.check_at else { break result.await };
-            match timeout_at(check_at, &mut result).await {
-                Ok(result) => break result,
-                Err(_) => self.check_at = self.key.and_then(|key| self.link.shared.end_if_late(key, check_at)),
-            }
-        };
+    /// Fails the operation if it is late. Call this in each poll that finds no result.
+    pub(crate) fn keep_time(&mut self, context: &mut Context<'_>) {
+        while let Some(timer) = &mut self.timer
+            && timer.as_mut().poll(context).is_ready()
+        {
+            let check_at = self.key.and_then(|key| self.link.shared.end_if_late(key, timer.deadline()));
+            self.timer = check_at.map(|check_at| Box::pin(sleep_until(check_at)));
+        }
+    }
+
+    /// Notes that the operation's [`Reply`] has its result, so that nothing is left to withdraw.
+    pub(crate) fn completed(&mut self) {
         self.key = None;
-        result
     }
 }
 

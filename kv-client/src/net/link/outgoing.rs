@@ -154,6 +154,18 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn only_withdrawn_operations_are_left_out_also_after_the_queue_was_compacted() {
+        let (shared, mut outgoing) = welcomed().await;
+        let callers: Vec<_> = (0..8).map(|shard| put(&shared, shard, false)).collect();
+        for at in [7, 0, 2, 6, 4] {
+            shared.withdraw(callers[at].0);
+        }
+        let _last = ask(&shared, 8);
+        shared.withdraw(callers[3].0);
+        assert_eq!(shards(&ops(outgoing.next().await)), [1, 5, 8]);
+    }
+
+    #[tokio::test]
     async fn operations_of_a_few_callers_are_not_held() {
         let (shared, mut outgoing) = welcomed().await;
         for shard in 0..OUTSTANDING_HELD_MIN as u64 {

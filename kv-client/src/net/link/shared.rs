@@ -22,8 +22,7 @@ use tokio::{
 };
 
 use super::{
-    CLOSED, LinkError, LinkResult, Ordinal, Patience, Pending, QUEUE_OPERATIONS_MAX, Reply, is_sync_write,
-    pacing::Pacing,
+    CLOSED, LinkError, Ordinal, Patience, Pending, QUEUE_OPERATIONS_MAX, Reply, is_sync_write, pacing::Pacing,
 };
 use crate::{model::poison::lock, net::convert::bytes_about};
 
@@ -33,11 +32,20 @@ const OPERATIONS_PER_REST_MS: usize = 2_048;
 
 /// An operation that is queued, or sent and not answered yet.
 struct Slot {
-    /// `None` once it is sent.
-    pending: Option<Pending>,
+    /// Its [number](Queued::number) in the queue; `None` once it is sent.
+    queued: Option<u64>,
     /// `None` once nobody waits. A sent operation stays until its answer, since it counts against the node's limit.
     reply: Option<Reply>,
     patience: Patience,
+}
+
+/// A place in the queue. The message is here and not in its slot, which is moved more often.
+struct Queued {
+    /// It rises along the queue.
+    number: u64,
+    key: DefaultKey,
+    /// `None` if it was withdrawn.
+    pending: Option<Pending>,
 }
 
 /// The next step of a stream's sending side.
@@ -74,7 +82,7 @@ struct State {
     /// caller.
     slots: DenseSlotMap<DefaultKey, Slot>,
     /// The operations to send, oldest first. Some may have been withdrawn since.
-    queue: VecDeque<DefaultKey>,
+    queue: VecDeque<Queued>,
     /// The number of slots that were sent.
     outstanding: usize,
     /// No wait ends before this time. `None` if nobody waits.
@@ -117,7 +125,7 @@ impl Shared {
         if state.closed || state.queued() >= QUEUE_OPERATIONS_MAX {
             let failure = if state.closed { LinkError::NotSent(CLOSED.into()) } else { LinkError::Full };
             drop(state);
-            self.tell(reply, Err(failure));
+            self.fail(reply, failure);
             return None;
         }
 
@@ -125,8 +133,9 @@ impl Shared {
         if !is_sync_write(&pending.operation) {
             state.pacing.release();
         }
-        let key = state.slots.insert(Slot { pending: Some(pending), reply: Some(reply), patience });
-        state.queue.push_back(key);
+        let number = state.queue.back().map_or(0, |last| last.number + 1);
+        let key = state.slots.insert(Slot { queued: Some(number), reply: Some(reply), patience });
+        state.queue.push_back(Queued { number, key, pending: Some(pending) });
 
         // The timer is mostly set for an earlier operation, and then need not be touched.
         let is_earliest = state.check_at.is_none_or(|check_at| end < check_at);
@@ -169,7 +178,7 @@ impl Shared {
             let now = Instant::now();
             let late = self.lock().take_late(now, &self.address);
             for (reply, failure) in late {
-                self.tell(reply, Err(failure));
+                self.fail(reply, failure);
             }
 
             let rest = Duration::from_millis((self.load() / OPERATIONS_PER_REST_MS) as u64);
@@ -189,7 +198,7 @@ impl Shared {
 
         let (reply, failure) = state.time_out(key, is_silent, &self.address)?;
         drop(state);
-        self.tell(reply, Err(failure));
+        self.fail(reply, failure);
         None
     }
 
@@ -257,32 +266,31 @@ impl Shared {
         drop(state);
 
         for reply in held_back {
-            self.tell(reply, Err(LinkError::NewStream));
+            self.fail(reply, LinkError::NewStream);
         }
         if ops.is_empty() { Next::Wait } else { Next::Batch(v1::BatchRequest { ops }) }
     }
 
     /// Completes the callers of these results. A result without a waiting caller is dropped.
-    pub(super) fn complete(&self, results: Vec<v1::Result>) {
-        let mut replies = Vec::with_capacity(results.len());
+    pub(super) fn complete(&self, mut results: Vec<v1::Result>) {
         let mut state = self.lock();
-        for result in results {
-            if let Some(reply) = state.answered(KeyData::from_ffi(result.id).into()) {
-                replies.push((reply, result));
-            }
-        }
+        let replies: Vec<_> =
+            results.iter().map(|result| state.answered(KeyData::from_ffi(result.id).into())).collect();
         state.heard_at = Some(Instant::now());
         state.pacing.release();
         let is_something_held = state.queued() > 0;
         drop(state);
 
         // The callers are completed without the lock, which their next operations need.
-        for (reply, result) in replies {
-            let result = match result.result {
-                Some(v1::result::Result::Error(error)) if result.denied => Err(LinkError::Denied(error.message.into())),
-                answer => Ok(answer),
-            };
-            self.tell(reply, result);
+        for (reply, result) in replies.into_iter().zip(&mut results) {
+            match (reply, &mut result.result) {
+                (None, _) => {}
+                (Some(reply), Some(v1::result::Result::Error(error))) if result.denied => {
+                    self.fail(reply, LinkError::Denied(error.message.as_str().into()));
+                }
+                (Some(Reply::Channel(channel)), answer) => drop(channel.send(Ok(answer.take()))),
+                (Some(Reply::Caller(caller)), answer) => caller.answered(answer.take()),
+            }
         }
         if is_something_held {
             // The sender is woken after the callers. On a runtime with one thread their next operations then leave in
@@ -313,26 +321,26 @@ impl Shared {
         state.outstanding_max = None;
         state.pacing.release();
         let queue = std::mem::take(&mut state.queue);
-        let queued: Vec<_> = queue.into_iter().filter_map(|key| state.slots.remove(key)?.reply).collect();
+        let queued: Vec<_> = queue.into_iter().filter_map(|queued| state.slots.remove(queued.key)?.reply).collect();
         let sent: Vec<_> = state.slots.drain().filter_map(|(_, slot)| slot.reply).collect();
         state.outstanding = 0;
         wake(state);
 
         // Only operations that have left the queue may have reached the node. The others certainly had no effect.
         for reply in sent {
-            self.tell(reply, Err(LinkError::Broken(reason.clone())));
+            self.fail(reply, LinkError::Broken(reason.clone()));
         }
         for reply in queued {
-            self.tell(reply, Err(not_sent(reason.clone())));
+            self.fail(reply, not_sent(reason.clone()));
         }
     }
 
-    /// Completes a caller. The lock must not be held.
-    fn tell(&self, reply: Reply, result: LinkResult) {
+    /// Fails a caller. The lock must not be held.
+    fn fail(&self, reply: Reply, failure: LinkError) {
         match reply {
             // The send fails if the caller has just stopped waiting.
-            Reply::Channel(channel) => drop(channel.send(result)),
-            Reply::Caller(caller) => caller.complete(result, &self.address),
+            Reply::Channel(channel) => drop(channel.send(Err(failure))),
+            Reply::Caller(caller) => caller.failed(failure, &self.address),
         }
     }
 
@@ -349,43 +357,52 @@ impl State {
 
     /// Takes the operations of one message from the queue, and the callers for which the stream is too new.
     fn take_batch(&mut self, now: Instant) -> (Vec<v1::Op>, Vec<Reply>) {
-        let mut ops = Vec::new();
+        let room = self.outstanding_max.unwrap_or(0).saturating_sub(self.outstanding);
+        let mut ops = Vec::with_capacity(self.queued().min(room));
         let mut held_back = Vec::new();
         let mut bytes = 0;
         let mut is_full = false;
-        while self.outstanding < self.outstanding_max.unwrap_or(0) {
-            let Some(key) = self.queue.pop_front() else { break };
-            let Some(slot) = self.slots.get_mut(key) else { continue };
-            let next = slot.pending.take().expect("an operation leaves the queue when it is sent");
+        let mut taken = 0;
+        for Queued { key, pending, .. } in &mut self.queue {
+            if ops.len() == room {
+                break;
+            }
+            taken += 1;
+            let Some(next) = pending else { continue };
 
             // The cluster may have been restored before this stream was opened. The caller must check its locks first.
             if next.streams_max < self.ordinal {
-                held_back.extend(self.slots.remove(key).and_then(|slot| slot.reply));
+                held_back.extend(self.slots.remove(*key).and_then(|slot| slot.reply));
                 continue;
             }
 
             // The first operation always goes, so that one which exceeds the limit can't block the queue.
             bytes += bytes_about(&next.operation);
             if !ops.is_empty() && bytes > BATCH_BYTES_MAX {
-                slot.pending = Some(next);
-                self.queue.push_front(key);
+                taken -= 1;
                 is_full = true;
                 break;
             }
 
             // The time left is computed now, so that the wait in the queue counts.
             let left_ms = next.deadline.saturating_duration_since(now).as_millis();
-            self.outstanding += 1;
+            self.slots[*key].queued = None;
             ops.push(v1::Op {
                 id: key.data().as_ffi(),
                 shard: next.shard.0,
                 user: next.user.0,
                 epoch: next.epoch.0,
                 deadline_ms: u32::try_from(left_ms).unwrap_or(u32::MAX).max(1),
-                operation: Some(next.operation),
+                operation: pending.take().map(|next| next.operation),
             });
         }
 
+        self.queue.drain(..taken);
+        if self.queue.is_empty() {
+            // After a burst the queue would go round in megabytes of memory.
+            self.queue.shrink_to(OUTSTANDING_MAX);
+        }
+        self.outstanding += ops.len();
         if !ops.is_empty() {
             self.pacing.sent(is_full);
         }
@@ -394,7 +411,7 @@ impl State {
 
     /// Forgets a sent operation, and returns its caller. The key comes from the node, and may name any slot.
     fn answered(&mut self, key: DefaultKey) -> Option<Reply> {
-        let reply = self.slots.get_mut(key).filter(|slot| slot.pending.is_none())?.reply.take();
+        let reply = self.slots.get_mut(key).filter(|slot| slot.queued.is_none())?.reply.take();
         self.slots.remove(key);
         self.outstanding -= 1;
         reply
@@ -403,11 +420,14 @@ impl State {
     fn withdraw(&mut self, key: DefaultKey) -> Option<Reply> {
         let slot = self.slots.get_mut(key)?;
         let reply = slot.reply.take();
-        if slot.pending.is_some() {
+        if let Some(number) = slot.queued {
             self.slots.remove(key);
-            // Nothing leaves the queue of a frozen node, so the keys of withdrawn operations would pile up.
+            let at = self.queue.partition_point(|queued| queued.number < number);
+            self.queue[at].pending = None;
+
+            // Nothing leaves the queue of a frozen node, so the places of withdrawn operations would pile up.
             if self.queue.len() > 2 * self.queued() {
-                self.queue.retain(|key| self.slots.contains_key(*key));
+                self.queue.retain(|queued| queued.pending.is_some());
             }
         }
         reply
@@ -434,7 +454,7 @@ impl State {
     }
 
     fn time_out(&mut self, key: DefaultKey, is_silent: bool, address: &str) -> Option<(Reply, LinkError)> {
-        let was_sent = self.slots.get(key)?.pending.is_none();
+        let was_sent = self.slots.get(key)?.queued.is_none();
         let failure = match (was_sent, self.outstanding_max) {
             _ if is_silent => LinkError::Silent { was_sent },
             (true, _) => LinkError::TimedOut,

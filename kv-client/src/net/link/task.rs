@@ -11,8 +11,8 @@ use std::{
 use kv_core::types::NodeId;
 use kv_proto::{
     PROTOCOL,
-    limits::{MESSAGE_BYTES_MAX, OUTSTANDING_MAX},
-    v1::{self, batch_response_message::Message, kv_client::KvClient},
+    limits::OUTSTANDING_MAX,
+    v1::{self, batch_response_message::Message},
 };
 use tokio::{
     sync::Mutex,
@@ -20,7 +20,7 @@ use tokio::{
 };
 use tonic::{Extensions, Request, Streaming, transport::Channel};
 
-use super::{Host, Ordinal, outgoing::Outgoing, shared::Shared};
+use super::{Host, Ordinal, codec::open_batch, outgoing::Outgoing, shared::Shared};
 use crate::net::{convert, dial::dialer::why_silent, transport::Dial};
 
 /// A message that has been arriving for this time is a slow transfer.
@@ -100,8 +100,8 @@ impl Task {
         self.shared.begin(stream);
         let outgoing = Outgoing::new(hello, stream, self.shared.clone());
 
-        let mut client = KvClient::new(Channel::clone(&channel)).max_decoding_message_size(MESSAGE_BYTES_MAX);
-        let opened = client.batch(Request::from_parts(self.dialer.metadata(), Extensions::new(), outgoing)).await;
+        let request = Request::from_parts(self.dialer.metadata(), Extensions::new(), outgoing);
+        let opened = open_batch(Channel::clone(&channel), request).await;
         if let Some(denial) = opened.as_ref().err().filter(|status| convert::is_denial(status)) {
             self.shared.denied(denial.message());
         }

@@ -40,6 +40,8 @@ pub(crate) struct Routing {
     /// How often the cluster may have been restored.
     gaps: AtomicU64,
     epoch: Instant,
+    /// The router's time of the last message on any link.
+    heard_at: AtomicU64,
     /// Notified when a newer map was taken.
     pub(crate) map_changed: Notify,
     /// Notified when a newer map is wanted.
@@ -59,6 +61,7 @@ impl Routing {
             restores: AtomicU64::new(0),
             gaps: AtomicU64::new(0),
             epoch: Instant::now(),
+            heard_at: AtomicU64::new(0),
             map_changed: Notify::new(),
             map_wanted: Notify::new(),
         }
@@ -79,6 +82,11 @@ impl Routing {
     pub(crate) fn time(&self, instant: Instant) -> Time {
         let micros = instant.saturating_duration_since(self.epoch).as_micros();
         Time(u64::try_from(micros).unwrap_or(u64::MAX))
+    }
+
+    /// The time of the last message on any link. All answers in a message share this reading of the clock.
+    pub(crate) fn heard_at(&self) -> Time {
+        Time(self.heard_at.load(Ordering::Relaxed))
     }
 
     /// Records that a node answered at this address.
@@ -236,6 +244,7 @@ impl Host for Routing {
 
     fn heard(&self, node: NodeId) {
         let now = self.time(Instant::now());
+        self.heard_at.store(now.0, Ordering::Relaxed);
         self.router().node_answered(node, now);
     }
 

@@ -1,5 +1,6 @@
 //! The client in ordinary async programs, which drop futures, leave them unpolled, end runtimes and write logs.
 
+mod allocations;
 mod closing;
 mod logs;
 mod polling;

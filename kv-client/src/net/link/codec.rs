@@ -1,0 +1,125 @@
+//! The call `Kv.Batch`, with a codec for many short operations.
+//!
+//! prost writes tags and numbers byte by byte, and in tonic's buffer each byte costs a call of `memcpy`. So a short
+//! operation is encoded into a vector, and copied from there in one piece. The bytes on the wire are the same.
+
+use bytes::{Buf, BufMut};
+use kv_proto::{
+    limits::{MESSAGE_BYTES_MAX, OUTSTANDING_MAX},
+    v1::{BatchRequestMessage, BatchResponse, BatchResponseMessage, batch_request_message, batch_response_message},
+};
+use prost::{EncodeError, Message, encode_length_delimiter};
+use tonic::{
+    Request, Response, Status, Streaming,
+    client::Grpc,
+    codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codegen::http::uri::PathAndQuery,
+    transport::Channel,
+};
+
+use super::outgoing::Outgoing;
+use crate::net::convert::bytes_about;
+
+/// A longer operation is encoded in place, since its second copy would cost more than it saves.
+const SHORT_BYTES_MAX: usize = 4_096;
+
+/// The tag of the field `batch`, in the messages of both directions.
+const BATCH_TAG: u8 = 0x12;
+/// The tag of `BatchRequest.ops`.
+const OP_TAG: u8 = 0x0a;
+
+/// Opens a batch stream.
+pub(super) async fn open_batch(
+    channel: Channel,
+    request: Request<Outgoing>,
+) -> Result<Response<Streaming<BatchResponseMessage>>, Status> {
+    let mut grpc = Grpc::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    grpc.ready().await.map_err(|error| Status::unknown(format!("the connection is not ready: {error}")))?;
+    grpc.streaming(request, PathAndQuery::from_static("/kv.v1.Kv/Batch"), BatchCodec).await
+}
+
+struct BatchCodec;
+
+impl Codec for BatchCodec {
+    type Encode = BatchRequestMessage;
+    type Decode = BatchResponseMessage;
+    type Encoder = BatchEncoder;
+    type Decoder = BatchDecoder;
+
+    fn encoder(&mut self) -> Self::Encoder {
+        BatchEncoder::default()
+    }
+
+    fn decoder(&mut self) -> Self::Decoder {
+        BatchDecoder::default()
+    }
+}
+
+#[derive(Default)]
+struct BatchEncoder {
+    short: Vec<u8>,
+}
+
+impl BatchEncoder {
+    fn write(&mut self, message: &BatchRequestMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError> {
+        let Some(batch_request_message::Message::Batch(batch)) = &message.message else {
+            return message.encode(buffer);
+        };
+        let length = batch.encoded_len();
+        buffer.put_u8(BATCH_TAG);
+        encode_length_delimiter(length, buffer)?;
+        buffer.reserve(length);
+
+        for op in &batch.ops {
+            if op.operation.as_ref().is_some_and(|operation| bytes_about(operation) > SHORT_BYTES_MAX) {
+                buffer.put_u8(OP_TAG);
+                op.encode_length_delimited(buffer)?;
+            } else {
+                self.short.clear();
+                self.short.push(OP_TAG);
+                op.encode_length_delimited(&mut self.short)?;
+                buffer.put_slice(&self.short);
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Encoder for BatchEncoder {
+    type Item = BatchRequestMessage;
+    type Error = Status;
+
+    fn encode(&mut self, message: Self::Item, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
+        self.write(&message, buffer).map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
+/// Makes room for as many results as the last batch had, since a growing list would copy them all.
+#[derive(Default)]
+struct BatchDecoder {
+    last_results: usize,
+}
+
+impl Decoder for BatchDecoder {
+    type Item = BatchResponseMessage;
+    type Error = Status;
+
+    fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<Self::Item>, Status> {
+        use batch_response_message::Message::Batch;
+
+        let bytes = buffer.copy_to_bytes(buffer.remaining());
+        let mut message = BatchResponseMessage::default();
+        if bytes.first() == Some(&BATCH_TAG) {
+            let results = Vec::with_capacity(self.last_results.next_power_of_two());
+            message.message = Some(Batch(BatchResponse { results, map: None }));
+        }
+        message.merge(bytes).map_err(|error| {
+            Status::invalid_argument(format!("these bytes are no message of kv's protocol: {error}"))
+        })?;
+
+        if let Some(Batch(batch)) = &message.message {
+            self.last_results = batch.results.len().min(OUTSTANDING_MAX);
+        }
+        Ok(Some(message))
+    }
+}
