@@ -175,12 +175,13 @@ impl Cluster {
         }
 
         let sibling = links.get(&(node, Lane::Waits(0))).map(|(_, link)| link);
-        let sibling = sibling.filter(|link| lane != Lane::Calls && link.address() == address);
+        let sibling = sibling.filter(|link| link.address() == address);
+        let connection = (lane != Lane::Calls).then(|| sibling.and_then(|link| link.connection()).unwrap_or_default());
         let link = Arc::new(Link::open(
             runtime,
             node,
             address,
-            sibling.map(|link| link.connection()).unwrap_or_default(),
+            connection,
             self.dialer.timeout,
             self.dialer.clone(),
             self.routing.clone(),

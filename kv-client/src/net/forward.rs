@@ -118,15 +118,8 @@ impl Forwarder {
         }
         let dialer = Arc::clone(&self.dialer.0);
         let host = Arc::new(Member(cluster));
-        let link = Link::open(
-            &Handle::current(),
-            node,
-            address.to_owned(),
-            Arc::default(),
-            CONNECT_TIMEOUT_DEFAULT,
-            dialer,
-            host,
-        );
+        let link =
+            Link::open(&Handle::current(), node, address.to_owned(), None, CONNECT_TIMEOUT_DEFAULT, dialer, host);
         let link = Arc::new(link);
         links.insert(node, Arc::clone(&link));
         link

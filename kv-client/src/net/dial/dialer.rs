@@ -27,12 +27,16 @@ use crate::{
     },
     net::{
         convert,
-        transport::{self, Dial, NotConnected},
+        transport::{self, Dial, NotConnected, OnData},
     },
 };
 
 /// Bytes that a node may send before the client has read them. Then it must wait.
 const WINDOW_BYTES: u32 = 4 * 1024 * 1024;
+
+/// Most bytes of a frame on an observed connection. A node makes a system call for each frame. Other connections keep
+/// the default of 16 KiB, since only whole frames show their progress.
+const FRAME_BYTES_MAX: u32 = 256 * 1024;
 
 /// A name that has been resolved before is resolved again within this time.
 const RESOLVED_WAIT: Duration = Duration::from_millis(10);
@@ -110,7 +114,7 @@ impl Dialer {
         stream_window_bytes: u32,
         connection_window_bytes: u32,
     ) -> Result<Channel, NotConnected> {
-        let channel = self.connect(address, stream_window_bytes, connection_window_bytes).await?;
+        let channel = self.connect(address, stream_window_bytes, connection_window_bytes, None).await?;
         let Some(expected) = self.cluster else { return Ok(channel) };
         let mut client = ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         // No map has changed since this version, so the answer is short.
@@ -125,7 +129,7 @@ impl Dialer {
 
     /// Connects to an address, for a call that finds out the node's cluster by itself.
     pub(crate) async fn unchecked(&self, address: &str) -> Result<Channel, NotConnected> {
-        self.connect(address, WINDOW_BYTES, WINDOW_BYTES).await
+        self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None).await
     }
 
     async fn connect(
@@ -133,6 +137,7 @@ impl Dialer {
         address: &str,
         stream_window_bytes: u32,
         connection_window_bytes: u32,
+        on_data: Option<OnData>,
     ) -> Result<Channel, NotConnected> {
         // The given addresses were checked at the start, but the map may name others.
         if self.tls.is_none() && !self.metadata.is_empty() && !is_loopback(address) {
@@ -145,12 +150,13 @@ impl Dialer {
             .http2_keep_alive_interval(self.keepalive.interval)
             .keep_alive_timeout(self.keepalive.timeout)
             .keep_alive_while_idle(true)
+            .max_frame_size(on_data.is_some().then_some(FRAME_BYTES_MAX))
             .initial_stream_window_size(stream_window_bytes)
             .initial_connection_window_size(connection_window_bytes);
 
-        let Some((tls, last)) = &self.tls else { return transport::connect_plain(endpoint).await };
+        let Some((tls, last)) = &self.tls else { return transport::connect_plain_observed(endpoint, on_data).await };
         let config = newest(tls.clone(), last).await;
-        let connecting = Box::pin(transport::connect_tls(endpoint, config, None));
+        let connecting = Box::pin(transport::connect_tls_observed(endpoint, config, None, on_data));
         timeout(self.timeout, connecting).await.unwrap_or_else(|_| Err(self.silent()))
     }
 
@@ -194,5 +200,14 @@ impl Dial for Dialer {
 
     fn dial<'a>(&'a self, _: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
         Box::pin(self.unchecked(address))
+    }
+
+    fn dial_observed<'a>(
+        &'a self,
+        _: NodeId,
+        address: &'a str,
+        on_data: OnData,
+    ) -> BoxFuture<'a, Result<Channel, NotConnected>> {
+        Box::pin(self.connect(address, WINDOW_BYTES, WINDOW_BYTES, Some(on_data)))
     }
 }

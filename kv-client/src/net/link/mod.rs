@@ -168,7 +168,8 @@ pub(crate) enum Reply {
 
 /// One stream to one node.
 pub(crate) struct Link {
-    connection: Connection,
+    /// `None` if the link shares its connection with no other.
+    connection: Option<Connection>,
     shared: Arc<Shared>,
     runtime: runtime::Id,
     task: AbortHandle,
@@ -183,7 +184,7 @@ impl Link {
         runtime: &Handle,
         node: NodeId,
         address: String,
-        connection: Connection,
+        connection: Option<Connection>,
         connect_timeout: Duration,
         dialer: Arc<dyn Dial>,
         host: Arc<dyn Host>,
@@ -209,7 +210,7 @@ impl Link {
     }
 
     /// The connection, for a further link to the same address.
-    pub(crate) fn connection(&self) -> Connection {
+    pub(crate) fn connection(&self) -> Option<Connection> {
         self.connection.clone()
     }
 

@@ -30,6 +30,9 @@ use crate::{model::poison::lock, net::convert::bytes_about};
 /// searches of a full queue take little CPU. Its waits then end up to 32 ms late.
 const OPERATIONS_PER_REST_MS: usize = 2_048;
 
+/// A message that has been arriving for this time is a slow transfer.
+const SLOW_TRANSFER: Duration = Duration::from_millis(100);
+
 /// An operation that is queued, or sent and not answered yet.
 struct Slot {
     /// Its [number](Queued::number) in the queue; `None` once it is sent.
@@ -92,6 +95,8 @@ struct State {
     heard_at: Option<Instant>,
     /// The time at which a slow transfer last made progress, in either direction.
     progress_at: Option<Instant>,
+    /// The time at which the node's next message began to arrive.
+    first_part_at: Option<Instant>,
     /// The waker of the sending side, if it waits.
     sender: Option<Waker>,
     /// Whether the link has been closed.
@@ -112,6 +117,7 @@ impl Shared {
             pacing: Pacing::new(flavor),
             heard_at: None,
             progress_at: None,
+            first_part_at: None,
             sender: None,
             closed: false,
         };
@@ -212,6 +218,15 @@ impl Shared {
         self.lock().slots.len()
     }
 
+    /// Records that a part of the node's next message has come.
+    pub(super) fn note_part(&self) {
+        let now = Instant::now();
+        let first_part_at = *self.lock().first_part_at.get_or_insert(now);
+        if now - first_part_at >= SLOW_TRANSFER {
+            self.note_progress();
+        }
+    }
+
     /// Records that a further part of a long message has crossed the link.
     pub(super) fn note_progress(&self) {
         let mut state = self.lock();
@@ -240,6 +255,7 @@ impl Shared {
         state.ordinal = ordinal;
         state.outstanding_max = Some(outstanding_max);
         state.heard_at = Some(Instant::now());
+        state.first_part_at = None;
         wake(state);
     }
 
@@ -277,6 +293,7 @@ impl Shared {
         let replies: Vec<_> =
             results.iter().map(|result| state.answered(KeyData::from_ffi(result.id).into())).collect();
         state.heard_at = Some(Instant::now());
+        state.first_part_at = None;
         state.pacing.release();
         let is_something_held = state.queued() > 0;
         drop(state);

@@ -14,17 +14,11 @@ use kv_proto::{
     limits::OUTSTANDING_MAX,
     v1::{self, batch_response_message::Message},
 };
-use tokio::{
-    sync::Mutex,
-    time::{Instant, timeout},
-};
+use tokio::{sync::Mutex, time::timeout};
 use tonic::{Extensions, Request, Streaming, transport::Channel};
 
 use super::{Host, Ordinal, codec::open_batch, outgoing::Outgoing, shared::Shared};
 use crate::net::{convert, dial::dialer::why_silent, transport::Dial};
-
-/// A message that has been arriving for this time is a slow transfer.
-const SLOW_TRANSFER: Duration = Duration::from_millis(100);
 
 /// A connection that links may share. It is closed with the last of their streams.
 pub(crate) type Connection = Arc<Mutex<Weak<Channel>>>;
@@ -35,7 +29,7 @@ pub(super) struct Task {
     pub(super) address: String,
     pub(super) connect_timeout: Duration,
     pub(super) dialer: Arc<dyn Dial>,
-    pub(super) connection: Connection,
+    pub(super) connection: Option<Connection>,
     pub(super) shared: Arc<Shared>,
     pub(super) host: Arc<dyn Host>,
 }
@@ -80,7 +74,14 @@ impl Task {
 
     /// The connection that another link has opened, or else a new one.
     async fn connect(&self) -> Result<Arc<Channel>, String> {
-        let mut connection = self.connection.lock().await;
+        let Some(connection) = &self.connection else {
+            // All data on a connection of its own belongs to this link.
+            let shared = Arc::clone(&self.shared);
+            let dialing = self.dialer.dial_observed(self.node, &self.address, Arc::new(move || shared.note_part()));
+            return dialing.await.map(Arc::new).map_err(|reason| reason.to_string());
+        };
+
+        let mut connection = connection.lock().await;
         if let Some(channel) = connection.upgrade() {
             return Ok(channel);
         }
@@ -159,17 +160,13 @@ impl Task {
     ) -> Result<Option<v1::BatchResponseMessage>, tonic::Status> {
         let mut message = pin!(incoming.message());
         let mut was_woken = false;
-        let mut first_part_at = None;
 
         // tonic shows only whole messages. But only the stream wakes this task, so a wake-up without a message means
         // that a part of one has come.
         poll_fn(|context| {
             let polled = message.as_mut().poll(context);
-            if polled.is_pending()
-                && was_woken
-                && first_part_at.get_or_insert_with(Instant::now).elapsed() >= SLOW_TRANSFER
-            {
-                self.shared.note_progress();
+            if polled.is_pending() && was_woken {
+                self.shared.note_part();
             }
             was_woken = true;
             polled

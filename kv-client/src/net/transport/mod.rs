@@ -3,6 +3,7 @@
 //! Each configuration names its provider of cryptography, so an application's own choice for its process has no effect here.
 
 mod explain;
+mod observed;
 pub mod pem;
 mod resolver;
 
@@ -29,12 +30,23 @@ use tonic::{
 };
 use tower::{ServiceExt, service_fn};
 
-pub use self::{explain::explain, resolver::resolve};
+use self::observed::Observed;
+pub use self::{explain::explain, observed::OnData, resolver::resolve};
 
 /// Connects to nodes.
 pub trait Dial: Send + Sync + 'static {
     /// Connects to the node that has this address for clients.
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>>;
+
+    /// The same for a single stream. If the connection takes long frames, it must call `on_data` while they arrive.
+    fn dial_observed<'a>(
+        &'a self,
+        node: NodeId,
+        address: &'a str,
+        _on_data: OnData,
+    ) -> BoxFuture<'a, Result<Channel, NotConnected>> {
+        self.dial(node, address)
+    }
 
     /// The metadata by which nodes know the caller.
     fn metadata(&self) -> MetadataMap {
@@ -123,10 +135,21 @@ pub fn endpoint(address: &str) -> Result<Endpoint, NotConnected> {
 /// # Errors
 /// If the address does not answer.
 pub async fn connect_plain(endpoint: Endpoint) -> Result<Channel, NotConnected> {
+    connect_plain_observed(endpoint, None).await
+}
+
+pub(crate) async fn connect_plain_observed(
+    endpoint: Endpoint,
+    on_data: Option<OnData>,
+) -> Result<Channel, NotConnected> {
     let own = endpoint.clone();
     let connector = service_fn(move |_: Uri| {
         let endpoint = own.clone();
-        async move { open_tcp(&endpoint).await.map(TokioIo::new).map_err(|reason| io::Error::other(reason.to_string())) }
+        let on_data = on_data.clone();
+        async move {
+            let socket = open_tcp(&endpoint).await.map_err(|reason| io::Error::other(reason.to_string()))?;
+            io::Result::Ok(TokioIo::new(Observed { socket, on_data }))
+        }
     });
     endpoint.connect_with_connector(connector).await.map_err(|error| unreachable(&error))
 }
@@ -141,12 +164,21 @@ pub async fn connect_tls(
     config: Arc<ClientConfig>,
     further_name: Option<&str>,
 ) -> Result<Channel, NotConnected> {
-    let stream = open_tls(&endpoint, config, further_name).await?;
+    connect_tls_observed(endpoint, config, further_name, None).await
+}
+
+pub(crate) async fn connect_tls_observed(
+    endpoint: Endpoint,
+    config: Arc<ClientConfig>,
+    further_name: Option<&str>,
+    on_data: Option<OnData>,
+) -> Result<Channel, NotConnected> {
+    let socket = open_tls(&endpoint, config, further_name).await?;
     let address = address_of(&endpoint);
     let origin: Uri = format!("https://{address}").parse().map_err(|error| unreachable(&error))?;
 
     // The handshake is done already, so the connector hands out that one stream, and fails if tonic connects again.
-    let mut stream = Some(TokioIo::new(stream));
+    let mut stream = Some(TokioIo::new(Observed { socket, on_data }));
     let once = service_fn(move |_: Uri| {
         std::future::ready(stream.take().ok_or_else(|| io::Error::other("the connection was closed")))
     });

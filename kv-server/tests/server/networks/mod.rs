@@ -125,8 +125,9 @@ async fn a_long_value_crosses_a_slow_link_once_in_each_direction() {
     let client = Client::builder().endpoints([address.clone()]).deadline(PATIENCE).connect().await.unwrap();
     until_layout(&client.admin(), |layout| layout.nodes[0].client_address == address).await;
 
-    // Each transfer takes longer than a first attempt. A stall of a busy machine is real silence, so the test repeats.
-    proxy.pause_ms.store(25, SeqCst);
+    // Each transfer takes longer than a first attempt, and each frame longer than a node may be silent. A stall of a
+    // busy machine is real silence, so the test repeats.
+    proxy.pause_ms.store(40, SeqCst);
     until(async || {
         proxy.carried_bytes.store(0, SeqCst);
         client.put("key", vec![7; 1_000_000]).await.unwrap();
