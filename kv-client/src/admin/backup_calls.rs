@@ -40,6 +40,10 @@ use crate::{
 
 /// A step that fails is tried for this long, or for the client's deadline if that is longer.
 const PATIENCE_MIN: Duration = Duration::from_secs(60);
+/// The longest pause between two attempts.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// The same while a node is overloaded, unless it asks for much more. A node that has caught up must not lie idle.
+const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
 const SILENT: &str = "no answer in time";
 
 /// The nodes of a cluster.
@@ -178,6 +182,11 @@ pub async fn restore_user(client: &Client, user: &User) -> crate::model::error::
     client.admin().change(&user.name, Change::Restore(user.encode().into())).await.map(drop)
 }
 
+/// The pause before an overloaded node is asked again.
+pub fn overload_pause(refusal: &Error) -> Duration {
+    Duration::from_millis(refusal.retry_after_ms().unwrap_or(0) / 2).clamp(OVERLOAD_PAUSE, PAUSE_MAX)
+}
+
 impl Retries<'_> {
     /// Waits before the next attempt, and has the map refreshed.
     ///
@@ -191,8 +200,11 @@ impl Retries<'_> {
             _ => self.nodes.cluster.routing.map_wanted.notify_one(),
         }
         tracing::debug!(%error, "a step of a backup or a restore is tried again");
+        if error.kind() == ErrorKind::Overloaded {
+            self.pause = self.pause.min(overload_pause(&error));
+        }
         sleep(self.pause.mul_f64(0.5 + fastrand::f64())).await;
-        self.pause = (2 * self.pause).min(Duration::from_secs(1));
+        self.pause = (2 * self.pause).min(PAUSE_MAX);
         Ok(())
     }
 }

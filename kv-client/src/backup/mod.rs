@@ -22,6 +22,7 @@ mod cut;
 mod entries;
 mod error;
 mod live_restore;
+mod pacing;
 mod restore;
 mod store;
 mod take;

@@ -35,6 +35,7 @@ use kv_proto::{
 use super::{
     entries::Filter,
     error::{Error, Result},
+    pacing::Pacing,
     store::manifest::Backup,
     verify::Verified,
 };
@@ -103,7 +104,8 @@ impl Verified {
         let shards = &self.backup.manifest.shards;
         let first = (restore.progress - Restore::WRITING) as usize;
         self.store.tracker.begin("restoring", shards.iter().skip(first).map(|shard| shard.stored_bytes()).sum());
-        let write = |at| self.restore_shard(&nodes, restore, at, &wants);
+        let pacing = Pacing::default();
+        let write = |at| self.restore_shard(&nodes, &pacing, restore, at, &wants);
         let note_written = |count| self.note_written(&nodes, restore, count);
         let written = write_shards(first..shards.len(), self.store.jobs, write, note_written).await?;
 
@@ -137,11 +139,18 @@ impl Verified {
     }
 
     /// Returns the number of its keys.
-    async fn restore_shard(&self, nodes: &Nodes, restore: Restore, at: usize, wants: &Filter) -> Result<u64> {
+    async fn restore_shard(
+        &self,
+        nodes: &Nodes,
+        pacing: &Pacing,
+        restore: Restore,
+        at: usize,
+        wants: &Filter,
+    ) -> Result<u64> {
         let write = |batch: Vec<KeyEntry>| async move {
             let keys = batch.len() as u64;
             check_timers(nodes, &batch)?;
-            put(nodes, restore, batch).await.map(|()| keys)
+            put(nodes, pacing, restore, batch).await.map(|()| keys)
         };
         let writes = self.batches(at, wants).map_ok(write).try_buffer_unordered(AT_ONCE);
         writes.try_fold(0, |all, keys| ready(Ok(all + keys))).await
@@ -338,7 +347,7 @@ fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
 }
 
 /// Writes a batch. After a failure it is divided anew, since a shard may have been split.
-async fn put(nodes: &Nodes, restore: Restore, batch: Vec<KeyEntry>) -> Result<()> {
+async fn put(nodes: &Nodes, pacing: &Pacing, restore: Restore, batch: Vec<KeyEntry>) -> Result<()> {
     let mut retries = nodes.retries();
     let mut left: Vec<_> = batch.into_iter().map(put_of).collect();
     while !left.is_empty() {
@@ -348,11 +357,13 @@ async fn put(nodes: &Nodes, restore: Restore, batch: Vec<KeyEntry>) -> Result<()
             let shard = nodes.with_map(|map| Some(map.row_at(ring::position(&put.key))?.shard));
             by_shard.entry(shard.unwrap_or(META_SHARD)).or_default().push(put);
         }
-        let calls = by_shard.into_iter().map(|(shard, puts)| async move {
-            let request = v1::PutRestoredRequest { shard: shard.0, restore: restore.number, puts: puts.clone() };
-            let put =
-                nodes.call_leader(shard, request, |mut node, request| async move { node.put_restored(request).await });
-            put.await.err().map(|error| (puts, error))
+        let calls = by_shard.into_iter().map(|(shard, mut puts)| async move {
+            let send = |puts| {
+                let request = v1::PutRestoredRequest { shard: shard.0, restore: restore.number, puts };
+                nodes.call_leader(shard, request, |mut node, request| async move { node.put_restored(request).await })
+            };
+            let written = pacing.write(shard, &mut puts, nodes.patience, send).await;
+            written.err().map(|error| (puts, error))
         });
         let (failed, errors): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().flatten().unzip();
         left = failed.concat();

@@ -1,0 +1,194 @@
+//! Paces the batches of a restore, so that an overloaded shard gets few bytes twice, and never lies idle for long.
+//!
+//! After a refusal, one batch of the shard probes with a single put, and the others wait. Once the probe is written,
+//! half as many batches as before may be under way. That window then grows again, as TCP's does.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use kv_client::admin::backup_calls::{lock, overload_pause};
+use kv_core::{
+    error::{Error, ErrorKind},
+    types::ShardId,
+};
+use tokio::{
+    sync::Notify,
+    time::{Instant, sleep},
+};
+
+/// With fewer batches under way, a shard would have none to take while it syncs.
+const WINDOW_MIN: f64 = 2.0;
+
+/// The windows of all shards.
+#[derive(Default)]
+pub(super) struct Pacing(Mutex<BTreeMap<ShardId, Arc<Gate>>>);
+
+impl Pacing {
+    /// Writes puts to a shard with `send`, and takes those that are written out of the list.
+    ///
+    /// # Errors
+    /// Any error of `send`, but `Overloaded` only once `patience` is over.
+    pub(super) async fn write<P: Clone, A, F: Future<Output = Result<A, Error>>>(
+        &self,
+        shard: ShardId,
+        puts: &mut Vec<P>,
+        patience: Duration,
+        send: impl Fn(Vec<P>) -> F,
+    ) -> Result<(), Error> {
+        let gate = Arc::clone(lock(&self.0).entry(shard).or_default());
+        let until = Instant::now() + patience;
+        while !puts.is_empty() {
+            let place = gate.enter().await;
+            let mut count = puts.len();
+            if let Some(pause) = place.probe_after {
+                sleep(pause).await;
+                count = 1;
+            }
+
+            match send(puts[..count].to_vec()).await {
+                Ok(_) => {
+                    puts.drain(..count);
+                    place.written();
+                }
+                Err(error) if error.kind() == ErrorKind::Overloaded && Instant::now() < until => place.refused(&error),
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Lets the batches of one shard pass in the order of their arrival.
+#[derive(Default)]
+struct Gate {
+    /// The batch that passes next holds this, and alone waits for `left`.
+    line: tokio::sync::Mutex<()>,
+    left: Notify,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    under_way: u32,
+    /// Most batches under way; `None` before the first refusal.
+    window: Option<f64>,
+    /// The pause before each probe, while the shard refuses.
+    probe_after: Option<Duration>,
+}
+
+impl Gate {
+    async fn enter(&self) -> Place<'_> {
+        let _first_in_line = self.line.lock().await;
+        loop {
+            if let Some(place) = self.try_enter() {
+                return place;
+            }
+            self.left.notified().await;
+        }
+    }
+
+    fn try_enter(&self) -> Option<Place<'_>> {
+        let mut state = lock(&self.state);
+        let window = if state.probe_after.is_some() { Some(1.0) } else { state.window };
+        if window.is_some_and(|window| f64::from(state.under_way + 1) > window) {
+            return None;
+        }
+        state.under_way += 1;
+        Some(Place { gate: self, probe_after: state.probe_after })
+    }
+}
+
+/// The right to send one batch or probe.
+struct Place<'a> {
+    gate: &'a Gate,
+    probe_after: Option<Duration>,
+}
+
+impl Place<'_> {
+    fn written(self) {
+        let mut state = lock(&self.gate.state);
+        if self.probe_after.is_some() {
+            state.probe_after = None;
+        } else if let Some(window) = &mut state.window {
+            *window += 1.0 / *window;
+        }
+    }
+
+    fn refused(self, error: &Error) {
+        let mut state = lock(&self.gate.state);
+        // The batches that were sent together are refused together, which counts once.
+        if state.probe_after.replace(overload_pause(error)).is_none() {
+            state.window = Some(WINDOW_MIN.max(f64::from(state.under_way) / 2.0));
+        }
+    }
+}
+
+impl Drop for Place<'_> {
+    fn drop(&mut self) {
+        lock(&self.gate.state).under_way -= 1;
+        self.gate.left.notify_one();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        cell::{Cell, RefCell},
+        future::ready,
+    };
+
+    use futures_util::{StreamExt, stream};
+
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    fn overloaded() -> Error {
+        Error::overloaded("the memtables are full", 100)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_shard_that_stalls_gets_all_puts_few_of_them_twice_and_soon_after_each_stall() {
+        let began = Instant::now();
+        let sent = &Cell::new(0);
+        let written = &RefCell::new(Vec::new());
+        // The shard takes 25,000 puts every two seconds.
+        let send = |puts: Vec<u64>| async move {
+            sent.set(sent.get() + puts.len());
+            sleep(Duration::from_millis(1)).await;
+            if written.borrow().len() as u64 >= 25_000 * (1 + began.elapsed().as_secs() / 2) {
+                return Err(overloaded());
+            }
+            written.borrow_mut().extend(puts);
+            Ok(())
+        };
+
+        let pacing = &Pacing::default();
+        let all: Vec<u64> = (0..100_000).collect();
+        let write = |batch: &[u64]| {
+            let mut puts = batch.to_vec();
+            async move { pacing.write(ShardId(1), &mut puts, PATIENCE, send).await.unwrap() }
+        };
+        stream::iter(all.chunks(100)).for_each_concurrent(16, write).await;
+
+        written.borrow_mut().sort_unstable();
+        assert!(*written.borrow() == all);
+        assert!(sent.get() < 110_000, "{sent:?}");
+        assert!(began.elapsed() < Duration::from_millis(6_200), "{:?}", began.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn puts_that_fail_stay_in_the_list_and_leave_the_gate_open() {
+        let pacing = Pacing::default();
+        let mut puts = vec![1, 2, 3];
+        for error in [overloaded(), Error::not_applied(ErrorKind::StaleEpoch, "the shard was split")] {
+            let written = pacing.write(ShardId(1), &mut puts, PATIENCE, |_| ready(Err::<(), _>(error.clone()))).await;
+            assert_eq!(written, Err(error));
+            assert_eq!(puts, [1, 2, 3]);
+        }
+        assert_eq!(pacing.write(ShardId(1), &mut puts, PATIENCE, |_| ready(Ok(()))).await, Ok(()));
+    }
+}
