@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use kv_client::{Bytes, Client, ErrorKind, Outcome};
+use kv_core::router::NODE_PAUSE_MICROS_MAX;
 use kv_proto::v1;
 use kv_server::testing::until;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::{outrun_the_window, park, patient};
 use crate::fake::{Cluster, Plan};
@@ -66,6 +67,23 @@ async fn calls_inside_a_short_timeout_leave_a_frozen_node() {
             result.unwrap();
             return;
         }
+    }
+    panic!("all calls went to the frozen node");
+}
+
+#[tokio::test]
+async fn rare_calls_with_little_time_leave_a_frozen_node() {
+    let cluster = Cluster::start(3);
+    let client = warm(&cluster).await;
+    cluster.store.lock().frozen.insert(1);
+    cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
+
+    // Each call comes after the longest time for which a failed node is skipped.
+    for _ in 0..20 {
+        if client.get("{a}").deadline(Duration::from_millis(300)).await.is_ok() {
+            return;
+        }
+        sleep(Duration::from_micros(NODE_PAUSE_MICROS_MAX)).await;
     }
     panic!("all calls went to the frozen node");
 }

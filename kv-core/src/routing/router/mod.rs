@@ -330,6 +330,15 @@ impl Router {
         }
     }
 
+    /// Takes the replica after this node for the shard's leader, unless a leader is known.
+    fn guess_leader_after(&mut self, shard: ShardId, node: NodeId) {
+        let Some(row) = self.row(Destination::Shard(shard)) else { return };
+        let next = row.replicas.iter().map(|place| place.node).skip_while(|other| *other != node).nth(1);
+        if let (None, Some(next)) = (self.leader(shard), next) {
+            self.take_leader(shard, next);
+        }
+    }
+
     fn set_leader(&mut self, index: usize, leader: Option<NodeId>) {
         if std::mem::replace(&mut self.leaders[index].1, leader) != leader
             && let Some(map) = &self.map

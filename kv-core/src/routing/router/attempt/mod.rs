@@ -334,6 +334,13 @@ impl Attempt {
 
         if is_down {
             self.skip_node(router, sent);
+
+            // An operation that has no time left, or whose caller has given up, can't look for the new leader. The next
+            // one may come after the node's pause, and must not begin with that node again.
+            let was_cut_short = now >= self.deadline || now.micros_since(sent.at) < SILENCE_MICROS;
+            if was_cut_short && matches!(failure, Last::NoAnswer | Last::NotSent) {
+                router.guess_leader_after(sent.shard, node);
+            }
         } else {
             // Only this operation was slow, or its time was short. It tries another node, but the known leader is kept:
             // if there is a new one, the next operations learn it soon enough, and if not, they would all ask other
