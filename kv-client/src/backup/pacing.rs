@@ -30,7 +30,7 @@ impl Pacing {
     /// Writes puts to a shard with `send`, and takes those that are written out of the list.
     ///
     /// # Errors
-    /// Any error of `send`, but `Overloaded` only once `patience` is over.
+    /// Any error of `send`, but `Overloaded` only once the shard has completed no batch for `patience`.
     pub(super) async fn write<P: Clone, A, F: Future<Output = Result<A, Error>>>(
         &self,
         shard: ShardId,
@@ -39,7 +39,8 @@ impl Pacing {
         send: impl Fn(Vec<P>) -> F,
     ) -> Result<(), Error> {
         let gate = Arc::clone(lock(&self.0).entry(shard).or_default());
-        let until = Instant::now() + patience;
+        let began = Instant::now();
+        let has_time = || lock(&gate.state).completed_at.unwrap_or(began).max(began).elapsed() < patience;
         while !puts.is_empty() {
             let place = gate.enter().await;
             let mut count = puts.len();
@@ -53,10 +54,12 @@ impl Pacing {
                     puts.drain(..count);
                     place.written();
                 }
-                Err(error) if error.kind() == ErrorKind::Overloaded && Instant::now() < until => place.refused(&error),
+                Err(error) if error.kind() == ErrorKind::Overloaded && has_time() => place.refused(&error),
                 Err(error) => return Err(error),
             }
         }
+
+        lock(&gate.state).completed_at = Some(Instant::now());
         Ok(())
     }
 }
@@ -73,6 +76,8 @@ struct Gate {
 #[derive(Default)]
 struct State {
     under_way: u32,
+    /// The time at which the last batch was written to its end.
+    completed_at: Option<Instant>,
     /// Most batches under way; `None` before the first refusal.
     window: Option<f64>,
     /// The pause before each probe, while the shard refuses.
@@ -178,6 +183,19 @@ mod tests {
         assert!(*written.borrow() == all);
         assert!(sent.get() < 110_000, "{sent:?}");
         assert!(began.elapsed() < Duration::from_millis(6_200), "{:?}", began.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn no_batch_gives_up_while_others_are_written() {
+        let calls = &Cell::new(0_u32);
+        let send = |_: Vec<u8>| async move {
+            sleep(PATIENCE / 10).await;
+            calls.set(calls.get() + 1);
+            if calls.get().is_multiple_of(2) { Ok(()) } else { Err(overloaded()) }
+        };
+        let pacing = &Pacing::default();
+        let write = |put| async move { pacing.write(ShardId(1), &mut vec![put], PATIENCE, send).await.unwrap() };
+        stream::iter(0..64).for_each_concurrent(None, write).await;
     }
 
     #[tokio::test(start_paused = true)]

@@ -348,7 +348,8 @@ fn check_timers(nodes: &Nodes, batch: &[KeyEntry]) -> Result<()> {
 
 /// Writes a batch. After a failure it is divided anew, since a shard may have been split.
 async fn put(nodes: &Nodes, pacing: &Pacing, restore: Restore, batch: Vec<KeyEntry>) -> Result<()> {
-    let mut retries = nodes.retries();
+    // The patience begins with the first failure, so that the wait for a turn does not use it up.
+    let mut retries = None;
     let mut left: Vec<_> = batch.into_iter().map(put_of).collect();
     while !left.is_empty() {
         let mut by_shard = BTreeMap::<_, Vec<_>>::new();
@@ -368,7 +369,11 @@ async fn put(nodes: &Nodes, pacing: &Pacing, restore: Restore, batch: Vec<KeyEnt
         let (failed, errors): (Vec<_>, Vec<_>) = join_all(calls).await.into_iter().flatten().unzip();
         left = failed.concat();
         if let Some(error) = errors.into_iter().next() {
-            retries.after(error).await?;
+            // The pacing has already waited for such a shard.
+            if error.kind() == ErrorKind::Overloaded {
+                return Err(error.into());
+            }
+            retries.get_or_insert_with(|| nodes.retries()).after(error).await?;
         }
     }
     Ok(())
