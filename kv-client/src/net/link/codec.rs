@@ -6,7 +6,10 @@
 use bytes::{Buf, BufMut};
 use kv_proto::{
     limits::{MESSAGE_BYTES_MAX, OUTSTANDING_MAX},
-    v1::{BatchRequestMessage, BatchResponse, BatchResponseMessage, batch_request_message, batch_response_message},
+    v1::{
+        BatchRequest, BatchRequestMessage, BatchResponse, BatchResponseMessage, batch_request_message,
+        batch_response_message,
+    },
 };
 use prost::{EncodeError, Message, encode_length_delimiter};
 use tonic::{
@@ -62,7 +65,7 @@ struct BatchEncoder {
 
 impl BatchEncoder {
     fn write(&mut self, message: &BatchRequestMessage, buffer: &mut EncodeBuf<'_>) -> Result<(), EncodeError> {
-        let Some(batch_request_message::Message::Batch(batch)) = &message.message else {
+        let Some(batch_request_message::Message::Batch(batch @ BatchRequest { ops })) = &message.message else {
             return message.encode(buffer);
         };
         let length = batch.encoded_len();
@@ -70,7 +73,7 @@ impl BatchEncoder {
         encode_length_delimiter(length, buffer)?;
         buffer.reserve(length);
 
-        for op in &batch.ops {
+        for op in ops {
             if op.operation.as_ref().is_some_and(|operation| bytes_about(operation) > SHORT_BYTES_MAX) {
                 buffer.put_u8(OP_TAG);
                 op.encode_length_delimited(buffer)?;
