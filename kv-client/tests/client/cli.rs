@@ -160,6 +160,38 @@ fn a_benchmark_reports_its_results_and_its_command() {
 }
 
 #[test]
+fn a_counted_benchmark_fails_with_its_operations() {
+    let refusal = Plan::Refuse(fake::refusal(v1::ErrorKind::Invalid, "refused"));
+    for (fault, exit, name) in [(refusal, 1, "Invalid, not applied"), (Plan::Silence, 8, "Timeout, outcome unknown")] {
+        let cluster = Cluster::start(1);
+        cluster.store.lock().plans.push_back(fault);
+        let bench = kv(&cluster, &["--timeout", "1s", "bench", "--mix", "put", "--count", "5", "-o", "json"]);
+
+        assert_eq!(code(&bench), exit, "{bench:?}");
+        assert_eq!(json(&bench)["all_errors"][name], 1, "{bench:?}");
+        assert!(text(&bench.stderr).contains(name), "{bench:?}");
+    }
+}
+
+#[test]
+fn a_timed_benchmark_reports_failures_outside_its_window_and_fails_without_any_success() {
+    let cluster = Cluster::start(1);
+    let words = "--timeout 1s bench --mix put --out 1 --warm-up 200ms --duration 500ms -o json";
+    let bench = |fault| {
+        cluster.store.lock().plans.push_back(fault);
+        kv(&cluster, &words.split(' ').collect::<Vec<_>>())
+    };
+
+    let refused_early = bench(Plan::Refuse(fake::refusal(v1::ErrorKind::Invalid, "refused")));
+    assert_eq!(code(&refused_early), 0, "{refused_early:?}");
+    assert!(text(&refused_early.stderr).contains("1  Invalid, not applied"), "{refused_early:?}");
+
+    cluster.store.lock().plans.extend(vec![Plan::Silence; 100]);
+    let timed_out_late = bench(Plan::Silence);
+    assert_eq!(code(&timed_out_late), 8, "{timed_out_late:?}");
+}
+
+#[test]
 fn a_shell_gets_its_completion_without_a_cluster() {
     let output = Command::new(env!("CARGO_BIN_EXE_kv")).args(["completion", "bash"]).output().unwrap();
     assert!(output.status.success());

@@ -421,7 +421,8 @@ class Cluster:
             finally:
                 bench.kill()
 
-        if bench.returncode != 0:
+        # Failed operations are a result, which the report has.
+        if bench.returncode != 0 and not (printed and json.loads(printed).get("all_errors")):
             raise Failure(f"kv bench has ended with {bench.returncode}")
         self.reports.append(checked(json.loads(printed)))
 

@@ -29,6 +29,7 @@ mod schedule;
 mod values;
 
 use std::{
+    collections::BTreeMap,
     fmt,
     sync::{
         Arc, Mutex, MutexGuard,
@@ -164,6 +165,8 @@ struct Shared {
 #[derive(Debug)]
 struct Seen {
     record: Record,
+    /// Failures by name. Unlike the record, they are never cleared.
+    failures: BTreeMap<String, u64>,
     /// Number of operations that have not begun yet, if the plan sets a count.
     left: Option<u64>,
 }
@@ -193,7 +196,7 @@ impl Load {
             chooser: Chooser::new(&plan.keys),
             schedule,
             stopped: AtomicBool::new(false),
-            seen: Mutex::new(Seen { record: Record::default(), left: plan.count }),
+            seen: Mutex::new(Seen { record: Record::default(), failures: BTreeMap::new(), left: plan.count }),
             plan,
         });
 
@@ -229,6 +232,12 @@ impl Load {
     /// Looks at the record since [`Load::begin`].
     pub fn look<R>(&self, at: impl FnOnce(&Record) -> R) -> R {
         at(&self.shared.seen().record)
+    }
+
+    /// The number of failures by name since the start, including those before, between and after the windows.
+    #[must_use]
+    pub fn failures(&self) -> BTreeMap<String, u64> {
+        self.shared.seen().failures.clone()
     }
 
     /// Waits until the plan's number of operations have ended.
@@ -273,6 +282,9 @@ impl Shared {
                 Kind::Put => target.put(&key, &self.values.of_key(number)).await.map(|()| true),
                 Kind::Get => target.get(&key).await,
             };
+            if let Err(name) = &result {
+                *self.seen().failures.entry(name.clone()).or_default() += 1;
+            }
             self.seen().record.add(kind, began.elapsed(), result);
             // A target that answers at once would otherwise never yield the thread.
             tokio::task::coop::consume_budget().await;

@@ -1,6 +1,6 @@
 """Writes the tables of `just large` and `just real-data` into the pages, from the saved results.
 
-A table stands between `<!-- KIND: NAME -->` and `<!-- end -->`. The kinds `measured` and `secondary` belong to `peers`.
+A table stands between `<!-- KIND: NAME -->` and `<!-- end -->`. The kind `measured` belongs to `peers`.
 """
 
 import re
@@ -60,7 +60,7 @@ def distinct(runs: list[Any], field: str) -> str:
 
 
 def failed_operations(runs: list[Any]) -> int:
-    return sum(sum(report["errors"].values()) for run in runs for report in run["reports"])
+    return sum(sum(report.get("all_errors", report["errors"]).values()) for run in runs for report in run["reports"])
 
 
 def other_setup(runs: list[Any]) -> str:

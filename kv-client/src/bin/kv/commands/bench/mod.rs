@@ -5,6 +5,7 @@
 //! loop sends fewer operations to a slow cluster, so its latencies leave out the operations that would have had to
 //! wait; `--rate` counts them.
 
+mod failures;
 pub(crate) mod options;
 mod progress;
 mod remove;
@@ -24,6 +25,7 @@ use crate::{
     options::Common,
     output::{Output, exit::Exit},
 };
+use failures::Failures;
 use progress::{LOOK_EVERY, Progress};
 use usage::{Reading, Usage};
 
@@ -34,28 +36,46 @@ struct Measured {
     usage: Usage,
 }
 
+/// What a load has done, which matters even if its measurement fails.
+#[derive(Debug, Default)]
+struct Effects {
+    /// The number of keys that may have been written.
+    keys_used: u64,
+    failures: Failures,
+}
+
 /// Runs the benchmark and prints the report. An interrupt ends it early, with a report of the operations until then.
 pub(crate) async fn run(common: &Common, options: Options, output: &Output) -> Result<(), Exit> {
     let plan = options.plan();
     plan.keys.check().map_err(Exit::Usage)?;
     let targets = targets(common, &options).await?;
-    let mut keys_used = 0;
-    let measured = measure(&options, &targets, &plan, &mut keys_used).await;
-    let removed = if options.remove { remove::keys(&targets, &plan, keys_used).await } else { Ok(()) };
-    let (measured, last) = measured?;
-    report::write(&options, common, &measured, &last.status, output)?;
-    removed
+
+    let mut effects = Effects::default();
+    let measured = measure(&options, &targets, &plan, &mut effects).await;
+    let removed = if options.remove { remove::keys(&targets, &plan, effects.keys_used).await } else { Ok(()) };
+
+    let succeeded = measured.and_then(|(measured, last)| {
+        report::write(&options, common, &measured, &effects.failures, &last.status, output)?;
+        Ok(measured.iter().map(|one| one.window.operations()).sum::<u64>())
+    });
+    effects.failures.warn();
+
+    // Scripts run timed loads through outages and against limits, where failures are a result. But a count is work
+    // that was asked for, and a run without any success has measured nothing.
+    let tolerates_failures = succeeded? > 0 && options.count.is_none();
+    removed?;
+    if tolerates_failures { Ok(()) } else { effects.failures.check() }
 }
 
-/// Runs the load, and sets `keys_used` to the number of keys that may have been written, also if it fails.
+/// Runs the load, and notes its effects.
 async fn measure(
     options: &Options,
     targets: &[Kv],
     plan: &Plan,
-    keys_used: &mut u64,
+    effects: &mut Effects,
 ) -> Result<(Vec<Measured>, Reading), Exit> {
     if options.fill {
-        *keys_used = plan.keys.count;
+        effects.keys_used = plan.keys.count;
         let filled = load::fill(targets, plan).await;
         filled.map_err(|name| Exit::Failure(format!("the keys could not all be written: {name}")))?;
     }
@@ -66,7 +86,8 @@ async fn measure(
         None => repeat(&targets[0], &mut load, options).await,
     };
     load.until_stopped().await;
-    *keys_used = load.keys_used().max(*keys_used);
+    effects.keys_used = load.keys_used().max(effects.keys_used);
+    effects.failures = Failures(load.failures());
     measured
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use kv_client::{ClusterStatus, load::Side};
 use serde_json::{Value, json};
 
-use super::{Measured, Options, usage::ProcessDelta};
+use super::{Failures, Measured, Options, usage::ProcessDelta};
 use crate::{
     options::Common,
     output::{Format, Output, exit::Exit, table},
@@ -21,6 +21,7 @@ pub(super) fn write(
     options: &Options,
     common: &Common,
     measured: &[Measured],
+    failures: &Failures,
     status: &ClusterStatus,
     output: &Output,
 ) -> Result<(), Exit> {
@@ -30,6 +31,7 @@ pub(super) fn write(
             let mut report = measured_json(&measured[median]);
             report["repetitions"] = measured.iter().map(measured_json).collect();
             report["median"] = json!(median);
+            report["all_errors"] = json!(failures.0);
             report["command"] = json!(options.command(common));
             report["client_version"] = json!(env!("CARGO_PKG_VERSION"));
             report["cluster"] = json!({
