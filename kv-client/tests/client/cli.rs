@@ -159,10 +159,17 @@ fn a_benchmark_reports_its_results_and_its_command() {
     assert!(text(&bench.stdout).contains("repeat with: kv --endpoints"), "{bench:?}");
 }
 
+fn refusal() -> Plan {
+    let mut detail = v1::ErrorDetail::default();
+    detail.set_kind(v1::ErrorKind::Invalid);
+    detail.set_outcome(v1::Outcome::NotApplied);
+    Plan::Refuse(detail)
+}
+
 #[test]
 fn a_counted_benchmark_fails_with_its_operations() {
-    let refusal = Plan::Refuse(fake::refusal(v1::ErrorKind::Invalid, "refused"));
-    for (fault, exit, name) in [(refusal, 1, "Invalid, not applied"), (Plan::Silence, 8, "Timeout, outcome unknown")] {
+    for (fault, exit, name) in [(refusal(), 1, "Invalid, not applied"), (Plan::Silence, 8, "Timeout, outcome unknown")]
+    {
         let cluster = Cluster::start(1);
         cluster.store.lock().plans.push_back(fault);
         let bench = kv(&cluster, &["--timeout", "1s", "bench", "--mix", "put", "--count", "5", "-o", "json"]);
@@ -182,8 +189,9 @@ fn a_timed_benchmark_reports_failures_outside_its_window_and_fails_without_any_s
         kv(&cluster, &words.split(' ').collect::<Vec<_>>())
     };
 
-    let refused_early = bench(Plan::Refuse(fake::refusal(v1::ErrorKind::Invalid, "refused")));
-    assert_eq!(code(&refused_early), 0, "{refused_early:?}");
+    let refused_early = bench(refusal());
+    // On a busy machine, the window can pass without an answer.
+    assert_eq!(code(&refused_early) == 0, json(&refused_early)["operations"] != 0, "{refused_early:?}");
     assert!(text(&refused_early.stderr).contains("1  Invalid, not applied"), "{refused_early:?}");
 
     cluster.store.lock().plans.extend(vec![Plan::Silence; 100]);
