@@ -1,6 +1,10 @@
 //! The keys of a load. They are drawn from a seed, so that the same plan uses the same keys.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::{
+    fmt::Write,
+    iter,
+    sync::atomic::{AtomicU64, Ordering},
+};
 
 use kv_core::types::KEY_BYTES_MAX;
 
@@ -33,8 +37,18 @@ impl Keys {
     /// The key with this number.
     #[must_use]
     pub fn key(&self, number: u64) -> String {
-        let digits = self.bytes.saturating_sub(self.prefix.len());
-        format!("{}{number:0digits$}", self.prefix)
+        let mut key = String::with_capacity(self.bytes);
+        self.write_key(number, &mut key);
+        key
+    }
+
+    /// Replaces the contents of `key`, so that a caller needs only one buffer.
+    pub(super) fn write_key(&self, number: u64, key: &mut String) {
+        // A formatter would pad with a dynamic call for each zero.
+        let digits = number.max(1).ilog10() as usize + 1;
+        key.clone_from(&self.prefix);
+        key.extend(iter::repeat_n('0', self.bytes.saturating_sub(self.prefix.len() + digits)));
+        write!(key, "{number}").expect("a string takes any text");
     }
 
     /// Checks that keys of this length exist.
@@ -150,6 +164,9 @@ mod tests {
     #[test]
     fn a_key_has_its_length() {
         assert_eq!(keys(10, Choice::Uniform).key(7), "bench/0000000007");
+        for number in [0, 9, 10, 9_999_999_999, u64::MAX] {
+            assert_eq!(keys(10, Choice::Uniform).key(number), format!("bench/{number:010}"));
+        }
         assert!(keys(10_000_000_000, Choice::Uniform).check().is_ok());
         assert!(keys(10_000_000_001, Choice::Uniform).check().unwrap_err().contains("need 17 bytes"));
         for wrong in [keys(0, Choice::Uniform), keys(5, Choice::Zipf(1.0)), keys(5, Choice::Zipf(f64::NAN))] {

@@ -33,7 +33,7 @@ use std::{
     fmt,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
@@ -159,6 +159,8 @@ struct Shared {
     chooser: Chooser,
     schedule: Option<Schedule>,
     stopped: AtomicBool,
+    /// Number of operations that callers have asked to begin, if the plan sets a count.
+    begun: AtomicU64,
     seen: Mutex<Seen>,
 }
 
@@ -167,8 +169,6 @@ struct Seen {
     record: Record,
     /// Failures by name. Unlike the record, they are never cleared.
     failures: BTreeMap<String, u64>,
-    /// Number of operations that have not begun yet, if the plan sets a count.
-    left: Option<u64>,
 }
 
 impl Load {
@@ -196,7 +196,8 @@ impl Load {
             chooser: Chooser::new(&plan.keys),
             schedule,
             stopped: AtomicBool::new(false),
-            seen: Mutex::new(Seen { record: Record::default(), failures: BTreeMap::new(), left: plan.count }),
+            begun: AtomicU64::new(0),
+            seen: Mutex::new(Seen { record: Record::default(), failures: BTreeMap::new() }),
             plan,
         });
 
@@ -273,10 +274,11 @@ impl Shared {
 
     async fn call<T: Target>(self: Arc<Self>, target: T, caller: u64) {
         let mut random = fastrand::Rng::with_seed(self.plan.seed ^ caller.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut key = String::new();
         while let Some(began) = self.next().await {
             let kind = if random.u8(..100) < self.plan.put_percent { Kind::Put } else { Kind::Get };
             let number = self.chooser.choose(&mut random, kind == Kind::Put);
-            let key = self.plan.keys.key(number);
+            self.plan.keys.write_key(number, &mut key);
 
             let result = match kind {
                 Kind::Put => target.put(&key, &self.values.of_key(number)).await.map(|()| true),
@@ -301,18 +303,12 @@ impl Shared {
         if self.stopped.load(Ordering::Relaxed) {
             return None;
         }
-        match &mut self.seen().left {
-            None => Some(due),
-            Some(0) => {
-                // Wakes the other callers, which would wait for an operation that never comes.
-                self.schedule.iter().for_each(Schedule::close);
-                None
-            }
-            Some(left) => {
-                *left -= 1;
-                Some(due)
-            }
+        if self.plan.count.is_some_and(|count| self.begun.fetch_add(1, Ordering::Relaxed) >= count) {
+            // Wakes the other callers, which would wait for an operation that never comes.
+            self.schedule.iter().for_each(Schedule::close);
+            return None;
         }
+        Some(due)
     }
 }
 
@@ -322,7 +318,7 @@ impl Shared {
 /// The name of the first failure. Later keys may not have been written.
 pub async fn fill<T: Target>(targets: &[T], plan: &Plan) -> Result<(), String> {
     plan.keys.check()?;
-    let next = Arc::new(std::sync::atomic::AtomicU64::new(0));
+    let next = Arc::new(AtomicU64::new(0));
     let values = Values::new(plan.seed, plan.value_bytes);
 
     let mut callers: JoinSet<Result<(), String>> = JoinSet::new();

@@ -1,6 +1,6 @@
 //! The schedule of an open loop: operations are due at an even rate, whether or not earlier ones have been answered.
 //!
-//! A thread releases them, at some ten thousand steps a second. The runtime's own timer has a resolution of a
+//! A thread releases them, in at most ten thousand steps a second. The runtime's own timer has a resolution of a
 //! millisecond, which would add to every latency.
 
 use std::{
@@ -14,8 +14,9 @@ use std::{
 
 use tokio::sync::Semaphore;
 
-/// Time for which the thread sleeps between two steps.
-const LOOK_EVERY: Duration = Duration::from_micros(100);
+/// The thread sleeps until the next operation is due, but within these times. After the longer one it sees a close.
+const SLEEP_SECS_MIN: f64 = 0.000_1;
+const SLEEP_SECS_MAX: f64 = 0.1;
 
 /// Releases operations at an even rate. Dropping it ends its thread.
 #[derive(Debug)]
@@ -45,7 +46,9 @@ impl Schedule {
                 let step = (reached - released).min(room);
                 given.add_permits(step as usize);
                 released += step;
-                thread::sleep(LOOK_EVERY);
+
+                let until_next = (reached as f64 + 1.0) / per_second - began.elapsed().as_secs_f64();
+                thread::sleep(Duration::from_secs_f64(until_next.clamp(SLEEP_SECS_MIN, SLEEP_SECS_MAX)));
             }
         })?;
         Ok(Self { due, began, per_second, taken: AtomicU64::new(0) })
