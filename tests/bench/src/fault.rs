@@ -21,7 +21,7 @@ pub const P99_AFTER: &str = "p99 from 5 s on, ms";
 /// A fault of the node that leads. It lasts until the end of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL.
+    /// SIGKILL, while further callers saturate the cluster.
     Kill,
     /// SIGSTOP.
     Freeze,
@@ -36,7 +36,7 @@ impl Fault {
     /// Its name.
     pub fn name(self) -> &'static str {
         match self {
-            Self::Kill => "kill",
+            Self::Kill => "kill under load",
             Self::Freeze => "freeze",
             Self::SlowDisk => "slow disk",
         }
@@ -47,6 +47,16 @@ impl Fault {
         match self {
             Self::Kill | Self::Freeze => Duration::from_secs(3),
             Self::SlowDisk => Duration::from_secs(8),
+        }
+    }
+
+    /// The number of its runs. A pause depends on random election timeouts, while the percentiles of a slow disk come
+    /// from thousands of puts.
+    pub fn rounds(self) -> usize {
+        match self {
+            Self::Kill => 5,
+            Self::Freeze => 3,
+            Self::SlowDisk => 1,
         }
     }
 

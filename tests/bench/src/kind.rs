@@ -13,11 +13,15 @@ pub enum Kind {
     KvUnary,
     /// Another build of kv's server, called through kv-client.
     KvBaseline,
+    /// kv with a memory budget of 2 GiB for each node.
+    #[value(name = "kv-2gib")]
+    #[serde(rename = "kv-2gib")]
+    Kv2Gib,
     /// kv with all leaders on one node.
     KvGathered,
     /// kv with read leases.
     KvLease,
-    /// etcd, which compacts its history every minute.
+    /// etcd, by single calls to any member.
     Etcd,
     /// Valkey with `appendfsync always` on all three nodes, and `WAITAOF` for one replica.
     Valkey,
@@ -25,8 +29,16 @@ pub enum Kind {
 
 impl Kind {
     /// All of them, in the order of their runs.
-    pub const ALL: [Self; 7] =
-        [Self::Kv, Self::KvUnary, Self::KvBaseline, Self::KvGathered, Self::KvLease, Self::Etcd, Self::Valkey];
+    pub const ALL: [Self; 8] = [
+        Self::Kv,
+        Self::KvUnary,
+        Self::KvBaseline,
+        Self::Kv2Gib,
+        Self::KvGathered,
+        Self::KvLease,
+        Self::Etcd,
+        Self::Valkey,
+    ];
 
     /// Its name.
     pub fn name(self) -> &'static str {
@@ -34,6 +46,7 @@ impl Kind {
             Self::Kv => "kv",
             Self::KvUnary => "kv, single calls",
             Self::KvBaseline => "kv, baseline",
+            Self::Kv2Gib => "kv, 2 GiB",
             Self::KvGathered => "kv, gathered leaders",
             Self::KvLease => "kv, read leases",
             Self::Etcd => "etcd",

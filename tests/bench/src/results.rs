@@ -19,6 +19,10 @@ pub const P999: &str = "P99.9 ms";
 pub const LONGEST: &str = "longest ms";
 /// The servers' CPU time for an operation.
 pub const CPU: &str = "CPU us/op";
+/// The same over all rounds together. Unlike a median, it includes compactions that only some rounds have.
+pub const MEAN_CPU: &str = "mean CPU us/op";
+/// The CPU time of the client library and the load generator for an operation.
+pub const CLIENT_CPU: &str = "client's CPU us/op";
 /// Operations that failed.
 pub const ERRORS: &str = "ERRORS";
 
@@ -29,20 +33,23 @@ pub const P99_TIMELINE: &str = "p99 of each second, ms";
 
 /// The number of keys in the cluster.
 pub const KEYS: &str = "keys";
-/// The length of the warm-up of a cluster's first load.
-pub const WARM_UP: &str = "warm-up s";
-/// 1 if the cost levelled out in that warm-up, or else 0.
-pub const LEVELLED: &str = "levelled";
-/// The length of the measured window.
+/// The operations of all rounds.
+pub const OPERATIONS: &str = "operations";
+/// The length of a measured window.
 pub const SECONDS: &str = "window s";
-/// The CPU of an operation in the second half of the window, divided by that in the first half.
-pub const DRIFT: &str = "drift";
-/// The checkpoints of one node in the window.
-pub const CHECKPOINTS: &str = "checkpoints";
-/// Its merges of deltas.
-pub const SMALL_MERGES: &str = "small merges";
-/// Its merges that rewrote a shard, or the rewrites of Valkey's append-only file.
+/// The time for which the servers stayed busy after a load.
+pub const BUSY_AFTER: &str = "busy afterwards s";
+/// One node's merges that rewrote a shard, or the rewrites of Valkey's append-only file, in all rounds.
 pub const BASE_MERGES: &str = "base merges";
+
+/// The syncs of all nodes' logs for an operation.
+pub const SYNCS: &str = "log syncs/op";
+/// The reads from checkpoint files for an operation, whether or not the page cache had the bytes.
+pub const FILE_READS: &str = "file reads/op";
+/// The bytes that one node's checkpoints and merges write for a put.
+pub const CHECKPOINT_BYTES: &str = "checkpoint B/put";
+/// The bytes that all nodes read from the device for an operation.
+pub const DEVICE_BYTES: &str = "B from the device/op";
 
 /// The bytes that system calls read for each byte that a replica stores.
 pub const READ: &str = "rchar per byte";
@@ -52,11 +59,6 @@ pub const WRITTEN: &str = "wchar per byte";
 pub const MEMORY: &str = "memory MiB";
 /// The peak size of one node's files.
 pub const DISK: &str = "disk MiB";
-
-/// The mean number of members with which one shares a shard.
-pub const PARTNERS: &str = "partners";
-/// The cores that the load generator keeps busy.
-pub const GENERATOR_CORES: &str = "cores of the generator";
 
 /// The processes of a cluster of kv.
 #[derive(Clone, Copy, Debug)]
@@ -69,7 +71,7 @@ pub struct Shape {
     pub members: usize,
 }
 
-/// The clusters of `--layouts`. Their names stand for the workload.
+/// The clusters of `--layouts`.
 pub const LAYOUTS: [(&str, Shape); 4] = [
     ("3 founders", Shape { founders: 3, joiners: 0, members: 1 }),
     ("12 founders", Shape { founders: 12, joiners: 0, members: 1 }),
@@ -108,12 +110,12 @@ pub struct Series {
 }
 
 impl Series {
-    /// The workload of the figures of `--bounds`, whose own names say what was done.
+    /// The workload of the figures of failover, whose own names say what was done.
     pub const OPERATIONS: &str = "operations";
 
-    /// A series. It keeps three digits behind the point.
+    /// A series. It keeps four digits behind the point.
     pub fn new(workload: &str, system: Kind, figure: &str, runs: impl IntoIterator<Item = f64>) -> Self {
-        let runs = runs.into_iter().map(|value| (value * 1e3).round() / 1e3).collect();
+        let runs = runs.into_iter().map(|value| (value * 1e4).round() / 1e4).collect();
         Self { workload: workload.to_owned(), system, figure: figure.to_owned(), runs }
     }
 
@@ -129,11 +131,6 @@ impl Series {
 pub enum Line {
     /// The beginning of a measurement.
     Setup(Setup),
-    /// The beginning of a step.
-    Command {
-        /// The arguments of `peers` that gave the series which follow.
-        command: String,
-    },
     /// A result.
     Series(Series),
 }
@@ -143,7 +140,6 @@ pub enum Line {
 pub(crate) struct Results {
     /// The measurements of which results are left.
     pub(crate) setups: Vec<Setup>,
-    pub(crate) commands: Vec<String>,
     pub(crate) series: Vec<Series>,
 }
 
@@ -154,11 +150,9 @@ impl Results {
     /// If a line is invalid, or a result has no setup before it.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut measurements: Vec<(Setup, Vec<Series>)> = Vec::new();
-        let mut commands = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {
             match serde_json::from_str(line).map_err(|error| format!("line {number}: {error}"))? {
                 Line::Setup(setup) => measurements.push((setup, Vec::new())),
-                Line::Command { command } => commands.push(command),
                 Line::Series(new) => {
                     let ((_, current), earlier) = measurements.split_last_mut().ok_or("the setup must come first")?;
                     for (_, series) in earlier {
@@ -171,7 +165,7 @@ impl Results {
 
         measurements.retain(|(_, series)| !series.is_empty());
         let (setups, series): (_, Vec<_>) = measurements.into_iter().unzip();
-        Ok(Self { setups, commands, series: series.concat() })
+        Ok(Self { setups, series: series.concat() })
     }
 
     /// The value of a figure in each run, if it was measured.

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use crate::results::{ERRORS, PER_SECOND, Results, Setup, number};
+use crate::results::{ERRORS, PER_SECOND, Results, Setup, number, quantile};
+
+/// Stands for a figure that was not measured.
+const MISSING: &str = "–";
 
 /// The machines and servers from which the results come.
 pub(super) fn setup(results: &Results) -> String {
@@ -28,20 +31,44 @@ pub(super) fn setup(results: &Results) -> String {
     .concat()
 }
 
-/// The version of etcd or Valkey, from the line that the server prints.
+/// The names of kv, etcd and Valkey with their measured versions.
+pub(super) fn versioned_names(results: &Results) -> [String; 3] {
+    let name = |name: &str, of: fn(&Setup) -> Option<&str>| {
+        let versions: BTreeSet<_> = results.setups.iter().filter_map(of).filter_map(version).collect();
+        format!("{name} {}", Vec::from_iter(versions).join(", "))
+    };
+    [
+        name("kv", |setup| setup.kv.as_deref()),
+        name("etcd", |setup| setup.etcd.as_deref()),
+        name("Valkey", |setup| setup.redis.as_deref()),
+    ]
+}
+
+/// A version number, from the line that the server prints.
 fn version(line: &str) -> Option<String> {
-    Some(line.split(' ').nth(2)?.trim_start_matches("v=").to_owned())
+    let mut words = line.split(' ').map(|word| word.trim_start_matches("v="));
+    words.find(|word| word.starts_with(|first: char| first.is_ascii_digit())).map(str::to_owned)
 }
 
 /// kv's figure and the peer's, if the peer's is better and the manual shows them as different.
 pub(super) fn loss(figure: &str, kv: f64, peer: f64) -> Option<String> {
-    let is_more_better = figure == PER_SECOND || figure.ends_with("CPU-second");
+    let is_more_better = figure == PER_SECOND;
     let is_lost = (peer > kv) == is_more_better && rounded(peer) != rounded(kv);
     is_lost.then(|| format!("{} / {}", rounded(kv), rounded(peer)))
 }
 
+/// The median of some rounds, with the lowest and the highest.
+pub fn ranged(runs: &[f64]) -> String {
+    let [lowest, middle, highest] =
+        [0.0, 0.5, 1.0].map(|share| quantile(runs, share).map_or(MISSING.to_owned(), rounded));
+    if lowest == highest { middle } else { format!("{middle} ({lowest} to {highest})") }
+}
+
 /// A figure with two significant digits below 100, and three from there on. Runs differ by more than that.
 pub(super) fn rounded(value: f64) -> String {
+    if value == 0.0 {
+        return "0".to_owned();
+    }
     let magnitude = value.abs().max(0.01).log10().floor() as i32;
     let step = 10_f64.powi(magnitude - if magnitude < 2 { 1 } else { 2 });
     number((value / step).round() * step, usize::try_from(1 - magnitude).unwrap_or(0))
@@ -68,9 +95,8 @@ mod tests {
 
     #[test]
     fn a_lower_rate_and_a_higher_cost_are_losses() {
-        for rate in [PER_SECOND, "entries a CPU-second"] {
-            assert_eq!((loss(rate, 10.0, 20.0).as_deref(), loss(rate, 20.0, 10.0)), (Some("10 / 20"), None));
-        }
+        assert_eq!(loss(PER_SECOND, 10.0, 20.0).as_deref(), Some("10 / 20"));
+        assert_eq!(loss(PER_SECOND, 20.0, 10.0), None);
         assert_eq!((loss(CPU, 20.0, 10.0).as_deref(), loss(CPU, 10.0, 20.0)), (Some("20 / 10"), None));
         assert_eq!(loss(CPU, 10.1, 10.0), None);
     }

@@ -1,10 +1,9 @@
 //! Writes the tables and plots of the manual from the saved results.
 //!
-//! `just benchmarks` measures and saves [`RESULTS`], or with `--secondary` [`SECONDARY`]. This module reads nothing else,
-//! so `peers --render` can change the look of a table without a new measurement.
+//! `just benchmarks` measures and saves [`RESULTS`]. This module reads nothing else, so `peers --render` can change the
+//! look of a table without a new measurement.
 
 mod markdown;
-mod secondary;
 mod steady;
 
 use std::{fs, path::Path};
@@ -12,20 +11,17 @@ use std::{fs, path::Path};
 use kv_judge::records::page::with_parts;
 
 use crate::{plots, results::Results};
+pub use markdown::ranged;
 
 /// The raw results of puts, gets and failover. Like all paths here, it starts at the root of the repository.
 pub const RESULTS: &str = "docs/benchmarks/results.jsonl";
-/// The raw results of the other measurements, which only tests/bench/operations.md shows. They have a setup of their own.
-pub const SECONDARY: &str = "tests/bench/results/secondary.jsonl";
-/// The pages that have tables. A table of [`RESULTS`] follows `<!-- measured: NAME -->`, and a table of [`SECONDARY`]
-/// follows `<!-- secondary: NAME -->`. Both end at `<!-- end -->`.
-const PAGES: [&str; 4] =
-    ["README.md", "docs/benchmarks.md", "tests/bench/steady-state.md", "tests/bench/operations.md"];
+/// The pages that have tables. A table stands between `<!-- measured: NAME -->` and `<!-- end -->`.
+const PAGES: [&str; 3] = ["README.md", "docs/benchmarks.md", "tests/bench/steady-state.md"];
 
 /// Rewrites the tables and plots from the saved results.
 ///
 /// # Errors
-/// If a file can't be read or written, or a page asks for a figure that was not measured.
+/// If a file can't be read or written, or a page asks for an unknown table.
 pub fn render() -> Result<(), String> {
     for (path, text) in rendered(Path::new("."))? {
         fs::write(&path, text).map_err(|error| format!("{path}: {error}"))?;
@@ -37,12 +33,10 @@ pub fn render() -> Result<(), String> {
 fn rendered(root: &Path) -> Result<Vec<(String, String)>, String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).map_err(|error| format!("{path}: {error}"));
     let results = Results::parse(&read(RESULTS)?).map_err(|error| format!("{RESULTS}: {error}"))?;
-    let secondary = Results::parse(&read(SECONDARY)?).map_err(|error| format!("{SECONDARY}: {error}"))?;
 
     let mut files = plots::files(&results).map(|(name, svg)| (format!("docs/benchmarks/{name}"), svg)).to_vec();
     for path in PAGES {
-        let page = with_parts(&read(path)?, "measured", |name| steady::named(name, &results))
-            .and_then(|page| with_parts(&page, "secondary", |name| secondary::named(name, &secondary)));
+        let page = with_parts(&read(path)?, "measured", |name| steady::named(name, &results));
         files.push((path.to_owned(), page.map_err(|error| format!("{path}: {error}"))?));
     }
     Ok(files)

@@ -1,37 +1,37 @@
 //! The tables of the steady state and of failover. A figure that the results lack is shown as a dash.
 
-use super::markdown::{head, line, loss, rounded, setup};
+use super::markdown::{head, line, loss, ranged, setup, versioned_names};
 use crate::{
     fault::{self, Fault, P99_AFTER, P99_BEFORE},
     kind::Kind,
     results::{
-        BASE_MERGES, CHECKPOINTS, CPU, DISK, DRIFT, KEYS, LEVELLED, LONGEST, MEMORY, P50, P99, P999, PER_SECOND, READ,
-        Results, SECONDS, SMALL_MERGES, Series, WARM_UP, WRITTEN, number, quantile,
+        BASE_MERGES, BUSY_AFTER, CHECKPOINT_BYTES, CLIENT_CPU, CPU, DEVICE_BYTES, DISK, FILE_READS, KEYS, LONGEST,
+        MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P999, PER_SECOND, READ, Results, SECONDS, SYNCS, Series, WRITTEN,
+        number,
     },
-    workload::{
-        self, HALF_RATE, LONE_GET, LONE_PUT, LONG_PUT, OVERWRITE, SHORT_GET, SHORT_PUT, Workload, YCSB_A, YCSB_B,
-        YCSB_C,
-    },
+    workload::{self, HIGH_RATE, LONE_GET, LONE_PUT, LOW_RATE, OVERWRITE, Workload, YCSB_A, YCSB_C},
 };
 
 /// The heading of a figure in the manual, and its name in the results.
 type Column = (&'static str, &'static str);
 
-const MISSING: &str = "–";
-const COMPARED: [Kind; 4] = [Kind::Kv, Kind::KvUnary, Kind::Etcd, Kind::Valkey];
+const COMPARED: [Kind; 5] = [Kind::Kv, Kind::Kv2Gib, Kind::KvUnary, Kind::Etcd, Kind::Valkey];
 
-const SPEED: [Column; 4] = [("per second", PER_SECOND), ("p50 ms", P50), ("p99 ms", P99), ("CPU µs", CPU)];
-const LATENCY: [Column; 5] =
-    [("per second", PER_SECOND), ("p50 ms", P50), ("p99 ms", P99), ("p99.9 ms", P999), ("longest ms", LONGEST)];
+const SPEED: [Column; 4] =
+    [("per second", PER_SECOND), ("servers' CPU µs", CPU), ("its mean", MEAN_CPU), ("client's CPU µs", CLIENT_CPU)];
+const LATENCY: [Column; 4] = [("per second", PER_SECOND), ("p50 ms", P50), ("p99 ms", P99), ("longest ms", LONGEST)];
+const COUNTS: [Column; 4] = [
+    ("log syncs", SYNCS),
+    ("file reads", FILE_READS),
+    ("bytes from the device", DEVICE_BYTES),
+    ("checkpoint bytes per put", CHECKPOINT_BYTES),
+];
 const RESOURCES: [Column; 4] = [("read", READ), ("written", WRITTEN), ("memory MiB", MEMORY), ("disk MiB", DISK)];
-const WINDOWS: [Column; 8] = [
+const WINDOWS: [Column; 5] = [
     ("keys", KEYS),
-    ("warm-up s", WARM_UP),
-    ("levelled", LEVELLED),
     ("window s", SECONDS),
-    ("drift", DRIFT),
-    ("checkpoints", CHECKPOINTS),
-    ("small merges", SMALL_MERGES),
+    ("busy afterwards, s", BUSY_AFTER),
+    ("operations", OPERATIONS),
     ("base merges", BASE_MERGES),
 ];
 
@@ -40,19 +40,17 @@ const WINDOWS: [Column; 8] = [
 /// # Errors
 /// If there is no such part.
 pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
-    let stores = [Kind::Kv, Kind::KvBaseline, Kind::Etcd, Kind::Valkey];
     Ok(match name {
         "setup" => setup(results),
         "headline" => headline(results),
 
-        "throughput" => table(results, &[OVERWRITE, YCSB_A, YCSB_B, YCSB_C], &COMPARED, &SPEED),
-        "latency" => table(results, &[HALF_RATE, LONE_PUT, LONE_GET], &COMPARED, &LATENCY),
-        "sizes" => table(results, &[LONG_PUT, SHORT_PUT, SHORT_GET], &COMPARED, &SPEED),
-        "settings" => table(results, &[SHORT_PUT, SHORT_GET], &[Kind::Kv, Kind::KvGathered, Kind::KvLease], &SPEED),
+        "throughput" => table(results, &[OVERWRITE, YCSB_A, YCSB_C], &COMPARED, &SPEED),
+        "latency" => table(results, &[LOW_RATE, HIGH_RATE, LONE_PUT, LONE_GET], &COMPARED, &LATENCY),
         "failover" => failover(results),
 
-        "windows" => table(results, &[OVERWRITE, HALF_RATE, YCSB_A, LONG_PUT, SHORT_PUT], OVERWRITE.systems, &WINDOWS),
-        "resources" => table(results, &[OVERWRITE, LONG_PUT, SHORT_PUT], &stores, &RESOURCES),
+        "windows" => table(results, &[OVERWRITE, YCSB_A], &Kind::ALL, &WINDOWS),
+        "counts" => table(results, &[OVERWRITE, LOW_RATE, YCSB_C], &Kind::ALL, &COUNTS),
+        "resources" => table(results, &[OVERWRITE], &Kind::ALL, &RESOURCES),
         "baseline" => baseline(results),
         "losses" => losses(results),
         _ => return Err(format!("there is no table {name:?}")),
@@ -62,14 +60,15 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
 /// The figures of the README. etcd's calls are not batched, so some rows show kv called in the same way.
 fn headline(results: &Results) -> String {
     let single = "the same, kv by single calls";
-    let mut text = head(&["", "kv", "etcd", "Valkey"]);
+    let [kv, etcd, valkey] = versioned_names(results);
+    let mut text = head(&["", &kv, &etcd, &valkey]);
     for (label, workload, kv, figure) in [
         ("synced overwrites per second", OVERWRITE, Kind::Kv, PER_SECOND),
         (single, OVERWRITE, Kind::KvUnary, PER_SECOND),
-        ("CPU per overwrite, µs", OVERWRITE, Kind::Kv, CPU),
-        (single, OVERWRITE, Kind::KvUnary, CPU),
-        ("overwrites at half of the store's own rate, p50 ms", HALF_RATE, Kind::Kv, P50),
-        ("the same, p99.9 ms", HALF_RATE, Kind::Kv, P999),
+        ("mean CPU per overwrite, µs", OVERWRITE, Kind::Kv, MEAN_CPU),
+        (single, OVERWRITE, Kind::KvUnary, MEAN_CPU),
+        ("2,000 overwrites a second, p50 ms", LOW_RATE, Kind::Kv, P50),
+        ("the same, p99 ms", LOW_RATE, Kind::Kv, P99),
         ("half puts and half gets (YCSB A) per second", YCSB_A, Kind::Kv, PER_SECOND),
         ("gets (YCSB C) per second; Valkey's are not linearizable", YCSB_C, Kind::Kv, PER_SECOND),
         (single, YCSB_C, Kind::KvUnary, PER_SECOND),
@@ -79,10 +78,10 @@ fn headline(results: &Results) -> String {
     }
 
     for (label, fault) in [
-        ("longest put when a leader is killed, ms", Fault::Kill),
+        ("longest put when a leader is killed under full load, ms", Fault::Kill),
         ("longest put when a leader's node freezes, ms", Fault::Freeze),
     ] {
-        let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| ranged(results, kind, &fault.figure(fault::LONGEST)));
+        let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &fault.figure(fault::LONGEST)));
         text += &line(&[label, &kv, &etcd, "not measured"]);
     }
     text
@@ -105,35 +104,41 @@ fn table(results: &Results, workloads: &[Workload], kinds: &[Kind], columns: &[C
 fn failover(results: &Results) -> String {
     let mut text = head(&["", "kv", "etcd"]);
     for figure in [
+        Fault::Kill.figure(P99_BEFORE),
         Fault::Kill.figure(fault::LONGEST),
         Fault::Freeze.figure(fault::LONGEST),
         Fault::SlowDisk.figure(P99_BEFORE),
         Fault::SlowDisk.figure(P99_AFTER),
     ] {
-        let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| ranged(results, kind, &figure));
+        let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &figure));
         text += &line(&[&figure, &kv, &etcd]);
     }
     text
 }
 
-/// kv beside the baseline, with a row for each load.
+/// kv's figures divided by the baseline's of the same round, with a row for each load.
 fn baseline(results: &Results) -> String {
-    let mut text = head(&["load", "per second", "p99.9 ms", "CPU µs"]);
+    let mut text = head(&["load", "per second", "p99", "servers' CPU", "its mean"]);
     for workload in workload::all().filter(|workload| results.runs(workload.name, Kind::KvBaseline, CPU).is_some()) {
-        let both = |figure| [Kind::Kv, Kind::KvBaseline].map(|kind| cell(results, workload, kind, figure)).join(" / ");
-        text += &line(&[workload.label, &both(PER_SECOND), &both(P999), &both(CPU)]);
+        let ratios = [PER_SECOND, P99, CPU, MEAN_CPU].map(|figure| {
+            let of = |kind| results.runs(workload.name, kind, figure).unwrap_or_default();
+            let pairs = of(Kind::Kv).iter().zip(of(Kind::KvBaseline));
+            ranged(&pairs.map(|(kv, baseline)| kv / baseline).collect::<Vec<_>>())
+        });
+        text += &line(&[workload.label, &ratios.join(" | ")]);
     }
     text
 }
 
 /// The figures in which a peer beats kv with its default settings and kv-client.
 fn losses(results: &Results) -> String {
-    let mut text = head(&["load", "peer", "per second", "p50 ms", "p99 ms", "p99.9 ms", "CPU µs"]);
+    let mut text =
+        head(&["load", "peer", "per second", "p50 ms", "p99 ms", "p99.9 ms", "mean CPU µs", "client's CPU µs"]);
     for workload in workload::all() {
         for peer in [Kind::Etcd, Kind::Valkey] {
             let of = |kind, figure| results.median(workload.name, kind, figure);
-            let lost =
-                [PER_SECOND, P50, P99, P999, CPU].map(|figure| loss(figure, of(Kind::Kv, figure)?, of(peer, figure)?));
+            let lost = [PER_SECOND, P50, P99, P999, MEAN_CPU, CLIENT_CPU]
+                .map(|figure| loss(figure, of(Kind::Kv, figure)?, of(peer, figure)?));
             if lost.iter().any(Option::is_some) {
                 text += &line(&[workload.label, peer.name(), &lost.map(Option::unwrap_or_default).join(" | ")]);
             }
@@ -143,19 +148,12 @@ fn losses(results: &Results) -> String {
 }
 
 fn cell(results: &Results, workload: &Workload, kind: Kind, figure: &str) -> String {
-    let Some(value) = results.median(workload.name, kind, figure) else { return MISSING.to_owned() };
-    match figure {
-        LEVELLED => if value > 0.0 { "yes" } else { "no" }.to_owned(),
-        DRIFT => number(value, 2),
-        KEYS | WARM_UP | SECONDS | CHECKPOINTS | SMALL_MERGES | BASE_MERGES => number(value, 0),
-        _ => rounded(value),
+    match (figure, results.runs(workload.name, kind, figure).unwrap_or_default()) {
+        (BASE_MERGES, [count]) => number(*count, 0),
+        (_, runs) => ranged(runs),
     }
 }
 
-/// The median of a figure of failover, with its lowest and its highest run.
-fn ranged(results: &Results, kind: Kind, figure: &str) -> String {
-    let runs = results.runs(Series::OPERATIONS, kind, figure).unwrap_or_default();
-    let [lowest, middle, highest] =
-        [0.0, 0.5, 1.0].map(|share| quantile(runs, share).map_or(MISSING.to_owned(), rounded));
-    if lowest == highest { middle } else { format!("{middle} ({lowest} to {highest})") }
+fn failover_cell(results: &Results, kind: Kind, figure: &str) -> String {
+    ranged(results.runs(Series::OPERATIONS, kind, figure).unwrap_or_default())
 }

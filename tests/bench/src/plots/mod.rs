@@ -14,7 +14,7 @@ const NAME: f64 = 170.0;
 /// Colours that people with colour blindness can tell apart (Okabe and Ito's), for light and dark pages.
 const STYLE: &str = "
 :root{--ink:#1c2733;--faint:#68778a;--grid:#e6eaef;--card:#fafbfc}
-.kv{--c:#0072b2}.kv-unary{--c:#009e73}.kv-baseline{--c:#8a97a6}.etcd{--c:#e69f00}.valkey{--c:#cc79a7}
+.kv{--c:#0072b2}.kv-unary{--c:#009e73}.kv-baseline{--c:#8a97a6}.kv-2gib{--c:#d55e00}.etcd{--c:#e69f00}.valkey{--c:#cc79a7}
 @media(prefers-color-scheme:dark){:root{--ink:#e4eaf1;--faint:#93a1b2;--grid:#262f3a;--card:#171d25}.kv{--c:#4aa8e0}}
 svg{background:var(--card);border:1px solid var(--grid);border-radius:8px;max-width:100%;height:auto}
 text{font:12px system-ui,sans-serif;fill:var(--faint)}.title{font-size:14px;font-weight:600;fill:var(--ink)}
@@ -66,6 +66,7 @@ fn class(kind: Kind) -> &'static str {
         Kind::Kv => "kv",
         Kind::KvUnary => "kv-unary",
         Kind::KvBaseline => "kv-baseline",
+        Kind::Kv2Gib => "kv-2gib",
         Kind::KvGathered => "kv-gathered",
         Kind::KvLease => "kv-lease",
         Kind::Etcd => "etcd",

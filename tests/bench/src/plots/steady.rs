@@ -1,11 +1,12 @@
-//! Throughput and p99 of overwrites over time: a panel for each figure, a line for each system.
+//! Throughput and p99 of overwrites over time: a panel for each figure, a line for each system. A line joins
+//! the windows of all rounds.
 
 use kv_judge::report::svg::{Scale, along, line, text};
 
 use super::{Plot, polyline};
 use crate::{
     results::{P99_TIMELINE, RATE_TIMELINE, Results},
-    workload::{HALF_RATE, OVERWRITE, Workload},
+    workload::{LOW_RATE, OVERWRITE, Workload},
 };
 
 const WIDTH: f64 = 1_056.0;
@@ -19,7 +20,7 @@ const AXIS: f64 = 28.0;
 const PANELS: [(&str, &Workload, &str); 3] = [
     ("Overwrites per second", &OVERWRITE, RATE_TIMELINE),
     ("Their p99, in ms", &OVERWRITE, P99_TIMELINE),
-    ("The p99 at half of each system's rate, in ms", &HALF_RATE, P99_TIMELINE),
+    ("The p99 at 2,000 overwrites a second, in ms", &LOW_RATE, P99_TIMELINE),
 ];
 
 /// The plot.

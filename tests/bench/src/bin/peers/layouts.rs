@@ -7,7 +7,7 @@ use std::{
 
 use kv_bench::{
     kind::Kind,
-    results::{CPU, ERRORS, LAYOUTS, PARTNERS, PER_SECOND, Series, quantile},
+    results::{CPU, ERRORS, LAYOUTS, PER_SECOND, quantile},
 };
 use kv_client::{
     admin::{Layout, Shard},
@@ -28,7 +28,7 @@ const WARM_UP: Duration = Duration::from_millis(500);
 ///
 /// # Errors
 /// If a cluster does not start or settle.
-pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
+pub(crate) async fn run(args: &Args) -> Result<(), String> {
     let mut plan = Plan { put_percent: 100, out: 4_096, value_bytes: 128, ..Plan::default() };
     plan.keys.count = args.keys;
 
@@ -49,15 +49,14 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
     }
 
     println!("| members | partners | per second | CPU us | errors |\n|---|---|---|---|---|");
-    let mut all = Vec::new();
     for (name, _, _, partners, runs) in clusters {
-        let of = |figure| Series::new(name, Kind::Kv, figure, runs.iter().map(|run| run[figure]));
-        let series = [Series::new(name, Kind::Kv, PARTNERS, [partners]), of(PER_SECOND), of(CPU), of(ERRORS)];
-        let medians = series.each_ref().map(|series| format!("{:.1}", quantile(&series.runs, 0.5).unwrap_or(0.0)));
-        println!("| {name} | {} |", medians.join(" | "));
-        all.extend(series);
+        let medians = [PER_SECOND, CPU, ERRORS].map(|figure| {
+            let values: Vec<_> = runs.iter().map(|run| run[figure]).collect();
+            format!("{:.1}", quantile(&values, 0.5).unwrap_or(0.0))
+        });
+        println!("| {name} | {partners:.1} | {} |", medians.join(" | "));
     }
-    Ok(all)
+    Ok(())
 }
 
 /// The figures of one run, by name.

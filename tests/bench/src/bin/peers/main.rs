@@ -1,7 +1,7 @@
 //! `peers`: the same load on a cluster of kv, of etcd and of Valkey, in turn, on this machine.
 //!
 //! By default it measures puts and gets in the steady state, and failover: see [`steady`]. Options select the other
-//! measurements: [`bounds`], [`members`], [`layouts`], a fixed set of these three in [`secondary`], and [`topics`].
+//! measurements: [`bounds`], [`members`], [`layouts`] and [`topics`].
 //!
 //! *Caveats*: the load and the servers share the machine. Valkey can lose acknowledged writes, as its manual says, and
 //! is linearizable in none of its settings.
@@ -13,15 +13,15 @@ mod layouts;
 mod measure;
 mod members;
 mod options;
-mod secondary;
 mod steady;
 mod systems;
 mod topics;
+mod values;
 
 use std::process::ExitCode;
 
 use clap::Parser;
-use kv_bench::{manual, results::Series};
+use kv_bench::manual;
 
 use options::Args;
 
@@ -42,22 +42,13 @@ async fn run(args: &Args) -> Result<(), String> {
         manual::render()
     } else if args.topics {
         topics::run(args).await.map_err(|error| error.to_string())
-    } else if args.secondary {
-        secondary::run(args, measure).await
-    } else if args.bounds.parts.is_some() || !args.members.is_empty() || args.layouts {
-        measure(args).await.map(drop)
-    } else {
-        steady::run(args).await
-    }
-}
-
-/// Runs one of the measurements of which [`secondary`] consists, and prints its table.
-async fn measure(args: &Args) -> Result<Vec<Series>, String> {
-    if args.bounds.parts.is_some() {
+    } else if args.bounds.parts.is_some() {
         bounds::run(args).await
     } else if args.layouts {
         layouts::run(args).await
-    } else {
+    } else if !args.members.is_empty() {
         members::run(args).await
+    } else {
+        steady::run(args).await
     }
 }

@@ -20,6 +20,8 @@ pub(crate) struct Usage {
     /// The bytes that their system calls have read and written: `rchar` and `wchar`.
     pub(crate) read_bytes: u64,
     pub(crate) written_bytes: u64,
+    /// The bytes that the kernel has read from storage for them.
+    pub(crate) device_bytes: u64,
     /// Their current memory.
     pub(crate) resident_bytes: u64,
 }
@@ -36,6 +38,7 @@ impl Usage {
             sum.cpu += one.cpu;
             sum.read_bytes += one.read_bytes;
             sum.written_bytes += one.written_bytes;
+            sum.device_bytes += one.device_bytes;
             sum.resident_bytes += one.resident_bytes;
         }
         Ok(sum)
@@ -47,6 +50,7 @@ impl Usage {
             cpu: self.cpu.saturating_sub(before.cpu),
             read_bytes: self.read_bytes.saturating_sub(before.read_bytes),
             written_bytes: self.written_bytes.saturating_sub(before.written_bytes),
+            device_bytes: self.device_bytes.saturating_sub(before.device_bytes),
             resident_bytes: self.resident_bytes,
         }
     }
@@ -67,6 +71,12 @@ pub(crate) fn cpu_of_threads(processes: &[u32]) -> Result<Duration, String> {
     Ok(Duration::from_nanos(nanos))
 }
 
+/// Whether one of these processes has a child, as Valkey has during a rewrite.
+pub(crate) fn has_child(processes: &[u32]) -> bool {
+    let all = procfs::process::all_processes().into_iter().flatten();
+    all.filter_map(|process| process.ok()?.stat().ok()).any(|stat| processes.contains(&stat.ppid.unsigned_abs()))
+}
+
 fn read(process: u32) -> procfs::ProcResult<Usage> {
     let process = Process::new(i32::try_from(process).unwrap_or(i32::MAX))?;
     let stat = process.stat()?;
@@ -80,6 +90,7 @@ fn read(process: u32) -> procfs::ProcResult<Usage> {
         cpu: Duration::from_secs_f64(ticks / procfs::ticks_per_second() as f64),
         read_bytes: io.rchar,
         written_bytes: io.wchar,
+        device_bytes: io.read_bytes,
         resident_bytes: stat.rss * procfs::page_size(),
     })
 }

@@ -16,10 +16,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use kv_bench::{
-    kind::Kind,
-    results::{CPU, GENERATOR_CORES, PER_SECOND, Series, Shape, quantile},
-};
+use kv_bench::results::{Shape, quantile};
 use kv_core::ring;
 use kv_proto::{
     PROTOCOL,
@@ -94,14 +91,13 @@ impl Run {
 ///
 /// # Errors
 /// If a node does not start, or an operation fails.
-pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
+pub(crate) async fn run(args: &Args) -> Result<(), String> {
     if args.keys < BATCH_OPERATIONS as u64 {
         return Err(format!("--keys must be at least {BATCH_OPERATIONS}"));
     }
 
     let data = systems::data(args.data.clone())?;
     let mut nodes = Vec::new();
-    let mut series = Vec::new();
     for (number, members) in args.members.iter().enumerate() {
         nodes.push(start(args, *members, &data.path().join(number.to_string())).await?);
     }
@@ -129,14 +125,9 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
                 of(&|run| run.cores[0]),
                 of(&|run| run.cores[1]),
             );
-
-            let workload = format!("{name}-members-{members}");
-            series.push(Series::new(&workload, Kind::Kv, PER_SECOND, own.iter().map(|run| run.per_second)));
-            series.push(Series::new(&workload, Kind::Kv, CPU, own.iter().map(Run::cpu_micros)));
-            series.push(Series::new(&workload, Kind::Kv, GENERATOR_CORES, own.iter().map(|run| run.cores[1])));
         }
     }
-    Ok(series)
+    Ok(())
 }
 
 /// Starts a host and writes all keys.

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Parser, ValueEnum, builder::PossibleValuesParser, value_parser};
 use kv_bench::{
     kind::Kind,
-    workload::{self, HALF_RATE, OVERWRITE},
+    workload::{self, DATA_SETS},
 };
 
 /// The name by which `--loads` selects the faults of a leader.
@@ -37,9 +37,6 @@ pub(crate) struct Args {
     /// Measures a queue beside a stream of Valkey, with backlogs of --keys messages and of ten times as many
     #[arg(long)]
     pub(crate) topics: bool,
-    /// Runs the measurements of tests/bench/operations.md, and rewrites their results and tables
-    #[arg(long, conflicts_with_all = ["other", "repeat", "secs", "keys"])]
-    pub(crate) secondary: bool,
 
     /// With --members, --layouts, --topics or --bounds: the number of runs of each system
     #[arg(long, default_value_t = 5, requires = "other", value_parser = value_parser!(u32).range(1..))]
@@ -60,12 +57,12 @@ pub(crate) struct Args {
 /// The options of the default measurement.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "The steady state and failover")]
-#[group(conflicts_with_all = ["other", "secondary", "repeat", "secs", "keys"])]
+#[group(conflicts_with_all = ["other", "repeat", "secs", "keys"])]
 pub(crate) struct Steady {
     /// Systems, joined by commas; all if not given
     #[arg(long, value_delimiter = ',', value_enum)]
     systems: Vec<Kind>,
-    /// Loads, joined by commas; all if not given. half-rate includes overwrite, which finds its rate
+    /// Loads, joined by commas; if not given, failover and those with values of 1 KiB
     #[arg(long, value_delimiter = ',')]
     #[arg(value_parser = PossibleValuesParser::new(workload::all().map(|workload| workload.name).chain([FAILOVER])))]
     loads: Vec<String>,
@@ -75,6 +72,9 @@ pub(crate) struct Steady {
     /// Further flags for every kv-server, such as "--memory-bytes 268435456"
     #[arg(long, allow_hyphen_values = true)]
     flags: Option<String>,
+    /// The measured rounds of each load, and the most runs of each fault
+    #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..))]
+    pub(crate) rounds: u8,
     /// Multiplies the number of keys of each data set
     #[arg(long, default_value_t = 1.0, value_parser = factor)]
     pub(crate) key_factor: f64,
@@ -89,8 +89,10 @@ pub(crate) struct Steady {
 impl Steady {
     /// Whether the load with this name is to run.
     pub(crate) fn has(&self, load: &str) -> bool {
-        let is_named = |load: &str| self.loads.iter().any(|name| name == load);
-        self.loads.is_empty() || is_named(load) || (load == OVERWRITE.name && is_named(HALF_RATE.name))
+        if self.loads.is_empty() {
+            return load == FAILOVER || DATA_SETS[0].workloads.iter().any(|workload| workload.name == load);
+        }
+        self.loads.iter().any(|name| name == load)
     }
 
     /// The systems that are to run.

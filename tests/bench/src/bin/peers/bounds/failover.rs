@@ -2,13 +2,18 @@
 //!
 //! A put begins each millisecond, also while earlier ones wait, and its latency includes all of its attempts. kv-client
 //! repeats a put by itself. The puts for etcd go to a follower, and this module repeats them.
+//!
+//! Around a kill, further callers saturate the cluster, so that the survivors' logs differ and their queues are full.
+//! These callers' puts count too.
 
 use std::time::{Duration, Instant};
 
+use bytes::Bytes;
 use kv_bench::{
     fault::{Fault, HEALTHY, INTERVAL, LONGEST, P99_AFTER, P99_BEFORE, REACTION, TIMELINE},
     kind::Kind,
     results::{Series, quantile},
+    workload::{DATA_SETS, OVERWRITE},
 };
 use kv_tests::harness::Tampered;
 use rustix::process::Signal;
@@ -25,12 +30,14 @@ use super::{
     table::{Bound, Table},
     value,
 };
-use crate::systems::NODES;
+use crate::{systems::NODES, values::new_value};
 
 /// Time between the beginnings of two puts.
 const PACE: Duration = Duration::from_millis(1);
+/// Puts that begin within this time end before the fault, even on a saturated cluster.
+const UNTOUCHED: Duration = Duration::from_millis(1_500);
 /// Different keys.
-const KEYS: u64 = 1_000;
+const KEYS: u64 = 100_000;
 /// etcd has so long for an attempt. kv-client leaves a silent node after the same time.
 const ETCD_ATTEMPT: Duration = Duration::from_millis(500);
 /// Pause after an attempt that etcd has refused.
@@ -45,17 +52,11 @@ struct Put {
     took: Duration,
 }
 
-/// Runs each fault, on a new cluster each time.
-pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
-    for fault in Fault::ALL {
-        // A pause depends on random election timeouts. The percentiles of a slow disk come from thousands of puts.
-        let rounds = if fault == Fault::SlowDisk { 1 } else { 3 };
-        for _ in 0..rounds {
-            let mut cluster = run.cluster(&run.args.steady.server_flags()).await?;
-            let puts = put_through(fault, &mut cluster).await?;
-            report(fault, run.kind, &puts, table);
-        }
-    }
+/// Runs a fault once, on a new cluster.
+pub(super) async fn measure(run: &Run<'_>, fault: Fault, table: &mut Table) -> Result<(), String> {
+    let mut cluster = run.cluster(&run.args.steady.server_flags()).await?;
+    let puts = put_through(fault, &mut cluster).await?;
+    report(fault, run.kind, &puts, table);
     Ok(())
 }
 
@@ -68,18 +69,21 @@ async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, St
     };
     // The first puts open the connections and the sessions.
     for number in 0..100 {
-        store.put(&key(number), value(number)).await?;
+        store.put(&key(number), new_value(DATA_SETS[0].value_bytes)).await?;
     }
 
     let make_fault = async {
         sleep(HEALTHY).await;
         begin(fault, cluster, leader)
     };
-    let (puts, slow_disk) = tokio::join!(put_steadily(&store, HEALTHY + fault.lasts()), make_fault);
+    let time = HEALTHY + fault.lasts();
+    let callers = if fault == Fault::Kill { OVERWRITE.callers } else { 0 };
+    let (paced, load, slow_disk) =
+        tokio::join!(put_steadily(&store, time), saturate(&store, callers, time), make_fault);
     if slow_disk?.is_some_and(|tampered| tampered.end("sync") == 0) {
         return Err("strace has delayed no sync: may this user trace processes?".to_owned());
     }
-    puts
+    Ok(paced?.into_iter().chain(load?).collect())
 }
 
 /// Makes a fault. A disk is slow until the result is dropped.
@@ -108,20 +112,40 @@ async fn put_steadily(store: &Store, time: Duration) -> Result<Vec<Put>, String>
         }
         let store = store.clone();
         puts.spawn(async move {
-            in_time("answer to a put", put(&store, number)).await?;
+            in_time("answer to a put", put(&store, number, value(number))).await?;
             Ok(Put { began, took: start.elapsed() - began })
         });
     }
     joined(puts).await
 }
 
-async fn put(store: &Store, number: u64) -> Result<(), String> {
+/// For so long, each caller begins its next put as soon as its last is answered.
+async fn saturate(store: &Store, callers: u32, time: Duration) -> Result<Vec<Put>, String> {
+    let start = Instant::now();
+    let mut running = JoinSet::new();
+    for _ in 0..callers {
+        let store = store.clone();
+        running.spawn(async move {
+            let mut puts = Vec::new();
+            while start.elapsed() < time {
+                let began = start.elapsed();
+                let value = new_value(DATA_SETS[0].value_bytes);
+                in_time("answer to a put", put(&store, fastrand::u64(..KEYS), value)).await?;
+                puts.push(Put { began, took: start.elapsed() - began });
+            }
+            Ok(puts)
+        });
+    }
+    Ok(joined(running).await?.into_iter().flatten().collect())
+}
+
+async fn put(store: &Store, number: u64, value: Bytes) -> Result<(), String> {
     let key = key(number);
     if let Store::Kv(_) = store {
-        return store.put(&key, value(number)).await.map(drop);
+        return store.put(&key, value).await.map(drop);
     }
     loop {
-        match timeout(ETCD_ATTEMPT, store.put(&key, value(number))).await {
+        match timeout(ETCD_ATTEMPT, store.put(&key, value.clone())).await {
             Ok(Ok(_)) => return Ok(()),
             Ok(Err(_)) => sleep(ETCD_PAUSE).await,
             Err(_) => {}
@@ -143,14 +167,13 @@ fn report(fault: Fault, kind: Kind, puts: &[Put], table: &mut Table) {
     let end = HEALTHY + fault.lasts();
 
     let mut add = |name, value| table.row(&fault.figure(name), 1, Bound::None).add(kind, value);
-    // The fault also meets the puts that began just before it.
-    let longest = latency(HEALTHY - INTERVAL, end, 1.0);
-    match fault {
-        Fault::Kill | Fault::Freeze => add(LONGEST, longest),
-        Fault::SlowDisk => {
-            add(P99_BEFORE, latency(Duration::ZERO, HEALTHY - INTERVAL, 0.99));
-            add(P99_AFTER, latency(HEALTHY + REACTION, end, 0.99));
-        }
+    add(P99_BEFORE, latency(Duration::ZERO, UNTOUCHED, 0.99));
+    if fault == Fault::SlowDisk {
+        add(P99_AFTER, latency(HEALTHY + REACTION, end, 0.99));
+    } else {
+        // The fault also meets the puts that began before it.
+        let met = puts.iter().filter(|put| put.began + put.took >= HEALTHY);
+        add(LONGEST, millis(met.map(|put| put.took).max().unwrap_or_default()));
     }
 
     let starts = (0..).map(|number| INTERVAL * number).take_while(|start| *start < end);

@@ -24,7 +24,7 @@ use std::{cell::RefCell, collections::BTreeSet, fmt::Display, path::Path, time::
 
 use bytes::Bytes;
 use clap::ValueEnum;
-use kv_bench::{kind::Kind, results::Series};
+use kv_bench::{fault::Fault, kind::Kind, results::Series};
 use tokio::task::JoinSet;
 
 use crate::{
@@ -61,7 +61,7 @@ impl Run<'_> {
 ///
 /// # Errors
 /// If a cluster does not start, a call fails, or an answer is wrong.
-pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
+pub(crate) async fn run(args: &Args) -> Result<(), String> {
     let named = args.bounds.parts.as_deref().filter(|parts| !parts.is_empty());
     let data = systems::data(args.data.clone())?;
     let mut table = Table::default();
@@ -88,17 +88,22 @@ pub(crate) async fn run(args: &Args) -> Result<Vec<Series>, String> {
 
     versions.take().iter().for_each(|version| println!("{version}"));
     println!("\n{table}");
-    Ok(table.series())
+    Ok(())
 }
 
-/// Measures the failover of one system.
-///
-/// # Errors
-/// If a cluster does not start, or a put fails.
-pub(crate) async fn run_failover(args: &Args, kind: Kind, data: &Path) -> Result<Vec<Series>, String> {
+/// Measures a fault on these systems in turn. Returns the results of the runs that succeeded, and the others' failures.
+pub(crate) async fn run_failover(args: &Args, fault: Fault, kinds: &[Kind], data: &Path) -> (Vec<Series>, Vec<String>) {
     let mut table = Table::default();
-    failover::measure(&Run { kind, args, data, versions: &RefCell::default() }, &mut table).await?;
-    Ok(table.series())
+    let mut failures = Vec::new();
+    for _ in 0..fault.rounds().min(args.steady.rounds.into()) {
+        for &kind in kinds {
+            let run = Run { kind, args, data, versions: &RefCell::default() };
+            if let Err(error) = failover::measure(&run, fault, &mut table).await {
+                failures.push(format!("{} on {}: {error}", fault.name(), kind.name()));
+            }
+        }
+    }
+    (table.series(), failures)
 }
 
 /// The value with this number: random bytes, so that no layer can compress them.

@@ -1,28 +1,12 @@
 //! Gives each put a new value, and scatters the frequent keys.
 
-use std::sync::LazyLock;
-
 use bytes::Bytes;
 use kv_client::load::{Keys, Target};
 
-use crate::drivers::Driver;
+use crate::{drivers::Driver, values::new_value};
 
-/// Values are cut from so many random bytes. That is far more than any of the stores compresses at once.
-const POOL_BYTES: usize = 64 << 20;
 /// A prime above any number of keys, so that multiplying by it permutes the keys.
 const SCATTER: u64 = 2_654_435_761;
-
-static POOL: LazyLock<Bytes> = LazyLock::new(|| {
-    let mut bytes = vec![0; POOL_BYTES];
-    fastrand::fill(&mut bytes);
-    bytes.into()
-});
-
-/// Random bytes, which cost the generator no copy.
-pub(super) fn new_value(bytes: usize) -> Bytes {
-    let start = fastrand::usize(..POOL_BYTES - bytes);
-    POOL.slice(start..start + bytes)
-}
 
 /// A connection to a cluster that holds all these keys.
 #[derive(Clone)]

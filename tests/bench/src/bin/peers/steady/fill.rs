@@ -7,11 +7,11 @@ use futures_util::{StreamExt, TryStreamExt, future::try_join_all, stream};
 use kv_client::load::{Keys, Target};
 use tokio::time::timeout;
 
-use super::caller::new_value;
 use crate::{
     drivers::Driver,
     etcd::wire::{PutRequest, RequestOp, TxnRequest},
     systems::{NODES, System},
+    values::new_value,
 };
 
 /// The most puts that etcd takes in a transaction, and the most bytes of values in a batch.

@@ -1,55 +1,49 @@
 //! The benchmark of the steady state: puts and gets on clusters that already hold their data, and then failover.
 //!
-//! Each system gets one new cluster for each data set, and only one cluster runs at a time. Results are saved after
-//! each load. A cluster that fails loses only its own remaining loads.
+//! Each system gets one cluster for a data set, which is filled once. A load runs in *rounds*, in each of which every
+//! system has a *turn*, so that a drift of the machine's speed meets all systems alike. Results are saved after each
+//! load. A cluster that fails loses only its own current and remaining loads.
 
 mod caller;
+mod counters;
+mod figures;
 mod files;
 mod fill;
-mod prepare;
-mod window;
+mod store;
 
-use std::{
-    collections::BTreeMap,
-    fs::File,
-    io::Write,
-    ops::RangeInclusive,
-    path::Path,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, fs::File, io::Write, path::Path, time::Instant};
 
 use kv_bench::{
+    fault::Fault,
     kind::Kind,
-    results::{ERRORS, Line, PER_SECOND, Series},
-    workload::{DATA_SETS, DataSet, HALF_RATE, OVERWRITE, Workload},
+    manual::ranged,
+    results::{Line, Series},
+    workload::{DATA_SETS, DataSet, OVERWRITE, Workload},
 };
-use kv_client::load::{Choice, Keys, Load, Pace, Plan};
-use tokio::time::{sleep, timeout};
+use kv_client::load::{Choice, Keys, Pace, Plan};
 
 use crate::{
     bounds, measure,
     options::{Args, FAILOVER, FAILOVER_SYSTEMS},
-    systems::{self, System},
+    systems,
 };
-use caller::Caller;
+use figures::Turn;
+use store::Store;
 
 /// The skew of YCSB's keys.
 const ZIPF_SKEW: f64 = 0.99;
-/// The window of overwrites grows up to this length, to cover a whole cycle of merges.
-const OVERWRITE_SECS_MAX: u32 = 140;
-/// Single calls share kv's cluster, whose merges the client's long window has already shown.
-const SINGLE_CALLS_SECS_MAX: u32 = 10;
-/// The warm-up of a load that follows another load on the same data.
-const WARM_UP: Duration = Duration::from_secs(1);
-/// A system has failed if the last operations of a load take longer than this.
-const STOP_WAIT: Duration = Duration::from_secs(30);
+/// Single calls share kv's cluster, whose merges the client's longer windows show.
+const SINGLE_CALLS_SECS_MAX: u32 = 2;
 
 /// A running benchmark.
 struct Run<'a> {
     args: &'a Args,
+    kinds: &'a [Kind],
     data: &'a Path,
     results: Option<File>,
     began: Instant,
+    /// Each turn has its own seed, or it would ask for just the keys of an earlier turn.
+    seeds: fastrand::Rng,
     failures: Vec<String>,
 }
 
@@ -67,75 +61,140 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
         File::options().create(true).append(true).open(path).map_err(|error| format!("{}: {error}", path.display()))
     };
     let results = options.results.as_deref().map(open).transpose()?;
-    let mut run = Run { args, data: data.path(), results, began: Instant::now(), failures: Vec::new() };
+    let mut run = Run {
+        args,
+        kinds: &kinds,
+        seeds: fastrand::Rng::with_seed(1),
+        data: data.path(),
+        results,
+        began: Instant::now(),
+        failures: Vec::new(),
+    };
     run.save(&Line::Setup(setup))?;
 
     for set in &DATA_SETS {
-        for cluster in Kind::ALL {
-            let loads = chosen_loads(args, &kinds, set, cluster);
-            if !loads.is_empty()
-                && let Err(error) = run.load_cluster(cluster, set, &loads).await
-            {
-                run.fail(format!("{} with values of {} B: {error}", cluster.name(), set.value_bytes));
-            }
-        }
+        run.measure_set(set).await?;
     }
-
-    for kind in FAILOVER_SYSTEMS.into_iter().filter(|kind| options.has(FAILOVER) && kinds.contains(kind)) {
-        match bounds::run_failover(args, kind, run.data).await {
-            Ok(series) => run.report(FAILOVER, kind, series)?,
-            Err(error) => run.fail(format!("failover of {}: {error}", kind.name())),
-        }
+    if options.has(FAILOVER) {
+        run.measure_failover().await?;
     }
     if run.failures.is_empty() { Ok(()) } else { Err(run.failures.join("\n")) }
 }
 
-/// The loads that one cluster gets, each with the system as which it is measured.
-fn chosen_loads(args: &Args, kinds: &[Kind], set: &DataSet, cluster: Kind) -> Vec<(&'static Workload, Kind)> {
-    let workloads = set.workloads.iter().filter(|workload| args.steady.has(workload.name));
-    let loads = workloads.flat_map(|workload| workload.systems.iter().map(move |kind| (workload, *kind)));
-    loads.filter(|(_, kind)| kind.cluster() == cluster && kinds.contains(kind)).collect()
-}
-
 impl Run<'_> {
-    /// Starts a cluster, writes the data set, and measures each load.
-    async fn load_cluster(&mut self, cluster: Kind, set: &DataSet, loads: &[(&Workload, Kind)]) -> Result<(), String> {
+    /// Fills the clusters that the chosen loads of a data set need, and measures these loads.
+    async fn measure_set(&mut self, set: &DataSet) -> Result<(), String> {
         let options = &self.args.steady;
-        let directory = tempfile::tempdir_in(self.data).map_err(|error| error.to_string())?;
-        let server = if cluster == Kind::KvBaseline { &options.baseline } else { &self.args.server };
-        let system = System::start(cluster, server.clone(), &options.server_flags(), directory.path()).await?;
-
+        let workloads: Vec<_> = set.workloads.iter().filter(|workload| options.has(workload.name)).collect();
+        let kinds: Vec<_> = workloads.iter().flat_map(|workload| self.chosen(workload.systems)).collect();
         let keys = Keys { count: (set.keys as f64 * options.key_factor).ceil() as u64, ..Plan::default().keys };
-        fill::fill(&system, &keys, set.value_bytes).await?;
-        self.say(&format!("{} has {} keys of {} B", cluster.name(), keys.count, set.value_bytes));
 
-        let mut best_rates = BTreeMap::new();
-        for (number, &(workload, kind)) in (0..).zip(loads) {
-            let mut plan = plan(workload, &keys, set.value_bytes, number);
-            if workload.name == HALF_RATE.name {
-                plan.pace = Pace::Open { per_second: best_rates[&kind] / 2.0 };
+        let mut stores = BTreeMap::new();
+        for cluster in Kind::ALL.into_iter().filter(|cluster| kinds.iter().any(|kind| kind.cluster() == *cluster)) {
+            match Store::filled(cluster, self.args, &keys, set.value_bytes, self.data).await {
+                Ok(store) => {
+                    self.say(&format!("{} has {} keys of {} B", cluster.name(), keys.count, set.value_bytes));
+                    stores.insert(cluster, store);
+                }
+                Err(error) => self.fail(format!("filling {}: {error}", cluster.name())),
             }
+        }
 
-            prepare::prepare(&system, workload, directory.path()).await?;
-            let secs = window_secs(workload, kind, options.time_factor);
-            let figures = measure_load(&system, kind, plan, secs, number == 0).await?;
-
-            if workload.name == OVERWRITE.name {
-                best_rates.insert(kind, figures[PER_SECOND][0]);
+        for workload in workloads {
+            let plan = plan(workload, &keys, set.value_bytes);
+            for (kind, turns) in self.run_rounds(workload, &plan, &mut stores).await {
+                let figures = figures::of(&turns, &plan).into_iter();
+                let series = figures.map(|(name, values)| Series::new(workload.name, kind, name, values));
+                self.report(workload.name, kind, series.collect())?;
             }
-            if figures[ERRORS][0] > 0.0 {
-                self.fail(format!("{} on {}: operations have failed", workload.name, kind.name()));
-            }
-            let series = figures.into_iter().map(|(name, values)| Series::new(workload.name, kind, name, values));
-            self.report(workload.name, kind, series.collect())?;
         }
         Ok(())
+    }
+
+    /// Returns the measured turns of each system that has completed all rounds. A store that fails is removed.
+    async fn run_rounds(
+        &mut self,
+        workload: &Workload,
+        plan: &Plan,
+        stores: &mut BTreeMap<Kind, Store>,
+    ) -> BTreeMap<Kind, Vec<Turn>> {
+        let mut kinds = self.chosen(workload.systems);
+        let mut turns = BTreeMap::<_, Vec<_>>::new();
+        for round in 0..self.rounds(workload) {
+            for &kind in &kinds {
+                let Some(store) = stores.get_mut(&kind.cluster()) else { continue };
+                match self.run_turn(store, kind, workload, plan, round).await {
+                    Ok(_) if round < workload.warm_up_rounds => {}
+                    Ok(turn) => turns.entry(kind).or_default().push(turn),
+                    Err(error) => {
+                        self.fail(format!("{} on {}: {error}", workload.name, kind.name()));
+                        stores.remove(&kind.cluster());
+                    }
+                }
+            }
+
+            // No system always follows the same other one.
+            kinds.reverse();
+        }
+
+        turns.retain(|kind, _| stores.contains_key(&kind.cluster()));
+        turns
+    }
+
+    async fn run_turn(
+        &mut self,
+        store: &mut Store,
+        kind: Kind,
+        workload: &Workload,
+        plan: &Plan,
+        round: usize,
+    ) -> Result<Turn, String> {
+        if round == 0 && workload.put_percent < 100 {
+            store.read_data()?;
+        }
+
+        // Each compaction of etcd scans all its keys. One after every turn, or after a short load, would be unfair.
+        let compacts_history = workload.name == OVERWRITE.name && round + 1 == self.rounds(workload);
+        let secs = window_secs(workload, kind, self.args.steady.time_factor);
+        let plan = Plan { seed: self.seeds.u64(..), ..plan.clone() };
+        let turn = store.take_turn(kind, &plan, secs, compacts_history).await?;
+
+        let name = format!("{} {}/{} on {}", workload.name, round + 1, self.rounds(workload), kind.name());
+        self.say(&format!("  {name}: {:.0} per second, {:.1} us of CPU", turn.per_second(), turn.cpu_micros()));
+        if !turn.failures.is_empty() {
+            self.fail(format!("{name}: operations have failed: {:?}", turn.failures));
+        }
+        Ok(turn)
+    }
+
+    async fn measure_failover(&mut self) -> Result<(), String> {
+        let kinds = self.chosen(&FAILOVER_SYSTEMS);
+        for fault in Fault::ALL {
+            let (series, failures) = bounds::run_failover(self.args, fault, &kinds, self.data).await;
+            for failure in failures {
+                self.fail(failure);
+            }
+            for &kind in &kinds {
+                self.report(FAILOVER, kind, series.iter().filter(|series| series.system == kind).cloned().collect())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Those of these systems that are to run.
+    fn chosen(&self, systems: &[Kind]) -> Vec<Kind> {
+        systems.iter().copied().filter(|kind| self.kinds.contains(kind)).collect()
+    }
+
+    /// The rounds of a load, with its warm-up.
+    fn rounds(&self, workload: &Workload) -> usize {
+        workload.warm_up_rounds + usize::from(self.args.steady.rounds)
     }
 
     /// Saves the results of a load, and prints all but its timelines.
     fn report(&mut self, load: &str, kind: Kind, series: Vec<Series>) -> Result<(), String> {
         let printed = series.iter().filter(|series| !series.is_timeline());
-        let figures: Vec<_> = printed.map(|series| format!("{} {:?}", series.figure, series.runs)).collect();
+        let figures: Vec<_> = printed.map(|series| format!("{} {}", series.figure, ranged(&series.runs))).collect();
         self.say(&format!("{load} on {}: {}", kind.name(), figures.join("; ")));
 
         series.into_iter().try_for_each(|series| self.save(&Line::Series(series)))
@@ -157,51 +216,19 @@ impl Run<'_> {
     }
 }
 
-/// A workload as a closed loop. Each load of a cluster needs its own seed, or it would repeat the keys of the last.
-fn plan(workload: &Workload, keys: &Keys, value_bytes: usize, seed: u64) -> Plan {
+fn plan(workload: &Workload, keys: &Keys, value_bytes: usize) -> Plan {
     let choice = if workload.is_zipf { Choice::Zipf(ZIPF_SKEW) } else { Choice::Uniform };
     Plan {
         put_percent: workload.put_percent,
-        pace: Pace::Closed,
+        pace: workload.per_second.map_or(Pace::Closed, |per_second| Pace::Open { per_second }),
         out: workload.callers,
         keys: Keys { choice, ..keys.clone() },
         value_bytes,
-        count: None,
-        seed,
+        ..Plan::default()
     }
 }
 
-/// The least and the greatest length of a load's window.
-fn window_secs(workload: &Workload, kind: Kind, factor: f64) -> RangeInclusive<usize> {
-    let bounds = match kind {
-        Kind::KvUnary => [workload.secs.min(SINGLE_CALLS_SECS_MAX); 2],
-        _ if workload.name == OVERWRITE.name => [workload.secs, OVERWRITE_SECS_MAX],
-        _ => [workload.secs; 2],
-    };
-    let [least, greatest] = bounds.map(|secs| (f64::from(secs) * factor).ceil() as usize);
-    least..=greatest
-}
-
-/// Warms up and measures one load. The first load of a cluster warms up until its cost has levelled out.
-async fn measure_load(
-    system: &System,
-    kind: Kind,
-    plan: Plan,
-    secs: RangeInclusive<usize>,
-    is_first: bool,
-) -> Result<window::Figures, String> {
-    let drivers = system.drivers(kind, plan.out).await?;
-    let callers = drivers.into_iter().map(|driver| Caller { driver, keys: plan.keys.clone() });
-    let load = Load::start(callers.collect(), plan.clone())?;
-
-    let mut figures = window::Figures::new();
-    if is_first {
-        figures = window::level_out(system, &load, *secs.start()).await?;
-    } else {
-        sleep(WARM_UP).await;
-    }
-    figures.extend(window::measure(system, &load, &plan, secs).await?);
-
-    timeout(STOP_WAIT, load.stop()).await.map_err(|_| "the last operations got no answer")?;
-    Ok(figures)
+fn window_secs(workload: &Workload, kind: Kind, factor: f64) -> u32 {
+    let secs = if kind == Kind::KvUnary { workload.secs.min(SINGLE_CALLS_SECS_MAX) } else { workload.secs };
+    (f64::from(secs) * factor).ceil() as u32
 }

@@ -1,12 +1,19 @@
-//! etcd, with a quota of 8 GiB and a minute of history. By default it keeps all history, and stops at 2 GiB.
+//! etcd, with a quota of 8 GiB. By default it stops at 2 GiB.
+//!
+//! It compacts its history only on request. A periodic compaction follows the clock, which also runs while the cluster
+//! is suspended, so it would fall into the turns of later loads.
 
-use std::{path::Path, process::Command};
+use std::{error::Error, path::Path, process::Command};
 
 use kv_tests::harness::{Process, free_ports};
-use tonic::transport::Endpoint;
+use tonic::{Request, client::Grpc, codegen::http::uri::PathAndQuery, transport::Endpoint};
+use tonic_prost::ProstCodec;
 
 use super::{Kind, NODES, System, UNARY_CONNECTIONS, version};
-use crate::{drivers::Driver, etcd::wire::kv_client::KvClient};
+use crate::{
+    drivers::Driver,
+    etcd::wire::{StatusRequest, kv_client::KvClient, maintenance_client::MaintenanceClient},
+};
 
 pub(super) const PACKAGE: &str = "the Debian package etcd-server";
 
@@ -26,7 +33,6 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
             .args(["--listen-peer-urls", &url(peer), "--initial-advertise-peer-urls", &url(peer)])
             .args(["--listen-client-urls", &url(client), "--advertise-client-urls", &url(client)])
             .args(["--initial-cluster", &members.join(","), "--initial-cluster-state", "new"])
-            .args(["--auto-compaction-mode", "periodic", "--auto-compaction-retention", "1m"])
             .args(["--quota-backend-bytes", "8589934592"])
             .arg("--data-dir")
             .arg(place.join(&name));
@@ -36,9 +42,32 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
         kind,
         version,
         addresses: clients.iter().map(url).collect(),
+        metrics: clients.iter().map(|port| ([127, 0, 0, 1], *port).into()).collect(),
         processes,
         first_directory: place.join("n1"),
     })
+}
+
+#[derive(prost::Message)]
+struct CompactionRequest {
+    #[prost(int64, tag = "1")]
+    revision: i64,
+    /// Whether the answer waits until the old revisions have left the member's database.
+    #[prost(bool, tag = "2")]
+    physical: bool,
+}
+
+/// Drops all history before the current revision.
+pub(super) async fn compact(address: &str) -> Result<(), Box<dyn Error>> {
+    let channel = Endpoint::from_shared(address.to_owned())?.connect().await?;
+    let status = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await?;
+    let revision = status.into_inner().header.ok_or("an answer has no header")?.revision;
+
+    let mut grpc = Grpc::new(channel);
+    grpc.ready().await?;
+    let request = Request::new(CompactionRequest { revision, physical: true });
+    grpc.unary(request, PathAndQuery::from_static("/etcdserverpb.KV/Compact"), ProstCodec::<_, ()>::default()).await?;
+    Ok(())
 }
 
 /// Some connections to each member; callers take them in turn.

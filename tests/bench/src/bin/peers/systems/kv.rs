@@ -47,17 +47,26 @@ pub(super) async fn start(
     let version = version(&server, PACKAGE)?;
     let of_kind: &[&str] = match kind {
         Kind::KvLease => &["--read-lease"],
+        Kind::Kv2Gib => &["--memory-bytes", "2147483648"],
         _ => &[],
     };
 
     let mut cluster = LocalCluster::start(Path::new(&server), place, founders, &[settings, of_kind].concat()).await?;
     let addresses = cluster.endpoints();
+    let metrics = (1..=founders).map(|node| cluster.addresses(node).http).collect();
     for _ in 0..joiners {
         let node = cluster.add(Addresses::free()?)?;
         cluster.make_joiner(node, &[1]);
         cluster.spawn_with(node, Command::new(&server))?;
     }
-    Ok(System { kind, version, addresses, first_directory: cluster.data(1), processes: cluster.into_processes() })
+    Ok(System {
+        kind,
+        version,
+        addresses,
+        metrics,
+        first_directory: cluster.data(1),
+        processes: cluster.into_processes(),
+    })
 }
 
 /// Starts the founders, has the others join, and waits until each member has its share and its leaderships.

@@ -7,6 +7,7 @@ mod redis;
 
 use std::{
     fs,
+    net::SocketAddr,
     path::{Path, PathBuf},
     process::Command,
     time::Duration,
@@ -36,6 +37,8 @@ pub(crate) struct System {
     version: String,
     /// The address of each node for clients.
     pub(crate) addresses: Vec<String>,
+    /// The address at which each node serves `/metrics`. Valkey has none.
+    pub(crate) metrics: Vec<SocketAddr>,
     processes: Vec<Process>,
     /// The data directory of the first node.
     pub(crate) first_directory: PathBuf,
@@ -55,7 +58,7 @@ impl System {
         let place = data.join(kind.name().replace([' ', ',', '+'], "-"));
         fs::create_dir_all(&place).map_err(|error| format!("{}: {error}", place.display()))?;
         let system = match kind {
-            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvUnary | Kind::KvBaseline => {
+            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvUnary | Kind::KvBaseline | Kind::Kv2Gib => {
                 kv::start(kind, NODES, 0, server, settings, &place).await?
             }
             Kind::Etcd => etcd::start(kind, &place)?,
@@ -103,13 +106,43 @@ impl System {
         self.processes[node].signal(signal);
     }
 
+    /// Stops all processes, so that neither their timers nor their compactions disturb another system.
+    pub(crate) fn suspend(&mut self) {
+        self.processes.iter_mut().for_each(|process| process.signal(Signal::STOP));
+    }
+
+    /// Lets the processes go on, and waits until kv's leaders are in place.
+    ///
+    /// # Errors
+    /// If they are not in time.
+    pub(crate) async fn resume(&mut self) -> Result<(), String> {
+        self.processes.iter_mut().for_each(|process| process.signal(Signal::CONT));
+        if self.kind.is_kv() {
+            kv::place_leaders(self).await?;
+        }
+        Ok(())
+    }
+
+    /// Has etcd drop its old revisions. The other systems compact by themselves, according to what was written.
+    ///
+    /// # Errors
+    /// If etcd does not answer.
+    pub(crate) async fn compact_history(&self) -> Result<(), String> {
+        if self.kind != Kind::Etcd {
+            return Ok(());
+        }
+        etcd::compact(&self.addresses[0]).await.map_err(|error| format!("the compaction has failed: {error}"))
+    }
+
     /// The connections that so many callers share, for a system that uses this cluster.
     ///
     /// # Errors
     /// If it does not answer.
     pub(crate) async fn drivers(&self, kind: Kind, callers: u32) -> Result<Vec<Driver>, String> {
         match kind {
-            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvBaseline => kv::drivers(self, callers).await,
+            Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvBaseline | Kind::Kv2Gib => {
+                kv::drivers(self, callers).await
+            }
             Kind::KvUnary => kv::unary_drivers(self).await,
             Kind::Etcd => etcd::drivers(&self.addresses).await,
             Kind::Valkey => redis::drivers(self, callers as usize).await,

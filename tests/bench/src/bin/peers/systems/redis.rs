@@ -26,13 +26,15 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
         command.args(["--rdbcompression", "no"]);
         // The master would wait five seconds for further replicas before it serves the first.
         command.args(["--repl-diskless-sync-max-replicas", "2"]);
+        // The nodes must not give one another up for the time in which they were suspended.
+        command.args(["--repl-timeout", "86400"]);
         if index > 0 {
             command.args(["--replicaof", &format!("127.0.0.1 {}", ports[0])]);
         }
         processes.push(Process::spawn_logged(&mut command, &place.join(format!("{index}.out")))?);
     }
     let addresses = vec![format!("redis://127.0.0.1:{}", ports[0])];
-    Ok(System { kind, version, addresses, processes, first_directory: place.join("0") })
+    Ok(System { kind, version, addresses, metrics: Vec::new(), processes, first_directory: place.join("0") })
 }
 
 /// Connections to the master, with a driver for each caller.

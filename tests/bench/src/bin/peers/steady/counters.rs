@@ -1,0 +1,70 @@
+//! The counts that the servers keep themselves, from their metrics.
+
+use std::{
+    io::{self, Read, Write},
+    net::{SocketAddr, TcpStream},
+    time::Duration,
+};
+
+const SCRAPE_WAIT: Duration = Duration::from_secs(10);
+
+/// Sums over the nodes of a cluster. What a system does not count is NaN, and so is every figure that follows from it.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Counters {
+    pub(super) log_syncs: f64,
+    pub(super) file_reads: f64,
+    pub(super) checkpoint_bytes: f64,
+}
+
+impl Counters {
+    /// Asks each node. This blocks the thread, so no load may be running.
+    pub(super) fn of(nodes: &[SocketAddr]) -> Result<Self, String> {
+        let metrics = nodes.iter().map(scrape).collect::<io::Result<String>>();
+        let metrics = metrics.map_err(|error| format!("a node gives no metrics: {error}"))?;
+        Ok(Self {
+            log_syncs: sum(&metrics, &["kv_log_sync_seconds_count", "etcd_disk_wal_fsync_duration_seconds_count"]),
+            file_reads: sum(&metrics, &["kv_index_reads_total"]),
+            checkpoint_bytes: sum(&metrics, &["kv_checkpoint_written_bytes_total"]),
+        })
+    }
+
+    pub(super) fn since(&self, before: &Self) -> Self {
+        Self {
+            log_syncs: self.log_syncs - before.log_syncs,
+            file_reads: self.file_reads - before.file_reads,
+            checkpoint_bytes: self.checkpoint_bytes - before.checkpoint_bytes,
+        }
+    }
+}
+
+fn scrape(node: &SocketAddr) -> io::Result<String> {
+    let mut stream = TcpStream::connect(node)?;
+    stream.set_read_timeout(Some(SCRAPE_WAIT))?;
+    // An answer in HTTP/1.0 has no chunks, and ends with the connection.
+    stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {node}\r\n\r\n").as_bytes())?;
+
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer)?;
+    let status = answer.lines().next().unwrap_or_default();
+    if status.contains(" 200 ") { Ok(answer) } else { Err(io::Error::other(status)) }
+}
+
+/// The sum of all samples with one of these names.
+fn sum(metrics: &str, names: &[&str]) -> f64 {
+    let samples =
+        metrics.lines().filter(|line| line.split([' ', '{']).next().is_some_and(|name| names.contains(&name)));
+    let values = samples.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok());
+    values.reduce(|sum, value| sum + value).unwrap_or(f64::NAN)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn samples_add_up_and_an_absent_metric_is_not_zero() {
+        let metrics = "# HELP reads 7\nreads 2\nreads{of=\"a b\"} 1e+03\nreads_late 5\n";
+        assert_eq!(sum(metrics, &["reads"]), 1_002.0);
+        assert!(sum(metrics, &["syncs"]).is_nan());
+    }
+}

@@ -1,0 +1,149 @@
+//! A cluster that holds a data set, and runs only during its own turns.
+//!
+//! A turn lasts until the servers are idle again, and is charged with all that they have used since the last turn. So
+//! work that a store defers is neither lost from its costs, nor done while another store is measured.
+
+use std::{
+    fs::File,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+use kv_bench::kind::Kind;
+use kv_client::load::{Keys, Load, Plan};
+use tempfile::TempDir;
+use tokio::time::{sleep, sleep_until, timeout};
+
+use super::{caller::Caller, counters::Counters, figures::Turn, files::Listing, fill};
+use crate::{
+    measure::{Usage, cpu_of_threads, has_child},
+    options::Args,
+    systems::System,
+};
+
+/// A load runs for so long before its window, to open its sessions and fill the queues.
+const RAMP: Duration = Duration::from_millis(300);
+/// A cluster is idle if its servers use less than [`IDLE_CPU`] within this time.
+const IDLE_SPAN: Duration = Duration::from_millis(200);
+const IDLE_CPU: Duration = Duration::from_millis(40);
+/// A cluster has failed if its last answers, or the work that a load has left, take longer than this.
+const PATIENCE: Duration = Duration::from_secs(90);
+
+/// A suspended cluster.
+pub(super) struct Store {
+    /// The processes. They end before the directory is removed.
+    system: System,
+    directory: TempDir,
+    /// The counters at the end of its last turn.
+    counters: Counters,
+}
+
+impl Store {
+    /// Starts a cluster below `data`, and writes each key once.
+    pub(super) async fn filled(
+        kind: Kind,
+        args: &Args,
+        keys: &Keys,
+        value_bytes: usize,
+        data: &Path,
+    ) -> Result<Self, String> {
+        let directory = tempfile::tempdir_in(data).map_err(|error| error.to_string())?;
+        let server = if kind == Kind::KvBaseline { &args.steady.baseline } else { &args.server };
+        let system = System::start(kind, server.clone(), &args.steady.server_flags(), directory.path()).await?;
+        let mut store = Self { system, directory, counters: Counters::default() };
+
+        fill::fill(&store.system, keys, value_bytes).await?;
+        store.finish_work(false).await?;
+        store.suspend()?;
+        Ok(store)
+    }
+
+    /// Brings the data into the page cache.
+    pub(super) fn read_data(&self) -> Result<(), String> {
+        Listing::of(self.directory.path()).read_data().map_err(|error| format!("the data can't be read: {error}"))
+    }
+
+    /// Runs a load with the client of this kind, and measures a window of so many seconds.
+    pub(super) async fn take_turn(
+        &mut self,
+        kind: Kind,
+        plan: &Plan,
+        secs: u32,
+        compacts_history: bool,
+    ) -> Result<Turn, String> {
+        let usage = Usage::of(&self.system.processes())?;
+        let files = Listing::of(&self.system.first_directory);
+        let counters = self.counters;
+
+        self.system.resume().await?;
+        let loaded = self.load(kind, plan, secs).await?;
+        let busy_after = self.finish_work(compacts_history).await?;
+        self.suspend()?;
+
+        let files_now = Listing::of(&self.system.first_directory);
+        Ok(Turn {
+            busy_after,
+            used: Usage::of(&self.system.processes())?.since(&usage),
+            counted: self.counters.since(&counters),
+            disk_bytes: files_now.bytes,
+            base_merges: files_now.base_merges_since(&files),
+            ..loaded
+        })
+    }
+
+    /// The client's side of a turn. Its connections end with it, since they would time out on a suspended cluster.
+    async fn load(&self, kind: Kind, plan: &Plan, secs: u32) -> Result<Turn, String> {
+        let drivers = self.system.drivers(kind, plan.out).await?;
+        let callers = drivers.into_iter().map(|driver| Caller { driver, keys: plan.keys.clone() });
+        let mut load = Load::start(callers.collect(), plan.clone())?;
+        let client = Usage::of(&[std::process::id()])?;
+
+        let mut turn = Turn::default();
+        turn.count(&load.window(RAMP).await);
+        let mut began = Instant::now();
+        for _ in 0..secs {
+            sleep_until((began + Duration::from_secs(1)).into()).await;
+            let second = load.end(began);
+            began += second.elapsed;
+            turn.add_second(&second);
+        }
+
+        timeout(PATIENCE, load.until_stopped()).await.map_err(|_| "the last operations got no answer")?;
+        turn.count(&load.end(began));
+        turn.client_cpu = Usage::of(&[std::process::id()])?.since(&client).cpu;
+        turn.failures = load.failures();
+        if turn.operations == 0 {
+            return Err(format!("no operation has succeeded: {:?}", turn.failures));
+        }
+        Ok(turn)
+    }
+
+    /// Waits until the servers are idle, and returns the time for which they were still busy.
+    async fn finish_work(&self, compacts_history: bool) -> Result<Duration, String> {
+        let processes = self.system.processes();
+        let began = Instant::now();
+        let until_idle = async {
+            if compacts_history {
+                self.system.compact_history().await?;
+            }
+            loop {
+                let busy = began.elapsed();
+                let before = cpu_of_threads(&processes)?;
+                sleep(IDLE_SPAN).await;
+                if cpu_of_threads(&processes)?.abs_diff(before) < IDLE_CPU && !has_child(&processes) {
+                    return Ok(busy);
+                }
+            }
+        };
+        timeout(PATIENCE, until_idle).await.map_err(|_| format!("the servers are still busy after {PATIENCE:?}"))?
+    }
+
+    fn suspend(&mut self) -> Result<(), String> {
+        self.counters = Counters::of(&self.system.metrics)?;
+        self.system.suspend();
+
+        // The kernel would write this store's dirty pages during the turn of another.
+        let synced = File::open(self.directory.path()).and_then(|directory| Ok(rustix::fs::syncfs(directory)?));
+        synced.map_err(|error| format!("the file system can't be synced: {error}"))
+    }
+}
