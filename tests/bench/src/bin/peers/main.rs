@@ -22,18 +22,30 @@ use std::process::ExitCode;
 
 use clap::Parser;
 use kv_bench::manual;
+use tokio::signal::unix::{SignalKind, signal};
 
 use options::Args;
 
 fn main() -> ExitCode {
     let args = Args::parse();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    match runtime.map_err(|error| error.to_string()).and_then(|runtime| runtime.block_on(run(&args))) {
+    match runtime.map_err(|error| error.to_string()).and_then(|runtime| runtime.block_on(run_until_signal(&args))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("peers: {error}");
             ExitCode::FAILURE
         }
+    }
+}
+
+/// A suspended server does not act on a signal. Dropping the run kills the servers and removes their data.
+async fn run_until_signal(args: &Args) -> Result<(), String> {
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;
+    tokio::select! {
+        ended = run(args) => ended,
+        _ = interrupt.recv() => Err("interrupted".to_owned()),
+        _ = terminate.recv() => Err("terminated".to_owned()),
     }
 }
 

@@ -112,6 +112,9 @@ impl Steady {
         if kinds.is_empty() {
             let has_server = |kind: &Kind| *kind != Kind::KvBaseline || self.baseline.is_some();
             kinds.extend(Kind::ALL.into_iter().filter(has_load).filter(has_server));
+
+            let has_budget = self.flags.as_ref().is_some_and(|flags| flags.contains("--memory-bytes"));
+            kinds.retain(|kind| *kind != Kind::Kv2Gib || !has_budget);
         }
         if kinds.contains(&Kind::KvBaseline) != self.baseline.is_some() {
             return Err("give --baseline exactly if the system kv-baseline gets a load".to_owned());

@@ -41,6 +41,12 @@ impl Listing {
         names.filter(|name| is_numbered(name, "base-") || name.ends_with(".base.rdb")).count()
     }
 
+    /// Whether kv is writing a checkpoint file. While that waits for the disk, it takes no CPU.
+    pub(super) fn has_unfinished_checkpoint(&self) -> bool {
+        let mut unfinished = self.paths.iter().filter_map(|path| name(path).strip_suffix(".new"));
+        unfinished.any(|name| is_numbered(name, "base-") || is_numbered(name, "delta-"))
+    }
+
     /// Reads kv's checkpoint files and etcd's database into the page cache. Some virtual machines evict idle pages even
     /// with free memory, which would favour the system that has rewritten its files last.
     pub(super) fn read_data(&self) -> io::Result<()> {

@@ -133,8 +133,10 @@ impl Run<'_> {
                 }
             }
 
-            // No system always follows the same other one.
-            kinds.reverse();
+            // Each round begins with another system.
+            if !kinds.is_empty() {
+                kinds.rotate_left(1);
+            }
         }
 
         turns.retain(|kind, _| stores.contains_key(&kind.cluster()));

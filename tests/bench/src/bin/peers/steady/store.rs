@@ -1,7 +1,7 @@
 //! A cluster that holds a data set, and runs only during its own turns.
 //!
-//! A turn lasts until the servers are idle again, and is charged with all that they have used since the last turn. So
-//! work that a store defers is neither lost from its costs, nor done while another store is measured.
+//! A turn lasts until the servers are idle again. So a compaction that outlasts the load is neither lost from the
+//! store's costs, nor done while another store is measured. Work that is not due yet falls into the store's later turns.
 
 use std::{
     fs::File,
@@ -34,8 +34,6 @@ pub(super) struct Store {
     /// The processes. They end before the directory is removed.
     system: System,
     directory: TempDir,
-    /// The counters at the end of its last turn.
-    counters: Counters,
 }
 
 impl Store {
@@ -50,7 +48,7 @@ impl Store {
         let directory = tempfile::tempdir_in(data).map_err(|error| error.to_string())?;
         let server = if kind == Kind::KvBaseline { &args.steady.baseline } else { &args.server };
         let system = System::start(kind, server.clone(), &args.steady.server_flags(), directory.path()).await?;
-        let mut store = Self { system, directory, counters: Counters::default() };
+        let mut store = Self { system, directory };
 
         fill::fill(&store.system, keys, value_bytes).await?;
         store.finish_work(false).await?;
@@ -71,20 +69,22 @@ impl Store {
         secs: u32,
         compacts_history: bool,
     ) -> Result<Turn, String> {
+        self.system.resume().await?;
+        let counters = Counters::of(&self.system.metrics)?;
         let usage = Usage::of(&self.system.processes())?;
         let files = Listing::of(&self.system.first_directory);
-        let counters = self.counters;
 
-        self.system.resume().await?;
         let loaded = self.load(kind, plan, secs).await?;
         let busy_after = self.finish_work(compacts_history).await?;
+        let used = Usage::of(&self.system.processes())?.since(&usage);
+        let counted = Counters::of(&self.system.metrics)?.since(&counters);
         self.suspend()?;
 
         let files_now = Listing::of(&self.system.first_directory);
         Ok(Turn {
             busy_after,
-            used: Usage::of(&self.system.processes())?.since(&usage),
-            counted: self.counters.since(&counters),
+            used,
+            counted,
             disk_bytes: files_now.bytes,
             base_merges: files_now.base_merges_since(&files),
             ..loaded
@@ -130,7 +130,9 @@ impl Store {
                 let busy = began.elapsed();
                 let before = cpu_of_threads(&processes)?;
                 sleep(IDLE_SPAN).await;
-                if cpu_of_threads(&processes)?.abs_diff(before) < IDLE_CPU && !has_child(&processes) {
+                let is_quiet = cpu_of_threads(&processes)?.abs_diff(before) < IDLE_CPU;
+                if is_quiet && !has_child(&processes) && !Listing::of(self.directory.path()).has_unfinished_checkpoint()
+                {
                     return Ok(busy);
                 }
             }
@@ -139,7 +141,6 @@ impl Store {
     }
 
     fn suspend(&mut self) -> Result<(), String> {
-        self.counters = Counters::of(&self.system.metrics)?;
         self.system.suspend();
 
         // The kernel would write this store's dirty pages during the turn of another.

@@ -19,6 +19,7 @@ use kv_client::{admin::Layout, load::Target};
 use kv_tests::harness::{Process, until};
 use rustix::process::Signal;
 use tempfile::TempDir;
+use tokio::time::{sleep, timeout};
 
 use crate::{drivers::Driver, options::Args};
 
@@ -29,6 +30,9 @@ pub(crate) const UNARY_CONNECTIONS: usize = 3;
 pub(crate) const NODES: usize = 3;
 /// A cluster that does not serve after this time has failed.
 const SERVES_WAIT: Duration = Duration::from_secs(30);
+/// A resumed cluster gets this time before its first put, and so long for each attempt.
+const RECONNECT_PAUSE: Duration = Duration::from_millis(150);
+const PROBE_WAIT: Duration = Duration::from_secs(1);
 
 /// A running cluster.
 pub(crate) struct System {
@@ -111,12 +115,24 @@ impl System {
         self.processes.iter_mut().for_each(|process| process.signal(Signal::STOP));
     }
 
-    /// Lets the processes go on, and waits until kv's leaders are in place.
+    /// Lets the processes go on, and waits until each node takes a put and kv's leaders are in place.
     ///
     /// # Errors
-    /// If they are not in time.
+    /// If that takes too long.
     pub(crate) async fn resume(&mut self) -> Result<(), String> {
         self.processes.iter_mut().for_each(|process| process.signal(Signal::CONT));
+
+        // Connections between the nodes may have timed out, and what is sent before they are back can get lost.
+        sleep(RECONNECT_PAUSE).await;
+        let to_each_node = if self.kind.is_kv() { Kind::KvUnary } else { self.kind };
+        for driver in self.drivers(to_each_node, 1).await?.iter().take(NODES) {
+            let probe = async || {
+                let answer = timeout(PROBE_WAIT, driver.put("probe", &Bytes::new())).await;
+                answer.unwrap_or_else(|_| Err("a resumed node does not answer".to_owned()))
+            };
+            until(SERVES_WAIT, probe).await?;
+        }
+
         if self.kind.is_kv() {
             kv::place_leaders(self).await?;
         }
