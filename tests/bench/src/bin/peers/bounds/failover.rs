@@ -1,6 +1,6 @@
 //! Failover: the latency of puts while a leader is killed, frozen, or has a slow disk.
 //!
-//! A put begins each millisecond, also while earlier ones wait, and its latency includes all of its attempts. kv-client
+//! Puts begin at an even pace, also while earlier ones wait, and a latency includes all attempts. kv-client
 //! repeats a put by itself. The puts for etcd go to a follower, and this module repeats them.
 //!
 //! Around a kill, further callers saturate the cluster, so that the survivors' logs differ and their queues are full.
@@ -34,6 +34,8 @@ use crate::{systems::NODES, values::new_value};
 
 /// Time between the beginnings of two puts.
 const PACE: Duration = Duration::from_millis(1);
+/// The same on a saturated cluster. More puts would pile up until etcd's attempts time out in its queues.
+const SATURATED_PACE: Duration = Duration::from_millis(20);
 /// Puts that begin within this time end before the fault, even on a saturated cluster.
 const UNTOUCHED: Duration = Duration::from_millis(1_500);
 /// Different keys.
@@ -77,9 +79,9 @@ async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, St
         begin(fault, cluster, leader)
     };
     let time = HEALTHY + fault.lasts();
-    let callers = if fault == Fault::Kill { OVERWRITE.callers } else { 0 };
+    let (callers, pace) = if fault == Fault::Kill { (OVERWRITE.callers, SATURATED_PACE) } else { (0, PACE) };
     let (paced, load, slow_disk) =
-        tokio::join!(put_steadily(&store, time), saturate(&store, callers, time), make_fault);
+        tokio::join!(put_steadily(&store, pace, time), saturate(&store, callers, time), make_fault);
     if slow_disk?.is_some_and(|tampered| tampered.end("sync") == 0) {
         return Err("strace has delayed no sync: may this user trace processes?".to_owned());
     }
@@ -100,9 +102,9 @@ fn begin(fault: Fault, cluster: &mut Cluster, node: usize) -> Result<Option<Tamp
 }
 
 /// Begins puts for so long, and waits for all of them.
-async fn put_steadily(store: &Store, time: Duration) -> Result<Vec<Put>, String> {
+async fn put_steadily(store: &Store, pace: Duration, time: Duration) -> Result<Vec<Put>, String> {
     let start = Instant::now();
-    let mut pace = interval(PACE);
+    let mut pace = interval(pace);
     let mut puts = JoinSet::new();
     for number in 0.. {
         pace.tick().await;
