@@ -149,7 +149,7 @@ attack *args:
 
 # Upgrades a cluster of each release node by node, under load; `just upgrade 2077a78` one of that commit. No call may fail.
 upgrade from="" secs="120":
-    RELEASES="{{from}}" SECS={{secs}} RECORDS=target/records .ci/long upgrade
+    RELEASES="{{from}}" SECS={{secs}} RECORDS=target/records .ci/long --again upgrade
 
 # Every nemesis for two minutes, one after the other, added up in tests/records/chaos.jsonl; needs root and its tools.
 chaos-each secs="120" seed="1":
@@ -163,8 +163,9 @@ chaos-each secs="120" seed="1":
 mutants:
     @cargo run -q -p kv-sim -- --mutants
 
-# Writes the tables of docs/reliability.md anew, from the files in tests/records: simulated.txt, chaos.jsonl, mutants.md (`just mutants > tests/records/mutants.md`), proofs.jsonl.
+# Writes both tables of docs/reliability.md anew, from the files in tests/records.
 reliability:
+    .ci/long --table
     KV_REGENERATE=1 cargo test --workspace --test system reliability::
 
 # Fuzzing for long: so many made-up inputs for each target (the three nodes take a tenth), a line for each; some 15 minutes of
@@ -194,7 +195,7 @@ regenerate-scripts:
 
 # The public API of the client and the server beside that of each release. Builds cargo-semver-checks if it is missing.
 compatible:
-    RECORDS=target/records .ci/long compatible
+    RECORDS=target/records .ci/long --again compatible
 
 # The alert rules, with their tests; needs promtool, which Debian's package `prometheus` has.
 alerts:

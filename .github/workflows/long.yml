@@ -37,7 +37,7 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v2
       # The steps install packages, and make network namespaces and loop devices.
-      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/long "$STEP"
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" .ci/long --again "$STEP"
         env:
           STEP: ${{ matrix.step }}
       - uses: actions/upload-artifact@v4

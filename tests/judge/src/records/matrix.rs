@@ -1,9 +1,7 @@
-//! The fault matrix: each kind of fault, how the tests make it, which promises they check, and how often the
+//! The fault matrix: each kind of fault, how the tests make it, which promises they check, and whether the
 //! records have it.
 
 use std::{collections::BTreeMap, fmt::Write};
-
-use crate::checkers::words::number;
 
 /// A kind of fault that could break the promise.
 #[derive(Clone, Copy, Debug)]
@@ -46,7 +44,7 @@ pub const ROWS: &[Row] = &[
     ),
     row("power cut of all nodes", (&["crash-all"], ""), (&["power-all"], ""), "L S O R D"),
     row(
-        "crash at each step of writing, recovering, installing, founding",
+        "crash at each step of writing, recovering, installing, bootstrapping",
         (&["crash-in-recovery"], "`sim --crash-points`"),
         (NONE, "no"),
         "S R D",
@@ -148,7 +146,7 @@ pub const ROWS: &[Row] = &[
     row("garbage from disk or network; floods", (NONE, "fuzzing"), (NONE, "`attack`"), "B, no panic"),
 ];
 
-/// The matrix with how often each fault was made.
+/// The matrix with "yes" for each fault that a recorded run has made.
 #[must_use]
 pub fn table(simulated: &BTreeMap<String, u64>, real: &BTreeMap<String, u64>) -> String {
     let mut table = "| fault | simulated | real processes | checked |\n|---|---|---|---|\n".to_owned();
@@ -161,8 +159,13 @@ pub fn table(simulated: &BTreeMap<String, u64>, real: &BTreeMap<String, u64>) ->
 }
 
 fn cell(kinds: &[&str], too: &str, made: &BTreeMap<String, u64>) -> String {
-    let count = (!kinds.is_empty()).then(|| number(kinds.iter().filter_map(|kind| made.get(*kind)).sum::<u64>()));
-    count.into_iter().chain((!too.is_empty()).then(|| too.to_owned())).collect::<Vec<_>>().join("; ")
+    if kinds.is_empty() {
+        return too.to_owned();
+    }
+
+    let was_made = kinds.iter().any(|kind| made.get(*kind).is_some_and(|count| *count > 0));
+    let answer = if was_made { "yes" } else { "no record" };
+    if too.is_empty() { answer.to_owned() } else { format!("{answer}; {too}") }
 }
 
 #[cfg(test)]
@@ -170,9 +173,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_row_adds_up_its_kinds_of_faults() {
-        let simulated = BTreeMap::from([("disk-full".to_owned(), 1_200), ("merge-full".to_owned(), 34)]);
-        let table = table(&simulated, &BTreeMap::from([("disk-full".to_owned(), 3)]));
-        assert!(table.contains("| full disk | 1,234 | 3 | L S A |\n"), "{table}");
+    fn a_row_claims_only_the_faults_that_were_made() {
+        let simulated = BTreeMap::from([("disk-full".to_owned(), 0), ("merge-full".to_owned(), 34)]);
+        let table = table(&simulated, &BTreeMap::from([("disk-full".to_owned(), 0)]));
+        assert!(table.contains("| full disk | yes | no record | L S A |\n"), "{table}");
     }
 }

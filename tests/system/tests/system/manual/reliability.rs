@@ -1,4 +1,4 @@
-//! docs/reliability.md agrees with the records. `just reliability` writes its figures anew.
+//! The fault matrix of docs/reliability.md agrees with the records. `just reliability` writes it anew.
 
 use std::{env, fs};
 
@@ -16,14 +16,12 @@ fn record(name: &str) -> String {
 }
 
 #[test]
-fn its_figures_are_those_of_the_records() {
-    let [simulated, chaos, mutants, proofs] =
-        ["simulated.txt", "chaos.jsonl", "mutants.md", "proofs.jsonl"].map(record);
-    let records = Records { simulated: &simulated, chaos: &chaos, mutants: &mutants, proofs: &proofs };
+fn its_faults_are_those_of_the_records() {
+    let [simulated, chaos] = ["simulated.txt", "chaos.jsonl"].map(record);
+    let records = Records { simulated: &simulated, chaos: &chaos };
     let page = read(PAGE);
-    for name in ["totals", "matrix"] {
-        assert!(page.contains(&format!("<!-- records: {name} -->")), "{name} is not shown");
-    }
+    assert!(page.contains("<!-- records: matrix -->"), "the matrix is not shown");
+
     let now = filled(&page, &records).unwrap();
     if env::var_os("KV_REGENERATE").is_some() {
         fs::write(root().join(PAGE), now).unwrap();

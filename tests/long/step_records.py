@@ -1,0 +1,165 @@
+"""The records of the steps of `.ci/long`, and their table in docs/reliability.md. It runs at the repository's root."""
+
+import argparse
+import dataclasses
+import datetime
+import json
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+PAGE = Path("docs/reliability.md")
+BEGIN = "<!-- steps -->\n"
+END = "<!-- end -->"
+# The files whose change outdates a record. Without these exceptions, committing a record would outdate it.
+CODE = ["--", ".", ":!tests/records", ":!*.md"]
+CHANGED = "+changes"
+
+
+@dataclasses.dataclass(frozen=True)
+class Run:
+    """A line of steps.jsonl."""
+
+    step: str
+    date: str
+    version: str
+    commit: str
+    """The code that was tested."""
+    checkout: str
+    """The code of the scripts. It differs from `commit` only if the programs were built before."""
+    size: int
+    """Percent of the full size, or 0 for the smallest."""
+    settings: list[str]
+    """How else the run differed from the usual one."""
+    result: str
+    notes: list[str]
+
+    def covers(self, size: int, settings: list[str]) -> bool:
+        """Whether this run did at least as much as one of that size and with those settings."""
+        return self.size >= size and set(self.settings) <= set(settings)
+
+
+def git(*arguments: str) -> str:
+    return subprocess.run(["git", *arguments], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
+
+
+def version_in(manifest: str) -> str:
+    return str(tomllib.loads(manifest)["workspace"]["package"]["version"])
+
+
+def is_same_code(one: str, other: str) -> bool:
+    """False also for uncommitted changes, and for a commit that this clone lacks."""
+    if one.endswith(CHANGED) or other.endswith(CHANGED):
+        return False
+    return subprocess.run(["git", "diff", "--quiet", one, other, *CODE], capture_output=True).returncode == 0
+
+
+def read(records: Path) -> list[Run]:
+    return [Run(**json.loads(line)) for line in records.read_text().splitlines()] if records.exists() else []
+
+
+def has_passed(runs: list[Run], wanted: argparse.Namespace) -> bool:
+    """Whether such a run has passed on this code, and no later run of the step has failed."""
+    for run in reversed([run for run in runs if run.step == wanted.step]):
+        if run.result != "passed":
+            return False
+        is_current = is_same_code(run.commit, wanted.commit) and is_same_code(run.checkout, wanted.checkout)
+        if is_current and run.covers(wanted.size, wanted.settings):
+            return True
+    return False
+
+
+def add(records: Path, ended: argparse.Namespace) -> None:
+    run = Run(
+        step=ended.step,
+        date=datetime.datetime.now(datetime.UTC).date().isoformat(),
+        version=version_in(git("show", f"{ended.commit.removesuffix(CHANGED)}:Cargo.toml")),
+        commit=ended.commit,
+        checkout=ended.checkout,
+        size=ended.size,
+        settings=ended.settings,
+        result=ended.result,
+        notes=sys.stdin.read().splitlines(),
+    )
+    with records.open("a") as file:
+        print(json.dumps(dataclasses.asdict(run)), file=file)
+
+
+def shown(runs: list[Run], version: str) -> list[Run]:
+    """The last run of a step, and before it the larger ones that failed or tested this version."""
+    rows = runs[-1:]
+    for index in reversed(range(len(runs) - 1)):
+        run = runs[index]
+        is_replaced = any(later.size >= run.size for later in runs[index + 1 :])
+        if not is_replaced and (run.result == "failed" or run.version == version):
+            rows.append(run)
+    return rows
+
+
+def cells(run: Run, version: str) -> str:
+    age = "" if run.version == version else " (**old**)"
+    size = ", ".join([{0: "quick", 100: "full"}.get(run.size, f"{run.size} %"), *run.settings])
+    result = run.result if run.result == "passed" else f"**{run.result}**"
+    notes = ": " + "; ".join(run.notes) if run.notes else ""
+    return f"{run.version}{age}, `{run.commit}` | {size} | {result}{notes}"
+
+
+def table(steps: list[str], runs: list[Run], version: str) -> str:
+    """The table for these lines of `.ci/long --list`."""
+    rows = ["| check | version | size | result |", "|---|---|---|---|"]
+    current = 0
+    missing = 0
+    for step in steps:
+        name, description = step.split(maxsplit=1)
+        check = f"`{name}`: {description}"
+        match shown([run for run in runs if run.step == name], version):
+            case [last, *larger]:
+                current += last.version == version
+                rows.append(f"| {check} | {cells(last, version)} |")
+                rows += [f"| `{name}`, an earlier and larger run | {cells(run, version)} |" for run in larger]
+            case _:
+                missing += 1
+                rows.append(f"| {check} | | | **no record** |")
+
+    older = len(steps) - current - missing
+    summary = f"Checks last run on version {version}: {current}. On an older one: {older}. Without a record: {missing}."
+    return "\n".join([summary, "", *rows, ""])
+
+
+def write_table(runs: list[Run]) -> None:
+    before, rest = PAGE.read_text().split(BEGIN)
+    version = version_in(Path("Cargo.toml").read_text())
+    PAGE.write_text(before + BEGIN + table(sys.stdin.read().splitlines(), runs, version) + rest[rest.index(END) :])
+
+
+def main() -> None:
+    run = argparse.ArgumentParser(add_help=False)
+    for name in ["step", "commit", "checkout"]:
+        run.add_argument(name)
+    run.add_argument("size", type=int)
+    run.add_argument("settings", nargs="*")
+
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("records", type=Path)
+    commands = parser.add_subparsers(dest="command", required=True)
+    commands.add_parser("checkout", help="print the commit of the working tree")
+    commands.add_parser("has-passed", parents=[run], help="exit with 0 if this run need not be repeated")
+    adding = commands.add_parser("add", parents=[run], help="record a run, with the notes on standard input")
+    adding.add_argument("--result", required=True, choices=["passed", "incomplete", "failed"])
+    commands.add_parser("table", help="write the table for the steps on standard input")
+    arguments = parser.parse_args()
+
+    match arguments.command:
+        case "checkout":
+            print(git("rev-parse", "--short", "HEAD") + (CHANGED if git("status", "--porcelain", *CODE) else ""))
+        case "has-passed":
+            sys.exit(0 if has_passed(read(arguments.records), arguments) else 1)
+        case "add":
+            add(arguments.records, arguments)
+        case "table":
+            write_table(read(arguments.records))
+
+
+if __name__ == "__main__":
+    main()
