@@ -12,8 +12,6 @@ from pathlib import Path
 PAGE = Path("docs/reliability.md")
 BEGIN = "<!-- steps -->\n"
 END = "<!-- end -->"
-# The files whose change outdates a record. Without these exceptions, committing a record would outdate it.
-CODE = ["--", ".", ":!tests/records", ":!*.md"]
 CHANGED = "+changes"
 
 
@@ -37,7 +35,7 @@ class Run:
 
     def covers(self, size: int, settings: list[str]) -> bool:
         """Whether this run did at least as much as one of that size and with those settings."""
-        return self.size >= size and set(self.settings) <= set(settings)
+        return self.size >= size and set(self.settings) <= {*settings, "prebuilt"}
 
 
 def git(*arguments: str) -> str:
@@ -48,11 +46,22 @@ def version_in(manifest: str) -> str:
     return str(tomllib.loads(manifest)["workspace"]["package"]["version"])
 
 
-def is_same_code(one: str, other: str) -> bool:
+def code_of(step: str) -> list[str]:
+    """The files whose change outdates a record of this step. They exclude those that the steps write themselves."""
+    ignored = ["tests/records", "docs/benchmarks", str(PAGE)]
+    if step not in ["mutants", "canary"]:
+        ignored.append("tests/sim/bugs")
+    # These steps run the manual's examples.
+    if step not in ["packages", "python", "websocket", "typescript"]:
+        ignored.append("*.md")
+    return ["--", ".", *(f":!{path}" for path in ignored)]
+
+
+def is_same_code(step: str, one: str, other: str) -> bool:
     """False also for uncommitted changes, and for a commit that this clone lacks."""
     if one.endswith(CHANGED) or other.endswith(CHANGED):
         return False
-    return subprocess.run(["git", "diff", "--quiet", one, other, *CODE], capture_output=True).returncode == 0
+    return subprocess.run(["git", "diff", "--quiet", one, other, *code_of(step)], capture_output=True).returncode == 0
 
 
 def read(records: Path) -> list[Run]:
@@ -64,7 +73,8 @@ def has_passed(runs: list[Run], wanted: argparse.Namespace) -> bool:
     for run in reversed([run for run in runs if run.step == wanted.step]):
         if run.result != "passed":
             return False
-        is_current = is_same_code(run.commit, wanted.commit) and is_same_code(run.checkout, wanted.checkout)
+        pairs = [(run.commit, wanted.commit), (run.checkout, wanted.checkout)]
+        is_current = all(is_same_code(run.step, *pair) for pair in pairs)
         if is_current and run.covers(wanted.size, wanted.settings):
             return True
     return False
@@ -91,7 +101,7 @@ def shown(runs: list[Run], version: str) -> list[Run]:
     rows = runs[-1:]
     for index in reversed(range(len(runs) - 1)):
         run = runs[index]
-        is_replaced = any(later.size >= run.size for later in runs[index + 1 :])
+        is_replaced = any(later.covers(run.size, run.settings) for later in runs[index + 1 :])
         if not is_replaced and (run.result == "failed" or run.version == version):
             rows.append(run)
     return rows
@@ -143,7 +153,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("records", type=Path)
     commands = parser.add_subparsers(dest="command", required=True)
-    commands.add_parser("checkout", help="print the commit of the working tree")
+    commands.add_parser("checkout", help="print the commit of the working tree").add_argument("step")
     commands.add_parser("has-passed", parents=[run], help="exit with 0 if this run need not be repeated")
     adding = commands.add_parser("add", parents=[run], help="record a run, with the notes on standard input")
     adding.add_argument("--result", required=True, choices=["passed", "incomplete", "failed"])
@@ -152,7 +162,8 @@ def main() -> None:
 
     match arguments.command:
         case "checkout":
-            print(git("rev-parse", "--short", "HEAD") + (CHANGED if git("status", "--porcelain", *CODE) else ""))
+            changes = git("status", "--porcelain", *code_of(arguments.step))
+            print(git("rev-parse", "--short", "HEAD") + (CHANGED if changes else ""))
         case "has-passed":
             sys.exit(0 if has_passed(read(arguments.records), arguments) else 1)
         case "add":

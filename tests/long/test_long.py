@@ -71,7 +71,7 @@ def test_a_step_that_has_passed_runs_again_only_on_other_code_or_on_request(firs
     assert rows("chaos") == ["**no record**"]
 
     commit()
-    run(".ci/long alerts")
+    run("mkdir -p tests/sim/bugs && touch tests/sim/bugs/new.bug README.md && .ci/long alerts")
     assert count_of_runs() == 1
     run(".ci/long --again alerts")
     assert count_of_runs() == 2
@@ -102,8 +102,16 @@ def test_a_quick_run_neither_hides_nor_spares_a_full_one(first: str) -> None:
         run(f"PROGRAMS=target/bin .ci/long {options} networks", status)
 
     quick, full = rows("networks")
-    assert quick.endswith("quick, prebuilt | passed")
+    assert quick.endswith("quick, prebuilt, profile dev | passed")
     assert "full, prebuilt | **failed**" in full
+
+
+def test_a_pass_against_one_release_does_not_hide_a_failure_against_all() -> None:
+    program("cargo-semver-checks", "true")
+    program("cargo", 'case "$*" in *fb7aaa8*) exit 1 ;; esac')
+    run(".ci/long compatible", status=1)
+    run(".ci/long --quick compatible")
+    assert "**failed**" in rows("compatible")[1]
 
 
 def test_prebuilt_programs_are_recorded_with_their_own_commit(first: str) -> None:
