@@ -8,26 +8,53 @@ use std::{
 };
 
 use clap::{CommandFactory, Parser};
+use kv_client::console::help::{COLUMNS_MAX, Groups, Layout};
 
 use crate::{chaos, check};
 
-/// Tests kv, your cluster or your application under faults, and checks histories.
+/// Test kv, your cluster or your application under faults, and check histories.
 #[derive(Debug, Parser)]
-#[command(name = "kv-test", bin_name = "kv-test", version, propagate_version = true)]
+#[command(name = "kv-test", bin_name = "kv-test", version, propagate_version = true, max_term_width = COLUMNS_MAX)]
 enum Program {
+    #[command(option_groups = CHECK)]
+    #[command(examples = &[
+        "kv-test check history.edn",
+        "kv-test check run.jsonl --cluster 127.0.0.1:7101 --page run.html",
+        "kv-test check run.jsonl --context staging \\",
+        "  --fault 'docker pause kv1' 'docker unpause kv1'",
+    ])]
     Check(Box<check::Arguments>),
+    #[command(option_groups = CHAOS)]
+    #[command(examples = &[
+        "kv-test chaos --nemesis kill,partition --secs 30",
+        "kv-test chaos --verify './app verify' -- ./app run",
+    ])]
     Chaos(Box<chaos::Options>),
-    /// Prints the completions for a shell.
+    /// Print a completion script for a shell.
     Completion {
         /// The shell.
         shell: clap_complete::Shell,
     },
-    /// Writes manual pages.
+    /// Write man pages.
     Man {
         /// The directory for them.
         directory: PathBuf,
     },
 }
+
+const CHECK: Groups = &[
+    ("Reports", &["page", "edn", "key"]),
+    ("Record on a cluster", &["cluster", "context", "secs", "workload", "data", "topics", "fault", "fault_secs"]),
+    ("Generate a history", &["generate", "clients", "keys", "unknown"]),
+];
+
+const CHAOS: Groups = &[
+    ("Faults", &["nemesis", "list", "secs", "faults", "every_ms", "seed", "lying_syncs"]),
+    ("Cluster", &["nodes", "shards", "secure", "server", "older", "server_flags", "loopback"]),
+    ("Workloads", &["workload", "data", "topics", "snapshots", "tasks", "pause_ms", "keys", "patient"]),
+    ("Your application", &["verify", "timeout_secs"]),
+    ("Results", &["directory", "keep", "campaign"]),
+];
 
 /// Runs the program, as if its first argument were `subcommand` if that is given.
 #[must_use]
@@ -59,4 +86,16 @@ pub fn main(subcommand: Option<&str>) -> ExitCode {
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_client::console::help::flaws;
+
+    use super::*;
+
+    #[test]
+    fn the_help_is_wrapped_and_grouped_and_its_examples_parse() {
+        assert_eq!(flaws(Program::command()), [""; 0]);
+    }
 }

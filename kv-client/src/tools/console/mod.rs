@@ -1,6 +1,7 @@
 //! The parts that the command line `kv` and the prompt of `kv-server playground` have in common: the options of the
-//! commands on keys, the language of transactions, and the lines that people read.
+//! commands on keys, the language of transactions, the layout of help, and the lines that people read.
 
+pub mod help;
 pub mod options;
 pub mod statement;
 pub mod topics;

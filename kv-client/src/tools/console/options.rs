@@ -95,7 +95,7 @@ pub struct Ttl {
     /// Give the key this time to live, counted from now; its value and its revision stay
     #[arg(long, value_name = "DURATION", value_parser = super::ttl, group = "change")]
     pub set: Option<Duration>,
-    /// Remove the key's deadline, so that it stays; its value and its revision stay too
+    /// Make the key permanent; its value and its revision stay
     #[arg(long, group = "change")]
     pub remove: bool,
     /// Change it only if the key is at this revision
@@ -169,10 +169,10 @@ pub struct Watch {
     /// Only this key
     #[arg(long, conflicts_with = "prefix")]
     pub key: Option<OsString>,
-    /// Go on where an earlier watch of the same keys ended
+    /// Resume where an earlier watch of the same keys ended
     #[arg(long, value_name = "TOKEN", value_parser = token)]
     pub after: Option<WatchToken>,
-    /// List the keys that exist first
+    /// First list the existing keys
     #[arg(long, conflicts_with = "after")]
     pub initial: bool,
     /// Leave the values out

@@ -18,7 +18,7 @@ pub struct Create {
     /// Partitions, 1 to 64; each keeps the order of its messages, and their number never changes
     #[arg(long, value_name = "N", default_value = "1", value_parser = text::number::<u32>)]
     pub partitions: u32,
-    /// Delete each message once all groups have settled it
+    /// Delete each message once all groups have acknowledged or discarded it
     #[arg(long)]
     pub queue: bool,
     /// Groups that exist from the start; one that joins a queue later misses all that the others have settled
@@ -48,19 +48,19 @@ impl Create {
 /// The limits that a command sets.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 pub struct Limits {
-    /// Most messages of each partition, or none; a new topic has none
+    /// Limit of messages in each partition, or none (the default of a new topic)
     #[arg(long, value_name = "N", value_parser = number_limit::<u64>)]
     pub max_messages: Option<Limit<u64>>,
-    /// Most bytes of each partition, as in 64MiB, or none; a new topic has 1GiB
+    /// Limit of bytes in each partition, as in 64MiB, or none; a new topic has 1GiB
     #[arg(long, value_name = "SIZE", value_parser = size_limit)]
     pub max_bytes: Option<Limit<u64>>,
     /// Drop each message after this time, or none; a new topic has none
     #[arg(long, value_name = "DURATION", value_parser = age_limit)]
     pub max_age: Option<Limit<Duration>>,
-    /// A message is dead for a group after so many deliveries, or none; a new topic has 10
+    /// A message goes to a group's dead-letter queue after this many deliveries, or none; a new topic has 10
     #[arg(long, value_name = "N", value_parser = number_limit::<u32>)]
     pub max_attempts: Option<Limit<u32>>,
-    /// At a limit: refuse new messages, as a new topic does, or drop-oldest
+    /// What to do at a limit: refuse (the default of a new topic) or drop-oldest
     #[arg(long, value_name = "POLICY", value_parser = when_full)]
     pub when_full: Option<WhenFull>,
     /// The pause after a failed attempt, which doubles from MIN up to MAX, as in 1s..10m; a new topic has 10s..10s
@@ -94,7 +94,8 @@ impl Limits {
 pub struct Subscribe {
     /// The topic
     pub topic: String,
-    /// start, now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an earlier subscriber has ended
+    /// Where to begin: start, now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position at which an
+    /// earlier subscriber has ended
     #[arg(long, value_name = "POSITION", default_value = "now")]
     pub from: Start,
 }

@@ -13,7 +13,7 @@ use crate::output::print_line;
 
 #[derive(Debug, Args)]
 pub(crate) struct Certificates {
-    /// The directory of the authority and of the new files.
+    /// The directory of the certificate authority and of the new files.
     #[arg(value_name = "DIR")]
     directory: PathBuf,
     /// Make or renew the certificate of the node on this host. Give it once for each node. If a node has several names or

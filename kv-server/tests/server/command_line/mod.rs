@@ -133,7 +133,6 @@ fn the_version_names_commit_and_data_format() {
 #[test]
 fn the_help_lists_the_exit_codes() {
     let help = String::from_utf8(run(&["--help"]).stdout).unwrap();
-    let words = help.split_whitespace().collect::<Vec<_>>().join(" ");
     let ways = [
         (Trouble::Internal, "a bug"),
         (Trouble::Configuration, "a mistake in the configuration"),
@@ -143,7 +142,7 @@ fn the_help_lists_the_exit_codes() {
         (Trouble::Disk, "the disk failed"),
     ];
     for (trouble, what) in ways {
-        assert!(words.contains(&format!("; {} {what}", trouble.exit_code())), "{what} is not in {help}");
+        assert!(help.contains(&format!("\n  {}  {what}", trouble.exit_code())), "{what} is not in {help}");
     }
 }
 
@@ -419,6 +418,9 @@ fn the_manual_lists_exactly_the_options_of_serve() {
         .filter(|line| line.starts_with("      --"))
         .filter_map(|it| it.split_whitespace().next())
         .collect();
+    // The help hides these two, which have no effect.
+    options.extend(["--engine", "--loops"]);
+
     listed.sort_unstable();
     options.sort_unstable();
     assert!(options.len() > 40, "{help}");

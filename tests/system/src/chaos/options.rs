@@ -13,55 +13,58 @@ use crate::{
     workloads::Workload,
 };
 
-/// Runs a cluster of real processes under faults, and judges every answer that its clients got.
+/// Run a local cluster under faults, and check every answer that its clients got.
 ///
 /// Exit status: 0 nothing was violated, 1 something was or your command failed, 2 the run could not be done.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The nemeses, joined by commas; `all` for all that can run here, `none` for none.
-    #[arg(long, default_value = "kill,pause,partition")]
+    /// The kinds of faults (nemeses), separated by commas; `all` for all that can run here, `none` for none.
+    #[arg(long, value_name = "LIST", default_value = "kill,pause,partition")]
     pub(crate) nemesis: String,
-    /// Describe each nemesis, say whether it can run here, and end.
+    /// Describe each nemesis, say whether it can run here, and exit.
     #[arg(long)]
     pub(crate) list: bool,
-    /// The time in which faults are made, in seconds. By default 60, or for as long as COMMAND runs.
+    /// How long to inject faults, in seconds. By default 60, or for as long as COMMAND runs.
     #[arg(long)]
     secs: Option<u64>,
     /// End after this number of faults, if that is before the time is over.
-    #[arg(long)]
+    #[arg(long, value_name = "N")]
     pub(crate) faults: Option<u64>,
     /// The seed of all choices.
     #[arg(long, default_value_t = 1)]
     pub(crate) seed: u64,
-    /// Number of nodes at the founding.
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
+    /// Initial number of nodes.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     pub(crate) nodes: u64,
-    /// Number of shards at the founding.
-    #[arg(long, default_value_t = 12)]
+    /// Initial number of shards.
+    #[arg(long, value_name = "N", default_value_t = 12)]
     pub(crate) shards: u32,
     /// The workloads of the clients, joined by commas: register, append, counter, mix, sessions, async, or `all` for
     /// these six; and transactions, which checks transactions and snapshots for strict serializability.
-    #[arg(long, default_value = "all")]
+    #[arg(long, value_name = "LIST", default_value = "all")]
     pub(crate) workload: String,
-    /// Also run four workloads with judges of their own: transfers and counters, watches with a final scan, locks with
-    /// fencing, and keys with deadlines. They check invariants, not linearizability. Their calls are not in the history
-    /// or its page, and --tasks, --pause-ms, --keys and the judge of --patient do not apply to them. Not with release
-    /// 0.1.0 as --older, which lacks these operations.
+    /// Also check transfers and counters, watches, locks with fencing, and keys that expire.
+    ///
+    /// These four workloads check invariants, not linearizability. Their calls are not in the history or its page, and
+    /// --tasks, --pause-ms, --keys and the check of --patient do not apply to them. Not with release 0.1.0 as --older,
+    /// which lacks these operations.
     #[arg(long)]
     pub(crate) data: bool,
-    /// Also publish, subscribe and consume, with a judge of its own. Not with --older.
+    /// Also check publishing, subscribing and consuming. Not with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) topics: bool,
-    /// Also check that snapshots show one moment: by sums over 5,000 accounts, by one order of snapshots, gets and writes,
-    /// and by prefixes of numbered keys. Plain scans must fail each check. Backups must hold such prefixes too, unless the
-    /// nemesis `backup` takes its own. Not with --older.
+    /// Also check that snapshots show one moment.
+    ///
+    /// They are checked by sums over 5,000 accounts, by one order of snapshots, gets and writes, and by prefixes of
+    /// numbered keys. Plain scans must fail each check. Backups must hold such prefixes too, unless the nemesis
+    /// `backup` takes its own. Not with --older.
     #[arg(long, conflicts_with = "older")]
     pub(crate) snapshots: bool,
     /// Number of concurrent tasks of the clients. Among other workloads, `transactions` gets five more.
-    #[arg(long, default_value_t = 12)]
+    #[arg(long, value_name = "N", default_value_t = 12)]
     pub(crate) tasks: usize,
     /// Average pause of a task between two calls, in milliseconds.
-    #[arg(long, default_value_t = 20)]
+    #[arg(long, value_name = "MS", default_value_t = 20)]
     pub(crate) pause_ms: u64,
     /// Calls have 10 seconds instead of 3, and a call that fails earlier, or for another reason than time, is a
     /// violation. The workload `sessions` is exempt, since its calls have less time. Meant for faults that leave a
@@ -69,22 +72,22 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) patient: bool,
     /// Number of keys that a workload uses at a time.
-    #[arg(long, default_value_t = 6)]
+    #[arg(long, value_name = "N", default_value_t = 6)]
     pub(crate) keys: u64,
     /// Average milliseconds between two faults of a nemesis: from half of it to twice as many.
-    #[arg(long, default_value_t = 2_500)]
+    #[arg(long, value_name = "MS", default_value_t = 2_500)]
     pub(crate) every_ms: u64,
     /// The kv-server to test. By default the one beside this program, or else on the PATH. Under `cargo run` it is built.
-    #[arg(long)]
+    #[arg(long, value_name = "FILE")]
     pub(crate) server: Option<PathBuf>,
-    /// An older kv-server, which all nodes run until the nemesis `upgrade` exchanges it.
-    #[arg(long)]
+    /// An older kv-server, which all nodes run until the nemesis `upgrade` replaces it.
+    #[arg(long, value_name = "FILE")]
     pub(crate) older: Option<PathBuf>,
     /// Further flags of the server, separated by blanks, such as `--read-lease`.
-    #[arg(long, default_value = "", allow_hyphen_values = true)]
+    #[arg(long, value_name = "FLAGS", default_value = "", allow_hyphen_values = true)]
     pub(crate) server_flags: String,
     /// The run's directory, which must not exist. By default a new one in the directory for temporary files.
-    #[arg(long)]
+    #[arg(long, value_name = "DIR")]
     pub(crate) directory: Option<PathBuf>,
     /// Keep the nodes' data even if nothing was violated.
     #[arg(long)]
@@ -97,7 +100,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) lying_syncs: bool,
     /// Add the run to this file of JSON lines.
-    #[arg(long)]
+    #[arg(long, value_name = "FILE")]
     pub(crate) campaign: Option<PathBuf>,
     /// Run the cluster with TLS and users. The workloads and COMMAND use a token. Not with --older.
     #[arg(long, conflicts_with = "older")]
@@ -106,7 +109,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "SCRIPT", requires = "command")]
     pub(crate) verify: Option<String>,
     /// Seconds after which COMMAND or the script of --verify is killed, and has failed.
-    #[arg(long, default_value_t = 600)]
+    #[arg(long, value_name = "SECS", default_value_t = 600)]
     pub(crate) timeout_secs: u32,
     /// Your application, which runs under the faults beside the workloads. It finds the cluster in KV_ENDPOINTS.
     #[arg(last = true)]

@@ -11,9 +11,12 @@ use crate::output::{Format, exit::Exit};
 
 /// Options of all commands.
 #[derive(Debug, clap::Args)]
+#[command(next_help_heading = "Global options")]
 pub(crate) struct Common {
-    /// Nodes to begin with, as host:port,host:port; one that answers is enough. With TLS, add
-    /// ?tls=ca.pem&cert=user.pem&key=user.key and put all of it in quotes. A token comes from KV_TOKEN or a context
+    /// Nodes to connect to, as host:port,host:port
+    ///
+    /// One node that answers is enough. With TLS, add ?tls=ca.pem&cert=user.pem&key=user.key and put all of it in
+    /// quotes. A token comes from KV_TOKEN or a context
     #[arg(
         long,
         global = true,
@@ -24,7 +27,9 @@ pub(crate) struct Common {
         value_name = "LIST"
     )]
     pub(crate) endpoints: String,
-    /// A saved cluster with its token, in place of --endpoints; by default the current one of `kv context list`
+    /// A saved cluster and its token, instead of --endpoints
+    ///
+    /// The default is the current context in `kv context list`
     #[arg(long, global = true, env = "KV_CONTEXT", value_name = "NAME")]
     pub(crate) context: Option<String>,
     /// The endpoints with their token, once they are settled.
@@ -33,11 +38,13 @@ pub(crate) struct Common {
     /// Output format; by default a table on a terminal, and raw in a pipe
     #[arg(short, long, global = true, env = "KV_OUTPUT", value_name = "FORMAT", value_parser = variables::FormatParser)]
     pub(crate) output: Option<Format>,
-    /// Time for each operation, retries included
-    #[arg(long, global = true, env = "KV_TIMEOUT", default_value = "5s", value_parser = variables::duration)]
+    /// Time limit for each operation, retries included
+    #[arg(long, global = true, env = "KV_TIMEOUT", value_name = "DURATION")]
+    #[arg(default_value = "5s", value_parser = variables::duration)]
     pub(crate) timeout: Duration,
-    /// Time to connect to one node
-    #[arg(long, global = true, env = "KV_CONNECT_TIMEOUT", default_value = "2s", value_parser = variables::duration)]
+    /// Time limit for connecting to one node
+    #[arg(long, global = true, env = "KV_CONNECT_TIMEOUT", value_name = "DURATION")]
+    #[arg(default_value = "2s", value_parser = variables::duration)]
     pub(crate) connect_timeout: Duration,
 }
 

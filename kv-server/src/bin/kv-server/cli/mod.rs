@@ -2,6 +2,7 @@
 //! A flag overrides a variable, a variable overrides the file, and the file overrides the default.
 
 mod file;
+mod help;
 mod keys;
 mod sockets;
 mod toml_values;
@@ -10,6 +11,7 @@ mod typed;
 use std::path::PathBuf;
 
 use clap::{Args, Parser, Subcommand};
+use kv_client::console::help::{COLUMNS_MAX, Layout};
 use kv_server::{Failure, disk::DATA_FORMAT};
 
 use self::keys::Keys;
@@ -18,7 +20,8 @@ use crate::{administrator::NewAdministrator, certificates::Certificates};
 
 /// The server of kv, a distributed key-value store.
 #[derive(Debug, Parser)]
-#[command(name = "kv-server", disable_version_flag = true, arg_required_else_help = true, after_help = EXIT_CODES)]
+#[command(name = "kv-server", disable_version_flag = true, arg_required_else_help = true, max_term_width = COLUMNS_MAX)]
+#[command(after_help = help::NODE_EXIT_CODES, examples = help::SERVE_EXAMPLES)]
 pub(crate) struct Cli {
     /// Print the version, with the commit and the data format.
     #[arg(long, short = 'V')]
@@ -27,54 +30,37 @@ pub(crate) struct Cli {
     pub(crate) command: Option<Command>,
 }
 
-/// Exit codes of a node, which scripts may rely on.
-const EXIT_CODES: &str = "\
-Exit codes: 0 stopped by a signal after answering all accepted requests; 1 a bug, or killed by a second signal; 2 a
-mistake in the configuration, or a cluster that was founded without this node; 3 the data directory is in use, another
-node's or cluster's, was wiped, is an older copy, has an unknown format, or is that of a removed node; 4 the data is
-damaged; 5 an address can't be listened on; 6 the disk failed or is full";
-
-/// Exit codes of playground scripts.
-const PLAYGROUND_EXIT_CODES: &str = "\
-With --execute the exit code is that of the first command that fails, as with kv: 0 done, 1 failure, 2 usage, 3 key not
-found, 5 unavailable, 6 deadline passed, 8 outcome unknown (a write may have happened)";
-
-/// Exit codes of a socket server.
-const SOCKETS_EXIT_CODES: &str = "\
-Exit codes: 0 drained after a signal; 1 a bug, or killed by a second signal; 2 a mistake in the configuration; 5 an
-address can't be listened on";
-
-/// Exit codes of a recovery.
-const RECOVER_EXIT_CODES: &str = "\
-Exit codes: 0 done, or without --apply the directories can be used; 1 not confirmed, or a bug; 2 a mistake in the
-arguments; 3 a directory is in use, is not that of a member of this cluster, or has an unknown format; 4 a directory is
-damaged; 6 a disk failed or is full";
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Run one node of a cluster.
-    #[command(after_help = EXIT_CODES)]
+    #[command(after_help = help::NODE_EXIT_CODES)]
+    #[command(leading_examples = help::SERVE_EXAMPLES, option_groups = help::SERVE)]
     Serve(Box<Serve>),
     /// Run a whole cluster in this process, to try things out.
-    #[command(after_help = PLAYGROUND_EXIT_CODES)]
+    #[command(after_help = help::PLAYGROUND_EXIT_CODES)]
+    #[command(examples = &["kv-server playground", "kv-server playground --execute 'put hello world; get hello'"])]
     Playground(Playground),
     /// Serve a cluster's keys and topics to browsers, over WebSockets.
     ///
     /// A socket server stores nothing, and uses one core. Run as many as you need. Each socket shows a ticket, which
     /// `kv ticket` or your backend has issued.
-    #[command(after_help = SOCKETS_EXIT_CODES)]
+    #[command(after_help = help::SOCKETS_EXIT_CODES)]
+    #[command(option_groups = help::SOCKETS)]
+    #[command(examples = &["kv-server sockets --origins http://localhost:3000"])]
     Sockets(Box<Sockets>),
-    /// Get a cluster back that has lost a majority of its nodes for good.
+    /// Recover a cluster that has permanently lost a majority of its nodes.
     ///
     /// Reads the data directories that are left, and says what can be lost. With --apply the cluster goes on from them.
     /// Bring all of them to this machine, and stop their nodes first.
-    #[command(after_help = RECOVER_EXIT_CODES)]
+    #[command(after_help = help::RECOVER_EXIT_CODES)]
+    #[command(examples = &["kv-server recover data/1", "kv-server recover data/1 --apply"])]
     Recover(Recover),
-    /// Make certificates for nodes and users, valid for a year.
+    /// Create TLS certificates for nodes and users, valid for a year.
     ///
-    /// The first run makes an authority in DIR. Later runs use it again.
+    /// The first run creates a certificate authority (CA) in DIR. Later runs use it again.
+    #[command(examples = &["kv-server certificates certs --host host1 --host host2 --host host3"])]
     Certificates(Certificates),
-    /// Make an administrator and show its token, when all tokens are lost.
+    /// Create an administrator and show its token, when all tokens are lost.
     ///
     /// Run it on the machine of a running node, as the node's user. The audit log records it.
     NewAdministrator(NewAdministrator),
@@ -83,7 +69,7 @@ pub(crate) enum Command {
         /// The shell.
         shell: clap_complete::Shell,
     },
-    /// Write manual pages.
+    /// Write man pages.
     Man {
         /// The directory for them.
         #[arg(value_name = "DIR")]
@@ -102,11 +88,11 @@ pub(crate) struct Recover {
     /// Let directories whose log is gone or damaged go on from their checkpoints. Their later writes are lost.
     #[arg(long)]
     pub(crate) from_checkpoints: bool,
-    /// The nodes that are lost for good, such as 2,3, to be asked for nothing. They must be those that this command names
+    /// Confirm without a prompt that these nodes are lost, such as 2,3. They must be those that this command names
     /// without --apply.
     #[arg(long, value_delimiter = ',', value_name = "IDS", value_parser = kv_client::text::number::<u64>)]
     pub(crate) lost_nodes: Vec<u64>,
-    /// The number of shards of which nothing is left, to be asked for nothing. They begin empty.
+    /// Confirm without a prompt that this many shards have no copy left. They begin empty.
     #[arg(long, value_name = "COUNT", value_parser = kv_client::text::number::<usize>)]
     pub(crate) empty_shards: Option<usize>,
 }
@@ -114,38 +100,39 @@ pub(crate) struct Recover {
 #[derive(Debug, Args)]
 pub(crate) struct Playground {
     /// Number of nodes.
-    #[arg(long, default_value_t = 3, value_parser = kv_client::text::number_within::<u64>(1..=9))]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = kv_client::text::number_within::<u64>(1..=9))]
     pub(crate) nodes: u64,
     /// Number of shards.
-    #[arg(long, default_value_t = 12, value_parser = kv_client::text::number::<u32>)]
+    #[arg(long, value_name = "N", default_value_t = 12, value_parser = kv_client::text::number::<u32>)]
     pub(crate) shards: u32,
     /// Keep the data in this directory. Without it the data is removed at the end.
-    #[arg(long)]
+    #[arg(long, value_name = "DIR")]
     pub(crate) data: Option<PathBuf>,
-    /// Require TLS and switch users on, with an authority that is removed at the end.
+    /// Require TLS and authentication, with a CA that is removed at the end.
     #[arg(long)]
     pub(crate) secure: bool,
-    /// Also serve WebSockets, and print their address and a ticket with all rights.
+    /// Also serve WebSockets, and print their address and a ticket with all permissions.
     #[arg(long)]
     pub(crate) sockets: bool,
     /// The web pages that may open sockets, such as `http://localhost:3000`.
     #[arg(long, requires = "sockets", value_delimiter = ',', value_name = "LIST")]
     pub(crate) origins: Vec<String>,
     /// Run these commands, separated by `;`, and exit with their status.
-    #[arg(long)]
+    #[arg(long, value_name = "COMMANDS")]
     pub(crate) execute: Option<String>,
-    /// Serve a program: print one line of JSON with the cluster's `url`, then one with the `status` and `output` of each command.
+    /// For use by programs: print one line of JSON with the cluster's `url`, then one with the `status` and `output` of
+    /// each command.
     #[arg(long, conflicts_with = "execute")]
     pub(crate) json: bool,
     /// What to log: error, warn, info, debug, or a filter.
-    #[arg(long, env = "KV_LOG_LEVEL", default_value = "error")]
+    #[arg(long, env = "KV_LOG_LEVEL", value_name = "LEVEL", default_value = "error")]
     pub(crate) log_level: String,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Serve {
     /// Read settings from this TOML file. Its keys are the flags below, with `_` instead of `-`.
-    #[arg(long, env = "KV_CONFIG")]
+    #[arg(long, env = "KV_CONFIG", value_name = "FILE")]
     pub(crate) config: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) keys: Keys,

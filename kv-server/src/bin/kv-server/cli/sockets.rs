@@ -10,11 +10,11 @@ use super::typed;
 
 #[derive(Debug, Args)]
 pub(crate) struct Sockets {
-    /// Nodes to begin with, as host:port,host:port. With TLS, add ?tls=ca.pem, and put the token of the server's user into
-    /// KV_TOKEN.
+    /// Nodes to connect to, as host:port,host:port. With TLS, add ?tls=ca.pem, and put the token of the server's user
+    /// into KV_TOKEN.
     #[arg(long, env = "KV_ENDPOINTS", hide_env_values = true, default_value = "127.0.0.1:7101", value_name = "LIST")]
     endpoints: String,
-    /// The address for sockets [default: 127.0.0.1:7401].
+    /// Where to listen for WebSockets [default: 127.0.0.1:7401].
     #[arg(long, env = "KV_SOCKETS_LISTEN", value_name = "HOST:PORT")]
     listen: Option<String>,
     /// An address for /health, /ready and /metrics, without TLS.
@@ -37,16 +37,16 @@ pub(crate) struct Sockets {
     #[arg(long, env = "KV_SOCKETS_DRAIN", value_name = "TIME", value_parser = duration)]
     drain: Option<Duration>,
     /// The level of the log: error, warn, info, debug, or a filter.
-    #[arg(long, env = "KV_LOG_LEVEL", default_value = "info")]
+    #[arg(long, env = "KV_LOG_LEVEL", value_name = "LEVEL", default_value = "info")]
     pub(crate) log_level: String,
 
     /// Limit of sockets; at most the limit of open files less 1000 [default: 50000].
     #[arg(long, env = "KV_SOCKETS_SOCKETS", value_name = "COUNT", value_parser = count)]
     sockets: Option<usize>,
-    /// Limit of sockets that have shown no ticket yet. The oldest gives way [default: 1024].
+    /// Limit of sockets that have shown no ticket yet. At the limit, the oldest is closed [default: 1024].
     #[arg(long, env = "KV_SOCKETS_ANONYMOUS_SOCKETS", value_name = "COUNT", value_parser = count)]
     anonymous_sockets: Option<usize>,
-    /// Longest request, unless the ticket has all rights [default: 64KiB].
+    /// Longest request, unless the ticket has all permissions [default: 64KiB].
     #[arg(long, env = "KV_SOCKETS_REQUEST_BYTES", value_name = "SIZE", value_parser = size)]
     request_bytes: Option<usize>,
     /// Limit of sockets for each user of tickets [default: 16].

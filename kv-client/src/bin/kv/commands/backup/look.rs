@@ -18,7 +18,7 @@ use crate::{
 /// The backup to look into.
 #[derive(Debug, clap::Args)]
 struct Source {
-    /// Where the backups are kept
+    /// The directory or object store URL of the backups
     url: String,
     /// The backup with this id, or the last one up to this time (in UTC, or with an offset); by default the newest
     #[arg(long, value_name = "TIME|ID")]

@@ -34,16 +34,16 @@ pub(crate) struct BackupCommand {
 enum OnStore {
     /// List the backups; needs no cluster
     List {
-        /// Where the backups are kept
+        /// The directory or object store URL of the backups
         url: String,
     },
-    /// Read all backups, and prove their hashes and digests; needs no cluster
+    /// Read all backups, and check their hashes and digests; needs no cluster
     Verify(verify::Verify),
     /// List the keys of a backup and their values, shard by shard; needs no cluster
     Scan(look::Scan),
     /// Read a key of a backup; needs no cluster
     Get(look::Get),
-    /// Keep a backup until `remove` names it, whatever the --keep options say; needs no cluster
+    /// Exempt a backup from the --keep options; needs no cluster
     Protect(prune::Protect),
     /// Remove the backups that no rule keeps, and the files that no backup needs; needs no cluster
     Prune(prune::Prune),

@@ -52,7 +52,7 @@ impl Rules {
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Without a --keep option all backups stay, and only files that none of them needs are removed.")]
 pub(super) struct Prune {
-    /// Where the backups are kept
+    /// The directory or object store URL of the backups
     url: String,
     #[command(flatten)]
     rules: Rules,
@@ -66,19 +66,19 @@ pub(super) struct Prune {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Remove {
-    /// Where the backups are kept
+    /// The directory or object store URL of the backups
     url: String,
     /// The id of a backup, or its first four or more digits
     #[arg(required = true, value_name = "ID", value_parser = id)]
     ids: Vec<String>,
-    /// Also remove a backup of which a restore has begun within two days
+    /// Also remove a backup whose restore began in the last two days
     #[arg(long)]
     force: bool,
 }
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Protect {
-    /// Where the backups are kept
+    /// The directory or object store URL of the backups
     url: String,
     /// The backup with this id, or the last one up to this time, or `newest`
     #[arg(value_name = "TIME|ID")]

@@ -25,19 +25,19 @@ const UNCHANGED: &str = "Nothing was written.";
 #[derive(Debug, clap::Args)]
 #[command(after_help = URLS)]
 pub(crate) struct Restore {
-    /// Where the backups are kept
+    /// The directory or object store URL of the backups
     #[arg(required_unless_present = "cancel")]
     url: Option<String>,
     /// The backup with this id, or the last one up to this time (in UTC, or with an offset); by default the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
-    /// Write the keys with this prefix into a cluster that has keys and goes on serving; '' for all
+    /// Restore the keys with this prefix into a live cluster; '' for all keys
     #[arg(long)]
     prefix: Option<OsString>,
-    /// Write this one key into a cluster that goes on serving; the key of a blob brings its pieces too
+    /// Restore this key into a live cluster; a blob's key includes its pieces
     #[arg(long, conflicts_with = "prefix")]
     key: Option<OsString>,
-    /// Write only the keys that the cluster lacks, while it goes on serving
+    /// Restore only the keys that are missing from a live cluster
     ///
     /// Without --prefix or --key, all keys that it lacks.
     #[arg(long)]
@@ -45,7 +45,7 @@ pub(crate) struct Restore {
     /// Verify the backup and say what would be written, but write nothing
     #[arg(long)]
     dry_run: bool,
-    /// Restore the whole shards of a damaged backup, and say what is left out
+    /// Restore the intact shards of a damaged backup, and say what is left out
     #[arg(long)]
     skip_damaged: bool,
     #[command(flatten)]
@@ -53,7 +53,7 @@ pub(crate) struct Restore {
     /// Also add the backup's users that the cluster lacks, with their tokens of that time
     #[arg(long)]
     with_users: bool,
-    /// Overwrite keys and add users without a question
+    /// Overwrite keys and add users without asking for confirmation
     #[arg(long)]
     yes: bool,
     /// Give up an interrupted restore, and serve the keys that it has written

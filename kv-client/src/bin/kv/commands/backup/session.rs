@@ -23,8 +23,8 @@ use crate::{
 };
 
 pub(super) const URLS: &str = "\
-URL is a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. An object store takes its settings from
-variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP.";
+URL is a directory, s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. An object store takes its settings from \
+environment variables, such as AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY, AWS_REGION, AWS_ENDPOINT and AWS_ALLOW_HTTP.";
 
 const DRAW_EVERY: Duration = Duration::from_millis(100);
 /// Time between two lines of progress, where standard error is no terminal.
@@ -42,10 +42,10 @@ pub(super) struct StoreTimeout {
 /// The options of the commands that read the files of a backup.
 #[derive(Debug, clap::Args)]
 pub(super) struct Reading {
-    /// The file with the secret key of age, for an encrypted backup; without it `verify` proves only the hashes
+    /// The file with the age secret key, for an encrypted backup; without it `verify` checks only the hashes
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-    /// Work on so many shards at once, up to 64; each takes about 50 MiB of memory
+    /// Work on this many shards at once, up to 64; each takes about 50 MiB of memory
     #[arg(long, value_name = "N", default_value_t = JOBS_DEFAULT.get() as u8, value_parser = text::number_within::<u8>(1..=64))]
     jobs: u8,
 }

@@ -27,18 +27,18 @@ const GUESSES: &str = "abort add cancel cat check clean cleanup config create de
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Take {
-    /// Where the backups are kept
+    /// The directory or object store URL of the backups
     #[arg(required = true)]
     url: Option<String>,
     #[command(flatten)]
     rules: Rules,
-    /// Keep this backup until `kv backup remove` names it
+    /// Keep this backup until you delete it with `kv backup remove`
     #[arg(long)]
     protect: bool,
-    /// Send all files anew, and share none with earlier backups
+    /// Copy all files again, and share none with earlier backups
     #[arg(long)]
     full: bool,
-    /// Encrypt to this public key of age, age1...; may be repeated
+    /// Encrypt to this age public key (age1...); may be repeated
     #[arg(long, value_name = "RECIPIENT")]
     encrypt_to: Vec<String>,
     /// Take a backup without encryption, although the last one is encrypted

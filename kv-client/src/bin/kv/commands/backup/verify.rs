@@ -16,7 +16,7 @@ const AFTER_DAMAGE: &str = "Take a new backup now: it sends the damaged files ag
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Verify {
-    /// Where the backups are kept
+    /// The directory or object store URL of the backups
     url: String,
     /// Only the backup with this id, or the last one up to this time (in UTC, or with an offset), or `newest`
     #[arg(long, value_name = "TIME|ID")]

@@ -14,22 +14,29 @@ use crate::{
 pub(crate) const SETTINGS: &str = "\
 Settings:
   replication            Replicas of each shard: 1, 3 or 5
-  move-bytes-per-second  Rate at which a node sends to new replicas, such as 64MiB; 0 for no limit
-  split-bytes            Size at which a shard is split, for good, such as 4GiB; 0 for never
-  shards-per-node        A cluster that has grown splits up to so many; 0 for never
-  repair-minutes         Silent minutes within an hour after which a node is replaced: 1 to 60
-  repair-paused          true: no silent node is replaced, not even by an empty node at its address
+  move-bytes-per-second  Rate at which a node sends to new replicas, such as
+                         64MiB; 0 for no limit
+  split-bytes            Size at which a shard is split, such as 4GiB; 0 for
+                         never. A split can't be undone
+  shards-per-node        A cluster that gains nodes splits shards until it has
+                         this many for each node; 0 for never
+  repair-minutes         A node that is silent for this many minutes within an
+                         hour is replaced: 1 to 60
+  repair-paused          true: no silent node is replaced, not even by an empty
+                         node at its address
   log-level              error, warn, info or debug
-  slow-ms                A node leads nothing while it is three times slower than others, and by so many ms; 0 for never
-  leader-zone            The zone whose nodes lead, as far as they have replicas
-  leaders                spread: all nodes lead equally; gathered: one node leads, which costs less CPU";
+  slow-ms                A node leads no shard while it is both three times and
+                         this many ms slower than others; 0 for never
+  leader-zone            The zone whose nodes lead, if they have a replica
+  leaders                spread: all nodes lead equally
+                         gathered: one node leads, which costs less CPU";
 
 /// The subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
     /// Show each setting, and where its value comes from
     List,
-    /// Give all nodes a value, in place of their flags
+    /// Change a setting for all nodes; this overrides their flags
     #[command(after_help = SETTINGS)]
     Set {
         /// The setting
@@ -41,7 +48,7 @@ pub(crate) enum ConfigCommand {
         #[arg(long)]
         yes: bool,
     },
-    /// Let each node go by its flag again
+    /// Remove a setting, so that each node uses its own flag again
     Unset {
         /// The setting
         name: String,

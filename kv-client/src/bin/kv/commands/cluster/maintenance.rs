@@ -21,9 +21,9 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// The subcommands of `upgrade`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UpgradeCommand {
-    /// Keep the cluster's level where it is, so that upgraded nodes can go back
+    /// Keep new features and formats off, so that upgraded nodes can be rolled back
     Hold,
-    /// Let the level rise for good; older versions then refuse the data
+    /// Finalize the upgrade; older versions then refuse the data, so there is no rollback
     Finish,
 }
 

@@ -35,7 +35,7 @@ pub(crate) enum NodeCommand {
         /// Show what the cluster does by itself: nodes that it replaces, and shards that it splits
         #[arg(long)]
         plan: bool,
-        /// Let it do so; a cluster that was upgraded from 0.1.0 waits for this once
+        /// Approve these automatic changes; a cluster that was upgraded from 0.1.0 waits for this once
         #[arg(long, requires = "plan")]
         accept: bool,
         /// Show a row for each member of a host, and not their sum
@@ -50,16 +50,16 @@ pub(crate) enum NodeCommand {
         /// Invite until it is cancelled; HOST may have one *, as in '*.kv.example'. Without HOST, list such invitations
         #[arg(long)]
         standing: bool,
-        /// Take a standing invitation back
+        /// Cancel a standing invitation
         #[arg(long, requires_all = ["standing", "host"])]
         cancel: bool,
     },
-    /// Exit with 0 if every shard keeps a majority that has caught up without a node, and else with 1
+    /// Check if a node can stop: exit with 0 if every shard keeps an up-to-date majority without it, else with 1
     CanStop {
         /// The node, as in 2, or its address for peers
         #[arg(env = "KV_PEER", value_parser = Named::parse)]
         node: Named,
-        /// Wait for that, at most this long, as in 2m
+        /// Wait until it can stop, at most this long, as in 2m
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
     },
@@ -75,7 +75,7 @@ pub(crate) enum NodeCommand {
         #[arg(long)]
         cancel: bool,
     },
-    /// Remove nodes for good; their replicas are made anew on other nodes first, so they may be dead
+    /// Decommission nodes, alive or dead; their replicas are rebuilt on other nodes first
     Remove {
         /// The nodes, as in 2 3, or their addresses for peers
         #[arg(required = true, value_name = "NODE", value_parser = Named::parse_list)]
@@ -83,7 +83,7 @@ pub(crate) enum NodeCommand {
         /// Do not ask before shards get fewer replicas
         #[arg(short, long)]
         yes: bool,
-        /// Take the removal back: the nodes keep the replicas that they still have, and take others again
+        /// Cancel the removal: the nodes keep the replicas that they still have, and take others again
         #[arg(long)]
         cancel: bool,
         /// Wait until they are removed, at most this long, as in 1h30m

@@ -23,7 +23,7 @@ use crate::{
 /// The subcommands of `shard`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShardCommand {
-    /// Show all shards: arc, size, leader, replicas, and what is being changed
+    /// Show all shards: range of hashes, size, leader, replicas, and what is being changed
     List,
     /// Move a replica from one node to another
     Move {
@@ -45,7 +45,8 @@ pub(crate) enum ShardCommand {
         /// The shard, as in 7
         #[arg(value_parser = typed::shard)]
         shard: ShardId,
-        /// Split it even if the cluster's last split was of this shard; without it such a request counts as repeated
+        /// Split it even if the cluster's last split was of this shard; without this flag, such a request is taken for
+        /// a retry
         #[arg(long)]
         again: bool,
         /// Split it only if it has never been split, so that a script may run any number of times

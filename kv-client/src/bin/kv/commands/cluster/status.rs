@@ -18,11 +18,11 @@ use crate::{
 /// Shows the cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Status {
-    /// Wait at most this long for every shard to have a leader and every node that is needed to be ready and to have caught up,
-    /// and for a restore to end
+    /// Wait at most this long until every shard has a leader, the needed nodes are ready and up to date, and no restore
+    /// runs
     #[arg(long, value_name = "DURATION", value_parser = typed::duration)]
     pub(crate) wait: Option<Duration>,
-    /// Also wait until no replica is moved and no shard is split any more, and the preferred leaders lead
+    /// Also wait until rebalancing and splits have ended, and the preferred leaders lead
     #[arg(long, requires = "wait")]
     pub(crate) settled: bool,
 }

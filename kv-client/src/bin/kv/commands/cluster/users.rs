@@ -23,7 +23,7 @@ use crate::{
 /// The subcommands of `auth`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuthCommand {
-    /// Switch authentication on for good, and show the token of the first administrator
+    /// Enable authentication permanently, and show the token of the first administrator
     Enable {
         /// The administrator's name
         #[arg(long, default_value = "admin", value_name = "NAME")]
@@ -37,11 +37,13 @@ pub(crate) enum AuthCommand {
 /// The subcommands of `user`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum UserCommand {
-    /// Show all users with their rights and limits
+    /// Show all users with their permissions and limits
     List,
     /// Add a user, and show its token once
+    #[command(override_usage = "kv user add [OPTIONS] <NAME> <--read <PREFIX>|--write <PREFIX>|...>")]
     Add(Grant),
-    /// Replace the rights of a user
+    /// Replace the permissions of a user
+    #[command(override_usage = "kv user rights [OPTIONS] <NAME> <--read <PREFIX>|--write <PREFIX>|...>")]
     Rights(Grant),
     /// Remove a user, and end its open calls
     Revoke {
@@ -58,6 +60,7 @@ pub(crate) enum UserCommand {
     },
     /// Limit a user at each node; 0 lifts a limit
     #[command(group = clap::ArgGroup::new("limit").required(true).multiple(true))]
+    #[command(override_usage = "kv user limit [OPTIONS] <NAME> <--operations <NUMBER>|--bytes <SIZE>|...>")]
     Limit {
         /// The user
         name: String,
@@ -79,22 +82,22 @@ pub(crate) enum UserCommand {
 pub(crate) struct Grant {
     /// The user
     name: String,
-    /// It may read keys that begin with these bytes; can be repeated
+    /// Allow reading the keys with this prefix; can be repeated
     #[arg(long, group = "right", value_name = "PREFIX")]
     read: Vec<OsString>,
-    /// It may read and write keys that begin with these bytes; can be repeated
+    /// Allow reading and writing the keys with this prefix; can be repeated
     #[arg(long, group = "right", value_name = "PREFIX")]
     write: Vec<OsString>,
-    /// It may read and write all keys, or only read them
+    /// Allow reading and writing all keys; with =read, only reading
     #[arg(long, group = "right", value_name = "RIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "write")]
     all_keys: Option<KeyRight>,
-    /// It may see the status and the metrics
+    /// Allow reading the status and the metrics
     #[arg(long, group = "right")]
     monitor: bool,
-    /// It may take backups, which hold all keys and all users
+    /// Allow taking backups, which hold all keys and all users
     #[arg(long, group = "right")]
     backup: bool,
-    /// It may also change the cluster and its users
+    /// Also allow changing the cluster and its users
     #[arg(long, group = "right")]
     admin: bool,
 }

@@ -17,7 +17,7 @@ use crate::{
 pub(crate) struct Count {
     #[command(flatten)]
     range: Range,
-    /// One line for each prefix of the next level, which ends with this separator, as in --by /
+    /// Group the keys by their part up to the next separator, as in --by /
     #[arg(long, value_name = "SEPARATOR", conflicts_with_all = ["from", "to"])]
     by: Option<OsString>,
     /// How fresh the entries must be: linearizable, stale, or bounded=AGE as in bounded=500ms

@@ -41,7 +41,7 @@ pub(crate) struct Put {
     /// Delete the key after this time, as in 30s, 1h30m or 7d; without this or --keep-ttl the key becomes permanent
     #[arg(long, value_name = "DURATION", value_parser = console::ttl)]
     pub(crate) ttl: Option<Duration>,
-    /// Keep the deadline that the key has; a new key gets none
+    /// Keep the key's time to live; a new key gets none
     #[arg(long, conflicts_with = "ttl")]
     pub(crate) keep_ttl: bool,
     /// Only if the key is absent
@@ -59,8 +59,8 @@ pub(crate) struct Put {
 }
 
 const VALUES: &str = "\
-After the key, each word that is no option of put is the value, also if it begins with - as -5, -h and --help do.
-Write -- before a key that begins with -, and before a value that is the name of an option:
+A value may begin with a dash, as -5, -h and --help do. Write -- before a key that begins with a dash, and before a \
+value that is the name of an option:
   kv put -- -key value
   kv put key -- --file";
 
@@ -71,13 +71,13 @@ pub(crate) struct Del {
     /// The key
     #[arg(required_unless_present = "many")]
     pub(crate) key: Option<OsString>,
-    /// Delete all keys that begin with this, one by one, after a question
+    /// Delete all keys that begin with this, one by one, after you confirm
     #[arg(long, group = "many")]
     pub(crate) prefix: Option<OsString>,
-    /// Delete all keys of the cluster, after a question
+    /// Delete all keys of the cluster, after you confirm
     #[arg(long, group = "many")]
     pub(crate) all_keys: bool,
-    /// Do not ask
+    /// Do not ask for confirmation
     #[arg(short, long, conflicts_with = "key")]
     pub(crate) yes: bool,
     /// Only if the key is at this revision; 0 = absent

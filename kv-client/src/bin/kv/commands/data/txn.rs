@@ -25,17 +25,22 @@ use crate::{
 };
 
 /// The help on the language of the statements.
-pub(crate) const STATEMENTS: &str = r#"One statement a line. Each get sees the state before the writes:
+pub(crate) const STATEMENTS: &str = r#"Write one statement per line. Each get sees the state before the writes:
   require KEY REVISION
   require-absent KEY
   get KEY
   put KEY VALUE [--ttl DURATION | --keep-ttl]
   del KEY
   incr KEY BY
-The keys may lie in any shards. # and a space begin a comment.
-'Single quotes' keep text as it is; "double quotes" know \n \r \t \0 \\ \" \xff \u{20ac}.
+
+The keys may be in different shards. # and a space begin a comment.
+'Single quotes' keep text as it is.
+"Double quotes" allow \n \r \t \0 \\ \" \xff \u{20ac}.
+
 The same in JSON, one object after the other or in an array:
-  {"op":"require","key":"a","revision":7} {"op":"put","key":"a","value":"1","ttl_ms":30000} {"op":"incr","key":"n","by":-1}"#;
+  {"op":"require","key":"a","revision":7}
+  {"op":"put","key":"a","value":"1","ttl_ms":30000}
+  {"op":"incr","key":"n","by":-1}"#;
 
 /// Most bytes of the input: room for the 2 MiB of a transaction, with every byte escaped. More are refused.
 const INPUT_BYTES_MAX: u64 = 32 * 1024 * 1024;

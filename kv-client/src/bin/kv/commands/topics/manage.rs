@@ -49,7 +49,7 @@ pub(crate) enum TopicCommand {
     Delete {
         /// The topic
         topic: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
@@ -57,7 +57,7 @@ pub(crate) enum TopicCommand {
     Purge {
         /// The topic
         topic: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
@@ -66,19 +66,19 @@ pub(crate) enum TopicCommand {
         /// The topic
         topic: String,
     },
-    /// List the messages that have used up their attempts, with the reasons
+    /// List the dead-letter queue: messages that have used up their attempts, with the reasons
     Dead(Groups),
     /// Give dead messages new attempts
     Retry(Chosen),
-    /// Settle dead messages unprocessed
+    /// Drop dead messages without processing them
     Discard {
         #[command(flatten)]
         chosen: Chosen,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Add a group; from now on a queue keeps its messages for it
+    /// Add a consumer group; from now on a queue keeps its messages for it
     AddGroup {
         /// The topic
         topic: String,
@@ -86,7 +86,7 @@ pub(crate) enum TopicCommand {
         #[arg(long)]
         group: String,
     },
-    /// Let a group begin again at an earlier place
+    /// Replay messages to a group, from an earlier position
     Rewind {
         /// The topic
         topic: String,
@@ -96,7 +96,7 @@ pub(crate) enum TopicCommand {
         /// start, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
         #[arg(long, value_name = "POSITION")]
         to: Start,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
@@ -110,7 +110,7 @@ pub(crate) enum TopicCommand {
         /// now, last:N, offset:N, time:2027-01-31T08:00 (UTC), ago:15m, or the position of a subscriber
         #[arg(long, value_name = "POSITION", default_value = "now")]
         to: Start,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },
@@ -121,7 +121,7 @@ pub(crate) enum TopicCommand {
         /// The group
         #[arg(long)]
         group: String,
-        /// Do not ask
+        /// Do not ask for confirmation
         #[arg(short, long)]
         yes: bool,
     },

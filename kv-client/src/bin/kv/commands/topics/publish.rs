@@ -38,7 +38,9 @@ const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 pub(crate) struct Publish {
     /// The topic
     topic: String,
-    /// The message, or - for all of standard input. Without it, each line of standard input is one; a text may be UTF-16, and end its lines with LF, CR LF or CR
+    /// The message, or - for all of standard input. Without it, each line of standard input is a message
+    ///
+    /// Such lines may be UTF-16, and end with LF, CR LF or CR
     value: Option<OsString>,
     /// Take the message from this file
     #[arg(long, conflicts_with = "value")]
@@ -46,7 +48,7 @@ pub(crate) struct Publish {
     /// Messages with one key go to one partition, and so keep their order
     #[arg(long)]
     key: Option<OsString>,
-    /// Let nobody get the messages before this time has passed
+    /// Deliver the messages only after this delay
     #[arg(long, value_name = "DURATION", value_parser = text::duration)]
     delay: Option<Duration>,
     /// A deduplication id for a single message: a repetition within the topic's --dedup-window stores nothing

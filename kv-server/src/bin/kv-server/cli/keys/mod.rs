@@ -14,97 +14,105 @@ use super::{toml_values, typed};
 /// All settings. clap requires none of them: a missing one is reported with a message that says what to do.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub(crate) struct Keys {
-    /// This node's id, one of those in `cluster`.
-    #[arg(long, env = "KV_NODE", value_parser = typed::number::<u64>)]
+    /// This node's id in --cluster.
+    #[arg(long, env = "KV_NODE", value_name = "ID", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     node: Option<u64>,
     /// All members with the addresses at which their peers reach them: 1=host:port,2=host:port.
-    #[arg(long, env = "KV_CLUSTER")]
+    #[arg(long, env = "KV_CLUSTER", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     cluster: Option<String>,
-    /// Join a cluster that exists, through any of its members: HOST:PORT,HOST:PORT, which are their addresses for
-    /// peers. The cluster gives the id, so leave out --node and --cluster. Once the node has joined, it asks there only
-    /// while it misses peers.
-    #[arg(long, env = "KV_JOIN")]
+    /// Join an existing cluster through the peer addresses of any members: HOST:PORT,HOST:PORT.
+    ///
+    /// The cluster assigns the id, so leave out --node and --cluster. After joining, the node uses these addresses only
+    /// while it can't reach some peers.
+    #[arg(long, env = "KV_JOIN", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     join: Option<String>,
-    /// Addresses for peers of the first nodes, the same at every node: HOST:PORT,HOST:PORT. These found the cluster, other
-    /// nodes join it, and an empty node replaces the silent member at its address. Needs --peer and --data, and stands
-    /// for --node, --cluster and --join.
-    #[arg(long, env = "KV_PEERS")]
+    /// Peer addresses of the first nodes, the same on every node: HOST:PORT,HOST:PORT. Needs --peer and --data.
+    ///
+    /// The listed nodes bootstrap the cluster, and other nodes join it. An empty node replaces the silent member at its
+    /// address.
+    #[arg(long, env = "KV_PEERS", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     peers: Option<String>,
-    /// The id that `kv status` shows. The node then founds no cluster, and belongs to no other. Set it after the first start.
+    /// The cluster's id, from `kv status`. Set it after the first start, so that the node never bootstraps or joins
+    /// another cluster.
     #[arg(long, env = "KV_CLUSTER_ID", value_name = "ID")]
     cluster_id: Option<String>,
     /// The address at which peers reach this node: HOST:PORT. Needed with --peers and --join; otherwise it is the one
-    /// in `cluster`.
-    #[arg(long, env = "KV_PEER")]
+    /// in --cluster.
+    #[arg(long, env = "KV_PEER", value_name = "HOST:PORT")]
     peer: Option<String>,
-    /// Where to listen for peers, if not at the address at which they reach this node.
-    #[arg(long, env = "KV_PEER_LISTEN")]
+    /// Where to listen for peers, if that differs from --peer.
+    #[arg(long, env = "KV_PEER_LISTEN", value_name = "HOST:PORT")]
     peer_listen: Option<String>,
     /// Where to listen for clients [default: 127.0.0.1:7101].
-    #[arg(long, env = "KV_CLIENT")]
+    #[arg(long, env = "KV_CLIENT", value_name = "HOST:PORT")]
     client: Option<String>,
-    /// The address that clients are told, if it differs from the one listened on.
-    #[arg(long, env = "KV_CLIENT_ADDRESS")]
+    /// The address advertised to clients, if it differs from --client.
+    #[arg(long, env = "KV_CLIENT_ADDRESS", value_name = "HOST:PORT")]
     client_address: Option<String>,
     /// Where to listen for health checks and metrics. Without it the node serves neither.
-    #[arg(long, env = "KV_HTTP")]
+    #[arg(long, env = "KV_HTTP", value_name = "HOST:PORT")]
     http: Option<String>,
     /// Also serve keys at the HTTP port, under /v1/. Needs --http.
-    #[arg(long, env = "KV_HTTP_DATA", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(long, env = "KV_HTTP_DATA", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     http_data: Option<bool>,
-    /// Also serve a live page of the cluster at the HTTP port. Needs --http.
-    #[arg(long, env = "KV_UI", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    /// Also serve the web UI at the HTTP port. Needs --http.
+    #[arg(long, env = "KV_UI", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui: Option<bool>,
-    /// Let that page offer to change keys. Needs --ui and --http-data.
-    #[arg(long, env = "KV_UI_WRITE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    /// Add a key editor to the web UI. Needs --ui and --http-data.
+    #[arg(long, env = "KV_UI_WRITE", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui_write: Option<bool>,
     /// Send traces to this OpenTelemetry collector, by OTLP over gRPC: `http://HOST:4317`. Needs a build with the feature `traces`.
     #[arg(long, env = "KV_TRACES", value_name = "URL")]
     traces: Option<String>,
-    /// Further names under which callers reach /v1/ and the page: NAME,NAME. IP addresses, localhost and the hosts of this node's
-    /// addresses need no entry.
+    /// Further host names under which callers reach /v1/ and the web UI: NAME,NAME. IP addresses, localhost and the
+    /// hosts of this node's addresses need no entry.
     #[arg(long, env = "KV_HTTP_HOSTS", value_name = "NAMES")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_hosts: Option<String>,
-    /// Web pages that may use /v1/: https://HOST,http://HOST:PORT [default: none].
+    /// Web origins that may use /v1/ (CORS): https://HOST,http://HOST:PORT [default: none].
     #[arg(long, env = "KV_HTTP_ORIGINS", value_name = "ORIGINS")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     http_origins: Option<String>,
     /// The data directory. Needed with --peers and --join [default: data/ID with --node].
-    #[arg(long, env = "KV_DATA")]
+    #[arg(long, env = "KV_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
     /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and stay so, even after splits.
-    #[arg(long, env = "KV_SHARDS", value_parser = typed::number::<u32>)]
+    #[arg(long, env = "KV_SHARDS", value_name = "N", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards: Option<u32>,
-    /// Number of replicas of each shard at the founding [default: 3]. Must stay the same on all nodes; `kv config set
+    /// Number of replicas of each shard in a new cluster [default: 3]. Must stay the same on all nodes; `kv config set
     /// replication` changes the cluster.
-    #[arg(long, env = "KV_REPLICATION", value_parser = typed::number::<u32>)]
+    #[arg(long, env = "KV_REPLICATION", value_name = "N", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     replication: Option<u32>,
     /// When writes are acknowledged by default: sync or async [default: sync]. Must be the same on all nodes and can't
     /// be changed later.
-    #[arg(long, env = "KV_DURABILITY")]
+    #[arg(long, env = "KV_DURABILITY", value_name = "MODE")]
     durability: Option<String>,
-    /// Failure domain of the node. Nodes without one are a domain of their own. Counts when replicas are placed. At a restart
-    /// another zone changes the node's, and none keeps it.
+    /// The node's failure domain, for placing replicas. If omitted, the node keeps its previous zone.
+    ///
+    /// A node without a zone is a failure domain of its own.
     #[arg(long, env = "KV_ZONE")]
     #[serde(default, deserialize_with = "toml_values::text_or_number")]
     zone: Option<String>,
-    /// Share of the load, relative to the other nodes [default: 1]. Counts when replicas are placed. At a restart
-    /// another weight changes the node's, and none keeps it.
-    #[arg(long, env = "KV_WEIGHT", value_parser = typed::number::<u32>)]
+    /// The node's share of replicas, relative to other nodes. If omitted, the node keeps its previous weight [default:
+    /// 1].
+    #[arg(long, env = "KV_WEIGHT", value_name = "N", value_parser = typed::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     weight: Option<u32>,
     /// Allow addresses that other machines can reach, although connections are not encrypted.
-    #[arg(long, env = "KV_INSECURE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(long, env = "KV_INSECURE", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     insecure: Option<bool>,
     /// This node's certificate, which switches TLS on for all ports. The node reads its three files again when they change.
@@ -113,67 +121,73 @@ pub(crate) struct Keys {
     /// The private key of the certificate.
     #[arg(long, env = "KV_TLS_KEY", value_name = "FILE", hide_env_values = true)]
     tls_key: Option<PathBuf>,
-    /// The authorities that sign the certificates of nodes and clients, in one file.
+    /// The CAs that sign the certificates of nodes and clients, in one file.
     #[arg(long, env = "KV_TLS_CA", value_name = "FILE")]
     tls_ca: Option<PathBuf>,
     /// off, accept or require [default: require with --tls-cert]. With accept the node also takes and opens connections
     /// without TLS, so that a running cluster can change over.
-    #[arg(long, env = "KV_TLS_MODE")]
+    #[arg(long, env = "KV_TLS_MODE", value_name = "MODE")]
     tls_mode: Option<String>,
-    /// Whether clients need a certificate: or-token, required, optional or off [default: or-token with --tls-cert].
-    #[arg(long, env = "KV_CLIENT_CERTIFICATES")]
+    /// Whether clients need a certificate (mutual TLS): or-token (a certificate or a token), required, optional or off
+    /// [default: or-token with --tls-cert].
+    #[arg(long, env = "KV_CLIENT_CERTIFICATES", value_name = "MODE")]
     client_certificates: Option<String>,
     /// A file for the audit log, or stdout [default: none].
     #[arg(long, env = "KV_AUDIT_LOG", value_name = "FILE")]
     audit_log: Option<PathBuf>,
-    /// The contents of the audit log beside refusals: acts, also writes, or also reads [default: acts].
-    #[arg(long, env = "KV_AUDIT")]
+    /// What to audit: acts (administrative actions), writes or reads. Each includes those before it. Denied calls are
+    /// always logged [default: acts].
+    #[arg(long, env = "KV_AUDIT", value_name = "LEVEL")]
     audit: Option<String>,
-    /// Keep the cluster's level where it is until `kv upgrade finish`, so that upgraded nodes can go back.
-    #[arg(long, env = "KV_HOLD_LEVEL", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    /// Keep new features and formats off until `kv upgrade finish`, so that upgraded nodes can be rolled back.
+    #[arg(long, env = "KV_HOLD_LEVEL", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     hold_level: Option<bool>,
-    /// Milliseconds for which the node goes on serving after a signal to stop, while it is not ready, so that load
-    /// balancers drop it first [default: 0].
-    #[arg(long, env = "KV_STOP_DELAY_MS", value_parser = typed::whole_millis::<u32>)]
+    /// After a signal to stop, report not ready but keep serving for this long, so that load balancers drop the node
+    /// first [default: 0].
+    #[arg(long, env = "KV_STOP_DELAY_MS", value_name = "MS", value_parser = typed::whole_millis::<u32>)]
     #[serde(default, deserialize_with = "toml_values::millis")]
     stop_delay_ms: Option<u32>,
     /// What to log: error, warn, info, debug, or a filter [default: info].
-    #[arg(long, env = "KV_LOG_LEVEL")]
+    #[arg(long, env = "KV_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
     /// Length of a tick in milliseconds [default: 50]. Should be the same on all nodes.
-    #[arg(long, env = "KV_TICK_MS", value_parser = typed::whole_millis::<u64>)]
+    #[arg(long, env = "KV_TICK_MS", value_name = "MS", value_parser = typed::whole_millis::<u64>)]
     #[serde(default, deserialize_with = "toml_values::millis")]
     tick_ms: Option<u64>,
     /// Ticks between a leader's heartbeats [default: 2]. Should be the same on all nodes.
-    #[arg(long, env = "KV_HEARTBEAT_TICKS", value_parser = typed::number::<u64>)]
+    #[arg(long, env = "KV_HEARTBEAT_TICKS", value_name = "N", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     heartbeat_ticks: Option<u64>,
     /// Ticks without a heartbeat after which a follower starts an election; it waits at random for up to twice as long
     /// [default: 10]. Should be the same on all nodes.
-    #[arg(long, env = "KV_ELECTION_TICKS", value_parser = typed::number::<u64>)]
+    #[arg(long, env = "KV_ELECTION_TICKS", value_name = "N", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     election_ticks: Option<u64>,
-    /// Answer linearizable reads without asking the followers each time. Reads are then only right while no node's clock
-    /// runs 1.5 times as fast as another's, or stands still with its virtual machine. Give it to all nodes.
-    #[arg(long, env = "KV_READ_LEASE", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    /// Answer linearizable reads without asking the followers each time. Reads can then be stale if a node's clock runs
+    /// 1.5 times as fast as another's, or pauses with its virtual machine. Set it on all nodes.
+    #[arg(long, env = "KV_READ_LEASE", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     read_lease: Option<bool>,
     /// Ticks after which written data goes into a checkpoint [default: 1200].
-    #[arg(long, env = "KV_CHECKPOINT_TICKS", value_parser = typed::number::<u64>)]
+    #[arg(long, env = "KV_CHECKPOINT_TICKS", value_name = "N", value_parser = typed::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     checkpoint_ticks: Option<u64>,
     /// Free disk space below which puts are refused; deletes are refused below half of it [default: 256MiB].
     #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
-    /// Beside the reserve, keep room for a merge of the largest shard, so that deletes can free a full disk [default:
-    /// true, unless the reserve is below 256MiB].
-    #[arg(long, env = "KV_MERGE_ROOM", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    /// Beside the reserve, keep room for a compaction of the largest shard, so that deletes can free a full disk
+    /// [default: true, unless the reserve is below 256MiB].
+    #[arg(long, env = "KV_MERGE_ROOM", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     merge_room: Option<bool>,
     /// Write new checkpoint files without compression. That takes less CPU and more disk space.
-    #[arg(long, env = "KV_NO_COMPRESSION", num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(long, env = "KV_NO_COMPRESSION", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     no_compression: Option<bool>,
     /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB]. Unless you lower
@@ -186,26 +200,31 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_SPLIT_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     split_bytes: Option<u64>,
-    /// A cluster with more nodes than at its founding splits shards until it has so many for each node; 0 for never
-    /// [default: 4]. Should be the same on all nodes.
-    #[arg(long, env = "KV_SHARDS_PER_NODE", value_parser = typed::number::<usize>)]
+    /// A cluster that gains nodes splits shards until it has this many for each node; 0 for never [default: 4]. Should
+    /// be the same on all nodes.
+    #[arg(long, env = "KV_SHARDS_PER_NODE", value_name = "N", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards_per_node: Option<usize>,
     /// Has no effect: sled, redb and files all mean the one engine [default: sled].
-    #[arg(long, env = "KV_ENGINE")]
+    #[arg(long, env = "KV_ENGINE", hide = true)]
     engine: Option<String>,
-    /// Nodes that this process runs, 1 to 64: about one for two cores. They take consecutive ports for peers and clients,
-    /// and subdirectories, and divide the memory. A lower number removes none [default: 1].
-    #[arg(long, env = "KV_MEMBERS", value_parser = typed::number::<u16>)]
+    /// Nodes that this process runs, 1 to 64. Raise it only if a node's event loop fills a core while others are idle
+    /// [default: 1].
+    ///
+    /// The nodes take consecutive ports for peers and clients, get a subdirectory each, and share the memory budget.
+    /// Lowering the number removes no node.
+    #[arg(long, env = "KV_MEMBERS", value_name = "N", value_parser = typed::number::<u16>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     members: Option<u16>,
     /// Has no effect: --members uses more cores [default: 1].
-    #[arg(long, env = "KV_LOOPS", value_parser = typed::number::<usize>)]
+    #[arg(long, env = "KV_LOOPS", hide = true, value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     loops: Option<usize>,
-    /// Approximate memory that all members together may use, as in 512MiB. At its limits it refuses writes as overloaded. With less
-    /// than 2 GiB its limits shrink, and it writes checkpoints more often [default: half of the memory limit of the
-    /// control group or the machine].
+    /// Approximate memory budget of the process, as in 512MiB [default: half of the memory of the cgroup or the
+    /// machine].
+    ///
+    /// At its limits, a node refuses writes as overloaded. Below 2 GiB those limits shrink, and the node writes
+    /// checkpoints more often.
     #[arg(long, env = "KV_MEMORY_BYTES", value_name = "SIZE", value_parser = typed::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     memory_bytes: Option<usize>,
@@ -221,7 +240,7 @@ pub(crate) struct Keys {
     watch_history_bytes: Option<usize>,
     /// Limit of client connections, at most half of the files that the process may open. At the limit, connections
     /// without an open call are closed to make room; if there are none, new ones are refused [default: 10000].
-    #[arg(long, env = "KV_CONNECTIONS_MAX", value_parser = typed::number::<usize>)]
+    #[arg(long, env = "KV_CONNECTIONS_MAX", value_name = "N", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     connections_max: Option<usize>,
 }

@@ -87,7 +87,7 @@ pub(crate) enum BlobCommand {
     Gc {
         /// The bucket
         bucket: String,
-        /// Also look for pieces that nothing names, as `kv restore --prefix` can leave them; on a full disk add --grace 0
+        /// Also look for orphaned pieces, which `kv restore --prefix` can leave; on a full disk add --grace 0
         #[arg(long)]
         deep: bool,
         #[command(flatten)]
@@ -97,7 +97,7 @@ pub(crate) enum BlobCommand {
 
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct Grace {
-    /// How long the pieces stay that this command turns into garbage, so that readers can finish; 15m by default
+    /// How long to keep obsolete pieces, so that readers can finish; 15m by default
     #[arg(long, value_name = "TIME", value_parser = typed::duration)]
     grace: Option<Duration>,
 }

@@ -63,18 +63,18 @@ const LEFT_OUT: u8 = 4;
 pub(crate) struct Import {
     /// The file; - reads standard input
     file: PathBuf,
-    /// Begin at this line, counted from 1; an import that stops names it
+    /// Begin at this line, counted from 1; an interrupted import prints the line to resume at
     #[arg(long, value_name = "N", default_value = "1", value_parser = kv_client::text::positive)]
     from_line: u64,
-    /// Most writes at once; take fewer if the user has a limit of operations
+    /// Limit of concurrent writes; lower it if the user has a rate limit
     #[arg(long, value_name = "N", default_value = "256", value_parser = kv_client::text::number_within::<u16>(1..=4096))]
     parallel: u16,
     #[command(flatten)]
     dump: DumpOptions,
 }
 
-const LINES: &str = r#"The entries are JSON objects, as `kv export` writes them, or an array of such. key64 and value64 hold
-base64. A value that is no string is stored as its JSON text:
+const LINES: &str = r#"The entries are JSON objects, as `kv export` writes them, or an array of them.
+key64 and value64 hold base64. A value that is not a string is stored as JSON:
   {"key":"a","value":"1"}
   {"key":"b","ttl_ms":30000,"value64":"/wA="}
   {"key":"c","value":{"price":1.50}}

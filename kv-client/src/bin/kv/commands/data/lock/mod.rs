@@ -47,16 +47,18 @@ const PASSED: [Signal; 6] =
 pub(crate) struct LockCommand {
     #[command(flatten)]
     options: options::Lock,
-    /// The command and its arguments, behind --
+    /// The command and its arguments, after --
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
 
 const ENDS: &str = "\
-The command finds the fencing number in KV_LOCK_TOKEN; each later holder of the lock gets a greater one.
+The command finds the fencing token in KV_LOCK_TOKEN; each later holder of the lock gets a greater one.
+
 kv exits with the command's status. It exits with 4 if it did not get the lock, and the command did not run.
-kv passes signals on. If one ends the command, its remaining processes get SIGTERM, and the lock is held until they end.
-If the lock is lost, the command gets SIGTERM, and SIGKILL 2 s later; kv then exits with 8.";
+
+kv passes signals on. If one ends the command, its remaining processes get SIGTERM, and the lock is held until \
+they end. If the lock is lost, the command gets SIGTERM, and SIGKILL 2 s later; kv then exits with 8.";
 
 /// Takes the lock, runs the command, and releases the lock.
 pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {

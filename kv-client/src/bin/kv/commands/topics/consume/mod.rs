@@ -19,25 +19,25 @@ use crate::output::{Output, exit::Exit, shown};
 pub(crate) struct Consume {
     /// The topic
     topic: String,
-    /// The consumers of a group share the messages; a new group begins at the oldest
+    /// The consumer group, whose members share the messages; a new group begins at the oldest
     #[arg(long)]
     group: String,
-    /// Run up to so many commands at once, 1 to 1024
+    /// Run up to this many commands at once, 1 to 1024
     #[arg(long, value_name = "N", default_value = "1", requires = "command", value_parser = text::number_within::<u64>(1..=1024))]
     jobs: u64,
-    /// A message goes to another consumer this long after this one has died; a living one extends the time
+    /// Visibility timeout: if this consumer dies, its messages are redelivered after this time
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = console::ttl)]
     visibility: Duration,
     /// The pause before the next attempt at a message whose command has failed; without it, the topic's backoff
     #[arg(long, value_name = "DURATION", value_parser = pause)]
     retry_after: Option<Duration>,
-    /// End a command that runs for longer, with its processes; the attempt has failed then
+    /// Stop a command and its processes after this time, and count the attempt as failed
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = console::ttl)]
     command_timeout: Duration,
     /// After SIGTERM, let running commands go on for this time
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = text::duration)]
     drain: Duration,
-    /// Without a command: write up to so many messages at once, 1 to 128
+    /// Without a command: write up to this many messages at once, 1 to 128
     #[arg(long, value_name = "N", default_value = "1", conflicts_with = "command", value_parser = text::number_within::<u64>(1..=128))]
     batch: u64,
     /// End after this many deliveries
@@ -46,15 +46,17 @@ pub(crate) struct Consume {
     /// End once no message has come for this long; 0 takes those that are there
     #[arg(long, value_name = "DURATION", value_parser = text::duration)]
     wait: Option<Duration>,
-    /// The command and its arguments, behind --
+    /// The command and its arguments, after --
     #[arg(last = true)]
     command: Vec<OsString>,
 }
 
 const ENDS: &str = "\
-The command gets the message on standard input, and KV_MESSAGE_KEY, KV_MESSAGE_PARTITION, KV_MESSAGE_OFFSET and
-KV_MESSAGE_ATTEMPTS. Its success acknowledges the message. Without a command, kv writes each message and acknowledges it.
-On Ctrl-C, or after SIGTERM and --drain, the commands get SIGTERM, and SIGKILL 2 s later. kv gives their messages back,
+The command gets the message on standard input, and KV_MESSAGE_KEY, KV_MESSAGE_PARTITION, KV_MESSAGE_OFFSET and \
+KV_MESSAGE_ATTEMPTS. Its success acknowledges the message. Without a command, kv writes each message and \
+acknowledges it.
+
+On Ctrl-C, or after SIGTERM and --drain, the commands get SIGTERM, and SIGKILL 2 s later. kv gives their messages back, \
 and exits with 0. With --limit or --wait, kv exits with 1 if an attempt has failed.";
 
 /// Reads a pause, so that one out of bounds is refused before any command runs.
