@@ -8,7 +8,6 @@
 
 mod caches;
 mod meters;
-mod page_cache;
 mod pins;
 mod readers;
 mod reads;
@@ -37,7 +36,7 @@ use kv_core::{
 use lru::LruCache;
 
 use self::{meters::Meters, pins::Pins, readers::Readers, section_cache::SectionCache, stalls::Stalls};
-use super::{bytes_below, patiently, removal::open_to_keep, stored::StoredIndexes};
+use super::{bytes_below, page_cache, patiently, removal::open_to_keep, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
