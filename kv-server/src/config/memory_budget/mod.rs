@@ -5,8 +5,8 @@
 //! limits follow from one budget. A large budget gives the default limits; a smaller one shrinks all by the same factor.
 //! When a limit is reached, the node refuses writes as overloaded. The indexes grow with the data, so they get at least a
 //! fifth of any budget, and most of what is more than ample. The rest of that raises the limits of tables and log.
-//! Up to half of what the indexes leave unused caches decompressed sections. While the data are smaller than the
-//! indexes' limit, up to a sixth of it caches the hashes of long records.
+//! Up to half of what the indexes leave unused caches rows and decompressed sections. While the data are smaller than
+//! the indexes' limit, up to a sixth of it caches the hashes of long records.
 //!
 //! A leader estimates the node's sessions from its own shards. So a node that only follows very busy shards can hold up
 //! to 32 MiB of sessions for each.
@@ -74,7 +74,7 @@ const PARTS: [(usize, usize); 8] = [
 pub(crate) struct MemoryBudget {
     /// The budget that the others follow from.
     pub(crate) budget_bytes: usize,
-    /// Indexes of checkpoint files, with their filters. The cache of sections borrows from their unused part.
+    /// Indexes of checkpoint files, with their filters. The caches of rows and sections borrow from their unused part.
     pub(crate) index_bytes: usize,
     /// Unread responses of clients.
     pub(crate) unread_bytes_max: usize,

@@ -83,6 +83,25 @@ impl Bench {
         self.run(CheckpointJob::Confirmed { shard: SHARD, replica, index: *index, digest: footer.digest });
     }
 
+    /// The first byte of a key's value, by a client's get.
+    fn get(&self, tree: ReplicaId, number: u32) -> u8 {
+        self.store.tree(tree).unwrap().fetch(&Lookup::Key(key(number).into()), &TreeFile::fetch).unwrap();
+        self.store.try_get_caching(tree, &key(number)).unwrap().unwrap()[0]
+    }
+
+    /// The same for a key that it makes hot.
+    fn get_cached(&self, tree: ReplicaId, number: u32) -> u8 {
+        (0..2).for_each(|_| _ = self.get(tree, number));
+        let hits = self.store.share.meters.row_hits.get();
+        let byte = self.get(tree, number);
+        assert!(self.store.share.meters.row_hits.get() > hits);
+        byte
+    }
+
+    fn row_bytes(&self) -> u64 {
+        self.store.share.meters.rows.get() as u64
+    }
+
     fn used(&self) -> Used {
         *lock(&self.store.share.used)
     }
@@ -333,4 +352,39 @@ fn replaced_files_take_their_descriptors_from_the_cache_of_open_files() {
     assert_eq!(open_after_reads(), 2);
     PINS.into_iter().for_each(|pin| store.remove(pin).unwrap());
     assert_eq!(open_after_reads(), 4);
+}
+
+#[test]
+fn cached_rows_follow_checkpoints_merges_and_pins_and_leave_with_their_files() {
+    let mut bench = Bench::new(1 << 20, 100);
+    let replica = ReplicaId(1);
+    bench.load(replica);
+    bench.write(replica, 2, 0..10);
+    bench.store.pin(replica, PINS[0]).unwrap();
+    for index in 3..12 {
+        bench.write(replica, index, 0..10);
+        assert_eq!(bench.get_cached(replica, 1), index);
+        assert_eq!(bench.get_cached(PINS[0], 1), 2);
+    }
+
+    bench.store.remove(PINS[0]).unwrap();
+    bench.run(CheckpointJob::Destroy { replica });
+    assert_eq!(bench.row_bytes(), 0);
+}
+
+#[test]
+fn growing_indexes_take_their_memory_back_from_the_rows() {
+    let limit = 64 * 1024;
+    let mut bench = Bench::new(limit, 100);
+    let replica = ReplicaId(1);
+    bench.load(replica);
+    bench.write(replica, 2, 0..200);
+    (0..400).for_each(|step| _ = bench.get(replica, step / 2));
+    let before = bench.row_bytes();
+
+    bench.load(ReplicaId(2));
+    bench.write(ReplicaId(2), 2, 0..5_000);
+    let lent = (limit - bench.used().memory_bytes) / 2;
+    assert!(before > lent);
+    assert!((lent - 500..=lent).contains(&bench.row_bytes()));
 }
