@@ -33,17 +33,18 @@ use kv_judge::{
 
 use crate::workloads::data::Finding;
 
-/// Checks a saved history, or records one on your cluster and checks that.
+/// Check a saved history, or record one on your cluster and check that.
 ///
-/// Reads JSON lines as `chaos` writes them, histories of the simulator, and Jepsen's histories of registers or
-/// list appends, as EDN, JSON or a log.
+/// Reads JSON lines as `chaos` writes them, histories of the simulator, and Jepsen's histories of registers or list
+/// appends, as EDN, JSON or a log.
+///
 /// Exit status: 0 all promises held, 1 one was broken, 2 can't be decided (no pass), 3 the check could not be done.
 #[derive(Debug, clap::Args)]
 #[command(group = clap::ArgGroup::new("live").multiple(true))]
 pub(crate) struct Arguments {
     /// The history.
     file: PathBuf,
-    /// Write a page with pictures to this file: a single HTML file.
+    /// Write a report with diagrams to this HTML file.
     #[arg(long, value_name = "OUT.html")]
     page: Option<PathBuf>,
     /// Write the history in the form that Jepsen's checkers read (EDN) to this file.
@@ -74,16 +75,16 @@ pub(crate) struct Arguments {
     /// these six; and transactions, which checks transactions and snapshots for strict serializability.
     #[arg(long, default_value = "mixed")]
     workload: String,
-    /// With --cluster: also run four workloads with judges of their own: transfers and counters, watches with a final
-    /// scan, locks with fencing, and keys with deadlines. They check invariants, not linearizability. Their calls are
-    /// not in FILE or the page, so only this run judges them. Their keys begin with kv-check/ and are deleted afterwards.
-    /// No node may run release 0.1.0.
+    /// With --cluster: also check transfers and counters, watches, locks with fencing, and keys that expire.
+    ///
+    /// These four workloads check invariants, not linearizability. Their calls are not in FILE or the page, so only
+    /// this run judges them. Their keys begin with kv-check/ and are deleted afterwards. No node may run release 0.1.0.
     #[arg(long, requires = "live", conflicts_with = "generate")]
     data: bool,
     /// With --cluster: also publish, subscribe and consume on two topics named kv-check.*, which it deletes in the end.
     #[arg(long, requires = "live", conflicts_with = "generate")]
     topics: bool,
-    /// Make up a run of this many operations on a store without faults, write it to FILE, and judge it.
+    /// Generate a history of this many operations on a store without faults, write it to FILE, and judge it.
     #[arg(long, value_name = "OPERATIONS")]
     generate: Option<u64>,
     /// With --generate or --cluster: the seed.

@@ -223,8 +223,8 @@ pub(crate) struct Keys {
     /// Approximate memory budget of the process, as in 512MiB [default: half of the memory of the cgroup or the
     /// machine].
     ///
-    /// At its limits, a node refuses writes as overloaded. Below 2 GiB those limits shrink, and the node writes
-    /// checkpoints more often.
+    /// Near its limits a node slows writers down, and at the limits it refuses writes as overloaded. With more memory
+    /// it writes checkpoints less often, and caches more records.
     #[arg(long, env = "KV_MEMORY_BYTES", value_name = "SIZE", value_parser = typed::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     memory_bytes: Option<usize>,
