@@ -68,7 +68,8 @@ impl ReadAhead {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use kv_core::disk::LogDisk;
     use rustix::fs::{Advice, fadvise};

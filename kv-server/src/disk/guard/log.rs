@@ -254,7 +254,8 @@ impl LogDisk for GuardedLog {
     }
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use rustix::fs::{Advice, fadvise};
 
