@@ -30,7 +30,7 @@ const SPARED_ROWS_MAX: usize = 16;
 /// Most rows that one call of [`RowCache::shrink`] evicts.
 const SHRINK_ROWS_MAX: usize = 512;
 
-/// What a file has for a key: nothing, a tombstone (`Some(None)`), or a value.
+/// The record of a key in one file: nothing, a tombstone (`Some(None)`), or a value.
 pub type Row = Option<Option<Bytes>>;
 
 /// The cached rows of a node. The caller gives each opened file a number, which it must never use again.

@@ -36,7 +36,7 @@ struct Measured {
     usage: Usage,
 }
 
-/// What a load has done, which matters even if its measurement fails.
+/// The results of a load, which matter even if its measurement fails.
 #[derive(Debug, Default)]
 struct Effects {
     /// The number of keys that may have been written.

@@ -1,4 +1,4 @@
-//! What a turn has measured, and the figures that follow from a system's turns under one load.
+//! The measurements of a turn, and the figures that follow from a system's turns under one load.
 
 use std::{collections::BTreeMap, time::Duration};
 
