@@ -234,6 +234,16 @@ impl MergeBounds {
         }
     }
 
+    /// The turns that a checkpoint leaves to merges for each of its own, while a chain of so many files waits for one.
+    ///
+    /// A growing shard has no obsolete bytes, so [`Due::lateness`] stays 0. But merges rewrite each of its bytes several
+    /// times. With only every other turn they would fall behind, until a full chain stops the shard's writes.
+    pub(crate) fn lateness_of_chain(self, files: usize) -> u32 {
+        let usual_files = self.deltas + 1;
+        let excess = files.clamp(usual_files, self.files_max) - usual_files;
+        (LATENESS_MAX as usize * excess / (self.files_max - usual_files)) as u32
+    }
+
     /// The small merge that is due among the deltas up to a checkpoint, which stays.
     pub(crate) fn due_up_to(self, known: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
         let files = known.confirmed_files();

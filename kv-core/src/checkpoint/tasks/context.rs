@@ -75,6 +75,11 @@ impl WorkerContext {
         self.offers.pins(replica).chain(copied).max()
     }
 
+    /// The length of a replica's chain.
+    pub(crate) fn file_count(&self, replica: ReplicaId) -> usize {
+        self.replicas.get(&replica).map_or(0, |known| known.files.len())
+    }
+
     /// Whether a replica serves from files that this process has not read yet.
     pub(crate) fn is_unproven(&self, replica: ReplicaId) -> bool {
         self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_some())

@@ -70,8 +70,13 @@ impl Slot {
         self.running.as_ref().filter(|running| running.replica == replica)
     }
 
+    fn replicas(&self) -> impl Iterator<Item = ReplicaId> {
+        let running = self.running.iter().map(|running| running.replica);
+        running.chain(self.queued.iter().map(|(_, queued)| *queued))
+    }
+
     fn has(&self, replica: ReplicaId) -> bool {
-        self.running_for(replica).is_some() || self.queued.iter().any(|(_, queued)| *queued == replica)
+        self.replicas().any(|other| other == replica)
     }
 
     fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
@@ -180,9 +185,13 @@ impl MergeLane {
         }
     }
 
-    /// The [`Due::lateness`] of the running base merge.
-    pub(super) fn lateness(&self) -> u32 {
-        self.long.running.as_ref().map_or(0, |running| running.lateness)
+    /// The turns that a checkpoint leaves to this lane for each of its own, so that neither the disk nor a chain fills.
+    pub(super) fn lateness(&self, cx: &WorkerContext) -> u32 {
+        let of_base_merge = self.long.running.as_ref().map_or(0, |running| running.lateness);
+
+        let waiting = self.small.replicas().chain(self.long.replicas());
+        let most_files = waiting.map(|replica| cx.file_count(replica)).max().unwrap_or(0);
+        of_base_merge.max(self.bounds.lateness_of_chain(most_files))
     }
 
     /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes

@@ -67,11 +67,11 @@ impl StateLane {
             return self.begin(job, cx, others, step).map(|()| true);
         }
 
-        // A checkpoint leaves every other turn to a load. It leaves even more turns while a base merge is late: the
-        // memtables then fill and slow the clients down, until the merge has caught up.
+        // A checkpoint leaves every other turn to a load. It leaves even more turns while merges are late: the
+        // memtables then fill and slow the clients down, until the merges have caught up.
         self.turns = self.turns.wrapping_add(1);
-        let write_turns = 1 + others.merges.lateness().max(self.load.is_some().into());
-        if self.write.is_some() && self.turns.is_multiple_of(write_turns) {
+        let write_turns = || 1 + others.merges.lateness(cx).max(self.load.is_some().into());
+        if self.write.is_some() && self.turns.is_multiple_of(write_turns()) {
             point!(CheckpointBesideLoad if self.load.is_some());
             self.step_write(cx, others, step)
         } else {
@@ -186,10 +186,7 @@ impl StateLane {
 
         // The chain must stay short enough to be offered to a peer. But a checkpoint waits only for a merge that is
         // running or queued, since nothing else would end the wait.
-        let awaits_merge = |replica: ReplicaId| {
-            let count = cx.replicas.get(&replica).map_or(0, |known| known.files.len());
-            count >= merges.bounds.files_max && merges.is_merging(replica)
-        };
+        let awaits_merge = |replica| cx.file_count(replica) >= merges.bounds.files_max && merges.is_merging(replica);
 
         // A job may overtake those of other replicas, but never one of its own.
         self.jobs.iter().enumerate().position(|(at, job)| {

@@ -1,11 +1,19 @@
-//! Small merges beside a large base: under crashes, offers, and a base merge.
+//! Small merges beside a large base: under crashes, offers, a base merge, and a flood of checkpoints.
 
 use kv_core::{
-    checkpoint::{MERGE_WIDTH, job::CheckpointEvent},
+    checkpoint::{
+        FILES_MAX, MERGE_FILES, MERGE_WIDTH,
+        job::{CheckpointEvent, CheckpointJob},
+    },
     points::{self, Point},
+    types::{LogIndex, ReplicaId},
 };
 
-use crate::checkpoint::{bench::Bench, history::History, install::offer};
+use crate::checkpoint::{
+    bench::{Bench, SHARD},
+    history::History,
+    install::offer,
+};
 
 /// The checkpoint after which the first small merge is due.
 const DUE: usize = MERGE_WIDTH + 1;
@@ -77,4 +85,48 @@ fn a_small_merge_overtakes_a_base_merge() {
     }
     assert_eq!(merged, [Point::SimilarDeltasMerged, Point::BaseMerged]);
     assert_eq!(bench.tree(), history.points[changes.len()].records);
+}
+
+#[test]
+#[ignore = "slow"]
+fn no_chain_fills_while_many_shards_grow_as_fast_as_their_checkpoints_allow() {
+    const CHECKPOINTS: usize = 250;
+    const KEYS: usize = 16;
+
+    let new_keys = |number| (number * KEYS..(number + 1) * KEYS).map(|key| (key, Some(10))).collect();
+    let history = History::of(&(0..CHECKPOINTS).map(new_keys).collect::<Vec<_>>());
+    let mut bench = Bench::new();
+    bench.worker = bench.worker.with_slices_of(2);
+    for replica in (1..=4).map(ReplicaId) {
+        let initial = Some(history.initial());
+        bench.worker.submit(CheckpointJob::Load {
+            shard: SHARD,
+            replica,
+            at_least: LogIndex(1),
+            install: None,
+            initial,
+        });
+    }
+
+    let mut most_files = 0;
+    while !bench.worker.is_idle() {
+        for event in bench.step().events {
+            let (CheckpointEvent::Loaded { replica, footer, .. } | CheckpointEvent::Durable { replica, footer, .. }) =
+                event
+            else {
+                continue;
+            };
+            let directory = format!("files/r{replica}/");
+            let files = bench.checkpoint_files().iter().filter(|path| path.starts_with(&directory)).count();
+            most_files = most_files.max(files);
+
+            let index = footer.header.index;
+            bench.worker.submit(CheckpointJob::Confirmed { shard: SHARD, replica, index, digest: footer.digest });
+            if let Some(next) = history.points.iter().find(|point| point.footer.header.index > index) {
+                let header = next.footer.header.clone();
+                bench.worker.submit(CheckpointJob::Write { shard: SHARD, replica, table: next.table.clone(), header });
+            }
+        }
+    }
+    assert!((MERGE_FILES..FILES_MAX).contains(&most_files), "{most_files}");
 }
