@@ -3,22 +3,28 @@
 //! A *row* is what one file has for one key. Files never change, so no write, merge, split or restore makes a row
 //! stale: a lookup just stops asking its file.
 //!
-//! A row is admitted at its second read, so one pass over the data displaces nothing. Eviction is by CLOCK. The rows are
-//! in B-trees, because a hash table of millions would hold up a turn whenever it grows.
+//! A row is admitted at its second read, so one pass over the data displaces nothing. Eviction is by CLOCK. Each file
+//! has several hash tables, because one table of millions would hold up a turn whenever it grows.
 //!
 //! Invariant: each row has its own checksum, and its own buffer, which keeps no section in memory.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    hash::{BuildHasherDefault, Hasher},
+};
 
 use bytes::Bytes;
+use indexmap::IndexMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::storage::span::StoreError;
 
 /// Most bytes of the key and value of a cached row.
 const ROW_BYTES_MAX: usize = 64 * 1024;
-/// The memory of a row beside its buffer.
-const ENTRY_BYTES: usize = 128;
+/// The memory of a row beside its buffer, in a table that is half full.
+const ENTRY_BYTES: usize = 160;
+/// The rows of a file are spread over so many tables.
+const TABLES_PER_FILE: u64 = 16;
 /// One first read is remembered for so many bytes of the cache's largest bound.
 const BYTES_PER_FIRST_READ: usize = 512;
 /// Most first reads that are remembered. Each takes two bytes.
@@ -36,12 +42,12 @@ pub type Row = Option<Option<Bytes>>;
 /// The cached rows of a node. The caller gives each opened file a number, which it must never use again.
 #[derive(Debug)]
 pub struct RowCache {
-    /// No file here is without rows.
-    files: BTreeMap<u64, FileRows>,
+    /// By [`table_number`]. No table here is without rows.
+    tables: BTreeMap<u64, Table>,
     /// Fingerprints of rows that were read lately. A later one takes the slot of an earlier one.
     first_reads: Vec<u16>,
-    /// The file and hash at which eviction goes on.
-    hand: (u64, u64),
+    /// The table and position at which eviction goes on.
+    hand: (u64, usize),
     offers_while_full: u64,
     bytes: usize,
     bytes_max: usize,
@@ -49,9 +55,27 @@ pub struct RowCache {
 }
 
 #[derive(Debug, Default)]
-struct FileRows {
-    by_hash: BTreeMap<u64, CachedRow>,
+struct Table {
+    by_hash: IndexMap<u64, CachedRow, BuildHasherDefault<IdentityHasher>>,
     bytes: usize,
+}
+
+/// For keys that are hashes already.
+#[derive(Default)]
+struct IdentityHasher(u64);
+
+impl Hasher for IdentityHasher {
+    fn write(&mut self, _: &[u8]) {
+        unreachable!("the keys are of type u64");
+    }
+
+    fn write_u64(&mut self, hash: u64) {
+        self.0 = hash;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
 }
 
 #[derive(Debug)]
@@ -77,7 +101,7 @@ impl RowCache {
     #[must_use]
     pub fn new(bytes_max: usize, seed: u64) -> Self {
         Self {
-            files: BTreeMap::new(),
+            tables: BTreeMap::new(),
             first_reads: vec![0; (bytes_max / BYTES_PER_FIRST_READ).clamp(64, FIRST_READS_MAX)],
             hand: (0, 0),
             offers_while_full: 0,
@@ -98,11 +122,12 @@ impl RowCache {
     /// # Errors
     /// If it has changed in memory. It is dropped then.
     pub fn get(&mut self, file: u64, key: &[u8]) -> Result<Option<Row>, StoreError> {
-        let Some(rows) = self.files.get_mut(&file) else { return Ok(None) };
         let hash = row_hash(self.seed, file, key);
+        let table = table_number(file, hash);
+        let Some(rows) = self.tables.get_mut(&table) else { return Ok(None) };
         let Some(cached) = rows.by_hash.get_mut(&hash).filter(|cached| cached.has_key(key)) else { return Ok(None) };
         if cached.checksum(hash) != cached.crc {
-            self.remove(file, hash);
+            self.remove(table, hash);
             return Err(StoreError("a cached row has changed in memory".to_owned()));
         }
 
@@ -133,16 +158,20 @@ impl RowCache {
         cached.crc = cached.checksum(hash);
 
         // Another key may have the same hash.
-        self.remove(file, hash);
-        let rows = self.files.entry(file).or_default();
+        let table = table_number(file, hash);
+        self.remove(table, hash);
+        let rows = self.tables.entry(table).or_default();
         rows.by_hash.insert(hash, cached);
         rows.bytes += bytes;
         self.bytes += bytes;
     }
 
     /// Takes out the rows of a file. They may be millions, so the caller drops them without holding a lock.
-    pub fn forget(&mut self, file: u64) -> Option<impl Sized + use<>> {
-        self.files.remove(&file).inspect(|rows| self.bytes -= rows.bytes)
+    pub fn forget(&mut self, file: u64) -> impl Sized + use<> {
+        let numbers = table_number(file, 0)..=table_number(file, u64::MAX);
+        let tables: Vec<_> = numbers.filter_map(|table| self.tables.remove(&table)).collect();
+        self.bytes -= tables.iter().map(|rows| rows.bytes).sum::<usize>();
+        tables
     }
 
     /// Sets the bound, and takes out some of the rows beyond it. The caller repeats this until it returns none.
@@ -151,9 +180,9 @@ impl RowCache {
         let mut evicted = Vec::new();
         while self.bytes > bytes_max
             && evicted.len() < SHRINK_ROWS_MAX
-            && let Some((file, hash, _)) = self.advance_hand()
+            && let Some((table, hash, _)) = self.advance_hand()
         {
-            evicted.extend(self.remove(file, hash));
+            evicted.extend(self.remove(table, hash));
         }
         evicted
     }
@@ -180,7 +209,7 @@ impl RowCache {
         let mut spared = 0;
         while self.bytes + bytes > self.bytes_max {
             match self.advance_hand() {
-                Some((file, hash, false)) => drop(self.remove(file, hash)),
+                Some((table, hash, false)) => drop(self.remove(table, hash)),
                 Some(_) if spared < SPARED_ROWS_MAX => spared += 1,
                 _ => return false,
             }
@@ -188,27 +217,30 @@ impl RowCache {
         true
     }
 
-    /// Moves the hand past the next row. Returns its file and hash, and whether it was used since the last round.
+    /// Moves the hand past the next row. Returns its table and hash, and whether it was used since the last round.
     fn advance_hand(&mut self) -> Option<(u64, u64, bool)> {
-        for (first_file, first_hash) in [self.hand, (0, 0)] {
-            for (&file, rows) in self.files.range_mut(first_file..) {
-                let from = if file == first_file { first_hash } else { 0 };
-                if let Some((&hash, cached)) = rows.by_hash.range_mut(from..).next() {
-                    self.hand = (file, hash.wrapping_add(1));
-                    return Some((file, hash, std::mem::take(&mut cached.is_used)));
+        for (first_table, first_position) in [self.hand, (0, 0)] {
+            for (&table, rows) in self.tables.range_mut(first_table..) {
+                let position = if table == first_table { first_position } else { 0 };
+                if let Some((&hash, cached)) = rows.by_hash.get_index_mut(position) {
+                    self.hand = (table, position + 1);
+                    return Some((table, hash, std::mem::take(&mut cached.is_used)));
                 }
             }
         }
         None
     }
 
-    fn remove(&mut self, file: u64, hash: u64) -> Option<Bytes> {
-        let rows = self.files.get_mut(&file)?;
-        let buffer = rows.by_hash.remove(&hash)?.buffer;
+    fn remove(&mut self, table: u64, hash: u64) -> Option<Bytes> {
+        let rows = self.tables.get_mut(&table)?;
+        let buffer = rows.by_hash.swap_remove(&hash)?.buffer;
         rows.bytes -= memory_bytes(buffer.len());
         self.bytes -= memory_bytes(buffer.len());
+
         if rows.by_hash.is_empty() {
-            self.files.remove(&file);
+            self.tables.remove(&table);
+        } else if rows.by_hash.len() < rows.by_hash.capacity() / 3 {
+            rows.by_hash.shrink_to_fit();
         }
         Some(buffer)
     }
@@ -236,6 +268,11 @@ impl CachedRow {
 
 fn row_hash(seed: u64, file: u64, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, seed.wrapping_add(file))
+}
+
+/// The table of a row. It goes by the middle of the hash, since a table uses the lowest and the highest bits.
+fn table_number(file: u64, hash: u64) -> u64 {
+    file * TABLES_PER_FILE + (hash >> 32) % TABLES_PER_FILE
 }
 
 /// The memory of a row. The allocator rounds its buffer up by as much as a quarter.
@@ -298,7 +335,7 @@ mod tests {
             [|row| row.buffer = Bytes::from_static(b"key\x06"), |row| row.kind = Kind::Absent];
         for damage in damages {
             let mut cache = cache_with(&value(1));
-            cache.files.values_mut().flat_map(|rows| rows.by_hash.values_mut()).for_each(damage);
+            cache.tables.values_mut().flat_map(|rows| rows.by_hash.values_mut()).for_each(damage);
             assert!(cache.get(1, b"key").is_err());
             assert_eq!(cache.get(1, b"key"), Ok(None));
         }
