@@ -288,6 +288,13 @@ impl Lookups<'_> {
         let draft = &mut self.draft;
         for change in [&TopicAction::Sweep].into_iter().chain(actions.iter().copied().filter(|it| changes_settings(it)))
         {
+            // Only the removal of a known group begins a sweep, and a claim of this entry may have added the group.
+            if let TopicAction::RemoveGroup(name) = change
+                && let Some(claim) =
+                    actions.iter().find(|it| matches!(it, TopicAction::Claim { group, .. } if group == name))
+            {
+                let _ = draft.change_settings(claim);
+            }
             let _never_refused = draft.change_settings(change);
             if let TopicAction::Skip(group, offset) = change {
                 let _ = draft.skip(group, *offset);

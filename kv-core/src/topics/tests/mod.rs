@@ -251,6 +251,29 @@ fn old_messages_go_in_steps_and_a_queue_without_groups_keeps_all() {
 }
 
 #[test]
+fn the_sweep_is_prefetched_if_one_entry_adds_and_removes_a_group() {
+    for level in [Level::TOPICS, Level::TOPIC_TIMERS, Level::LISTED_RETRIES] {
+        let mut shard = Shard { level, ..Shard::new(QUEUE) };
+        shard.claim("stays", 1);
+        let claim = TopicAction::Claim { group: name("new"), count: 1, visibility: second() };
+        let actions = [claim, TopicAction::RemoveGroup(name("new"))];
+
+        let mut prefetched = BTreeSet::new();
+        prefetch_keys(&partition(), &actions.each_ref(), &[], shard.moment(), &mut |key| {
+            prefetched.insert(key.clone());
+            shard.entries.get(key).cloned()
+        });
+        for action in actions {
+            let plan = TopicCommand { partition: partition(), topic_id: 7, action }.plan(shard.moment(), &mut |key| {
+                assert!(prefetched.contains(key), "{key:?} at {level:?}");
+                shard.entries.get(key).cloned()
+            });
+            plan.writes.into_iter().for_each(|write| shard.write(write));
+        }
+    }
+}
+
+#[test]
 fn the_deliveries_of_a_restored_group_are_void_and_due() {
     let mut shard = Shard::new(QUEUE);
     shard.append(1, 1).unwrap();
