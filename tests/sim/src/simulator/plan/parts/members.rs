@@ -13,7 +13,7 @@ const SPLITS_GIVEN_UP_MAX: u64 = 64;
 pub struct Members {
     /// The level of the newest build. At level 1, that of release 0.1.0, members never change.
     pub level: u32,
-    /// How many founding nodes begin with an older build.
+    /// How many founding nodes begin with an older build. If none does, none goes back to one.
     pub older: u64,
     /// How many of those, and of the nodes that go back, have release 0.1.1. The others have 0.1.0.
     pub second: u64,

@@ -31,7 +31,8 @@ impl World {
             return;
         }
         let rng = &mut self.membership.builds_rng;
-        let goes_back = rng.u32(..100) < self.plan.members.back_percent;
+        // Clients and judges take `older == 0` for a run without older builds, also if a hint or the shrinker has set it.
+        let goes_back = rng.u32(..100) < self.plan.members.back_percent && self.plan.members.older > 0;
         let node = rng.usize(..self.plan.nodes as usize);
         let down_micros = rng.u64(..=DOWN_MICROS_MAX);
         let build = if goes_back { self.plan.members.older_build(node as u64 + 1) } else { self.plan.members.newest() };

@@ -59,6 +59,14 @@ fn nodes_are_drained_removed_and_taken_back() {
 }
 
 #[test]
+fn no_node_goes_back_in_a_plan_without_older_builds() {
+    let plan = plan(Members { older: 0, upgrades: 600.0, back_percent: 100, ..Members::default() });
+    let mut world = World::new(plan, Trace::new(None));
+    world.run_until(2_000_000);
+    assert_eq!(world.counts.went_back, 0);
+}
+
+#[test]
 fn nodes_get_a_new_build_one_by_one_and_some_go_back() {
     let counts = counts(Members { older: 3, upgrades: 40.0, back_percent: 40, ..Members::default() });
     assert!(counts.upgraded >= 3, "{counts:?}");
