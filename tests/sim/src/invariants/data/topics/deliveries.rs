@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    topic::{Claimed, DEAD_MAX, Failure, Group, PENDING_CROWDED, PENDING_MAX, Settlement, Tuning, Verdict},
+    topic::{
+        Claimed, DEAD_MAX, Failure, Group, PENDING_CROWDED, PENDING_MAX, Pending, Retry, Settlement, Tuning, Verdict,
+    },
     types::{LogTime, Ttl},
 };
 
@@ -390,6 +392,21 @@ impl Deliveries {
     pub(super) fn cancel(&mut self, offset: u64) {
         if self.is_aside(offset) {
             self.states.remove(&offset);
+        }
+    }
+
+    /// A command has taken a retry of this offset out of the return queue, while another one still waits.
+    ///
+    /// After a rewind, one command can send a failed delivery to a timer and bring back the older retry. The record then
+    /// names the offset before and after, so [`Self::written`] alone would not see that the delivery has left.
+    pub(super) fn exchange(&mut self, retry: &Retry, record: &Group, times: &Times<'_>) {
+        let Retry { offset, attempts, .. } = *retry;
+        if let Some(&State::Open(open)) = self.states.get(&offset)
+            && open.token.is_none()
+            && self.rewound.contains(&offset)
+            && record.pending.contains(&Pending { offset, token: 0, due: times.shard, attempts })
+        {
+            self.states.insert(offset, State::Aside(open));
         }
     }
 

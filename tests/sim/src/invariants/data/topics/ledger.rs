@@ -445,16 +445,20 @@ impl Ledger {
     /// Judges the records after a step.
     fn end(&mut self, times: &Times<'_>) -> Judged {
         demand(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
-        self.records.emptied.clear();
 
         // A parked message that is listed again was found by a search, or its retry has ended.
         self.listed.extend(self.stored.iter().filter(|offset| self.head.stored.contains(**offset)));
         self.listed.extend(self.records.paged().filter(|offset| self.stored.contains(offset)));
         for (name, record) in std::mem::take(&mut self.records.groups) {
             let mut group = self.groups.remove(&name).ok_or_else(|| (COUNTED, format!("there is no group {name}")))?;
+            for retry in self.records.returned_duplicates(&name) {
+                group.exchange(&retry, &record, times);
+            }
             group.written(&record, &self.stored, self.rules(times), times)?;
             self.groups.insert(name, group);
         }
+        self.records.emptied.clear();
+
         for offset in std::mem::take(&mut self.records.newly_parked) {
             demand(!times.lists_retries, REACHES_ALL, || format!("{offset} is stored, but no longer listed"))?;
             let is_free = self.limits.is_queue && self.groups.values().all(|group| group.can_do_without(offset));

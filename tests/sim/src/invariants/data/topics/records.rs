@@ -105,6 +105,18 @@ impl Records {
         self.retries().filter(|retry| self.name_of(retry.group_id) == Some(name)).map(|retry| retry.offset).collect()
     }
 
+    /// The retries that the step has taken from a group's return queue, and whose offsets have a further retry.
+    pub(super) fn returned_duplicates(&self, name: &Name) -> Vec<Retry> {
+        let returned = self.emptied.iter().filter_map(|emptied| match emptied {
+            (Slot::Return { group_id, .. }, Timer::Retry(retry)) if self.name_of(*group_id) == Some(name) => {
+                Some(*retry)
+            }
+            _ => None,
+        });
+        let waiting = std::cell::LazyCell::new(|| self.retried_by(name));
+        returned.filter(|retry| waiting.contains(&retry.offset)).collect()
+    }
+
     /// Demands that all counts are those of the keys. These messages are there, and not listed.
     pub(super) fn judge_counts(&self, parked: &BTreeMap<u64, &Value>) -> Judged {
         let extra = &self.extra;

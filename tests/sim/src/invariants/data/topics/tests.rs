@@ -313,3 +313,48 @@ fn a_stored_message_that_leaves_the_list_is_found() {
     assert_eq!(postpone_by_rules_of(Level::LISTED_RETRIES), Ok(()));
     assert_eq!(postpone_by_rules_of(Level::TOPIC_TIMERS), Err(REACHES_ALL));
 }
+
+/// The offset of the first retry for which a group's record has no place.
+const ASIDE: u64 = 128;
+
+fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
+    TopicAction::Ack(name("a"), vec![Settlement { offset, token, verdict: Verdict::RetryAfter(Ttl::clamped(millis)) }])
+}
+
+/// A rewind delivers a message whose retry waits in a timer, and that delivery is postponed for a minute.
+fn postponed_after_a_rewind(old_timer_fires: bool) -> Story {
+    let mut story = Story::new();
+    story.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() })).unwrap();
+    for offset in 2..=ASIDE {
+        story.run(TopicAction::Append(vec![Value::new(offset.to_string()).unwrap()])).unwrap();
+    }
+    for offset in 0..=ASIDE {
+        let token = story.claim("a");
+        story.run(postpone(offset, token, if offset == 0 { 60_000 } else { 1_000 })).unwrap();
+    }
+    story.run(TopicAction::Rewind(name("a"), ASIDE)).unwrap();
+    let token = story.claim("a");
+
+    // Now 128 deliveries are due, so the old retry has to wait in the return queue until one of them leaves.
+    story.pass(SECOND);
+    if old_timer_fires {
+        story.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), |_| {}).unwrap();
+    }
+    story.run(postpone(ASIDE, token, 60_000)).unwrap();
+    story
+}
+
+#[test]
+fn a_retry_from_before_a_rewind_may_return_in_the_command_that_postpones_its_message() {
+    let claim_all = || TopicAction::Claim { group: name("a"), count: 128, visibility: Ttl::clamped(1_000) };
+    let is_delivered = |plan: &mut Plan| {
+        assert!(matches!(&plan.result, Ok(TopicResult::Claimed(claimed)) if claimed.deliveries.contains(&(ASIDE, 2))));
+    };
+    let mut story = postponed_after_a_rewind(true);
+    assert_eq!(story.forge(claim_all(), is_delivered), Ok(()));
+    assert_eq!(story.forge(claim("a"), delivers(ASIDE, 3)), Err(ONE_CONSUMER));
+
+    let mut story = postponed_after_a_rewind(false);
+    story.run(claim_all()).unwrap();
+    assert_eq!(story.forge(claim("a"), delivers(ASIDE, 2)), Err(IN_ORDER));
+}
