@@ -37,6 +37,8 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
         ("one node after the other crashes while a key has a deadline", 1_798_492_309),
         // A writer meets readers in two shards in turn, and pauses after each collision.
         ("transactions that only read meet a writer", 1_798_492_320),
+        // The writer's first turns begin late, so it keeps under half of its commits in the first four seconds.
+        ("transactions that only read meet a writer", 86),
         // So many callers write in opposite orders that some of both kinds end their pause at each tick: on two nodes, and on one.
         ("transactions lock two keys in opposite orders", 28),
         ("transactions lock two keys in opposite orders", 38),

@@ -19,6 +19,11 @@ use crate::simulator::{
 };
 
 const OTHER_SHARD: ShardId = ShardId(2);
+/// Readers must get through in each period of this length.
+const PERIOD_MICROS: u64 = 4 * SECOND;
+/// The writer's share is judged over so many periods. One has only three turns of the writer, and random pauses decide how
+/// late each of them begins.
+const PERIODS: usize = 6;
 
 pub(crate) fn two_shards(plan: &mut Plan) {
     plan.shards = 2;
@@ -98,21 +103,22 @@ pub(crate) fn readers_give_way(stage: &mut Stage) -> Reached {
     stage.until("both shards have level 3", |world| {
         [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::READ_ONLY_PREPARES))
     })?;
-    let (alone, _) = contend(stage.world, 0)?;
-    let (written, read) = contend(stage.world, 4)?;
-    if 2 * written < alone || read < 3 {
-        let what = format!("a writer commits {alone} times alone, and {written} times beside {read} reads");
+    let [[alone], _] = contend(stage.world, 0)?;
+    let [written, read] = contend::<PERIODS>(stage.world, 4)?;
+    if 2 * written.iter().sum::<u64>() < alone * PERIODS as u64 || read.iter().any(|read| *read < 3) {
+        let what = format!("a writer commits {alone} times alone, and {written:?} times beside {read:?} reads");
         stage.world.fail("readers give way to writers, and get their turn", what);
     }
     Ok(())
 }
 
-/// The commits of one writer and of so many readers in four seconds. Half of the readers have each key as their primary shard.
-fn contend(world: &mut World, readers: usize) -> Result<(u64, u64), &'static str> {
+/// The commits of one writer and of so many readers in each of `N` periods. Half of the readers have each key as their primary shard.
+fn contend<const N: usize>(world: &mut World, readers: usize) -> Result<[[u64; N]; 2], &'static str> {
     let [one, other] = tags(world)?;
-    let end = world.now + 4 * SECOND;
+    let start = world.now;
+    let end = start + N as u64 * PERIOD_MICROS;
     let mut open = vec![None; 1 + readers];
-    let mut commits = [0; 2];
+    let mut commits = [[0; N]; 2];
     while world.failure.is_none() && (world.now < end || open.iter().any(Option::is_some)) {
         for (caller, open) in open.iter_mut().enumerate() {
             if let Some((id, transaction)) = open
@@ -121,7 +127,9 @@ fn contend(world: &mut World, readers: usize) -> Result<(u64, u64), &'static str
                 let before = world.data.commits;
                 world.take_effects();
                 world.spread_answered(transaction, &result);
-                commits[caller.min(1)] += (world.data.commits - before) * u64::from(world.now < end);
+                if let Some(count) = commits[caller.min(1)].get_mut(((world.now - start) / PERIOD_MICROS) as usize) {
+                    *count += world.data.commits - before;
+                }
                 *open = None;
             }
             if open.is_none() && world.now < end {
@@ -132,5 +140,5 @@ fn contend(world: &mut World, readers: usize) -> Result<(u64, u64), &'static str
         }
         world.run_until(world.now + SECOND / 5_000);
     }
-    Ok(commits.into())
+    Ok(commits)
 }
