@@ -11,6 +11,7 @@ use std::{
 
 use fake::{Cluster, Plan, Stage};
 use kv_proto::v1;
+use kv_server::testing::until;
 use serde_json::Value;
 
 /// Runs `kv` with these arguments and this standard input.
@@ -166,13 +167,26 @@ fn refusal() -> Plan {
     Plan::Refuse(detail)
 }
 
-#[test]
-fn a_counted_benchmark_fails_with_its_operations() {
-    for (fault, exit, name) in [(refusal(), 1, "Invalid, not applied"), (Plan::Silence, 8, "Timeout, outcome unknown")]
+/// Runs a benchmark of puts against a new node with these faults. Returns also the stamps that have reached the node.
+fn bench_with(faults: Vec<Plan>, options: &str) -> (Output, Vec<(u64, u64, u64)>) {
+    let cluster = Cluster::start(1);
+    cluster.store.lock().plans.extend(faults);
+    let words = format!("bench --mix put -o json {options}");
+    let bench = kv(&cluster, &words.split(' ').collect::<Vec<_>>());
+    (bench, cluster.store.lock().stamps())
+}
+
+#[tokio::test]
+async fn a_counted_benchmark_fails_with_its_operations() {
+    for (fault, timeout, exit, name) in
+        [(refusal(), "60s", 1, "Invalid, not applied"), (Plan::Silence, "1s", 8, "Timeout, outcome unknown")]
     {
-        let cluster = Cluster::start(1);
-        cluster.store.lock().plans.push_back(fault);
-        let bench = kv(&cluster, &["--timeout", "1s", "bench", "--mix", "put", "--count", "5", "-o", "json"]);
+        // A stall of a busy machine fails further calls, or has the faulty put sent again. Then the run is repeated.
+        let bench = until(async || {
+            let (bench, _) = bench_with(vec![fault.clone()], &format!("--timeout {timeout} --count 5"));
+            if !bench.stdout.is_empty() && json(&bench)["operations"] == 4 { Ok(bench) } else { Err(bench) }
+        })
+        .await;
 
         assert_eq!(code(&bench), exit, "{bench:?}");
         assert_eq!(json(&bench)["all_errors"][name], 1, "{bench:?}");
@@ -180,22 +194,28 @@ fn a_counted_benchmark_fails_with_its_operations() {
     }
 }
 
-#[test]
-fn a_timed_benchmark_reports_failures_outside_its_window_and_fails_without_any_success() {
-    let cluster = Cluster::start(1);
-    let words = "--timeout 1s bench --mix put --out 1 --warm-up 200ms --duration 500ms -o json";
-    let bench = |fault| {
-        cluster.store.lock().plans.push_back(fault);
-        kv(&cluster, &words.split(' ').collect::<Vec<_>>())
-    };
+#[tokio::test]
+async fn a_timed_benchmark_reports_failures_outside_its_window_and_fails_without_any_success() {
+    let timed = "--out 1 --warm-up 200ms --duration 500ms";
 
-    let refused_early = bench(refusal());
+    // If the refusal comes late, the put is sent again and succeeds. Then the run is repeated.
+    let refused_early = until(async || {
+        let (bench, stamps) = bench_with(vec![refusal()], &format!("{timed} --timeout 60s"));
+        if stamps.first() == stamps.get(1) { Err(bench) } else { Ok(bench) }
+    })
+    .await;
     // On a busy machine, the window can pass without an answer.
     assert_eq!(code(&refused_early) == 0, json(&refused_early)["operations"] != 0, "{refused_early:?}");
     assert!(text(&refused_early.stderr).contains("1  Invalid, not applied"), "{refused_early:?}");
 
-    cluster.store.lock().plans.extend(vec![Plan::Silence; 100]);
-    let timed_out_late = bench(Plan::Silence);
+    // The timeout must leave time to send a put, and to read the node's status for the report.
+    let mut timeout_secs = 0;
+    let timed_out_late = until(async || {
+        timeout_secs += 1;
+        let (bench, stamps) = bench_with(vec![Plan::Silence; 100], &format!("{timed} --timeout {timeout_secs}s"));
+        if stamps.is_empty() || bench.stdout.is_empty() { Err(bench) } else { Ok(bench) }
+    })
+    .await;
     assert_eq!(code(&timed_out_late), 8, "{timed_out_late:?}");
 }
 
