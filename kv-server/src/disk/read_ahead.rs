@@ -109,42 +109,62 @@ mod tests {
         reads_device(|| log.write(SEGMENTS[0], 0, &BLOCK).unwrap()).then_some(log)
     }
 
+    /// Runs a check on new cold logs until it passes.
+    ///
+    /// A thread also reads the device to load its own code, and the system may evict any page. That disturbs a single
+    /// run, while a mistake of the log fails all.
+    #[track_caller]
+    fn check_cold_log(check: impl Fn(&mut RealLog) -> Result<(), String>) {
+        const RUNS_MAX: usize = 5;
+
+        let failure = |_| {
+            let directory = tempfile::tempdir().unwrap();
+            check(&mut cold_log(&directory)?).err()
+        };
+        let failures: Vec<_> = (0..RUNS_MAX).map_while(failure).collect();
+        assert!(failures.len() < RUNS_MAX, "{failures:?}");
+    }
+
+    fn ensure(holds: bool, failure: &str) -> Result<(), String> {
+        if holds { Ok(()) } else { Err(failure.to_owned()) }
+    }
+
     #[test]
     fn writes_to_cold_segments_seldom_read_the_device() {
-        let directory = tempfile::tempdir().unwrap();
-        let Some(mut log) = cold_log(&directory) else { return };
-        let now = Instant::now();
-
-        let mut reading = Vec::new();
-        for segment in SEGMENTS {
-            for offset in (0..SEGMENT_BYTES - BLOCK.len() as u64).step_by(BLOCK.len()) {
-                log.read_ahead(now);
-                if reads_device(|| log.write(segment, offset, &BLOCK).unwrap()) {
-                    reading.push((segment, offset));
+        check_cold_log(|log| {
+            let now = Instant::now();
+            let mut reading = Vec::new();
+            for segment in SEGMENTS {
+                for offset in (0..SEGMENT_BYTES - BLOCK.len() as u64).step_by(BLOCK.len()) {
+                    log.read_ahead(now);
+                    if reads_device(|| log.write(segment, offset, &BLOCK).unwrap()) {
+                        reading.push((segment, offset));
+                    }
                 }
             }
-        }
-        assert!(reading.len() < 10, "{} of 744 writes", reading.len());
-        assert!(!reading.contains(&(SEGMENTS[1], 0)), "the window reaches into the next segment");
+
+            ensure(reading.len() < 10, &format!("{} of 744 writes", reading.len()))?;
+            ensure(!reading.contains(&(SEGMENTS[1], 0)), "the window does not reach into the next segment")
+        });
     }
 
     #[test]
     fn an_evicted_window_is_read_again() {
-        let directory = tempfile::tempdir().unwrap();
-        let Some(mut log) = cold_log(&directory) else { return };
-        let now = Instant::now();
-        log.read_ahead(now);
-        evict(&mut log);
+        check_cold_log(|log| {
+            let now = Instant::now();
+            log.read_ahead(now);
+            evict(log);
 
-        assert!(!reads_device(|| log.read_ahead(now)));
-        assert!(reads_device(|| log.read_ahead(now + RENEWAL_INTERVAL)));
+            ensure(!reads_device(|| log.read_ahead(now)), "it is read before its renewal")?;
+            ensure(reads_device(|| log.read_ahead(now + RENEWAL_INTERVAL)), "it is not read at its renewal")
+        });
     }
 
     #[test]
     fn nothing_is_read_ahead_of_a_very_long_block() {
-        let directory = tempfile::tempdir().unwrap();
-        let Some(mut log) = cold_log(&directory) else { return };
-        log.write(SEGMENTS[0], 0, &vec![1; BLOCK_BYTES_MAX as usize + 512]).unwrap();
-        assert!(!reads_device(|| log.read_ahead(Instant::now())));
+        check_cold_log(|log| {
+            log.write(SEGMENTS[0], 0, &vec![1; BLOCK_BYTES_MAX as usize + 512]).unwrap();
+            ensure(!reads_device(|| log.read_ahead(Instant::now())), "the window is read")
+        });
     }
 }
