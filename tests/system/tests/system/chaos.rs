@@ -46,9 +46,14 @@ fn start(directory: &Path, arguments: &[&str]) -> Process {
 fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
     let outlives_a_node = r#"nodes=$(grep -ls kv-server $(grep -ls "^PPid:.$PPID$" /proc/*/status))
         [ "$nodes" ] && "$KV" put a b && while ls $nodes > /dev/null; do sleep 1; done"#;
+    let needs_its_token = r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#;
+    // A run ends with its command, and fails if no write of the workload was acknowledged by then. One write may lose
+    // its answer, so this waits for more keys than a transaction has.
+    let awaits_writes = r#"until [ "$("$KV" scan transactions/ -o json | wc -l)" -gt 4 ]; do sleep 1; done"#;
+
     for (command, every_ms, status, said) in [
-        (outlives_a_node, "2000", 0, "application passed"),
-        (r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#, "3600000", 0, "APPLICATION NOT TESTED"),
+        (format!("{outlives_a_node} && {awaits_writes}").as_str(), "2000", 0, "application passed"),
+        (format!("{needs_its_token} && {awaits_writes}").as_str(), "3600000", 0, "APPLICATION NOT TESTED"),
         ("true", "2000", 1, "APPLICATION --verify failed: exit status: 3"),
         ("exit 7", "2000", 1, "APPLICATION the command failed: exit status: 7"),
     ] {
