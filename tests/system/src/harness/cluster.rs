@@ -174,7 +174,8 @@ impl LocalCluster {
             if let Err(ended) = self.check_running() {
                 return Ok(Err(ended));
             }
-            let status = self.client(Duration::from_secs(1)).await?.status().await;
+            // On a busy machine, a TLS handshake can take more than a second.
+            let status = self.client(Duration::from_secs(3)).await?.status().await;
             what_is_missing(&status.map_err(|error| error.to_string())?, running).map_or(Ok(Ok(())), Err)
         };
         let whole = until(WHOLE_WAIT, look).await;
