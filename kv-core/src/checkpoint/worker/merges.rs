@@ -4,7 +4,10 @@
 //! This module decides when these begin, what their failures mean, and when they are abandoned. The
 //! [policy](crate::checkpoint::chain::merge_policy) chooses their files.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+};
 
 use super::split_children::SplitLane;
 use crate::{
@@ -70,13 +73,14 @@ impl Slot {
         self.running.as_ref().filter(|running| running.replica == replica)
     }
 
-    fn replicas(&self) -> impl Iterator<Item = ReplicaId> {
-        let running = self.running.iter().map(|running| running.replica);
-        running.chain(self.queued.iter().map(|(_, queued)| *queued))
+    /// Takes the queued replica with the most files, and the earliest of several.
+    fn pop_longest(&mut self, cx: &WorkerContext) -> Option<(ShardId, ReplicaId)> {
+        let longest = (0..self.queued.len()).min_by_key(|at| Reverse(cx.file_count(self.queued[*at].1)))?;
+        self.queued.remove(longest)
     }
 
     fn has(&self, replica: ReplicaId) -> bool {
-        self.replicas().any(|other| other == replica)
+        self.running_for(replica).is_some() || self.queued.iter().any(|(_, queued)| *queued == replica)
     }
 
     fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
@@ -186,12 +190,16 @@ impl MergeLane {
     }
 
     /// The turns that a checkpoint leaves to this lane for each of its own, so that neither the disk nor a chain fills.
-    pub(super) fn lateness(&self, cx: &WorkerContext) -> u32 {
-        let of_base_merge = self.long.running.as_ref().map_or(0, |running| running.lateness);
-
-        let waiting = self.small.replicas().chain(self.long.replicas());
-        let most_files = waiting.map(|replica| cx.file_count(replica)).max().unwrap_or(0);
-        of_base_merge.max(self.bounds.lateness_of_chain(most_files))
+    /// Only the chains of `growing` replicas can fill, and turns help only those that wait for this lane.
+    pub(super) fn lateness(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
+        let mut lateness = self.long.running.as_ref().map_or(0, |running| running.lateness);
+        for replica in growing {
+            let of_chain = self.bounds.lateness_of_chain(cx.file_count(replica));
+            if of_chain > lateness && self.is_merging(replica) {
+                lateness = of_chain;
+            }
+        }
+        lateness
     }
 
     /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes
@@ -238,7 +246,7 @@ impl MergeLane {
         // The queue holds only replicas. The files are chosen here, because checkpoints, pins and other merges may have
         // changed them meanwhile. By now a long merge may be due instead, or none.
         if self.small.running.is_none()
-            && let Some((shard, replica)) = self.small.queued.pop_front()
+            && let Some((shard, replica)) = self.small.pop_longest(cx)
         {
             let pin = self.pin(cx, splits, replica);
             let task = |places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places)));

@@ -36,7 +36,8 @@ pub(super) struct StateLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     load: Option<(Box<LoadTask>, Loading)>,
     write: Option<Box<WriteTask>>,
-    turns: u32,
+    /// The turns that pass before the next step of a checkpoint.
+    turns_to_leave: u32,
 }
 
 /// The lanes whose work on a replica's files has to wait or to end when this lane replaces those files.
@@ -69,14 +70,24 @@ impl StateLane {
 
         // A checkpoint leaves every other turn to a load. It leaves even more turns while merges are late: the
         // memtables then fill and slow the clients down, until the merges have caught up.
-        self.turns = self.turns.wrapping_add(1);
-        let write_turns = || 1 + others.merges.lateness(cx).max(self.load.is_some().into());
-        if self.write.is_some() && self.turns.is_multiple_of(write_turns()) {
-            point!(CheckpointBesideLoad if self.load.is_some());
-            self.step_write(cx, others, step)
-        } else {
-            self.step_load(cx, others, step)
+        let gives_way = self.turns_to_leave > 0 && (self.load.is_some() || others.merges.has_work());
+        if self.write.is_none() || gives_way {
+            self.turns_to_leave = self.turns_to_leave.saturating_sub(1);
+            return self.step_load(cx, others, step);
         }
+
+        point!(CheckpointBesideLoad if self.load.is_some());
+        self.turns_to_leave = others.merges.lateness(cx, self.growing()).max(self.load.is_some().into());
+        self.step_write(cx, others, step)
+    }
+
+    /// The replicas whose checkpoint is running or queued.
+    fn growing(&self) -> impl Iterator<Item = ReplicaId> {
+        let queued = self.jobs.iter().filter_map(|job| match job {
+            CheckpointJob::Write { replica, .. } => Some(*replica),
+            _ => None,
+        });
+        self.write.iter().map(|task| task.replica()).chain(queued)
     }
 
     fn step_load(

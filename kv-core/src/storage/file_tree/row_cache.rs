@@ -194,7 +194,7 @@ impl RowCache {
         std::mem::replace(&mut self.first_reads[slot], fingerprint) == fingerprint
     }
 
-    /// Returns whether so many more bytes fit, perhaps after evictions. Its work is bounded, since a turn waits.
+    /// Returns whether so many more bytes fit, perhaps after evictions. It passes few rows, since a turn waits.
     fn make_room(&mut self, bytes: usize) -> bool {
         if self.bytes + bytes <= self.bytes_max {
             return true;
@@ -233,6 +233,7 @@ impl RowCache {
 
     fn remove(&mut self, table: u64, hash: u64) -> Option<Bytes> {
         let rows = self.tables.get_mut(&table)?;
+        // The newest row takes its position, which is behind the hand, and so stays for a whole round.
         let buffer = rows.by_hash.swap_remove(&hash)?.buffer;
         rows.bytes -= memory_bytes(buffer.len());
         self.bytes -= memory_bytes(buffer.len());
