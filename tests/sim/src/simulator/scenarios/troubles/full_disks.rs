@@ -19,7 +19,8 @@ const MESSAGES: u64 = 96;
 
 /// A full node shrinks its log, which must not make room for all messages. Nor must other writes fill a disk.
 pub(super) fn small_log(plan: &mut Plan) {
-    plan.segment_bytes = 256 << 10;
+    // A segment must hold any entry, and a node that paces its writes may put five of the messages into one.
+    plan.segment_bytes = 384 << 10;
     plan.log_bytes_max = 1 << 20;
     plan.settings.block_bytes_max = 64 << 10;
     plan.settings.checkpoint_ticks = 20;
