@@ -277,7 +277,8 @@ impl World {
         for status in statuses {
             let shard = status.shard;
             // Clients and other replicas may each have so many requests waiting, and the node adds its own commands.
-            let waiting_max = 2 * self.plan.settings.waiting_requests_max + node::OWN_COMMANDS_MAX;
+            // Four of those pass its limit, each once: a generation, a mark, an expiry, and the time of that expiry.
+            let waiting_max = 2 * self.plan.settings.waiting_requests_max + node::OWN_COMMANDS_MAX + 4;
             if status.waiting > waiting_max {
                 let what = format!("{} requests wait for shard {shard} on node {}", status.waiting, node + 1);
                 self.fail("queues stay within their bounds", what);
