@@ -207,7 +207,8 @@ test("apps and extensions connect from their listed origins", async () => {
   const origins = ["capacitor://localhost", "tauri://localhost", "chrome-extension://abcdef", "moz-extension://0a-1b"];
   const server = await startSocketServer(playground, "--origins", origins.join());
   cleanups.push(server.stop);
-  const open = (origin: string) => once(new RawSocket(server.url, "kv.v1", { origin }), "open");
+  // The `ws` that is built into Bun ignores the option `origin`.
+  const open = (origin: string) => once(new RawSocket(server.url, "kv.v1", { headers: { origin } }), "open");
 
   for (const origin of origins) await open(origin);
   for (const origin of ["ionic://localhost", "chrome-extension://other", "null"]) await assert.rejects(open(origin));
