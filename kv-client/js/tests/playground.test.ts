@@ -207,8 +207,13 @@ test("apps and extensions connect from their listed origins", async () => {
   const origins = ["capacitor://localhost", "tauri://localhost", "chrome-extension://abcdef", "moz-extension://0a-1b"];
   const server = await startSocketServer(playground, "--origins", origins.join());
   cleanups.push(server.stop);
-  // The `ws` that is built into Bun ignores the option `origin`.
-  const open = (origin: string) => once(new RawSocket(server.url, "kv.v1", { headers: { origin } }), "open");
+  // The `ws` that is built into Bun ignores the option `origin`, and needs a listener for errors that stays.
+  const open = (origin: string) =>
+    new Promise((resolve, reject) => {
+      const socket = new RawSocket(server.url, "kv.v1", { headers: { origin } });
+      socket.on("open", () => resolve(socket));
+      socket.on("error", reject);
+    });
 
   for (const origin of origins) await open(origin);
   for (const origin of ["ionic://localhost", "chrome-extension://other", "null"]) await assert.rejects(open(origin));
