@@ -241,7 +241,7 @@ class Client:
         durability: Durability | None = None,
         timeout: Time | None = None,
     ) -> None:
-        """Writes many keys, up to 1,024 at once. It is not atomic: after `OutcomeUnknown`, a part may be written."""
+        """Writes many keys, 1,024 at a time. It is not atomic: after `OutcomeUnknown`, a part may be written."""
         pairs: list[tuple[Data, Data]] = pairs_of(items.items() if isinstance(items, Mapping) else items)
         run(_native.put_many(self._native, pairs, ttl=ttl, durability=durability, timeout=timeout))
 
