@@ -74,6 +74,8 @@ class Client:
             url = os.environ.get("KV_ENDPOINTS", "")
             if not url.strip():
                 raise Invalid("there is no address; give a URL such as kv://host:7101, or set KV_ENDPOINTS")
+        if not isinstance(url, str):
+            raise TypeError(f"url is a str such as kv://host1:7101,host2:7101, not {type(url).__name__}")
         if not isinstance(tls, Tls | None):
             raise TypeError(f"tls is a kv_client.Tls, not {type(tls).__name__}")
 

@@ -151,6 +151,11 @@ def test_bad_settings_show_at_once(options):
         kv_client.Client(**{"url": "kv://localhost:1", **options})
 
 
+def test_a_list_of_addresses_is_refused_with_an_example():
+    with pytest.raises(TypeError, match="kv://host1:7101,host2:7101, not list"):
+        kv_client.Client(["localhost:1", "localhost:2"])
+
+
 def test_a_missing_address_names_the_variable(monkeypatch):
     monkeypatch.delenv("KV_ENDPOINTS", raising=False)
     with pytest.raises(ValueError, match="KV_ENDPOINTS"):
