@@ -18,7 +18,11 @@ use tokio::{sync::Mutex, time::timeout};
 use tonic::{Extensions, Request, Streaming, transport::Channel};
 
 use super::{Host, Ordinal, codec::open_batch, outgoing::Outgoing, shared::Shared};
-use crate::net::{convert, dial::dialer::why_silent, transport::Dial};
+use crate::net::{
+    convert,
+    dial::dialer::why_silent,
+    transport::{Dial, OnData},
+};
 
 /// A connection that links may share. It is closed with the last of their streams.
 pub(crate) type Connection = Arc<Mutex<Weak<Channel>>>;
@@ -77,7 +81,8 @@ impl Task {
         let Some(connection) = &self.connection else {
             // All data on a connection of its own belongs to this link.
             let shared = Arc::clone(&self.shared);
-            let dialing = self.dialer.dial_observed(self.node, &self.address, Arc::new(move || shared.note_part()));
+            let on_data = OnData(Arc::new(move || shared.note_part()));
+            let dialing = self.dialer.dial_observed(self.node, &self.address, on_data);
             return dialing.await.map(Arc::new).map_err(|reason| reason.to_string());
         };
 
