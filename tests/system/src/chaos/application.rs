@@ -10,7 +10,7 @@ use std::{
 };
 
 use kv_client::TOKEN_VARIABLE;
-use rustix::process::{Pid, Signal, WaitOptions, getpid, kill_process, set_child_subreaper, waitpid};
+use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
 use super::{machines::tools::Tool, options::Options};
 use crate::harness::{Process, until};
@@ -75,7 +75,12 @@ pub(super) struct Orphans {
 
 impl Orphans {
     pub(super) fn adopt() -> Result<Self, String> {
-        set_child_subreaper(Some(getpid())).map_err(|error| format!("orphans can't be adopted: {error}"))?;
+        #[cfg(target_os = "linux")]
+        rustix::process::set_child_subreaper(Some(rustix::process::getpid()))
+            .map_err(|error| format!("orphans can't be adopted: {error}"))?;
+        #[cfg(not(target_os = "linux"))]
+        eprintln!("chaos: end any processes that the command leaves behind; only on Linux can chaos do that");
+
         Ok(Self { spared: children() })
     }
 }
