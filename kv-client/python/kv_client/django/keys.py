@@ -6,10 +6,10 @@ A project may lay its keys out with any `KEY_FUNCTION`. So this module learns th
 from __future__ import annotations
 
 import hashlib
-import os
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from itertools import takewhile
 
 from django.core.cache.backends.base import BaseCache
 from django.core.exceptions import ImproperlyConfigured
@@ -57,12 +57,17 @@ class KeySet:
 def keys_of_alias(prefix: str, cache: BaseCache) -> KeySet:
     """The keys that begin as all those of this alias do, in any version."""
     samples = [f"{prefix}{cache.make_key(key, version=_SAMPLE_VERSION)}" for key in _UNLIKE_KEYS]
-    parts = os.path.commonprefix(samples).split(str(_SAMPLE_VERSION))  # noqa: RUF071 (these are no paths)
+    parts = _common_prefix(samples).split(str(_SAMPLE_VERSION))
 
     # Django takes any text as a version. But with the KEY_PREFIX `shop`, the `eu` of `shop:eu` must not pass for one.
     # A number follows it, which is that site's version.
     version = r"(?:-?\d+|[^:]*(?!:-?\d+:))" if cache.key_prefix and isinstance(cache.version, int) else "[^:]*"
     return KeySet(parts[0], version.join(map(re.escape, parts)) + "(?P<name>.*)")
+
+
+def _common_prefix(texts: list[str]) -> str:
+    shared = takewhile(lambda column: len(set(column)) == 1, zip(*texts, strict=False))
+    return "".join(column[0] for column in shared)
 
 
 def keys_of_pattern(pattern: str, make_key: Callable[[str], str]) -> KeySet:
