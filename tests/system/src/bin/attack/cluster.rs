@@ -54,11 +54,13 @@ impl Layout {
 
 /// Waits until every shard has its preferred leader. Later changes are then due to the attack.
 pub(crate) async fn settle(client: &Client) -> Result<(), String> {
-    let look = async || match client.status().await {
-        Ok(status) if status.shards.iter().any(|shard| shard.leader.is_none() || shard.leader != shard.owner) => {
-            Err(())
-        }
-        status => Ok(status.map(drop).map_err(|error| error.to_string())),
+    let is_led = |status: &ClusterStatus| {
+        status.shards.iter().all(|shard| shard.leader.is_some() && shard.leader == shard.owner)
+    };
+    let look = async || match client.detailed_status().await {
+        // A new cluster changes some of its preferred leaders after a few seconds.
+        Ok(detail) if detail.layout.is_placing_leaders() || !is_led(&detail.status) => Err(()),
+        detail => Ok(detail.map(drop).map_err(|error| error.to_string())),
     };
     until(SETTLE_WAIT, look).await.unwrap_or(Ok(()))
 }

@@ -47,9 +47,11 @@ impl Cluster {
     async fn settled(&self) -> Result<(), String> {
         let client = self.client().await?;
         loop {
-            let status = client.status().await.map_err(text)?;
+            let detail = client.detailed_status().await.map_err(text)?;
+            let status = &detail.status;
+            let is_placed = !detail.layout.is_placing_leaders();
             let is_led = status.is_whole() && status.shards.iter().all(|shard| shard.leader == shard.owner);
-            if is_led && client.transact(Transaction::new().delete("probe")).await.is_ok() {
+            if is_placed && is_led && client.transact(Transaction::new().delete("probe")).await.is_ok() {
                 return Ok(());
             }
             sleep(PAUSE).await;
