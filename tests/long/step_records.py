@@ -127,7 +127,7 @@ def table(steps: list[str], runs: list[Run], version: str) -> str:
             case [last, *larger]:
                 current += last.version == version
                 rows.append(f"| {check} | {cells(last, version)} |")
-                rows += [f"| `{name}`, an earlier and larger run | {cells(run, version)} |" for run in larger]
+                rows += [f"| `{name}`, an earlier run | {cells(run, version)} |" for run in larger]
             case _:
                 missing += 1
                 rows.append(f"| {check} | | | **no record** |")
