@@ -62,6 +62,9 @@ pub struct Config {
     pub peers: Vec<String>,
     /// The only cluster to which the node may belong. It founds none.
     pub cluster_id: Option<ClusterId>,
+    /// Whether an empty node with `members` waits up to 1.5 s before it founds a cluster, and fails if members of an
+    /// existing one call it. Set this if other nodes may join.
+    pub listens_before_founding: bool,
     /// Keeps the cluster's level where it is, until an administrator finishes the upgrade.
     pub hold_level: bool,
     /// The address at which peers reach this node. Defaults to that in `members`; a node that joins must have one.
@@ -151,6 +154,7 @@ impl Config {
             join: Vec::new(),
             peers: Vec::new(),
             cluster_id: None,
+            listens_before_founding: false,
             hold_level: false,
             peer_address: None,
             peer_listen: None,

@@ -235,13 +235,13 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
         return Err(refusal(v1::RefusalReason::Unspecified, "the link is cut".to_owned()));
     }
 
-    // A listed node with an empty directory learns here that a cluster exists, so it founds no second one. The greeting
+    // A node with an empty directory learns here that a cluster exists, so it founds no second one. The greeting
     // counts even if it is refused below.
-    if shared.identity.is_listed_and_unfounded()
+    if shared.identity.cluster().is_none()
         && let Ok((Some(cluster), _)) = read_ids(hello)
     {
         shared.inbox.push(Event::Greeted(cluster));
-        if !hello.searches {
+        if shared.identity.has_peer_list && !hello.searches {
             shared.peering.taken_for_member.cancel();
         }
     }

@@ -52,10 +52,12 @@ impl Founding {
             entropy,
         };
 
-        let begun = if config.peers.is_empty() {
-            Founder::new(start)
-        } else {
+        let begun = if !config.peers.is_empty() {
             Founder::listed(start, config.cluster_id, config.settings.tick_micros)
+        } else if config.listens_before_founding {
+            Founder::listening(start, config.settings.tick_micros)
+        } else {
+            Founder::new(start)
         };
         let (founder, first) = begun.map_err(|error| {
             let was_used = directory.identity().is_some();

@@ -22,6 +22,7 @@
 //! lowest id can found two clusters, of which at most one gets followers.
 
 mod listed;
+mod listening;
 mod refusals;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +31,8 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use self::{
     listed::Listed,
-    refusals::{check, refusal_sentence},
+    listening::Listening,
+    refusals::{check, greeted_sentence, refusal_sentence},
 };
 use super::{
     ConfigurationDigest, FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings, IdentityFile, Member,
@@ -96,6 +98,7 @@ pub struct Founder {
     is_misconfigured: bool,
     waiting: String,
     listed: Option<Listed>,
+    listening: Option<Listening>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -115,7 +118,16 @@ impl Founder {
     /// `Invalid`, with advice for people, if the settings are out of bounds, do not include the node, or differ from
     /// those in the data directory.
     pub fn new(start: FounderStart) -> Result<(Self, Vec<FounderOutput>), Error> {
-        Self::begin(start, None)
+        Self::begin(start, None, None)
+    }
+
+    /// The same for a node that first waits a moment for greetings, and stops rather than found a second cluster.
+    ///
+    /// # Errors
+    /// Those of [`Founder::new`].
+    pub fn listening(start: FounderStart, tick_micros: u64) -> Result<(Self, Vec<FounderOutput>), Error> {
+        let listening = Listening::new(start.settings.members.len(), tick_micros);
+        Self::begin(start, None, Some(listening))
     }
 
     /// The same for a [listed] node. With the id of a cluster it founds no other.
@@ -127,10 +139,14 @@ impl Founder {
         cluster: Option<ClusterId>,
         tick_micros: u64,
     ) -> Result<(Self, Vec<FounderOutput>), Error> {
-        Self::begin(start, Some(Listed::new(cluster, tick_micros)))
+        Self::begin(start, Some(Listed::new(cluster, tick_micros)), None)
     }
 
-    fn begin(start: FounderStart, listed: Option<Listed>) -> Result<(Self, Vec<FounderOutput>), Error> {
+    fn begin(
+        start: FounderStart,
+        listed: Option<Listed>,
+        listening: Option<Listening>,
+    ) -> Result<(Self, Vec<FounderOutput>), Error> {
         check(&start)?;
 
         let mut founder = Self {
@@ -143,6 +159,7 @@ impl Founder {
             is_misconfigured: false,
             waiting: String::new(),
             listed,
+            listening,
         };
 
         let mut outputs = Vec::new();
@@ -182,6 +199,10 @@ impl Founder {
                 listed.tick();
                 self.record_if_all_are_bound(&mut outputs);
             }
+            if let Some(listening) = &mut self.listening {
+                listening.ticks_left = listening.ticks_left.saturating_sub(1);
+                self.record_if_all_are_bound(&mut outputs);
+            }
             self.report_waiting(&mut outputs);
         }
         outputs
@@ -191,6 +212,9 @@ impl Founder {
     pub fn greeted_by(&mut self, cluster: ClusterId) {
         if let Some(listed) = &mut self.listed {
             listed.greeted_by(cluster);
+        }
+        if let Some(listening) = &mut self.listening {
+            listening.greeted_by = Some(cluster);
         }
     }
 
@@ -386,6 +410,15 @@ impl Founder {
             return;
         }
 
+        // Greetings count only here, where no founder is left that could refuse this node with a better reason.
+        match self.listening {
+            Some(Listening { greeted_by: Some(cluster), .. }) => {
+                return self.stop(greeted_sentence(self.start.node, cluster), outputs);
+            }
+            Some(Listening { ticks_left: 1.., .. }) => return,
+            _ => {}
+        }
+
         let settings = &self.start.settings;
         let member = |(node, address): (&NodeId, &String)| {
             let (incarnation, zone, weight) = match self.heard.get(node) {
@@ -460,7 +493,9 @@ impl Founder {
             })
             .collect();
 
+        let listens = self.listening.as_ref().is_some_and(|listening| listening.ticks_left > 0);
         let sentence = match (self.is_lowest(), names.is_empty()) {
+            (true, true) if listens => "waiting a moment for members of a cluster that exists".to_owned(),
             (true, true) => "waiting for all members to confirm".to_owned(),
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),

@@ -3,7 +3,11 @@
 use super::FounderStart;
 use crate::{
     membership::founding::{FoundingRefusal, WEIGHT_MAX, if_lost},
-    model::{error::Error, shard_map::ADDRESS_BYTES_MAX, types::NodeId},
+    model::{
+        error::Error,
+        shard_map::ADDRESS_BYTES_MAX,
+        types::{ClusterId, NodeId},
+    },
 };
 
 pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
@@ -54,6 +58,15 @@ pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
         )));
     }
     Ok(())
+}
+
+pub(super) fn greeted_sentence(own: NodeId, cluster: ClusterId) -> String {
+    format!(
+        "members of cluster {cluster} call node {own}, but its data directory is empty: the disk was wiped or replaced, \
+         or is not mounted. Start the node with its old directory as --data. {}. To found a new cluster at this \
+         address, stop the old one's nodes first",
+        if_lost(own)
+    )
 }
 
 pub(super) fn refusal_sentence(own: NodeId, from: NodeId, reason: FoundingRefusal) -> String {

@@ -482,3 +482,47 @@ fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
     assert_eq!(placement(0, "a"), Placement::ByZones);
     assert_eq!([placement(0, ""), placement(1, "a"), placement(3, "a")], [Placement::ByLoad; 3]);
 }
+
+/// Runs listening founders with ticks of 100 ms. Returns the ticks until the lowest has a record, or why it has stopped.
+fn listen(count: u64, greeted: Option<NodeId>) -> Result<u64, String> {
+    let mut founders = BTreeMap::new();
+    let mut outputs = VecDeque::new();
+    for node in (1..=count).map(NodeId) {
+        let (founder, first) = Founder::listening(start(node, count, None, node.0.into()), 100_000).unwrap();
+        founders.insert(node, founder);
+        outputs.extend(first.into_iter().map(|output| (node, output)));
+    }
+
+    for ticks in 0..20 {
+        while let Some((node, output)) = outputs.pop_front() {
+            let (node, next) = match output {
+                FounderOutput::Send { to, message } => (to, founders.get_mut(&to).unwrap().message(node, message)),
+                FounderOutput::Persist(_) => (node, founders.get_mut(&node).unwrap().persisted()),
+                FounderOutput::Waiting(_) => continue,
+                FounderOutput::Founded(_) => return Ok(ticks),
+                FounderOutput::Stop(sentence) => return Err(sentence),
+            };
+            outputs.extend(next.into_iter().map(|output| (node, output)));
+        }
+
+        for (node, founder) in &mut founders {
+            if ticks == 5 && greeted == Some(*node) {
+                founder.greeted_by(ClusterId(7));
+            }
+            outputs.extend(founder.tick().into_iter().map(|output| (*node, output)));
+        }
+    }
+    panic!("the founders have waited for two seconds");
+}
+
+#[test]
+fn listening_founders_wait_briefly_and_stop_if_a_cluster_greets_the_lowest() {
+    assert_eq!(listen(1, None), Ok(15));
+    assert_eq!(listen(3, None), Ok(6));
+    assert_eq!(listen(3, Some(NodeId(2))), Ok(6), "the others are greeted in any founding");
+
+    for count in [1, 3] {
+        let sentence = listen(count, Some(NodeId(1))).unwrap_err();
+        assert!(sentence.contains(&ClusterId(7).to_string()), "{sentence}");
+    }
+}

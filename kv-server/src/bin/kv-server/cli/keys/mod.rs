@@ -19,6 +19,8 @@ pub(crate) struct Keys {
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     node: Option<u64>,
     /// All members with the addresses at which their peers reach them: 1=host:port,2=host:port.
+    ///
+    /// Empty nodes wait up to 1.5 s before they found a cluster, and found none if members of an existing one call.
     #[arg(long, env = "KV_CLUSTER", value_name = "LIST")]
     #[serde(default, deserialize_with = "toml_values::text_or_list")]
     cluster: Option<String>,
@@ -349,7 +351,7 @@ impl Keys {
         };
 
         let cluster_id = self.cluster_id.as_deref().map(parse_cluster_id).transpose()?;
-        Ok(Config { join, peers, cluster_id, ..Config::new(node, members, data) })
+        Ok(Config { join, peers, cluster_id, listens_before_founding: true, ..Config::new(node, members, data) })
     }
 
     /// The server's configuration.
