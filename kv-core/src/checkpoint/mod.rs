@@ -45,7 +45,7 @@ pub(crate) mod transfer;
 mod worker;
 
 pub use self::{
-    chain::newest_footers,
+    chain::{newest_checkpoints, newest_footers},
     format::compression::COMPRESSED_BLOCK_BYTES,
     offline::{Verified, begin_anew, confirm, is_confirmed, remove_damaged, verify_checkpoints},
     worker::Worker,

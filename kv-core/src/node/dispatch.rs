@@ -63,6 +63,7 @@ impl Node {
             Input::Contact { peer, level } => self.contact(peer, level, outputs),
             Input::DiskFree { bytes } => self.disk_free(bytes, outputs),
             Input::KeepRoomForMerges => pressure.disk.keep_room_for_merges(),
+            Input::ResumeRoom { kept, merge_bytes } => pressure.disk.resume(kept, merge_bytes),
             Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),

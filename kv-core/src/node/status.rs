@@ -15,7 +15,7 @@ use crate::{
     replica::{Replica, ShardStatus},
     state::{ShardState, Tree},
     storage::{disk::StoreError, log::record::LogEntry},
-    turn::{AppliedEntry, message::SlowReason},
+    turn::{AppliedEntry, io::KeptRoom, message::SlowReason},
 };
 
 /// A node at the end of a turn.
@@ -174,6 +174,12 @@ impl Node {
             || self.coordinator.has_replies()
             || self.snapshots.has_more()
             || !self.loopback.is_empty()
+    }
+
+    /// The room that puts leave on the disk, which the next run is to keep too.
+    #[must_use]
+    pub fn kept_room(&self) -> KeptRoom {
+        self.surroundings.pressure.disk.kept_room()
     }
 
     /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its

@@ -233,7 +233,10 @@ impl<F: FileDisk> FileSource for F {
 }
 
 /// Replaces a small file at the top of a directory. After a crash it is either complete or that of before.
-pub(crate) fn replace_file(disk: &mut impl FileDisk, path: &str, bytes: &[u8]) -> Result<(), DiskError> {
+///
+/// # Errors
+/// `Full` if there is no room; then the file of before stays.
+pub fn replace_file(disk: &mut impl FileDisk, path: &str, bytes: &[u8]) -> Result<(), DiskError> {
     let unfinished = format!("{path}.new");
     disk.remove(&unfinished)?;
     if let Err(error) = disk.write(&unfinished, 0, bytes).and_then(|()| disk.sync(&unfinished)) {

@@ -5,10 +5,12 @@
 //!
 //! If the operator has switched that off, puts leave the merge only room that belongs to the log. Puts could never
 //! count on that room, and a full node shrinks its log for the merge.
+//!
+//! The server stores the [`KeptRoom`], so that a restart does not hand that room to puts.
 
 use std::cell::Cell;
 
-use super::settings::Settings;
+use super::{io::KeptRoom, settings::Settings};
 use crate::storage::log::record::LogReport;
 
 /// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
@@ -45,13 +47,15 @@ enum MergeReserve {
 #[derive(Debug, Default)]
 pub(crate) struct DiskRoom {
     pub(super) room: Room,
+    /// Whether puts would go on if the operator switched the room for a merge off.
+    pub(super) has_only_merge_room: bool,
     /// `None` until the first report.
     free_bytes: Option<u64>,
-    /// The room that the largest base merge needs; `None` until all replicas are loaded.
+    /// The room that the largest base merge needs; `None` or an estimate until all replicas are loaded.
     merge_bytes: Option<u64>,
     merge_reserve: MergeReserve,
-    /// The size of the log's segments, with its spares.
-    log_bytes: u64,
+    /// The size of the log's segments, with its spares; `None` until its first report.
+    log_bytes: Option<u64>,
     /// The bytes that the log has given up while the disk was full, and has not taken back.
     lent_bytes: u64,
     /// The bytes by which the log is below its usual size; `None` until its first report.
@@ -126,6 +130,29 @@ impl DiskRoom {
         }
     }
 
+    pub(crate) fn kept_room(&self) -> KeptRoom {
+        KeptRoom {
+            wants_merge_room: self.merge_reserve != MergeReserve::Off,
+            has_had_room: self.merge_reserve == MergeReserve::Kept || self.keeps_unused_log_bytes,
+            lent_bytes: self.lent_bytes,
+        }
+    }
+
+    /// Goes on from the last run, unless the operator has switched the room for a merge on or off since.
+    pub(crate) fn resume(&mut self, kept: KeptRoom, merge_bytes: u64) {
+        if kept.wants_merge_room != self.kept_room().wants_merge_room {
+            return;
+        }
+
+        self.merge_bytes = Some(merge_bytes);
+        self.lent_bytes = kept.lent_bytes;
+        if !kept.wants_merge_room {
+            self.keeps_unused_log_bytes = kept.has_had_room;
+        } else if kept.has_had_room {
+            self.merge_reserve = MergeReserve::Kept;
+        }
+    }
+
     pub(crate) fn note_merge_bytes(&mut self, bytes: u64) {
         self.merge_bytes = Some(bytes);
     }
@@ -134,11 +161,11 @@ impl DiskRoom {
         let bytes = report.bytes + report.spare_bytes;
         self.unused_log_bytes = Some(report.usual_bytes.saturating_sub(bytes));
 
-        let before = std::mem::replace(&mut self.log_bytes, bytes);
+        let before = self.log_bytes.replace(bytes).unwrap_or(bytes);
         if bytes > before {
             self.lent_bytes = self.lent_bytes.saturating_sub(bytes - before);
         } else if self.is_full() {
-            self.lent_bytes += before - bytes;
+            self.lent_bytes = self.lent_bytes.saturating_add(before - bytes);
         }
     }
 
@@ -168,6 +195,7 @@ impl DiskRoom {
         } else {
             Room::ForDeletes
         };
+        self.has_only_merge_room = self.is_full() && self.merge_reserve != MergeReserve::Off && has_room_for(0);
     }
 }
 
@@ -221,6 +249,45 @@ mod tests {
         assert_eq!(room_at(&mut disk, 600), Room::Enough);
         assert!(!disk.lacks_room_for_a_merge(&settings()));
         assert_eq!(room_at(&mut disk, 300), Room::ForDeletes);
+    }
+
+    fn restarted(disk: &DiskRoom, wants_merge_room: bool) -> DiskRoom {
+        let mut next = DiskRoom::default();
+        if wants_merge_room {
+            next.keep_room_for_merges();
+        }
+        next.resume(disk.kept_room(), 500);
+        next
+    }
+
+    #[test]
+    fn a_restart_keeps_the_room_that_the_node_has_had_unless_it_is_switched_off() {
+        let mut disk = DiskRoom::default();
+        disk.keep_room_for_merges();
+        disk.note_merge_bytes(500);
+        assert_eq!(room_at(&mut restarted(&disk, true), 300), Room::Enough);
+
+        room_at(&mut disk, 600);
+        assert_eq!(room_at(&mut restarted(&disk, true), 300), Room::ForDeletes);
+        assert_eq!(room_at(&mut restarted(&disk, false), 300), Room::Enough);
+    }
+
+    #[test]
+    fn a_restart_keeps_the_room_of_the_log() {
+        for (first_log_bytes, usual_bytes) in [(400, 0), (100, 400)] {
+            let report = |bytes| LogReport { bytes, usual_bytes, ..LogReport::default() };
+            let mut disk = DiskRoom::default();
+            disk.note_merge_bytes(500);
+            disk.note_log(&report(first_log_bytes));
+            room_at(&mut disk, 400);
+            room_at(&mut disk, 99);
+            disk.note_log(&report(100));
+
+            let mut disk = restarted(&disk, false);
+            disk.note_log(&report(100));
+            assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
+            assert_eq!(room_at(&mut disk, 400), Room::Enough);
+        }
     }
 
     #[test]

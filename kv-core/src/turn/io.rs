@@ -76,6 +76,14 @@ pub enum Input {
     /// Puts are to leave room on the disk for a merge of the largest replica, beside the reserve. Given once at the
     /// start, unless the operator has chosen the reserve.
     KeepRoomForMerges,
+    /// The node is to keep the room that it kept in its last run. Given once at the start, behind
+    /// [`Input::KeepRoomForMerges`].
+    ResumeRoom {
+        /// That room.
+        kept: KeptRoom,
+        /// The size of the largest replica's files, which stands for its merge until all replicas are loaded.
+        merge_bytes: u64,
+    },
     /// The CPU time of the thread that takes the turns, reported about once a second.
     Busy {
         /// The share of a core that it has used since the last report.
@@ -537,4 +545,15 @@ pub enum Notice {
         /// Free bytes.
         free_bytes: u64,
     },
+}
+
+/// The room on the disk that a node's puts leave for merges.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct KeptRoom {
+    /// Whether puts are to leave room for a whole merge. Otherwise they leave only the log's usual size.
+    pub wants_merge_room: bool,
+    /// Whether the disk has had that room. Only then is it kept.
+    pub has_had_room: bool,
+    /// The bytes that the log has given up while the disk was full.
+    pub lent_bytes: u64,
 }

@@ -85,6 +85,12 @@ impl WritePressure {
     pub(crate) fn admit(&self, kind: WriteKind, shard: ShardPressure) -> Result<(), Error> {
         match (self.disk.room, kind) {
             (Room::Enough, _) | (Room::ForDeletes, WriteKind::Essential) => {}
+            (Room::ForDeletes, WriteKind::Grows) if self.disk.has_only_merge_room => {
+                return Err(no_disk(
+                    "the node's disk is nearly full: until space is freed it takes deletes only. A restart with \
+                     `--merge-room false` gives puts the room for compaction, but deletes may then free nothing",
+                ));
+            }
             (Room::ForDeletes, WriteKind::Grows) => {
                 return Err(no_disk("the node's disk is nearly full: until space is freed it takes deletes only"));
             }

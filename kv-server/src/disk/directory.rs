@@ -7,6 +7,7 @@
 //! | `map` | the newest map of the cluster |
 //! | `starts` | its starts, the last known start of each peer, and whether a peer has refused it as a copy |
 //! | `runs` | when the last runs began and how they ended; it may be deleted at any time |
+//! | `limits` | the memory budget of the last run, and the room that it kept on the disk |
 //! | `promises-MICROS` | with read leases: an empty file that names how long the node's promises last |
 //! | `log/` | segments of the log |
 //! | `checkpoints/` | base and delta files |

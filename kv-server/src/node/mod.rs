@@ -37,6 +37,7 @@
 pub(crate) mod entry;
 pub(crate) mod event_loop;
 pub(crate) mod host;
+mod last_run;
 mod loop_thread;
 mod run_history;
 pub(crate) mod running;

@@ -26,7 +26,7 @@ use crate::{
     config::{Config, Listeners, Sites},
     disk::FileGuard,
     net::{accept::listener::PortListener, port::Port},
-    shared::Shared,
+    shared::{Shared, run_limits::RunLimits},
     support::stop::Failure,
 };
 
@@ -133,6 +133,9 @@ fn spawn_tasks(config: &Config, data: PathBuf, own: v1::JoinRequest, shared: &Ar
     shared.spawn("the guard of the small files", |shared| shared.files.clone().keep_checking());
     shared.spawn("the copy of the map on the disk", |shared| async move {
         shared.view.keep_stored(&shared.identity, &shared.stop).await;
+    });
+    shared.spawn("the copy of the limits on the disk", |shared| {
+        RunLimits::keep_stored(shared.limits.subscribe(), shared.files.clone())
     });
     shared.spawn("the search for lost peers", |shared| contact_list::find_lost_peers(shared, config.contacts(), own));
 }

@@ -19,10 +19,10 @@ use kv_client::{
     transport::{host_of, names},
 };
 use kv_core::{
-    checkpoint::newest_footers,
+    checkpoint::newest_checkpoints,
     cluster_settings::{LOG_LEVELS, Setting},
     level::Level,
-    log::{Log, LogSettings, record::Recovered},
+    log::{Log, LogError, record::Recovered},
     node::{self, Node, OpenError, OpenLogError, Opening},
     shard_map::NodeDescription,
     state::record::Footer,
@@ -32,10 +32,10 @@ use kv_core::{
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 
-use super::{event_loop::description::OwnDescription, run_history::RunHistory, running::Surroundings};
+use super::{event_loop::description::OwnDescription, last_run, run_history::RunHistory, running::Surroundings};
 use crate::{
     config::{Config, Listeners, resolve_peers},
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, FileGuard, GuardedLog, KeyIndex, RealFiles, keep_promises},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, GuardedLog, KeyIndex, RealFiles, keep_promises},
     net::tls::NodeTls,
     node::{
         entry::{Entry, known_cluster::Membership},
@@ -43,7 +43,7 @@ use crate::{
         loop_thread::{LoopThread, OpenAtStart, no_thread},
         threads::{checkpoint_jobs, checkpoint_thread, log_thread},
     },
-    shared::{Shared, host::HostPlace, security::Security},
+    shared::{Shared, host::HostPlace, run_limits::RunLimits, security::Security},
     support::{
         clock,
         locks::lock,
@@ -119,9 +119,10 @@ impl Server {
 
         let data = directory.path().to_owned();
         let directory_lock = directory.lock();
-        let (log, recovered) = open_log(&directory, &config, &shared.guard)?;
+        let last_limits = RunLimits::load(&mut RealFiles::at(directory.path()));
+        let (log, recovered) = open_log(&directory, last_limits, &shared)?;
         let mut files = RealFiles::open(directory.join("checkpoints"))?;
-        let footers = newest_footers(&mut files)?;
+        let (footers, merge_bytes) = newest_checkpoints(&mut files)?;
         let store = KeyIndex::open(
             directory.path(),
             shared.memory.index_bytes as u64,
@@ -160,7 +161,7 @@ impl Server {
             index: store.clone(),
             tick: Duration::from_micros(config.settings.tick_micros),
             description: OwnDescription::new(description, &config),
-            keeps_room_for_merges: config.keeps_room_for_merges(),
+            room_inputs: last_run::room_inputs(last_limits, &config, merge_bytes),
         };
 
         let inbox = Arc::clone(&shared.inbox);
@@ -392,14 +393,15 @@ fn check_level(config: &Config, directory: &DataDirectory) -> Result<(), Failure
 
 fn open_log(
     directory: &DataDirectory,
-    config: &Config,
-    guard: &Arc<FileGuard>,
+    last_limits: Option<RunLimits>,
+    shared: &Shared,
 ) -> Result<(Log<GuardedLog>, Recovered), Failure> {
-    let disk = || GuardedLog::open(guard);
+    let disk = || GuardedLog::open(&shared.guard);
     let has_checkpoints = directory.has_checkpoints()?;
-    let settings = LogSettings { level_max: config.settings.level, ..LogSettings::default() };
+    let settings = last_run::log_settings(last_limits, shared);
     node::open_log(disk, settings, directory.identity().is_some(), has_checkpoints).map_err(|error| {
         let place = match &error {
+            OpenLogError::Log(LogError::TooLarge { bytes }) => return last_run::budget_too_small(*bytes, shared),
             OpenLogError::Log(_) => directory.join("log"),
             OpenLogError::WithoutIdentity { .. } => directory.path().to_owned(),
         };

@@ -46,6 +46,11 @@ impl<T> HostPlace<T> {
         self.members.iter().filter_map(|member| member.get()?.upgrade())
     }
 
+    /// The number of places.
+    pub(crate) fn count(&self) -> usize {
+        self.members.len()
+    }
+
     /// Whether there are other places.
     pub(crate) fn is_shared(&self) -> bool {
         self.members.len() > 1

@@ -8,6 +8,7 @@ pub(crate) mod identity;
 pub(crate) mod inbox;
 pub(crate) mod lifecycle;
 pub(crate) mod peering;
+pub(crate) mod run_limits;
 pub(crate) mod security;
 mod small_files;
 pub(crate) mod view;
@@ -20,7 +21,7 @@ use tokio::sync::watch;
 
 use self::{
     clients::Clients, host::HostPlace, identity::NodeIdentity, inbox::Inbox, lifecycle::Lifecycle, peering::Peering,
-    security::Security, small_files::SmallFiles, view::ClusterView,
+    run_limits::RunLimits, security::Security, small_files::SmallFiles, view::ClusterView,
 };
 use crate::{
     config::{Config, memory_budget::MemoryBudget},
@@ -60,6 +61,8 @@ pub(crate) struct Shared {
     pub(crate) guard: Arc<FileGuard>,
     /// Memory limits.
     pub(crate) memory: MemoryBudget,
+    /// The limits that the next start must know; `None` until the node has begun.
+    pub(crate) limits: watch::Sender<Option<RunLimits>>,
     /// Metrics.
     pub(crate) metrics: Arc<Metrics>,
     /// Its recent past.
@@ -96,6 +99,7 @@ impl Shared {
             clients: Clients::new(&memory, &metrics),
             security: Security::new(tls, files.clone(), &metrics),
             settings: watch::Sender::default(),
+            limits: watch::Sender::default(),
             vitals: Arc::default(),
             #[cfg(feature = "traces")]
             traces: Default::default(),

@@ -92,6 +92,7 @@ impl From<LogError> for Failure {
         match error {
             LogError::Corrupt { .. } | LogError::Exists => Self::damaged(error),
             LogError::Format { .. } => Self::new(Trouble::DataDirectory, error.to_string()),
+            LogError::TooLarge { .. } => Self::new(Trouble::Configuration, error.to_string()),
             LogError::Refused(_) => Self::new(Trouble::Internal, error.to_string()),
             LogError::Disk(error) => error.into(),
         }

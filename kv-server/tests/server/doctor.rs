@@ -145,7 +145,7 @@ async fn a_node_that_is_killed_again_and_again_is_found() {
     until(async || metric(&cluster, 1, r#"kv_recent_disruptions{cause="killed",kind="restart"}"#).await == 4.0).await;
 }
 
-/// A node with 2 MB in the files of one shard. It has just started with 1 MB free beside the default reserve.
+/// A node with 2 MB in the files of one shard. It has just been upgraded, with 1 MB free beside the default reserve.
 async fn short_of_merge_room(sets_disk_reserve: bool) -> (TestCluster, Client) {
     let mut cluster = start_cluster(1, 1, |config| {
         config.settings.checkpoint_ticks = 4;
@@ -158,7 +158,11 @@ async fn short_of_merge_room(sets_disk_reserve: bool) -> (TestCluster, Client) {
     }
     until(async || metric(&cluster, 1, "kv_disk_merge_bytes").await >= 2e6).await;
 
+    // Older releases leave no note of the room that they have kept.
+    let limits = cluster.data(1).join("limits");
+    until(async || limits.exists()).await;
     cluster.kill(1).unwrap();
+    fs::remove_file(limits).unwrap();
     leave_1_mb(&cluster);
     cluster.restart(1).unwrap();
     cluster.ready().await.unwrap();

@@ -85,7 +85,16 @@ pub(crate) fn names(files: &[ChainFile]) -> Vec<String> {
 /// # Errors
 /// If directories can't be read. A file that can't be read, or whose end is damaged, is ignored.
 pub fn newest_footers(files: &mut dyn FileDisk) -> Result<BTreeMap<ReplicaId, Footer>, DiskError> {
+    newest_checkpoints(files).map(|(footers, _)| footers)
+}
+
+/// The same, with the size of the largest replica's files.
+///
+/// # Errors
+/// Those of [`newest_footers`].
+pub fn newest_checkpoints(files: &mut dyn FileDisk) -> Result<(BTreeMap<ReplicaId, Footer>, u64), DiskError> {
     let mut footers = BTreeMap::new();
+    let mut largest_bytes: u64 = 0;
     for name in files.list("")? {
         let number = name.strip_prefix('r').and_then(|number| number.parse().ok());
         let Some(replica) = number.map(ReplicaId).filter(|replica| directory(*replica) == name) else { continue };
@@ -94,9 +103,10 @@ pub fn newest_footers(files: &mut dyn FileDisk) -> Result<BTreeMap<ReplicaId, Fo
             // After a kill the file may be visible under a name that a power cut would still take away.
             sync_names(files, replica, set)?;
             footers.insert(replica, chain.footer);
+            largest_bytes = largest_bytes.max(chain.files.iter().map(|file| file.description.bytes).sum());
         }
     }
-    Ok(footers)
+    Ok((footers, largest_bytes))
 }
 
 /// Makes the names of a set and of its files durable. After a kill, the system may show names that are not on the disk

@@ -34,6 +34,12 @@ pub enum LogError {
         /// The version in its header.
         version: u16,
     },
+    /// The live entries exceed [`entry_bytes_max`](super::LogSettings::entry_bytes_max). Nothing was changed.
+    #[error("the log's entries need {} MiB of memory", .bytes.div_ceil(1024 * 1024))]
+    TooLarge {
+        /// The memory that they would take.
+        bytes: usize,
+    },
     /// There is already a log. It must be opened instead.
     #[error("a log is there already")]
     Exists,

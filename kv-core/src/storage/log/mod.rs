@@ -34,6 +34,7 @@
 
 mod block;
 pub(crate) mod entry_data;
+mod entry_sizes;
 mod error;
 pub mod record;
 mod record_codec;
@@ -72,6 +73,10 @@ pub struct LogSettings {
     pub spares_max: usize,
     /// The newest level whose blocks are read. Only simulations of older builds set another than the default.
     pub level_max: Level,
+    /// A log whose segments have more bytes is read twice, so that only its live entries take memory.
+    pub single_pass_bytes_max: u64,
+    /// A log that is read twice is refused if its live entries would take more memory.
+    pub entry_bytes_max: usize,
 }
 
 impl Default for LogSettings {
@@ -81,6 +86,8 @@ impl Default for LogSettings {
             log_bytes_max: 1024 * 1024 * 1024,
             spares_max: 8,
             level_max: Level::NEWEST,
+            single_pass_bytes_max: u64::MAX,
+            entry_bytes_max: usize::MAX,
         }
     }
 }
@@ -164,10 +171,10 @@ impl<D: LogDisk> Log<D> {
     /// Opens an existing log, and returns its content.
     ///
     /// # Errors
-    /// `Corrupt` or `Format`: nothing was changed, and the node must not start. `Disk`: the process must stop.
+    /// `Corrupt`, `Format` or `TooLarge`: nothing was changed, and the node must not start. `Disk`: the process must stop.
     pub fn open(mut disk: D, settings: LogSettings) -> Result<(Self, Recovered), LogError> {
         check(&settings)?;
-        let read = recover::read(&mut disk, settings.segment_bytes, settings.level_max);
+        let read = recover::read(&mut disk, &settings);
         point!(DamagedLogRefused if matches!(read, Err(LogError::Corrupt { .. })));
         let (recovery, recovered) = read?;
         recover::repair(&mut disk, &recovery, settings.segment_bytes)?;
@@ -196,7 +203,7 @@ impl<D: LogDisk> Log<D> {
     /// `Corrupt` or `Format`: it can't be used. `Disk`: it can't be read.
     pub fn read(disk: &mut D, settings: &LogSettings) -> Result<Recovered, LogError> {
         check(settings)?;
-        recover::read(disk, settings.segment_bytes, settings.level_max).map(|(_, recovered)| recovered)
+        recover::read(disk, settings).map(|(_, recovered)| recovered)
     }
 
     /// Writes a batch as one block and syncs it. A batch without records is written too.

@@ -32,8 +32,10 @@ use crate::{
 };
 
 use super::{
+    LogSettings,
     block::{self, BlockKind, BlockRead, Header, SECTOR_BYTES, Stamp},
     entry_data::EntryData,
+    entry_sizes::EntrySizes,
     error::LogError,
     record::{LogEntry, Record, Recovered, RecoveredShard},
     record_codec::read_records,
@@ -69,6 +71,15 @@ pub(crate) struct Recovery {
     entries: BTreeMap<ShardId, Entries>,
     /// The oldest segment that must exist, according to the last block.
     oldest_stated: SegmentNumber,
+    pass: Pass,
+}
+
+/// What a pass over the log does with the entries.
+enum Pass {
+    /// It only counts their sizes.
+    Measure(EntrySizes),
+    /// It loads them. If an earlier pass has found the table at the log's end, it skips those that are not live there.
+    Load(Option<ShardTable>),
 }
 
 /// The entries of a shard that have been read.
@@ -84,12 +95,8 @@ struct Entries {
 /// Reads the whole log without changing anything.
 ///
 /// # Errors
-/// If it can't be read, or is damaged.
-pub(crate) fn read<D: LogDisk>(
-    disk: &mut D,
-    segment_bytes: usize,
-    level_max: Level,
-) -> Result<(Recovery, Recovered), LogError> {
+/// If it can't be read, is damaged, or needs too much memory.
+pub(crate) fn read<D: LogDisk>(disk: &mut D, settings: &LogSettings) -> Result<(Recovery, Recovered), LogError> {
     let files = disk.segments()?;
     let Some((oldest, _)) = files.first().copied() else {
         return Err(LogError::corrupt(SegmentNumber(0), 0, "there is no segment at all, though there must be a log"));
@@ -98,22 +105,23 @@ pub(crate) fn read<D: LogDisk>(
         return Err(LogError::corrupt(*number, 0, "no log has so many segments"));
     }
 
-    let mut recovery = Recovery::new(oldest, level_max);
-    let mut segment = vec![0; segment_bytes];
-    loop {
-        let current = recovery.current;
-        match files.iter().find(|(number, _)| *number == current) {
-            None => return Err(LogError::corrupt(current, 0, "the segment is missing")),
-            Some((_, bytes)) if *bytes != segment_bytes as u64 => {
-                let what = format!("the segment has {bytes} bytes instead of {segment_bytes}");
-                return Err(LogError::corrupt(current, 0, what));
-            }
-            Some(_) => disk.read(current, 0, &mut segment)?,
+    // A single pass holds each entry until it meets the boundary that gives it up. That takes as much memory as the
+    // writer of the log had, which may be far more than there is now.
+    let mut segment = vec![0; settings.segment_bytes];
+    let mut last_table = None;
+    if files.len() as u64 * settings.segment_bytes as u64 > settings.single_pass_bytes_max {
+        let mut measured = Recovery::new(oldest, settings.level_max, Pass::Measure(EntrySizes::default()));
+        measured.read_segments(disk, &files, &mut segment)?;
+        if let Pass::Measure(sizes) = &measured.pass
+            && sizes.bytes() > settings.entry_bytes_max
+        {
+            return Err(LogError::TooLarge { bytes: sizes.bytes() });
         }
-        if !recovery.read_segment(&segment)? {
-            break;
-        }
+        last_table = Some(measured.table);
     }
+
+    let mut recovery = Recovery::new(oldest, settings.level_max, Pass::Load(last_table));
+    recovery.read_segments(disk, &files, &mut segment)?;
 
     // A crash tears only the last block. If a later segment has been written, the end that was found is damage.
     let end = recovery.current;
@@ -162,7 +170,7 @@ const SEGMENT_NUMBER_MAX: u64 = u64::MAX / 2;
 const ZEROS_BYTES: usize = 1024 * 1024;
 
 impl Recovery {
-    fn new(oldest: SegmentNumber, level_max: Level) -> Self {
+    fn new(oldest: SegmentNumber, level_max: Level, pass: Pass) -> Self {
         Self {
             table: ShardTable::default(),
             oldest,
@@ -178,6 +186,31 @@ impl Recovery {
             unfinished: Vec::new(),
             entries: BTreeMap::new(),
             oldest_stated: oldest,
+            pass,
+        }
+    }
+
+    /// Reads the segments up to the log's end, each into the buffer `segment`.
+    fn read_segments<D: LogDisk>(
+        &mut self,
+        disk: &mut D,
+        files: &[(SegmentNumber, u64)],
+        segment: &mut [u8],
+    ) -> Result<(), LogError> {
+        let segment_bytes = segment.len();
+        loop {
+            let current = self.current;
+            match files.iter().find(|(number, _)| *number == current) {
+                None => return Err(LogError::corrupt(current, 0, "the segment is missing")),
+                Some((_, bytes)) if *bytes != segment_bytes as u64 => {
+                    let what = format!("the segment has {bytes} bytes instead of {segment_bytes}");
+                    return Err(LogError::corrupt(current, 0, what));
+                }
+                Some(_) => disk.read(current, 0, segment)?,
+            }
+            if !self.read_segment(segment)? {
+                return Ok(());
+            }
         }
     }
 
@@ -290,12 +323,24 @@ impl Recovery {
 
     /// Takes the entry out of a record that the table has accepted.
     fn fold(&mut self, record: Record) {
+        let last_table = match &mut self.pass {
+            Pass::Measure(sizes) => return sizes.note(&record, &self.table),
+            Pass::Load(last_table) => last_table.as_ref(),
+        };
+        let is_given_up = |shard: ShardId, index: LogIndex| {
+            last_table.is_some_and(|table| table.rows.get(&shard).is_none_or(|row| index <= row.boundary.index))
+        };
+
         match record {
             Record::Create { shard, boundary, .. } => {
                 self.entries.insert(shard, Entries::new(boundary.index.0.saturating_add(1)));
             }
             Record::Tombstone { shard, .. } => {
                 self.entries.remove(&shard);
+            }
+            // The entries before this one are given up too, and it overwrites those behind it.
+            Record::Entry { shard, entry } if is_given_up(shard, entry.index) => {
+                self.entries.insert(shard, Entries::new(entry.index.0.saturating_add(1)));
             }
             Record::Entry { shard, entry } => {
                 if let Some(entries) = self.entries.get_mut(&shard) {

@@ -53,7 +53,7 @@ use crate::{
         threads::checkpoint_jobs::JobSender,
     },
     peers::Peers,
-    shared::{Shared, identity::Cluster, inbox::Event},
+    shared::{Shared, identity::Cluster, inbox::Event, run_limits::RunLimits},
     support::{
         clock,
         slow_steps::SlowSteps,
@@ -73,8 +73,8 @@ pub(crate) struct EventLoopParts {
     pub(crate) index: KeyIndex,
     pub(crate) tick: Duration,
     pub(crate) description: OwnDescription,
-    /// Whether the node gets [`Input::KeepRoomForMerges`].
-    pub(crate) keeps_room_for_merges: bool,
+    /// The inputs that tell the node which room to keep on its disk.
+    pub(crate) room_inputs: Vec<Input>,
 }
 
 /// A longer turn is logged, since it delays everything else, heartbeats included.
@@ -127,7 +127,7 @@ pub(crate) struct EventLoop {
     index: KeyIndex,
     tick: Duration,
     description: OwnDescription,
-    keeps_room_for_merges: bool,
+    room_inputs: Vec<Input>,
     readiness: Readiness,
     answers: Answers,
     slow_turns: SlowSteps,
@@ -143,8 +143,7 @@ pub(crate) struct EventLoop {
 impl EventLoop {
     /// Creates the event loop. Must be called inside its runtime. `node` is there if it has begun before.
     pub(crate) fn new(parts: EventLoopParts, node: Option<OpenedNode>) -> Self {
-        let EventLoopParts { shared, entry, open, batches, jobs, index, tick, description, keeps_room_for_merges } =
-            parts;
+        let EventLoopParts { shared, entry, open, batches, jobs, index, tick, description, room_inputs } = parts;
         let peers = Peers::start(&shared);
         let answers = Answers::new(&shared);
 
@@ -159,7 +158,7 @@ impl EventLoop {
             index,
             tick,
             description,
-            keeps_room_for_merges,
+            room_inputs,
             readiness: Readiness::new(clock::now()),
             answers,
             slow_turns: SlowSteps::new(SLOW_TURN),
@@ -326,6 +325,9 @@ impl EventLoop {
                 self.inputs.push(Input::HoldLevel(self.shared.peering.hold.holds()));
                 self.shared.lifecycle.set_idle(is_idle);
                 map_log::publish_settings(node.cluster_settings().of_cluster(), node.map(), &self.shared.settings);
+
+                let limits = RunLimits { budget_bytes: self.shared.memory.budget_bytes, room: node.kept_room() };
+                self.shared.limits.send_if_modified(|last| last.replace(limits) != Some(limits));
             }
         }
     }
@@ -362,7 +364,7 @@ impl EventLoop {
         self.readiness = Readiness::new(clock::now());
         self.outputs.extend(outputs);
 
-        self.inputs.extend(self.keeps_room_for_merges.then_some(Input::KeepRoomForMerges));
+        self.inputs.append(&mut self.room_inputs);
         // The free space was reported before the node existed.
         if let Some(bytes) = self.disk.free_bytes {
             self.inputs.push(Input::DiskFree { bytes });

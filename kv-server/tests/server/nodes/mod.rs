@@ -5,6 +5,7 @@ mod cluster_settings;
 mod log;
 mod maintenance;
 mod peer_list;
+mod restarts;
 mod settings;
 
 use std::time::Duration;

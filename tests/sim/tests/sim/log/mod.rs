@@ -7,6 +7,7 @@
 mod crashes;
 mod damage;
 mod full_disk;
+mod memory;
 mod model;
 mod recycling;
 mod sample;

@@ -3,7 +3,7 @@
 use kv_core::{
     configuration::Configuration,
     log::{
-        Log,
+        Log, LogSettings,
         record::{Install, LogBatch, Record, StagingId},
     },
     types::{Digest, LogIndex, ReplicaId, ShardId, Term},
@@ -74,7 +74,8 @@ fn restart(disk: &SimDisk, model: Model, in_flight: Option<LogBatch>, random: &m
             disk.power_off_after(random.u64(0..8));
         }
 
-        match Log::open(disk.log(), settings(SEGMENT_BYTES)) {
+        let single_pass_bytes_max = if random.bool() { 0 } else { u64::MAX };
+        match Log::open(disk.log(), LogSettings { single_pass_bytes_max, ..settings(SEGMENT_BYTES) }) {
             Ok((log, recovered)) => {
                 assert!(
                     recovered == model.recovered() || recovered == with.recovered(),

@@ -1,0 +1,87 @@
+//! Stores the limits of a run that the next start must know: the memory budget, and the room kept on the disk.
+//!
+//! The file `limits` is one line of numbers: the format, the budget, and the fields of [`KeptRoom`]. No data depend on it.
+//! Older releases neither read nor write it, and a node without a readable one starts as they do.
+
+use std::time::Duration;
+
+use kv_core::{
+    disk::{FileDisk, replace_file},
+    io::KeptRoom,
+};
+use tokio::{sync::watch, time::sleep};
+
+use super::small_files::SmallFiles;
+
+const PATH: &str = "limits";
+const FORMAT: u64 = 1;
+const FILE_BYTES_MAX: usize = 256;
+/// Pause before a failed write is repeated.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+
+/// The content of the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct RunLimits {
+    pub(crate) budget_bytes: usize,
+    pub(crate) room: KeptRoom,
+}
+
+impl RunLimits {
+    /// The limits of the last run in this data directory, if they are known.
+    pub(crate) fn load(files: &mut impl FileDisk) -> Option<Self> {
+        let bytes = files.read(PATH, 0, FILE_BYTES_MAX).ok()?;
+        Self::decode(std::str::from_utf8(&bytes).ok()?)
+    }
+
+    /// Writes each change for as long as the node runs.
+    pub(crate) async fn keep_stored(mut changes: watch::Receiver<Option<Self>>, files: SmallFiles) {
+        let mut stored = None;
+        while let Ok(Some(limits)) = changes.wait_for(|limits| *limits != stored).await.map(|limits| *limits) {
+            let written = files.write(PATH, move |files| replace_file(files, PATH, limits.encode().as_bytes())).await;
+            if written == Ok(true) {
+                stored = Some(limits);
+            } else {
+                tracing::debug!(?written, "the limits of this run are not stored yet");
+                sleep(RETRY_PAUSE).await;
+            }
+        }
+    }
+
+    fn encode(self) -> String {
+        let KeptRoom { wants_merge_room, has_had_room, lent_bytes } = self.room;
+        format!(
+            "{FORMAT} {} {} {} {lent_bytes}\n",
+            self.budget_bytes,
+            u8::from(wants_merge_room),
+            u8::from(has_had_room)
+        )
+    }
+
+    fn decode(text: &str) -> Option<Self> {
+        let words = text.strip_suffix('\n')?.split(' ');
+        let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+        let [FORMAT, budget_bytes, wants, has_had, lent_bytes] = numbers[..] else { return None };
+
+        let room = KeptRoom { wants_merge_room: wants == 1, has_had_room: has_had == 1, lent_bytes };
+        Some(Self { budget_bytes: budget_bytes.try_into().ok()?, room })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_whole_line_of_this_format_is_read() {
+        let room = KeptRoom { wants_merge_room: false, has_had_room: true, lent_bytes: 4_096 };
+        let limits = RunLimits { budget_bytes: 128 << 20, room };
+        let line = "1 134217728 0 1 4096\n";
+        assert_eq!(limits.encode(), line);
+        assert_eq!(RunLimits::decode(line), Some(limits));
+
+        let cut = (0..line.len()).map(|length| &line[..length]);
+        for text in cut.chain(["2 1 0 1 0\n", "1 -1 0 1 0\n", "1 1 0 1 0 0\n"]) {
+            assert_eq!(RunLimits::decode(text), None, "{text:?}");
+        }
+    }
+}

@@ -1,0 +1,134 @@
+//! Restarts with less memory, on a full disk, and on an empty one.
+
+use std::fs;
+
+use kv_client::ErrorKind;
+use kv_core::settings::Settings;
+use kv_server::{
+    Ending, Trouble,
+    testing::{TestCluster, until},
+};
+use tokio::time::timeout;
+
+use super::{PATIENCE, client, restart, start};
+use crate::support::{metric, random_value, scrape};
+
+const MIB: usize = 1024 * 1024;
+
+async fn until_limits_have(cluster: &TestCluster, words: &str) {
+    until(async || fs::read_to_string(cluster.data(1).join("limits")).is_ok_and(|line| line.contains(words))).await;
+}
+
+/// A killed node that has had 12 GiB, and 140 MB of entries in its log.
+async fn killed_with_a_long_log() -> TestCluster {
+    let mut cluster = start(1, |config| {
+        config.shards = 12;
+        config.memory_bytes = Some(12_288 * MIB);
+    })
+    .await;
+    let client = client(&cluster).await;
+    for key in 0..140 {
+        client.put(key.to_string(), vec![key; 1_000_000]).await.unwrap();
+    }
+
+    until_limits_have(&cluster, &(12_288 * MIB).to_string()).await;
+    cluster.kill(1).unwrap();
+    cluster.configure(1, |config| config.memory_bytes = Some(128 * MIB)).unwrap();
+    cluster
+}
+
+async fn log_bytes(cluster: &TestCluster) -> usize {
+    let metrics = scrape(cluster, 1).await;
+    let lines = metrics.lines().filter(|line| line.starts_with("kv_shard_log_bytes{"));
+    lines.map(|line| line.rsplit_once(' ').unwrap().1.parse::<usize>().unwrap()).sum()
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn a_budget_below_the_log_is_refused_and_reached_by_the_advised_step() {
+    let mut cluster = killed_with_a_long_log().await;
+    let refusal = cluster.restart(1).unwrap_err();
+    assert_eq!(refusal.trouble, Trouble::Configuration);
+
+    // Retried puts add to the log, so the advised budget varies.
+    let (_, advice) = refusal.message.split_once("--memory-bytes ").unwrap();
+    let step_mib: usize = advice.split_once("MiB").unwrap().0.parse().unwrap();
+    cluster.configure(1, |config| config.memory_bytes = Some(step_mib * MIB)).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.ready().await.unwrap();
+    until(async || log_bytes(&cluster).await < step_mib * MIB / 7).await;
+
+    cluster.configure(1, |config| config.memory_bytes = Some(128 * MIB)).unwrap();
+    restart(&mut cluster, 1).await;
+    let client = client(&cluster).await;
+    for key in 0..140 {
+        assert!(client.get(key.to_string()).await.unwrap().unwrap().value == vec![key; 1_000_000], "key {key}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "slow"]
+async fn the_last_budget_is_never_refused_nor_any_after_an_older_release() {
+    for line in [Some("1 134217728 1 1 0\n"), None] {
+        let mut cluster = killed_with_a_long_log().await;
+        let limits = cluster.data(1).join("limits");
+        match line {
+            Some(line) => fs::write(limits, line).unwrap(),
+            None => fs::remove_file(limits).unwrap(),
+        }
+
+        cluster.restart(1).unwrap();
+        cluster.ready().await.unwrap();
+    }
+}
+
+#[tokio::test]
+async fn a_full_node_keeps_its_room_for_a_merge_until_that_is_switched_off() {
+    let mut cluster = start(1, |config| {
+        config.shards = 1;
+        config.settings.checkpoint_ticks = 4;
+    })
+    .await;
+    for key in ["a", "b"] {
+        client(&cluster).await.put(key, random_value(key, 1_000_000)).await.unwrap();
+    }
+    until(async || metric(&cluster, 1, "kv_disk_merge_bytes").await >= 2e6).await;
+    until_limits_have(&cluster, " 1 1 0\n").await;
+    cluster.faults(1).unwrap().limit_disk(Settings::default().disk_reserve_bytes + 1_000_000);
+
+    for _ in 0..2 {
+        restart(&mut cluster, 1).await;
+        let refusal = cluster.client().await.unwrap().put("small", "value").await.unwrap_err();
+        assert_eq!(refusal.kind(), ErrorKind::DiskFull);
+        assert!(refusal.to_string().contains("--merge-room false"), "{refusal}");
+    }
+
+    cluster.configure(1, |config| config.merge_room = Some(false)).unwrap();
+    restart(&mut cluster, 1).await;
+    client(&cluster).await.put("small", "value").await.unwrap();
+}
+
+#[tokio::test]
+async fn an_emptied_founder_stops_while_a_member_calls_and_goes_on_with_its_old_directory() {
+    let mut cluster = start(1, |_| {}).await;
+    client(&cluster).await.put("key", "value").await.unwrap();
+    cluster.join().await.unwrap();
+    let old = cluster.data(1);
+    let empty = cluster.directory().join("empty");
+    cluster.configure(1, |config| config.data = empty).unwrap();
+    cluster.configure(1, |config| config.listens_before_founding = true).unwrap();
+
+    // A supervisor starts it again, on the files that the refused start has left.
+    for _ in 0..2 {
+        cluster.kill(1).unwrap();
+        cluster.restart(1).unwrap();
+        let server = cluster.server(1).unwrap();
+        timeout(PATIENCE, server.ready()).await.unwrap();
+        let Some(Ending::Failed(failure)) = server.ending() else { panic!("it has founded a second cluster") };
+        assert_eq!(failure.trouble, Trouble::DataDirectory);
+    }
+
+    cluster.configure(1, |config| config.data = old).unwrap();
+    restart(&mut cluster, 1).await;
+    assert!(client(&cluster).await.get("key").await.unwrap().is_some());
+}
