@@ -194,7 +194,14 @@ impl Verified {
     fn floor(&self) -> u64 {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        Leap::new(now.as_micros() as u64, fastrand::u64(..)).from(highest)
+        let leap = Leap::new(now.as_micros() as u64, fastrand::u64(..));
+        if (1..=highest).contains(&leap.floor) {
+            self.store.tracker.warn(
+                "the backup's revisions are ahead of this machine's clock, so another restore can give lower revisions \
+                 and fencing tokens than this one; check the clock",
+            );
+        }
+        leap.past(highest)
     }
 }
 

@@ -47,7 +47,9 @@ mod worker;
 pub use self::{
     chain::{newest_checkpoints, newest_footers},
     format::compression::COMPRESSED_BLOCK_BYTES,
-    offline::{Verified, begin_anew, confirm, is_confirmed, remove_damaged, verify_checkpoints},
+    offline::{
+        Verified, begin_anew, confirm, is_confirmed, names_of, remove_damaged, stored_replicas, verify_checkpoints,
+    },
     worker::Worker,
 };
 pub use crate::checkpoint::step::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, StepReport};

@@ -3,14 +3,20 @@
 use crate::{
     checkpoint::{
         chain::{
-            chains,
-            confirmed::{note_confirmed, read_confirmed},
+            SetContent, chains,
+            confirmed::{confirmed_name, note_confirmed, read_confirmed},
             directory, set_directory, sets, staging_directory, sync_names,
         },
-        format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
+        format::{
+            Kind,
+            closing::ClosingFile,
+            file_reader::read_end,
+            file_writer::{FileWriter, file_name, parse_file_name},
+            merged_reader::MergedReader,
+        },
         step::{Damaged, Slice, StepReport},
     },
-    model::types::ReplicaId,
+    model::types::{LogIndex, ReplicaId},
     state::record::{Footer, StateHeader, digest::RecordSum},
     storage::{
         disk::{DiskError, FileDisk},
@@ -27,13 +33,15 @@ pub struct Verified {
     pub damaged: Vec<String>,
     /// Whether a checkpoint lies above the log's end. Then the disk has lost synced entries.
     pub is_log_truncated: bool,
+    /// One sentence for each file that is damaged, missing or of no use. Files that a merge has replaced don't count.
+    pub skipped: Vec<String>,
 }
 
 /// Reads a replica's checkpoints, the newest first, until one is whole. Changes nothing. `read` is told after each part
 /// how many bytes it had.
 ///
 /// # Errors
-/// If directories can't be read. A file whose end can't be read is ignored, with those that build on it.
+/// If directories can't be read.
 pub fn verify_checkpoints(
     files: &mut dyn FileDisk,
     recovered: &RecoveredShard,
@@ -51,9 +59,11 @@ pub fn verify_checkpoints(
     }
 
     let mut found = Vec::new();
-    for place in places {
-        let content = chains(files, &place)?;
-        found.extend(content.chains.into_iter().map(|chain| (chain, place.clone())));
+    let mut contents = Vec::new();
+    for place in &places {
+        let content = chains(files, place)?;
+        found.extend(content.chains.iter().map(|chain| (chain.clone(), place)));
+        contents.push((place, content));
     }
 
     // A checkpoint below the log's boundary is of no use, since the entries that follow it are gone.
@@ -62,15 +72,78 @@ pub fn verify_checkpoints(
     let last = recovered.entries.last().map_or(recovered.boundary.index, |entry| entry.index);
     let is_log_truncated = found.iter().any(|(chain, _)| chain.footer.header.index > last);
 
+    let mut whole = None;
     let mut damaged = Vec::new();
+    let mut skipped = Vec::new();
     for (chain, place) in found {
         let names = chain.names();
-        if is_whole(files, &place, &names, &chain.footer, read) {
-            return Ok(Verified { whole: Some(chain.footer), damaged, is_log_truncated });
-        }
-        damaged.extend(names.last().map(|name| format!("{place}/{name}")));
+        let Err(Damaged(reason)) = prove(files, place, &names, read) else {
+            whole = Some(chain.footer);
+            break;
+        };
+        let Some(newest) = names.last() else { continue };
+        skipped.push(format!("{place}/{newest} can't be used: {reason}"));
+        damaged.push(format!("{place}/{newest}"));
     }
-    Ok(Verified { whole: None, damaged, is_log_truncated })
+
+    let reached = whole.as_ref().map(|footer| footer.header.index);
+    for (place, content) in contents {
+        skipped.extend(describe_gaps(files, place, &content, reached)?);
+        skipped.extend(content.damaged.into_iter().map(|Damaged(reason)| format!("{reason} (the file is damaged)")));
+    }
+    Ok(Verified { whole, damaged, is_log_truncated, skipped })
+}
+
+/// Describes the checkpoints above `reached` that lack a file.
+fn describe_gaps(
+    files: &mut dyn FileDisk,
+    place: &str,
+    content: &SetContent,
+    reached: Option<LogIndex>,
+) -> Result<Vec<String>, DiskError> {
+    let mut present: Vec<_> = content.names.iter().filter_map(|name| Some((parse_file_name(name)?.1, name))).collect();
+    present.sort_unstable();
+    let complete: Vec<_> = content.chains.iter().filter_map(|chain| chain.names().pop()).collect();
+
+    let mut gaps = Vec::new();
+    for (_, name) in present.iter().filter(|(index, name)| Some(*index) > reached && !complete.contains(name)) {
+        let Some((needed, _)) = read_end(files, place, name).ok().and_then(|end| end.footer.based_on) else { continue };
+        gaps.push(match present.iter().find(|(index, _)| *index == needed) {
+            Some((_, before)) => format!("{place}/{name} builds on {before}, and that chain is broken"),
+            None => format!("{place}/{name} builds on delta-{needed} or base-{needed}, which is missing"),
+        });
+    }
+
+    // No file builds on the newest ones, so only their notes show that they existed.
+    let newest = present.last().map(|(index, _)| *index).max(reached);
+    for (index, _) in read_confirmed(files, place)?.into_iter().filter(|(index, _)| Some(*index) > newest) {
+        gaps.push(format!("{place}/delta-{index} or base-{index} is missing"));
+    }
+    Ok(gaps)
+}
+
+/// The replicas that have a set of checkpoint files.
+///
+/// # Errors
+/// If directories can't be read.
+pub fn stored_replicas(files: &mut dyn FileDisk) -> Result<Vec<ReplicaId>, DiskError> {
+    let mut replicas = Vec::new();
+    for name in files.list("")? {
+        let Some(replica) = name.strip_prefix('r').and_then(|number| number.parse().ok()).map(ReplicaId) else {
+            continue;
+        };
+        if !sets(&files.list(&directory(replica))?).is_empty() {
+            replicas.push(replica);
+        }
+    }
+    Ok(replicas)
+}
+
+/// The names that a checkpoint's newest file and its note can have. None of them is written before the checkpoint is made.
+#[must_use]
+pub fn names_of(footer: &Footer) -> [String; 3] {
+    let index = footer.header.index;
+    [file_name(Kind::Base, index), file_name(Kind::Delta, index), confirmed_name(index, footer.digest)]
 }
 
 /// Removes the [damaged](Verified::damaged) checkpoints of a replica. A start would trust their stored indexes, and
@@ -103,29 +176,24 @@ pub fn is_confirmed(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Foote
 pub fn confirm(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) -> Result<(), DiskError> {
     let Some(&set) = sets(&files.list(&directory(replica))?).last() else { return Ok(()) };
     sync_names(files, replica, set)?;
+    // The time of an existing note tells how old the checkpoint is.
+    if is_confirmed(files, replica, footer)? {
+        return Ok(());
+    }
     note_confirmed(files, &set_directory(replica, set), (footer.header.index, footer.digest), |_| true)
 }
 
-/// Whether all files can be read and add up to the digest.
-fn is_whole(
-    files: &mut dyn FileDisk,
-    place: &str,
-    names: &[String],
-    footer: &Footer,
-    read: &mut impl FnMut(usize),
-) -> bool {
-    let mut prove = || -> Result<bool, Damaged> {
-        let mut merge = MergedReader::open(files, place, names)?;
-        loop {
-            let mut slice = Slice::default();
-            let is_end = merge.slice(files, &mut slice, &mut Vec::new())?;
-            read(slice.bytes);
-            if is_end {
-                return Ok(merge.digest(&footer.header) == footer.digest);
-            }
+/// Checks that all files can be read and add up to the digest.
+fn prove(files: &mut dyn FileDisk, place: &str, names: &[String], read: &mut impl FnMut(usize)) -> Result<(), Damaged> {
+    let mut merge = MergedReader::open(files, place, names)?;
+    loop {
+        let mut slice = Slice::default();
+        let is_end = merge.slice(files, &mut slice, &mut Vec::new())?;
+        read(slice.bytes);
+        if is_end {
+            return merge.prove();
         }
-    };
-    prove() == Ok(true)
+    }
 }
 
 /// Writes the first checkpoint of a replica that begins without any record. Nothing else of it may be there.

@@ -1,7 +1,8 @@
 //! The leap of revisions and map versions at a recovery.
 //!
 //! The lost nodes have given numbers that nobody knows any more, and so has each earlier recovery from the same copy.
-//! Only the wall clock has seen all of them: no shard draws a revision each microsecond for long.
+//! Only the wall clock has seen all of them: no shard draws a revision each microsecond for long. That holds only
+//! while no leap passes the clock, so a number that is behind the clock leaps just to it.
 //!
 //! A shard that was recovered empty without a clock, or by release 0.1.1, counts from 2^48. That is ahead of the clock
 //! until 2034. Such a shard leaps by a random amount, and falls back to the clock if it is lost again.
@@ -14,7 +15,7 @@ const EPOCH_MICROS: u64 = 1_767_225_600_000_000;
 const FLOOR_MAX: u64 = 1 << 52;
 /// A floor below this one, which is in January 2026, is none: steps of earlier recoveries add up to less.
 const FLOOR_MIN: u64 = 1 << 40;
-/// The least leap: a minute.
+/// A replica takes the step of a leap whose floor is nearer than this: a minute.
 pub const LEAP_MIN: u64 = 60_000_000;
 
 /// How far numbers leap.
@@ -44,7 +45,13 @@ impl Leap {
         Self { floor, step: (1 << 31) + random % (1 << 31) }
     }
 
-    /// The number behind the leap.
+    /// The floor if that is above the number, however little. Otherwise the number takes the step.
+    #[must_use]
+    pub fn past(self, number: u64) -> u64 {
+        if number < self.floor { self.floor } else { number.saturating_add(self.step) }
+    }
+
+    /// The number behind the leap, as replicas compute it from a log entry.
     #[must_use]
     pub fn from(self, number: u64) -> u64 {
         if self.floor.saturating_sub(number) >= LEAP_MIN { self.floor } else { number.saturating_add(self.step) }

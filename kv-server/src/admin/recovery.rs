@@ -2,7 +2,7 @@
 //! `kv_core::recovery` decides that, and carries it out.
 //!
 //! A recovery reads all checkpoints twice. A replica whose log ends before its checkpoint counts as lost, and is
-//! deleted. The other replicas of its node can be kept, but may lack writes. No test covers two surviving replicas
+//! set aside. The other replicas of its node can be kept, but may lack writes. No test covers two surviving replicas
 //! whose states differ.
 //!
 //! If copies of directories are restored without a recovery, watches can miss changes:
@@ -13,16 +13,18 @@
 //!   may miss that write.
 
 use std::{
+    collections::BTreeMap,
     path::{Path, PathBuf},
     time::SystemTime,
 };
 
 use kv_client::text::shown_path;
 use kv_core::{
+    checkpoint::names_of,
     identity::ClusterIncarnation,
     leap::Leap,
     log::{LogError, LogSettings},
-    recovery::{Recovery, RecoveryError, SurvivingNode, carry_out, read_checkpoints, read_surviving_node},
+    recovery::{Left, Recovery, RecoveryError, SurvivingNode, carry_out, read_checkpoints, read_surviving_node},
     shard_map::{ReplicaPlace, Standing},
     types::{ClusterId, NodeId, ShardId},
 };
@@ -40,8 +42,9 @@ pub struct LeftCluster {
     /// The content of each of them.
     survivors: Vec<SurvivingNode>,
     recovery: Recovery,
-    /// Describes the damage of the first log that can't be read.
-    log_damage: Option<String>,
+    /// Describes the damage of each log that can't be read.
+    log_damage: BTreeMap<NodeId, String>,
+    leap: Leap,
 }
 
 /// One of the directories.
@@ -118,7 +121,7 @@ impl LeftCluster {
         }
 
         let mut survivors = Vec::new();
-        let mut log_damage = None;
+        let mut log_damage = BTreeMap::new();
         for (path, directory) in &mut directories {
             let path = path.as_path();
             let mut reading = Reading { path, done: 0, all: directory.bytes };
@@ -128,14 +131,15 @@ impl LeftCluster {
             };
             let mut read = read_surviving_node(&mut directory.disks, &LogSettings::default(), &mut count);
             if let Err(RecoveryError::Log(error @ LogError::Corrupt { .. })) = &read {
-                log_damage.get_or_insert(format!("{}: {error}", shown_path(path)));
+                log_damage.insert(directory.node, format!("{}: {error}", shown_path(path)));
                 read = read_checkpoints(&mut directory.disks, &record, map, count);
             }
             survivors.push(read.map_err(|error| failure(error, path))?);
         }
 
-        let recovery = Recovery::plan(&record, map, &survivors).at(leap()?);
-        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_damage })
+        let leap = leap()?;
+        let recovery = Recovery::plan(&record, map, &survivors).at(leap);
+        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_damage, leap })
     }
 
     /// Checks that all directories have their logs.
@@ -143,7 +147,7 @@ impl LeftCluster {
     /// # Errors
     /// If a log is gone or damaged.
     pub fn check_logs(&self) -> Result<(), Failure> {
-        self.log_damage.as_ref().map_or(Ok(()), |damage| Err(left_out(damage)))
+        self.log_damage.values().next().map_or(Ok(()), |damage| Err(left_out(damage)))
     }
 
     /// The nodes whose logs are gone or damaged.
@@ -152,11 +156,63 @@ impl LeftCluster {
         self.survivors.iter().filter(|left| left.has_lost_log).map(|left| left.node).collect()
     }
 
-    /// When a replica made its last checkpoint, by the times of its files.
+    /// When a replica made its last whole checkpoint, by the times of its files.
     #[must_use]
     pub fn last_checkpoint(&self, place: ReplicaPlace) -> Option<SystemTime> {
         let (path, _) = self.directories.iter().find(|(_, left)| left.node == place.node)?;
-        OfflineDirectory::last_checkpoint(path, place.replica)
+        let footer = self.survivor(place.node)?.checkpoints.get(&place.replica)?;
+        OfflineDirectory::first_written(path, place.replica, &names_of(footer))
+    }
+
+    fn survivor(&self, node: NodeId) -> Option<&SurvivingNode> {
+        self.survivors.iter().find(|left| left.node == node)
+    }
+
+    /// Why the log of a node can't be read.
+    #[must_use]
+    pub fn log_damage(&self, node: NodeId) -> Option<&str> {
+        self.log_damage.get(&node).map(|damage| damage.trim_end_matches(". Nothing was changed"))
+    }
+
+    /// One sentence for each file or replica of a node that the recovery skips. Paths are below `checkpoints/`.
+    #[must_use]
+    pub fn skipped(&self, node: NodeId) -> Vec<String> {
+        self.survivor(node).into_iter().flat_map(|left| left.skipped.values().flatten().cloned()).collect()
+    }
+
+    /// Where the recovery keeps what it skips of a node; `None` if there is nothing to keep.
+    #[must_use]
+    pub fn set_aside(&self, node: NodeId) -> Option<&Path> {
+        let (path, directory) = self.directories.iter().find(|(_, left)| left.node == node)?;
+        let parts = self.parts_to_keep(path, self.survivor(node)?);
+        (!parts.is_empty()).then_some(directory.aside.as_path())
+    }
+
+    /// The directories below `path` that hold something which the recovery skips.
+    fn parts_to_keep(&self, path: &Path, left: &SurvivingNode) -> Vec<PathBuf> {
+        // A delta is of little use without the files that it builds on, so all files of its replica are kept.
+        let mut parts: Vec<PathBuf> =
+            left.skipped.keys().map(|replica| format!("checkpoints/r{replica}").into()).collect();
+        parts.retain(|part| path.join(part).exists());
+
+        // The log of a replica that is given up may have writes that no other replica has.
+        let drops_writes = self.recovery.shards.iter().any(|kept| {
+            let Some(own) = left.recovered.shards.get(&kept.shard) else { return false };
+            let is_given_up = left.skipped.contains_key(&own.replica) && own.replica != kept.place.replica;
+            is_given_up && !own.entries.is_empty() && !matches!(kept.left, Left::Everything { .. })
+        });
+        parts.extend(drops_writes.then(|| "log".into()));
+        parts
+    }
+
+    /// Whether revisions are ahead of this machine's clock. A later recovery from copies can then give lower ones.
+    #[must_use]
+    pub fn is_ahead_of_clock(&self) -> bool {
+        let mut revisions = self
+            .survivors
+            .iter()
+            .flat_map(|left| left.recovered.shards.values().map(|shard| left.least_revision(shard)));
+        self.recovery.map.version.0 > self.leap.floor || revisions.any(|revision| revision >= self.leap.floor)
     }
 
     /// How the cluster can go on.
@@ -182,7 +238,7 @@ impl LeftCluster {
     /// The shards of which a node has [damaged checkpoints](kv_core::checkpoint::Verified::damaged), ascending.
     #[must_use]
     pub fn damaged_shards(&self, node: NodeId) -> Vec<ShardId> {
-        let Some(left) = self.survivors.iter().find(|left| left.node == node) else { return Vec::new() };
+        let Some(left) = self.survivor(node) else { return Vec::new() };
         let is_damaged = |replica| left.damaged.get(&replica).is_some_and(|paths| !paths.is_empty());
         left.recovered.shards.iter().filter(|(_, log)| is_damaged(log.replica)).map(|(shard, _)| *shard).collect()
     }
@@ -204,10 +260,36 @@ impl LeftCluster {
     ///
     /// # Errors
     /// If a disk fails or is full.
-    pub fn carry_out(mut self) -> Result<(), Failure> {
-        let lost_logs = self.lost_logs();
-        for (path, directory) in self.directories.iter_mut().filter(|(_, left)| lost_logs.contains(&left.node)) {
-            directory.set_log_aside(path)?;
+    pub fn carry_out(self) -> Result<(), Failure> {
+        let owners: Vec<_> = self.directories.iter().filter_map(|(_, left)| left.owner.clone()).collect();
+        let changed = self.keep_skipped().and_then(|()| self.change_directories());
+
+        // A recovery that has failed may have made files too.
+        let given = owners.iter().try_for_each(|owner| owner.give_all().map_err(Failure::from));
+        changed.and(given)
+    }
+
+    fn keep_skipped(&self) -> Result<(), Failure> {
+        for ((path, directory), left) in self.directories.iter().zip(&self.survivors) {
+            directory.keep(path, &self.parts_to_keep(path, left)).map_err(|error| {
+                let message = format!(
+                    "{error}. The recovery has not begun, because it can't keep the files that it skips. Make room, or \
+                     make `set-aside` in {} a link to a directory that has room, best on the disk of the checkpoints. \
+                     Then run this command again",
+                    shown_path(path)
+                );
+                Failure { message, ..Failure::from(error) }
+            })?;
+        }
+        Ok(())
+    }
+
+    fn change_directories(mut self) -> Result<(), Failure> {
+        for ((path, directory), left) in self.directories.iter_mut().zip(&self.survivors) {
+            directory.open_to_write(path)?;
+            if left.has_lost_log {
+                directory.set_log_aside()?;
+            }
         }
 
         let lives = self.survivors.iter().map(|left| left.starts.cluster_incarnation().number);

@@ -22,6 +22,7 @@ mod metrics;
 mod networks;
 mod nodes;
 mod recovery;
+mod recovery_files;
 mod services;
 mod slow_nodes;
 mod sockets;

@@ -17,17 +17,17 @@ use tokio::time::{sleep, timeout};
 
 use crate::support::{copy, data_files, random_value, read_all, start_cluster, until_layout, write_all};
 
-const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
+pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-fn recover(directories: &[&Path], more: &[&str]) -> Output {
+pub(crate) fn recover(directories: &[&Path], more: &[&str]) -> Output {
     Command::new(SERVER).arg("recover").args(directories).args(more).stdin(Stdio::null()).output().unwrap()
 }
 
 /// Checks that it ends with this exit code, having said all of this.
 #[track_caller]
-fn says(ran: &Output, code: i32, all: &[&str]) {
+pub(crate) fn says(ran: &Output, code: i32, all: &[&str]) {
     let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
     assert_eq!(ran.status.code(), Some(code), "{said}");
     all.iter().for_each(|part| assert!(said.contains(part), "`{part}` is not in: {said}"));
@@ -150,6 +150,8 @@ async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
     let advice = String::from_utf8(refused.stderr).unwrap();
     let count = advice.split_whitespace().skip_while(|word| *word != "--empty-shards").nth(1).unwrap();
     says(&recover(&[&left], &["--apply", "--empty-shards", count]), 0, &["The cluster goes on with node 1"]);
+    assert!(left.join("set-aside/recovery-1/log/00000000000000000001.log").exists());
+    assert!(left.join("set-aside/recovery-1/r2").exists());
     cluster.restart(1).unwrap();
     cluster.ready().await.unwrap();
     let client = cluster.client().await.unwrap();
@@ -247,4 +249,26 @@ async fn nodes_without_their_logs_go_on_from_checkpoints_on_request() {
     let client = cluster.client().await.unwrap();
     until_layout(&client.admin(), |layout| layout.tolerance.node_failures == 1).await;
     assert_eq!(client.get("key").await.unwrap().unwrap().value, value);
+}
+
+#[tokio::test]
+async fn revisions_rise_over_recoveries_that_follow_each_other_at_once() {
+    let mut cluster = start_cluster(1, 1, |_| {}).await;
+    let left = cluster.data(1);
+    let put_back = set_aside(&mut cluster, left.clone()).await;
+    let recover_and_put = async |cluster: &mut TestCluster| {
+        says(&recover(&[&left], &["--apply"]), 0, &["The cluster goes on with node 1"]);
+        cluster.restart(1).unwrap();
+        cluster.ready().await.unwrap();
+        cluster.client().await.unwrap().put("key", "value").await.unwrap().revision
+    };
+
+    let mut revisions = Vec::new();
+    for _ in 0..2 {
+        cluster.kill(1).unwrap();
+        revisions.push(recover_and_put(&mut cluster).await);
+    }
+    put_back(&mut cluster);
+    revisions.push(recover_and_put(&mut cluster).await);
+    assert!(revisions.is_sorted_by(|earlier, later| earlier < later), "{revisions:?}");
 }

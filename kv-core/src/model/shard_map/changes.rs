@@ -79,7 +79,7 @@ impl MapHistory {
     /// The history with one more map.
     pub(super) fn after(&self, old: &ShardMap, new: &ShardMap) -> Self {
         // The versions that a recovery leaps over are those of the lost cluster, whose maps may have other rows.
-        if new.version.0.abs_diff(old.version.0) >= LEAP_MIN {
+        if new.version.0.abs_diff(old.version.0) >= LEAP_MIN || new.recoveries() != old.recoveries() {
             return Self::new(new.version);
         }
         let mut history = self.clone();
@@ -179,6 +179,14 @@ mod tests {
         assert_eq!(receiver.take_row(&halved), Ok(true));
         let changes = seen(&[&maps[0], &maps[1]]).changes_since(maps[0].version).unwrap();
         assert_eq!(receiver.with_changes(&changes).as_ref(), Some(&maps[1]));
+    }
+
+    #[test]
+    fn no_changes_lead_over_a_recovery_with_a_short_leap() {
+        let mut maps = maps();
+        maps[1].version.0 += 1_000;
+        maps[1].shards.iter_mut().for_each(|row| row.epoch.0 += crate::model::types::RECOVERY_LEAP);
+        assert_eq!(seen(&[&maps[0], &maps[1]]).changes_since(maps[3].version), None);
     }
 
     #[test]

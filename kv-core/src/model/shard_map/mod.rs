@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use crate::model::{
     codec::{CodecError, Reader, put_u8, put_varint},
-    types::{MapVersion, NodeId, ShardId},
+    types::{MapVersion, NodeId, RECOVERY_LEAP, ShardId},
 };
 
 pub use changes::MapChanges;
@@ -39,6 +39,11 @@ pub struct ShardMap {
 }
 
 impl ShardMap {
+    /// The number of recoveries that the map has behind it. Epochs count them, since the version leaps with the clock.
+    pub(crate) fn recoveries(&self) -> u64 {
+        self.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_LEAP
+    }
+
     /// The description of a node.
     #[must_use]
     pub fn node(&self, node: NodeId) -> Option<&NodeDescription> {

@@ -34,17 +34,20 @@ pub(super) struct Extent {
     pub(super) splits: Vec<Split>,
 }
 
-/// The data of an entry, without the commands that don't concern arcs.
-pub(super) fn commands_on_arcs(entry: &LogEntry) -> Bytes {
+/// The data of an entry, without the commands that concern neither arcs nor leaps of revisions.
+pub(super) fn commands_for_plan(entry: &LogEntry) -> Bytes {
     let mut commands = commands(entry);
     commands.retain(|command| {
-        matches!(command, Command::Split(_) | Command::Settle(_) | Command::Drop(_) | Command::Recover { .. })
+        matches!(
+            command,
+            Command::Split(_) | Command::Settle(_) | Command::Drop(_) | Command::Recover { .. } | Command::Note(_)
+        )
     });
     if commands.is_empty() { Bytes::new() } else { encode_batch(&commands) }
 }
 
 /// An entry that does not decode changes no arc: it takes its replica out of service.
-fn commands(entry: &LogEntry) -> Vec<Command> {
+pub(super) fn commands(entry: &LogEntry) -> Vec<Command> {
     if entry.kind == EntryKind::Commands { decode_batch(&entry.data).unwrap_or_default() } else { Vec::new() }
 }
 

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use super::{Disks, RecoveryError, SurvivingNode, created, first_hard_state};
 use crate::{
-    checkpoint::{confirm, is_confirmed, verify_checkpoints},
+    checkpoint::{confirm, is_confirmed, stored_replicas, verify_checkpoints},
     membership::{founding::FoundingRecord, identity::Starts},
     model::{
         level::Level,
@@ -41,17 +41,20 @@ pub fn read_checkpoints<F: FileDisk, L>(
     let mut recovered = Recovered { level: Level::NEWEST, ..Recovered::default() };
     let mut checkpoints = BTreeMap::new();
     let mut damaged = BTreeMap::new();
+    let mut skipped = BTreeMap::new();
 
     // Only the map tells a replica's files from those of a removed replica, or of a split that was given up.
     for (shard, replica) in replicas_on(disks.node, newest) {
         let unlogged = RecoveredShard { replica, ..RecoveredShard::default() };
         let verified = verify_checkpoints(&mut disks.checkpoints, &unlogged, &mut read)?;
+        let reasons = skipped.entry(replica).or_insert(verified.skipped);
         let Some(footer) = verified.whole else { continue };
         let Some(boundary) = place_of(&footer) else { continue };
 
         // A copy that was prepared before a split's cut looks like the child's first state, but has no confirmation.
         let is_first_state = footer.header.terms == [(boundary.term, boundary.index)];
         if is_first_state && !is_confirmed(&mut disks.checkpoints, replica, &footer)? {
+            reasons.push(format!("r{replica} has only a first checkpoint that was never confirmed"));
             continue;
         }
 
@@ -61,13 +64,27 @@ pub fn read_checkpoints<F: FileDisk, L>(
         damaged.insert(replica, verified.damaged);
     }
 
+    for replica in stored_replicas(&mut disks.checkpoints)? {
+        skipped.entry(replica).or_insert_with(|| vec![format!("r{replica} is a replica that the map does not name")]);
+    }
+    skipped.retain(|_, reasons| !reasons.is_empty());
+
     // The tombstones are lost too. Without them a start would create the replicas of the founding again.
     let gone = replicas_on(disks.node, &founding).filter(|(_, replica)| !checkpoints.contains_key(replica));
     recovered.tombstones = gone.map(|(shard, replica)| (replica, shard)).collect();
 
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
     let truncated = Default::default();
-    Ok(SurvivingNode { node: disks.node, recovered, checkpoints, damaged, truncated, starts, has_lost_log: true })
+    Ok(SurvivingNode {
+        node: disks.node,
+        recovered,
+        checkpoints,
+        damaged,
+        skipped,
+        truncated,
+        starts,
+        has_lost_log: true,
+    })
 }
 
 /// The replicas that a map has placed or planned on a node.

@@ -20,7 +20,7 @@ mod steps;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use self::arcs::{Extent, divide_ring};
+use self::arcs::{Extent, commands, divide_ring};
 pub use self::{
     lost_log::read_checkpoints,
     steps::{Disks, RecoveryError, carry_out, read_surviving_node},
@@ -29,9 +29,10 @@ pub use self::{
 use crate::{
     membership::{founding::FoundingRecord, identity::Starts},
     model::{
+        backup::Note,
         command::{ClusterCommand, Command, encode_batch},
         configuration::{Configuration, ConfigurationChange, ConfigurationStep},
-        leap::Leap,
+        leap::{LEAP_MIN, Leap},
         level::Level,
         shard_map::{Arc, CheckedMap, ReplicaPlace, ShardMap, ShardRow, Standing},
         types::{Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, SessionId, ShardId, Term},
@@ -62,12 +63,29 @@ pub struct SurvivingNode {
     pub checkpoints: BTreeMap<ReplicaId, Footer>,
     /// The [damaged checkpoints](crate::checkpoint::Verified::damaged) of each replica.
     pub damaged: BTreeMap<ReplicaId, Vec<String>>,
+    /// The replicas of which files are [skipped](crate::checkpoint::Verified::skipped), with the reasons.
+    pub skipped: BTreeMap<ReplicaId, Vec<String>>,
     /// The shards whose [logs are truncated](crate::checkpoint::Verified::is_log_truncated).
     pub truncated: BTreeSet<ShardId>,
     /// The starts that the directory knows.
     pub starts: Starts,
     /// Whether its log is gone or damaged, so that `recovered` only [describes its checkpoints](read_checkpoints).
     pub has_lost_log: bool,
+}
+
+impl SurvivingNode {
+    /// The revision of a replica at the end of its log, without the writes since its checkpoint.
+    #[must_use]
+    pub fn least_revision(&self, recovered: &RecoveredShard) -> u64 {
+        let header = self.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
+        let later = recovered.entries.iter().filter(|entry| header.is_none_or(|header| entry.index > header.index));
+        let stored = header.map_or(0, |header| header.revision.0);
+        later.flat_map(commands).fold(stored, |revision, command| match command {
+            Command::Recover { leap: Some(leap), .. } => leap.from(revision),
+            Command::Note(note) => revision.max(note.floor.min(Note::FLOOR_MAX).0),
+            _ => revision,
+        })
+    }
 }
 
 /// The future of a cluster of which these directories are left.
@@ -216,7 +234,7 @@ impl Recovery {
     /// Lets the map's version leap by the clock, and not by a constant. The revisions of all shards follow it.
     #[must_use]
     pub fn at(mut self, leap: Leap) -> Self {
-        self.map.version.0 = leap.from(self.map.version.0 - RECOVERY_LEAP);
+        self.map.version.0 = leap.past(self.map.version.0 - RECOVERY_LEAP);
         // The clock's seconds put the rows above those of an earlier recovery from the same copy.
         let seconds = (leap.floor / 1_000_000).min(RECOVERY_LEAP / 2);
         self.map.shards.iter_mut().for_each(|row| row.epoch.0 += seconds);
@@ -252,18 +270,26 @@ impl Recovery {
 
     /// The number of recoveries, with this one.
     fn recoveries(&self) -> u64 {
-        recoveries_of(&self.map)
+        self.map.recoveries()
     }
 
     /// The leap of a shard's revisions. `term` is the last one that its replica knew.
-    fn leap_of(&self, shard: ShardId, term: Term) -> Leap {
+    fn leap_of(&self, shard: ShardId, term: Term, least_revision: u64) -> Leap {
         let Leap { floor, step } = Leap::behind(self.map.version.0);
         if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
             return Leap { floor: REVISIONS_PER_RECOVERY.saturating_mul(self.recoveries()), step };
         }
-        // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
-        let missed = self.recoveries().saturating_sub(term.0 / TERMS_LEAP + 1);
-        Leap { floor, step: step + missed * RECOVERY_LEAP }
+
+        let step = if least_revision < floor {
+            // A replica takes the step if it is close to the floor. This step ends there too, but for the writes in the
+            // log. A longer one would pass the clock, and a later recovery from a copy would give lower revisions.
+            (floor - least_revision).min(LEAP_MIN)
+        } else {
+            // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
+            let missed = self.recoveries().saturating_sub(term.0 / TERMS_LEAP + 1);
+            step + missed * RECOVERY_LEAP
+        };
+        Leap { floor, step }
     }
 
     /// The arc of a shard; `None` for the meta shard.
@@ -284,7 +310,7 @@ impl Recovery {
         let mut removed = Vec::new();
         for (shard, recovered) in &survivor.recovered.shards {
             if is_kept(*shard, recovered.replica) {
-                go_on.push(self.go_on(*shard, recovered, survivor.node));
+                go_on.push(self.go_on(*shard, recovered, survivor));
             } else {
                 removed.push(vec![Record::Tombstone { shard: *shard, replica: recovered.replica }]);
             }
@@ -313,7 +339,7 @@ impl Recovery {
             let hard_state = first_hard_state(&boundary);
             let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
             let mut records = vec![created(shard.shard, shard.place, self.recoveries())];
-            records.append(&mut self.go_on(shard.shard, &begun, survivor.node));
+            records.append(&mut self.go_on(shard.shard, &begun, survivor));
 
             // These records go with the second batch, behind the tombstones: the node may still have a replica of this
             // shard that has no usable state.
@@ -323,7 +349,7 @@ impl Recovery {
     }
 
     /// The entries after which a replica alone votes, and the hard state that commits them.
-    fn go_on(&self, shard: ShardId, recovered: &RecoveredShard, node: NodeId) -> Vec<Record> {
+    fn go_on(&self, shard: ShardId, recovered: &RecoveredShard, survivor: &SurvivingNode) -> Vec<Record> {
         let last = last_of(recovered);
         let known = recovered.hard_state.term.max(last.0);
         // The random part keeps two recoveries of one copy from giving the same tokens to writes.
@@ -337,12 +363,14 @@ impl Recovery {
         let batch = match self.arc(shard) {
             None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
             Some(arc) => {
-                vec![Command::Recover { level: Level::NEWEST, last: arc.last, leap: Some(self.leap_of(shard, known)) }]
+                let leap = self.leap_of(shard, known, survivor.least_revision(recovered));
+                vec![Command::Recover { level: Level::NEWEST, last: arc.last, leap: Some(leap) }]
             }
         };
         let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&batch));
 
-        let changes = changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node });
+        let changes =
+            changes(configuration_of(recovered), ReplicaPlace { replica: recovered.replica, node: survivor.node });
         // raft reads a change from the context here. The data is for builds that propose one.
         let changes = changes.iter().map(|change| (EntryKind::ConfigurationV2, change.encode(), bytes::Bytes::new()));
 
@@ -489,11 +517,6 @@ fn highest_replica(map: &ShardMap, survivors: &[SurvivingNode]) -> ReplicaId {
     mapped.chain(logged).max().unwrap_or_default()
 }
 
-/// The number of recoveries that a map has behind it. Epochs count them, since the version leaps with the clock.
-fn recoveries_of(map: &ShardMap) -> u64 {
-    map.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_LEAP
-}
-
 /// The map from which the cluster goes on: the nodes that are left, with one replica of each shard.
 fn map_after(
     newest: &ShardMap,
@@ -507,7 +530,7 @@ fn map_after(
     map.nodes.retain(|node| is_left(node.node));
 
     // The epochs leap above all that the lost nodes may have given, so that no row of theirs counts as newer.
-    let epoch = Epoch((recoveries_of(newest) + 1) * RECOVERY_LEAP);
+    let epoch = Epoch((newest.recoveries() + 1) * RECOVERY_LEAP);
     let row = |&ShardRecovery { shard, place, .. }| ShardRow {
         shard,
         arc: arcs.get(&shard).copied(),

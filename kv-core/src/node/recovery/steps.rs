@@ -13,16 +13,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::{Recovery, SurvivingNode, arcs::commands_on_arcs, lost_log::rebuild_log};
+use super::{Recovery, SurvivingNode, arcs::commands_for_plan, lost_log::rebuild_log};
 use crate::{
-    checkpoint::{begin_anew, newest_footers, remove_damaged, verify_checkpoints},
+    checkpoint::{begin_anew, newest_footers, remove_damaged, stored_replicas, verify_checkpoints},
     membership::{
         founding::IdentityError,
         identity::{ClusterIncarnation, Starts, store_map},
     },
     model::{
         level::Level,
-        types::{BatchNumber, ClusterId, NodeId},
+        types::{BatchNumber, ClusterId, LogIndex, NodeId},
         users::Users,
     },
     storage::{
@@ -92,19 +92,36 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     // The logs of all nodes are in memory at once, so only the commands that the plan needs are kept. The context is
     // copied so that it does not keep its whole block alive.
     for entry in recovered.shards.values_mut().flat_map(|shard| &mut shard.entries) {
-        entry.data = commands_on_arcs(entry);
+        entry.data = commands_for_plan(entry);
         entry.context = Bytes::copy_from_slice(&entry.context);
     }
 
     let mut checkpoints = BTreeMap::new();
     let mut damaged = BTreeMap::new();
+    let mut skipped = BTreeMap::new();
     let mut truncated = BTreeSet::new();
     for (id, shard) in &recovered.shards {
-        let verified = verify_checkpoints(&mut disks.checkpoints, shard, &mut read)?;
+        let mut verified = verify_checkpoints(&mut disks.checkpoints, shard, &mut read)?;
+        if verified.is_log_truncated {
+            verified.skipped.push(format!("r{} has a checkpoint beyond the end of the log", shard.replica));
+        } else if verified.whole.is_none() && shard.boundary.index > LogIndex(1) {
+            verified.skipped.push(format!("r{} has no whole checkpoint from which the log goes on", shard.replica));
+        }
+
         checkpoints.extend(verified.whole.map(|footer| (shard.replica, footer)));
         damaged.insert(shard.replica, verified.damaged);
         truncated.extend(verified.is_log_truncated.then_some(*id));
+        skipped.insert(shard.replica, verified.skipped);
     }
+
+    for replica in stored_replicas(&mut disks.checkpoints)? {
+        if !recovered.tombstones.contains_key(&replica) {
+            skipped
+                .entry(replica)
+                .or_insert_with(|| vec![format!("r{replica} is a replica that the log does not name")]);
+        }
+    }
+    skipped.retain(|_, reasons| !reasons.is_empty());
 
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();
     // A node that was in a cluster may have no replica, but then it has no checkpoint either.
@@ -112,7 +129,16 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
     if is_empty && starts.is_recovering() && !newest_footers(&mut disks.checkpoints)?.is_empty() {
         return Err(LogError::corrupt(SegmentNumber(1), 0, "an interrupted recovery has left it empty").into());
     }
-    Ok(SurvivingNode { node: disks.node, recovered, checkpoints, damaged, truncated, starts, has_lost_log: false })
+    Ok(SurvivingNode {
+        node: disks.node,
+        recovered,
+        checkpoints,
+        damaged,
+        skipped,
+        truncated,
+        starts,
+        has_lost_log: false,
+    })
 }
 
 /// Carries a recovery out. `incarnation` is the new incarnation of the cluster.

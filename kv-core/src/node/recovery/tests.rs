@@ -30,8 +30,17 @@ fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> SurvivingNo
     let recovered = Recovered { shards: BTreeMap::from([(SHARD, shard)]), ..Recovered::default() };
     let mut starts = Starts::default();
     starts.begin(node);
-    let (checkpoints, damaged, truncated) = Default::default();
-    SurvivingNode { node: NodeId(node), recovered, checkpoints, damaged, truncated, starts, has_lost_log: false }
+    let (checkpoints, damaged, skipped, truncated) = Default::default();
+    SurvivingNode {
+        node: NodeId(node),
+        recovered,
+        checkpoints,
+        damaged,
+        skipped,
+        truncated,
+        starts,
+        has_lost_log: false,
+    }
 }
 
 fn kept(recovery: &Recovery) -> &ShardRecovery {
@@ -123,7 +132,7 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
     let [settled, dropped] = [Command::Settle(child), Command::Drop(Box::new(dropped))].map(|last| {
         [Command::Split(Box::new(split.clone())), last]
             .map(|command| LogEntry { data: encode_batch(&[command]), ..entry(2, 2) })
-            .map(|entry| LogEntry { data: arcs::commands_on_arcs(&entry), ..entry })
+            .map(|entry| LogEntry { data: arcs::commands_for_plan(&entry), ..entry })
     });
     let halves = BTreeMap::from([(SHARD, lower), (child, upper)]);
     for (map, log) in [(&before, &settled), (&after, &settled), (&before, &dropped), (&after, &dropped)] {
@@ -168,6 +177,34 @@ fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
         assert!(before.1 < after.1, "{before:?}, then {after:?}");
         assert!(first.map.version < second.map.version);
         assert!(first.map.shards[1].epoch < second.map.shards[1].epoch);
+    }
+}
+
+#[test]
+fn recoveries_in_quick_succession_do_not_pass_the_clock() {
+    let record = record(3, 1, 3);
+    let mut survivor = left(&record, 1, 2, 2);
+    let mut map = None;
+    let mut now = 1 << 45;
+    for pause in [0, 1_000, LEAP_MIN - 1, LEAP_MIN, LEAP_MIN + 1] {
+        now += pause;
+        let recovery = Recovery::plan(&record, map.as_ref(), std::slice::from_ref(&survivor));
+        let recovery = recovery.at(Leap { floor: now, ..NO_CLOCK });
+        for record in recovery.records(&survivor).concat().concat() {
+            if let Record::Entry { shard: SHARD, entry } = record {
+                survivor.recovered.shards.get_mut(&SHARD).unwrap().entries.push(entry);
+            }
+        }
+
+        // Ten writes come before each leap.
+        let logged = survivor.recovered.shards[&SHARD].entries.iter().flat_map(commands);
+        let revision = logged.fold(0, |revision, command| match command {
+            Command::Recover { leap, .. } => leap.unwrap().from(revision + 10),
+            _ => revision,
+        });
+        assert!((now..now + 50).contains(&revision), "{revision} at {now}");
+        assert_eq!(recovery.map.version.0, now);
+        map = Some(recovery.map);
     }
 }
 

@@ -5,7 +5,7 @@ use std::{
     fs::{DirBuilder, File, Permissions},
     io::{self, Write},
     net::IpAddr,
-    os::unix::fs::{DirBuilderExt, PermissionsExt},
+    os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown},
     path::{Path, PathBuf},
     time::SystemTime,
 };
@@ -223,16 +223,22 @@ fn store(
     key: &KeyPair,
 ) -> Result<Issued, Failure> {
     let issued = files(directory, stem, params.not_after.into());
-    let written = |text: &str, mode: u32| -> io::Result<NamedTempFile> {
+    let written = |text: &str, mode: u32, path: &Path| -> io::Result<NamedTempFile> {
         let mut file = NamedTempFile::new_in(directory)?;
         file.write_all(text.as_bytes())?;
+        // A node must still be able to read a key that root has renewed.
+        if let Ok(old) = path.metadata()
+            && rustix::process::geteuid().is_root()
+        {
+            fchown(&file, Some(old.uid()), Some(old.gid()))?;
+        }
         file.as_file().set_permissions(Permissions::from_mode(mode))?;
         file.as_file().sync_all().map(|()| file)
     };
 
     let stored = DirBuilder::new().recursive(true).mode(0o700).create(directory).and_then(|()| {
-        let key = written(&key.serialize_pem(), 0o600)?;
-        let certificate = written(certificate, 0o644)?;
+        let key = written(&key.serialize_pem(), 0o600, &issued.key)?;
+        let certificate = written(certificate, 0o644, &issued.certificate)?;
         key.persist(&issued.key)?;
         certificate.persist(&issued.certificate)?;
         File::open(directory)?.sync_all()

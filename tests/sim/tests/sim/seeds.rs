@@ -89,9 +89,10 @@ fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
 #[test]
 #[ignore = "slow"]
 fn a_restore_does_no_harm_to_clients_that_live_on() {
+    // In seed 80 an interrupted recovery is repeated at once, which must not put revisions ahead of the clock.
     // In seed 94 a replica of an idle shard installs a snapshot with a dropped half, and must still merge it away.
     // In the next the shard splits while its replicas are asked. The last draws as many watches as may wait.
-    let restored = (1..=18).chain([94, 1_798_483_497, 1_798_506_381]).filter_map(|seed| {
+    let restored = (1..=18).chain([80, 94, 1_798_483_497, 1_798_506_381]).filter_map(|seed| {
         restores::run(seed, || Trace::new(None)).unwrap_or_else(|what| {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
         })

@@ -33,11 +33,11 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         );
     }
 
-    for LeftNode { node, .. } in cluster.nodes() {
+    for LeftNode { node, path, .. } in cluster.nodes() {
         let shards = cluster.damaged_shards(node);
         if !shards.is_empty() {
             lines.push(format!(
-                "{}: node {node} has checkpoints that can't be read, which the recovery deletes. Check its disk. What follows \
+                "{}: node {node} has checkpoints that can't be read, which the recovery skips. Check its disk. What follows \
                  does not count on them.",
                 names(&shards)
             ));
@@ -47,11 +47,12 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         if !shards.is_empty() {
             lines.push(format!(
                 "{}: the log of node {node} ends before its checkpoint. Its disk has lost synced writes, or the directory was \
-                 copied while the node ran. The recovery deletes these replicas, and counts the node for no majority. If you \
+                 copied while the node ran. The recovery skips these replicas, and counts the node for no majority. If you \
                  have a better copy, pass it instead.",
                 names(&shards)
             ));
         }
+        lines.append(&mut skipped_files(cluster, node, path));
     }
 
     if !lost_logs.is_empty() && cluster.nodes().all(|left| !left.path.join(MAP_PATH).exists()) {
@@ -64,8 +65,37 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
 
     lines.append(&mut sentences(cluster.recovery(), &lost_logs));
     lines.extend(checkpoint_times(cluster, &lost_logs));
+    if cluster.is_ahead_of_clock() {
+        lines.push(
+            "The cluster's revisions are ahead of this machine's clock: check the clock. Until it has passed them, another \
+             recovery from copies can give lower revisions and fencing tokens than this one."
+                .to_owned(),
+        );
+    }
     lines.push("A recovery ends the hold of an upgrade: older versions then refuse these directories.".to_owned());
     lines.join("\n")
+}
+
+/// Names all that the recovery skips in a node's directory, and tells where it is kept.
+fn skipped_files(cluster: &LeftCluster, node: NodeId, path: &Path) -> Vec<String> {
+    let mut lines = Vec::new();
+    if let Some(damage) = cluster.log_damage(node) {
+        lines.push(format!("{damage}. The recovery skips this log, and keeps what is left of it."));
+    }
+
+    let skipped = cluster.skipped(node);
+    if !skipped.is_empty() {
+        lines.push(format!("In {}, the recovery skips:", shown_path(path.join("checkpoints"))));
+        lines.extend(skipped.iter().map(|reason| format!("  - {reason}")));
+        lines.push("If you have an intact copy of a missing or damaged file, put it back first.".to_owned());
+    }
+    if let Some(aside) = cluster.set_aside(node) {
+        lines.push(format!(
+            "The recovery keeps the files of these replicas in {}, until you delete them.",
+            shown_path(aside)
+        ));
+    }
+    lines
 }
 
 /// Tells how far back the shards go that have only checkpoints.
@@ -116,8 +146,8 @@ fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
                 if *left == 1 { "is" } else { "are" }
             ),
             Fate::Checkpoint => format!(
-                "{names} {has} lost every write since the last checkpoint. Deleted keys can come back, and a transaction \
-                 over several shards can survive in part."
+                "{names} {has} lost every write since the last checkpoint that is whole. Deleted keys can come back, and a \
+                 transaction over several shards can survive in part."
             ),
             Fate::Gone => format!("{names} {has} lost everything, and will begin empty: no replica is left."),
         });

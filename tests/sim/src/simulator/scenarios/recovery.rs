@@ -306,6 +306,8 @@ impl World {
             let survivors = self.read_survivors(left, logless, &settings)?;
             let map = self.newest_stored_map(left);
             let record = self.machines[left[0]].record().clone();
+            // Each attempt takes a second of the wall clock.
+            let leap = Leap { floor: leap.floor + (attempt - 1) * 1_000_000, ..leap };
             let recovery = Recovery::plan(&record, map.as_ref(), &survivors).at(leap);
 
             let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();

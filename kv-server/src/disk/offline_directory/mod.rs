@@ -1,6 +1,14 @@
 //! The data directory of a node that does not run, for a recovery of its cluster.
 
-use std::{fs, io, path::Path, sync::Arc, time::SystemTime};
+mod copies;
+mod owner;
+
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::SystemTime,
+};
 
 use kv_client::text::shown_path;
 use kv_core::{
@@ -12,6 +20,7 @@ use kv_core::{
     types::{NodeId, ReplicaId},
 };
 
+use self::owner::Owner;
 use super::{
     RealFiles, RealLog, bytes_below,
     directory::{DirectoryError, DirectoryLock, lock, unusable},
@@ -31,6 +40,10 @@ pub(crate) struct OfflineDirectory {
     pub(crate) written: SystemTime,
     /// Size of the checkpoints in bytes.
     pub(crate) bytes: u64,
+    /// Where a recovery keeps the files that it skips.
+    pub(crate) aside: PathBuf,
+    /// The user who must get all new files, if they would be root's.
+    pub(crate) owner: Option<Owner>,
     lock: DirectoryLock,
 }
 
@@ -46,6 +59,10 @@ impl OfflineDirectory {
         }
 
         let locked = DirectoryLock { _file: Arc::new(lock(path)?) };
+        let owner = Owner::of(path);
+        owner.iter().try_for_each(Owner::give_lock)?;
+        ["log", "checkpoints", copies::SET_ASIDE].iter().try_for_each(|name| check_link(&path.join(name)))?;
+
         let mut files = RealFiles::at(path);
         let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;
         let founded = stored.and_then(|stored| {
@@ -63,28 +80,37 @@ impl OfflineDirectory {
         let map = load_map(&mut files, record.cluster_id())?.into_iter().chain(first_map).max_by_key(|map| map.version);
 
         let log_path = path.join("log");
-        let written = newest_file(&log_path, "").map_err(|error| disk_error("look at", &log_path, &error))?;
+        let written = newest_file(&log_path).map_err(|error| disk_error("look at", &log_path, &error))?;
         let checkpoints = path.join("checkpoints");
         let bytes = bytes_below(&checkpoints).map_err(|error| disk_error("look at", &checkpoints, &error))?;
 
-        let checkpoints = RealFiles::open(checkpoints)?;
-        let log = if log_path.exists() { RealLog::open(log_path)? } else { RealLog::at(log_path) };
-        Ok(Self { node, record, map, disks: Disks { node, files, checkpoints, log }, written, bytes, lock: locked })
+        let disks = Disks { node, files, checkpoints: RealFiles::at(checkpoints), log: RealLog::at(log_path) };
+        Ok(Self { node, record, map, disks, written, bytes, aside: copies::next_place(path), owner, lock: locked })
     }
 
-    /// Makes room for a new log in the directory at `path`. The old segments may still hold the only copy of some writes,
-    /// so they only get other names.
-    pub(crate) fn set_log_aside(&mut self, path: &Path) -> Result<(), DiskError> {
+    /// Copies these parts of the directory at `path` to [`Self::aside`].
+    pub(crate) fn keep(&self, path: &Path, parts: &[PathBuf]) -> Result<(), DiskError> {
+        if parts.is_empty() { Ok(()) } else { copies::keep(path, parts, &self.aside) }
+    }
+
+    /// Makes the directories of the log and the checkpoints at `path`, if they are gone.
+    pub(crate) fn open_to_write(&mut self, path: &Path) -> Result<(), DiskError> {
+        self.disks.checkpoints = RealFiles::open(path.join("checkpoints"))?;
         self.disks.log = RealLog::open(path.join("log"))?;
+        Ok(())
+    }
+
+    /// Makes room for a new log. The old segments may still hold the only copy of some writes,
+    /// so they only get other names.
+    pub(crate) fn set_log_aside(&mut self) -> Result<(), DiskError> {
         self.disks.log.segments()?.into_iter().try_for_each(|(segment, _)| self.disks.log.set_aside(segment))
     }
 
-    /// When a checkpoint of a replica was last confirmed in the directory at `path`. Its own files don't tell, since
-    /// merges rewrite them.
-    pub(crate) fn last_checkpoint(path: &Path, replica: ReplicaId) -> Option<SystemTime> {
+    /// When the first of these files of a replica was written in the directory at `path`.
+    pub(crate) fn first_written(path: &Path, replica: ReplicaId, names: &[String]) -> Option<SystemTime> {
         let sets = fs::read_dir(path.join(format!("checkpoints/r{replica}"))).ok()?;
-        let confirmed = sets.filter_map(|set| newest_file(&set.ok()?.path(), "confirmed-").ok());
-        confirmed.max().filter(|time| *time > SystemTime::UNIX_EPOCH)
+        let files = sets.flatten().flat_map(|set| names.iter().map(move |name| set.path().join(name)));
+        files.filter_map(|file| file.metadata().ok()?.modified().ok()).min()
     }
 
     /// The disks, and the lock for as long as they are used.
@@ -93,15 +119,25 @@ impl OfflineDirectory {
     }
 }
 
-/// When any file of a directory whose name has this prefix was last written; the epoch if there is none.
-fn newest_file(directory: &Path, prefix: &str) -> io::Result<SystemTime> {
+/// Refuses a link that leads nowhere. Its disk may only be unmounted, so its files don't count as lost.
+fn check_link(path: &Path) -> Result<(), DirectoryError> {
+    match (fs::read_link(path), path.try_exists()) {
+        (Ok(target), Ok(false)) => Err(DirectoryError::Foreign(format!(
+            "{} is a link to {}, which does not exist. Nothing was changed. Mount that disk, or remove the link if its \
+             files are lost for good. Then run this command again",
+            shown_path(path),
+            shown_path(target)
+        ))),
+        _ => Ok(()),
+    }
+}
+
+/// When any file of a directory was last written; the epoch if there is none.
+fn newest_file(directory: &Path) -> io::Result<SystemTime> {
     let mut newest = SystemTime::UNIX_EPOCH;
     if directory.try_exists()? {
         for entry in fs::read_dir(directory)? {
-            let entry = entry?;
-            if entry.file_name().as_encoded_bytes().starts_with(prefix.as_bytes()) {
-                newest = newest.max(entry.metadata()?.modified()?);
-            }
+            newest = newest.max(entry?.metadata()?.modified()?);
         }
     }
     Ok(newest)

@@ -1,0 +1,104 @@
+//! Gives the files that root has made in a stopped node's directory to the node's user.
+//!
+//! That user controls the directory, and must not gain other files of root. So only names that a recovery makes change
+//! their owner, never the target of a link, and never a file that has a second name.
+
+use std::{
+    fs::{self, File},
+    io,
+    os::unix::fs::{MetadataExt, fchown},
+    path::{Path, PathBuf},
+};
+
+use kv_client::text::shown_path;
+use kv_core::{
+    disk::{DiskError, DiskErrorKind},
+    founding::IDENTITY_PATH,
+    identity::{MAP_PATH, STARTS_PATH},
+    users::USERS_PATH,
+};
+use rustix::{
+    fs::{AtFlags, Dir, FileType, Mode, OFlags, openat, statat},
+    process::geteuid,
+};
+
+use super::copies::{COPIES_PREFIX, SET_ASIDE};
+
+/// The user who runs the node of a data directory.
+#[derive(Clone, Debug)]
+pub(crate) struct Owner {
+    directory: PathBuf,
+    user: u32,
+    group: u32,
+}
+
+impl Owner {
+    /// `None` unless this process is root's, and the directory is another user's.
+    pub(super) fn of(directory: &Path) -> Option<Self> {
+        // The identity comes first, because the directory may be a mount point that belongs to root.
+        let known = [fs::metadata(directory.join(IDENTITY_PATH)), fs::metadata(directory)];
+        let owned = known.into_iter().flatten().find(|metadata| metadata.uid() != 0)?;
+        geteuid().is_root().then(|| Self { directory: directory.to_owned(), user: owned.uid(), group: owned.gid() })
+    }
+
+    /// Hands over the lock, which even a reader of the directory may have made.
+    pub(super) fn give_lock(&self) -> Result<(), DiskError> {
+        self.give_in("", |name| name == "lock")
+    }
+
+    /// Hands over all that a recovery may have made, also one that was killed.
+    pub(crate) fn give_all(&self) -> Result<(), DiskError> {
+        self.give_in("", |name| [STARTS_PATH, MAP_PATH, USERS_PATH, "log", "checkpoints", SET_ASIDE].contains(&name))?;
+        self.give_in("log", |name| name == "next" || name.strip_suffix(".log").is_some_and(is_number))?;
+        self.give_in("checkpoints", |name| name.strip_prefix('r').is_some_and(is_number))?;
+        self.give_in(SET_ASIDE, |name| name.strip_prefix(COPIES_PREFIX).is_some_and(is_number))
+    }
+
+    /// Hands over the chosen entries of a part of the directory. The part itself may be a link to another disk.
+    fn give_in(&self, part: &str, is_chosen: fn(&str) -> bool) -> Result<(), DiskError> {
+        let path = self.directory.join(part);
+        if !path.is_dir() {
+            return Ok(());
+        }
+
+        let is_recursive = !part.is_empty();
+        File::open(&path).and_then(|opened| self.give_entries(&opened, is_chosen, is_recursive)).map_err(|error| {
+            let Self { user, group, .. } = self;
+            let path = shown_path(&path);
+            let message = format!(
+                "could not give the new files in {path} to user {user}: {error}; run `chown -RH {user}:{group} {path}`"
+            );
+            DiskError::new(DiskErrorKind::Io, message)
+        })
+    }
+
+    fn give_entries(&self, directory: &File, is_chosen: fn(&str) -> bool, is_recursive: bool) -> io::Result<()> {
+        for entry in Dir::read_from(directory)? {
+            let entry = entry?;
+            let Ok(name) = entry.file_name().to_str() else { continue };
+            if name.starts_with('.') || !is_chosen(name.trim_end_matches(".new")) {
+                continue;
+            }
+            let kind = FileType::from_raw_mode(statat(directory, name, AtFlags::SYMLINK_NOFOLLOW)?.st_mode);
+            if !matches!(kind, FileType::RegularFile | FileType::Directory) {
+                continue;
+            }
+
+            let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+            let file = File::from(openat(directory, name, flags, Mode::empty())?);
+            let metadata = file.metadata()?;
+            if metadata.uid() == 0 && (metadata.is_dir() || metadata.nlink() == 1) {
+                fchown(&file, Some(self.user), Some(self.group))?;
+                file.sync_all()?;
+            }
+            if metadata.is_dir() && is_recursive {
+                self.give_entries(&file, |_| true, true)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn is_number(text: &str) -> bool {
+    text.parse::<u64>().is_ok()
+}

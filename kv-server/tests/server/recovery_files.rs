@@ -1,0 +1,179 @@
+//! A recovery names and keeps the files that it skips, and leaves a directory that its node can use.
+
+use std::{
+    fs::{self, File},
+    os::unix::fs::{MetadataExt, chown, symlink},
+    path::{Path, PathBuf},
+    process::{Command, Output},
+    time::{Duration, SystemTime},
+};
+
+use kv_server::testing::{TestCluster, until};
+
+use crate::{
+    recovery::{SERVER, recover, says},
+    support::{data_files, files, random_value, start_cluster},
+};
+
+const FROM_CHECKPOINTS: &[&str] = &["--from-checkpoints"];
+const NOBODY: u32 = 65_534;
+
+fn name(path: &Path) -> &str {
+    path.file_name().unwrap().to_str().unwrap()
+}
+
+/// A stopped node, and the confirmed files that have its keys `0`, `1` and `2`.
+async fn node_with_chain() -> (TestCluster, [PathBuf; 3]) {
+    let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    let client = cluster.client().await.unwrap();
+    let index = |path: &PathBuf| name(path).split('-').nth(1).unwrap().parse::<u64>().unwrap();
+    let is_confirmed = |path: &PathBuf| {
+        let note = format!("confirmed-{}-", index(path));
+        files(path.parent().unwrap()).iter().any(|file| name(file).starts_with(&note))
+    };
+
+    for key in 0..3_usize {
+        client.put(key.to_string(), random_value(key.to_string(), 20_000)).await.unwrap();
+        until(async || {
+            let chain = data_files(&cluster, 1);
+            chain.len() == key + 1 && chain.iter().all(is_confirmed)
+        })
+        .await;
+    }
+    cluster.kill(1).unwrap();
+
+    let mut chain = data_files(&cluster, 1);
+    chain.sort_by_key(index);
+    (cluster, chain.try_into().unwrap())
+}
+
+/// Runs the command with which a report ends.
+fn follow(report: &Output) -> Output {
+    let report = String::from_utf8_lossy(&report.stdout);
+    recover(&[], &Vec::from_iter(report.lines().last().unwrap().split_whitespace().skip(2)))
+}
+
+async fn keys_after_a_start(cluster: &mut TestCluster) -> usize {
+    cluster.restart(1).unwrap();
+    cluster.ready().await.unwrap();
+    cluster.client().await.unwrap().scan_prefix("").await.unwrap().len()
+}
+
+fn is_set_aside(data: &Path, content: &[u8]) -> bool {
+    files(&data.join("set-aside")).iter().any(|file| fs::read(file).unwrap() == content)
+}
+
+#[tokio::test]
+async fn a_missing_delta_is_named_and_the_later_one_outlasts_the_next_start() {
+    let (mut cluster, [first, missing, later]) = node_with_chain().await;
+    let data = cluster.data(1);
+    let contents = [&first, &later].map(|file| fs::read(file).unwrap());
+    fs::remove_dir_all(data.join("log")).unwrap();
+    let intact = recover(&[&data], FROM_CHECKPOINTS);
+    assert!(!String::from_utf8_lossy(&intact.stdout).contains("set-aside"));
+
+    fs::remove_file(&missing).unwrap();
+    fs::create_dir_all(data.join("set-aside/recovery-1")).unwrap();
+    for file in files(first.parent().unwrap()).iter().filter(|file| **file != later && !name(file).starts_with("conf"))
+    {
+        File::open(file).unwrap().set_modified(SystemTime::UNIX_EPOCH + Duration::from_secs(86_400)).unwrap();
+    }
+    let report = recover(&[&data], FROM_CHECKPOINTS);
+    says(&report, 0, &[name(&missing), "which is missing", name(&later), "from 1970-01-02", "set-aside/recovery-2"]);
+
+    says(&follow(&report), 0, &["The cluster goes on"]);
+    assert_eq!(keys_after_a_start(&mut cluster).await, 1);
+    assert!(contents.iter().all(|content| is_set_aside(&data, content)));
+}
+
+#[tokio::test]
+async fn each_kind_of_damage_is_named_with_a_log_and_without() {
+    let (mut cluster, [first, middle, newest]) = node_with_chain().await;
+    let data = cluster.data(1);
+    let are_named = |parts: &[&str]| {
+        says(&recover(&[&data], &[]), 0, parts);
+        fs::rename(data.join("log"), data.join("away")).unwrap();
+        says(&recover(&[&data], FROM_CHECKPOINTS), 0, parts);
+        fs::rename(data.join("away"), data.join("log")).unwrap();
+    };
+
+    fs::remove_file(&newest).unwrap();
+    are_named(&[name(&newest), "is missing"]);
+
+    let mut rotten = fs::read(&middle).unwrap();
+    rotten[10_000] ^= 1;
+    fs::write(&middle, &rotten).unwrap();
+    are_named(&[&format!("{} can't be used", name(&middle))]);
+
+    fs::write(&first, "no footer").unwrap();
+    are_named(&[name(&first), "the file is damaged", "that chain is broken"]);
+
+    fs::create_dir_all(data.join("checkpoints/r99/set-1")).unwrap();
+    are_named(&["r99 is a replica that the"]);
+
+    // Without a base the replica is given up, so the start deletes its directory.
+    for base in files(first.parent().unwrap()).iter().filter(|file| name(file).starts_with("base-")) {
+        fs::remove_file(base).unwrap();
+    }
+    fs::remove_dir_all(data.join("log")).unwrap();
+    says(&follow(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["lost everything"]);
+    assert_eq!(keys_after_a_start(&mut cluster).await, 0);
+    assert!(is_set_aside(&data, &rotten));
+}
+
+#[tokio::test]
+async fn a_log_that_links_to_nowhere_is_refused_until_the_link_is_removed() {
+    let (mut cluster, _) = node_with_chain().await;
+    let data = cluster.data(1);
+    fs::remove_dir_all(data.join("log")).unwrap();
+    symlink(data.join("unmounted/log"), data.join("log")).unwrap();
+    for flags in [&[], FROM_CHECKPOINTS, &["--from-checkpoints", "--apply"]] {
+        says(&recover(&[&data], flags), 3, &["unmounted/log, which does not exist", "remove the link"]);
+    }
+
+    fs::remove_file(data.join("log")).unwrap();
+    says(&follow(&recover(&[&data], FROM_CHECKPOINTS)), 0, &["The cluster goes on"]);
+    assert_eq!(keys_after_a_start(&mut cluster).await, 3);
+}
+
+/// A path and all below it, as far as root owns them.
+fn owned_by_root(path: &Path) -> Vec<PathBuf> {
+    let below = fs::read_dir(path).into_iter().flatten().flat_map(|entry| owned_by_root(&entry.unwrap().path()));
+    below.chain((path.metadata().unwrap().uid() == 0).then(|| path.to_owned())).collect()
+}
+
+#[tokio::test]
+async fn root_leaves_its_new_files_to_the_user_of_the_node() {
+    if !rustix::process::geteuid().is_root() {
+        return eprintln!("skipped: only root can give files to another user");
+    }
+    let (cluster, [_, missing, _]) = node_with_chain().await;
+    let data = cluster.data(1);
+    let certificates = tempfile::tempdir().unwrap();
+    let issue =
+        || Command::new(SERVER).arg("certificates").arg(certificates.path()).args(["--host", "a"]).output().unwrap();
+    says(&issue(), 0, &[]);
+    for path in [owned_by_root(&data), owned_by_root(certificates.path())].concat() {
+        chown(path, Some(NOBODY), Some(NOBODY)).unwrap();
+    }
+
+    says(&issue(), 0, &[]);
+    assert_eq!(owned_by_root(certificates.path()), Vec::<PathBuf>::new());
+
+    let foreign = [data.join("notes")];
+    fs::write(&foreign[0], "root's own").unwrap();
+    fs::remove_dir_all(data.join("log")).unwrap();
+    fs::remove_file(data.join("lock")).unwrap();
+    fs::remove_file(missing).unwrap();
+    let report = recover(&[&data], FROM_CHECKPOINTS);
+    assert_eq!(owned_by_root(&data), foreign);
+
+    // The recovery reads this file only after it has made others.
+    fs::create_dir(data.join("users")).unwrap();
+    says(&follow(&report), 6, &["did not end"]);
+    assert_eq!(owned_by_root(&data), foreign);
+
+    fs::remove_dir(data.join("users")).unwrap();
+    says(&follow(&report), 0, &["The cluster goes on"]);
+    assert_eq!(owned_by_root(&data), foreign);
+}
