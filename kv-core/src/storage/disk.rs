@@ -23,7 +23,7 @@ pub use super::{
 /// The kind of a disk error.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskErrorKind {
-    /// The disk is full.
+    /// The disk is full, or another program is in the way of a new file. A later attempt may succeed.
     Full,
     /// There is no such file.
     NotFound,
@@ -183,6 +183,12 @@ pub trait FileDisk: FileSource {
     /// # Errors
     /// If it can't be determined.
     fn size(&mut self, path: &str) -> Result<Option<u64>, DiskError>;
+
+    /// Whether another program has changed or deleted a file since it was written. Not every disk can tell.
+    fn is_disturbed(&mut self, path: &str) -> bool {
+        let _ = path;
+        false
+    }
 
     /// Renames a file or a directory, replacing a file of that name. Durable after both directories are synced.
     ///

@@ -82,9 +82,12 @@ impl ClosingFile {
         match self.steps.front() {
             Some(Close::Sync) => files.sync(&self.writer.unfinished_path())?,
             Some(Close::ReadBack) => {
-                // If synced data does not read back, the disk can't be trusted at all.
+                // If synced data does not read back, the disk can't be trusted at all. But if another program is to
+                // blame, the file is begun again later.
                 let is_end = self.read_back(files, step).map_err(|Damaged(what)| {
-                    DiskError::new(DiskErrorKind::Io, format!("a file just written does not read back: {what}"))
+                    let is_disturbed = files.is_disturbed(&self.writer.unfinished_path());
+                    let kind = if is_disturbed { DiskErrorKind::Full } else { DiskErrorKind::Io };
+                    DiskError::new(kind, format!("a file just written does not read back: {what}"))
                 })?;
                 if !is_end {
                     return Ok(None);
