@@ -222,7 +222,17 @@ const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Advice for a node whose data directory is lost.
 #[must_use]
 pub fn if_lost(node: NodeId) -> String {
-    format!("If it is lost, replace the node. {}", how_to_replace(&node))
+    format!("If it is lost or was refused too, replace the node. {}", how_to_replace(&node))
+}
+
+/// Advice for a node whose peers have accepted an older copy of its directory. The copy may have voted since, so they
+/// now take the newer directory for an older copy too.
+#[must_use]
+pub fn after_accepted_copy(node: NodeId) -> String {
+    format!(
+        "Its peers have seen it start, and will refuse any other copy too, so replace the node. {}",
+        how_to_replace(&node)
+    )
 }
 
 /// Advice for the replacement of a node. It covers both kinds of command line, since a peer can't know which the node has.

@@ -18,7 +18,9 @@ mod message;
 mod record;
 
 pub use founder::{Founder, FounderOutput, FounderStart};
-pub use identity_file::{DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, how_to_replace, if_lost};
+pub use identity_file::{
+    DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, after_accepted_copy, how_to_replace, if_lost,
+};
 pub use joiner_file::{Admittance, JoinerFile, StoredIdentity};
 pub use message::{FoundingMessage, FoundingRefusal, Unfounded};
 pub use record::{

@@ -104,7 +104,7 @@ pub enum Refusal {
     /// The cluster knows the greeting node with another incarnation.
     #[error(
         "the cluster knows node {node} with another data directory: the disk was wiped or replaced. Put that very \
-         directory back. {}",
+         directory back, after moving this one away. {}",
         if_lost(*.node)
     )]
     Wiped {
@@ -115,7 +115,7 @@ pub enum Refusal {
     /// earlier starts of this one.
     #[error(
         "this data directory of node {node} is an older copy: another one was used since, and this one has forgotten \
-         what the node acknowledged with that. Put that very directory back. {}",
+         what the node acknowledged with that. Put that very directory back, after moving this one away. {}",
         if_lost(*.node)
     )]
     OlderCopy {

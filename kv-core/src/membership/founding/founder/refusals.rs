@@ -73,7 +73,7 @@ pub(super) fn refusal_sentence(own: NodeId, from: NodeId, reason: FoundingRefusa
     match reason {
         FoundingRefusal::Wiped { .. } => format!(
             "the cluster knows node {own} with another data directory (says node {from}): the disk was wiped or \
-             replaced. Put that very directory back. {}",
+             replaced. Put that very directory back, after moving this one away. {}",
             if_lost(own)
         ),
         FoundingRefusal::NotNamed { cluster } => format!(
