@@ -14,7 +14,7 @@ use std::{
             net,
         },
     },
-    path::{Path, PathBuf},
+    path::Path,
     sync::Arc,
     time::Duration,
 };
@@ -74,17 +74,18 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
 }
 
 /// Listens from the time at which authentication is on.
-pub(crate) async fn serve(data: PathBuf, shared: Arc<Shared>) {
+pub(crate) async fn serve(shared: Arc<Shared>) {
     drop(shared.security.users.subscribe().wait_for(Option::is_some).await);
     shared.identity.until_founded().await;
-    while let Err(error) = listen(data.clone(), &shared).await {
+    while let Err(error) = listen(&shared).await {
         tracing::warn!(%error, "{SOCKET} can't be used, so `kv-server new-administrator` does not reach this node");
         sleep(FAILED_PAUSE).await;
     }
 }
 
-async fn listen(data: PathBuf, shared: &Arc<Shared>) -> io::Result<()> {
-    let (listener, owner) = spawn_blocking(move || at_socket(&data, bind)).await??;
+async fn listen(shared: &Arc<Shared>) -> io::Result<()> {
+    let data = shared.guard.root().clone();
+    let (listener, owner) = spawn_blocking(move || at_socket(&data.alias(), bind)).await??;
     loop {
         let (stream, _) = listener.accept().await?;
         // The socket has its mode only a moment after it exists.
@@ -96,7 +97,8 @@ async fn listen(data: PathBuf, shared: &Arc<Shared>) -> io::Result<()> {
 
 /// The socket, and the user of the system who owns it.
 fn bind(path: &Path) -> io::Result<(UnixListener, u32)> {
-    if fs::exists(path)? {
+    // Some programs copy a socket as an empty file.
+    if fs::metadata(path).is_ok_and(|old| old.len() == 0) {
         fs::remove_file(path)?;
     }
     let listener = UnixListener::bind(path)?;

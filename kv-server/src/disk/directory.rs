@@ -12,13 +12,14 @@
 //! | `log/` | segments of the log |
 //! | `checkpoints/` | base and delta files |
 //! | `index/` | the key index, which may be deleted at any time |
+//! | `set-aside/` | foreign files that were in the node's way, and those that a recovery has skipped |
 //! | `member-K/` | the data directory of a further member of the host |
 //!
 //! The core decides which of these may exist without which others (`kv_core::node::open_log`). Messages about it are
 //! written here.
 
 use std::{
-    fs::{self, File, OpenOptions, TryLockError},
+    fs::{self, File, TryLockError},
     io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -28,13 +29,20 @@ use std::{
 use kv_client::text::shown_path;
 use kv_core::{
     disk::{DiskError, FileDisk},
-    founding::{DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, JoinerFile, StoredIdentity},
+    founding::{
+        DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, JoinerFile, StoredIdentity, after_accepted_copy,
+        if_lost,
+    },
     identity::{STARTS_PATH, Starts},
     types::NodeId,
 };
+use rustix::fs::OFlags;
 
-use super::{RealFiles, disk_error};
+use super::{DataPath, GuardedFiles, RealFiles, disk_error};
 use crate::support::stop::{Failure, Trouble};
+
+pub(super) const LOCK_PATH: &str = "lock";
+pub(crate) const LIMITS_PATH: &str = "limits";
 
 /// Most members of a host. More are refused as a mistake.
 pub(crate) const HOST_MEMBERS_MAX: u16 = 64;
@@ -53,6 +61,9 @@ pub(crate) fn stored_members(first: &Path) -> impl Iterator<Item = u16> {
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
+    root: DataPath,
+    /// Present once a node runs here.
+    guarded: Option<GuardedFiles>,
     identity: Option<IdentityFile>,
     /// The whole identity of a node that did not take part in the founding.
     joiner: Option<JoinerFile>,
@@ -123,9 +134,11 @@ impl DataDirectory {
     fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
         // The directory is locked before any read, so that no other process changes the files meanwhile.
         make(path)?;
-        let lock = lock(path)?;
+        let root = DataPath::hold(path).map_err(|error| disk_error("open", path, &error))?;
+        let lock = lock(&root)?;
+        let mut files = RealFiles::at(root.clone());
 
-        let stored = StoredIdentity::load(&mut RealFiles::at(path)).map_err(|error| unusable(path, error))?;
+        let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;
         let stored = stored.filter(|stored| !matches!(stored, StoredIdentity::Founder(file) if is_void(file)));
         let owner = stored.as_ref().and_then(StoredIdentity::node);
         if let Some(owner) = owner.filter(|owner| node != NodeId(0) && *owner != node) {
@@ -139,12 +152,13 @@ impl DataDirectory {
         };
 
         if identity.is_some() {
-            check_starts(path, owner.unwrap_or(node), &load_starts(path)?.unwrap_or_default())?;
+            let starts = Starts::load(&mut files).map_err(|error| unusable_starts(path, error))?;
+            check_starts(path, owner.unwrap_or(node), &starts.unwrap_or_default())?;
         }
 
         // The log is created before the identity. So it is not missing because of a crash, and an empty one would
         // forget the node's votes.
-        if identity.is_some() && !path.join("log").exists() {
+        if identity.is_some() && root.join("log").stat().is_err() {
             return Err(DirectoryError::Damaged(format!(
                 "{} has an identity but no log: what this node had acknowledged is gone; if the directory `log` was \
                  moved away, put it back as it was",
@@ -152,7 +166,14 @@ impl DataDirectory {
             )));
         }
 
-        Ok(Self { path: path.to_owned(), identity, joiner, lock: DirectoryLock { _file: Arc::new(lock) } })
+        Ok(Self {
+            path: path.to_owned(),
+            root,
+            guarded: None,
+            identity,
+            joiner,
+            lock: DirectoryLock { _file: Arc::new(lock) },
+        })
     }
 
     /// The identity of the node; `None` if the directory was never used. A node that joins has the id 0 until the
@@ -173,7 +194,7 @@ impl DataDirectory {
     /// # Errors
     /// If it can't be read.
     pub fn has_checkpoints(&self) -> Result<bool, DirectoryError> {
-        Ok(!RealFiles::at(&self.path).list("checkpoints")?.is_empty())
+        Ok(!self.files().list("checkpoints")?.is_empty())
     }
 
     /// The lock, for those who use the directory for longer than `self` exists.
@@ -193,10 +214,27 @@ impl DataDirectory {
     pub(crate) fn successor(&self) -> Self {
         Self {
             path: self.path.clone(),
+            root: self.root.clone(),
+            guarded: self.guarded.clone(),
             identity: self.identity.clone(),
             joiner: self.joiner.clone(),
             lock: self.lock(),
         }
+    }
+
+    /// The directory itself, also if it has another path by now.
+    pub(crate) fn root(&self) -> &DataPath {
+        &self.root
+    }
+
+    /// Its files, without a guard.
+    pub(crate) fn files(&self) -> RealFiles {
+        RealFiles::at(self.root.clone())
+    }
+
+    /// Writes the identity by these files from now on.
+    pub(crate) fn guard_with(&mut self, files: GuardedFiles) {
+        self.guarded = Some(files);
     }
 
     /// Its path.
@@ -216,7 +254,10 @@ impl DataDirectory {
     /// # Errors
     /// If writing fails.
     pub fn write_identity(&mut self, identity: IdentityFile) -> Result<(), DirectoryError> {
-        identity.store(&mut RealFiles::at(&self.path))?;
+        match &mut self.guarded {
+            Some(files) => identity.store(files)?,
+            None => identity.store(&mut self.files())?,
+        }
         self.identity = Some(identity);
         Ok(())
     }
@@ -226,7 +267,10 @@ impl DataDirectory {
     /// # Errors
     /// If writing fails.
     pub fn write_joiner(&mut self, joiner: JoinerFile) -> Result<(), DirectoryError> {
-        joiner.store(&mut RealFiles::at(&self.path))?;
+        match &mut self.guarded {
+            Some(files) => joiner.store(files)?,
+            None => joiner.store(&mut self.files())?,
+        }
         self.identity = Some(identity_of(&joiner));
         self.joiner = Some(joiner);
         Ok(())
@@ -277,14 +321,10 @@ fn has_nothing_to_sync(error: &io::Error) -> bool {
     matches!(error.kind(), InvalidInput | ReadOnlyFilesystem | Unsupported)
 }
 
-pub(super) fn lock(path: &Path) -> Result<File, DirectoryError> {
-    let path = path.join("lock");
-    let file = OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(&path)
-        .map_err(|error| disk_error("open", &path, &error))?;
+pub(super) fn lock(directory: &DataPath) -> Result<File, DirectoryError> {
+    let path = directory.join(LOCK_PATH);
+    let file = path.open(OFlags::WRONLY | OFlags::CREATE).map_err(|error| path.error("open", &error))?;
+    let path = path.shown();
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DirectoryError::InUse(format!(
@@ -306,16 +346,17 @@ fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), Direct
     }
     match starts.refused_by() {
         None => Ok(()),
+        // A node names itself if it has found that out only after its peers had accepted it.
+        Some(by) if by == node => Err(DirectoryError::Foreign(format!(
+            "{path} is a copy that must not be used: it lacks writes that node {node} had acknowledged. {}",
+            after_accepted_copy(node)
+        ))),
         Some(by) => Err(DirectoryError::Foreign(format!(
             "{path} is a copy that must not be used: node {by} has refused it, because node {node} has used another copy \
-             since, or still does; put the directory back that was used last"
+             since, or still does; move it away, and put the directory back that was used last. {}",
+            if_lost(node)
         ))),
     }
-}
-
-/// Reads the stored starts of a directory.
-fn load_starts(path: &Path) -> Result<Option<Starts>, DirectoryError> {
-    Starts::load(&mut RealFiles::at(path)).map_err(|error| unusable_starts(path, error))
 }
 
 /// The error for a directory whose starts can't be read or stored.

@@ -1,11 +1,11 @@
-//! Checkpoint files on a real file system, below one root directory.
+//! Files on a real file system, below one root directory. A running node has [guarded ones](super::GuardedFiles) instead.
 //!
 //! A written file stays open until it is synced. That way the sync returns errors of the kernel's write-back, which
 //! would otherwise be lost with the handle. Paths that could leave the root are refused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File, OpenOptions},
+    fs::File,
     io,
     num::NonZeroU64,
     ops::Bound,
@@ -16,9 +16,9 @@ use std::{
 use bytes::Bytes;
 use kv_client::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
-use prometheus::IntCounter;
+use rustix::fs::OFlags;
 
-use super::{disk_error, open, read_directory, removal, sync_directory};
+use super::{DataPath, copies, removal};
 
 /// The largest unit of the page cache on common machines. The kernel drops a unit only as a whole.
 const CACHE_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
@@ -26,12 +26,11 @@ const CACHE_WINDOW_BYTES: u64 = 2 * 1024 * 1024;
 /// Files below a root directory.
 #[derive(Debug)]
 pub struct RealFiles {
-    root: PathBuf,
+    root: DataPath,
     /// Files with unsynced writes.
     unsynced: BTreeMap<PathBuf, File>,
     /// Directories whose entries are synced.
     durable: BTreeSet<PathBuf>,
-    written_bytes: Option<IntCounter>,
 }
 
 impl RealFiles {
@@ -40,35 +39,23 @@ impl RealFiles {
     /// # Errors
     /// If it can't be created.
     pub fn open(root: impl Into<PathBuf>) -> Result<Self, DiskError> {
-        let root = root.into();
-        fs::create_dir_all(&root).map_err(|error| disk_error("make", &root, &error))?;
-        if let Some(parent) = root.parent() {
-            sync_directory(parent)?;
-        }
+        let root = DataPath::from(root);
+        root.create_directories().map_err(|error| root.error("make", &error))?;
         Ok(Self::at(root))
     }
 
     /// Uses a root directory that exists.
-    pub(crate) fn at(root: impl Into<PathBuf>) -> Self {
-        Self { root: root.into(), unsynced: BTreeMap::new(), durable: BTreeSet::new(), written_bytes: None }
+    pub(crate) fn at(root: impl Into<DataPath>) -> Self {
+        Self { root: root.into(), unsynced: BTreeMap::new(), durable: BTreeSet::new() }
     }
 
-    /// Adds the bytes of all further writes to a counter.
-    pub(crate) fn counting_writes(self, written_bytes: IntCounter) -> Self {
-        Self { written_bytes: Some(written_bytes), ..self }
-    }
-
-    fn path(&self, relative: &str) -> Result<PathBuf, DiskError> {
-        let relative = Path::new(relative);
-        if relative.components().all(|component| matches!(component, Component::Normal(_))) {
-            Ok(self.root.join(relative))
-        } else {
-            Err(DiskError::new(DiskErrorKind::Io, format!("{} is not a path below the root", shown_path(relative))))
-        }
+    fn path(&self, relative: &str) -> Result<DataPath, DiskError> {
+        below(&self.root, relative)
     }
 
     /// Forgets the state of a path and everything below it.
-    fn forget(&mut self, path: &Path) {
+    fn forget(&mut self, path: &DataPath) {
+        let path = path.relative();
         let from_path = (Bound::Included(path), Bound::Unbounded);
         for directory in at_or_below(path, self.durable.range::<Path, _>(from_path)) {
             self.durable.remove(&directory);
@@ -85,13 +72,40 @@ fn at_or_below<'a>(path: &Path, ascending: impl Iterator<Item = &'a PathBuf>) ->
     ascending.take_while(|other| other.starts_with(path)).cloned().collect()
 }
 
-fn open_to_read(path: &Path) -> Result<File, DiskError> {
-    open(OpenOptions::new().read(true), path).map_err(|error| disk_error("open", path, &error))
+/// Joins a path to a root, unless it could leave that.
+pub(super) fn below(root: &DataPath, relative: &str) -> Result<DataPath, DiskError> {
+    if Path::new(relative).components().all(|component| matches!(component, Component::Normal(_))) {
+        Ok(root.join(relative))
+    } else {
+        Err(DiskError::new(DiskErrorKind::Io, format!("{} is not a path below the root", shown_path(relative))))
+    }
+}
+
+fn open_to_read(path: &DataPath) -> Result<File, DiskError> {
+    path.open(OFlags::RDONLY).map_err(|error| path.error("open", &error))
+}
+
+pub(super) fn sync_directory(path: &DataPath) -> Result<(), DiskError> {
+    path.sync().map_err(|error| path.error("sync", &error))
+}
+
+/// Reads up to `bytes_max` bytes; fewer only at the end of the file.
+pub(super) fn read_at(file: &File, offset: u64, bytes_max: usize) -> io::Result<Bytes> {
+    let rest = file.metadata()?.len().saturating_sub(offset);
+    let mut bytes = vec![0; usize::try_from(rest).unwrap_or(usize::MAX).min(bytes_max)];
+    file.read_exact_at(&mut bytes, offset)?;
+    Ok(bytes.into())
+}
+
+/// The start and the length of the windows that a reader in sequence enters with these bytes, if any.
+pub(super) fn cache_windows(offset: u64, bytes: u64) -> Option<(u64, NonZeroU64)> {
+    let [from, to] = [offset, offset + bytes].map(|at| at.next_multiple_of(CACHE_WINDOW_BYTES));
+    Some((from, NonZeroU64::new(to - from)?))
 }
 
 /// Asks the kernel to drop the synced pages of a file from its cache: so many bytes from `offset` on, or all. It keeps pages that
 /// reach beyond that range. If it keeps some, reading the file proves less, with no other effect.
-fn forget_cached(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
+pub(super) fn forget_cached(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
     let _ = rustix::fs::fadvise(file, offset, bytes, rustix::fs::Advice::DontNeed);
     #[cfg(not(any(target_os = "linux", target_os = "android", target_os = "freebsd")))]
@@ -101,65 +115,50 @@ fn forget_cached(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
 impl FileDisk for RealFiles {
     fn list(&mut self, directory: &str) -> Result<Vec<String>, DiskError> {
         let path = self.path(directory)?;
-        let entries = match read_directory(&path) {
-            Ok(entries) => entries,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-            Err(error) => return Err(disk_error("list", &path, &error)),
-        };
-        let mut names = Vec::new();
-        for entry in entries {
-            let entry = entry.map_err(|error| disk_error("list", &path, &error))?;
-            // All names that this program creates are UTF-8.
-            names.extend(entry.file_name().into_string().ok());
-        }
+        let mut names = path.list_text().map_err(|error| path.error("list", &error))?;
         names.sort_unstable();
         Ok(names)
     }
 
     fn create_directory(&mut self, directory: &str) -> Result<(), DiskError> {
-        let path = self.path(directory)?;
+        self.path(directory)?;
         let mut made = self.root.clone();
-        for component in path.strip_prefix(&self.root).expect("made below the root").components() {
-            let parent = made.clone();
-            made.push(component);
-            match fs::create_dir(&made) {
+        for name in Path::new(directory) {
+            made = made.join(name);
+            match made.create_directory() {
                 Ok(()) => {}
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
                     // The directory may be left from a process that ended before its sync, so it is synced once all the
                     // same.
-                    if self.durable.contains(&made) {
+                    if self.durable.contains(made.relative()) {
                         continue;
                     }
                 }
-                Err(error) => return Err(disk_error("make", &made, &error)),
+                Err(error) => return Err(made.error("make", &error)),
             }
-            sync_directory(&parent)?;
-            self.durable.insert(made.clone());
+            sync_directory(&made.parent())?;
+            self.durable.insert(made.relative().to_owned());
         }
         Ok(())
     }
 
     fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
         let path = self.path(path)?;
-        if !self.unsynced.contains_key(&path) {
-            let file = open(OpenOptions::new().write(true).create(true).truncate(false), &path)
-                .map_err(|error| disk_error("open", &path, &error))?;
-            self.unsynced.insert(path.clone(), file);
+        if !self.unsynced.contains_key(path.relative()) {
+            let file = copies::open_unshared(&path).map_err(|error| path.error("open", &error))?;
+            self.unsynced.insert(path.relative().to_owned(), file);
         }
-        if let Some(written_bytes) = &self.written_bytes {
-            written_bytes.inc_by(bytes.len() as u64);
-        }
-        removal::with_freed_space(|| self.unsynced[&path].write_all_at(bytes, offset))
-            .map_err(|error| disk_error("write", &path, &error))
+        removal::with_freed_space(|| self.unsynced[path.relative()].write_all_at(bytes, offset))
+            .map_err(|error| path.error("write", &error))
     }
 
     fn sync(&mut self, path: &str) -> Result<(), DiskError> {
         let path = self.path(path)?;
-        let file = match self.unsynced.remove(&path) {
+        let file = match self.unsynced.remove(path.relative()) {
             Some(file) => file,
             None => open_to_read(&path)?,
         };
-        file.sync_all().map_err(|error| disk_error("sync", &path, &error))?;
+        file.sync_all().map_err(|error| path.error("sync", &error))?;
 
         // The cached pages go, so that a later check of the file reads what the disk has.
         forget_cached(&file, 0, None);
@@ -172,9 +171,7 @@ impl FileDisk for RealFiles {
     }
 
     fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
-        // The call before this one has dropped the window in which `offset` lies.
-        let [from, to] = [offset, offset + bytes].map(|at| at.next_multiple_of(CACHE_WINDOW_BYTES));
-        if let Some(bytes) = NonZeroU64::new(to - from) {
+        if let Some((from, bytes)) = cache_windows(offset, bytes) {
             forget_cached(&open_to_read(&self.path(path)?)?, from, Some(bytes));
         }
         Ok(())
@@ -187,20 +184,15 @@ impl FileDisk for RealFiles {
 
     fn read(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
         let path = self.path(path)?;
-        let file = open_to_read(&path)?;
-        let size = file.metadata().map_err(|error| disk_error("look at", &path, &error))?.len();
-        let count = usize::try_from(size.saturating_sub(offset)).unwrap_or(usize::MAX).min(bytes_max);
-        let mut bytes = vec![0; count];
-        file.read_exact_at(&mut bytes, offset).map_err(|error| disk_error("read", &path, &error))?;
-        Ok(bytes.into())
+        read_at(&open_to_read(&path)?, offset, bytes_max).map_err(|error| path.error("read", &error))
     }
 
     fn size(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
         let path = self.path(path)?;
-        match fs::metadata(&path) {
-            Ok(metadata) => Ok(Some(metadata.len())),
+        match path.stat() {
+            Ok(stat) => Ok(Some(stat.bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(disk_error("look at", &path, &error)),
+            Err(error) => Err(path.error("look at", &error)),
         }
     }
 
@@ -209,18 +201,18 @@ impl FileDisk for RealFiles {
         // A handle or a sync that is remembered under either name would afterwards belong to another file.
         self.forget(&from);
         self.forget(&to);
-        fs::rename(&from, &to).map_err(|error| disk_error("rename", &from, &error))
+        from.rename_over(&to).map_err(|error| from.error("rename", &error))
     }
 
     fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
         // File systems refuse links with many different errors. One that is full or broken fails the copy as well.
-        Ok(fs::hard_link(self.path(from)?, self.path(to)?).is_ok())
+        Ok(self.path(from)?.hard_link(&self.path(to)?).is_ok())
     }
 
     fn remove(&mut self, path: &str) -> Result<(), DiskError> {
         let path = self.path(path)?;
         self.forget(&path);
-        removal::remove(&path).map_err(|error| disk_error("remove", &path, &error))
+        removal::remove(&path).map_err(|error| path.error("remove", &error))
     }
 }
 
@@ -277,7 +269,7 @@ mod tests {
     /// Bytes that were read from devices for this process; `None` if the system does not report it.
     #[cfg(target_os = "linux")]
     fn bytes_from_devices() -> Option<u64> {
-        let told = fs::read_to_string("/proc/self/io").ok()?;
+        let told = std::fs::read_to_string("/proc/self/io").ok()?;
         told.lines().find_map(|line| line.strip_prefix("read_bytes: "))?.parse().ok()
     }
 

@@ -7,26 +7,21 @@
 //!
 //! A removed segment loses its name at once, but its blocks are freed on another thread ([`removal`]).
 
-use std::{
-    collections::BTreeMap,
-    fs::{self, File, OpenOptions},
-    os::unix::fs::FileExt,
-    path::{Path, PathBuf},
-    time::Instant,
-};
+use std::{collections::BTreeMap, fs::File, os::unix::fs::FileExt, path::PathBuf, time::Instant};
 
 use kv_core::disk::{DiskError, LogDisk, SegmentNumber};
+use rustix::fs::OFlags;
 
-use super::{
-    disk_error, next_segment::NextSegment, open, read_ahead::ReadAhead, read_directory, removal, sync_directory,
-};
+use super::{DataPath, copies, next_segment::NextSegment, read_ahead::ReadAhead, removal};
 
 /// The directory of a node's log.
 #[derive(Debug)]
 pub struct RealLog {
-    directory: PathBuf,
+    pub(super) directory: DataPath,
     pub(super) open: BTreeMap<SegmentNumber, File>,
-    next: NextSegment,
+    pub(super) next: NextSegment,
+    /// The segment that was last checked for hard links.
+    unshared: Option<SegmentNumber>,
     read_ahead: ReadAhead,
 }
 
@@ -37,24 +32,25 @@ impl RealLog {
     /// # Errors
     /// If the directory can't be created or read.
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, DiskError> {
-        let directory = directory.into();
-        fs::create_dir_all(&directory).map_err(|error| disk_error("make", &directory, &error))?;
-        if let Some(parent) = directory.parent() {
-            sync_directory(parent)?;
+        Self::open_at(DataPath::from(directory))
+    }
+
+    pub(super) fn open_at(directory: DataPath) -> Result<Self, DiskError> {
+        directory.create_directories().map_err(|error| directory.error("make", &error))?;
+        let mut log = Self::at(directory);
+        for name in log.names()?.into_iter().filter(|name| is_unfinished(name)) {
+            let path = log.directory.join(name);
+            path.remove_file().map_err(|error| path.error("remove", &error))?;
         }
-        for path in paths(&directory)? {
-            if path.extension().is_some_and(|extension| extension == "new") {
-                fs::remove_file(&path).map_err(|error| disk_error("remove", &path, &error))?;
-            }
-        }
-        sync_directory(&directory)?;
-        Ok(Self::at(directory))
+        log.sync_directory()?;
+        Ok(log)
     }
 
     /// Uses a directory as it is. One that does not exist has no segments.
-    pub(super) fn at(directory: PathBuf) -> Self {
+    pub(super) fn at(directory: impl Into<DataPath>) -> Self {
+        let directory = directory.into();
         let next = NextSegment::new(directory.join("next.new"));
-        Self { directory, open: BTreeMap::new(), next, read_ahead: ReadAhead::default() }
+        Self { directory, open: BTreeMap::new(), next, unshared: None, read_ahead: ReadAhead::default() }
     }
 
     /// Begins to read the pages that the next writes need.
@@ -66,28 +62,36 @@ impl RealLog {
     pub(super) fn set_aside(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
         self.open.remove(&segment);
         let path = self.path(segment);
-        let mut aside = path.clone();
-        while aside.exists() {
-            aside.as_mut_os_string().push(".old");
+        let mut extension = "log.old".to_owned();
+        while path.with_extension(&extension).lstat().is_ok() {
+            extension.push_str(".old");
         }
-        fs::rename(&path, aside).map_err(|error| disk_error("rename", &path, &error))?;
-        sync_directory(&self.directory)
+        path.rename(&path.with_extension(&extension)).map_err(|error| path.error("rename", &error))?;
+        self.sync_directory()
     }
 
-    /// Gives up the file that was to become the next segment, or the failure to make it.
-    pub(super) fn forget_next(&mut self) {
-        self.next.stop();
+    /// Replaces a segment by a copy if it has a hard link elsewhere.
+    pub(super) fn unshare(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
+        self.unshared = Some(segment);
+        let path = self.path(segment);
+        let copy = copies::unshare(&path, self.file(segment)?).map_err(|error| path.error(copies::UNSHARE, &error))?;
+        self.open.extend(copy.map(|copy| (segment, copy)));
+        Ok(())
     }
 
-    pub(super) fn path(&self, segment: SegmentNumber) -> PathBuf {
+    fn names(&self) -> Result<Vec<String>, DiskError> {
+        self.directory.list_text().map_err(|error| self.directory.error("list", &error))
+    }
+
+    pub(super) fn path(&self, segment: SegmentNumber) -> DataPath {
         self.directory.join(format!("{:020}.log", segment.0))
     }
 
     pub(super) fn file(&mut self, segment: SegmentNumber) -> Result<&File, DiskError> {
         if !self.open.contains_key(&segment) {
             let path = self.path(segment);
-            let file = open(OpenOptions::new().read(true).write(true), &path);
-            self.open.insert(segment, file.map_err(|error| disk_error("open", &path, &error))?);
+            let file = path.open(OFlags::RDWR);
+            self.open.insert(segment, file.map_err(|error| path.error("open", &error))?);
         }
         Ok(&self.open[&segment])
     }
@@ -96,9 +100,9 @@ impl RealLog {
 impl LogDisk for RealLog {
     fn segments(&mut self) -> Result<Vec<(SegmentNumber, u64)>, DiskError> {
         let mut segments = Vec::new();
-        for path in paths(&self.directory)? {
-            let Some(number) = segment_number(&path) else { continue };
-            let bytes = fs::metadata(&path).map_err(|error| disk_error("look at", &path, &error))?.len();
+        for number in self.names()?.iter().filter_map(|name| segment_number(name, ".log")) {
+            let path = self.path(number);
+            let bytes = path.stat().map_err(|error| path.error("look at", &error))?.bytes;
             segments.push((number, bytes));
         }
         segments.sort_unstable();
@@ -112,26 +116,26 @@ impl LogDisk for RealLog {
     fn create(&mut self, segment: SegmentNumber, bytes: u64) -> Result<(), DiskError> {
         let path = self.path(segment);
         let file = self.next.take(bytes)?;
-        fs::rename(self.next.path(), &path).map_err(|error| disk_error("rename", self.next.path(), &error))?;
+        self.next.path().rename_over(&path).map_err(|error| self.next.path().error("rename", &error))?;
         self.open.insert(segment, file);
-        sync_directory(&self.directory)
+        self.sync_directory()
     }
 
     fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError> {
         let (old, new) = (self.path(from), self.path(to));
-        fs::rename(&old, &new).map_err(|error| disk_error("rename", &old, &error))?;
+        old.rename_over(&new).map_err(|error| old.error("rename", &error))?;
         if let Some(file) = self.open.remove(&from) {
             self.open.insert(to, file);
         }
-        sync_directory(&self.directory)
+        self.sync_directory()
     }
 
     fn remove(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
-        // While the file is open, the removal of its name frees no block. A running node has all its segments open.
+        // While the file is open, the removal of its name frees no block.
         let file = self.open.remove(&segment);
         let path = self.path(segment);
-        fs::remove_file(&path).map_err(|error| disk_error("remove", &path, &error))?;
-        sync_directory(&self.directory)?;
+        path.remove_file().map_err(|error| path.error("remove", &error))?;
+        self.sync_directory()?;
 
         if let Some(file) = file {
             removal::free(file);
@@ -140,38 +144,36 @@ impl LogDisk for RealLog {
     }
 
     fn read(&mut self, segment: SegmentNumber, offset: u64, into: &mut [u8]) -> Result<(), DiskError> {
-        self.file(segment)?.read_exact_at(into, offset).map_err(|error| disk_error("read", &self.path(segment), &error))
+        self.file(segment)?.read_exact_at(into, offset).map_err(|error| self.path(segment).error("read", &error))
     }
 
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        if self.unshared != Some(segment) {
+            self.unshare(segment)?;
+        }
+
         self.next.note_log_write(bytes.len());
         self.read_ahead.note_write(segment, offset, bytes.len());
-        self.file(segment)?
-            .write_all_at(bytes, offset)
-            .map_err(|error| disk_error("write", &self.path(segment), &error))
+        self.file(segment)?.write_all_at(bytes, offset).map_err(|error| self.path(segment).error("write", &error))
     }
 
     fn sync(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
-        self.file(segment)?.sync_data().map_err(|error| disk_error("sync", &self.path(segment), &error))
+        self.file(segment)?.sync_data().map_err(|error| self.path(segment).error("sync", &error))
     }
 
     fn sync_directory(&mut self) -> Result<(), DiskError> {
-        sync_directory(&self.directory)
+        self.directory.sync().map_err(|error| self.directory.error("sync", &error))
     }
 }
 
-fn paths(directory: &Path) -> Result<Vec<PathBuf>, DiskError> {
-    if matches!(directory.try_exists(), Ok(false)) {
-        return Ok(Vec::new());
-    }
-    read_directory(directory)
-        .and_then(|entries| entries.map(|entry| entry.map(|entry| entry.path())).collect())
-        .map_err(|error| disk_error("list", directory, &error))
+fn segment_number(name: &str, suffix: &str) -> Option<SegmentNumber> {
+    let digits = name.strip_suffix(suffix).filter(|digits| digits.len() == 20)?;
+    digits.parse().ok().map(SegmentNumber)
 }
 
-fn segment_number(path: &Path) -> Option<SegmentNumber> {
-    let name = path.file_name()?.to_str()?.strip_suffix(".log")?;
-    (name.len() == 20).then(|| name.parse().ok().map(SegmentNumber))?
+/// Whether this version or an earlier one gives a segment this name until it is complete.
+fn is_unfinished(name: &str) -> bool {
+    name == "next.new" || [".new", ".back.new"].iter().any(|suffix| segment_number(name, suffix).is_some())
 }
 
 #[cfg(test)]
@@ -205,7 +207,7 @@ mod tests {
     fn remains_of_an_interrupted_creation_are_removed() {
         let directory = tempfile::tempdir().unwrap();
         let left = directory.path().join("00000000000000000003.new");
-        fs::write(&left, b"half").unwrap();
+        std::fs::write(&left, b"half").unwrap();
         let mut log = RealLog::open(directory.path()).unwrap();
         assert!(!left.exists());
         assert_eq!(log.segments().unwrap(), []);

@@ -6,6 +6,8 @@
 //! stops the node. The only exception is a full disk: a checkpoint or the next segment of the log is removed as far as
 //! it was written, and created later. Before that, the write is repeated once with the space of removed files.
 
+mod copies;
+mod data_path;
 mod directory;
 mod file_store;
 mod files;
@@ -17,15 +19,10 @@ mod page_cache;
 mod promises;
 mod read_ahead;
 mod removal;
+mod set_aside;
 mod stored;
 
-use std::{
-    fs::{self, File, OpenOptions},
-    io,
-    path::Path,
-    thread,
-    time::Duration,
-};
+use std::{fs, io, path::Path, thread, time::Duration};
 
 use kv_client::text::shown_path;
 use kv_core::disk::{DiskError, DiskErrorKind};
@@ -35,9 +32,11 @@ pub(crate) use self::directory::{HOST_MEMBERS_MAX, member_directory, stored_memb
 pub use kv_core::founding::DATA_FORMAT;
 
 pub(crate) use self::{
-    directory::unusable_starts,
+    copies::open_unshared,
+    data_path::{DataPath, FileId, Stat},
+    directory::{LIMITS_PATH, unusable_starts},
     file_store::KeyIndex,
-    guard::{CHECK_INTERVAL, FileGuard, GuardedFiles, GuardedLog, SmallCopies},
+    guard::{CHECK_INTERVAL, FileGuard, GuardedFiles, GuardedLog, Inventory},
     promises::keep_promises,
     stored::SLED_CACHE_BYTES,
 };
@@ -81,6 +80,12 @@ fn may_pass(error: &io::Error) -> bool {
     matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory) || is_for_files(error)
 }
 
+/// Whether a path leads nowhere.
+fn is_absent(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
+        || error.raw_os_error() == Some(Errno::LOOP.raw_os_error())
+}
+
 /// Whether the process or the system has too many open files.
 fn is_for_files(error: &io::Error) -> bool {
     [Errno::MFILE, Errno::NFILE].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
@@ -91,16 +96,7 @@ fn is_for_files(error: &io::Error) -> bool {
 const FILE_TRIES: u32 = 100;
 const FILE_PAUSE: Duration = Duration::from_millis(100);
 
-/// Opens a file, and waits while too many are open.
-fn open(options: &OpenOptions, path: &Path) -> io::Result<File> {
-    patiently(|| options.open(path))
-}
-
-/// Lists a directory, and waits while too many files are open.
-fn read_directory(path: &Path) -> io::Result<fs::ReadDir> {
-    patiently(|| fs::read_dir(path))
-}
-
+/// Makes a call that opens a file, and waits while too many are open.
 fn patiently<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..FILE_TRIES {
         match call() {
@@ -123,13 +119,6 @@ fn bytes_below(directory: &Path) -> io::Result<u64> {
         bytes += if entry.file_type()?.is_dir() { bytes_below(&entry.path())? } else { entry.metadata()?.len() };
     }
     Ok(bytes)
-}
-
-/// Syncs the entries of a directory.
-fn sync_directory(path: &Path) -> Result<(), DiskError> {
-    open(OpenOptions::new().read(true), path)
-        .and_then(|directory| directory.sync_all())
-        .map_err(|error| disk_error("sync", path, &error))
 }
 
 #[cfg(test)]

@@ -5,10 +5,10 @@
 //! The log decides when a segment is needed.
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fmt,
+    fs::File,
     io,
     os::unix::fs::FileExt,
-    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -19,7 +19,7 @@ use std::{
 
 use kv_core::disk::{DiskError, DiskErrorKind};
 
-use super::{disk_error, open, removal::with_freed_space};
+use super::{DataPath, removal::with_freed_space};
 
 /// Bytes that are usually written and synced at a time. A sync of the log in between waits for at most this much. (Four
 /// times as much raises the p99.9 of puts by 3 to 5 ms, on a disk that writes 1 GiB a second. A pause between the pieces
@@ -31,10 +31,25 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// A file of zeros that will become a segment.
 #[derive(Debug)]
 pub(super) struct NextSegment {
-    path: PathBuf,
+    maker: Maker,
     bytes: u64,
     pause: Duration,
     state: State,
+}
+
+/// Makes the file, on any thread.
+#[derive(Clone)]
+struct Maker {
+    path: DataPath,
+    create: Arc<Create>,
+}
+
+type Create = dyn Fn(&DataPath) -> io::Result<File> + Send + Sync;
+
+impl fmt::Debug for Maker {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.path.fmt(f)
+    }
 }
 
 #[derive(Debug)]
@@ -65,13 +80,19 @@ impl Demand {
 
 impl NextSegment {
     /// No file yet. The next one will have this path.
-    pub(super) fn new(path: PathBuf) -> Self {
-        Self { path, bytes: 0, pause: PAUSE, state: State::None }
+    pub(super) fn new(path: impl Into<DataPath>) -> Self {
+        let maker = Maker { path: path.into(), create: Arc::new(DataPath::create_new) };
+        Self { maker, bytes: 0, pause: PAUSE, state: State::None }
+    }
+
+    /// Sets the way in which the empty file is created.
+    pub(super) fn create_with(&mut self, create: impl Fn(&DataPath) -> io::Result<File> + Send + Sync + 'static) {
+        self.maker.create = Arc::new(create);
     }
 
     /// Path of the file until it becomes a segment.
-    pub(super) fn path(&self) -> &Path {
-        &self.path
+    pub(super) fn path(&self) -> &DataPath {
+        &self.maker.path
     }
 
     /// Starts to create a file of this length, unless that has been done. True once [`Self::take`] does not have to
@@ -96,9 +117,9 @@ impl NextSegment {
         self.stop();
         self.bytes = bytes;
         let demand = Arc::<Demand>::default();
-        let path = self.path.clone();
+        let maker = self.maker.clone();
         let shared = Arc::clone(&demand);
-        let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || make(&path, bytes, &shared));
+        let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || maker.make(bytes, &shared));
         // Without a thread, the file is created when it is taken.
         let Ok(thread) = thread else { return Ok(true) };
         self.state = State::Making { thread, demand };
@@ -126,7 +147,7 @@ impl NextSegment {
             State::Failed { error, .. } if error.kind != DiskErrorKind::Full => Err(error),
             // The disk may have room by now, and the caller can't wait.
             State::None | State::Making { .. } | State::Failed { .. } => {
-                make(&self.path, bytes, &Demand::default()).map_err(|error| self.failure(&error))
+                self.maker.make(bytes, &Demand::default()).map_err(|error| self.failure(&error))
             }
         }
     }
@@ -144,17 +165,19 @@ impl NextSegment {
         };
     }
 
-    /// Stops the thread early, and waits for it.
-    pub(super) fn stop(&mut self) {
+    /// Stops the thread early, waits for it, and removes its file.
+    fn stop(&mut self) {
         if let State::Making { demand, .. } = &self.state {
             demand.is_withdrawn.store(true, Relaxed);
         }
         self.join();
-        self.state = State::None;
+        if let State::Made(file) = std::mem::replace(&mut self.state, State::None) {
+            self.maker.remove(&file);
+        }
     }
 
     fn failure(&self, error: &io::Error) -> DiskError {
-        disk_error("make the next log segment", &self.path, error)
+        self.path().error("make the next log segment", error)
     }
 }
 
@@ -164,18 +187,22 @@ impl Drop for NextSegment {
     }
 }
 
-/// Writes and syncs the zeros. An incomplete file is removed.
-fn make(path: &Path, bytes: u64, demand: &Demand) -> io::Result<File> {
-    let made = write_zeros(path, bytes, demand);
-    if made.is_err() {
-        // The first error matters more than one from removing the file.
-        let _ = fs::remove_file(path);
+impl Maker {
+    /// Writes and syncs the zeros. An incomplete file is removed.
+    fn make(&self, bytes: u64, demand: &Demand) -> io::Result<File> {
+        let file = (self.create)(&self.path)?;
+        write_zeros(&file, bytes, demand).inspect_err(|_| self.remove(&file))?;
+        Ok(file)
     }
-    made
+
+    fn remove(&self, file: &File) {
+        if self.path.names(file) {
+            let _or_the_next_start_does = self.path.remove_file();
+        }
+    }
 }
 
-fn write_zeros(path: &Path, bytes: u64, demand: &Demand) -> io::Result<File> {
-    let file = open(OpenOptions::new().read(true).write(true).create(true).truncate(true), path)?;
+fn write_zeros(file: &File, bytes: u64, demand: &Demand) -> io::Result<()> {
     let zeros = vec![0; PIECE_BYTES as usize];
     let mut offset = 0;
     while offset < bytes {
@@ -190,15 +217,23 @@ fn write_zeros(path: &Path, bytes: u64, demand: &Demand) -> io::Result<File> {
             file.sync_data()?;
         }
     }
-    file.sync_all()?;
-    Ok(file)
+    file.sync_all()
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs::{self, OpenOptions};
+
     use super::*;
 
     const BYTES: u64 = PIECE_BYTES + 512;
+
+    /// Takes the file and its name, as the log does. Returns its length.
+    fn taken(next: &mut NextSegment, bytes: u64) -> u64 {
+        let file = next.take(bytes).unwrap();
+        next.path().remove_file().unwrap();
+        file.metadata().unwrap().len()
+    }
 
     fn prepared(next: &mut NextSegment) {
         while !next.prepare(BYTES).unwrap() {
@@ -212,11 +247,11 @@ mod tests {
         let mut next = NextSegment::new(directory.path().join("next.new"));
         prepared(&mut next);
         assert!(next.prepare(BYTES).unwrap());
-        let mut bytes = fs::read(next.path()).unwrap();
+        let mut bytes = fs::read(next.path().shown()).unwrap();
         assert_eq!(bytes.len() as u64, BYTES);
         assert!(bytes.iter().all(|byte| *byte == 0));
         // The mark shows whether the taken file is the one that was prepared.
-        OpenOptions::new().write(true).open(next.path()).unwrap().write_all_at(b"mark", 512).unwrap();
+        OpenOptions::new().write(true).open(next.path().shown()).unwrap().write_all_at(b"mark", 512).unwrap();
         let file = next.take(BYTES).unwrap();
         assert_eq!(file.metadata().unwrap().len(), BYTES);
         file.read_exact_at(&mut bytes[..4], 512).unwrap();
@@ -249,11 +284,11 @@ mod tests {
     fn a_segment_that_was_not_prepared_is_created_when_it_is_taken() {
         let directory = tempfile::tempdir().unwrap();
         let mut next = NextSegment::new(directory.path().join("next.new"));
-        assert_eq!(next.take(512).unwrap().metadata().unwrap().len(), 512);
+        assert_eq!(taken(&mut next, 512), 512);
         prepared(&mut next);
-        assert_eq!(next.take(1_024).unwrap().metadata().unwrap().len(), 1_024);
+        assert_eq!(taken(&mut next, 1_024), 1_024);
         next.prepare(BYTES).unwrap();
-        assert_eq!(next.take(BYTES).unwrap().metadata().unwrap().len(), BYTES, "one that is being made is awaited");
+        assert_eq!(taken(&mut next, BYTES), BYTES, "one that is being made is awaited");
     }
 
     #[test]
@@ -282,7 +317,7 @@ mod tests {
         next.state = failed();
         next.pause = Duration::MAX;
         assert_eq!(next.prepare(BYTES).unwrap_err(), full);
-        assert!(next.take(BYTES).is_ok());
+        assert_eq!(taken(&mut next, BYTES), BYTES);
         next.state = failed();
         next.pause = Duration::ZERO;
         prepared(&mut next);

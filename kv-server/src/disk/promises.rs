@@ -4,20 +4,21 @@
 //! if `--read-lease` was taken away or the election timeout was shortened. So an empty file names the length of the promises
 //! that a start makes, and a start with shorter ones first waits that long.
 
-use std::{fs::OpenOptions, path::Path, thread, time::Duration};
+use std::{thread, time::Duration};
 
 use kv_core::{
     disk::{DiskError, DiskErrorKind, FileDisk},
     settings::Settings,
 };
+use rustix::fs::OFlags;
 
-use super::{RealFiles, disk_error, open, sync_directory};
+use super::{DataPath, RealFiles};
 
 /// The file's name is this and a number of microseconds.
 pub(super) const PREFIX: &str = "promises-";
 
 /// Waits for the last start's promises if need be. A start on a disk without room for the file goes without leases.
-pub(crate) fn keep_promises(directory: &Path, settings: &mut Settings) -> Result<(), DiskError> {
+pub(crate) fn keep_promises(directory: &DataPath, settings: &mut Settings) -> Result<(), DiskError> {
     let wait = |time| {
         tracing::info!(?time, "the node waits until the read leases of its last start are over");
         thread::sleep(time);
@@ -33,8 +34,8 @@ pub(crate) fn keep_promises(directory: &Path, settings: &mut Settings) -> Result
 }
 
 /// Calls `wait` if the last start has promised for longer than `promise_micros`, and then records the new length.
-fn outlast_promises(directory: &Path, promise_micros: u64, wait: impl FnOnce(Duration)) -> Result<(), DiskError> {
-    let mut files = RealFiles::at(directory);
+fn outlast_promises(directory: &DataPath, promise_micros: u64, wait: impl FnOnce(Duration)) -> Result<(), DiskError> {
+    let mut files = RealFiles::at(directory.clone());
     let names = files.list("")?;
     let earlier: Vec<(&String, u64)> =
         names.iter().filter_map(|name| Some((name, name.strip_prefix(PREFIX)?.parse().ok()?))).collect();
@@ -46,9 +47,8 @@ fn outlast_promises(directory: &Path, promise_micros: u64, wait: impl FnOnce(Dur
     // makes the next start wait again.
     if promise_micros > 0 {
         let path = directory.join(format!("{PREFIX}{promise_micros}"));
-        let made = open(OpenOptions::new().write(true).create(true).truncate(false), &path);
-        made.map_err(|error| disk_error("make", &path, &error))?;
-        sync_directory(directory)?;
+        path.open(OFlags::WRONLY | OFlags::CREATE).map_err(|error| path.error("make", &error))?;
+        files.sync_directory("")?;
     }
 
     earlier.into_iter().filter(|(_, micros)| *micros != promise_micros).try_for_each(|(name, _)| files.remove(name))
@@ -63,7 +63,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         for (promise_micros, expected) in [(0, 0), (300, 0), (300, 0), (600, 0), (300, 600), (0, 300), (0, 0)] {
             let mut waited = Duration::ZERO;
-            outlast_promises(directory.path(), promise_micros, |time| waited = time).unwrap();
+            outlast_promises(&directory.path().into(), promise_micros, |time| waited = time).unwrap();
             assert_eq!(waited, Duration::from_micros(expected), "with {promise_micros}");
         }
         assert_eq!(directory.path().read_dir().unwrap().count(), 0);

@@ -6,13 +6,15 @@
 //! Only reports depend on the file. So it is not synced, unknown lines are skipped, and no error stops the node.
 
 use std::{
-    fs::{self, OpenOptions},
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
-    path::{Path, PathBuf},
+    fs::{File, Permissions},
+    io::{self, Read, Write},
+    os::unix::fs::{FileExt, PermissionsExt},
 };
 
+use rustix::fs::OFlags;
+
 use crate::{
+    disk::{DataPath, open_unshared},
     support::{clock, stop::Ending},
     telemetry::vitals::disruptions::{Cause, Disruptions, KEPT_MAX},
 };
@@ -46,15 +48,18 @@ impl Run {
 
 /// The last runs on a data directory, with the present one at the end.
 pub(super) struct RunHistory {
-    path: PathBuf,
+    path: DataPath,
+    /// The content of the file, as the node has last read or written it.
+    stored: Vec<u8>,
     runs: Vec<Run>,
 }
 
 impl RunHistory {
     /// Records a run that starts at this time, and counts the recent restarts.
-    pub(super) fn begin(directory: &Path, start_seconds: u64, disruptions: &Disruptions) -> Self {
+    pub(super) fn begin(directory: &DataPath, start_seconds: u64, disruptions: &Disruptions) -> Self {
         let path = directory.join("runs");
-        let text = fs::read_to_string(&path).unwrap_or_default();
+        let stored = path.open(OFlags::RDONLY).and_then(|file| content(&file)).unwrap_or_default();
+        let text = String::from_utf8_lossy(&stored);
         let mut runs: Vec<_> = text.lines().rev().filter_map(Run::parse).take(KEPT_MAX).collect();
         runs.reverse();
         runs.push(Run { start_seconds, ending: KILLED.to_owned() });
@@ -67,7 +72,7 @@ impl RunHistory {
             }
         }
 
-        let history = Self { path, runs };
+        let mut history = Self { path, stored, runs };
         history.store();
         history
     }
@@ -86,27 +91,44 @@ impl RunHistory {
         self.store();
     }
 
-    fn store(&self) {
+    fn store(&mut self) {
         if let Err(error) = self.write() {
             tracing::info!(%error, "this run is not recorded, so `kv doctor` may miss a restart or its cause");
         }
     }
 
     /// Overwrites the file in place, which usually works on a full disk too.
-    fn write(&self) -> io::Result<()> {
+    fn write(&mut self) -> io::Result<()> {
         let mut text = Vec::new();
         for run in &self.runs {
             writeln!(text, "{} {}", run.start_seconds, run.ending)?;
         }
 
-        let mut file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(&self.path)?;
-        file.write_all(&text)?;
-        file.set_len(text.len() as u64)
+        let file = open_unshared(&self.path)?;
+        let found = content(&file)?;
+        if found.is_empty() {
+            let _not_the_owner = file.set_permissions(Permissions::from_mode(0o600));
+        } else if found != self.stored {
+            return Err(io::Error::other("another program has replaced the file `runs`"));
+        }
+
+        file.write_all_at(&text, 0)?;
+        file.set_len(text.len() as u64)?;
+        self.stored = text;
+        Ok(())
     }
+}
+
+fn content(mut file: &File) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    file.read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
     use crate::support::stop::{Failure, Trouble};
 
@@ -117,12 +139,12 @@ mod tests {
         fs::write(&file, "no run\n1 stopped\n").unwrap();
         let failed = Ending::Failed(Failure::new(Trouble::Disk, "two\nlines"));
         for (start, ending) in [(2, Ending::Kill), (5_000, failed), (5_001, Ending::Shutdown)] {
-            RunHistory::begin(directory.path(), start, &Disruptions::default()).end(Some(ending));
+            RunHistory::begin(&directory.path().into(), start, &Disruptions::default()).end(Some(ending));
         }
         assert_eq!(fs::read_to_string(file).unwrap(), "1 stopped\n2 killed\n5000 failed: two lines\n5001 stopped\n");
 
         let disruptions = Disruptions::default();
-        RunHistory::begin(directory.path(), 5_002, &disruptions);
+        RunHistory::begin(&directory.path().into(), 5_002, &disruptions);
         assert_eq!(disruptions.causes(clock::now()), [Cause::Killed, Cause::Failed, Cause::Stopped]);
     }
 }

@@ -3,7 +3,6 @@
 use std::{
     io,
     panic::{AssertUnwindSafe, catch_unwind, resume_unwind},
-    path::PathBuf,
     sync::Arc,
     time::Duration,
 };
@@ -27,7 +26,6 @@ use crate::{
     disk::FileGuard,
     net::{accept::listener::PortListener, port::Port},
     shared::{Shared, run_limits::RunLimits},
-    support::stop::Failure,
 };
 
 /// How long a shutdown waits for the repair of lost files.
@@ -45,14 +43,12 @@ const CLOSE_WAIT: Duration = Duration::from_millis(200);
 pub(super) struct Surroundings {
     pub(super) config: Config,
     pub(super) listeners: Listeners,
-    /// The data directory.
-    pub(super) data: PathBuf,
 }
 
 /// Runs the event loop until the node ends.
 pub(super) fn run_loop(parts: EventLoopParts, node: Option<OpenedNode>, around: Surroundings) -> io::Result<()> {
     let shared = Arc::clone(&parts.shared);
-    let Surroundings { config, listeners, data } = around;
+    let Surroundings { config, listeners } = around;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let serves = async {
         #[cfg(feature = "traces")]
@@ -60,7 +56,7 @@ pub(super) fn run_loop(parts: EventLoopParts, node: Option<OpenedNode>, around: 
             shared.traces.get_or_init(|| traces);
         }
         let closed = serve_ports(listeners, &config, &shared)?;
-        spawn_tasks(&config, data, parts.description.join_request(), &shared);
+        spawn_tasks(&config, parts.description.join_request(), &shared);
         let node = EventLoop::new(parts, node);
         tokio::select! {
             () = node.run() => {}
@@ -114,7 +110,7 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
 }
 
 /// Starts the tasks that run as long as the node. `own` is the request with which it would join its cluster.
-fn spawn_tasks(config: &Config, data: PathBuf, own: v1::JoinRequest, shared: &Arc<Shared>) {
+fn spawn_tasks(config: &Config, own: v1::JoinRequest, shared: &Arc<Shared>) {
     if let Some(tls) = shared.security.tls.clone() {
         shared.spawn("the monitor of certificates", |shared| async move { tls.follow_files(&shared.metrics).await });
     }
@@ -126,9 +122,9 @@ fn spawn_tasks(config: &Config, data: PathBuf, own: v1::JoinRequest, shared: &Ar
     shared.spawn("the copy of the users on the disk", |shared| async move {
         shared.security.users.keep_stored(&shared.identity, &shared.stop).await;
     });
-    shared.spawn("the socket for a new administrator", |shared| socket::serve(data.clone(), shared));
+    shared.spawn("the socket for a new administrator", socket::serve);
     shared.spawn("the monitor of disk space", |shared| async move {
-        disk_space::watch_disk(data, &shared.inbox, &shared.metrics, &shared.faults).await;
+        disk_space::watch_disk(shared.guard.root(), &shared.inbox, &shared.metrics, &shared.faults).await;
     });
     shared.spawn("the guard of the small files", |shared| shared.files.clone().keep_checking());
     shared.spawn("the copy of the map on the disk", |shared| async move {
@@ -209,10 +205,5 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     #[cfg(feature = "traces")]
     if let Some(traces) = shared.traces.get() {
         traces.finish().await;
-    }
-
-    // A supervisor must not take this for a clean stop.
-    if let Some(loss) = shared.guard.unrepaired() {
-        shared.stop.failed(Failure::damaged(format!("{loss}, and the node was stopped before it had repaired that")));
     }
 }

@@ -35,7 +35,7 @@ use tokio_stream::wrappers::WatchStream;
 use super::{event_loop::description::OwnDescription, last_run, run_history::RunHistory, running::Surroundings};
 use crate::{
     config::{Config, Listeners, resolve_peers},
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, GuardedLog, KeyIndex, RealFiles, keep_promises},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, GuardedFiles, GuardedLog, KeyIndex, keep_promises},
     net::tls::NodeTls,
     node::{
         entry::{Entry, known_cluster::Membership},
@@ -107,11 +107,12 @@ impl Server {
         let tls = tls.transpose().map_err(|reason| Failure::new(Trouble::Configuration, reason))?;
 
         // The directory is locked before anything reads it, and stays locked until the last thread has ended.
-        let directory = open_directory(&mut config)?;
-        keep_promises(directory.path(), &mut config.settings)?;
+        let mut directory = open_directory(&mut config)?;
+        keep_promises(directory.root(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
-        let shared = Shared::new(&config, node, tls, host);
+        let shared = Shared::new(&config, directory.root().clone(), node, tls, host);
+        directory.guard_with(shared.files.at_start());
         if let Some(advice) = config.loopback_advice(addresses.peer, addresses.client) {
             shared.view.addresses.loopback_advice.get_or_init(|| advice);
         }
@@ -119,12 +120,12 @@ impl Server {
 
         let data = directory.path().to_owned();
         let directory_lock = directory.lock();
-        let last_limits = RunLimits::load(&mut RealFiles::at(directory.path()));
+        let last_limits = RunLimits::load(&mut directory.files());
         let (log, recovered) = open_log(&directory, last_limits, &shared)?;
-        let mut files = RealFiles::open(directory.join("checkpoints"))?;
+        let mut files = GuardedFiles::checkpoints(&shared.guard, shared.host.files_max())?;
         let (footers, merge_bytes) = newest_checkpoints(&mut files)?;
         let store = KeyIndex::open(
-            directory.path(),
+            files.inventory(),
             shared.memory.index_bytes as u64,
             shared.host.files_max(),
             &shared.metrics,
@@ -184,17 +185,19 @@ impl Server {
             }
         };
 
-        let history = RunHistory::begin(&data, clock::seconds(), &shared.vitals.disruptions);
+        let history = RunHistory::begin(guard.root(), clock::seconds(), &shared.vitals.disruptions);
         let stop = Arc::clone(&shared.stop);
         let (ended, has_ended) = watch::channel(false);
-        let thread = loop_thread.run(parts, Surroundings { config, listeners, data }, move || {
+        let thread = loop_thread.run(parts, Surroundings { config, listeners }, move || {
             // The event loop has dropped its senders, which ends the other threads.
+            guard.stop_waiting();
             for worker in workers {
                 // Panics of these threads were caught and reported.
                 let _told = worker.join();
             }
             store.close();
             drop(audit);
+            guard.report_end();
             history.end(stop.ending());
             // From here on nobody writes to the directory.
             guard.close();
@@ -317,7 +320,7 @@ impl Drop for Server {
 
 /// Enforces the stored users and opens the audit log, before any port serves.
 fn protect(config: &Config, directory: &DataDirectory, security: &Security) -> Result<Option<Writer>, Failure> {
-    if let Some(users) = load_users(&mut RealFiles::at(directory.path()))?.map(Arc::new) {
+    if let Some(users) = load_users(&mut directory.files())?.map(Arc::new) {
         security.enforce(Arc::clone(&users))?;
         // The last process may have ended before the file's name was synced.
         security.users.store(users);

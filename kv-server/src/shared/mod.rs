@@ -25,7 +25,7 @@ use self::{
 };
 use crate::{
     config::{Config, memory_budget::MemoryBudget},
-    disk::FileGuard,
+    disk::{DataPath, FileGuard},
     net::{dial::Dialer, tls::NodeTls},
     support::{faults::Faults, stop::Stop},
     telemetry::{metrics::Metrics, vitals::Vitals},
@@ -78,13 +78,14 @@ impl Shared {
     /// State of a node that is not founded yet. It has no id yet if it is to join a cluster.
     pub(crate) fn new(
         config: &Config,
+        root: DataPath,
         node: Option<NodeId>,
         tls: Option<Arc<NodeTls>>,
         host: HostPlace<Self>,
     ) -> Arc<Self> {
         let metrics = Arc::new(Metrics::new());
         let stop = Arc::default();
-        let guard = Arc::new(FileGuard::new(&config.data, &stop, &metrics));
+        let guard = Arc::new(FileGuard::new(root, &stop, &metrics));
         let files = SmallFiles::new(&guard);
         let memory = config.memory_budget();
         memory.publish(&metrics);

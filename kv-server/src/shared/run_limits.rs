@@ -12,8 +12,8 @@ use kv_core::{
 use tokio::{sync::watch, time::sleep};
 
 use super::small_files::SmallFiles;
+use crate::disk::LIMITS_PATH;
 
-const PATH: &str = "limits";
 const FORMAT: u64 = 1;
 const FILE_BYTES_MAX: usize = 256;
 /// Pause before a failed write is repeated.
@@ -29,7 +29,7 @@ pub(crate) struct RunLimits {
 impl RunLimits {
     /// The limits of the last run in this data directory, if they are known.
     pub(crate) fn load(files: &mut impl FileDisk) -> Option<Self> {
-        let bytes = files.read(PATH, 0, FILE_BYTES_MAX).ok()?;
+        let bytes = files.read(LIMITS_PATH, 0, FILE_BYTES_MAX).ok()?;
         Self::decode(std::str::from_utf8(&bytes).ok()?)
     }
 
@@ -37,7 +37,7 @@ impl RunLimits {
     pub(crate) async fn keep_stored(mut changes: watch::Receiver<Option<Self>>, files: SmallFiles) {
         let mut stored = None;
         while let Ok(Some(limits)) = changes.wait_for(|limits| *limits != stored).await.map(|limits| *limits) {
-            let written = files.write(PATH, move |files| replace_file(files, PATH, limits.encode().as_bytes())).await;
+            let written = files.write(move |files| replace_file(files, LIMITS_PATH, limits.encode().as_bytes())).await;
             if written == Ok(true) {
                 stored = Some(limits);
             } else {

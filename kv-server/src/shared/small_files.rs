@@ -5,14 +5,11 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use kv_core::{
-    disk::{DiskError, DiskErrorKind},
-    founding::IDENTITY_PATH,
-};
+use kv_core::disk::{DiskError, DiskErrorKind};
 use tokio::{task::spawn_blocking, time::sleep};
 
 use crate::{
-    disk::{CHECK_INTERVAL, FileGuard, RealFiles, SmallCopies},
+    disk::{CHECK_INTERVAL, FileGuard, GuardedFiles},
     support::locks::lock,
 };
 
@@ -20,7 +17,7 @@ use crate::{
 #[derive(Clone)]
 pub(crate) struct SmallFiles {
     guard: Arc<FileGuard>,
-    open: Arc<Mutex<Option<(RealFiles, SmallCopies)>>>,
+    open: Arc<Mutex<Option<GuardedFiles>>>,
 }
 
 impl fmt::Debug for SmallFiles {
@@ -31,27 +28,21 @@ impl fmt::Debug for SmallFiles {
 
 impl SmallFiles {
     pub(super) fn new(guard: &Arc<FileGuard>) -> Self {
-        Self { guard: Arc::clone(guard), open: Arc::default() }
+        Self { guard: Arc::clone(guard), open: Arc::new(Mutex::new(Some(GuardedFiles::small(guard)))) }
     }
 
-    /// Allows writes to this directory.
-    pub(super) fn open(&self, files: RealFiles) {
-        *lock(&self.open) = Some((files, SmallCopies::new(Arc::clone(&self.guard))));
-    }
-
-    /// Guards the identity too. It never changes once the node is in a cluster.
-    pub(crate) fn guard_identity(&self) {
-        if let Some((_, copies)) = &mut *lock(&self.open) {
-            copies.keep(IDENTITY_PATH);
-        }
+    /// The files, for the writes of a node that starts.
+    pub(crate) fn at_start(&self) -> GuardedFiles {
+        lock(&self.open).clone().expect("only a node that has begun closes them")
     }
 
     /// Waits for a running write and allows no more, since another process may use the directory after that. Returns the
     /// directory if it was open.
-    pub(super) fn close(&self) -> Option<RealFiles> {
-        let (files, mut copies) = lock(&self.open).take()?;
+    pub(super) fn close(&self) -> Option<GuardedFiles> {
+        let files = lock(&self.open).take()?;
         if self.guard.checks_at_the_end() {
-            copies.check();
+            self.guard.check_directory();
+            files.check_all();
         }
         Some(files)
     }
@@ -60,27 +51,31 @@ impl SmallFiles {
     pub(crate) async fn keep_checking(self) {
         loop {
             sleep(CHECK_INTERVAL).await;
-            let open = Arc::clone(&self.open);
-            let _ends = spawn_blocking(move || lock(&open).iter_mut().for_each(|(_, copies)| copies.check())).await;
+            let files = self.clone();
+            let _ends = spawn_blocking(move || files.check()).await;
         }
     }
 
-    /// Writes the file `name` on a thread that may wait for the disk. False if the disk has no room, the directory is
+    fn check(&self) {
+        if let Some(files) = &*lock(&self.open) {
+            self.guard.check_directory();
+            files.check();
+        }
+    }
+
+    /// Writes a file on a thread that may wait for the disk. False if the disk has no room, the directory is
     /// gone for now, or the node is ending.
     pub(super) async fn write(
         &self,
-        name: &'static str,
-        write: impl FnOnce(&mut RealFiles) -> Result<(), DiskError> + Send + 'static,
+        write: impl FnOnce(&mut GuardedFiles) -> Result<(), DiskError> + Send + 'static,
     ) -> Result<bool, DiskError> {
         let open = Arc::clone(&self.open);
         let written = spawn_blocking(move || {
-            let Some((files, copies)) = &mut *lock(&open) else { return Ok(false) };
-            copies.check();
+            let Some(files) = &mut *lock(&open) else { return Ok(false) };
             match write(files) {
-                Err(error) if error.kind != DiskErrorKind::Io => return Ok(false),
-                written => written?,
+                Err(error) if error.kind != DiskErrorKind::Io => Ok(false),
+                written => written.map(|()| true),
             }
-            Ok(copies.keep(name))
         });
         // The task is cancelled only when the runtime ends, and with it the node.
         written.await.unwrap_or(Ok(false))

@@ -47,11 +47,11 @@ fn lost_files(evidence: &Evidence<'_>) -> Option<Finding> {
         return Some(Finding::critical("files-lost", what, format!("{advice} {PREVENTION}")));
     }
     let (nodes, loss) = losses(false)?;
-    let what = format!("Another program has destroyed data files on {nodes}: {loss}");
+    let what = format!("Another program has destroyed or moved data files on {nodes}: {loss}");
     Some(Finding::warning(
         "files-lost",
         what,
-        format!("The loss is repaired, unless a replica is reported as damaged. {PREVENTION}"),
+        format!("A loss is repaired, unless a replica is reported as damaged. {PREVENTION}"),
     ))
 }
 

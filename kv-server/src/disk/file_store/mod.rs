@@ -20,7 +20,6 @@ use std::{
     hash::{BuildHasher, RandomState},
     io,
     num::NonZeroUsize,
-    path::{Path, PathBuf},
     sync::{
         Arc, Mutex, OnceLock,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -36,7 +35,7 @@ use kv_core::{
 use lru::LruCache;
 
 use self::{meters::Meters, pins::Pins, readers::Readers, section_cache::SectionCache, stalls::Stalls};
-use super::{bytes_below, page_cache, patiently, removal::open_to_keep, stored::StoredIndexes};
+use super::{Inventory, bytes_below, page_cache, patiently, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
@@ -66,7 +65,6 @@ struct FileLimits {
 }
 
 struct Share {
-    root: PathBuf,
     limits: FileLimits,
     /// The size of all files when the store was made, less those that trees have dropped since.
     file_bytes_at_start: Mutex<u64>,
@@ -75,6 +73,8 @@ struct Share {
     used: Mutex<Used>,
     stored: StoredIndexes,
     stored_indexes_fit: bool,
+    /// It holds the directory by which sled finds its files, so it is dropped after `stored`.
+    files: Inventory,
     /// By the numbers of the [`TreeFile`]s.
     open: Mutex<LruCache<u64, Arc<File>>>,
     /// No number is used twice, so the caches never take a file for an earlier one with the same path.
@@ -156,12 +156,12 @@ impl TreeFile {
         if let Some(file) = self.opened() {
             return Ok(file);
         }
-        let file = open_to_keep(&self.share.root.join(&self.path));
+        let file = self.share.files.open(&self.path);
         // A merge keeps a file before it takes its name. So if it is not kept now, the path was still its own.
         if let Some(kept) = self.kept.get() {
             return Ok(Arc::clone(kept));
         }
-        let file = Arc::new(file?);
+        let file = file?;
         page_cache::expect_random_reads(&file);
         let _closed_without_the_lock = lock(&self.share.open).push(self.number, Arc::clone(&file));
         self.share.close_surplus();
@@ -200,22 +200,21 @@ impl Drop for TreeFile {
 }
 
 impl KeyIndex {
-    /// Opens the index of a data directory. It has no trees yet.
-    pub(crate) fn open(directory: &Path, memory_bytes_max: u64, files_max: u64, metrics: &Metrics) -> Self {
+    /// Opens the index of these checkpoints. It has no trees yet.
+    pub(crate) fn open(files: Inventory, memory_bytes_max: u64, files_max: u64, metrics: &Metrics) -> Self {
         let limits = FileLimits { memory_bytes_max, open_max: files_max / FILES_DIVISOR };
         let meters =
             Meters::new(|name, text| metrics.own_counter(name, text), |name, text| metrics.own_gauge(name, text));
-        Self::new(directory, limits, meters)
+        Self::new(files, limits, meters)
     }
 
-    fn new(directory: &Path, limits: FileLimits, meters: Meters) -> Self {
-        let root = directory.join("checkpoints");
-        let stored = StoredIndexes::open(&directory.join("index"));
+    fn new(files: Inventory, limits: FileLimits, meters: Meters) -> Self {
+        let stored = StoredIndexes::open(&files.root.parent().alias().join("index"));
         let open_max = usize::try_from(limits.open_max).ok().and_then(NonZeroUsize::new).unwrap_or(NonZeroUsize::MIN);
         let seed = RandomState::new().hash_one(0);
         let row_bytes_max = usize::try_from(limits.memory_bytes_max / 2).unwrap_or(usize::MAX);
         let share = Share {
-            file_bytes_at_start: Mutex::new(bytes_below(&root).unwrap_or(0)),
+            file_bytes_at_start: Mutex::new(bytes_below(&files.root.alias()).unwrap_or(0)),
             seed,
             used: Mutex::default(),
             stored_indexes_fit: stored.bytes() <= limits.memory_bytes_max,
@@ -228,7 +227,7 @@ impl KeyIndex {
             stalls: Mutex::default(),
             lacks_cached_reads: AtomicBool::new(false),
             too_large: LogRateLimit::default(),
-            root,
+            files,
             limits,
             stored,
             meters,
@@ -250,11 +249,6 @@ impl KeyIndex {
     /// The limit of that memory.
     pub(crate) fn memory_bytes_max(&self) -> u64 {
         self.share.limits.memory_bytes_max
-    }
-
-    /// The handle by which a replica reads the file that had this path, if it is open.
-    pub(super) fn opened(&self, path: &str) -> Option<Arc<File>> {
-        self.tree_of(path)?.files().find(|file| file.path == path)?.opened()
     }
 
     /// Turns to the copy that has taken the place of a file, so that the disk can free the original.
@@ -350,7 +344,10 @@ impl FileTrees for KeyIndex {
             used,
             share,
         };
-        // If the file can't be opened now, the first read tries again and reports the cause.
+
+        // An operator may have put the file back since the start. If it can't be opened, the guard or the first read
+        // reports that.
+        self.share.files.adopt(path, None);
         let _opened = patiently(|| file.open());
         self.set(tree, Some(old.with(file, index)?));
         Ok(())

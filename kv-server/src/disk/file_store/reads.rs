@@ -21,7 +21,7 @@ use super::{
     KeyIndex, TreeFile, page_cache,
     readers::{CHECKPOINT_THREADS_MAX, Lane},
 };
-use crate::{disk::disk_error, support::locks::lock};
+use crate::support::locks::lock;
 
 impl KeyIndex {
     /// Has a reader thread bring the sections of a lookup into memory, and then call `ended`.
@@ -114,7 +114,7 @@ impl TreeFile {
     }
 
     fn failed(&self, error: &io::Error) -> StoreError {
-        StoreError(disk_error("read", &self.share.root.join(&self.path), error).message)
+        StoreError(self.share.files.root.join(&self.path).error("read", error).message)
     }
 }
 

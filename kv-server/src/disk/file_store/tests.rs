@@ -17,7 +17,7 @@ use tempfile::TempDir;
 
 use super::*;
 use crate::{
-    disk::RealFiles,
+    disk::{DataPath, FileGuard, GuardedFiles, RealFiles},
     telemetry::metrics::{unlisted_counter, unlisted_gauge},
 };
 
@@ -47,8 +47,9 @@ impl Bench {
 
     fn on(directory: TempDir, memory_bytes_max: u64, open_max: u64) -> Self {
         let meters = Meters::new(|_, _| unlisted_counter(), |_, _| unlisted_gauge());
-        let store = KeyIndex::new(directory.path(), FileLimits { memory_bytes_max, open_max }, meters);
-        let files = RealFiles::open(directory.path().join("checkpoints")).unwrap();
+        let guard = FileGuard::new(DataPath::hold(directory.path()).unwrap(), &Arc::default(), &Metrics::new());
+        let files = GuardedFiles::checkpoints(&Arc::new(guard), 0).unwrap();
+        let store = KeyIndex::new(files.inventory(), FileLimits { memory_bytes_max, open_max }, meters);
         let worker = Worker::new(Box::new(files), Box::new(store.clone())).with_merges_of(4);
         Self { directory, store, worker, level: Level::FIRST }
     }

@@ -7,8 +7,8 @@ use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt, sync::Arc,
 
 use kv_core::disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber};
 
-use super::{FileGuard, Loss, Source, Stamp};
-use crate::disk::{RealLog, disk_error, page_cache};
+use super::{FileGuard, Loss};
+use crate::disk::{DataPath, RealLog, Stat, copies::Source, is_absent, page_cache, removal};
 
 /// The start of a block has its number and checksum.
 const SAMPLE_BYTES: usize = 64;
@@ -19,11 +19,11 @@ pub(crate) struct GuardedLog {
     guard: Arc<FileGuard>,
     segments: BTreeMap<SegmentNumber, Segment>,
     /// The highest segment that was written. Those above it are spares, whose content means nothing.
-    current: SegmentNumber,
+    current: Option<SegmentNumber>,
 }
 
 struct Segment {
-    stamp: Stamp,
+    bytes: u64,
     /// Whether some of its content is gone.
     is_damaged: bool,
     /// The start of its last write. An older copy that was written over the file has the same inode and length, but
@@ -47,8 +47,8 @@ impl Sample {
 }
 
 impl Segment {
-    fn new(stamp: Stamp, sample: Option<Sample>) -> Self {
-        Self { stamp, is_damaged: false, sample, postponed: None }
+    fn new(bytes: u64, sample: Option<Sample>) -> Self {
+        Self { bytes, is_damaged: false, sample, postponed: None }
     }
 
     /// Checks the last write before a new one takes its place as the sample. It does not wait for a page that has left
@@ -87,30 +87,43 @@ impl Segment {
     }
 
     fn check_length(&mut self, file: &File) {
-        self.is_damaged |= file.metadata().is_ok_and(|now| now.len() != self.stamp.bytes);
+        self.is_damaged |= file.metadata().is_ok_and(|now| now.len() != self.bytes);
     }
 
-    fn check_content(&mut self, file: &File) {
+    /// Checks the content and the name. A failing disk is left to the next read or write.
+    fn loss(&mut self, file: &File, path: &DataPath) -> Option<Loss> {
         self.check_length(file);
         self.check_sample(file, self.sample);
+        if self.is_damaged {
+            return Some(Loss::Changed);
+        }
+        match path.stat() {
+            Ok(found) => Stat::of(file).is_ok_and(|own| own.id != found.id).then_some(Loss::Replaced),
+            Err(error) => is_absent(&error).then_some(Loss::Deleted),
+        }
     }
 }
 
 impl GuardedLog {
     /// Opens the log of the guard's directory, with all its segments.
     pub(crate) fn open(guard: &Arc<FileGuard>) -> Result<Self, DiskError> {
-        let log = RealLog::open(guard.root.join("log"))?;
-        let mut this = Self { log, guard: Arc::clone(guard), segments: BTreeMap::new(), current: SegmentNumber(0) };
-        this.log.segments()?.into_iter().try_for_each(|(number, _)| this.watch(number))?;
-        Ok(this)
-    }
+        let mut log = RealLog::open_at(guard.root().join("log"))?;
+        guard.directories.adopt(&log.directory);
 
-    fn watch(&mut self, number: SegmentNumber) -> Result<(), DiskError> {
-        let path = self.log.path(number);
-        let file = self.log.file(number)?;
-        let stamp = Stamp::of(&file.metadata().map_err(|error| disk_error("look at", &path, &error))?);
-        self.segments.insert(number, Segment::new(stamp, Sample::read(file, 0).ok()));
-        Ok(())
+        let creator = Arc::clone(guard);
+        log.next.create_with(move |path| {
+            // After a disturbance the file is begun again later, as on a full disk.
+            let created = creator.make_way(path).and_then(|()| path.create_new());
+            created.map_err(|error| {
+                if creator.is_disturbance(&error) { io::Error::new(io::ErrorKind::StorageFull, error) } else { error }
+            })
+        });
+
+        let mut segments = BTreeMap::new();
+        for (number, bytes) in log.segments()? {
+            segments.insert(number, Segment::new(bytes, Sample::read(log.file(number)?, 0).ok()));
+        }
+        Ok(Self { log, guard: Arc::clone(guard), segments, current: None })
     }
 
     /// Begins to read the pages that the next writes need.
@@ -120,12 +133,14 @@ impl GuardedLog {
 
     /// Writes lost segments back. Returns the last one whose content is gone, which the log has to vacate.
     pub(crate) fn check(&mut self) -> Option<SegmentNumber> {
+        // A link to the directory may be all that is lost.
+        let _repairs_report_it = self.guard.make_directory(&self.log.directory);
+
         // All losses are noted before the first repair, so that the node does not seem whole in between.
         let mut lost = Vec::new();
         for (&number, segment) in &mut self.segments {
             let path = self.log.path(number);
-            segment.check_content(&self.log.open[&number]);
-            match segment.is_damaged.then_some(Loss::Changed).or_else(|| segment.stamp.loss(&path)) {
+            match segment.loss(&self.log.open[&number], &path) {
                 Some(loss) => {
                     self.guard.found(&path, loss);
                     lost.push(number);
@@ -134,33 +149,67 @@ impl GuardedLog {
             }
         }
 
-        let is_beyond_repair = |number: &SegmentNumber| self.segments[number].is_damaged && *number <= self.current;
-        let (damaged, repairable): (Vec<_>, Vec<_>) = lost.into_iter().partition(is_beyond_repair);
-        let repaired = repairable.into_iter().filter_map(|number| self.write_back(number)).count();
-        if repaired > 0
-            && let Err(error) = self.set_strangers_aside()
-        {
-            tracing::error!(%error, "a segment that is not this log's could not be renamed; move it away");
+        let is_in_use = |number| self.current.is_none_or(|current| number <= current);
+        let (damaged, repairable): (Vec<_>, Vec<_>) =
+            lost.into_iter().partition(|number| self.segments[number].is_damaged && is_in_use(*number));
+        repairable.into_iter().for_each(|number| self.write_back(number));
+
+        self.set_strangers_aside();
+        if let Some(current) = self.current {
+            self.unshare(current);
         }
         damaged.last().copied()
     }
 
-    fn write_back(&mut self, number: SegmentNumber) -> Option<()> {
-        let segment = self.segments.get_mut(&number)?;
-        let is_spare = number > self.current;
-        let source = if is_spare { Source::Zeros } else { Source::Open(&self.log.open[&number]) };
-        let (file, stamp) = self.guard.write_back(&self.log.path(number), source, segment.stamp.bytes)?;
+    fn write_back(&mut self, number: SegmentNumber) {
+        let Some(segment) = self.segments.get_mut(&number) else { return };
+        let source = if segment.is_damaged { Source::Zeros } else { Source::Open(&self.log.open[&number]) };
+        let Some(file) = self.guard.write_back(&self.log.path(number), source, segment.bytes, 0) else { return };
 
-        let sample = segment.sample.filter(|_| !is_spare);
-        *segment = Segment::new(stamp, sample);
+        if segment.is_damaged {
+            *segment = Segment::new(segment.bytes, Sample::read(&file, 0).ok());
+        }
         self.log.open.insert(number, file);
-        Some(())
     }
 
     /// An older copy of the directory may have brought segments back that were recycled. A start would refuse them.
-    fn set_strangers_aside(&mut self) -> Result<(), DiskError> {
-        let mut strangers = self.log.segments()?.into_iter().filter(|(number, _)| !self.segments.contains_key(number));
-        strangers.try_for_each(|(number, _)| self.log.set_aside(number))
+    fn set_strangers_aside(&mut self) {
+        for (number, _) in self.log.segments().unwrap_or_default() {
+            if !self.segments.contains_key(&number) {
+                self.guard.set_aside(&self.log.path(number));
+            }
+        }
+    }
+
+    /// Leaves a segment to a copy that was made with hard links. A running node does not stop for such a copy.
+    fn unshare(&mut self, number: SegmentNumber) {
+        if let Err(error) = self.log.unshare(number)
+            && let Some(unsaid) = self.guard.failures.check()
+        {
+            tracing::warn!(%error, unsaid, "the node writes to a segment that a copy shares, so that copy is useless");
+        }
+    }
+
+    /// Whether a segment's name leads to its own, unchanged file, in a directory that the node may change.
+    fn is_in_place(&mut self, number: SegmentNumber) -> bool {
+        let Some(segment) = self.segments.get_mut(&number) else { return false };
+        self.guard.make_directory(&self.log.directory).is_ok()
+            && segment.loss(&self.log.open[&number], &self.log.path(number)).is_none()
+    }
+
+    /// Takes the result of a change of names. If another program has disturbed that, the next check completes it.
+    fn unless_disturbed(&self, what: &str, path: &DataPath, result: io::Result<()>) -> Result<(), DiskError> {
+        match result {
+            Err(error) if !self.guard.is_disturbance(&error) => Err(path.error(what, &error)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives a file the name of a segment, and syncs that.
+    fn name(&self, file: &DataPath, number: SegmentNumber) -> Result<(), DiskError> {
+        let path = self.log.path(number);
+        let renamed = self.guard.make_way(&path).and_then(|()| file.rename(&path));
+        self.unless_disturbed("rename", file, renamed.and_then(|()| self.log.directory.sync()))
     }
 
     /// Runs a check of a segment, and reports damage at once, so that the write under way is not acknowledged.
@@ -171,66 +220,72 @@ impl GuardedLog {
             self.guard.found(&self.log.path(number), Loss::Changed);
         }
     }
-
-    /// Repeats the making of the next segment if its file or the directory has vanished meanwhile.
-    fn making<T>(&mut self, make: impl Fn(&mut RealLog) -> Result<T, DiskError>) -> Result<T, DiskError> {
-        let made = make(&mut self.log);
-        if !is_not_found(&made) {
-            return made;
-        }
-        self.check();
-        self.log.forget_next();
-        make(&mut self.log)
-    }
-}
-
-fn is_not_found<T>(result: &Result<T, DiskError>) -> bool {
-    result.as_ref().is_err_and(|error| error.kind == DiskErrorKind::NotFound)
 }
 
 impl LogDisk for GuardedLog {
     fn segments(&mut self) -> Result<Vec<(SegmentNumber, u64)>, DiskError> {
-        self.log.segments()
+        Ok(self.segments.iter().map(|(number, segment)| (*number, segment.bytes)).collect())
     }
 
     fn prepare(&mut self, bytes: u64) -> Result<bool, DiskError> {
-        self.making(|log| log.prepare(bytes))
+        self.log.prepare(bytes)
     }
 
     fn create(&mut self, segment: SegmentNumber, bytes: u64) -> Result<(), DiskError> {
-        self.making(|log| log.create(segment, bytes))?;
-        self.watch(segment)?;
-        // The file may have been shortened while it waited for its name.
-        self.segments.entry(segment).and_modify(|made| made.stamp.bytes = bytes);
+        // The log can't go on without this file, and an exit would close the others.
+        let file = loop {
+            match self.log.next.take(bytes) {
+                Err(error) if error.kind == DiskErrorKind::Full && self.current.is_some() => {
+                    self.check();
+                    if !(self.guard.lacks_files() && self.guard.pause()) {
+                        break self.log.next.take(bytes)?;
+                    }
+                }
+                taken => break taken?,
+            }
+        };
+
+        if self.log.next.path().names(&file) {
+            self.name(self.log.next.path(), segment)?;
+        }
+        self.segments.insert(segment, Segment::new(bytes, Some(Sample { offset: 0, bytes: [0; SAMPLE_BYTES] })));
+        self.log.open.insert(segment, file);
+
+        if !self.is_in_place(segment) {
+            self.check();
+        }
         Ok(())
     }
 
     fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError> {
-        let renamed = self.log.rename(from, to);
-        let is_gone = is_not_found(&renamed);
-        if !is_gone {
-            renamed?;
+        if self.is_in_place(from) {
+            self.name(&self.log.path(from), to)?;
         }
-        if let Some(file) = self.log.open.remove(&from) {
+        if let (Some(file), Some(segment)) = (self.log.open.remove(&from), self.segments.remove(&from)) {
             self.log.open.insert(to, file);
+            self.segments.insert(to, segment);
         }
 
-        // A lost segment is a spare now, and zeros can replace it.
-        let moved = self.segments.remove(&from);
-        let is_damaged = moved.as_ref().is_some_and(|segment| segment.is_damaged);
-        self.segments.extend(moved.map(|segment| (to, segment)));
-        if is_gone || is_damaged {
-            self.write_back(to);
+        // A damaged segment is a spare now, and zeros can replace it.
+        if !self.is_in_place(to) {
+            self.check();
         }
         self.guard.settled(&self.log.path(from));
         Ok(())
     }
 
     fn remove(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
+        let path = self.log.path(segment);
+        if self.is_in_place(segment) {
+            self.unless_disturbed("remove", &path, path.remove_file().and_then(|()| self.log.directory.sync()))?;
+        } else {
+            self.guard.set_aside(&path);
+        }
+
         self.segments.remove(&segment);
-        let removed = self.log.remove(segment);
-        self.guard.settled(&self.log.path(segment));
-        if is_not_found(&removed) { Ok(()) } else { removed }
+        self.log.open.remove(&segment).into_iter().for_each(removal::free);
+        self.guard.settled(&path);
+        Ok(())
     }
 
     fn read(&mut self, segment: SegmentNumber, offset: u64, into: &mut [u8]) -> Result<(), DiskError> {
@@ -238,7 +293,12 @@ impl LogDisk for GuardedLog {
     }
 
     fn write(&mut self, segment: SegmentNumber, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.current = self.current.max(segment);
+        // After the start, a segment that a copy shares must not end the node.
+        if self.current.is_some_and(|current| segment > current) {
+            self.unshare(segment);
+        }
+        self.current = self.current.max(Some(segment));
+
         self.inspect(segment, |written, file| written.before_write(file, offset, bytes));
         self.log.write(segment, offset, bytes)
     }
@@ -267,7 +327,7 @@ mod tests {
     fn finds_damage(offset: u64, harm: impl Fn(&File)) -> bool {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[1; 2 * BLOCK_BYTES as usize], 0).unwrap();
-        let mut segment = Segment::new(Stamp::of(&file.metadata().unwrap()), Sample::read(&file, 0).ok());
+        let mut segment = Segment::new(2 * BLOCK_BYTES, Sample::read(&file, 0).ok());
         harm(&file);
         file.sync_all().unwrap();
         fadvise(&file, 0, None, Advice::DontNeed).unwrap();

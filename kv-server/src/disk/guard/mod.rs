@@ -1,4 +1,4 @@
-//! Notices when another program deletes, replaces or shortens a file that the node needs, and repairs that.
+//! Keeps a running node's files apart from those of others, and repairs what another program does to them.
 //!
 //! A node could go on for weeks with deleted files, since they stay open. It would fail only at its next start. It must
 //! not exit either: a clean-up job may have hit all nodes, and their open files are then the only copies.
@@ -8,8 +8,12 @@
 //! | files | deleted or replaced | shortened |
 //! |---|---|---|
 //! | [`log`] | written back from the open file | checkpoints make the segment needless |
-//! | [`checkpoints`] | written back if the key index has it open, else as if shortened | the replica is loaded again |
-//! | [`small_files`] | written back from memory | the same |
+//! | checkpoints ([`files`]) | written back if open, else as if shortened | the replica is loaded again |
+//! | small files ([`files`]) | written back from memory | the same |
+//!
+//! Invariant: the node removes or replaces only a file that it knows by its inode or its content. It sets any other one
+//! aside, and never leaves the data directory that it [holds](DataPath). *Limit*: no system call removes a name on
+//! condition, so a file that takes the name in the instant between the check and the removal is lost.
 //!
 //! Invariant: from a discovery until its repair the node is not ready, hands its leaderships over, and acknowledges no
 //! write to a caller. It still replicates, because the repair of a shortened segment needs committed marks. A leader
@@ -17,38 +21,44 @@
 //!
 //! *Limit*: until it has handed a shard over, the node still takes part in transactions that other nodes coordinate.
 
-mod checkpoints;
+mod directories;
+mod files;
+mod inventory;
 mod log;
-mod small_files;
 
 use std::{
     collections::BTreeMap,
-    fs::{self, File, Metadata, OpenOptions},
+    fs::File,
     io,
-    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
     },
-    time::{Duration, Instant, SystemTime},
+    thread,
+    time::{Duration, Instant},
 };
 
 use kv_client::text::shown_path;
-use kv_core::{disk::LogDisk, log::LogSettings};
+use kv_core::{
+    disk::{DiskError, DiskErrorKind, LogDisk},
+    log::LogSettings,
+};
 use prometheus::{Gauge, IntCounter};
 
-pub(crate) use self::{checkpoints::GuardedFiles, log::GuardedLog, small_files::SmallCopies};
+use self::directories::Directories;
+pub(crate) use self::{files::GuardedFiles, inventory::Inventory, log::GuardedLog};
 use super::{
-    RealLog,
-    directory::{self, DirectoryError},
-    open, sync_directory,
+    DataPath, RealLog,
+    copies::{self, Source},
+    directory::{DirectoryError, LOCK_PATH},
+    is_absent,
 };
 use crate::{
     support::{
         locks::lock,
         log_rate_limit::LogRateLimit,
-        stop::{Ending, Stop},
+        stop::{Ending, Failure, Stop},
     },
     telemetry::metrics::Metrics,
 };
@@ -57,46 +67,29 @@ use crate::{
 pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For so long the status tells of a repaired loss. A nightly job has struck again by then.
 const REPORTED_FOR: Duration = Duration::from_secs(25 * 3_600);
-/// The copy of a checkpoint leaves room for two segments. Without a next segment the node would have to exit.
-const LOG_ROOM_BYTES: u64 = 32 << 20;
-/// Bytes that are copied at a time.
-const PIECE_BYTES: usize = 1 << 20;
+/// The time between two attempts of a thread that waits for a repair.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The losses in one data directory.
 pub(crate) struct FileGuard {
-    root: PathBuf,
-    /// The file systems that the directory was on at the start.
-    devices: Vec<u64>,
-    lock: Mutex<Locks>,
+    directories: Directories,
     losses: Mutex<Losses>,
     /// Whether a loss is not repaired yet. Every write reads it.
     lacks_files: AtomicBool,
+    /// Whether the event loop has ended, so that no thread may wait for a repair any more.
+    is_ending: AtomicBool,
     stop: Arc<Stop>,
     failures: LogRateLimit,
     lost_total: IntCounter,
     missing: Gauge,
 }
 
-/// The lock files that this process holds.
-struct Locks {
-    /// That of the start. It comes back if an operator undoes a move of the directory.
-    first: Option<Stamp>,
-    /// The newest one that has taken its place.
-    successor: Option<(Stamp, File)>,
-}
-
-impl Locks {
-    fn loss(&self, path: &Path) -> Option<Loss> {
-        let loss = |stamp: Stamp| stamp.loss(path).filter(|loss| *loss != Loss::Changed);
-        let of_first = loss(self.first?)?;
-        self.successor.as_ref().map_or(Some(of_first), |(stamp, _)| loss(*stamp))
-    }
-}
-
 #[derive(Default)]
 struct Losses {
     unrepaired: BTreeMap<PathBuf, Loss>,
     last: Option<(Instant, String)>,
+    /// Present while `--data` does not lead to the data directory.
+    move_warning: Option<String>,
 }
 
 /// The way in which a file was lost.
@@ -107,51 +100,17 @@ enum Loss {
     Changed,
 }
 
-/// Tells a file from another one with its name, without reading it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Stamp {
-    inode: u64,
-    bytes: u64,
-    modified: Option<SystemTime>,
-}
-
-impl Stamp {
-    fn of(metadata: &Metadata) -> Self {
-        Self { inode: metadata.ino(), bytes: metadata.len(), modified: metadata.modified().ok() }
-    }
-
-    fn at(path: &Path) -> io::Result<Self> {
-        fs::metadata(path).map(|metadata| Self::of(&metadata))
-    }
-
-    /// Checks the file that had this stamp. A failing disk is left to the next read or write.
-    fn loss(self, path: &Path) -> Option<Loss> {
-        match Self::at(path) {
-            Ok(now) if now.inode != self.inode => Some(Loss::Replaced),
-            Ok(now) => (now.bytes != self.bytes).then_some(Loss::Changed),
-            Err(error) => {
-                matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory).then_some(Loss::Deleted)
-            }
-        }
-    }
-}
-
-/// The content of a file that is written back.
-#[derive(Clone, Copy)]
-enum Source<'a> {
-    Open(&'a File),
-    Memory(&'a [u8]),
-    Zeros,
+/// The error of a call whose file another program has deleted or changed.
+fn disturbed() -> io::Error {
+    io::Error::new(io::ErrorKind::ResourceBusy, "another program has deleted or changed a file")
 }
 
 impl FileGuard {
     /// Guards a directory that this process has locked.
-    pub(crate) fn new(root: &Path, stop: &Arc<Stop>, metrics: &Metrics) -> Self {
-        let parts = ["", "log", "checkpoints"].iter().filter_map(|part| fs::metadata(root.join(part)).ok());
+    pub(crate) fn new(root: DataPath, stop: &Arc<Stop>, metrics: &Metrics) -> Self {
         Self {
-            root: root.to_owned(),
-            devices: parts.map(|part| part.dev()).collect(),
-            lock: Mutex::new(Locks { first: Stamp::at(&root.join("lock")).ok(), successor: None }),
+            directories: Directories::new(root),
+            is_ending: AtomicBool::new(false),
             losses: Mutex::default(),
             lacks_files: AtomicBool::new(false),
             stop: Arc::clone(stop),
@@ -162,6 +121,11 @@ impl FileGuard {
         }
     }
 
+    /// The data directory, wherever it is now.
+    pub(crate) fn root(&self) -> &DataPath {
+        &self.directories.root
+    }
+
     /// Whether the node lacks a file that its next start would need.
     pub(crate) fn lacks_files(&self) -> bool {
         self.lacks_files.load(Ordering::Relaxed)
@@ -169,19 +133,20 @@ impl FileGuard {
 
     /// Whether the log thread is about to find a shortened segment. It waits for the disk.
     pub(crate) fn has_short_segment(&self) -> bool {
-        let segments = RealLog::at(self.root.join("log")).segments().unwrap_or_default();
+        let segments = RealLog::at(self.root().join("log")).segments().unwrap_or_default();
         segments.iter().any(|(_, bytes)| *bytes < LogSettings::default().segment_bytes as u64)
     }
 
     /// Describes a loss that is not repaired yet.
     pub(crate) fn unrepaired(&self) -> Option<String> {
-        lock(&self.losses).unrepaired.first_key_value().map(|(path, loss)| self.describe(path, *loss))
+        lock(&self.losses).unrepaired.first_key_value().map(|(path, loss)| describe(path, *loss))
     }
 
-    /// Describes such a loss, or else a recent one.
+    /// Describes such a loss, or else a move of the directory, or else a recent loss.
     pub(crate) fn last_loss(&self) -> Option<String> {
         let recent = || lock(&self.losses).last.clone().filter(|(at, _)| at.elapsed() < REPORTED_FOR);
-        self.unrepaired().or_else(|| recent().map(|(_, description)| description))
+        let moved = || lock(&self.losses).move_warning.clone();
+        self.unrepaired().or_else(moved).or_else(|| recent().map(|(_, description)| description))
     }
 
     /// Whether the files get a last check before the node closes them. A kill stands for a crash, which has none.
@@ -189,34 +154,65 @@ impl FileGuard {
         self.stop.ending() != Some(Ending::Kill)
     }
 
-    /// Unlocks the directory. Nothing may be checked afterwards.
-    pub(crate) fn close(&self) {
-        drop(lock(&self.lock).successor.take());
+    /// Checks the lock and the place of the data directory.
+    pub(crate) fn check_directory(&self) {
+        if let Err(error) = self.keep_locked() {
+            self.log_failure(self.root(), &error);
+        }
+
+        let warning = self.directories.moved_to().map(|place| {
+            format!(
+                "the data directory was moved: the node goes on in {place}, and {} no longer leads there; correct \
+                 --data or undo the move before the next start, which would not find this data",
+                shown_path(self.root().shown())
+            )
+        });
+        let before = std::mem::replace(&mut lock(&self.losses).move_warning, warning.clone());
+        if let Some(warning) = warning.filter(|warning| Some(warning) != before.as_ref()) {
+            self.lost_total.inc();
+            tracing::warn!("{warning}");
+        }
     }
 
-    fn describe(&self, path: &Path, loss: Loss) -> String {
-        let fate = match loss {
-            Loss::Deleted => "deleted",
-            Loss::Replaced => "replaced",
-            Loss::Changed => "shortened or overwritten",
-        };
-        format!("the data file {} was {fate}", shown_path(path.strip_prefix(&self.root).unwrap_or(path)))
+    /// Ends all waits for repairs.
+    pub(crate) fn stop_waiting(&self) {
+        self.is_ending.store(true, Ordering::Relaxed);
+    }
+
+    /// Tells what the next start will miss, after the last checks.
+    pub(crate) fn report_end(&self) {
+        if let Some(warning) = lock(&self.losses).move_warning.take() {
+            tracing::warn!("{warning}");
+        }
+        self.fail_if_unrepaired();
+    }
+
+    /// Unlocks the directory. Nothing may be checked afterwards.
+    pub(crate) fn close(&self) {
+        self.directories.unlock();
+    }
+
+    /// A supervisor must not take the end of a node that lacks a file for a clean stop.
+    fn fail_if_unrepaired(&self) {
+        if let Some(loss) = self.unrepaired() {
+            self.stop.failed(Failure::damaged(format!("{loss}, and the node was stopped before it had repaired that")));
+        }
     }
 
     /// Notes a loss, unless it is known.
-    fn found(&self, path: &Path, loss: Loss) {
+    fn found(&self, path: &DataPath, loss: Loss) {
         let mut losses = lock(&self.losses);
-        if losses.unrepaired.insert(path.to_owned(), loss).is_some() {
+        if losses.unrepaired.insert(path.relative().to_owned(), loss).is_some() {
             return;
         }
         self.lacks_files.store(true, Ordering::Relaxed);
         self.lost_total.inc();
         self.missing.inc();
 
-        let description = self.describe(path, loss);
+        let description = describe(path.relative(), loss);
         tracing::error!(
             loss = description,
-            directory = %shown_path(&self.root),
+            directory = %shown_path(self.root().shown()),
             "another program has destroyed a data file; keep this node running while it repairs that, and exclude the \
              directory from clean-up jobs and log rotation"
         );
@@ -224,9 +220,9 @@ impl FileGuard {
     }
 
     /// Notes that a file is whole, or no longer needed.
-    fn settled(&self, path: &Path) {
+    fn settled(&self, path: &DataPath) {
         let mut losses = lock(&self.losses);
-        if losses.unrepaired.remove(path).is_none() {
+        if losses.unrepaired.remove(path.relative()).is_none() {
             return;
         }
         self.missing.dec();
@@ -236,92 +232,100 @@ impl FileGuard {
         }
     }
 
-    /// Puts a synced copy of `source` at `path`. After a failure the loss stays, and the next check tries again.
-    fn write_back(&self, path: &Path, source: Source<'_>, bytes: u64) -> Option<(File, Stamp)> {
-        let parent = path.parent()?;
-        let written = self.restore_directory(parent).and_then(|()| {
-            let is_checkpoint = path.starts_with(self.root.join("checkpoints"));
-            check_room(parent, bytes + if is_checkpoint { LOG_ROOM_BYTES } else { 0 })?;
-            let file = replace(path, source, bytes)?;
-            sync_directory(parent).map_err(io::Error::other)?;
-            let stamp = Stamp::of(&file.metadata()?);
-            Ok((file, stamp))
+    /// Puts a synced copy of `source` at `path`, if the disk then still has `spare_bytes`. After a failure the loss stays,
+    /// and the next check tries again.
+    fn write_back(&self, path: &DataPath, source: Source<'_>, bytes: u64, spare_bytes: u64) -> Option<File> {
+        let written = self.make_directory(&path.parent()).and_then(|()| {
+            copies::check_room(&path.parent(), bytes + spare_bytes)?;
+            let leftover = path.with_extension(copies::UNFINISHED);
+            if !leftover.is_directory() {
+                self.directories.clear(&leftover)?;
+            }
+            copies::write_copy(path, source, bytes, |copy, _| self.make_way(path).and_then(|()| copy.rename(path)))
         });
         written.inspect(|_| self.settled(path)).inspect_err(|error| self.log_failure(path, error)).ok()
     }
 
-    fn log_failure(&self, path: &Path, error: &io::Error) {
+    fn log_failure(&self, path: &DataPath, error: &io::Error) {
         if let Some(unsaid) = self.failures.check() {
             tracing::error!(
-                path = %shown_path(path), %error, unsaid,
+                path = %shown_path(path.shown()), %error, unsaid,
                 "a lost data file can't be written back; remove the cause, and do not stop this node"
             );
         }
     }
 
-    /// Makes sure that a directory exists, and that the data directory is still locked.
-    fn restore_directory(&self, path: &Path) -> io::Result<()> {
-        let mut held = lock(&self.lock);
-        let lock_path = self.root.join("lock");
-        if let Some(loss) = held.loss(&lock_path) {
-            self.found(&lock_path, loss);
-            self.make(&self.root)?;
-            let file = directory::lock(&self.root).map_err(|error| {
-                let reason = io::Error::other(error.to_string());
-                // The directory now belongs to that process, whose files must stay as they are.
-                if matches!(error, DirectoryError::InUse(_)) {
-                    self.stop.failed(error.into());
-                }
-                reason
-            })?;
-            held.successor = Some((Stamp::of(&file.metadata()?), file));
+    fn keep_locked(&self) -> io::Result<()> {
+        let path = self.root().join(LOCK_PATH);
+        let Err(error) = self.directories.keep_locked(|loss| self.found(&path, loss)) else {
+            self.settled(&path);
+            return Ok(());
+        };
+
+        let reason = io::Error::new(io::ErrorKind::ResourceBusy, error.to_string());
+        // The directory now belongs to that process, whose files must stay as they are.
+        if matches!(error, DirectoryError::InUse(_)) {
+            self.stop.failed(error.into());
         }
-        self.settled(&lock_path);
-        self.make(path)
+        Err(reason)
     }
 
-    /// Makes a directory, but not on the disk that shows through where a volume was unmounted.
-    fn make(&self, path: &Path) -> io::Result<()> {
-        let existing = std::path::absolute(path)?.ancestors().find_map(|ancestor| fs::metadata(ancestor).ok());
-        if existing.is_none_or(|existing| !self.devices.contains(&existing.dev())) {
-            return Err(io::Error::other("another file system is there now; mount the node's volume again"));
+    /// Makes sure that a directory exists, and that the node may change the names in it.
+    fn make_directory(&self, path: &DataPath) -> io::Result<()> {
+        self.keep_locked()?;
+        self.directories.make(path)
+    }
+
+    /// Frees a name for a new file of the node.
+    fn make_way(&self, path: &DataPath) -> io::Result<()> {
+        self.make_directory(&path.parent())?;
+        self.directories.clear(path)
+    }
+
+    /// Sets a foreign file aside whose name the node does not need now.
+    fn set_aside(&self, path: &DataPath) {
+        if let Err(error) = self.make_way(path)
+            && let Some(unsaid) = self.failures.check()
+        {
+            let path = shown_path(path.shown());
+            tracing::error!(path, %error, unsaid, "a file that this node has not written can't be set aside; move it away");
         }
-        if path.is_dir() { Ok(()) } else { directory::make(path).map_err(io::Error::other) }
+    }
+
+    /// Whether an error comes from another program's change of the directory, and so says nothing about the disk.
+    fn is_disturbance(&self, error: &io::Error) -> bool {
+        use io::ErrorKind::{AlreadyExists, DirectoryNotEmpty, IsADirectory, PermissionDenied, ResourceBusy};
+        is_absent(error)
+            || matches!(error.kind(), AlreadyExists | DirectoryNotEmpty | IsADirectory | ResourceBusy)
+            || (error.kind() == PermissionDenied && self.lacks_files())
+    }
+
+    /// Converts a system error. After a disturbance the core is to try again later, as it does on a full disk.
+    fn error(&self, what: &str, path: &DataPath, error: &io::Error) -> DiskError {
+        let mut converted = path.error(what, error);
+        if self.is_disturbance(error) {
+            converted.kind = DiskErrorKind::Full;
+        }
+        converted
+    }
+
+    /// Waits a moment, for a thread that can't go on before a repair. False if the node is ending.
+    fn pause(&self) -> bool {
+        if self.is_ending.load(Ordering::Relaxed) {
+            // The loss tells the operator more than that thread's error would.
+            self.fail_if_unrepaired();
+            return false;
+        }
+        thread::sleep(RETRY_PAUSE);
+        true
     }
 }
 
-/// A hopeless attempt would fill the disk each second, and could stop the log.
-fn check_room(directory: &Path, bytes: u64) -> io::Result<()> {
-    let disk = rustix::fs::statvfs(directory)?;
-    if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
-        return Err(io::Error::new(io::ErrorKind::StorageFull, format!("it needs {bytes} free bytes on the disk")));
-    }
-    Ok(())
-}
-
-/// Writes a file under another name, syncs it, and renames it.
-fn replace(path: &Path, source: Source<'_>, bytes: u64) -> io::Result<File> {
-    let unfinished = path.with_extension("back.new");
-    let file = open(OpenOptions::new().read(true).write(true).create(true).truncate(true), &unfinished)?;
-    let written = copy(source, &file, bytes).and_then(|()| file.sync_all());
-    let renamed = written.and_then(|()| fs::rename(&unfinished, path));
-    if renamed.is_err() {
-        let _first_error_matters = fs::remove_file(&unfinished);
-    }
-    renamed.map(|()| file)
-}
-
-fn copy(source: Source<'_>, target: &File, bytes: u64) -> io::Result<()> {
-    if let Source::Memory(content) = source {
-        return target.write_all_at(content, 0);
-    }
-    let mut buffer = vec![0; PIECE_BYTES];
-    for offset in (0..bytes).step_by(PIECE_BYTES) {
-        let piece = &mut buffer[..(bytes - offset).min(PIECE_BYTES as u64) as usize];
-        if let Source::Open(file) = source {
-            file.read_exact_at(piece, offset)?;
-        }
-        target.write_all_at(piece, offset)?;
-    }
-    Ok(())
+fn describe(path: &Path, loss: Loss) -> String {
+    let fate = match loss {
+        Loss::Deleted => "deleted",
+        Loss::Replaced => "replaced",
+        Loss::Changed => "shortened or overwritten",
+    };
+    format!("the data file {} was {fate}", shown_path(path))
 }

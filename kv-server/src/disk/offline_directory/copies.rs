@@ -10,9 +10,8 @@ use std::{
 
 use kv_core::disk::DiskError;
 
-use crate::disk::{disk_error, sync_directory};
+use crate::disk::{disk_error, files::sync_directory, set_aside::SET_ASIDE};
 
-pub(super) const SET_ASIDE: &str = "set-aside";
 /// With a number, this names the directory of one recovery's copies.
 pub(super) const COPIES_PREFIX: &str = "recovery-";
 
@@ -39,7 +38,7 @@ pub(super) fn keep(data: &Path, parts: &[PathBuf], place: &Path) -> Result<(), D
     }
     copied?;
 
-    [place, &set_aside, data].into_iter().try_for_each(sync_directory)
+    [place, &set_aside, data].into_iter().try_for_each(|directory| sync_directory(&directory.into()))
 }
 
 fn copy_directory(from: &Path, to: &Path, may_link: bool) -> Result<(), DiskError> {
@@ -60,5 +59,5 @@ fn copy_directory(from: &Path, to: &Path, may_link: bool) -> Result<(), DiskErro
             copied.map_err(|error| disk_error("copy", &original, &error))?;
         }
     }
-    sync_directory(to)
+    sync_directory(&to.into())
 }

@@ -25,6 +25,7 @@ use super::{
     RealFiles, RealLog, bytes_below,
     directory::{DirectoryError, DirectoryLock, lock, unusable},
     disk_error,
+    set_aside::SET_ASIDE,
 };
 
 /// The directory of a stopped node. No other process can use the directory until this is dropped.
@@ -58,10 +59,10 @@ impl OfflineDirectory {
             return Err(not_usable(&format!("is no data directory of a node: it has no `{IDENTITY_PATH}`")));
         }
 
-        let locked = DirectoryLock { _file: Arc::new(lock(path)?) };
+        let locked = DirectoryLock { _file: Arc::new(lock(&path.into())?) };
         let owner = Owner::of(path);
         owner.iter().try_for_each(Owner::give_lock)?;
-        ["log", "checkpoints", copies::SET_ASIDE].iter().try_for_each(|name| check_link(&path.join(name)))?;
+        ["log", "checkpoints", SET_ASIDE].iter().try_for_each(|name| check_link(&path.join(name)))?;
 
         let mut files = RealFiles::at(path);
         let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;

@@ -22,7 +22,8 @@ use rustix::{
     process::geteuid,
 };
 
-use super::copies::{COPIES_PREFIX, SET_ASIDE};
+use super::copies::COPIES_PREFIX;
+use crate::disk::set_aside::SET_ASIDE;
 
 /// The user who runs the node of a data directory.
 #[derive(Clone, Debug)]

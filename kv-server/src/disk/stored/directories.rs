@@ -2,6 +2,7 @@
 
 use std::{
     fs::{self, OpenOptions},
+    os::unix::fs::MetadataExt,
     path::{Path, PathBuf},
 };
 
@@ -38,7 +39,6 @@ pub(super) fn remove_all(root: &Path, kept: &Path) {
     for path in names(root).into_iter().filter(|name| is_ours(name)).map(|name| root.join(name)) {
         let is_directory = path.symlink_metadata().is_ok_and(|data| data.is_dir());
         if path != kept && is_directory {
-            empty(&path);
             if let Err(error) = fs::remove_dir_all(&path) {
                 tracing::warn!(%error, path = %shown_path(&path), "an old key index can't be removed");
             }
@@ -46,14 +46,14 @@ pub(super) fn remove_all(root: &Path, kept: &Path) {
     }
 }
 
-/// Truncates all files. The database of a failed index is never closed, and an open file keeps its disk space when it
-/// is removed.
-fn empty(directory: &Path) {
+/// Truncates the files that no copy shares. The database of a failed index is never closed, and an open file keeps its
+/// disk space when it is removed.
+pub(super) fn empty(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
             empty(&entry.path());
-        } else if kind.is_file() {
+        } else if kind.is_file() && entry.metadata().is_ok_and(|metadata| metadata.nlink() == 1) {
             // If this fails, the file is only removed.
             let _ = OpenOptions::new().write(true).open(entry.path()).and_then(|file| file.set_len(0));
         }

@@ -97,7 +97,8 @@ impl StoredIndexes {
     /// Deletes the indexes of a replica, except for some. The next load or start deletes what is left after a failure.
     pub(super) fn retain(&self, replica: ReplicaId, keep: impl Fn(u128) -> bool) {
         let directory = self.directory(replica);
-        for name in names(&directory).iter().filter(|name| !u128::from_str_radix(name, 16).is_ok_and(&keep)) {
+        for name in names(&directory).iter().filter(|name| u128::from_str_radix(name, 16).is_ok_and(|hash| !keep(hash)))
+        {
             let _left = fs::remove_file(directory.join(name));
         }
         let _not_empty = fs::remove_dir(directory);

@@ -21,9 +21,9 @@ use kv_core::{
 };
 use sled::Db;
 
-use super::directories::{directory, newest_generation, remove_all};
+use super::directories::{directory, empty, newest_generation, remove_all};
 use crate::{
-    disk::may_pass,
+    disk::{may_pass, open_unshared},
     support::{caught_panic, locks::lock},
 };
 
@@ -84,6 +84,13 @@ impl State {
         let path = directory(&self.root, self.generation);
         // The other databases are removed first, since the new one may need their room.
         remove_all(&self.root, &path);
+
+        // sled changes this file in place.
+        let file = path.join("db");
+        if file.exists() {
+            open_unshared(&file.into())?;
+        }
+
         let configuration = sled::Config::new().path(path).cache_capacity(SLED_CACHE_BYTES as u64).flush_every_ms(None);
         for _ in 0..LOCKED_TRIES {
             match configuration.open() {
@@ -138,6 +145,7 @@ impl IndexStore {
         if let Some(database) = state.database.take() {
             tracing::warn!(%reason, "the store of indexes failed; the next start rebuilds them");
             std::mem::forget(database);
+            empty(&directory(&state.root, state.generation));
         }
         state.generation += 1;
         Err(StoreError(reason))

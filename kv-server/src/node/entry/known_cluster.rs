@@ -11,7 +11,7 @@ use kv_core::{
 };
 
 use crate::{
-    disk::{DataDirectory, RealFiles},
+    disk::DataDirectory,
     shared::{Shared, identity::Cluster},
     support::stop::{Failure, Trouble},
 };
@@ -40,7 +40,7 @@ impl Membership {
         record: FoundingRecord,
         admitted: Option<ShardMap>,
     ) -> Result<Self, Failure> {
-        let stored = load_map(&mut RealFiles::at(directory.path()), record.cluster_id())?;
+        let stored = load_map(&mut directory.files(), record.cluster_id())?;
         let admitted_at = admitted.as_ref().map(|map| map.version);
         let map = stored.into_iter().chain(admitted).max_by_key(|map| map.version);
         if map.as_ref().is_some_and(|map| map.members.standing(node) == Standing::Removed) {

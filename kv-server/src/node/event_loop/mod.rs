@@ -27,7 +27,7 @@ use std::{
 };
 
 use kv_core::{
-    identity::Refusal,
+    founding::after_accepted_copy,
     io::{Input, Notice, Output, Request},
     level::Level,
     log::record::LogBatch,
@@ -348,7 +348,6 @@ impl EventLoop {
     fn begin_node(&mut self, opened: OpenedNode) {
         let OpenedNode { node, outputs, id, cluster } = opened;
         self.open = None;
-        self.shared.files.guard_identity();
         self.shared.identity.set_node(id);
         tracing::info!(cluster = %cluster.id, "the node begins");
         let life = self.shared.peering.starts.cluster_incarnation();
@@ -443,13 +442,17 @@ impl EventLoop {
         self.answers.send();
     }
 
-    /// Ends the node for good, as if this peer had refused its greeting.
+    /// Ends the node for good.
     fn end_as_older_copy(&self, leader: NodeId) {
-        let refusal = Refusal::OlderCopy { node: self.shared.identity.node() };
-        self.shared.peering.starts.mark_as_copy(leader);
+        let node = self.shared.identity.node();
+        self.shared.peering.starts.mark_as_copy(node);
         self.shared.stop.fail(
             Trouble::DataDirectory,
-            format!("node {leader} has writes that this disk has lost. Either the disk ignores syncs, or {refusal}"),
+            format!(
+                "node {leader} has writes that this disk has lost. Either the disk ignores syncs, or this data directory \
+                 of node {node} is an older copy. {}",
+                after_accepted_copy(node)
+            ),
         );
     }
 

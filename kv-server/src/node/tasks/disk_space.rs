@@ -1,6 +1,6 @@
 //! Watches the free space of the disk.
 
-use std::{io, path::PathBuf, time::Duration};
+use std::{io, time::Duration};
 
 use kv_client::text::shown_path;
 use kv_core::io::Input;
@@ -11,6 +11,7 @@ use tokio::{
 };
 
 use crate::{
+    disk::DataPath,
     shared::inbox::{Event, Inbox},
     support::faults::Faults,
     telemetry::metrics::Metrics,
@@ -42,14 +43,14 @@ impl Report {
 }
 
 /// Reports the free space on the disk of the data directory to the node.
-pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
+pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
     // A failure is logged only the first time in a row.
     let mut is_told = true;
     let mut last_report: Option<Report> = None;
     let mut lacked_inodes = false;
 
     // The node must not take its first write before it knows its room, so the loop waits for this one check.
-    let mut measured = rustix::fs::statvfs(&data).map_err(io::Error::from);
+    let mut measured = data.disk_space();
     loop {
         match measured {
             Ok(disk) => {
@@ -60,7 +61,7 @@ pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, 
                 if lacks_inodes && !lacked_inodes {
                     tracing::warn!(
                         free_inodes = disk.f_favail,
-                        path = %shown_path(&data),
+                        path = %shown_path(data.shown()),
                         "the disk has run out of inodes, and counts as full; remove files of other programs"
                     );
                 }
@@ -77,7 +78,7 @@ pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, 
             }
             Err(error) => {
                 if std::mem::take(&mut is_told) {
-                    tracing::warn!(%error, path = %shown_path(&data), "the free space can't be determined");
+                    tracing::warn!(%error, path = %shown_path(data.shown()), "the free space can't be determined");
                 }
                 sleep(INTERVAL_MAX).await;
             }
@@ -87,8 +88,8 @@ pub(crate) async fn watch_disk(data: PathBuf, inbox: &Inbox, metrics: &Metrics, 
 }
 
 /// Asks the file system on another thread. One on the network may take seconds, which would stop the event loop.
-async fn measure(data: PathBuf) -> io::Result<StatVfs> {
-    Ok(spawn_blocking(move || rustix::fs::statvfs(&data)).await??)
+async fn measure(data: DataPath) -> io::Result<StatVfs> {
+    spawn_blocking(move || data.disk_space()).await?
 }
 
 /// File systems without a fixed number of inodes, such as Btrfs, report a total of 0.

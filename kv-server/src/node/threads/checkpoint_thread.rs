@@ -18,7 +18,7 @@ use kv_core::{
 };
 
 use crate::{
-    disk::{CHECK_INTERVAL, FileGuard, GuardedFiles, KeyIndex, RealFiles},
+    disk::{CHECK_INTERVAL, FileGuard, GuardedFiles, KeyIndex},
     node::threads::{checkpoint_jobs::JobReceiver, pauses::Pauses},
     shared::{
         identity::NodeIdentity,
@@ -33,7 +33,7 @@ use crate::{
 
 /// The disks of the thread, and how it writes them.
 pub(crate) struct Disks {
-    pub(crate) files: RealFiles,
+    pub(crate) files: GuardedFiles,
     pub(crate) guard: Arc<FileGuard>,
     pub(crate) index: KeyIndex,
     /// Whether new files are compressed.
@@ -65,8 +65,8 @@ pub(crate) fn start(
     let span = identity.span();
     thread::Builder::new().name(format!("checkpoint-{}", identity.node())).spawn(move || {
         let _span = span.entered();
-        let files =
-            GuardedFiles::new(disks.files.counting_writes(written), Arc::clone(&disks.guard), disks.index.clone());
+        let files = disks.files;
+        files.connect(disks.index.clone(), written);
         let block_bytes = if disks.compresses { COMPRESSED_BLOCK_BYTES } else { 0 };
         let memory_bytes = disks.index.memory_bytes_max();
         let mut worker = Worker::new(Box::new(files.clone()), Box::new(disks.index))
@@ -94,10 +94,12 @@ fn run(
     let mut checked = Instant::now();
     while !stop.is_abrupt() {
         if checked.elapsed() >= CHECK_INTERVAL {
-            for event in files.check().iter().filter_map(|path| worker.file_lost(path)) {
-                inbox.push(Event::Input(Input::Checkpoint(Box::new(event))));
-            }
+            files.check();
             checked = Instant::now();
+        }
+        // The worker must know of a destroyed file before its next step, which could confirm that checkpoint.
+        for event in files.take_destroyed().iter().filter_map(|path| worker.file_lost(path)) {
+            inbox.push(Event::Input(Input::Checkpoint(Box::new(event))));
         }
 
         // An idle worker waits for a job. A busy one only takes those that have come, and goes on with its steps.

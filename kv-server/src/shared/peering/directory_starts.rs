@@ -9,14 +9,14 @@ use std::{collections::BTreeMap, sync::Mutex, time::Duration};
 
 use kv_core::{
     disk::DiskError,
-    identity::{COUNT_MICROS, ClusterIncarnation, Introduction, Refusal, STARTS_PATH, Start, Starts},
+    identity::{COUNT_MICROS, ClusterIncarnation, Introduction, Refusal, Start, Starts},
     types::NodeId,
 };
 use kv_proto::v1;
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    disk::{DataDirectory, DirectoryError, RealFiles, unusable_starts},
+    disk::{DataDirectory, DirectoryError, unusable_starts},
     shared::{small_files::SmallFiles, view::ClusterView},
     support::{locks::lock, stop::Stop},
 };
@@ -56,7 +56,7 @@ impl DirectoryStarts {
     /// # Errors
     /// If the starts can't be read or stored.
     pub(crate) fn count_start(&self, directory: &DataDirectory, run: u64) -> Result<(), DirectoryError> {
-        let mut files = RealFiles::at(directory.path());
+        let mut files = self.files.at_start();
         let is_used = directory.identity().is_some();
         let starts =
             Starts::start(&mut files, is_used, run).map_err(|error| unusable_starts(directory.path(), error))?;
@@ -64,7 +64,6 @@ impl DirectoryStarts {
             tracing::warn!("the starts of this data directory are not counted until its disk has free space");
         }
         self.known.send_replace(starts);
-        self.files.open(files);
         Ok(())
     }
 
@@ -145,7 +144,7 @@ impl DirectoryStarts {
     /// Stores the starts. False if the disk has no room or the node is ending.
     async fn store(&self, starts: &Starts) -> Result<bool, DiskError> {
         let starts = starts.clone();
-        self.files.write(STARTS_PATH, move |files| starts.store(files)).await
+        self.files.write(move |files| starts.store(files)).await
     }
 
     /// Judges the start that a peer of this cluster introduces itself with. After `Ok` the peer may be listened to: its
@@ -212,6 +211,7 @@ pub(crate) fn introduction(number: u64, run: u64, earlier: &[v1::DirectoryStart]
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::disk::RealFiles;
 
     #[test]
     fn the_file_grows_beyond_what_releases_read_only_in_a_larger_cluster() {

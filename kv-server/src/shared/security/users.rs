@@ -11,7 +11,7 @@ use std::{
 use kv_core::{
     disk::DiskError,
     types::UserId,
-    users::{Limits, USERS_PATH, Users, store_users},
+    users::{Limits, Users, store_users},
 };
 use tokio::{sync::watch, time::sleep};
 
@@ -88,7 +88,7 @@ impl KnownUsers {
     /// Syncs a table that is enforced. False if the disk has no room.
     pub(crate) async fn store_now(&self, users: Arc<Users>) -> Result<bool, DiskError> {
         let version = users.version();
-        let is_stored = self.files.write(USERS_PATH, move |files| store_users(files, &users)).await?;
+        let is_stored = self.files.write(move |files| store_users(files, &users)).await?;
         if is_stored {
             self.stored.send_replace(version);
         }

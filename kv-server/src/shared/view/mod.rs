@@ -11,7 +11,7 @@ use std::{
 
 use kv_core::{
     error::Error,
-    identity::{MAP_PATH, store_map},
+    identity::store_map,
     level::Level,
     shard_map::{CheckedMap, ShardMap},
     types::{Incarnation, MapVersion, NodeId},
@@ -160,7 +160,7 @@ impl ClusterView {
             let mut lacks_room = false;
             if let Some(map) = newest {
                 let version = map.map().version;
-                match self.files.write(MAP_PATH, move |files| store_map(files, cluster, map.map())).await {
+                match self.files.write(move |files| store_map(files, cluster, map.map())).await {
                     Ok(true) => stored = version,
                     Ok(false) => lacks_room = true,
                     Err(error) => return stop.failed(error.into()),

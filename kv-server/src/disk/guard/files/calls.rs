@@ -1,0 +1,373 @@
+//! The core's calls on guarded files. They act on the node's own files, whatever has happened to their names.
+//!
+//! A call that another program has disturbed fails as on a full disk. The core then drops the unfinished file, and
+//! begins it again later. Any other error would end the node, and close the files that a repair needs.
+//!
+//! Invariant: the sync of a directory succeeds only if each needed file in it has its name, or is reported as destroyed.
+//! The core gives up log and merged files after that call.
+
+use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
+
+use bytes::Bytes;
+use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
+use rustix::fs::OFlags;
+
+use super::{
+    Files, GuardedFiles,
+    names::{Area, child, is_unfinished},
+};
+use crate::{
+    disk::{
+        DataPath, Stat,
+        copies::unshare,
+        files::{below, cache_windows, forget_cached, read_at},
+        guard::{disturbed, inventory::OwnFile},
+        is_absent, removal,
+    },
+    support::locks::lock,
+};
+
+impl GuardedFiles {
+    /// Makes a call that changes nothing.
+    fn look<T>(
+        &self,
+        what: &str,
+        path: &str,
+        call: impl FnOnce(&Files) -> io::Result<T>,
+    ) -> Result<Option<T>, DiskError> {
+        let files = lock(&self.0);
+        let place = below(&files.inventory.root, path)?;
+        match call(&files) {
+            Err(error) if is_absent(&error) => Ok(None),
+            done => done.map(Some).map_err(|error| place.error(what, &error)),
+        }
+    }
+
+    fn change<T>(
+        &self,
+        what: &str,
+        path: &str,
+        call: impl FnOnce(&mut Files) -> io::Result<T>,
+    ) -> Result<T, DiskError> {
+        let mut files = lock(&self.0);
+        let place = below(&files.inventory.root, path)?;
+        call(&mut files).map_err(|error| {
+            // A directory of another user may have taken the place of the node's.
+            if error.kind() == io::ErrorKind::PermissionDenied {
+                files.repair();
+            }
+            files.guard.error(what, &place, &error)
+        })
+    }
+
+    fn not_found(&self, what: &str, path: &str) -> DiskError {
+        lock(&self.0).at(path).error(what, &rustix::io::Errno::NOENT.into())
+    }
+}
+
+impl FileDisk for GuardedFiles {
+    fn list(&mut self, directory: &str) -> Result<Vec<String>, DiskError> {
+        let mut names = self.look("list", directory, |files| files.at(directory).list_text())?.unwrap_or_default();
+        names.extend(self.inventory().names(directory));
+        names.sort_unstable();
+        names.dedup();
+        Ok(names)
+    }
+
+    fn create_directory(&mut self, directory: &str) -> Result<(), DiskError> {
+        self.change("make", directory, |files| files.create_directory(directory))
+    }
+
+    fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
+        self.change("write", path, |files| files.write(path, offset, bytes))
+    }
+
+    fn sync(&mut self, path: &str) -> Result<(), DiskError> {
+        // The core fetches a received file again if it is not found.
+        if !is_unfinished(path) && self.size(path)?.is_none() {
+            return Err(self.not_found("sync", path));
+        }
+        self.change("sync", path, |files| files.sync(path))
+    }
+
+    fn forget_cached(&mut self, path: &str) -> Result<(), DiskError> {
+        self.look("open", path, |files| files.reader(path).map(|file| forget_cached(&file, 0, None))).map(drop)
+    }
+
+    fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
+        let Some((from, bytes)) = cache_windows(offset, bytes) else { return Ok(()) };
+        self.look("open", path, |files| files.reader(path).map(|file| forget_cached(&file, from, Some(bytes))))
+            .map(drop)
+    }
+
+    fn sync_directory(&mut self, directory: &str) -> Result<(), DiskError> {
+        self.change("sync", directory, |files| files.sync_directory(directory))
+    }
+
+    fn read(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
+        let read = self.look("read", path, |files| {
+            let Some(content) = files.content(path) else { return read_at(&*files.reader(path)?, offset, bytes_max) };
+            let rest = content.slice(offset.min(content.len() as u64) as usize..);
+            Ok(rest.slice(..bytes_max.min(rest.len())))
+        });
+        read?.ok_or_else(|| self.not_found("open", path))
+    }
+
+    fn size(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
+        self.look("look at", path, |files| match files.content(path) {
+            Some(content) => Ok(content.len() as u64),
+            None => Ok(Stat::of(files.reader(path)?)?.bytes),
+        })
+    }
+
+    fn is_disturbed(&mut self, path: &str) -> bool {
+        let files = lock(&self.0);
+        let Some(own) = files.inventory.get(path) else { return true };
+        let place = files.at(path);
+        own.loss(&place).is_some() || place.stat().is_ok_and(|now| now.modified_nanos != own.stat.modified_nanos)
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
+        let inventory = self.inventory();
+        below(&inventory.root, to)?;
+
+        // The core fetches a received file again if it is not found.
+        let is_lost = inventory.below(from).is_empty() || inventory.loss(from).is_some();
+        if is_lost && !is_unfinished(from) && !inventory.root.join(from).is_directory() {
+            return Err(self.not_found("rename", from));
+        }
+        self.change("rename", from, |files| files.rename(from, to))
+    }
+
+    fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
+        self.change("link", to, |files| {
+            let source = files.at(from);
+            let target = files.at(to);
+            let Some(own) = files.inventory.get(from).filter(|own| own.loss(&source).is_none()) else {
+                return Ok(false);
+            };
+
+            // File systems refuse links with many different errors. One that is full or broken fails the copy as well.
+            let is_linked = files.guard.make_way(&target).and_then(|()| source.hard_link(&target)).is_ok();
+            if is_linked {
+                files.inventory.insert(to, own);
+            }
+            Ok(is_linked)
+        })
+    }
+
+    fn remove(&mut self, path: &str) -> Result<(), DiskError> {
+        match self.change("remove", path, |files| files.remove(path)) {
+            // The core takes no such answer here. What is left is set aside when the node needs its name.
+            Err(error) if error.kind == DiskErrorKind::Full => Ok(()),
+            removed => removed,
+        }
+    }
+}
+
+impl Files {
+    fn content(&self, path: &str) -> Option<Bytes> {
+        self.inventory.get(path)?.content
+    }
+
+    /// A handle for reads in sequence. The shared one is only a fallback, since the key index turns its read-ahead off.
+    fn reader(&self, path: &str) -> io::Result<Arc<File>> {
+        let opened = self.at(path).open(OFlags::RDONLY).map(Arc::new);
+        let Some(own) = self.inventory.get(path) else { return opened };
+        match opened {
+            Ok(file) if own.is(Stat::of(&file)?) => Ok(file),
+            Ok(_foreign) => own.handle.upgrade().ok_or_else(|| io::ErrorKind::NotFound.into()),
+            Err(error) => own.handle.upgrade().ok_or(error),
+        }
+    }
+
+    fn create_directory(&mut self, directory: &str) -> io::Result<()> {
+        self.guard.make_directory(&self.at(directory))?;
+
+        let parents = directory.match_indices('/').map(|(end, _)| &directory[..end]);
+        for path in parents.chain([directory]) {
+            if self.unsynced_directories.contains(path) {
+                self.at(path).parent().sync()?;
+                self.unsynced_directories.remove(path);
+            }
+        }
+        Ok(())
+    }
+
+    fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if !self.unsynced.contains_key(path) {
+            self.open_to_write(path)?;
+        }
+        let mut own = self.inventory.get(path).ok_or_else(disturbed)?;
+        // A write behind the end of a truncated file would hide that.
+        let file = own.intact_handle().ok_or_else(disturbed)?;
+
+        if let Some(written_bytes) = &self.written_bytes {
+            written_bytes.inc_by(bytes.len() as u64);
+        }
+        let written = removal::with_freed_space(|| file.write_all_at(bytes, offset));
+        own.stat = Stat::of(&file)?;
+        if let Some(content) = own.content.as_mut().filter(|_| written.is_ok()) {
+            *content = patched(content, offset as usize, bytes);
+            own.stat.bytes = content.len() as u64;
+        }
+        self.inventory.insert(path, own);
+        written
+    }
+
+    fn open_to_write(&mut self, path: &str) -> io::Result<()> {
+        let place = self.at(path);
+        self.guard.make_directory(&place.parent())?;
+        if self.lacks(path) {
+            self.repair();
+        }
+
+        let (file, content) = match self.inventory.get(path) {
+            Some(own) => {
+                let file = place.open(OFlags::RDWR)?;
+                if own.loss(&place).is_some() || !place.names(&file) {
+                    return Err(disturbed());
+                }
+                (unshare(&place, &file)?.unwrap_or(file), own.content)
+            }
+            None => {
+                self.guard.directories.clear(&place)?;
+                (place.create_new()?, self.area.is_small(path).then(Bytes::new))
+            }
+        };
+
+        let file = Arc::new(file);
+        self.inventory.insert(path, OwnFile { stat: Stat::of(&file)?, handle: Arc::downgrade(&file), content });
+        self.unsynced.insert(path.to_owned(), file);
+        Ok(())
+    }
+
+    fn sync(&mut self, path: &str) -> io::Result<()> {
+        let written = self.unsynced.remove(path);
+        let file = written.clone().map_or_else(|| self.reader(path), Ok)?;
+        file.sync_all()?;
+        // The cached pages go, so that a later check of the file reads what the disk has.
+        forget_cached(&file, 0, None);
+
+        if let (Some(own), Some(file)) = (self.inventory.get(path), written) {
+            self.keep(path, own, file);
+        }
+        Ok(())
+    }
+
+    fn sync_directory(&mut self, directory: &str) -> io::Result<()> {
+        match self.at(directory).sync() {
+            Err(error) if is_absent(&error) => {}
+            synced => synced?,
+        }
+
+        // The directories above the sets have no files.
+        if self.area == Area::Checkpoints && !directory.contains('/') {
+            return Ok(());
+        }
+        let paths: Vec<_> = self.inventory.names(directory).iter().map(|name| child(directory, name)).collect();
+        let is_whole = |files: &Self| !paths.iter().any(|path| files.lacks(path));
+        while !is_whole(self) {
+            self.repair();
+            // A merge can't be abandoned after its rename, so the checkpoint thread waits for the repair.
+            if !(is_whole(self) || (self.area == Area::Checkpoints && self.guard.pause())) {
+                return Err(disturbed());
+            }
+        }
+        Ok(())
+    }
+
+    fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
+        let source = self.at(from);
+        let target = self.at(to);
+        self.guard.make_directory(&target.parent())?;
+
+        if self.area.has_directory(from) {
+            self.guard.make_directory(&source)?;
+        } else if !self.is_in_place(from) {
+            return Err(disturbed());
+        }
+
+        if self.is_in_place(to) {
+            source.rename_over(&target)?;
+        } else {
+            self.guard.directories.clear(&target)?;
+            source.rename(&target)?;
+        }
+
+        self.inventory.below(to).iter().for_each(|path| self.forget(path));
+        for old in self.inventory.below(from) {
+            self.relist(&old, &format!("{to}{}", &old[from.len()..]));
+        }
+        Ok(())
+    }
+
+    /// Lists a file under its new name.
+    fn relist(&mut self, old: &str, new: &str) {
+        let Some(own) = self.inventory.get(old) else { return };
+        let handle = own.handle.upgrade();
+        if let Some(file) = self.unsynced.remove(old) {
+            self.unsynced.insert(new.to_owned(), file);
+        }
+
+        self.forget(old);
+        match handle {
+            Some(file) => self.keep(new, own, file),
+            None => self.inventory.insert(new, own),
+        }
+    }
+
+    /// Whether this path leads to an unchanged file of the node.
+    fn is_in_place(&self, path: &str) -> bool {
+        self.inventory.get(path).is_some_and(|own| own.loss(&self.at(path)).is_none())
+    }
+
+    fn remove(&mut self, path: &str) -> io::Result<()> {
+        let removed = self.remove_present(path);
+        self.inventory.below(path).iter().for_each(|lost| self.forget(lost));
+        removed
+    }
+
+    /// Removes the node's files at or below a path, and sets all others aside.
+    fn remove_present(&mut self, path: &str) -> io::Result<()> {
+        let place = self.at(path);
+        if !is_present(&place)? {
+            return Ok(());
+        }
+        self.guard.make_directory(&place.parent())?;
+
+        if self.is_in_place(path) {
+            // While the file is open, the removal of its name frees no block.
+            let file = self.inventory.open(path);
+            place.remove_file()?;
+            self.forget(path);
+            file.into_iter().for_each(removal::free);
+            return Ok(());
+        }
+
+        if self.area.has_directory(path) && place.lstat()?.kind.is_dir() {
+            place.list_text()?.iter().try_for_each(|name| self.remove_present(&child(path, name)))?;
+            if place.remove_empty_directory().is_ok() {
+                return Ok(());
+            }
+        }
+        self.guard.set_aside(&place);
+        Ok(())
+    }
+}
+
+fn is_present(place: &DataPath) -> io::Result<bool> {
+    match place.lstat() {
+        Err(error) if is_absent(&error) => Ok(false),
+        found => found.map(|_| true),
+    }
+}
+
+/// The content of a small file after a write.
+fn patched(content: &[u8], offset: usize, bytes: &[u8]) -> Bytes {
+    let end = offset + bytes.len();
+    let mut content = content.to_vec();
+    content.resize(content.len().max(end), 0);
+    content[offset..end].copy_from_slice(bytes);
+    content.into()
+}

@@ -1,0 +1,155 @@
+//! Harms the files before each single step of three checkpoints and their merge.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use kv_core::{
+    checkpoint::{
+        Worker,
+        job::{CheckpointEvent, CheckpointJob},
+    },
+    disk::StateStore,
+    state::{memtable::Memtable, record::StateHeader},
+    types::{LogIndex, ReplicaId, ShardId, Term},
+};
+
+use crate::{
+    disk::{DataDirectory, FileGuard, GuardedFiles, KeyIndex},
+    telemetry::metrics::{Metrics, unlisted_counter},
+};
+
+const SHARD: ShardId = ShardId(1);
+const REPLICA: ReplicaId = ReplicaId(1);
+const INDEXES: [u8; 3] = [2, 3, 4];
+const FOREIGN: &[u8] = b"not written by the node";
+
+struct Node {
+    worker: Worker,
+    index: KeyIndex,
+    files: GuardedFiles,
+    _directory: DataDirectory,
+}
+
+fn header(index: u8) -> StateHeader {
+    StateHeader { index: LogIndex(index.into()), term: Term(1), ..StateHeader::default() }
+}
+
+impl Node {
+    fn start(path: &Path) -> Self {
+        let directory = DataDirectory::open(path, Default::default()).unwrap();
+        let metrics = Metrics::new();
+        let guard = Arc::new(FileGuard::new(directory.root().clone(), &Arc::default(), &metrics));
+        let files = GuardedFiles::checkpoints(&guard, 256).unwrap();
+        let index = KeyIndex::open(files.inventory(), 1 << 20, 256, &metrics);
+        files.connect(index.clone(), unlisted_counter());
+
+        let worker = Worker::new(Box::new(files.clone()), Box::new(index.clone())).with_merges_of(2);
+        let mut node = Self { worker, index, files, _directory: directory };
+        let initial = Some(header(1));
+        let load =
+            CheckpointJob::Load { shard: SHARD, replica: REPLICA, at_least: LogIndex(1), install: None, initial };
+        node.run(load, &mut || {});
+        node
+    }
+
+    /// Runs a job, and answers its events as a replica does.
+    fn run(&mut self, job: CheckpointJob, before_step: &mut dyn FnMut()) {
+        self.worker.submit(job);
+        while !self.worker.is_idle() {
+            before_step();
+            for event in self.worker.step().events {
+                match event {
+                    CheckpointEvent::NoRoom { shard, replica, table, header } => {
+                        self.worker.submit(CheckpointJob::Write { shard, replica, table, header });
+                    }
+                    CheckpointEvent::Durable { shard, replica, footer, .. } => {
+                        let index = footer.header.index;
+                        self.worker.submit(CheckpointJob::Confirmed { shard, replica, index, digest: footer.digest });
+                    }
+                    CheckpointEvent::Loaded { .. }
+                    | CheckpointEvent::Inserted { .. }
+                    | CheckpointEvent::Confirmed { .. } => {}
+                    other => panic!("{other:?}"),
+                }
+            }
+        }
+    }
+
+    fn write(&mut self, index: u8, before_step: &mut dyn FnMut()) {
+        let mut table = Memtable::default();
+        table.set(&[b'k', index], Some(&[index; 100]));
+        let job = CheckpointJob::Write { shard: SHARD, replica: REPLICA, table: table.into(), header: header(index) };
+        self.run(job, before_step);
+    }
+}
+
+fn files_below(directory: &Path) -> Vec<PathBuf> {
+    let paths = fs::read_dir(directory).into_iter().flatten().map(|entry| entry.unwrap().path());
+    paths.flat_map(|path| if path.is_dir() { files_below(&path) } else { vec![path] }).collect()
+}
+
+fn foreign_files(directory: &Path) -> usize {
+    files_below(directory).iter().filter(|path| fs::read(path).unwrap() == FOREIGN).count()
+}
+
+/// Checks that the worker goes on, that a restart finds all records, and that all foreign files are left.
+fn survives_at_every_step(harm: impl Fn(&Path)) {
+    for moment in 1.. {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
+        let mut node = Node::start(&data);
+
+        let mut steps = 0;
+        let mut foreign = 0;
+        for index in INDEXES {
+            node.write(index, &mut || {
+                steps += 1;
+                if steps == moment {
+                    harm(&data);
+                    foreign = foreign_files(&data);
+                }
+            });
+        }
+        node.files.check_all();
+        assert_eq!(node.files.take_destroyed(), [""; 0], "step {moment}");
+        drop(node);
+
+        let node = Node::start(&data);
+        for index in INDEXES {
+            assert_eq!(node.index.get(REPLICA, &[b'k', index]).unwrap().unwrap()[..], [index; 100], "step {moment}");
+        }
+        assert_eq!(foreign_files(&data), foreign, "step {moment}");
+
+        if moment > steps {
+            return assert!(!data.join("checkpoints/r1/set-1/delta-3").exists(), "the steps include a merge");
+        }
+    }
+}
+
+#[test]
+fn the_whole_directory_may_be_deleted_at_any_step() {
+    survives_at_every_step(|data| fs::remove_dir_all(data).unwrap());
+}
+
+#[test]
+fn files_that_take_the_names_of_checkpoints_at_any_step_are_kept() {
+    survives_at_every_step(|data| {
+        for path in files_below(&data.join("checkpoints")) {
+            fs::remove_file(&path).unwrap();
+            for name in [path.with_extension("saved"), path.with_extension(""), path] {
+                fs::write(name, FOREIGN).unwrap();
+            }
+        }
+    });
+}
+
+#[test]
+fn an_unfinished_file_may_be_truncated_at_any_step() {
+    survives_at_every_step(|data| {
+        let unfinished = files_below(data).into_iter().filter(|path| path.extension().is_some_and(|it| it == "new"));
+        unfinished.for_each(|path| fs::write(path, "").unwrap());
+    });
+}
