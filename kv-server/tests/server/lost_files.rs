@@ -1,6 +1,13 @@
 //! Another program deletes, replaces or shortens the files of running nodes.
 
-use std::{fs, os::unix::fs::MetadataExt, path::Path, time::Duration};
+use std::{
+    collections::BTreeMap,
+    fs,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use kv_client::{Client, Durability, NodeId, admin::doctor::Severity};
 use kv_server::{
@@ -116,19 +123,112 @@ async fn a_directory_that_is_moved_away_and_back_keeps_the_writes_in_between() {
     let client = cluster.client().await.unwrap();
     let data = cluster.data(1);
     let away = cluster.directory().join("away");
-    let inode = || fs::metadata(data.join(FIRST_SEGMENT)).map(|file| file.ino());
-    let first = inode().unwrap();
 
     fs::rename(&data, &away).unwrap();
-    until(async || inode().and(fs::metadata(data.join("identity")))).await;
-    until_repaired(&cluster).await;
+    finds(&client, "files-lost", "the data directory was moved").await;
     write_all(&client, 0..10).await;
+    assert!(!data.exists());
 
-    // The node may make the directory again between the two steps.
-    until(async || fs::remove_dir_all(&data).and_then(|()| fs::rename(&away, &data))).await;
-    until(async || inode().unwrap() != first).await;
-    until_repaired(&cluster).await;
+    fs::rename(&away, &data).unwrap();
     read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+}
+
+/// The checksum of each file below a directory.
+fn checksums(directory: &Path) -> BTreeMap<PathBuf, u64> {
+    let checksum = |path: &Path| BuildHasherDefault::<DefaultHasher>::new().hash_one(fs::read(path).unwrap());
+    files(directory).iter().map(|path| (path.strip_prefix(directory).unwrap().to_owned(), checksum(path))).collect()
+}
+
+async fn stop(cluster: &TestCluster) -> Ending {
+    cluster.server(1).unwrap().shutdown();
+    cluster.server(1).unwrap().ended().await
+}
+
+/// A running node with ten keys, and the stopped node of another cluster.
+async fn beside_another_cluster() -> (TestCluster, TestCluster) {
+    let (other, _) = with_a_checkpoint(1).await;
+    stop(&other).await;
+
+    let cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
+    write_all(&cluster.client().await.unwrap(), 0..10).await;
+    (cluster, other)
+}
+
+#[tokio::test]
+async fn a_directory_to_which_the_path_now_leads_stays_as_it_is() {
+    let (mut cluster, other) = beside_another_cluster().await;
+    let before = checksums(&other.data(1));
+    let away = cluster.directory().join("away");
+
+    fs::rename(cluster.data(1), &away).unwrap();
+    symlink(other.data(1), cluster.data(1)).unwrap();
+    write_all(&cluster.client().await.unwrap(), 10..20).await;
+    assert_eq!(stop(&cluster).await, Ending::Shutdown);
+    assert_eq!(checksums(&other.data(1)), before);
+
+    cluster.configure(1, |config| config.data = away).unwrap();
+    read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
+}
+
+#[tokio::test]
+async fn a_directory_in_the_place_of_a_deleted_one_stays_as_it_is_until_it_is_moved_away() {
+    let (mut cluster, other) = beside_another_cluster().await;
+    let client = cluster.client().await.unwrap();
+    let before = checksums(&other.data(1));
+    let away = cluster.directory().join("away");
+
+    fs::rename(cluster.data(1), &away).unwrap();
+    fs::rename(other.data(1), cluster.data(1)).unwrap();
+    until(async || fs::remove_dir_all(&away)).await;
+    finds(&client, "files-lost", "are missing on node 1").await;
+
+    fs::rename(cluster.data(1), other.data(1)).unwrap();
+    write_all(&client, 10..20).await;
+    assert_eq!(stop(&cluster).await, Ending::Shutdown);
+    assert_eq!(checksums(&other.data(1)), before);
+    read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
+}
+
+#[tokio::test]
+async fn links_to_the_log_and_the_checkpoints_that_are_changed_are_put_back() {
+    let (mut cluster, other) = beside_another_cluster().await;
+    let before = checksums(&other.data(1));
+    let data = cluster.data(1);
+    let parts = ["log", "checkpoints"];
+
+    stop(&cluster).await;
+    for part in parts {
+        fs::rename(data.join(part), cluster.directory().join(part)).unwrap();
+        symlink(cluster.directory().join(part), data.join(part)).unwrap();
+    }
+    let client = crash_and_restart(&mut cluster).await;
+
+    for part in parts {
+        symlink(other.data(1).join(part), data.join("link")).unwrap();
+        fs::rename(data.join("link"), data.join(part)).unwrap();
+    }
+    write_all(&client, 10..20).await;
+    assert_eq!(stop(&cluster).await, Ending::Shutdown);
+
+    assert_eq!(checksums(&other.data(1)), before);
+    assert!(data.join("log").is_symlink());
+    read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
+}
+
+#[tokio::test]
+async fn a_copy_by_hard_links_stays_as_it_is() {
+    let (mut cluster, _) = with_a_checkpoint(1).await;
+    stop(&cluster).await;
+    let copy = cluster.directory().join("copy");
+    let before = checksums(&cluster.data(1));
+    for path in before.keys() {
+        fs::create_dir_all(copy.join(path).parent().unwrap()).unwrap();
+        fs::hard_link(cluster.data(1).join(path), copy.join(path)).unwrap();
+    }
+
+    write_all(&crash_and_restart(&mut cluster).await, 0..10).await;
+    stop(&cluster).await;
+    assert_eq!(checksums(&copy), before);
 }
 
 #[tokio::test]
