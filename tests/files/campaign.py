@@ -19,21 +19,23 @@ import tempfile
 import traceback
 from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections import Counter
+from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
-from functools import partial
 from multiprocessing import get_context
+from multiprocessing.pool import AsyncResult
 from pathlib import Path
 from random import Random
 
 from acts import ACTS, name_of
 from cluster import Cluster
 from journal import Journal, Violation
-from machine import Machine, examine
+from machine import Machine, examine, is_crowded
 from scenario import play
 
 # So many runs draw every act, all but certainly.
 FULL_RUNS = 200
+CROWDED_JOBS = 3
 
 
 @dataclass
@@ -69,6 +71,20 @@ def run_seed(machine: Machine, top: Path, seed: int) -> Result:
     result.journal.count("outcomes", "acknowledged writes", cluster.ledger.acknowledged)
     result.cpu_secs = sum(os.times()[:4])
     return result
+
+
+def run_seeds(machine: Machine, top: Path, seeds: range, jobs: int) -> Iterator[Result]:
+    """Runs fewer seeds at a time on a crowded machine, where starved nodes would only elect leaders."""
+    waiting = list(seeds)
+    begun: list[AsyncResult[Result]] = []
+    with get_context("fork").Pool(jobs, maxtasksperchild=1) as pool:
+        while waiting or begun:
+            limit = min(jobs, CROWDED_JOBS) if is_crowded() else jobs
+            if waiting and len(begun) < limit:
+                begun.append(pool.apply_async(run_seed, (machine, top, waiting.pop(0))))
+            for ended in [run for run in begun if run.ready()]:
+                begun.remove(ended)
+                yield ended.get()
 
 
 def report(result: Result, options: Namespace) -> None:
@@ -121,7 +137,7 @@ def parse_options() -> Namespace:
     parser.add_argument("programs", type=Path, help="the directory of kv and kv-server")
     parser.add_argument("--seed", type=int, default=1, help="the first seed (default: 1)")
     parser.add_argument("--runs", type=int, default=1, help="the number of seeds (default: 1, which lists its events)")
-    parser.add_argument("--jobs", type=int, default=8, help="seeds at a time, which mostly wait (default: 8)")
+    parser.add_argument("--jobs", type=int, default=8, help="the most seeds at a time (default: 8)")
     options = parser.parse_args()
 
     if min(options.runs, options.jobs) < 1:
@@ -152,12 +168,11 @@ def main() -> int:
     results = []
     seeds = range(options.seed, options.seed + options.runs)
     try:
-        with get_context("fork").Pool(options.jobs, maxtasksperchild=1) as pool:
-            for result in pool.imap_unordered(partial(run_seed, machine, top), seeds):
-                report(result, options)
-                results.append(result)
-                if not result.status:
-                    shutil.rmtree(result.directory)
+        for result in run_seeds(machine, top, seeds, options.jobs):
+            report(result, options)
+            results.append(result)
+            if not result.status:
+                shutil.rmtree(result.directory)
     finally:
         shutil.rmtree(programs if any(result.status for result in results) else top)
     return summarize(results, machine)

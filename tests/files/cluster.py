@@ -151,7 +151,7 @@ class Cluster:
 
     def status(self) -> Any:
         """The answer of `kv status`, or None."""
-        status = json.loads(self.kv("--timeout", "2s", "status").stdout or "{}")
+        status = json.loads(self.kv("status").stdout or "{}")
         return status if "shards" in status else None
 
     def waiting(self, rule: Rule, failure: str) -> Iterator[float]:

@@ -42,10 +42,9 @@ def start_older_copy(cluster: Cluster, node: Node, *, restarts: bool) -> None:
     if restarts:
         cluster.stop([node])
         Caretaker(cluster).restore_service()
-    with cluster.workload.running():
-        time.sleep(1)
+    with cluster.workload.running(first_writes=12):
+        cluster.stop([node])
 
-    cluster.stop([node])
     place = node.home
     node.home = place.rename(node.new_path("moved"))
     older.rename(place)

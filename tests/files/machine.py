@@ -4,8 +4,10 @@ import ctypes
 import os
 import socket
 import subprocess
+import time
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import mean
 
 LIBC = ctypes.CDLL(None, use_errno=True)
 CLONE_NEWNS = 0x20000
@@ -34,6 +36,15 @@ def succeeds(command: list[str], user: int | None = None) -> bool:
         return subprocess.run(command, capture_output=True, user=user, group=user).returncode == 0
     except OSError:
         return False
+
+
+def is_crowded() -> bool:
+    """Whether many threads wait for a CPU. It takes half a second to tell."""
+    runnable = []
+    for _ in range(10):
+        time.sleep(0.05)
+        runnable.append(int(Path("/proc/loadavg").read_text().split()[3].partition("/")[0]))
+    return mean(runnable) > 5 * (os.cpu_count() or 1)
 
 
 def checked(result: int) -> int:

@@ -29,11 +29,10 @@ def play(cluster: Cluster, random: Random) -> None:
             if play_round(cluster, fork(random)):
                 break
 
-        # Whatever was repaired, replaced or recovered must last.
-        with cluster.workload.running():
-            time.sleep(1)
+        # Whatever was repaired, replaced or recovered must outlast a crash.
+        with cluster.workload.running(first_writes=12):
             Caretaker(cluster).judge_exits()
-            cluster.stop(cluster.nodes)
+            cluster.stop(cluster.nodes, signal.SIGKILL)
         Caretaker(cluster).restore_service()
     except NothingLeft:
         cluster.journal.note("outcomes", "no directory left")
@@ -43,8 +42,7 @@ def play(cluster: Cluster, random: Random) -> None:
 def play_round(cluster: Cluster, random: Random) -> bool:
     """Returns whether the round may have destroyed data."""
     victims = random.sample(cluster.nodes, random.choice([1, cluster.size]))
-    with cluster.workload.running():
-        time.sleep(random.uniform(0.5, 2))
+    with cluster.workload.running(first_writes=int(random.uniform(10, 40))):
         for _ in range(random.randint(1, 4)):
             strike(cluster, victims, fork(random))
         stop(cluster, random.choice([victims, cluster.nodes]), random)

@@ -25,9 +25,10 @@ class Workload:
         self.random = random
         self.value_bytes = value_bytes
         self.numbers = count()
+        self.sent = 0
 
     def write(self, node: Node, key: str, value: bytes | None) -> bool:
-        status, _ = node.call("DELETE" if value is None else "PUT", f"/v1/keys/{key}?timeout=2s", value)
+        status, _ = node.call("DELETE" if value is None else "PUT", f"/v1/keys/{key}?timeout=10s", value)
         is_acknowledged = 200 <= status < 300
         if is_acknowledged or status == UNKNOWN:
             checksum = None if value is None else zlib.crc32(value)
@@ -40,6 +41,7 @@ class Workload:
 
     def write_until(self, done: threading.Event) -> None:
         while not done.wait(PAUSE_SECS):
+            self.sent += 1
             node = self.random.choice(self.nodes)
             if self.random.random() < 0.6:
                 self.put_new_key(node)
@@ -48,11 +50,15 @@ class Workload:
                 self.write(node, f"reused-{self.random.randrange(REUSED_KEYS)}", value)
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def running(self, first_writes: int) -> Iterator[None]:
+        """Writes until the block ends. The block begins after some writes, however slow the machine is."""
+        begins_at = self.sent + first_writes
         done = threading.Event()
         with ThreadPoolExecutor(1) as pool:
             writer = pool.submit(self.write_until, done)
             try:
+                while self.sent < begins_at and not writer.done():
+                    time.sleep(0.1)
                 yield
             finally:
                 done.set()
