@@ -4,6 +4,7 @@
 mod backups;
 mod client_admin;
 mod client_api;
+mod client_close;
 mod client_data;
 mod client_jobs;
 mod client_messaging;
