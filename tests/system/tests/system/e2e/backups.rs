@@ -5,7 +5,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use kv_client::{
     Durability, ErrorKind, Fate, Token,
-    backup::{At, BackupOptions, Store, StoreOptions},
+    backup::{At, Backup, BackupOptions, Store, StoreOptions},
 };
 use kv_core::level::Level;
 use kv_server::testing::TestCluster;
@@ -128,4 +128,28 @@ async fn a_cluster_that_takes_a_foreign_prefix_confirms_no_write_of_the_lost_one
     let verified = store.verify(&backup).await.unwrap();
     until("the prefix is restored", || async { verified.restore_prefix(&new, b"").await.ok() }).await;
     assert_eq!(new.wait_durable(token).await.unwrap(), Fate::Unknown);
+}
+
+#[tokio::test]
+async fn revisions_rise_over_restores_that_follow_each_other_at_once() {
+    let (_directory, store) = store().await;
+    let original = cluster(1).await;
+    let original = client(&original).await;
+    original.put("key", "value").await.unwrap();
+    let first = store.back_up(&original, &BackupOptions::default()).await.unwrap().backup;
+
+    // Returns a new revision of the restored cluster, and a backup of that cluster.
+    let restore = async |backup: &Backup, from: &Store, into: &Store| {
+        let nodes = cluster(1).await;
+        let client = client(&nodes).await;
+        from.verify(backup).await.unwrap().restore(&client).await.unwrap();
+        let revision = client.get("key").await.unwrap().unwrap().revision;
+        (revision, into.back_up(&client, &BackupOptions::default()).await.unwrap().backup)
+    };
+    let others = join_all((0..3).map(|_| self::store())).await;
+    let (low, second) = restore(&first, &store, &others[0].1).await;
+    let (middle, _) = restore(&second, &others[0].1, &others[1].1).await;
+    let (high, _) = restore(&first, &store, &others[2].1).await;
+    assert!(low < middle, "{low}, then {middle}");
+    assert!(middle < high, "{middle}, then {high}");
 }
