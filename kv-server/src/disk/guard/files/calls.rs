@@ -3,8 +3,8 @@
 //! A call that another program has disturbed fails as on a full disk. The core then drops the unfinished file, and
 //! begins it again later. Any other error would end the node, and close the files that a repair needs.
 //!
-//! Invariant: the sync of a directory succeeds only if each needed file in it has its name, or is reported as destroyed.
-//! The core gives up log and merged files after that call.
+//! Invariant: the sync of a directory after a rename succeeds only if that file has its name, or is reported as destroyed.
+//! Any other sync demands that of all needed files there. The core gives up merged files and log after these calls.
 
 use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
 
@@ -266,13 +266,20 @@ impl Files {
             return Ok(());
         }
         let paths: Vec<_> = self.inventory.names(directory).iter().map(|name| child(directory, name)).collect();
-        let is_whole = |files: &Self| !paths.iter().any(|path| files.lacks(path));
-        while !is_whole(self) {
+        if paths.iter().any(|path| self.lacks(path)) {
             self.repair();
-            // A merge can't be abandoned after its rename, so the checkpoint thread waits for the repair.
-            if !(is_whole(self) || (self.area == Area::Checkpoints && self.guard.pause())) {
+        }
+
+        let Some(renamed) = self.renamed.take_if(|renamed| paths.contains(renamed)) else {
+            let lacks_any = self.guard.lacks_files() && paths.iter().any(|path| self.lacks(path));
+            return if lacks_any { Err(disturbed()) } else { Ok(()) };
+        };
+        // A merge can't be abandoned after its rename, so the checkpoint thread waits for this one file.
+        while self.lacks(&renamed) {
+            if !self.guard.pause() {
                 return Err(disturbed());
             }
+            self.repair();
         }
         Ok(())
     }
@@ -295,6 +302,7 @@ impl Files {
             source.rename(&target)?;
         }
 
+        self.renamed = (self.area == Area::Checkpoints).then(|| to.to_owned());
         self.inventory.below(to).iter().for_each(|path| self.forget(path));
         for old in self.inventory.below(from) {
             self.relist(&old, &format!("{to}{}", &old[from.len()..]));

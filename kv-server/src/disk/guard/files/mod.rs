@@ -54,6 +54,8 @@ struct Files {
     newest: LruCache<String, Arc<File>>,
     /// The lost files that wait to be written back.
     rescued: BTreeMap<String, Arc<File>>,
+    /// The checkpoint that was renamed last, until the next sync of its directory.
+    renamed: Option<String>,
     /// The directories of the start. The last process may have ended before it had synced their names.
     unsynced_directories: BTreeSet<String>,
 
@@ -91,6 +93,7 @@ impl GuardedFiles {
             unsynced: BTreeMap::new(),
             newest: LruCache::sparse(open_max),
             rescued: BTreeMap::new(),
+            renamed: None,
             unsynced_directories: BTreeSet::new(),
             next_check: String::new(),
             given_up: BTreeSet::new(),

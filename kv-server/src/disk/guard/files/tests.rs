@@ -30,6 +30,7 @@ struct Node {
     worker: Worker,
     index: KeyIndex,
     files: GuardedFiles,
+    confirmed: LogIndex,
     _directory: DataDirectory,
 }
 
@@ -47,7 +48,7 @@ impl Node {
         files.connect(index.clone(), unlisted_counter());
 
         let worker = Worker::new(Box::new(files.clone()), Box::new(index.clone())).with_merges_of(2);
-        let mut node = Self { worker, index, files, _directory: directory };
+        let mut node = Self { worker, index, files, confirmed: LogIndex(0), _directory: directory };
         let initial = Some(header(1));
         let load =
             CheckpointJob::Load { shard: SHARD, replica: REPLICA, at_least: LogIndex(1), install: None, initial };
@@ -69,9 +70,8 @@ impl Node {
                         let index = footer.header.index;
                         self.worker.submit(CheckpointJob::Confirmed { shard, replica, index, digest: footer.digest });
                     }
-                    CheckpointEvent::Loaded { .. }
-                    | CheckpointEvent::Inserted { .. }
-                    | CheckpointEvent::Confirmed { .. } => {}
+                    CheckpointEvent::Loaded { .. } | CheckpointEvent::Inserted { .. } => {}
+                    CheckpointEvent::Confirmed { index, .. } => self.confirmed = index,
                     other => panic!("{other:?}"),
                 }
             }
@@ -152,4 +152,22 @@ fn an_unfinished_file_may_be_truncated_at_any_step() {
         let unfinished = files_below(data).into_iter().filter(|path| path.extension().is_some_and(|it| it == "new"));
         unfinished.for_each(|path| fs::write(path, "").unwrap());
     });
+}
+
+#[test]
+fn a_file_that_waits_for_its_repair_holds_up_confirmations_but_not_the_worker() {
+    let directory = tempfile::tempdir().unwrap();
+    let mut node = Node::start(directory.path());
+    node.write(2, &mut || {});
+
+    // A directory takes the name under which the node would write the copy.
+    let base = directory.path().join("checkpoints/r1/set-1/base-2");
+    fs::create_dir(base.with_extension("back.new")).unwrap();
+    fs::remove_file(&base).unwrap();
+    node.write(3, &mut || {});
+    assert_eq!(node.confirmed, LogIndex(2));
+
+    fs::remove_dir(base.with_extension("back.new")).unwrap();
+    node.write(4, &mut || {});
+    assert_eq!(node.confirmed, LogIndex(4));
 }
