@@ -4,7 +4,7 @@
 
 use std::{
     ffi::{OsStr, OsString},
-    fs::{self, File},
+    fs::File,
     io,
     os::{
         fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd},
@@ -126,7 +126,7 @@ impl DataPath {
 
     /// A plain path for sled and for sockets, which take no handles. It is valid while `self` exists.
     ///
-    /// *Limit*: without `/proc` it does not follow a renamed directory.
+    /// *Limit*: without `/proc` it is the given path, which may lead elsewhere.
     pub(crate) fn alias(&self) -> PathBuf {
         let link = self.held.as_ref().map(|held| {
             let handle = held.handle.read().unwrap_or_else(PoisonError::into_inner);
@@ -134,7 +134,7 @@ impl DataPath {
         });
         match link.filter(|link| link.is_dir()) {
             Some(link) => link.join(&self.relative),
-            None => fs::canonicalize(self.shown()).unwrap_or_else(|_| self.shown()),
+            None => self.shown(),
         }
     }
 

@@ -194,7 +194,9 @@ impl DataDirectory {
     /// # Errors
     /// If it can't be read.
     pub fn has_checkpoints(&self) -> Result<bool, DirectoryError> {
-        Ok(!self.files().list("checkpoints")?.is_empty())
+        // A disk of their own has `lost+found`.
+        let is_replica = |name: &String| name.trim_start_matches('r').parse::<u64>().is_ok();
+        Ok(self.files().list("checkpoints")?.iter().any(is_replica))
     }
 
     /// The lock, for those who use the directory for longer than `self` exists.
@@ -512,7 +514,7 @@ mod tests {
         used(path.path());
         let directory = DataDirectory::open(path.path(), NODE).unwrap();
         assert!(!directory.has_checkpoints().unwrap());
-        fs::create_dir(directory.join("checkpoints")).unwrap();
+        fs::create_dir_all(directory.join("checkpoints/lost+found")).unwrap();
         assert!(!directory.has_checkpoints().unwrap(), "the directory is made before there is an identity");
         fs::write(directory.join("checkpoints").join("1"), "").unwrap();
         assert!(directory.has_checkpoints().unwrap());

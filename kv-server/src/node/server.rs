@@ -374,7 +374,10 @@ fn open_directory(config: &mut Config) -> Result<DataDirectory, Failure> {
             ));
         }
         (Some(wanted), None) if !config.members.is_empty() => {
-            return refuse(format!("{path} is empty; to add it to cluster {wanted}, use --peers or --join"));
+            return refuse(format!(
+                "{path} is empty; to add it to cluster {wanted}, use --peers or --join. If the node has run before, \
+                 mount its disk or put the directory back instead"
+            ));
         }
         _ => {}
     }

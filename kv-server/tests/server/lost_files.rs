@@ -300,7 +300,7 @@ async fn a_whole_directory_is_written_back_and_locked_again() {
     for round in ["first", "second"] {
         let away = cluster.directory().join(round);
         fs::rename(&data, &away).unwrap();
-        fs::remove_dir_all(&away).unwrap();
+        until(async || fs::remove_dir_all(&away)).await;
         until(async || needed.iter().all(|path| path.exists())).await;
         until_repaired(&cluster).await;
     }

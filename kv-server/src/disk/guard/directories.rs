@@ -115,8 +115,8 @@ impl Directories {
         let failed = |error| self.root.error("make", &error);
 
         // Another disk shows through where a volume was unmounted.
-        let existing = self.home.ancestors().find_map(|ancestor| DataPath::from(ancestor).stat().ok());
-        let device = lock(&self.known).get(Path::new("")).map(|root| root.id.device);
+        let existing = self.home.ancestors().find_map(|ancestor| DataPath::from(ancestor).lstat().ok());
+        let device = self.root.stat().ok().map(|root| root.id.device);
         if existing.map(|existing| existing.id.device) != device {
             let reason = format!("another file system is at {home} now; mount the node's volume again");
             return Err(DirectoryError::Foreign(reason));
@@ -125,7 +125,8 @@ impl Directories {
         // The further members of a host may have been quicker.
         directory::make(&self.home)?;
         let successor = DataPath::hold(&self.home).map_err(failed)?;
-        if !successor.list().map_err(failed)?.iter().all(|name| name.as_encoded_bytes().starts_with(b"member-")) {
+        let names = successor.list().map_err(failed)?;
+        if self.home.is_symlink() || !names.iter().all(|name| name.as_encoded_bytes().starts_with(b"member-")) {
             let reason = format!("the data directory was deleted, and another one is at {home}; move that one away");
             return Err(DirectoryError::Foreign(reason));
         }

@@ -152,9 +152,11 @@ impl GuardedLog {
         let is_in_use = |number| self.current.is_none_or(|current| number <= current);
         let (damaged, repairable): (Vec<_>, Vec<_>) =
             lost.into_iter().partition(|number| self.segments[number].is_damaged && is_in_use(*number));
+
+        // The strangers go first, because the node counts as whole after the last copy.
+        self.set_strangers_aside();
         repairable.into_iter().for_each(|number| self.write_back(number));
 
-        self.set_strangers_aside();
         if let Some(current) = self.current {
             self.unshare(current);
         }
@@ -183,9 +185,13 @@ impl GuardedLog {
 
     /// Leaves a segment to a copy that was made with hard links. A running node does not stop for such a copy.
     fn unshare(&mut self, number: SegmentNumber) {
-        if let Err(error) = self.log.unshare(number)
-            && let Some(unsaid) = self.guard.failures.check()
-        {
+        let Err(error) = self.log.unshare(number) else { return };
+
+        let path = self.log.path(number);
+        if self.log.open.get(&number).is_some_and(|file| !path.names(file)) {
+            // The failure came after the rename, so no write to the open file may be acknowledged.
+            self.guard.found(&path, Loss::Replaced);
+        } else if let Some(unsaid) = self.guard.failures.check() {
             tracing::warn!(%error, unsaid, "the node writes to a segment that a copy shares, so that copy is useless");
         }
     }
@@ -265,12 +271,12 @@ impl LogDisk for GuardedLog {
             self.log.open.insert(to, file);
             self.segments.insert(to, segment);
         }
+        self.guard.renamed(&self.log.path(from), &self.log.path(to));
 
         // A damaged segment is a spare now, and zeros can replace it.
         if !self.is_in_place(to) {
             self.check();
         }
-        self.guard.settled(&self.log.path(from));
         Ok(())
     }
 

@@ -219,6 +219,14 @@ impl FileGuard {
         losses.last = Some((Instant::now(), description));
     }
 
+    /// Notes that a file has a new name, so that its loss is not reported twice.
+    fn renamed(&self, from: &DataPath, to: &DataPath) {
+        let mut losses = lock(&self.losses);
+        if let Some(loss) = losses.unrepaired.remove(from.relative()) {
+            losses.unrepaired.insert(to.relative().to_owned(), loss);
+        }
+    }
+
     /// Notes that a file is whole, or no longer needed.
     fn settled(&self, path: &DataPath) {
         let mut losses = lock(&self.losses);

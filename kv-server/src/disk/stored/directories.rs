@@ -38,10 +38,11 @@ fn is_ours(name: &str) -> bool {
 pub(super) fn remove_all(root: &Path, kept: &Path) {
     for path in names(root).into_iter().filter(|name| is_ours(name)).map(|name| root.join(name)) {
         let is_directory = path.symlink_metadata().is_ok_and(|data| data.is_dir());
-        if path != kept && is_directory {
-            if let Err(error) = fs::remove_dir_all(&path) {
-                tracing::warn!(%error, path = %shown_path(&path), "an old key index can't be removed");
-            }
+        if path != kept
+            && is_directory
+            && let Err(error) = fs::remove_dir_all(&path)
+        {
+            tracing::warn!(%error, path = %shown_path(&path), "an old key index can't be removed");
         }
     }
 }
