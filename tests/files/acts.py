@@ -82,28 +82,37 @@ class Operator:
             node.is_displaced = is_first_place_taken
         os.close(removed)
 
-    def make_substitute(self, name: Path) -> Path:
-        """Makes a copy of a file or directory, or something unrelated, and protects it."""
+    def make_substitute(self, name: Path, *, stays_outside: bool = False) -> Path:
+        """Makes a copy of a file or directory, or one with the same names and other bytes, and protects it."""
         node = self.node
         node.make_room()
         original = node.home / name
-        is_copy = self.random.random() < 0.6
+        is_copy = self.random.random() < 0.5
         substitute = node.new_path("copy" if is_copy else "unrelated")
-        if is_copy:
-            copy(original, substitute)
-        elif original.is_dir():
-            substitute.mkdir()
-            (substitute / "notes-0").write_bytes(self.random.randbytes(100))
-        else:
-            substitute.write_bytes(self.random.randbytes(self.random.choice([8, 100, 10_000])))
+        copy(original, substitute)
+        if not is_copy:
+            self.scramble(substitute)
         node.give(substitute)
 
         if name == ROOT:
             self.cluster.foreign.seal(substitute)
         elif node.process and name.parts[0] != "index":
-            node.impostors += self.cluster.foreign.protect(substitute)
             node.exposure.has_stale_file |= is_copy
+            # A node may take an exact copy in its directory for the original. Copies of the log don't stay exact.
+            if not is_copy or stays_outside or name.parts[0] == "log":
+                node.impostors += self.cluster.foreign.protect(substitute)
         return substitute
+
+    def scramble(self, top: Path) -> None:
+        keeps_sizes = self.random.random() < 0.5
+        for path in filter(Path.is_file, tree(top)):
+            size = path.stat().st_size
+            path.write_bytes(self.random.randbytes(100))
+            # A shorter file could get its old bytes by chance.
+            if keeps_sizes and size >= 8:
+                os.truncate(path, size)
+        if top.is_dir():
+            (top / "notes-0.txt").write_bytes(self.random.randbytes(100))
 
     def delete_file(self) -> str:
         name = self.draw_name(Path.is_file)
@@ -197,7 +206,7 @@ class Operator:
         with self.node.paused():
             name = self.draw_name(Path.is_dir)
             place = self.node.home / name
-            substitute = self.make_substitute(name)
+            substitute = self.make_substitute(name, stays_outside=True)
             if name == ROOT and self.node.data.is_symlink():
                 place = self.node.data
                 place.unlink()

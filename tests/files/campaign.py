@@ -20,10 +20,11 @@ import traceback
 from argparse import ArgumentParser, Namespace, RawDescriptionHelpFormatter
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
-from multiprocessing import get_context
-from multiprocessing.pool import AsyncResult
+from multiprocessing import Pipe, get_context
+from multiprocessing.connection import Connection
+from multiprocessing.process import BaseProcess
 from pathlib import Path
 from random import Random
 
@@ -76,15 +77,33 @@ def run_seed(machine: Machine, top: Path, seed: int) -> Result:
 def run_seeds(machine: Machine, top: Path, seeds: range, jobs: int) -> Iterator[Result]:
     """Runs fewer seeds at a time on a crowded machine, where starved nodes would only elect leaders."""
     waiting = list(seeds)
-    begun: list[AsyncResult[Result]] = []
-    with get_context("fork").Pool(jobs, maxtasksperchild=1) as pool:
-        while waiting or begun:
+    workers: dict[Connection, BaseProcess] = {}
+
+    def work(seed: int, sender: Connection) -> None:
+        os.setpgrp()
+        sender.send(run_seed(machine, top, seed))
+
+    try:
+        while waiting or workers:
             limit = min(jobs, CROWDED_JOBS) if is_crowded() else jobs
-            if waiting and len(begun) < limit:
-                begun.append(pool.apply_async(run_seed, (machine, top, waiting.pop(0))))
-            for ended in [run for run in begun if run.ready()]:
-                begun.remove(ended)
-                yield ended.get()
+            if waiting and len(workers) < limit:
+                receiver, sender = Pipe(duplex=False)
+                with sender:
+                    workers[receiver] = get_context("fork").Process(target=work, args=(waiting.pop(0), sender))
+                    workers[receiver].start()
+
+            for receiver in [receiver for receiver in workers if receiver.poll()]:
+                result = receiver.recv()
+                workers.pop(receiver).join()
+                yield result
+    finally:
+        # Each worker leads a process group, with its nodes in it.
+        for worker in workers.values():
+            assert worker.pid
+            worker.kill()
+            with suppress(ProcessLookupError):
+                os.killpg(worker.pid, signal.SIGKILL)
+            worker.join()
 
 
 def report(result: Result, options: Namespace) -> None:
@@ -149,7 +168,7 @@ def parse_options() -> Namespace:
 
 def main() -> int:
     options = parse_options()
-    # Otherwise SIGTERM would end this process and its workers at once, and leave the nodes running.
+    # Otherwise SIGTERM would end this process at once, and leave the nodes running.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(143))
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))

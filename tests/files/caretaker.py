@@ -139,7 +139,7 @@ class Caretaker:
         others = [node for node in cluster.nodes if node not in self.damaged]
         if self.damaged and all(node.is_ready() for node in others):
             node = self.damaged[0]
-            if cluster.kv("node", "remove", str(node.number), "--yes").returncode == 0:
+            if cluster.remove_member(node):
                 cluster.journal.note("outcomes", "node replaced", str(node))
                 self.renew(self.damaged.pop(0), ["--join", others[0].peer])
                 return True

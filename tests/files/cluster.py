@@ -154,6 +154,12 @@ class Cluster:
         status = json.loads(self.kv("status").stdout or "{}")
         return status if "shards" in status else None
 
+    def remove_member(self, node: Node) -> bool:
+        """False if the cluster can't do that yet. A node that was replaced before has a new id."""
+        members = (self.status() or {"nodes": []})["nodes"]
+        ids = [member["node"] for member in members if member["address"] == node.client]
+        return bool(ids) and self.kv("node", "remove", str(max(ids)), "--yes").returncode == 0
+
     def waiting(self, rule: Rule, failure: str) -> Iterator[float]:
         """Paces a loop that waits for something, and yields the seconds so far. It fails if the loop does not end."""
         began = time.monotonic()
