@@ -12,7 +12,7 @@ use kv_server::testing::TestCluster;
 use super::{
     data::{WAIT, check, unpack, until_newest_level},
     pages::{check_pages_and_skip, check_stored_pages},
-    tickets::check_tickets,
+    tickets::{check_single_keys, check_tickets},
     timers::{Origin, check_stored_keys, check_timers},
     topics_and_blobs::{check_blob, check_queue},
 };
@@ -155,4 +155,22 @@ async fn the_orphans_that_0_1_4_has_listed_stay_until_they_are_given_up() {
     let store = Store::open(place.to_str().unwrap(), StoreOptions::default()).await.unwrap();
     assert_eq!(store.prune(&Retention::default()).await.unwrap().freed_bytes, 0);
     assert!(store.prune_with_orphans(&Retention::default()).await.unwrap().freed_bytes > 0);
+}
+
+#[tokio::test]
+async fn a_backup_of_0_1_5_is_restored_with_its_tickets_for_single_keys() {
+    let folder = unpack("0.1.5/backups");
+    let (store, [plain, encrypted]) = open(folder.path()).await;
+    store.verify(&plain).await.unwrap();
+    let verified = store.verify(&encrypted).await.unwrap();
+    let keys = topic_keys(&verified).await;
+    check_stored_keys(&keys);
+    check_stored_pages(&keys);
+
+    let cluster = restore_whole(folder.path(), &verified, keys.len() + TICKETS).await;
+    let client = connect(&cluster, "").await;
+    check_pages_and_skip(&client).await;
+    check_tickets(&client, folder.path()).await;
+    check_single_keys(&client, folder.path()).await;
+    check_timers(&client, Origin::Backup).await;
 }

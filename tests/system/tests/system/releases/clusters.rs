@@ -187,3 +187,8 @@ async fn a_cluster_of_0_1_3_opens_whole() {
 async fn a_cluster_of_0_1_4_opens_whole() {
     opens_whole("0.1.4", "files", "files").await;
 }
+
+#[tokio::test]
+async fn a_cluster_of_0_1_5_opens_whole() {
+    opens_whole("0.1.5", "files", "files").await;
+}

@@ -9,7 +9,7 @@ use kv_tests::harness::until;
 use super::{
     data::{WAIT, check, unpack, until_newest_level},
     pages::{check_pages_and_skip, check_stored_pages},
-    tickets::check_tickets,
+    tickets::{check_single_keys, check_tickets},
     timers::{Origin, check_stored_keys, check_timers},
     topics_and_blobs::{check_blob, check_queue},
 };
@@ -96,4 +96,14 @@ async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_r
     // A node drops the lines that it can't read.
     let runs = read("2/runs");
     assert_eq!(runs.strip_prefix(&released_run).map(|since| since.lines().count()), Some(1), "{runs}");
+}
+
+#[tokio::test]
+async fn a_cluster_of_0_1_5_with_a_host_opens_whole_with_its_tickets_for_single_keys() {
+    let folder = unpack("0.1.5/hosts");
+    let (_cluster, _host, client) = open_whole(folder.path()).await;
+    check_pages_and_skip(&client).await;
+    check_tickets(&client, folder.path()).await;
+    check_single_keys(&client, folder.path()).await;
+    check_timers(&client, Origin::Directories).await;
 }

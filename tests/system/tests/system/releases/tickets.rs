@@ -42,7 +42,7 @@ async fn check_rights(client: &Client, folder: &Path) {
 
     let (mut ada, hello) = greet(&service, &folder.join("ada.ticket")).await;
     assert_eq!(hello["result"]["user"], "ada", "{hello}");
-    for (method, mut params, expected) in [
+    let calls = [
         ("get", json!({"key": "key-1"}), "ok"),
         ("get", json!({"key": "profile/ada/name"}), "Denied"),
         ("put", json!({"key": "profile/ada/name", "value": "Ada"}), "ok"),
@@ -51,9 +51,32 @@ async fn check_rights(client: &Client, folder: &Path) {
         ("publish", json!({"topic": "room.8", "value": "hello"}), "Denied"),
         ("history", json!({"topic": "room.7"}), "ok"),
         ("history", json!({"topic": "jobs"}), "Denied"),
-    ] {
+    ];
+    check_verdicts(&mut ada, calls).await;
+}
+
+/// From 0.1.5 on, Ada's ticket also names single keys.
+pub(super) async fn check_single_keys(client: &Client, folder: &Path) {
+    let calls = [
+        ("get", json!({"key": "score/7"}), "ok"),
+        ("get", json!({"key": "score/71"}), "Denied"),
+        ("get", json!({"key": "seat/7"}), "Denied"),
+        ("put", json!({"key": "seat/7", "value": "Ada"}), "ok"),
+        ("put", json!({"key": "seat/71", "value": "Ada"}), "Denied"),
+        ("put", json!({"key": "score/7", "value": "Ada"}), "Denied"),
+    ];
+    let check = async {
+        let service = Service::start(client.clone(), Limits::default(), &[]).unwrap();
+        let (mut ada, _) = greet(&service, &folder.join("ada.ticket")).await;
+        check_verdicts(&mut ada, calls).await;
+    };
+    LocalSet::new().run_until(check).await;
+}
+
+async fn check_verdicts(socket: &mut Socket, calls: impl IntoIterator<Item = (&str, Value, &str)>) {
+    for (method, mut params, expected) in calls {
         params["timeout"] = "60s".into();
-        let answer = ada.call(method, params).await.unwrap();
+        let answer = socket.call(method, params).await.unwrap();
         assert_eq!(verdict(&answer), expected, "{method}: {answer}");
     }
 }
