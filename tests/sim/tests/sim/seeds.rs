@@ -78,7 +78,7 @@ fn clusters_that_lost_a_majority_go_on() {
 #[ignore = "slow"]
 fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
     // In seed 1 a node has only the prepared copy of a split child. Seed 51 has a forger.
-    let told = (1..=sweep::size(6, 60)).map(|seed| {
+    let told = (1..=sweep::size(12, 60)).map(|seed| {
         recovery::run_without_logs(seed, Trace::new(None)).unwrap_or_else(|what| panic!("seed {seed}: {what}"))
     });
     let told = told.reduce(Told::and).unwrap();
