@@ -307,7 +307,7 @@ impl Node {
 
     #[inline]
     pub(super) fn request(&mut self, request: Request, outputs: &mut Vec<Output>) {
-        debug_assert!(!request.id.is_of_node(), "the shell leaves the node's own numbers for requests alone");
+        assert!(!request.id.is_of_node(), "the shell leaves the node's own numbers for requests alone");
         if let Err(error) = self.check_operation(&request.operation) {
             return outputs.push(Output::Reply { request: request.id, result: Err(error) });
         }

@@ -379,7 +379,7 @@ impl Replica {
             }
             Fault::BadLog(reason) => self.quarantine(reason, cx),
         }
-        debug_assert!(self.state().is_none(), "a replica serves nothing from a state with a fault");
+        assert!(self.state().is_none(), "a replica serves nothing from a state with a fault");
     }
 
     /// The state can't be trusted any more: it is loaded again, and the log applied to it.

@@ -124,8 +124,8 @@ impl ShardState {
             }
         }
 
-        debug_assert!(self.header.level >= level_before, "the level of a state never falls");
-        debug_assert!(self.header.time >= time_before, "the time of a shard never goes back");
+        assert!(self.header.level >= level_before, "the level of a state never falls");
+        assert!(self.header.time >= time_before, "the time of a shard never goes back");
         Ok(())
     }
 

@@ -94,7 +94,7 @@ impl Batcher {
             return None;
         }
         let batch = self.waiting.pop_front()?;
-        debug_assert_eq!(
+        assert_eq!(
             batch.number.0 + self.waiting.len() as u64 + 1,
             self.next.0,
             "blocks reach the log in order, and none is lost"

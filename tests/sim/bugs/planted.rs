@@ -15,6 +15,19 @@ macro_rules! planted {
     };
 }
 
+// These hide the standard macros from the core. Its own assertions would stop many a bug before the simulator's checks
+// could show that they find it.
+macro_rules! assert {
+    ($($arguments:tt)*) => {
+        debug_assert!($($arguments)*)
+    };
+}
+macro_rules! assert_eq {
+    ($($arguments:tt)*) => {
+        debug_assert_eq!($($arguments)*)
+    };
+}
+
 thread_local! {
     static NOW_MICROS: Cell<u64> = const { Cell::new(0) };
     static WATCHED: Cell<Option<Revision>> = const { Cell::new(None) };

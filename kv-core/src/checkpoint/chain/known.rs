@@ -59,13 +59,13 @@ impl ReplicaFiles {
     /// Checks the rules of a chain in debug builds, after each change of it.
     pub(crate) fn assert_chain(&self) {
         let is_base = |(at, file): (usize, &ChainFile)| (at == 0) == (file.kind == Kind::Base);
-        debug_assert!(self.files.iter().enumerate().all(is_base), "a chain is one base and deltas");
-        debug_assert!(self.files.is_sorted_by(|a, b| a.index < b.index), "the indexes of a chain rise");
-        debug_assert!(
+        assert!(self.files.iter().enumerate().all(is_base), "a chain is one base and deltas");
+        assert!(self.files.is_sorted_by(|a, b| a.index < b.index), "the indexes of a chain rise");
+        assert!(
             self.files.last().is_none_or(|newest| newest.index == self.footer.header.index),
             "the newest file holds the newest checkpoint"
         );
-        debug_assert!(self.confirmed <= self.footer.header.index, "only a durable checkpoint is confirmed");
+        assert!(self.confirmed <= self.footer.header.index, "only a durable checkpoint is confirmed");
         debug_assert!(self.files.last().is_none_or(|newest| newest.size.is_some()), "the newest state has a size");
     }
 }

@@ -69,7 +69,7 @@ impl ClosingFile {
 
     /// Gives the durable file to its tree.
     pub(crate) fn attach(&mut self, store: &dyn FileTrees, tree: ReplicaId) -> Result<(), StoreError> {
-        debug_assert!(self.steps.is_empty(), "a tree reads only durable files");
+        assert!(self.steps.is_empty(), "a tree reads only durable files");
         store.attach(tree, &self.writer.path(), self.index.take().expect("it was stored before the rename").index)
     }
 

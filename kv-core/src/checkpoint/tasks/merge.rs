@@ -157,7 +157,7 @@ impl MergeTask {
         // The sources are looked up again, because a merge in the other slot may have shifted them in the chain.
         let first = known.files.iter().position(|file| file.index == self.merged[0].index);
         let first = first.expect("only a merge takes files away, and no two merges share one");
-        debug_assert!(known.files[first..].starts_with(&self.merged), "the sources of a merge stay as they are");
+        assert!(known.files[first..].starts_with(&self.merged), "the sources of a merge stay as they are");
         known.files.splice(first..first + self.merged.len(), [file]);
         known.assert_chain();
         closing.attach(cx.store.as_ref(), self.replica)?;

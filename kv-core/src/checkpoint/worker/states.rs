@@ -170,7 +170,7 @@ impl StateLane {
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 let had_failed = cx.replicas.get(&replica).is_some_and(|known| known.has_failed);
                 let loading = Loading { shard, replica, had_failed };
-                debug_assert!(!others.merges.is_merging(replica), "no merge changes the files that a load reads");
+                assert!(!others.merges.is_merging(replica), "no merge changes the files that a load reads");
                 let wanted = Wanted { shard, replica, at_least, install, initial };
                 self.load = Some((Box::new(LoadTask::new(wanted)), loading));
             }

@@ -81,7 +81,7 @@ impl Starts {
             self.own.earlier.drain(..forgotten);
         }
         self.own.start = Start { number: before.number + 1, run };
-        debug_assert!(self.own.earlier.len() <= EARLIER_MAX, "a file with more starts would not decode");
+        assert!(self.own.earlier.len() <= EARLIER_MAX, "a file with more starts would not decode");
     }
 
     /// Increases the number, after the node has run for [`COUNT_MICROS`]. It must be stored before it is sent to any

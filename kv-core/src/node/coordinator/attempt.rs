@@ -83,8 +83,8 @@ impl CommitAttempt {
         room_bytes: usize,
     ) -> usize {
         let keys: BTreeSet<_> = part.keys().collect();
-        debug_assert!(!self.may_commit, "no Prepare is under way once the Decide is sent");
-        debug_assert!(keys.len() <= self.unanswered, "the Prepare of each key ends once");
+        assert!(!self.may_commit, "no Prepare is under way once the Decide is sent");
+        assert!(keys.len() <= self.unanswered, "the Prepare of each key ends once");
         self.unanswered -= keys.len();
 
         match result {
@@ -129,14 +129,14 @@ impl CommitAttempt {
         if self.unanswered > 0 {
             return None;
         }
-        debug_assert!(!self.may_commit, "an attempt begins its second phase once");
+        assert!(!self.may_commit, "an attempt begins its second phase once");
         if self.not_done.is_some() {
             return Some(self.resolve());
         }
 
         self.may_commit = true;
         self.granted.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-        debug_assert!(self.granted.is_sorted_by(|one, other| one.key < other.key), "each key has one lock");
+        assert!(self.granted.is_sorted_by(|one, other| one.key < other.key), "each key has one lock");
 
         // The locks hold the values of their keys, so the primary shard's log need not.
         let mut transaction = Transaction { session: None, ..whole.clone() };
@@ -155,7 +155,7 @@ impl CommitAttempt {
 
     /// The step that aborts the transaction unless it is decided, and fetches the decision.
     pub(super) fn resolve(&self) -> Step {
-        debug_assert_eq!(self.unanswered, 0, "a Resolve names all locks that were granted");
+        assert_eq!(self.unanswered, 0, "a Resolve names all locks that were granted");
         debug_assert!(self.not_done.is_some(), "a coordinator resolves only an attempt that it has given up");
         let reason = self.not_done.unwrap_or(NotDone::Aborted);
         Step::Resolve(Resolve { owner: self.owner, floor: self.stamp.floor, reason, locks: self.locks() })

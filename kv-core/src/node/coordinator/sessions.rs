@@ -36,7 +36,7 @@ impl OwnSessions {
         match self.0.get_mut(&shard) {
             Some(Some((session, window))) if state.is_some_and(|state| state.session(*session).is_some()) => {
                 let sequence = window.take().ok_or(NoSequence::WindowFull)?;
-                debug_assert!(window.floor() <= sequence, "the floor does not pass an open sequence");
+                assert!(window.floor() <= sequence, "the floor does not pass an open sequence");
                 Ok(SessionStamp { session: *session, sequence, floor: window.floor(), user: UserId::NODE })
             }
             Some(None) => Err(NoSequence::Opening),

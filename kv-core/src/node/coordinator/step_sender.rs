@@ -149,7 +149,7 @@ impl StepSender {
 
     fn keep(&mut self, number: u64, pending: PendingStep) {
         let replaced = self.pending.insert(number, pending);
-        debug_assert!(replaced.is_none(), "no two steps under way have one number");
+        assert!(replaced.is_none(), "no two steps under way have one number");
     }
 
     /// Chooses the node that a step goes to, and how long to wait for it.

@@ -129,8 +129,8 @@ impl Transactions {
         cx: &mut Context<'_>,
     ) {
         let Some(open) = self.open.get(&number) else { return };
-        debug_assert!(!matches!(open.phase, Phase::Attempting(_)), "a transaction has one attempt at a time");
-        debug_assert!(open.request.is_some(), "no attempt begins for a caller that has its answer");
+        assert!(!matches!(open.phase, Phase::Attempting(_)), "a transaction has one attempt at a time");
+        assert!(open.request.is_some(), "no attempt begins for a caller that has its answer");
         let shard = open.shard;
         let transaction = open.transaction.clone();
         let is_late = open.deadline <= cx.now;
@@ -231,7 +231,7 @@ impl Transactions {
     ) {
         let Some(OpenTransaction { transaction, phase, .. }) = self.open.get_mut(&number) else { return };
         let Phase::Attempting(attempt) = phase else { return };
-        debug_assert!(attempt.is_prepared(), "the second phase follows the last Prepare");
+        assert!(attempt.is_prepared(), "the second phase follows the last Prepare");
 
         let outcome = attempt.outcome();
         let has_own_session = transaction.session.is_none();
@@ -240,7 +240,7 @@ impl Transactions {
             // A `Decide` without an answer may be in the log, so the locks must stay. A `Resolve` settles the matter:
             // it reads the commit, or keeps a late `Decide` from committing.
             failed if matches!(step, Step::Decide(_)) => {
-                debug_assert_eq!(outcome, Outcome::Unknown, "a transaction may commit once its Decide is sent");
+                assert_eq!(outcome, Outcome::Unknown, "a transaction may commit once its Decide is sent");
                 attempt.fail(failed.err().unwrap_or(ErrorKind::Internal));
                 return sender.send(attempt.resolve(), Purpose::Transaction(number), shards, cx);
             }
@@ -289,10 +289,7 @@ impl Transactions {
         let Some(open) = self.open.get_mut(&number).filter(|open| open.request.is_some()) else {
             return self.end(number, Err(timed_out(Outcome::NotApplied)), cx.outputs);
         };
-        debug_assert!(
-            open.transaction.session.is_none(),
-            "only its caller gives a transaction in a session a new sequence"
-        );
+        assert!(open.transaction.session.is_none(), "only its caller gives a transaction in a session a new sequence");
         open.aborts += 1;
         let ticks = 1 + random % (1 + open.aborts).min(PAUSE_TICKS_MAX);
         self.set_phase(number, Phase::Pausing(ticks));

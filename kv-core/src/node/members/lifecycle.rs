@@ -77,8 +77,8 @@ impl Lifecycle {
 
     /// Notes that such a copy begins; false if one is under way already.
     pub(crate) fn begin_copy(&mut self, replica: ReplicaId) -> bool {
-        debug_assert!(!self.has_tombstone(replica), "a removed replica gets no files again");
-        debug_assert!(!self.is_coming(replica), "no copy begins while a deletion could take its files");
+        assert!(!self.has_tombstone(replica), "a removed replica gets no files again");
+        assert!(!self.is_coming(replica), "no copy begins while a deletion could take its files");
         self.copying.insert(replica)
     }
 
@@ -128,8 +128,8 @@ impl Lifecycle {
         configuration: Configuration,
         outputs: &mut Vec<Output>,
     ) {
-        debug_assert!(!self.has_tombstone(replica), "a replica with a tombstone is never created again");
-        debug_assert!(!self.is_copying(replica), "a replica is made by a copy or empty, never both");
+        assert!(!self.has_tombstone(replica), "a replica with a tombstone is never created again");
+        assert!(!self.is_copying(replica), "a replica is made by a copy or empty, never both");
         if self.coming.insert(replica, (shard, configuration)).is_none() {
             self.delete_files(replica, outputs);
         }
@@ -186,7 +186,7 @@ impl Lifecycle {
         self.leaving.retain(|(block, replica)| {
             let is_synced = *block <= synced;
             if is_synced {
-                debug_assert!(self.tombstones.contains(replica), "only a replica with a tombstone loses its files");
+                assert!(self.tombstones.contains(replica), "only a replica with a tombstone loses its files");
                 outputs.push(destroy(*replica));
             }
             !is_synced

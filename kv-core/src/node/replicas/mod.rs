@@ -165,7 +165,7 @@ impl Replicas {
         cx: &mut Context<'_>,
         start: impl FnOnce(&mut Replica, &mut Context<'_>),
     ) {
-        debug_assert!(log.entries.is_empty(), "the record of a creation holds no entries");
+        assert!(log.entries.is_empty(), "the record of a creation holds no entries");
         let replica = log.replica;
         let hard_state = log.hard_state;
         let boundary = log.boundary.clone();

@@ -38,7 +38,7 @@ impl Slots {
     /// Adds a replica of a shard that has none here.
     pub(super) fn insert(&mut self, replica: Replica) {
         let shard = replica.shard();
-        debug_assert!(self.place(shard).is_none(), "a node has at most one replica of a shard");
+        assert!(self.place(shard).is_none(), "a node has at most one replica of a shard");
         let place = self.shards.partition_point(|known| *known < shard);
         self.shards.insert(place, shard);
         self.quiescences.insert(place, None);
@@ -51,7 +51,7 @@ impl Slots {
         self.shards.remove(place);
         self.quiescences.remove(place);
         let removed = self.replicas.remove(place);
-        debug_assert_eq!(removed.shard(), shard, "the three arrays are in one order");
+        assert_eq!(removed.shard(), shard, "the three arrays are in one order");
         Some(removed)
     }
 

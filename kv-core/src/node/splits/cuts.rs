@@ -38,7 +38,7 @@ struct PlannedCut {
 impl Cuts {
     /// Proposes the cut of a prepared split, unless a short wait would leave less to copy. `ticks` is the present tick.
     pub(super) fn propose_when_due(&mut self, parent: ShardId, split: &Split, ticks: u64, scope: &mut SplitScope<'_>) {
-        debug_assert!(split.is_prepared(), "the meta shard may give up a split until a majority is ready");
+        assert!(split.is_prepared(), "the meta shard may give up a split until a majority is ready");
         debug_assert!(scope.replicas.leading(parent).is_some(), "the parent's leader proposes the cut");
         let settings = scope.view.settings;
         let cut = self.0.entry(split.child).or_insert(PlannedCut { since: ticks, checkpoints: 0, next: 0 });

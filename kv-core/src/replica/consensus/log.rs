@@ -86,7 +86,7 @@ impl LogStore {
         }
 
         for mut entry in entries {
-            debug_assert_eq!(entry.index, self.last().0 + 1, "the log has no gaps");
+            assert_eq!(entry.index, self.last().0 + 1, "the log has no gaps");
             entry.data = self.data.keep(entry.data, self.bytes);
             self.push(entry);
         }
@@ -136,9 +136,9 @@ impl LogStore {
 
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         let before = self.hard_state;
-        debug_assert!(before.term <= hard_state.term, "a term never falls");
-        debug_assert!(before.commit <= hard_state.commit, "a commit index never falls");
-        debug_assert!(
+        assert!(before.term <= hard_state.term, "a term never falls");
+        assert!(before.commit <= hard_state.commit, "a commit index never falls");
+        assert!(
             before.term < hard_state.term || [ReplicaId(0), hard_state.vote].contains(&before.vote),
             "a replica votes once in a term"
         );
@@ -151,7 +151,7 @@ impl LogStore {
     }
 
     pub(crate) fn set_checkpoint(&mut self, checkpoint: Boundary) {
-        debug_assert!(
+        assert!(
             self.checkpoint.as_ref().is_none_or(|last| last.index < checkpoint.index),
             "confirmed checkpoints ascend"
         );

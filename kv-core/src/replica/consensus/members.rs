@@ -293,8 +293,8 @@ impl Consensus {
 
     /// Proposes a change. raft puts an empty entry in its place if another is under way: then it is proposed again.
     fn propose_change(&mut self, change: &ConfigurationChange) {
-        debug_assert!(self.has_committed_in_term(), "a leader knows the committed configuration before it changes it");
-        debug_assert!(change.plan >= self.configuration.plan, "a group never goes back to an older plan");
+        assert!(self.has_committed_in_term(), "a leader knows the committed configuration before it changes it");
+        assert!(change.plan >= self.configuration.plan, "a group never goes back to an older plan");
         let _refused =
             self.raft.propose_conf_change(change.encode().to_vec(), change_to_raft(&change.step, &self.configuration));
     }

@@ -165,7 +165,7 @@ impl Consensus {
         let handed_out = start.index;
         let synced_term = hard_state.term;
         let entries = entries.into_iter().map(|entry| entry_to_raft(&entry));
-        debug_assert!(hard_state.commit <= last, "a replica starts with all entries that it holds to be committed");
+        assert!(hard_state.commit <= last, "a replica starts with all entries that it holds to be committed");
         let store = LogStore::new(hard_state, boundary, start.configuration, entries);
 
         let config = raft_config(replica, handed_out, settings);
@@ -331,7 +331,7 @@ impl Consensus {
         // raft does not say where it has appended a proposal. A leader always appends right behind its last entry.
         let index = self.last_index().next();
         self.raft.step(message).map_err(|_| TooMuchUncommitted)?;
-        debug_assert_eq!(self.last_index(), index, "a leader appends what is proposed");
+        assert_eq!(self.last_index(), index, "a leader appends what is proposed");
         Ok(index)
     }
 
@@ -388,7 +388,7 @@ impl Consensus {
     /// Whether the voters' promises protect this leader from an election.
     pub(crate) fn may_trust_promises(&self) -> bool {
         let has_given_up = self.promise.has_given_up_leases(self.term());
-        debug_assert!(has_given_up || !self.is_handing_over(), "a leader gives up its leases before it hands over");
+        assert!(has_given_up || !self.is_handing_over(), "a leader gives up its leases before it hands over");
         !has_given_up
     }
 

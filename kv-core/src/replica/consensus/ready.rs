@@ -119,8 +119,8 @@ impl Flights {
 
     fn push(&mut self, flight: Flight) {
         if let Some(last) = self.queue.back() {
-            debug_assert_eq!(last.ready + 1, flight.ready, "every Ready becomes a flight");
-            debug_assert!(flight.batch.is_none() || last.batch <= flight.batch, "Readies reach the log in their order");
+            assert_eq!(last.ready + 1, flight.ready, "every Ready becomes a flight");
+            assert!(flight.batch.is_none() || last.batch <= flight.batch, "Readies reach the log in their order");
         }
         point!(ReadyWaitedForEarlier if flight.batch.is_none() && !self.queue.is_empty());
         self.queue.push_back(flight);
@@ -205,11 +205,8 @@ impl Consensus {
         self.hand_out_changes(ready.committed_entries());
         let committed = ready.committed_entries().last().map(|entry| LogIndex(entry.index));
         if let Some(index) = committed {
-            debug_assert!(self.handed_out < index, "each entry is handed out once");
-            debug_assert!(
-                index <= self.commit().min(self.persisted()),
-                "only committed and synced entries are handed out"
-            );
+            assert!(self.handed_out < index, "each entry is handed out once");
+            assert!(index <= self.commit().min(self.persisted()), "only committed and synced entries are handed out");
             self.handed_out = index;
         }
 
@@ -255,7 +252,7 @@ impl Consensus {
         // configuration has ended, they would need a majority of the old voters again, and those may be gone.
         let must_sync = ready.must_sync() || (self.unwritten.is_some() && Self::leaves_joint(ready));
         let entries = ready.take_entries();
-        debug_assert!(
+        assert!(
             entries.first().is_none_or(|first| first.index > self.handed_out.0),
             "an entry that was handed out is never replaced"
         );
@@ -264,7 +261,7 @@ impl Consensus {
 
         if must_sync && let Some(hard_state) = self.unwritten.take() {
             // Behind the entries: a commit index must never be on disk before what it commits.
-            debug_assert!(hard_state.commit <= self.log().last(), "the log holds what its commit index commits");
+            assert!(hard_state.commit <= self.log().last(), "the log holds what its commit index commits");
             records.push(Record::HardState { shard, hard_state });
         }
         debug_assert_eq!(must_sync, !records.is_empty(), "a Ready starts a block only if it needs a sync");
@@ -286,7 +283,7 @@ impl Consensus {
         let index = LogIndex(ready.snapshot().get_metadata().index);
         assert_eq!(snapshot.install.index, index, "the snapshot taken is the one that was staged");
         debug_assert!(!snapshot.is_taken, "one Ready brings a snapshot");
-        debug_assert!(self.handed_out <= index, "a snapshot takes back nothing that was handed out");
+        assert!(self.handed_out <= index, "a snapshot takes back nothing that was handed out");
         snapshot.is_taken = true;
         let install = snapshot.install.clone();
         let store = self.raft.mut_store();
@@ -363,8 +360,8 @@ impl Consensus {
     }
 
     fn send(&mut self, mut message: RaftMessage, cx: &mut Context<'_>, snapshots: &mut Vec<RaftMessage>) {
-        debug_assert!(!self.is_out_of_service, "a replica that is out of service sends nothing");
-        debug_assert!(
+        assert!(!self.is_out_of_service, "a replica that is out of service sends nothing");
+        assert!(
             message.term <= self.flights.synced_term
                 || matches!(
                     message.kind,
@@ -395,7 +392,7 @@ impl Consensus {
     ///
     /// `level` is that of the state in it.
     pub(crate) fn step_snapshot(&mut self, message: &RaftMessage, staging: StagingId, digest: Digest, level: Level) {
-        debug_assert!(!self.is_installing(), "a replica installs one snapshot at a time");
+        assert!(!self.is_installing(), "a replica installs one snapshot at a time");
         let mark = message.snapshot.as_ref().expect("a snapshot's message has its mark");
         let install =
             Install { index: mark.index, term: mark.term, configuration: mark.configuration.clone(), staging, digest };

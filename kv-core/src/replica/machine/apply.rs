@@ -55,7 +55,7 @@ impl Machine {
         }
 
         let entry = consensus.entry(index).ok_or(Fault::BadLog("an entry to apply is not in the log"))?;
-        debug_assert!(
+        assert!(
             index <= consensus.commit().min(consensus.persisted()),
             "a state holds only what is committed, and synced in its own log"
         );
@@ -106,8 +106,8 @@ impl Machine {
         let before = state.revision();
         let tree = Tree::new(cx.store, self.replica);
         state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
-        debug_assert_eq!(state.applied(), (index, term), "entries are applied one by one, each whole");
-        debug_assert_eq!(outcomes.len(), commands.len(), "each command has one outcome");
+        assert_eq!(state.applied(), (index, term), "entries are applied one by one, each whole");
+        assert_eq!(outcomes.len(), commands.len(), "each command has one outcome");
 
         self.history.record(before, state, &entry.data, (&commands, &outcomes));
         if let Some(Command::Time(_)) = commands.first() {

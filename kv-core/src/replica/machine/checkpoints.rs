@@ -427,8 +427,8 @@ impl Machine {
         // this index, not the present one.
         let configuration = configuration_at(state.header(), target).unwrap_or(consensus.configuration()).clone();
         if let Some(boundary) = consensus.log_mut().compact(target, || configuration) {
-            debug_assert!(boundary.index <= checkpoint, "only log that a confirmed checkpoint covers is given up");
-            debug_assert!(boundary.index <= state.applied().0, "no entry is given up before it is applied");
+            assert!(boundary.index <= checkpoint, "only log that a confirmed checkpoint covers is given up");
+            assert!(boundary.index <= state.applied().0, "no entry is given up before it is applied");
             point!(LogPinned if self.checkpointing.is_pinned);
             self.checkpointing.is_pinned = false;
             self.checkpointing.progress_at = Some(cx.steady);

@@ -106,7 +106,7 @@ impl LoadedCheckpoints {
 impl Machine {
     /// Has the state loaded and proven.
     pub(crate) fn load(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        debug_assert!(!consensus.awaits_install(), "files are switched only after the log has synced their install");
+        assert!(!consensus.awaits_install(), "files are switched only after the log has synced their install");
         let boundary = consensus.log().boundary();
         if boundary.index == LogIndex(0) {
             // A new replica: its first state comes with a snapshot.
@@ -146,7 +146,7 @@ impl Machine {
         consensus.lose_state();
         self.checkpointing.lose_state();
         self.marks.lose_state();
-        debug_assert!(consensus.confirmed_checkpoint().is_none(), "a replica without a state offers no snapshot");
+        assert!(consensus.confirmed_checkpoint().is_none(), "a replica without a state offers no snapshot");
     }
 
     /// A snapshot takes the place of the state. There is none until the snapshot's files are switched and proven.

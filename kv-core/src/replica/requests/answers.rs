@@ -64,7 +64,7 @@ impl Requests {
             return Ok(());
         }
 
-        debug_assert_eq!(proposed.waiting.len(), outcomes.len(), "index and term identify the entry that was proposed");
+        assert_eq!(proposed.waiting.len(), outcomes.len(), "index and term identify the entry that was proposed");
         if let [Command::BeginGeneration(_)] = commands[..] {
             self.proposals.note_generation_applied();
         }
@@ -310,8 +310,8 @@ impl Requests {
         (consensus, machine): (&Consensus, &Machine),
         cx: &mut Context<'_>,
     ) -> Result<(), StoreError> {
-        debug_assert!(!machine.is_disputed(), "a state in dispute is shown to nobody");
-        debug_assert!(
+        assert!(!machine.is_disputed(), "a state in dispute is shown to nobody");
+        assert!(
             read.consistency == Consistency::Stale
                 || age_micros.is_some_and(|age| age_if_within(read.consistency, age) == Some(age)),
             "a read is answered only from a state that is proven to be new enough"

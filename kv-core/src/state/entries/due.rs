@@ -150,7 +150,7 @@ impl Deadlines {
         }
 
         self.added_rows = 0;
-        debug_assert!(
+        assert!(
             due.rows.iter().all(|(deadline, _)| *deadline <= search.now),
             "no key is proposed for expiry before its deadline"
         );

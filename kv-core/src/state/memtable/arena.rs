@@ -230,8 +230,8 @@ impl Arena {
             parts.iter().for_each(|part| chunk.extend_from_slice(part));
         }
 
-        debug_assert!(chunk.len() <= at + bytes, "a value fits the room of its record");
-        debug_assert!(at < CHUNK_BYTES, "the offset of a record fits into its place");
+        assert!(chunk.len() <= at + bytes, "a value fits the room of its record");
+        assert!(at < CHUNK_BYTES, "the offset of a record fits into its place");
         chunk.resize(at + bytes, 0);
         place_at(number, at)
     }

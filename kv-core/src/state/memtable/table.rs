@@ -144,7 +144,7 @@ impl Memtable {
         let key = |place: Place| self.records.key(place);
         let mut order = Vec::with_capacity(self.count);
         order.extend(self.slots.iter().filter_map(|slot| slot.place()).map(|place| (prefix_of(key(place)), place)));
-        debug_assert_eq!(order.len(), self.count, "each record has one slot");
+        assert_eq!(order.len(), self.count, "each record has one slot");
 
         order.sort_unstable_by(|a, b| a.0.cmp(&b.0).then_with(|| key(a.1).cmp(key(b.1))));
         order.iter().map(|(_, place)| *place).collect()

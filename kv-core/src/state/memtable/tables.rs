@@ -217,7 +217,7 @@ impl Memtables {
         span: &Span<'_>,
         mut visitor: impl FnMut(Visited<'_>),
     ) -> Result<(Option<Bytes>, usize), StoreError> {
-        debug_assert!(self.active_order.is_complete(&self.active), "a walk would miss keys that are not ordered yet");
+        assert!(self.active_order.is_complete(&self.active), "a walk would miss keys that are not ordered yet");
         let Scanned { records: stored, has_more, read_bytes } = tree.scan(span)?;
         let mut cost = read_bytes + RECORD_COST_BYTES * stored.len();
         let frozen = self.frozen.as_ref().map(|(_, table)| (&**table, &self.frozen_order));

@@ -71,7 +71,7 @@ impl ClusterState {
     /// Ends a split that is not prepared yet. Its nodes delete their copies.
     pub(super) fn give_up_split(&mut self, shard: ShardId, changes: &mut Changes) {
         let Some(split) = self.splits.get(&shard).cloned() else { return };
-        debug_assert!(!split.is_prepared(), "no leader can have proposed a split that gives way");
+        assert!(!split.is_prepared(), "no leader can have proposed a split that gives way");
         point!(SplitGaveWay);
         self.note_split(shard, None, changes);
         split.replicas.into_iter().for_each(|place| self.note_removed(place, changes));

@@ -63,7 +63,7 @@ impl StateHeader {
             self.generations.remove(0);
         }
         self.generations.push((generation, self.revision));
-        debug_assert!(self.generations.len() <= GENERATIONS_MAX, "a header with more generations would not decode");
+        assert!(self.generations.len() <= GENERATIONS_MAX, "a header with more generations would not decode");
         // A restored shard must not give out the session numbers that clients of the lost generation still use.
         self.last_session = SessionId(self.last_session.0 & !COUNTER_MASK | generation.0 & COUNTER_MASK);
     }

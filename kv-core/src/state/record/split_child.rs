@@ -149,10 +149,7 @@ impl StateHeader {
         // The child's header is fixed here, before the arc shrinks, so every node makes the same first state.
         let child = SplitChild::of(split, arc.last, self);
         let kept = Arc { last: Position(split.cut.0 - 1), ..arc };
-        debug_assert!(
-            kept.first <= kept.last && child.split.cut <= child.last,
-            "a split leaves both shards a position"
-        );
+        assert!(kept.first <= kept.last && child.split.cut <= child.last, "a split leaves both shards a position");
         self.offshoots.push(child);
         self.arc = Some(kept);
         self.epoch = split.epoch;

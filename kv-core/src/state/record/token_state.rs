@@ -39,7 +39,7 @@ pub(crate) fn record_term(header: &mut StateHeader, index: LogIndex, term: Term)
         if header.terms.len() > TERMS_MAX {
             header.terms.remove(0);
         }
-        debug_assert!(header.terms.len() <= TERMS_MAX, "a header with more terms would not decode");
+        assert!(header.terms.len() <= TERMS_MAX, "a header with more terms would not decode");
     }
 }
 

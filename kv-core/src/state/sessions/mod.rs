@@ -233,7 +233,7 @@ impl Sessions {
     pub(crate) fn remember(&mut self, stamp: SessionStamp, outcome: Remembered) {
         let kept = self.sessions.get_mut(&stamp.session).expect("a write runs only in a session that is known");
         self.bytes -= kept.session.bytes;
-        debug_assert!(kept.is_changed, "the next checkpoint writes the session with its new outcome");
+        assert!(kept.is_changed, "the next checkpoint writes the session with its new outcome");
         kept.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
         self.bytes += kept.session.bytes;
 

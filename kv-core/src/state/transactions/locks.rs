@@ -236,7 +236,7 @@ impl Locks {
 
     /// Locks a key. The lock in memory shares its bytes with its record, and not with the whole entry of the log.
     pub(super) fn lock(&mut self, records: &mut Memtable, lock: &KeyLock) {
-        debug_assert!(self.of(&lock.key).is_none(), "a key has one lock at most");
+        assert!(self.of(&lock.key).is_none(), "a key has one lock at most");
         let (key, record) = lock.record();
         records.set(&key, Some(&record));
         self.restore(&key, record).expect("the record was just encoded");
@@ -249,7 +249,7 @@ impl Locks {
         let key = lock_key(&lock.key);
         records.set(&key, None);
         self.forget(&key);
-        debug_assert!(!self.has(id), "a second `Finish` finds no lock, so the write is done once");
+        assert!(!self.has(id), "a second `Finish` finds no lock, so the write is done once");
         Some(lock)
     }
 

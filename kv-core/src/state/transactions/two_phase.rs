@@ -147,7 +147,7 @@ impl Participant<'_> {
         });
 
         let granted: Vec<_> = granted.collect();
-        debug_assert!(granted.is_sorted_by(|a, b| a.key < b.key), "a `Decide` finds granted keys by binary search");
+        assert!(granted.is_sorted_by(|a, b| a.key < b.key), "a `Decide` finds granted keys by binary search");
         Ok(StepAnswer::Granted(granted))
     }
 

@@ -128,7 +128,7 @@ impl<F: OpenFile> FileTree<F> {
         // Deltas that were written during a merge stay behind the merged file.
         let mut files = self.files.clone();
         files.splice(first..end, [Arc::new(IndexedFile { file, index })]);
-        debug_assert!(
+        assert!(
             files.is_sorted_by(|older, newer| newer.index.based_on == Some(older.index.state)),
             "each file of a tree is based on the one before"
         );

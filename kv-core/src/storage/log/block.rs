@@ -149,7 +149,7 @@ impl BlockBuffer {
         oldest: SegmentNumber,
         previous: u32,
     ) -> (&[u8], u32) {
-        debug_assert!(self.bytes.len() <= self.block_bytes(), "the payload fits the sectors that the header announces");
+        assert!(self.bytes.len() <= self.block_bytes(), "the payload fits the sectors that the header announces");
         self.bytes.resize(self.block_bytes(), 0);
         restamp(&mut self.bytes, stamp);
         let payload_crc = payload_crc(&self.bytes, stamp);

@@ -236,7 +236,7 @@ impl<D: LogDisk> Log<D> {
         };
         let applied = self.table.apply(&batch.records, self.tail.segment);
         applied.map_err(|what| LogError::Refused(what.to_owned()))?;
-        debug_assert!(oldest >= self.oldest, "no entry is needed from a segment that was recycled");
+        assert!(oldest >= self.oldest, "no entry is needed from a segment that was recycled");
 
         self.tail.level = self.tail.level.max(batch.level);
         self.tail.write(&mut self.disk, &mut self.block, BlockKind::Batch, oldest)?;
@@ -248,7 +248,7 @@ impl<D: LogDisk> Log<D> {
             self.remove_spares()?;
         }
 
-        debug_assert!(
+        assert!(
             self.tail.offset + CLOSE_BYTES <= self.settings.segment_bytes,
             "a segment keeps room for the block that closes it"
         );
@@ -356,7 +356,7 @@ impl<D: LogDisk> Log<D> {
 
         // The closing block has overwritten the table in their shared buffer, so the table is encoded again.
         let next = self.spares.pop_front().expect("a segment was prepared above");
-        debug_assert_eq!(next.0, self.tail.segment.0 + 1, "the closing block has named this segment");
+        assert_eq!(next.0, self.tail.segment.0 + 1, "the closing block has named this segment");
         self.tail = Tail { segment: next, offset: 0, number: 1, ..self.tail };
         self.encode_table();
         self.write_table()
@@ -388,7 +388,7 @@ impl<D: LogDisk> Log<D> {
 
     /// Recycles all segments below this one. A synced block must have named it as the oldest.
     fn recycle(&mut self, oldest: SegmentNumber) -> Result<(), LogError> {
-        debug_assert!(oldest <= self.tail.segment, "the current segment is never recycled");
+        assert!(oldest <= self.tail.segment, "the current segment is never recycled");
         while self.oldest < oldest {
             let last = self.spares.back().map_or(self.tail.segment, |spare| *spare);
             if self.spares.len() < self.settings.spares_max {
@@ -458,12 +458,8 @@ impl Tail {
         kind: BlockKind,
         oldest: SegmentNumber,
     ) -> Result<(), LogError> {
-        debug_assert_eq!(
-            kind == BlockKind::Table,
-            self.number == 1,
-            "a segment begins with the table, and has no other"
-        );
-        debug_assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
+        assert_eq!(kind == BlockKind::Table, self.number == 1, "a segment begins with the table, and has no other");
+        assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
         let stamp = Stamp { epoch: self.segment, number: self.number };
         let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
         disk.write(self.segment, self.offset as u64, bytes)?;

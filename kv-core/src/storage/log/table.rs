@@ -258,7 +258,7 @@ impl Row {
 
     /// Checks in debug builds that `held` keeps exactly the segments with live entries from being recycled.
     fn assert_held(&self) {
-        debug_assert!(self.held.back().is_none_or(|(_, last)| *last == self.last), "the last entry holds its segment");
+        assert!(self.held.back().is_none_or(|(_, last)| *last == self.last), "the last entry holds its segment");
         debug_assert!(
             self.held.front().is_none_or(|(_, last)| *last > self.boundary.index),
             "no entry that was given up holds a segment"

@@ -447,7 +447,7 @@ impl Founder {
     }
 
     fn persist(&mut self, file: IdentityFile, outputs: &mut Vec<FounderOutput>) {
-        debug_assert!(self.file.record.is_none(), "a founded node never changes its identity");
+        assert!(self.file.record.is_none(), "a founded node never changes its identity");
         self.file = file.clone();
         self.phase = Phase::Persisting;
         outputs.push(FounderOutput::Persist(file));
@@ -459,7 +459,7 @@ impl Founder {
     }
 
     fn send(&self, to: NodeId, message: FoundingMessage, outputs: &mut Vec<FounderOutput>) {
-        debug_assert!(self.phase != Phase::Persisting, "a member says only what it has synced");
+        assert!(self.phase != Phase::Persisting, "a member says only what it has synced");
         outputs.push(FounderOutput::Send { to, message });
     }
 

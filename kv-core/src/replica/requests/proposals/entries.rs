@@ -159,11 +159,11 @@ impl Proposals {
             kept.push(waiting);
         }
 
-        debug_assert!(
+        assert!(
             self.early_commands <= cx.settings.async_commands_max && self.early_bytes <= cx.settings.async_bytes_max,
             "the writes that a lost leader can take back are bounded"
         );
-        debug_assert!(
+        assert!(
             self.proposed.last_key_value().is_none_or(|(last, proposed)| *last < index || proposed.term < term),
             "a leader proposes one entry for each index"
         );

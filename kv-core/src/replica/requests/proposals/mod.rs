@@ -280,7 +280,7 @@ impl Proposals {
             if self.early.back().is_none_or(|(last, _)| *last < index) {
                 self.early.push_back((index, Some(now)));
             }
-            debug_assert!(
+            assert!(
                 matches!(command, Command::Write(write) if check_async(write).is_ok()),
                 "only a write without a condition and a result is acknowledged early"
             );

@@ -246,7 +246,7 @@ impl Ranges {
         (consensus, machine): (&Consensus, &Machine),
         cx: &mut Context<'_>,
     ) -> Result<Option<Result<Answer, Error>>, StoreError> {
-        debug_assert!(state.applied().0 >= range.index, "a range is read from a state that is as new as its proof");
+        assert!(state.applied().0 >= range.index, "a range is read from a state that is as new as its proof");
         let own = |arc: Arc| state.arc().and_then(|own| arc.beginning_in(own));
         let refusal = |arc: Arc, cx: &Context<'_>| {
             let error = Error::not_applied(ErrorKind::NotLeader, "the keys are not in this shard's arc");

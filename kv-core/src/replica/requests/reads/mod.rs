@@ -284,7 +284,7 @@ impl Reads {
         if left != Left::Nothing && consensus.term() == self.term && !needs_round() {
             point!(ReadByLease);
             cx.outbox.rounds.count_leased(waiters.len());
-            debug_assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
+            assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
             self.prove(consensus.commit(), acknowledged, cx.now, std::mem::take(&mut waiters));
 
             // A lease that runs low is renewed by a round without reads, unless a round is under way already.
@@ -298,7 +298,7 @@ impl Reads {
         let number = cx.outbox.rounds.next();
         let index = consensus.commit();
         let round = Round { number, began_at: cx.now, began_steady: cx.steady, index, waiters };
-        debug_assert!(
+        assert!(
             self.rounds.back().is_none_or(|last| last.number <= number && last.index <= index),
             "a later round proves no less than an earlier one"
         );
@@ -366,14 +366,8 @@ impl Reads {
     /// Ends the rounds that a majority has answered; true if there are any. Their reads may be answered once the index
     /// is applied.
     fn settle_rounds(&mut self, acknowledged: LogIndex, consensus: &Consensus) -> bool {
-        debug_assert!(
-            consensus.leads() && consensus.term() == self.term,
-            "answers count only in the term of their round"
-        );
-        debug_assert!(
-            consensus.has_committed_in_term(),
-            "a leader's commit index is current only after its first commit"
-        );
+        assert!(consensus.leads() && consensus.term() == self.term, "answers count only in the term of their round");
+        assert!(consensus.has_committed_in_term(), "a leader's commit index is current only after its first commit");
 
         let mut has_proven = false;
 

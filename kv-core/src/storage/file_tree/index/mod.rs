@@ -157,7 +157,7 @@ impl FileIndex {
 
     /// The key of a section with one record.
     pub(super) fn first_key(&self, place: Place) -> &[u8] {
-        debug_assert!(place.is_single, "other sections keep only a prefix of their first key");
+        assert!(place.is_single, "other sections keep only a prefix of their first key");
         self.bound(place.number)
     }
 
