@@ -43,7 +43,6 @@ EXITS = [
     Advice("Put that very directory back|put the directory back", Step.PUT_DIRECTORY_BACK, is_misplaced),
     Advice("If it is lost.*, replace the node", Step.REPLACE_OR_RECOVER, is_harmed),
     Advice("will refuse any other copy too, so replace the node", Step.REPLACE_OR_RECOVER, is_misplaced),
-    Advice("is empty", Step.PUT_DIRECTORY_BACK, is_misplaced),
     Advice("is empty.* use --peers or --join", Step.REPLACE_OR_RECOVER, is_harmed),
     Advice("run `kv-server recover`. If not, replace this node", Step.REPLACE_OR_RECOVER, is_harmed),
 ]

@@ -36,14 +36,19 @@ class Caretaker:
 
         # On a busy machine time proves little. A node that has since made checkpoints has also had time for its checks.
         progress = {node: Progress(node) for node in cluster.nodes}
-        for secs in cluster.waiting(Rule.ADVICE, "the nodes were kept running, but do not get well"):
+        failure = "the nodes were kept running, but do not get well"
+        if any(node.linked_copies for node in cluster.nodes):
+            failure += ", or keep writing into a copy by `cp -al`"
+        for secs in cluster.waiting(Rule.ADVICE, failure):
             self.follow_warnings()
             if len(cluster.running()) < len(cluster.nodes):
                 return
-            if all([each.is_steady() for each in progress.values()]):
-                break
-            if secs > STATUS_SECS and self.troubles():
+            # A node stays ready while any of its replicas serves, so only the status shows one that is lost.
+            is_steady = all([each.is_steady() for each in progress.values()])
+            if (is_steady or secs > STATUS_SECS) and self.troubles():
                 return
+            if is_steady:
+                break
 
         for node in cluster.nodes:
             if node.exposure.needs_repair:

@@ -82,6 +82,13 @@ def free_address() -> str:
     raise OSError(f"no port of {host} is free")
 
 
+def threads_of(pid: int) -> list[int]:
+    try:
+        return [int(name) for name in os.listdir(f"/proc/{pid}/task")]
+    except FileNotFoundError:
+        return []
+
+
 def tree(top: Path) -> list[Path]:
     """A path and all below it, also behind links. Files may come and go meanwhile."""
     found = [top]

@@ -10,14 +10,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
-from machine import LIBC, checked, tree
+from machine import LIBC, checked, threads_of, tree
 from nodes import Node
 
 # The masks of inotify(7).
 EVENTS = {"created": 0x100, "renamed": 0x80, "written": 0x2, "opened": 0x20, "deleted": 0x200}
 EVENT_WEIGHTS = [3, 3, 1, 1, 1]
 EVENT_HEADER = struct.Struct("iIII")
-EVENT_WAIT_SECS = 2
+EVENT_WAIT_SECS = 3
 
 
 @dataclass(frozen=True)
@@ -57,7 +57,9 @@ def await_event(inotify: int, top: Path, mask: int, skipped: int) -> Path | None
     while select.select([inotify], [], [], max(deadline - time.monotonic(), 0))[0]:
         events = os.read(inotify, 4096)
         watch, _, _, length = EVENT_HEADER.unpack_from(events)
-        if skipped <= 0 and watch in watched:
+        # A rare event may not come again in time.
+        is_late = deadline - time.monotonic() < EVENT_WAIT_SECS * 2 / 3
+        if (skipped <= 0 or is_late) and watch in watched:
             return watched[watch] / os.fsdecode(events[EVENT_HEADER.size :][:length].rstrip(b"\0"))
         skipped -= 1
     return None
@@ -73,9 +75,9 @@ def ahead_of(pid: int) -> Iterator[None]:
 
     def confine(cpus: set[int]) -> None:
         os.sched_setaffinity(0, cpus)
-        for thread in os.listdir(f"/proc/{pid}/task") if os.path.exists(f"/proc/{pid}") else []:
+        for thread in threads_of(pid):
             with suppress(ProcessLookupError):
-                os.sched_setaffinity(int(thread), cpus)
+                os.sched_setaffinity(thread, cpus)
 
     allowed = os.sched_getaffinity(0)
     confine({sorted(allowed)[pid % len(allowed)]})

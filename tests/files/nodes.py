@@ -14,7 +14,7 @@ from pathlib import Path
 
 from exposure import Exposure
 from foreign import Held
-from machine import ENVIRONMENT, free_address, leave_free, tree
+from machine import ENVIRONMENT, LIBC, free_address, leave_free, threads_of, tree
 
 # The statuses of calls without an answer.
 NOT_SENT = 0
@@ -88,7 +88,9 @@ class Node:
             yield
             return
 
-        os.kill(self.process.pid, signal.SIGSTOP)
+        # A signal to the process wakes one thread, and the others go on until that one has run.
+        for thread in threads_of(self.process.pid):
+            LIBC.tgkill(self.process.pid, thread, signal.SIGSTOP)
         os.waitid(os.P_PID, self.process.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         self.is_paused = True
         try:
