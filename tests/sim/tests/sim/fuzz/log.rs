@@ -19,7 +19,7 @@ use std::{
 use kv_core::{
     disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber},
     founding::configuration,
-    io::Input,
+    io::{Input, Notice, Output},
     log::{
         Log, LogError, LogSettings,
         record::{Boundary, EntryKind, HardState, Install, LogBatch, LogEntry, Record, Recovered, StagingId},
@@ -262,6 +262,11 @@ fn begin(recovered: Recovered) -> String {
     match Node::open(opening, Box::new(MemoryStore::default()), &mut outputs) {
         Ok(mut node) => {
             node.turn(Time(2), &mut vec![Input::Tick], &mut outputs);
+            for output in &outputs {
+                if let Output::Notice(Notice::Quarantined { reason, .. }) = output {
+                    assert!(!super::is_caught_panic(reason), "{reason}");
+                }
+            }
             format!("a node begins, {}", node.status().shards.iter().any(|shard| shard.quarantined))
         }
         Err(error) => error.to_string(),

@@ -44,6 +44,12 @@ fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
     result
 }
 
+/// Whether a replica is out of service because an assertion of the core or of raft has failed. The node catches that
+/// panic and goes on, but no input may cause it.
+fn is_caught_panic(reason: &str) -> bool {
+    reason.contains("must be impossible")
+}
+
 /// Splits off the first byte, which says what to do with the rest.
 fn mode(input: &[u8]) -> (u8, &[u8]) {
     input.split_first().map_or((0, input), |(mode, rest)| (*mode, rest))

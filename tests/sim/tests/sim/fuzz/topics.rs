@@ -42,7 +42,7 @@ fn entry(bytes: &[u8]) -> Entry {
 }
 
 /// One command of each kind. The first three leave messages that are settled, dead, pending and new.
-fn commands(token: u64) -> [TopicCommand; 17] {
+pub(super) fn commands(token: u64) -> [TopicCommand; 17] {
     let time = Ttl::from_millis(300).unwrap();
     let verdicts = (0..).zip([Verdict::Release, Verdict::Done, Verdict::RetryAfter(time), Verdict::Extend(time)]);
     let limits = Limits { messages_max: 2, bytes_max: 900, age_max: Some(time), is_queue: true, ..Limits::default() };

@@ -81,6 +81,11 @@ impl Clients {
         self.open.retain(|_, asked| asked.shard != shard);
     }
 
+    pub(super) fn next_id(&mut self) -> RequestId {
+        self.last += 1;
+        RequestId(self.last)
+    }
+
     /// Makes a new operation, and returns it with its number.
     pub(super) fn ask(
         &mut self,
@@ -88,8 +93,7 @@ impl Clients {
         read: Option<Consistency>,
         operation: impl FnOnce(RequestId) -> Operation,
     ) -> (RequestId, Operation) {
-        self.last += 1;
-        let id = RequestId(self.last);
+        let id = self.next_id();
         if read.is_none() {
             self.writes.insert(id, shard);
         }

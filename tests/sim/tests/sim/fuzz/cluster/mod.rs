@@ -37,6 +37,7 @@
 //! requires of all.
 
 mod clients;
+mod commands;
 mod liar;
 mod plain;
 mod reads;

@@ -26,10 +26,11 @@ use kv_core::{
 };
 
 use super::{
-    LIAR,
+    LIAR, NODES,
     clients::{Clients, key_in},
     plain::{self, FreshProbes},
 };
+use crate::fuzz::is_caught_panic;
 
 /// The most messages that may be in flight at once.
 const IN_FLIGHT_MAX: usize = 20_000;
@@ -51,7 +52,7 @@ const KEPT_BYTES_MAX: usize = 4 * 1024;
 pub(super) struct World {
     record: FoundingRecord,
     pub(super) map: ShardMap,
-    keys: BTreeMap<ShardId, Key>,
+    pub(super) keys: BTreeMap<ShardId, Key>,
 }
 
 /// Two shards, each with a replica on every node.
@@ -75,8 +76,8 @@ impl World {
 /// The links between the nodes, their clients, and what is known of their outputs.
 #[derive(Default)]
 pub(super) struct Wiretap {
-    /// The map of the founding, by which lies are told from the truth.
-    map: Option<&'static ShardMap>,
+    /// The map of the founding, by which lies are told from the truth. `None` if the map may change.
+    pub(super) map: Option<&'static ShardMap>,
     /// Whether the liar is silent, so that its messages are dropped.
     pub(super) is_silent: bool,
     /// The last messages of the nodes, for the liar to alter and repeat.
@@ -130,8 +131,7 @@ impl Hooks for Wiretap {
         match notice {
             Notice::Refused { reason, .. } => *self.refused.entry(reason).or_default() += 1,
             Notice::Quarantined { shard, reason } => {
-                // The node would continue. But no message may bring raft to a state that it considers impossible.
-                assert!(!reason.contains("must be impossible"), "node {node}, shard {shard}: {reason}");
+                assert!(!is_caught_panic(&reason), "node {node}, shard {shard}: {reason}");
                 self.quarantined.insert((node, shard), reason);
             }
             _ => {}
@@ -212,7 +212,7 @@ impl Hooks for Wiretap {
             round: self.asked.get(&node.id()).copied(),
             probes: self.fresh_probes.remove(&node.id()).unwrap_or_default(),
         };
-        let lies = plain::lies(node, self.map.unwrap(), asked, inputs);
+        let lies = self.map.map(|map| plain::lies(node, map, asked, inputs)).unwrap_or_default();
         node.turn(now, inputs, outputs);
         self.plain_lies += plain::check(node, &lies, outputs);
         *inputs = rest;
@@ -363,6 +363,14 @@ impl Cluster {
         let key = self.world.keys.get(&shard)?.clone();
         let asked = self.driver.hooks.clients.ask(shard, Some(consistency), |_| Operation::Get { key, consistency });
         Some(self.request(node, shard, asked))
+    }
+
+    /// Sends any operation to a shard's leader, if it has one. The answer is not judged.
+    pub(super) fn ask_leader(&mut self, shard: ShardId, operation: Operation) {
+        if let Some(leader) = self.leader(shard, &NODES) {
+            let id = self.driver.hooks.clients.next_id();
+            self.request(leader, shard, (id, operation));
+        }
     }
 
     fn request(&mut self, node: NodeId, shard: ShardId, (id, operation): (RequestId, Operation)) -> RequestId {

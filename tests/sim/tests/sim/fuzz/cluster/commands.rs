@@ -1,0 +1,199 @@
+//! Any commands that decode, on three running nodes of the newest level. No assertion of the core may fail.
+//!
+//! An input is a byte with flags and an encoded batch. The commands arrive as the requests of clients and the steps of a
+//! lying coordinator, or as committed entries of a lying leader, which no admission has seen.
+
+use bytes::Bytes;
+use kv_core::{
+    command::{
+        Action, Command, Condition, Lifetime, Mutation, SessionStamp, Transaction, Write, decode_batch, encode_batch,
+        two_phase::{Decide, Decision, Granted, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer},
+    },
+    io::{Consistency, Input, Operation},
+    level::Level,
+    log::record::{EntryKind, LogEntry},
+    message::{PeerMessage, RaftMessage, RaftMessageKind},
+    ring,
+    types::{
+        Durability, Key, LogIndex, META_SHARD, Position, Revision, Sequence, SessionId, ShardId, Term, UserId, Value,
+    },
+};
+use kv_judge::fuzz::Target;
+
+use super::{
+    HONEST, LIAR, NODES, from_liar, heartbeat,
+    world::{Cluster, EVERYWHERE},
+};
+use crate::fuzz::{mode, samples, sized, topics, with_mode};
+
+/// The flag for committed entries. The two bits below it choose their shard, or else the liar's answer to steps.
+const COMMITTED: u8 = 4;
+/// The flag for async writes.
+const ASYNC: u8 = 8;
+
+#[test]
+fn requests_and_entries() {
+    let on_topics = topics::commands(1).map(|command| {
+        Command::Transact(Box::new(Transaction { topic: Some(Box::new(command)), ..Transaction::default() }))
+    });
+    let mut batches = vec![
+        samples::commands(),
+        samples::user_commands(),
+        samples::leader_commands(),
+        on_topics.into(),
+        two_phase_commit(),
+    ];
+    batches.extend(samples::cluster_commands().chunks(6).map(<[Command]>::to_vec));
+    let seeds = batches.iter().flat_map(|batch| (0..=ASYNC).map(|flags| with_mode(flags, &encode_batch(batch))));
+
+    Target { name: "cluster_commands", runs: sized(10_000), bytes_max: 2_048, seeds: seeds.collect() }.run(|input| {
+        let (flags, batch) = mode(input);
+        // With one sentence for all errors, the fuzzer keeps hardly any input that never reaches the nodes.
+        let Ok(commands) = decode_batch(&Bytes::copy_from_slice(batch)) else { return "no batch".to_owned() };
+
+        let mut cluster = start();
+        if flags & COMMITTED == 0 {
+            commands.into_iter().for_each(|command| request(&mut cluster, command, flags));
+        } else {
+            commit(&mut cluster, ShardId(u64::from(flags % 4 % 3)), &commands);
+        }
+
+        // Time for an election, for keys to expire, and for abandoned locks to be resolved.
+        cluster.tick(40);
+        format!("out of service: {:?}", cluster.driver.hooks.quarantined)
+    });
+}
+
+fn start() -> Cluster {
+    let mut cluster = Cluster::start(&EVERYWHERE);
+    // After a split or a join, true messages would be lies by the map of the founding.
+    cluster.driver.hooks.map = None;
+
+    for node in NODES {
+        for peer in NODES.into_iter().filter(|peer| *peer != node) {
+            cluster.give(node, Input::Contact { peer, level: Some(Level::NEWEST) });
+        }
+    }
+    cluster.tick(40);
+    assert!(cluster.driver.nodes.values().all(|node| node.map().members.level == Level::NEWEST));
+    cluster
+}
+
+/// Sends a command in the way in which it can reach a leader, if there is one.
+fn request(cluster: &mut Cluster, command: Command, flags: u8) {
+    match command {
+        Command::Write(write) => {
+            let key = write.key.clone();
+            let shard = shard_at(ring::position(key.as_bytes()));
+            let durability = (flags & ASYNC != 0).then_some(Durability::Async);
+            cluster.ask_leader(shard, Operation::Write { write, durability });
+            cluster.ask_leader(shard, Operation::Get { key, consistency: Consistency::Linearizable });
+        }
+        // The server makes this check when it decodes the request.
+        Command::Transact(transaction) if transaction.check().is_ok() => {
+            cluster.ask_leader(shard_at(transaction.position()), Operation::Transact(transaction));
+        }
+        Command::OpenSession(user) => cluster.ask_leader(ShardId(1), Operation::OpenSession(user, None)),
+        Command::Cluster(command) => cluster.ask_leader(META_SHARD, Operation::ChangeCluster(command)),
+        Command::Step(step) => {
+            let shard = step.positions().first().copied().map_or(META_SHARD, shard_at);
+            for node in HONEST {
+                cluster.say(node, LIAR, PeerMessage::Step { shard, number: 1, step: step.clone() });
+            }
+        }
+        _ => {}
+    }
+
+    while cluster.driver.round() {
+        answer_steps(cluster, flags);
+    }
+}
+
+/// Lets the liar answer the steps of honest coordinators, ahead of the shards that were asked.
+fn answer_steps(cluster: &mut Cluster, flags: u8) {
+    for (_, message) in std::mem::take(&mut cluster.driver.hooks.sent) {
+        let PeerMessage::Step { number, step, .. } = message else { continue };
+        let answer = match flags % 4 {
+            0 => continue,
+            1 => StepAnswer::Done,
+            2 => StepAnswer::Decided(Decision::Forgotten, Vec::new()),
+            _ => StepAnswer::Granted(step.transaction().into_iter().flat_map(Transaction::keys).map(grant).collect()),
+        };
+        for node in HONEST {
+            cluster.say(node, LIAR, PeerMessage::StepAnswer { number, result: Box::new(Ok(answer.clone())) });
+        }
+    }
+}
+
+/// Lets the liar claim the next term, and commit an entry for each command and then a mark.
+fn commit(cluster: &mut Cluster, shard: ShardId, commands: &[Command]) {
+    for node in HONEST {
+        let (_, _, log_term, last, _) = cluster.truth(node, shard);
+        let term = Term(log_term + 1);
+        let entry = |(index, command): (u64, &Command)| LogEntry {
+            index: LogIndex(index),
+            term,
+            kind: EntryKind::Commands,
+            context: Bytes::new(),
+            data: encode_batch(std::slice::from_ref(command)),
+        };
+        let entries: Vec<_> = (last + 1..).zip(commands.iter().chain([&Command::Mark])).map(entry).collect();
+        let commit = LogIndex(last + entries.len() as u64);
+
+        let append = RaftMessage {
+            kind: RaftMessageKind::Append,
+            term,
+            log_term: Term(log_term),
+            index: LogIndex(last),
+            entries,
+            commit,
+            ..heartbeat(cluster, node, shard)
+        };
+        cluster.give(node, from_liar(shard, append));
+    }
+
+    let committed = |cluster: &Cluster| cluster.truth(HONEST[0], shard).4;
+    let before = committed(cluster);
+    cluster.driver.round();
+    assert!(committed(cluster) > before, "the liar's entries are refused, and test nothing");
+}
+
+fn shard_at(position: Position) -> ShardId {
+    EVERYWHERE.map.shards.iter().find(|row| row.arc.is_some_and(|arc| arc.contains(position))).unwrap().shard
+}
+
+fn grant(key: &Key) -> Granted {
+    Granted { key: key.clone(), revision: Revision(1), is_written: true, entry: None }
+}
+
+/// The steps of a transaction with a key in each shard, a write that meets its lock, and the whole transaction in both
+/// orders of its keys.
+fn two_phase_commit() -> Vec<Command> {
+    let put = |key: &Key| Mutation { key: key.clone(), put: Some((Value::default(), Lifetime::Forever)) };
+    let transaction = Transaction { mutations: EVERYWHERE.keys.values().map(put).collect(), ..Transaction::default() };
+    let mut reversed = transaction.clone();
+    reversed.mutations.reverse();
+
+    let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
+    let owner = Owner::of(&transaction, stamp);
+    let part = transaction.part(|position| position != owner.primary);
+    let key = part.mutations[0].key.clone();
+    let granted = grant(&key);
+    let lock = granted.id();
+
+    let step = |step| Command::Step(Box::new(step));
+    let delete =
+        Write { key, action: Action::Delete, condition: Condition::Always, return_previous: false, session: None };
+    vec![
+        Command::OpenSession(UserId::NOBODY),
+        step(Step::Prepare(Prepare { owner, part, read_bytes_max: 100, is_read_only: false })),
+        Command::Write(delete.clone()),
+        step(Step::Decide(Decide { stamp, transaction: transaction.clone(), bytes: 100, granted: vec![granted] })),
+        step(Step::Resolve(Resolve { owner, floor: stamp.floor, reason: NotDone::Aborted, locks: vec![lock] })),
+        step(Step::Finish(vec![(lock, Resolution::Commit)])),
+        step(Step::Forget(vec![(owner.primary, lock)])),
+        Command::Transact(Box::new(transaction)),
+        Command::Transact(Box::new(reversed)),
+        Command::Write(delete),
+    ]
+}
