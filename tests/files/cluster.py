@@ -38,7 +38,8 @@ class Cluster:
         is_linked = random.random() < 0.3
         # The largest values fill segments of the log.
         value_bytes = random.choice([100, 100, 4_000, 4_000, 300_000 // self.size])
-        self.flags = ["--shards", str(random.randint(1, 3)), "--checkpoint-ticks", str(random.choice([4, 8, 16]))]
+        self.shards = random.randint(1, 3)
+        self.flags = ["--shards", str(self.shards), "--checkpoint-ticks", str(random.choice([4, 8, 16]))]
 
         self.nodes = [Node(number, directory / f"disk-{number}", self.user) for number in range(1, self.size + 1)]
         self.workload = Workload(self.nodes, self.ledger, Random(random.random()), value_bytes)

@@ -30,7 +30,7 @@ class Node:
         self.client = free_address()
         self.http = free_address()
         self.membership: list[str] = []
-        self.budget = "512MiB"
+        self.budget = "128MiB"
 
         # `--data`, and the directory that really has the node's data.
         self.data = disk / "data"

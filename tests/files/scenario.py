@@ -13,7 +13,7 @@ from nodes import Node
 from recovery import NothingLeft
 
 ROUNDS = 2
-BUDGETS = ["128MiB", "256MiB", "2GiB", "12GiB"]
+BUDGETS = ["128MiB", "512MiB", "2GiB", "12GiB"]
 
 
 def fork(random: Random) -> Random:
@@ -84,6 +84,10 @@ def strike(cluster: Cluster, victims: list[Node], random: Random) -> None:
             event = f" ({moment.file})" if moment.file else ""
             cluster.journal.note("acts", name_of(act), f"{node}, {what}, {moment.name}{event}")
             cluster.journal.count("moments", moment.name)
+
+    if random.random() < 0.5 / cluster.size:
+        cluster.workload.bursts_due = cluster.shards
+        cluster.journal.note("outcomes", "burst of writes")
 
 
 def stop(cluster: Cluster, nodes: list[Node], random: Random) -> None:

@@ -26,6 +26,7 @@ class Workload:
         self.value_bytes = value_bytes
         self.numbers = count()
         self.sent = 0
+        self.bursts_due = 0
 
     def write(self, node: Node, key: str, value: bytes | None) -> bool:
         status, _ = node.call("DELETE" if value is None else "PUT", f"/v1/keys/{key}?timeout=10s", value)
@@ -39,11 +40,24 @@ class Workload:
         """No later write hides the loss of such a key."""
         return self.write(node, f"once-{next(self.numbers):05}", self.random.randbytes(40))
 
+    def burst(self, node: Node) -> None:
+        """Pushes a shard's earlier writes out of its log, which would otherwise make up for any lost checkpoint.
+
+        With the least budget, a shard keeps 2 MiB of log.
+        """
+        key = f"burst-{next(self.numbers):05}"
+        for value in [b"x" * 750_000] * 3 + [None]:
+            if not self.write(node, key, value):
+                return
+
     def write_until(self, done: threading.Event) -> None:
         while not done.wait(PAUSE_SECS):
             self.sent += 1
             node = self.random.choice(self.nodes)
-            if self.random.random() < 0.6:
+            if self.bursts_due:
+                self.bursts_due -= 1
+                self.burst(node)
+            elif self.random.random() < 0.6:
                 self.put_new_key(node)
             else:
                 value = self.random.randbytes(self.value_bytes) if self.random.random() < 0.85 else None
