@@ -10,7 +10,7 @@ use std::{fs::File, io, os::unix::fs::FileExt, sync::Arc};
 
 use bytes::Bytes;
 use kv_core::disk::{DiskError, DiskErrorKind, FileDisk};
-use rustix::fs::OFlags;
+use rustix::fs::{OFlags, fcntl_setfl};
 
 use super::{
     Files, GuardedFiles,
@@ -205,11 +205,14 @@ impl Files {
         if let Some(written_bytes) = &self.written_bytes {
             written_bytes.inc_by(bytes.len() as u64);
         }
-        let written = removal::with_freed_space(|| file.write_all_at(bytes, offset));
+        let written = write_at(&file, offset, bytes);
+
+        // The length is computed, since another program may have changed the file's by now.
+        let length = own.stat.bytes.max(offset + bytes.len() as u64);
         own.stat = Stat::of(&file)?;
-        if let Some(content) = own.content.as_mut().filter(|_| written.is_ok()) {
-            *content = patched(content, offset as usize, bytes);
-            own.stat.bytes = content.len() as u64;
+        if written.is_ok() {
+            own.stat.bytes = length;
+            own.content = own.content.map(|content| patched(&content, offset as usize, bytes));
         }
         self.inventory.insert(path, own);
         written
@@ -222,22 +225,28 @@ impl Files {
             self.repair();
         }
 
-        let (file, content) = match self.inventory.get(path) {
+        let (file, bytes, content) = match self.inventory.get(path) {
             Some(own) => {
                 let file = place.open(OFlags::RDWR)?;
                 if own.loss(&place).is_some() || !place.names(&file) {
                     return Err(disturbed());
                 }
-                (unshare(&place, &file)?.unwrap_or(file), own.content)
+                (unshare(&place, &file)?.unwrap_or(file), own.stat.bytes, own.content)
             }
             None => {
                 self.guard.directories.clear(&place)?;
-                (place.create_new()?, self.area.is_small(path).then(Bytes::new))
+                (place.create_new()?, 0, self.area.is_small(path).then(Bytes::new))
             }
         };
 
+        // A new checkpoint only grows. An append right after a truncation leaves no hole, so the length still tells.
+        if self.area == Area::Checkpoints && is_unfinished(path) {
+            fcntl_setfl(&file, OFlags::APPEND)?;
+        }
+
         let file = Arc::new(file);
-        self.inventory.insert(path, OwnFile { stat: Stat::of(&file)?, handle: Arc::downgrade(&file), content });
+        let stat = Stat { bytes, ..Stat::of(&file)? };
+        self.inventory.insert(path, OwnFile { stat, handle: Arc::downgrade(&file), content });
         self.unsynced.insert(path.to_owned(), file);
         Ok(())
     }
@@ -362,6 +371,22 @@ impl Files {
         self.guard.set_aside(&place);
         Ok(())
     }
+}
+
+/// Goes on behind a partial write once a full disk has room, because an append must not be repeated.
+fn write_at(file: &File, offset: u64, bytes: &[u8]) -> io::Result<()> {
+    let mut done = 0;
+    removal::with_freed_space(|| {
+        while done < bytes.len() {
+            match file.write_at(&bytes[done..], offset + done as u64) {
+                Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+                Ok(count) => done += count,
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    })
 }
 
 fn is_present(place: &DataPath) -> io::Result<bool> {
