@@ -155,9 +155,7 @@ impl Command {
         let of_reads =
             |transaction: &Transaction| (transaction.reads.len() * VALUE_BYTES_MAX).min(TRANSACTION_BYTES_MAX);
         match self {
-            Self::Write(
-                Write { return_previous: true, .. } | Write { action: Action::Renew(_) | Action::Persist, .. },
-            ) => VALUE_BYTES_MAX,
+            Self::Write(write) if write.return_previous || write.action.rewrites_value() => VALUE_BYTES_MAX,
             Self::Transact(transaction) => of_reads(transaction),
             Self::Step(step) => step.transaction().map_or(0, of_reads),
             _ => 0,
@@ -235,7 +233,19 @@ impl Action {
     /// Whether its outcome depends on the key's entry, so that it can't be async.
     #[must_use]
     pub fn has_result(&self) -> bool {
-        matches!(self, Self::Renew(_) | Self::Persist | Self::Increment(..))
+        match self {
+            Self::Renew(_) | Self::Persist | Self::Increment(..) => true,
+            Self::Put(_) | Self::Delete | Self::PutWithTtl(..) | Self::PutKeepingTtl(_) => false,
+        }
+    }
+
+    /// Whether it writes the stored value again, which may be far longer than the action itself.
+    #[inline]
+    fn rewrites_value(&self) -> bool {
+        match self {
+            Self::Renew(_) | Self::Persist => true,
+            Self::Put(_) | Self::Delete | Self::PutWithTtl(..) | Self::PutKeepingTtl(_) | Self::Increment(..) => false,
+        }
     }
 
     /// The level that a build needs to read it.

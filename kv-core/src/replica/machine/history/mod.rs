@@ -224,11 +224,17 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
     };
 
     match (command, outcome) {
-        // The outcome of these writes has the key's revision, which a computed change of this entry may have given it.
-        (Command::Write(write), _) if matches!(write.action, Action::Renew(_) | Action::Persist) => {}
-        (Command::Write(write), CommandOutcome::Written { revision, .. }) => {
-            add(&write.key, *revision, write.action.value(), EventKind::Delete);
-        }
+        (Command::Write(write), CommandOutcome::Written { revision, .. }) => match &write.action {
+            Action::Put(value) | Action::PutWithTtl(value, _) | Action::PutKeepingTtl(value) => {
+                add(&write.key, *revision, Some(value), EventKind::Delete);
+            }
+            Action::Delete => add(&write.key, *revision, None, EventKind::Delete),
+            // These change no value. Their outcome has the key's revision, which a computed change of this entry may
+            // have given it.
+            Action::Renew(_) | Action::Persist => {}
+            // Its own outcome is `Counted`.
+            Action::Increment(..) => {}
+        },
         (Command::Write(write), CommandOutcome::Counted { revision, number }) => {
             add(&write.key, *revision, Some(&counter::value_of(*number)), EventKind::Delete);
         }
