@@ -1,16 +1,14 @@
 //! The messages of the subprotocol `kv.v1`: JSON-RPC 2.0 without batches. This folder only reads and writes text.
 
 pub(super) mod events;
-pub(super) mod failure;
-pub(super) mod object;
-pub(super) mod params;
 
 use serde_json::Value;
 
 use self::{
     failure::{Failure, INVALID_REQUEST, PARSE_ERROR, Result},
-    params::Params,
+    params::{Params, must_be},
 };
+pub(super) use crate::api::json::{failure, object, params};
 
 /// Tells a page that its socket is alive. Pages can't see pings.
 pub(super) const BEAT: &str = r#"{"jsonrpc":"2.0","method":"beat","params":{}}"#;
@@ -28,6 +26,12 @@ const ID_BYTES_MAX: usize = 64;
 pub(super) struct Id(String);
 
 impl Id {
+    /// Reads the parameter with this name.
+    pub(super) fn read(params: &mut Params, name: &str) -> Result<Self> {
+        let value = params.required(name)?;
+        Self::of(&value).ok_or_else(|| must_be(name, "a whole number, or a string of at most 64 bytes"))
+    }
+
     fn of(value: &Value) -> Option<Self> {
         let is_short_text = value.as_str().is_some_and(|text| text.len() <= ID_BYTES_MAX);
         (is_short_text || value.is_i64() || value.is_u64()).then(|| Self(value.to_string()))
@@ -58,7 +62,7 @@ pub(super) fn read(text: &[u8]) -> (Id, Result<Request>) {
         Err(error) => return unreadable(PARSE_ERROR, format!("the message is not JSON: {error}")),
     };
 
-    match fields.id("id") {
+    match Id::read(&mut fields, "id") {
         Ok(id) => (id, request(fields).map_err(|failure| failure.with_code(INVALID_REQUEST))),
         Err(failure) => unreadable(INVALID_REQUEST, failure.message),
     }

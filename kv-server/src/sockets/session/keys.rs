@@ -3,7 +3,7 @@
 use std::{rc::Rc, time::Duration};
 
 use kv_client::{
-    Client, Consistency, Durability, Entry, Keys, Outcome, Receipt, Revision, WatchToken, text, topic_text::age_limit,
+    Client, Consistency, Durability, Keys, Outcome, Receipt, Revision, WatchToken, text, topic_text::age_limit,
 };
 use kv_core::watch;
 use serde_json::Value;
@@ -13,10 +13,11 @@ use super::{
     calls::{Call, within},
     streams::{Opened, Opening, Source, Stream},
 };
-use crate::sockets::protocol::{
+use crate::api::json::{
     failure::{Failure, Result},
     object::Object,
     params::{Params, both, missing},
+    transaction::{Lifetime, addend, found, lifetime},
 };
 
 const PAGE_ENTRIES_DEFAULT: u32 = 100;
@@ -147,27 +148,6 @@ async fn check_arcs(client: &Client, token: &WatchToken) -> Result<()> {
     Ok(())
 }
 
-/// The time to live that a put gives its key.
-pub(super) enum Lifetime {
-    Forever,
-    For(Duration),
-    Kept,
-}
-
-pub(super) fn lifetime(params: &mut Params) -> Result<Lifetime> {
-    match (params.parsed("ttl", text::ttl)?, params.switch("keep_ttl")?) {
-        (None, false) => Ok(Lifetime::Forever),
-        (Some(ttl), false) => Ok(Lifetime::For(ttl)),
-        (None, true) => Ok(Lifetime::Kept),
-        (Some(_), true) => Err(both("ttl", "keep_ttl")),
-    }
-}
-
-pub(super) fn addend(params: &mut Params) -> Result<i64> {
-    let parse = |text: &str| text.parse().map_err(|_| r#"write a whole number of 64 bits, as in "-5""#.to_owned());
-    params.parsed("by", parse)?.ok_or_else(|| missing("by"))
-}
-
 fn consistency(params: &mut Params) -> Result<Consistency> {
     let parse = |typed: &str| match (typed, typed.strip_prefix("bounded=")) {
         ("linearizable", _) => Ok(Consistency::Linearizable),
@@ -176,10 +156,6 @@ fn consistency(params: &mut Params) -> Result<Consistency> {
         _ => Err("write linearizable, bounded=500ms or stale".to_owned()),
     };
     Ok(params.parsed("consistency", parse)?.unwrap_or(Consistency::Linearizable))
-}
-
-pub(super) fn found(entry: &Entry) -> Object {
-    Object::default().bytes("value", Some(&entry.value)).decimal("revision", entry.revision.0)
 }
 
 fn with_revision(write: kv_client::Call<kv_client::Result<Receipt>>) -> Call {

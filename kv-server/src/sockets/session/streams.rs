@@ -79,7 +79,7 @@ pub(super) fn open(
 }
 
 pub(super) fn cancel(caller: &Caller, mut params: Params) -> Result<Value> {
-    let id = params.id("stream")?;
+    let id = Id::read(&mut params, "stream")?;
     params.finish()?;
     if let Some(cancelled) = caller.streams.borrow_mut().remove(&id) {
         cancelled.notify_one();

@@ -19,7 +19,7 @@ impl Object {
         self
     }
 
-    pub(super) fn optional(self, name: &str, value: Option<impl Into<Value>>) -> Self {
+    pub(crate) fn optional(self, name: &str, value: Option<impl Into<Value>>) -> Self {
         match value {
             Some(value) => self.with(name, value),
             None => self,

@@ -9,22 +9,19 @@ use base64::{Engine, engine::general_purpose::STANDARD};
 use bytes::Bytes;
 use serde_json::{Map, Value};
 
-use super::{
-    Id,
-    failure::{Failure, Result, quoted},
-};
+use super::failure::{Failure, Result, quoted};
 
 /// The parameters that nobody has read yet.
 pub(crate) struct Params(Map<String, Value>);
 
 impl Params {
-    pub(super) fn new(fields: Map<String, Value>) -> Self {
+    pub(crate) fn new(fields: Map<String, Value>) -> Self {
         Self(fields)
     }
 
-    pub(crate) fn id(&mut self, name: &str) -> Result<Id> {
-        let value = self.0.remove(name).ok_or_else(|| missing(name))?;
-        Id::of(&value).ok_or_else(|| must_be(name, "a whole number, or a string of at most 64 bytes"))
+    /// Reads a value of any type.
+    pub(crate) fn required(&mut self, name: &str) -> Result<Value> {
+        self.0.remove(name).ok_or_else(|| missing(name))
     }
 
     pub(crate) fn text(&mut self, name: &str) -> Result<Option<String>> {
@@ -88,7 +85,7 @@ impl Params {
     }
 
     /// Reads an object. An absent one is empty.
-    pub(super) fn object(&mut self, name: &str) -> Result<Self> {
+    pub(crate) fn object(&mut self, name: &str) -> Result<Self> {
         match self.0.remove(name) {
             None => Ok(Self(Map::new())),
             Some(Value::Object(fields)) => Ok(Self(fields)),
@@ -136,6 +133,6 @@ pub(crate) fn both(one: &str, other: &str) -> Failure {
     Failure::invalid(format!("the call has both `{one}` and `{other}`; leave one out"))
 }
 
-fn must_be(name: &str, form: &str) -> Failure {
+pub(crate) fn must_be(name: &str, form: &str) -> Failure {
     Failure::invalid(format!("`{name}` must be {form}"))
 }

@@ -1,0 +1,110 @@
+//! Reads a transaction, and writes its result. A single call on a key has the same fields as the step of its name.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use kv_client::{Committed, Entry, Revision, Transaction, text, topics::Topic};
+use kv_core::types::Key;
+use serde_json::Value;
+
+use super::{
+    failure::{Failure, Result},
+    object::Object,
+    params::{Params, both, missing},
+};
+
+/// Adds one step to a transaction.
+type Add<'a> = &'a dyn Fn(Transaction, &mut Params) -> Result<Transaction>;
+
+/// Reads the lists of steps. `topic` reads the topic of a publish, and a message without a key gets `default_key`.
+pub(crate) fn read(
+    params: &mut Params,
+    topic: &dyn Fn(&mut Params) -> Result<Topic>,
+    default_key: &str,
+) -> Result<Transaction> {
+    let publish = |transaction: Transaction, step: &mut Params| -> Result<Transaction> {
+        let topic = topic(step)?;
+        let key = step.bytes("key")?.unwrap_or_else(|| default_key.to_owned().into());
+        Ok(transaction.publish_with_key(&topic, key, step.required_bytes("value")?))
+    };
+
+    // This order is that of the revisions in the answer.
+    let lists: [(&str, Add<'_>); 6] = [
+        ("require", &require),
+        ("get", &|transaction, step| Ok(transaction.get(key(step)?))),
+        ("put", &put),
+        ("delete", &|transaction, step| Ok(transaction.delete(key(step)?))),
+        ("increment", &|transaction, step| Ok(transaction.increment(key(step)?, addend(step)?))),
+        ("publish", &publish),
+    ];
+
+    let mut transaction = Transaction::new();
+    for (list, add) in lists {
+        for (index, mut step) in params.objects(list)?.into_iter().enumerate() {
+            let locate = |mut failure: Failure| {
+                failure.message = format!("in `{list}[{index}]`, {}", failure.message);
+                failure
+            };
+            transaction = add(transaction, &mut step).map_err(locate)?;
+            step.finish().map_err(locate)?;
+        }
+    }
+    Ok(transaction)
+}
+
+/// The client checks keys too, but its error can't say which step is wrong.
+fn key(step: &mut Params) -> Result<Bytes> {
+    let key = step.required_bytes("key")?;
+    Key::new(key.clone()).map_err(|error| Failure::invalid(format!("`key` is not valid: {}", error.message())))?;
+    Ok(key)
+}
+
+fn require(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
+    let revision = step.decimal("revision")?.ok_or_else(|| missing("revision"))?;
+    Ok(transaction.require(key(step)?, Revision(revision)))
+}
+
+fn put(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
+    let key = key(step)?;
+    let value = step.required_bytes("value")?;
+    Ok(match lifetime(step)? {
+        Lifetime::Forever => transaction.put(key, value),
+        Lifetime::For(ttl) => transaction.put_with_ttl(key, value, ttl),
+        Lifetime::Kept => transaction.put_keeping_ttl(key, value),
+    })
+}
+
+/// The time to live that a put gives its key.
+pub(crate) enum Lifetime {
+    Forever,
+    For(Duration),
+    Kept,
+}
+
+pub(crate) fn lifetime(params: &mut Params) -> Result<Lifetime> {
+    match (params.parsed("ttl", text::ttl)?, params.switch("keep_ttl")?) {
+        (None, false) => Ok(Lifetime::Forever),
+        (Some(ttl), false) => Ok(Lifetime::For(ttl)),
+        (None, true) => Ok(Lifetime::Kept),
+        (Some(_), true) => Err(both("ttl", "keep_ttl")),
+    }
+}
+
+pub(crate) fn addend(params: &mut Params) -> Result<i64> {
+    let parse = |text: &str| text.parse().map_err(|_| r#"write a whole number of 64 bits, as in "-5""#.to_owned());
+    params.parsed("by", parse)?.ok_or_else(|| missing("by"))
+}
+
+pub(crate) fn answer(committed: &Committed) -> Value {
+    let revisions: Value = committed.revisions.iter().map(|revision| revision.0.to_string()).collect();
+    let reads = match &committed.reads {
+        Some(reads) => reads.iter().map(|read| read.as_ref().map(found)).collect(),
+        None => Value::Null,
+    };
+    let published = committed.published.as_ref().map(Object::of_published);
+    Object::default().with("revisions", revisions).with("reads", reads).with("published", published).into()
+}
+
+pub(crate) fn found(entry: &Entry) -> Object {
+    Object::default().bytes("value", Some(&entry.value)).decimal("revision", entry.revision.0)
+}
