@@ -1,6 +1,7 @@
 """The package and the tarball, on hosts that are containers of Debian with systemd."""
 
 import json
+import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -11,6 +12,9 @@ from shell import PACKAGES, RELEASED, ROOT, attempt, documented, run, succeeds, 
 
 HOSTS = {f"host{number}": f"10.77.0.1{number}" for number in (1, 2, 3)}
 HOURLY, NIGHTLY = ["*-*-* *:00:00"], ["*-*-* 02:00:00 UTC"]
+RUST_HOMES = shlex.join(
+    ["env", *(f"{name}={os.environ[name]}" for name in ["HOME", "CARGO_HOME", "RUSTUP_HOME"] if name in os.environ)]
+)
 
 
 def on(host: str, command: str, user: str = "root") -> str:
@@ -94,6 +98,15 @@ def test_the_package_depends_on_the_authorities_of_object_stores() -> None:
 def test_the_build_refuses_dynamic_programs() -> None:
     refused = attempt("cp /bin/true bin/kv; packaging/build --programs bin --out out")
     assert refused.returncode == 2 and "bin/kv is not static" in refused.stderr
+
+
+def test_the_build_takes_programs_without_kv_test() -> None:
+    # The test's own home has neither a toolchain nor the crates, whose licences the build collects.
+    built = attempt(f"rm -f bin/kv-test; {RUST_HOMES} packaging/build --programs bin --out out --no-wheels --no-npm")
+    assert built.returncode == 0, built.stderr
+    assert "kv-test is left out" in built.stderr
+    for listing in [run("tar -tzf out/*.tar.gz"), run("dpkg-deb --contents out/*.deb")]:
+        assert sorted(re.findall(r"/bin/(.+)", listing)) == ["kv", "kv-server"]
 
 
 def test_the_tarball_makes_a_cluster(hosts: None) -> None:
