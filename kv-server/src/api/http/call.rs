@@ -1,6 +1,10 @@
 //! A request for data as its handler gets it.
 
+use std::time::Duration;
+
 use axum::http::request::Parts;
+use kv_core::error::Error;
+use kv_proto::limits::{DEADLINE_DEFAULT, DEADLINE_MAX};
 
 use super::query::Query;
 use crate::{access::Caller, api::gateway::Gateway};
@@ -11,4 +15,11 @@ pub(super) struct Call<'a> {
     pub(super) caller: Caller,
     pub(super) head: &'a Parts,
     pub(super) query: Query,
+}
+
+impl Call<'_> {
+    /// The time that the cluster has for one operation.
+    pub(super) fn timeout(&self) -> Result<Duration, Error> {
+        Ok(self.query.duration("timeout", DEADLINE_MAX)?.unwrap_or(DEADLINE_DEFAULT))
+    }
 }

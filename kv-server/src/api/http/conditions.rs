@@ -4,7 +4,7 @@
 //! makes its tag weak: `W/"17"`. That still names exactly one revision, so it counts in both headers, which RFC 9110 allows only
 //! for the second.
 //!
-//! `If-Match` takes exactly one quoted tag. Nothing has a date, so `If-Modified-Since` and `If-Unmodified-Since` are
+//! `If-Match` takes `*` or one quoted tag. Nothing has a date, so `If-Modified-Since` and `If-Unmodified-Since` are
 //! ignored, as RFC 9110 demands.
 //!
 //! Topics, listings and watches accept only these conditions, and answer 400 to any other:
@@ -30,6 +30,8 @@ pub(super) enum Condition {
     Always,
     /// `If-Match`: the key is at this revision.
     At(u64),
+    /// `If-Match: *`: the key exists.
+    Present,
     /// `If-None-Match: *`: the key is absent.
     Absent,
     /// `If-None-Match` with tags: the key is at none of these revisions.
@@ -52,10 +54,10 @@ impl Condition {
                     Error::invalid("If-None-Match takes * or ETags: revisions in double quotes, such as \"17\"")
                 })
             }
-            (tags, []) => revision(tags[0])
-                .filter(|_| tags.len() == 1)
-                .map(Self::At)
-                .ok_or_else(|| Error::invalid("If-Match takes one ETag: a revision in double quotes, such as \"17\"")),
+            (["*"], []) => Ok(Self::Present),
+            (tags, []) => revision(tags[0]).filter(|_| tags.len() == 1).map(Self::At).ok_or_else(|| {
+                Error::invalid("If-Match takes * or one ETag: a revision in double quotes, such as \"17\"")
+            }),
             _ => Err(Error::invalid("the request has both If-Match and If-None-Match; leave one out")),
         }
     }
@@ -65,16 +67,20 @@ impl Condition {
         match self {
             Self::Always => true,
             Self::At(wanted) => revision == *wanted,
+            Self::Present => revision != 0,
             Self::Absent => revision == 0,
             Self::NotAt(known) => !known.contains(&revision),
         }
     }
 
-    /// The revision at which a write needs its key, if any.
+    /// The revision at which a write needs its key, if any. PUT and PATCH check `Present` by themselves.
     pub(super) fn for_write(self) -> Result<Option<u64>, Error> {
         match self {
             Self::Always => Ok(None),
             Self::At(revision) => Ok(Some(revision)),
+            Self::Present => Err(Error::invalid(
+                "a delete takes If-Match only with one ETag; without the header it returns revision 0 for an absent key",
+            )),
             Self::Absent => Ok(Some(0)),
             Self::NotAt(_) => {
                 Err(Error::invalid("a write takes If-None-Match only with *; for a revision use If-Match"))

@@ -11,14 +11,11 @@ use axum::{
 };
 use bytes::Bytes;
 use kv_core::{
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, Outcome},
     range::successor,
-    types::{Key, Revision, Ttl},
+    types::{Key, Revision},
 };
-use kv_proto::{
-    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
-    v1::{self, delete_request, op::Operation, put_request, result::Result as Answered},
-};
+use kv_proto::v1::{self, delete_request, op::Operation, put_request, result::Result as Answered};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
@@ -27,6 +24,7 @@ use super::{
     events::Feed,
     json,
     problem::{self, Problem},
+    query::ttl_millis,
 };
 
 /// Longest `wait`. A longer one is refused.
@@ -49,9 +47,11 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
         }),
         None => read(&call, &request).await,
         Some(_) if with_ttl => Err(Error::invalid("the request has both `wait` and `with_ttl`; leave one out")),
-        Some(_) if matches!(condition, Condition::Always | Condition::At(_)) => Err(Error::invalid(
-            "`wait` needs If-None-Match with the ETag that you have, or with \"0\" if the key is absent",
-        )),
+        Some(_) if matches!(condition, Condition::Always | Condition::At(_) | Condition::Present) => {
+            Err(Error::invalid(
+                "`wait` needs If-None-Match with the ETag that you have, or with \"0\" if the key is absent",
+            ))
+        }
         Some(_) if !is_linearizable => Err(Error::invalid("`wait` reads linearizably; leave `consistency` out")),
         Some(wait) => read_once_it_holds(&call, &request, &condition, Instant::now() + wait).await,
     };
@@ -70,7 +70,7 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
 }
 
 async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetResponse, Error> {
-    match call.gateway.call(&call.caller, timeout(call)?, Operation::Get(request.clone())).await? {
+    match call.gateway.call(&call.caller, call.timeout()?, Operation::Get(request.clone())).await? {
         Answered::Get(response) => Ok(response),
         _ => Err(mismatch()),
     }
@@ -78,7 +78,7 @@ async fn read(call: &Call<'_>, request: &v1::GetRequest) -> Result<v1::GetRespon
 
 /// A plain read does not use this operation: its answer has no age, and release 0.1.0 refuses it.
 async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::GetTtlResponse, Error> {
-    match call.gateway.call(&call.caller, timeout(call)?, Operation::GetTtl(request)).await? {
+    match call.gateway.call(&call.caller, call.timeout()?, Operation::GetTtl(request)).await? {
         Answered::GetTtl(response) => Ok(response),
         _ => Err(mismatch()),
     }
@@ -95,7 +95,7 @@ async fn read_once_it_holds(
 ) -> Result<v1::GetResponse, Error> {
     let range = v1::KeyRange { from: request.key.clone(), to: successor(&request.key), ..Default::default() };
     let watch = v1::WatchRequest { range: Some(range), ..Default::default() };
-    let (mut feed, _started) = Feed::start(call, watch, timeout(call)?).await?;
+    let (mut feed, _started) = Feed::start(call, watch, call.timeout()?).await?;
 
     let holds = |entry: &Option<v1::Entry>| condition.holds(entry.as_ref().map_or(0, |entry| entry.revision));
     let mut last = read(call, request).await?;
@@ -135,21 +135,55 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
 
     let ttl_ms = call.query.read("ttl", ttl_millis)?;
     let keep_ttl = call.query.switch("keep_ttl")?;
-    let put = v1::PutRequest {
-        key: key.as_bytes().clone(),
-        value,
-        condition: Condition::of(headers)?.for_write()?.map(put_request::Condition::IfRevision),
-        durability: v1::Durability::Sync.into(),
-        ..Default::default()
-    };
-    let operation = match (ttl_ms, keep_ttl) {
-        (None, false) => Operation::Put(put),
-        (Some(_), true) => return Err(Problem::invalid("the request has both `ttl` and `keep_ttl`; leave one out")),
-        _ => Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), ttl_ms: ttl_ms.unwrap_or(0), keep_ttl }),
+    if ttl_ms.is_some() && keep_ttl {
+        return Err(Problem::invalid("the request has both `ttl` and `keep_ttl`; leave one out"));
+    }
+
+    let put_at = |revision: Option<u64>| {
+        let put = v1::PutRequest {
+            key: key.as_bytes().clone(),
+            value: value.clone(),
+            condition: revision.map(put_request::Condition::IfRevision),
+            durability: v1::Durability::Sync.into(),
+            ..Default::default()
+        };
+        match (ttl_ms, keep_ttl) {
+            (None, false) => Operation::Put(put),
+            _ => Operation::PutWithTtl(v1::PutWithTtlRequest { put: Some(put), ttl_ms: ttl_ms.unwrap_or(0), keep_ttl }),
+        }
     };
 
-    let written = write(&call, operation).await?;
+    let written = match Condition::of(headers)? {
+        Condition::Present => Box::pin(replace(&call, &key, put_at)).await?,
+        condition => write(&call, put_at(condition.for_write()?)).await?,
+    };
     Ok((etag(written.revision), json::response(&written)).into_response())
+}
+
+/// Writes a key only if it exists. The store compares only revisions, so this repeats a compare-and-swap until it wins.
+async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Operation) -> Result<Written, Error> {
+    let end = Instant::now() + call.timeout()?;
+    let request = v1::GetRequest {
+        key: key.as_bytes().clone(),
+        consistency: v1::Consistency::Linearizable.into(),
+        age_ms_max: 0,
+    };
+    let found = read(call, &request).await.map_err(|error| error.with_outcome(Outcome::NotApplied))?;
+    let mut revision = found.entry.map_or(0, |entry| entry.revision);
+
+    while revision != 0 {
+        let left = end.saturating_duration_since(Instant::now());
+        if left.is_zero() {
+            return Err(Error::not_applied(ErrorKind::Timeout, "the key kept changing until the timeout; try again"));
+        }
+        match write_within(call, left, put_at(Some(revision))).await {
+            Err(error) if (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied) => {
+                revision = error.current().ok_or(error)?.0;
+            }
+            written => return written,
+        }
+    }
+    Err(Error::conflict(Revision(0)))
 }
 
 /// Answers a PATCH, which sets or removes the deadline of a key. Its value and its revision stay.
@@ -157,7 +191,12 @@ pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem>
     call.query.allow("a change of a deadline", &["key", "ttl", "timeout"])?;
     let ttl_ms = call.query.read("ttl", |text| if text == "none" { Ok(0) } else { ttl_millis(text) })?;
     let ttl_ms = ttl_ms.ok_or_else(|| Error::invalid("PATCH changes only the deadline; give ?ttl=30s or ?ttl=none"))?;
-    let if_revision = match Condition::of(&call.head.headers)?.for_write()? {
+    let required = match Condition::of(&call.head.headers)? {
+        // A renewal needs the key anyway. By RFC 9110, its 404 comes before any condition.
+        Condition::Present => None,
+        condition => condition.for_write()?,
+    };
+    let if_revision = match required {
         Some(0) => return Err(Problem::invalid("an absent key has no deadline; give If-Match with the key's ETag")),
         revision => revision.unwrap_or(0),
     };
@@ -190,21 +229,13 @@ pub(super) async fn increment(call: Call<'_>, key: Key, body: &[u8]) -> Result<R
         session: None,
     };
 
-    match call.gateway.call(&call.caller, timeout(&call)?, Operation::Increment(increment)).await? {
+    match call.gateway.call(&call.caller, call.timeout()?, Operation::Increment(increment)).await? {
         Answered::Increment(v1::IncrementResponse { value, revision }) => {
             Ok((etag(revision), json::response(&serde_json::json!({ "revision": revision, "value": value })))
                 .into_response())
         }
         _ => Err(mismatch().into()),
     }
-}
-
-/// Reads a time to live, rounded up to milliseconds.
-fn ttl_millis(text: &str) -> Result<u64, String> {
-    let millis = kv_client::text::duration(text)?.as_nanos().div_ceil(1_000_000);
-    Ttl::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
-        .map(Ttl::millis)
-        .map_err(|error| error.message().to_owned())
 }
 
 /// Answers a DELETE.
@@ -227,15 +258,14 @@ struct Written {
 }
 
 async fn write(call: &Call<'_>, operation: Operation) -> Result<Written, Error> {
-    match call.gateway.call(&call.caller, timeout(call)?, operation).await? {
+    write_within(call, call.timeout()?, operation).await
+}
+
+async fn write_within(call: &Call<'_>, time: Duration, operation: Operation) -> Result<Written, Error> {
+    match call.gateway.call(&call.caller, time, operation).await? {
         Answered::Write(v1::WriteResponse { revision: Some(revision), .. }) => Ok(Written { revision }),
         _ => Err(mismatch()),
     }
-}
-
-/// The time that the cluster has for one operation.
-fn timeout(call: &Call<'_>) -> Result<Duration, Error> {
-    Ok(call.query.duration("timeout", DEADLINE_MAX)?.unwrap_or(DEADLINE_DEFAULT))
 }
 
 fn mismatch() -> Error {

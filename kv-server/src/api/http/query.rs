@@ -161,6 +161,14 @@ impl Query {
     }
 }
 
+/// Reads a time to live, rounded up to milliseconds.
+pub(super) fn ttl_millis(text: &str) -> Result<u64, String> {
+    let millis = kv_client::text::duration(text)?.as_nanos().div_ceil(1_000_000);
+    Ttl::from_millis(u64::try_from(millis).unwrap_or(u64::MAX))
+        .map(Ttl::millis)
+        .map_err(|error| error.message().to_owned())
+}
+
 fn unescaped(text: &str) -> Result<Bytes, &'static str> {
     let is_escape =
         |rest: &str| rest.get(..2).is_some_and(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()));

@@ -135,6 +135,24 @@ async fn a_write_happens_only_if_its_condition_holds() {
 }
 
 #[tokio::test]
+async fn if_match_with_a_star_needs_the_key_at_any_revision() {
+    let (_cluster, caller) = start(1).await;
+    let if_present = caller.with("if-match: *");
+    if_present.send("PUT /v1/keys/k?timeout=60", "0").await.refused(412, "did not hold");
+    if_present.ask("PATCH /v1/keys/k?ttl=1h&timeout=60").await.expect(404);
+    if_present.ask("GET /v1/keys/k?timeout=60").await.expect(404);
+
+    // These writers change the revision under each other, and the condition still holds for all.
+    caller.put("k", "1").await;
+    let writes = (0..8).map(|_| if_present.send("PUT /v1/keys/k?ttl=1h&timeout=60", "2"));
+    for reply in futures_util::future::join_all(writes).await {
+        reply.expect(200);
+    }
+    if_present.ask("PATCH /v1/keys/k?ttl=none&timeout=60").await.expect(200);
+    assert_eq!(if_present.ask("GET /v1/keys/k?timeout=60").await.expect(200).text(), "2");
+}
+
+#[tokio::test]
 async fn a_key_with_a_time_to_live_is_listed_with_it_and_goes() {
     let (_cluster, caller) = start(1).await;
     caller.put("long&ttl=1.5h", "v").await;
