@@ -92,7 +92,8 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let after = after
         .filter(|_| !is_lost)
         .map(|text| WatchToken::decode(&from_base64(&text).unwrap_or_default()))
-        .transpose()?;
+        .transpose()
+        .map_err(|error| wrong_start(last_id.is_some(), "after", error.message()))?;
 
     let request = v1::WatchRequest {
         generations: true,
@@ -109,7 +110,8 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let keys_only = request.keys_only;
     let id_chars_max = id_chars_max.unwrap_or(ID_CHARS_MAX);
 
-    let (feed, started) = Feed::start(&call, request, DEADLINE_MAX).await.map_err(Problem::of_read)?;
+    let refused = |error| Problem::of_read(query.name_long_bound(&["prefix", "from", "to"], error));
+    let (feed, started) = Feed::start(&call, request, DEADLINE_MAX).await.map_err(refused)?;
     let shared = Arc::clone(call.gateway.shared());
     let token = started.token;
     let events = VecDeque::new();
@@ -135,6 +137,14 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     });
     let body = Body::from_stream(stream::iter([first]).chain(pieces).map(Ok::<_, Infallible>));
     Ok((HEADERS, body).into_response())
+}
+
+/// The refusal of a stream's start, which is either in `Last-Event-ID` or in a parameter.
+pub(super) fn wrong_start(is_in_header: bool, parameter: &str, cause: &str) -> Problem {
+    if is_in_header {
+        return Problem::invalid(format!("the header Last-Event-ID is wrong: {cause}"));
+    }
+    Problem::invalid(format!("the parameter `{parameter}` is wrong: {cause}"))
 }
 
 /// Turns responses into text.

@@ -79,7 +79,8 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
         snapshot: id.map(|id| id.to_string()).unwrap_or_default(),
     };
 
-    let mut scan = call.gateway.scan(call.caller.clone(), DEADLINE_DEFAULT, request).await.map_err(Problem::of_read)?;
+    let refused = |error| Problem::of_read(query.name_long_bound(&["prefix", "from", "to", "after"], error));
+    let mut scan = call.gateway.scan(call.caller.clone(), DEADLINE_DEFAULT, request).await.map_err(refused)?;
     let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "the page was not complete in time; lower `limit`"));
     let collected = timeout(DEADLINE_MAX, collect(&mut scan, limit)).await.unwrap_or_else(late);
     let (entries, has_more) = collected.map_err(Problem::of_read)?;

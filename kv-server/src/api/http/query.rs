@@ -10,8 +10,8 @@ use std::{collections::BTreeMap, time::Duration};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use bytes::Bytes;
 use kv_core::{
-    error::Error,
-    types::{KEY_BYTES_MAX, Key},
+    error::{Error, ErrorKind},
+    types::{KEY_BYTES_MAX, Key, Ttl},
 };
 use kv_proto::v1;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_encode};
@@ -58,6 +58,7 @@ impl Query {
         let is_near = |known: &&&str| name.len() <= QUOTED_CHARS_MAX && strsim::jaro_winkler(name, known) > 0.85;
         let advice = match known.iter().find(is_near) {
             Some(near) => format!("did you mean `{near}`?"),
+            None if known.is_empty() => "it takes none".to_owned(),
             None => format!("it takes {}", known.join(", ")),
         };
         Err(Error::invalid(format!("{request} has no parameter {}; {advice}", quoted(name.as_bytes()))))
@@ -139,6 +140,17 @@ impl Query {
     pub(super) fn range(&self) -> v1::KeyRange {
         let [prefix, from, to] = ["prefix", "from", "to"].map(|name| self.bytes(name).unwrap_or_default());
         v1::KeyRange { prefix, from, to }
+    }
+
+    /// Adds to the refusal of a range which of these parameters is too long. The store knows only the range that they make.
+    pub(super) fn name_long_bound(&self, names: &[&str], error: Error) -> Error {
+        let long = names.iter().find(|name| self.bytes(name).is_some_and(|bound| bound.len() > KEY_BYTES_MAX));
+        match long {
+            Some(name) if error.kind() == ErrorKind::Invalid && !error.is_denial() => {
+                Error::invalid(format!("the parameter `{name}` is too long: {}", error.message()))
+            }
+            _ => error,
+        }
     }
 
     /// Sets a parameter, for the address of the next page.

@@ -21,18 +21,20 @@ use kv_client::{
     topic_text::{TopicJson, age_limit, backoff, number_limit, size_limit, time_ms, when_full},
     topics::{BATCH_MAX, Delivery, DeliveryId, Message, Received, Start, TopicOptions, Verdict},
 };
-use kv_core::{level::Level, topic::ID_BYTES_MAX};
-use kv_proto::{
-    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
-    v1,
+use kv_core::{
+    level::Level,
+    topic::{ID_BYTES_MAX, Name, TOPICS, Tuning},
+    types::{KEY_BYTES_MAX, Ttl},
 };
+use kv_proto::v1;
 use serde_json::{Value, json};
 
 use super::{
     call::Call,
-    events::{HEADERS, block},
+    events::{HEADERS, block, wrong_start},
     json::{line, response},
     problem::Problem,
+    query::ttl_millis,
 };
 use crate::api::gateway::topics::{TopicError, delivery_ids, id_texts, nack};
 
@@ -46,6 +48,10 @@ pub(super) fn route(path: &str) -> Option<(&str, &str)> {
 
 /// Answers a request with such a path.
 pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: Bytes) -> Answer {
+    if call.head.uri.path() == "/v1/topics" && ![Method::GET, Method::HEAD].contains(&call.head.method) {
+        return Err(Problem::method("GET, HEAD", "to change a topic, name it: /v1/topics/TOPIC"));
+    }
+
     match (action, &call.head.method) {
         ("", &Method::POST) => publish(&call, topic, body).await,
         ("ack", &Method::POST) => ack(&call, topic, &body).await,
@@ -56,7 +62,7 @@ pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: 
 
         ("", &Method::GET | &Method::HEAD) if topic.is_empty() => {
             call.query.allow("a list of topics", &["prefix", "timeout"])?;
-            let prefix = text_of(&call, "prefix").unwrap_or_default();
+            let prefix = call.query.read("prefix", name_prefix)?.unwrap_or_default();
             let names = client(&call)?.topics_with_prefix(&prefix).await?;
             Ok(response(&json!({ "topics": names })))
         }
@@ -100,7 +106,8 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
 
     let mut options = TopicOptions::default().partitions(query.read("partitions", number)?.unwrap_or(1));
     options.is_queue = query.switch("queue")?;
-    options.groups = text_of(call, "groups").iter().flat_map(|list| list.split(',')).map(str::to_owned).collect();
+    options.groups =
+        query.read("groups", |list| list.split(',').map(name).collect::<Result<Vec<_>, _>>())?.unwrap_or_default();
     options.is_ordered = query.switch("ordered")?;
 
     // An absent limit keeps its default, and `none` removes it.
@@ -112,7 +119,7 @@ async fn create(call: &Call<'_>, topic: &str) -> Answer {
     if let Some((min, max)) = query.read("backoff", backoff)? {
         options = options.backoff(min, max);
     }
-    options.dedup_window = query.read("dedup_window", text::duration)?.unwrap_or(options.dedup_window);
+    options.dedup_window = query.read("dedup_window", dedup_window)?.unwrap_or(options.dedup_window);
 
     client(call)?.topic(topic).create(options).await?;
     Ok(StatusCode::CREATED.into_response())
@@ -168,8 +175,9 @@ async fn subscribe(call: &Call<'_>, topic: &str) -> Answer {
     // A browser comes back to the same address, so the header is newer than the parameter.
     let last_id = call.head.headers.get("last-event-id").filter(|id| !id.is_empty());
     let from = last_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()).or_else(|| text_of(call, "from"));
-    let start = from.map_or(Ok(Start::Now), |from| from.parse())?;
-    let news = call.gateway.subscribe(call.caller.clone(), timeout(call)?, topic, start).await?;
+    let start = from.map_or(Ok(Start::Now), |from| from.parse::<Start>());
+    let start = start.map_err(|error| wrong_start(last_id.is_some(), "from", error.message()))?;
+    let news = call.gateway.subscribe(call.caller.clone(), call.timeout()?, topic, start).await?;
     let events = news.enumerate().map(|(number, news)| match news {
         Ok((None, id)) => block(if number == 0 { "started" } else { "progress" }, &id, "{}\n"),
         Ok((Some(Received::Message(message)), id)) => block("message", &id, &line(&as_json(&message))),
@@ -186,7 +194,7 @@ async fn claim(call: &Call<'_>, topic: &str) -> Answer {
     let request = v1::ClaimRequest {
         topic: topic.to_owned(),
         group: group(call)?,
-        count: call.query.read("count", number)?.unwrap_or(1),
+        count: call.query.read("count", count)?.unwrap_or(1),
         visibility_ms: call.query.read("visibility", text::ttl)?.map_or(0, millis),
         wait_ms: call.query.read("wait", text::duration)?.map_or(0, millis),
     };
@@ -198,12 +206,12 @@ async fn claim(call: &Call<'_>, topic: &str) -> Answer {
         object
     };
     let answer = |all: &[Delivery]| response(&json!({ "deliveries": all.iter().map(delivery).collect::<Value>() }));
-    Ok(call.gateway.claim(call.caller.clone(), timeout(call)?, request, answer).await?)
+    Ok(call.gateway.claim(call.caller.clone(), call.timeout()?, request, answer).await?)
 }
 
 async fn ack(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
     call.query.allow("an acknowledgement", &["group", "retry_after", "extend", "timeout"])?;
-    let verdict = match (call.query.read("retry_after", text::duration)?, call.query.read("extend", text::duration)?) {
+    let verdict = match (call.query.read("retry_after", pause)?, call.query.read("extend", extension)?) {
         (None, None) => Verdict::Done,
         (Some(pause), None) => Verdict::RetryAfter(pause),
         (None, Some(time)) => Verdict::Extend(time),
@@ -216,17 +224,17 @@ async fn ack(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
 async fn fail(call: &Call<'_>, topic: &str, body: &[u8]) -> Answer {
     call.query.allow("a failure", &["group", "reason", "retry_after", "dead", "timeout"])?;
     let reason = text_of(call, "reason").unwrap_or_default();
-    let nack = nack(&reason, call.query.read("retry_after", text::duration)?, call.query.switch("dead")?);
+    let nack = nack(&reason, call.query.read("retry_after", pause)?, call.query.switch("dead")?);
     let late = client(call)?.topic(topic).group(group(call)?).fail(ids_in(body)?, nack).await?;
     Ok(response(&json!({ "late": id_texts(&late) })))
 }
 
 /// A body has the ids as words, or as an array of JSON.
-fn ids_in(body: &[u8]) -> kv_client::Result<Vec<DeliveryId>> {
+fn ids_in(body: &[u8]) -> Result<Vec<DeliveryId>, Problem> {
     let body = String::from_utf8_lossy(body);
     let is_between = |one: char| one.is_whitespace() || "[\",]".contains(one);
     let ids: Vec<_> = body.split(is_between).filter(|id| !id.is_empty()).take(BATCH_MAX + 1).collect();
-    delivery_ids(&ids)
+    delivery_ids(&ids).map_err(|error| Problem::invalid(format!("the body is wrong: {}", error.message())))
 }
 
 /// Control characters grow sixfold in JSON, so bytes with other ones than white space stand in base64 too.
@@ -244,15 +252,11 @@ fn as_json(message: &Message) -> Value {
 }
 
 fn client(call: &Call<'_>) -> Result<Client, Problem> {
-    Ok(call.gateway.client(call.caller.clone(), timeout(call)?))
-}
-
-fn timeout(call: &Call<'_>) -> Result<Duration, Problem> {
-    Ok(call.query.duration("timeout", DEADLINE_MAX)?.unwrap_or(DEADLINE_DEFAULT))
+    Ok(call.gateway.client(call.caller.clone(), call.timeout()?))
 }
 
 fn group(call: &Call<'_>) -> Result<String, Problem> {
-    text_of(call, "group").ok_or_else(|| Problem::invalid("the request names no group; add ?group=NAME"))
+    call.query.read("group", name)?.ok_or_else(|| Problem::invalid("the request names no group; add ?group=NAME"))
 }
 
 fn text_of(call: &Call<'_>, name: &str) -> Option<String> {
@@ -261,6 +265,44 @@ fn text_of(call: &Call<'_>, name: &str) -> Option<String> {
 
 fn number(text: &str) -> Result<u32, String> {
     text.trim().parse().ok().filter(|number| *number > 0).ok_or_else(|| "write a whole number from 1".to_owned())
+}
+
+// The client checks the following bounds too, but its errors can't name the parameter.
+
+fn count(text: &str) -> Result<u32, String> {
+    let count = number(text).ok().filter(|count| *count as usize <= BATCH_MAX);
+    count.ok_or_else(|| format!("write a whole number from 1 to {BATCH_MAX}"))
+}
+
+fn name(text: &str) -> Result<String, String> {
+    Name::new(text.to_owned()).map_err(|error| error.message().to_owned())?;
+    Ok(text.to_owned())
+}
+
+fn name_prefix(text: &str) -> Result<String, String> {
+    // The bound of a range may be one byte longer than a key.
+    if TOPICS.len() + text.len() > KEY_BYTES_MAX + 1 {
+        return Err("it is longer than any name".to_owned());
+    }
+    Ok(text.to_owned())
+}
+
+fn extension(typed: &str) -> Result<Duration, String> {
+    let time = text::duration(typed)?;
+    ttl_millis(typed).map(|_| time).map_err(|_| "it must be between 1 millisecond and 100 years".to_owned())
+}
+
+fn pause(typed: &str) -> Result<Duration, String> {
+    if text::duration(typed)?.is_zero() { Ok(Duration::ZERO) } else { extension(typed) }
+}
+
+fn dedup_window(typed: &str) -> Result<Duration, String> {
+    let window = text::duration(typed)?;
+    let fits = |millis| Tuning { dedup_window: Ttl::clamped(millis), ..Tuning::default() }.check().is_ok();
+    if !ttl_millis(typed).is_ok_and(fits) {
+        return Err("it must be between 1 millisecond and one day".to_owned());
+    }
+    Ok(window)
 }
 
 impl From<kv_client::Error> for Problem {

@@ -3,6 +3,7 @@
 mod browsers;
 mod keys;
 mod page;
+mod parameters;
 mod port;
 mod snapshots;
 mod support;
