@@ -44,7 +44,7 @@ const SHARING: [(&str, &str); 2] = [
 ];
 /// The answer to a preflight of a configured origin.
 const PREFLIGHT: [(&str, &str); 3] = [
-    ("access-control-allow-methods", "GET, HEAD, PUT, PATCH, DELETE"),
+    ("access-control-allow-methods", "GET, HEAD, PUT, POST, PATCH, DELETE"),
     (
         "access-control-allow-headers",
         "authorization, cache-control, content-type, idempotency-key, if-match, if-none-match, last-event-id, traceparent, tracestate",

@@ -5,7 +5,8 @@
 //! * [`browsers`] refuses foreign names and origins, answers preflights, and adds the headers that protect pages.
 //! * `access` decides on its caller, as on every port.
 //! * [`limits`] gives its connection a slot, reads its body, and counts its memory.
-//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`], [`events`] or [`topics`] run it through the gateway.
+//! * [`query`] and [`conditions`] read it, and [`keys`], [`listing`], [`events`], [`topics`] or [`transact`] run it
+//!   through the gateway.
 //! * [`json`] and [`problem`] write its answer.
 //!
 //! Invariant: only a connection with a slot stays open after a response. Every other one serves one request, and is
@@ -16,6 +17,7 @@ mod call;
 mod conditions;
 mod events;
 mod json;
+mod json_body;
 mod keys;
 mod limits;
 mod listing;
@@ -24,6 +26,7 @@ mod probes;
 mod problem;
 mod query;
 mod topics;
+mod transact;
 
 use std::sync::Arc;
 
@@ -172,13 +175,17 @@ impl Api {
             // Without the box, the future of each request for a key would be as large as that of a topic's request.
             return Box::pin(topics::answer(call, route, body)).await;
         }
+        if path == transact::PATH {
+            return Box::pin(transact::answer(call, body)).await;
+        }
 
         let key = match path.strip_prefix("/v1/keys/") {
             Some(rest) => Some(call.query.key_of_path(rest)?),
             None if path == "/v1/keys" => call.query.key()?,
             None if path == "/v1/watch" => None,
             None => {
-                let paths = "there is no such path; the paths are /v1/keys/KEY, /v1/keys, /v1/watch and /v1/topics";
+                let paths = "there is no such path; the paths are /v1/keys/KEY, /v1/keys, /v1/watch, /v1/topics, \
+                             /v1/transact and /v1/openapi.json";
                 return Err(Problem::refused(StatusCode::NOT_FOUND, paths));
             }
         };
@@ -198,7 +205,11 @@ impl Api {
                 keys::increment(call, key, &body).await
             }
             (Some(_), _) => Err(Problem::method(
-                "GET, HEAD, PUT, PATCH, DELETE",
+                if method == Method::POST {
+                    "GET, HEAD, PUT, PATCH, DELETE"
+                } else {
+                    "GET, HEAD, PUT, POST, PATCH, DELETE"
+                },
                 "write a key with PUT, or add to a counter with POST and ?increment=1",
             )),
 

@@ -14,10 +14,14 @@ use axum::{
 };
 use kv_core::error::{Error, ErrorKind, Outcome};
 use serde::Serialize;
+use serde_json::Value;
 use tonic::{Code, Status};
 
 use super::json;
-use crate::convert::{error_from_status, error_to_wire};
+use crate::{
+    api::json::object::Object,
+    convert::{error_from_status, error_to_wire},
+};
 
 /// HTTP has no status for an unknown outcome. Clients give this one no meaning, and take it for an error.
 const UNKNOWN_OUTCOME: StatusCode = StatusCode::FAILED_DEPENDENCY;
@@ -28,6 +32,8 @@ pub(super) struct Problem {
     status: StatusCode,
     error: Error,
     header: Option<Box<(HeaderName, HeaderValue)>>,
+    /// The key of a transaction's unmet requirement.
+    key: Option<Box<[u8]>>,
 }
 
 /// The JSON of a problem.
@@ -44,6 +50,9 @@ pub(super) struct Document<'a> {
     current: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_ms: Option<u64>,
+    /// An object with `key` or `key64`.
+    #[serde(flatten)]
+    key: Option<Value>,
 }
 
 impl Problem {
@@ -73,6 +82,11 @@ impl Problem {
         Self { status, ..self }
     }
 
+    /// The same problem, about this key.
+    pub(super) fn with_key(self, key: &[u8]) -> Self {
+        Self { key: Some(key.into()), ..self }
+    }
+
     /// Replaces the text with which `access` has refused a caller. Other responses stay as they are.
     pub(super) fn in_place_of_page(mut page: Response) -> Response {
         let Some(refusal) = page.extensions_mut().remove::<Status>() else { return page };
@@ -82,7 +96,7 @@ impl Problem {
         };
         let scheme = page.headers_mut().remove(header::WWW_AUTHENTICATE);
         let header = scheme.map(|scheme| Box::new((header::WWW_AUTHENTICATE, scheme)));
-        Self { status: page.status(), error, header }.into_response()
+        Self { status: page.status(), error, header, key: None }.into_response()
     }
 
     /// Its JSON.
@@ -93,6 +107,7 @@ impl Problem {
             outcome: Some(detail.outcome().as_str_name()),
             current: detail.current,
             retry_after_ms: self.retry_after_ms(),
+            key: self.key.as_deref().map(|key| Object::default().bytes("key", Some(key)).into()),
             ..Document::new(self.status, self.error.to_string().into())
         }
     }
@@ -116,7 +131,7 @@ impl From<Error> for Problem {
             ErrorKind::Invalid => StatusCode::BAD_REQUEST,
             _ => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self { status, error, header: None }
+        Self { status, error, header: None, key: None }
     }
 }
 

@@ -8,5 +8,6 @@ mod port;
 mod snapshots;
 mod support;
 mod topics;
+mod transactions;
 mod users;
 mod watches;

@@ -1,0 +1,96 @@
+//! Transactions, in the [JSON of the sockets](crate::api::json::transaction).
+//!
+//! The node runs the client's code as the request's user, so rights, limits and the audit log apply as over gRPC. It
+//! repeats a transaction that the cluster has aborted, and none whose outcome is unknown.
+//!
+//! Any `Content-Type` will do, because `curl -d` sends that of a form. So a foreign page needs no preflight, and
+//! [`browsers`](super::browsers) refuses it by its `Origin`.
+
+use axum::{
+    http::{HeaderMap, Method, StatusCode, header},
+    response::Response,
+};
+use bytes::Bytes;
+use kv_client::{Client, Transaction, topics::Topic};
+use kv_core::{
+    error::{Error, ErrorKind},
+    topic::Name,
+    types::Revision,
+};
+use serde_json::{Map, Value};
+
+use super::{call::Call, json, json_body, problem::Problem};
+use crate::api::json::{
+    failure::{self, Failure},
+    params::Params,
+    transaction,
+};
+
+pub(super) const PATH: &str = "/v1/transact";
+
+pub(super) async fn answer(call: Call<'_>, body: Bytes) -> Result<Response, Problem> {
+    if call.head.method != Method::POST {
+        return Err(Problem::method("POST", "send the transaction as JSON in the body"));
+    }
+    call.query.allow("a transaction", &["timeout"])?;
+    check_headers(&call.head.headers)?;
+
+    // The port counts the body's length once, so only its parsed copy may stay.
+    let fields = json_body::object(&body)?;
+    drop(body);
+    check_idempotency(&call.head.headers, &fields)?;
+
+    let client = call.gateway.client(call.caller.clone(), call.timeout()?);
+    let steps = read(&client, Params::new(fields)).map_err(|failure| Problem::invalid(failure.message))?;
+    let committed = client.transact(steps).await.map_err(problem)?;
+    Ok(json::response(&transaction::answer(&committed)))
+}
+
+fn check_headers(headers: &HeaderMap) -> Result<(), Problem> {
+    if headers.contains_key(header::IF_MATCH) || headers.contains_key(header::IF_NONE_MATCH) {
+        return Err(Problem::invalid("a transaction takes no If-Match or If-None-Match; use its list `require`"));
+    }
+    if headers.get_all(header::CONTENT_ENCODING).iter().any(|coding| coding != "identity") {
+        let message = "the node reads only plain JSON; send it without Content-Encoding";
+        return Err(Problem::refused(StatusCode::UNSUPPORTED_MEDIA_TYPE, message));
+    }
+    Ok(())
+}
+
+/// Libraries resend a request that has `Idempotency-Key`, and only a requirement keeps it from writing twice.
+fn check_idempotency(headers: &HeaderMap, fields: &Map<String, Value>) -> Result<(), Problem> {
+    let has = |list: &str| fields.get(list).and_then(Value::as_array).is_some_and(|steps| !steps.is_empty());
+    let writes = ["put", "delete", "increment", "publish"].into_iter().any(has);
+    if headers.contains_key("idempotency-key") && writes && !has("require") {
+        return Err(Problem::invalid(
+            "Idempotency-Key does not keep a transaction from running twice; `require` that a key with your id is \
+             absent and `put` that key, or leave the header out",
+        ));
+    }
+    Ok(())
+}
+
+fn read(client: &Client, mut params: Params) -> failure::Result<Transaction> {
+    let steps = transaction::read(&mut params, &|step| topic(client, step), "")?;
+    params.finish()?;
+    Ok(steps)
+}
+
+fn topic(client: &Client, step: &mut Params) -> failure::Result<Topic> {
+    match Name::new(step.required_text("topic")?) {
+        Ok(name) => Ok(client.topic(name.as_str())),
+        Err(error) => Err(Failure::invalid(format!("`topic` is not valid: {}", error.message()))),
+    }
+}
+
+/// An unmet requirement gets the status of an unmet `If-Match`, and names its key.
+fn problem(error: kv_client::Error) -> Problem {
+    match (error.kind(), error.key()) {
+        (kv_client::ErrorKind::Conflict, Some(key)) => {
+            let current = error.current().unwrap_or(Revision(0));
+            let unmet = Error::not_applied(ErrorKind::Conflict, error.message().to_owned());
+            Problem::from(unmet.with(|detail| detail.current = Some(current))).with_key(key)
+        }
+        _ => error.into(),
+    }
+}

@@ -1,0 +1,182 @@
+//! Transactions: their answers, their refusals, and the manual's way to count once.
+
+use futures_util::future::join_all;
+use kv_client::admin::Rights;
+use kv_server::testing::{TestCluster, until};
+use serde_json::{Value, json};
+
+use crate::http::{
+    support::{Caller, MIB, Reply, start, start_with, with_data},
+    users::added,
+};
+
+const TRANSACT: &str = "POST /v1/transact?timeout=60";
+const PUT: &str = r#"{"put":[{"key":"a","value":"1"}]}"#;
+
+async fn transact(caller: &Caller, steps: Value) -> Reply {
+    caller.send(TRANSACT, steps.to_string()).await
+}
+
+#[tokio::test]
+async fn all_steps_happen_or_none() {
+    let (_cluster, caller) = start(1).await;
+    let revision = caller.put("%FF", b"\xfe").await.to_string();
+    caller.put("old", "").await;
+    let steps = json!({
+        "require": [{"key64": "/w==", "revision": revision}],
+        "get": [{"key64": "/w=="}, {"key": "n"}],
+        "put": [{"key64": "/w==", "value": "new", "ttl": "1h"}],
+        "delete": [{"key": "old"}, {"key": "absent"}],
+        "increment": [{"key": "n", "by": "-5"}],
+        "publish": [{"topic": "t", "value": "done"}],
+    });
+    transact(&caller, steps.clone()).await.refused(404, "no topic t");
+
+    caller.ask("PUT /v1/topics/t?timeout=60").await.expect(201);
+    let committed = transact(&caller, steps.clone()).await.expect(200).json();
+    assert_eq!(committed["reads"], json!([{"value64": "/g==", "revision": revision}, null]));
+    assert_eq!(committed["revisions"][2], "0");
+    assert_eq!(committed["published"]["offset"], "0");
+
+    let unmet = transact(&caller, steps).await.refused(412, "did not hold").json();
+    assert_eq!(unmet["key64"], "/w==");
+    assert_eq!(committed["revisions"][0], unmet["current"].to_string());
+
+    assert_eq!(caller.ask("GET /v1/keys/%FF?timeout=60").await.text(), "new");
+    assert_eq!(caller.ask("GET /v1/keys/n?timeout=60").await.text(), "-5");
+    assert_eq!(caller.ask("GET /v1/topics/t?timeout=60").await.json()["messages"], 1);
+    let gone = transact(&caller, json!({"require": [{"key": "old", "revision": "1"}]})).await.expect(412).json();
+    assert_eq!(gone["key"], "old");
+    assert_eq!(gone["current"], 0);
+}
+
+#[tokio::test]
+async fn bad_input_is_named_and_writes_nothing() {
+    let (_cluster, caller) = start(1).await;
+    caller.put("text", "five").await;
+
+    for (more, says) in [
+        (r#""requires":[]"#, "\"requires\" is unknown"),
+        (r#""require":null"#, "`require` must be an array"),
+        (r#""require":[{"key":"a"}]"#, "`require[0]`, `revision` is missing"),
+        (r#""require":[{"key":"a","revision":0}]"#, "`revision` must be a string"),
+        (r#""require":[{"key":"a","revision":"9"}],"require":[]"#, "`require` is given twice"),
+        (r#""get":[{"key":"b"},{"key":""}]"#, "`get[1]`, `key` is not valid"),
+        (r#""get":[{"key64":"?"}]"#, "`key64` must be base64"),
+        (r#""delete":[{"key":"b","if_revision":"1"}]"#, "`delete[0]`, the field \"if_revision\""),
+        (r#""delete":[{"key":"a"}]"#, "\"a\" twice"),
+        (r#""increment":[{"key":"n","by":"1.5"}]"#, "`increment[0]`, `by`"),
+        (r#""increment":[{"key":"text","by":"1"}]"#, "no counter"),
+        (r#""publish":[{"topic":"a b","value":""}]"#, "`publish[0]`, `topic`"),
+        (r#""get":[]} {"#, "not JSON"),
+    ] {
+        caller.send(TRANSACT, format!(r#"{{"put":[{{"key":"a","value":"1"}}],{more}}}"#)).await.refused(400, says);
+    }
+    for (body, says) in [("", "not JSON"), ("[]", "object"), ("{}", "empty"), (&"[".repeat(1_000), "not JSON")] {
+        caller.send(TRANSACT, body).await.refused(400, says);
+    }
+    for (header, status, says) in [
+        ("if-match: \"7\"", 400, "`require`"),
+        ("if-none-match: *", 400, "`require`"),
+        ("idempotency-key: 7", 400, "Idempotency-Key"),
+        ("content-encoding: gzip", 415, "Content-Encoding"),
+    ] {
+        caller.with(header).send(TRANSACT, PUT).await.refused(status, says);
+    }
+    caller.send("PUT /v1/transact", PUT).await.refused(405, "POST");
+
+    caller.ask("GET /v1/keys/a?timeout=60").await.expect(404);
+}
+
+#[tokio::test]
+async fn steps_bodies_and_answers_have_limits() {
+    let (_cluster, caller) = start(1).await;
+    let of_keys = |count: usize| {
+        let each = |step: fn(String) -> Value| (0..count).map(|at| step(format!("{{k}}{at}"))).collect::<Value>();
+        json!({
+            "require": each(|key| json!({"key": key, "revision": "0"})),
+            "get": each(|key| json!({"key": key})),
+            "put": each(|key| json!({"key": key, "value": "", "ttl": "1h", "keep_ttl": false})),
+        })
+    };
+    transact(&caller, of_keys(129)).await.refused(400, "128 keys");
+    transact(&caller, of_keys(500)).await.refused(400, "4096 values");
+    transact(&caller, of_keys(128)).await.expect(200);
+
+    caller.send(TRANSACT, " ".repeat(MIB) + PUT).await.refused(413, "too long");
+    caller.put("long", "v".repeat(MIB)).await;
+    transact(&caller, json!({"get": vec![json!({"key": "long"}); 3]})).await.refused(400, "2 MiB");
+}
+
+#[tokio::test]
+async fn a_user_needs_the_right_for_every_step() {
+    let cluster = TestCluster::start_secure_with(1, None, with_data).await.unwrap();
+    cluster.client().await.unwrap().topic("t").create(Default::default()).await.unwrap();
+    let user = added(&cluster, "user", Rights::default().write("a").read("seen").read("topics/")).await;
+    Caller::of(&cluster, 1).send(TRANSACT, PUT).await.refused(401, "");
+
+    for (list, step) in [
+        ("require", json!({"key": "secret", "revision": "0"})),
+        ("get", json!({"key": "secret"})),
+        ("put", json!({"key": "seen", "value": ""})),
+        ("delete", json!({"key": "seen"})),
+        ("increment", json!({"key": "seen", "by": "1"})),
+        ("publish", json!({"topic": "t", "value": ""})),
+    ] {
+        let mut steps = json!({"put": [{"key": "a", "value": "1"}]});
+        steps[list] = json!([step]);
+        transact(&user, steps).await.refused(403, "user may not");
+    }
+
+    user.ask("GET /v1/keys/a?timeout=60").await.expect(404);
+    transact(&user, json!({"get": [{"key": "seen"}], "put": [{"key": "a", "value": "1"}]})).await.expect(200);
+}
+
+#[tokio::test]
+async fn only_pages_of_listed_origins_may_send_one() {
+    let (_cluster, caller) = start_with(1, |config| config.http_origins = vec!["https://app.example".to_owned()]).await;
+    for header in ["origin: https://other.example", "origin: null", "sec-fetch-site: cross-site"] {
+        caller.with(header).with("content-type: text/plain").send(TRANSACT, PUT).await.refused(403, "--http-origins");
+    }
+    caller.ask("GET /v1/keys/a?timeout=60").await.expect(404);
+
+    let app = caller.with("origin: https://app.example");
+    let preflight = app.with("access-control-request-method: POST").ask("OPTIONS /v1/transact").await.expect(204);
+    assert!(preflight.header("access-control-allow-methods").unwrap().contains("POST"));
+    let reply = app.send(TRANSACT, PUT).await.expect(200);
+    assert_eq!(reply.header("access-control-allow-origin"), Some("https://app.example"));
+}
+
+#[tokio::test]
+async fn an_unknown_outcome_has_its_own_status() {
+    let (cluster, caller) = start(1).await;
+    caller.send(TRANSACT, PUT).await.expect(200);
+    cluster.faults(1).unwrap().stall_log();
+    let reply = caller.send("POST /v1/transact?timeout=1s", PUT).await.expect(424);
+    assert_eq!(reply.json()["outcome"], "OUTCOME_UNKNOWN");
+}
+
+#[tokio::test]
+async fn the_transaction_of_the_manual_counts_once_however_often_it_is_sent() {
+    let (_, section) = include_str!("../../../../docs/http.md").split_once("### Count exactly once").unwrap();
+    let (_, block) = section.split_once("```json").unwrap();
+    let (recipe, _) = block.split_once("```").unwrap();
+
+    let (cluster, first) = start(3).await;
+    let callers = [1, 2, 3].map(|node| Caller::of(&cluster, node).with("idempotency-key: any"));
+    let count = async || first.ask("GET /v1/keys/{visits}?timeout=60").await.text();
+
+    // The first attempt commits, and nobody reads its answer.
+    let unread = first.begin(TRANSACT, recipe).await;
+    until(async || count().await == "1").await;
+    drop(unread);
+    callers[1].send(TRANSACT, recipe).await.expect(412);
+
+    // Attempts for another event race each other.
+    let other = recipe.replace("ID", "other");
+    let replies = join_all(callers.iter().map(|caller| caller.send(TRANSACT, &other))).await;
+    let mut statuses: Vec<_> = replies.iter().map(|reply| reply.status).collect();
+    statuses.sort_unstable();
+    assert_eq!(statuses, [200, 412, 412]);
+    assert_eq!(count().await, "2");
+}
