@@ -21,6 +21,7 @@ mod json_body;
 mod keys;
 mod limits;
 mod listing;
+mod openapi;
 mod page;
 mod probes;
 mod problem;
@@ -177,6 +178,9 @@ impl Api {
         }
         if path == transact::PATH {
             return Box::pin(transact::answer(call, body)).await;
+        }
+        if path == openapi::PATH {
+            return openapi::answer(&call);
         }
 
         let key = match path.strip_prefix("/v1/keys/") {

@@ -2,6 +2,7 @@
 
 mod browsers;
 mod keys;
+mod openapi;
 mod page;
 mod parameters;
 mod port;
