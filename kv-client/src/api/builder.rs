@@ -167,7 +167,8 @@ impl ClientBuilder {
         self
     }
 
-    /// The durability of writes that set none; by default the cluster decides.
+    /// The durability of plain puts and deletes that set none; by default the cluster decides. A write with a condition
+    /// or a result is always sync.
     pub fn durability(mut self, durability: Durability) -> Self {
         self.settings.durability = Some(durability);
         self

@@ -170,11 +170,14 @@ impl IntoFuture for WaitDurable {
 }
 
 fn operation_of(mut write: Write, default: Option<Durability>) -> Result<Operation> {
-    write.durability = write.durability.or(default);
-    let special = write.condition != Condition::Always || write.return_previous;
-    if special && write.durability == Some(Durability::Async) {
+    let has_result = write.condition != Condition::Always || write.return_previous;
+    if has_result && write.durability == Some(Durability::Async) {
         let message = "async is for unconditional writes that don't ask for the previous entry; use sync";
         return Err(Error::not_applied(ErrorKind::Invalid, message));
     }
+
+    // Its result is known only after the commit, so such a write is sync whatever the client's default.
+    let default = if has_result { default.and(Some(Durability::Sync)) } else { default };
+    write.durability = write.durability.or(default);
     Ok(Operation::Write(write))
 }

@@ -18,7 +18,7 @@ mod workers;
 use std::time::Duration;
 
 use bytes::Bytes;
-use kv_client::{Client, Event, KeyEntry, Watching, testing::MemoryKv};
+use kv_client::{Client, Durability, Event, KeyEntry, Watching, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
 use crate::support::start_cluster;
@@ -105,4 +105,16 @@ async fn a_cluster_passes_the_scenarios_and_refuses_in_the_same_words() {
     let (_cluster, client) = cluster().await;
     assert_eq!(scenarios::refusals(&client).await, scenarios::refusals(&MemoryKv::new().client()).await);
     scenarios::all(&client).await;
+}
+
+#[tokio::test]
+async fn a_default_of_async_leaves_writes_with_a_result_sync() {
+    let (cluster, _) = one_node().await;
+    let builder = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE);
+    let client = builder.durability(Durability::Async).connect().await.unwrap();
+
+    let created = client.put("k", "1").if_absent().await.unwrap();
+    let replaced = client.put("k", "2").return_previous().await.unwrap();
+    let deleted = client.delete("k").if_revision(replaced.revision.unwrap()).await.unwrap();
+    assert_eq!([created, replaced, deleted].map(|receipt| receipt.durability), [Durability::Sync; 3]);
 }
