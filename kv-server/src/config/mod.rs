@@ -31,7 +31,7 @@ use crate::{
     net::{
         accept::listener,
         limits::memory::UNREAD_BYTES_LEAST,
-        port::CONNECTIONS_MAX,
+        port::{CONNECTIONS_MAX, http_connections_default},
         tls::{TlsConfig, TlsMode},
     },
     support::{
@@ -130,6 +130,9 @@ pub struct Config {
     /// Limit of client connections. At the limit, connections without an open call are closed to make room for new
     /// ones; if there are none, new ones are refused.
     pub connections_max: usize,
+    /// Limit of connections to the HTTP port. `None` is 256, or with `http_data` one for each 128 KiB of the memory
+    /// budget, up to 10,000.
+    pub http_connections_max: Option<usize>,
     /// Has no effect: there is one engine.
     pub engine: Engine,
     /// Has no effect: the key index always reads the checkpoint files.
@@ -184,6 +187,7 @@ impl Config {
             memory_bytes: None,
             unread_bytes_max: 0,
             connections_max: CONNECTIONS_MAX,
+            http_connections_max: None,
             engine: Engine::default(),
             index_on_files: false,
             loops: 1,
@@ -250,6 +254,12 @@ impl Config {
         budget
     }
 
+    /// The limit of connections to the HTTP port, if the process may open enough files.
+    pub(crate) fn http_connections(&self) -> usize {
+        let default = || http_connections_default(self.http_data, self.memory_budget().budget_bytes);
+        self.http_connections_max.unwrap_or_else(default)
+    }
+
     /// Settings that all members must agree on to found a cluster.
     pub(crate) fn founding(&self) -> FoundingSettings {
         FoundingSettings {
@@ -297,6 +307,9 @@ impl Config {
 
         if self.connections_max == 0 {
             return mistake("0 connections can't work; it can be 1 at least".to_owned());
+        }
+        if let Some(connections) = self.http_connections_max.filter(|connections| *connections < 8) {
+            return mistake(format!("{connections} HTTP connections leave no room for health checks; allow 8 or more"));
         }
         if let Some(bytes) = self.memory_bytes.filter(|bytes| *bytes < MEMORY_BYTES_LEAST) {
             return mistake(format!("{bytes} bytes of memory can't work; it can be {MEMORY_BYTES_LEAST} at least"));

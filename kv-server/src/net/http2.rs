@@ -9,20 +9,23 @@ use hyper::server::conn::http2::Builder;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tonic::transport::Endpoint;
 
-/// Streams of one connection at a time. The client's library delays calls beyond it.
-const STREAMS_MAX: u32 = 256;
-/// Streams that a client may reset before they were accepted. Beyond it the connection is closed (CVE-2023-44487).
-pub(crate) const PENDING_RESETS_MAX: usize = 20;
-/// The same for peers, which reset calls in ordinary operation when they lose contact.
-pub(crate) const PEER_PENDING_RESETS_MAX: usize = 64;
+use super::port::Port;
+
+/// Streaming calls of one connection at a time, such as watches and subscriptions. A further one is refused, so that
+/// single calls always find a stream.
+pub(crate) const STREAMING_CALLS_MAX: usize = 1_024;
+/// Streams that are left to single calls, and all that a peer has. The client's library delays calls beyond them.
+const SINGLE_CALLS_MIN: usize = 256;
 /// Streams that were reset because of errors of the remote end. Beyond it the connection is closed (RUSTSEC-2024-0003).
 const ERROR_RESETS_MAX: usize = 1_024;
 /// Bytes of a call's headers. Beyond it the call is refused.
 const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// Interval of keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// A connection that does not answer a ping for this long is closed.
+/// A connection between nodes that does not answer a ping for this long is closed.
 const KEEPALIVE_WAIT: Duration = Duration::from_secs(5);
+/// The same for clients. A proxy answers no ping while its own client does not read.
+const CLIENT_KEEPALIVE_WAIT: Duration = Duration::from_secs(60);
 /// Flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Flow-control window of a connection.
@@ -49,16 +52,20 @@ pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
 pub(crate) type Server = Builder<TokioExecutor>;
 
 /// A server with all limits set. The listener sets nodelay.
-pub(crate) fn server(pending_resets_max: usize) -> Server {
+pub(crate) fn server(port: Port) -> Server {
+    let is_for_clients = port == Port::Clients;
+    let streams_max = SINGLE_CALLS_MIN + if is_for_clients { STREAMING_CALLS_MAX } else { 0 };
+
     let mut server = Builder::new(TokioExecutor::new());
     server
         .timer(TokioTimer::new())
-        .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(pending_resets_max)
+        .max_concurrent_streams(streams_max as u32)
+        // Beyond it the connection is closed (CVE-2023-44487). The rate limit slows a client down long before.
+        .max_pending_accept_reset_streams(streams_max)
         .max_local_error_reset_streams(ERROR_RESETS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
         .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_WAIT)
+        .keep_alive_timeout(if is_for_clients { CLIENT_KEEPALIVE_WAIT } else { KEEPALIVE_WAIT })
         .adaptive_window(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

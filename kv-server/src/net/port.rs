@@ -12,8 +12,12 @@ use super::limits::eviction::PortLimits;
 pub(crate) const CONNECTIONS_MAX: usize = 10_000;
 /// The same for peers, of which each needs up to three, with an eighth of the files.
 const PEER_CONNECTIONS_MAX: usize = 4_096;
-/// The same for the HTTP port, with a sixteenth of the files.
-const HTTP_CONNECTIONS_MAX: usize = 256;
+/// The default for an HTTP port that serves no data.
+const PROBE_CONNECTIONS_MAX: usize = 256;
+/// One that serves data takes a connection for so many bytes of the memory budget, up to [`CONNECTIONS_MAX`].
+const BUDGET_BYTES_PER_HTTP_CONNECTION: usize = 128 * 1024;
+/// The HTTP port has a sixteenth of the files, or what the other ports leave of three quarters, less these.
+const SPARE_FILES: usize = 256;
 /// A connection that makes no call for this long after it was opened is closed.
 const FIRST_CALL_WAIT: Duration = Duration::from_secs(20);
 /// A connection to the HTTP port is closed after this time without an open call. Only requests for data are calls, so it is
@@ -41,16 +45,37 @@ impl Port {
         }
     }
 
-    /// The limits, if the process may open so many files. Most of them are left to the log, the checkpoints and the
-    /// other ports.
-    pub(super) fn limits(self, client_connections_max: usize, files_max: usize) -> PortLimits {
-        let (connections_max, share, first_call_wait) = match self {
-            Self::Clients => (client_connections_max, 2, FIRST_CALL_WAIT),
-            Self::Peers => (PEER_CONNECTIONS_MAX, 8, FIRST_CALL_WAIT),
-            Self::Http => (HTTP_CONNECTIONS_MAX, 16, HTTP_WAIT),
+    /// Its limits. They leave files to the log, the checkpoints and the other ports.
+    pub(crate) fn limits(self, capacity: Capacity) -> PortLimits {
+        let files = capacity.files;
+        let clients = capacity.clients.min(files / 2);
+        let peers = PEER_CONNECTIONS_MAX.min(files / 8);
+        let unused = (files / 4 * 3).saturating_sub(clients + peers + SPARE_FILES);
+
+        let (connections_max, first_call_wait) = match self {
+            Self::Clients => (clients, FIRST_CALL_WAIT),
+            Self::Peers => (peers, FIRST_CALL_WAIT),
+            Self::Http => (capacity.http.min(unused.max(files / 16)), HTTP_WAIT),
         };
         let idle_wait = (self == Self::Http).then_some(HTTP_WAIT);
-        PortLimits { connections_max: connections_max.min(files_max / share).max(1), first_call_wait, idle_wait }
+        PortLimits { connections_max: connections_max.max(1), first_call_wait, idle_wait }
+    }
+}
+
+/// The connections that a node is configured to take, and the files that it may open.
+#[derive(Clone, Copy)]
+pub(crate) struct Capacity {
+    pub(crate) clients: usize,
+    pub(crate) http: usize,
+    pub(crate) files: usize,
+}
+
+/// The default limit of connections to the HTTP port.
+pub(crate) fn http_connections_default(serves_data: bool, budget_bytes: usize) -> usize {
+    if serves_data {
+        (budget_bytes / BUDGET_BYTES_PER_HTTP_CONNECTION).min(CONNECTIONS_MAX)
+    } else {
+        PROBE_CONNECTIONS_MAX
     }
 }
 
@@ -60,10 +85,13 @@ mod tests {
 
     #[test]
     fn ports_leave_files_to_the_log() {
-        let connections = |files_max| {
-            [Port::Clients, Port::Peers, Port::Http].map(|port| port.limits(CONNECTIONS_MAX, files_max).connections_max)
+        let connections = |files| {
+            let capacity = Capacity { clients: CONNECTIONS_MAX, http: http_connections_default(true, 2 << 30), files };
+            [Port::Clients, Port::Peers, Port::Http].map(|port| port.limits(capacity).connections_max)
         };
-        assert_eq!(connections(1_000_000), [10_000, 4_096, 256]);
+        assert_eq!(connections(1_000_000), [10_000, 4_096, 10_000]);
+        assert_eq!(connections(32_768), [10_000, 4_096, 10_000]);
+        assert_eq!(connections(16_384), [8_192, 2_048, 1_792]);
         assert_eq!(connections(1_024), [512, 128, 64]);
         assert_eq!(connections(1), [1, 1, 1]);
     }

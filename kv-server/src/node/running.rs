@@ -24,7 +24,10 @@ use crate::{
     api::{grpc, http},
     config::{Config, Listeners, Sites},
     disk::FileGuard,
-    net::{accept::listener::PortListener, port::Port},
+    net::{
+        accept::listener::PortListener,
+        port::{Capacity, Port},
+    },
     shared::{Shared, run_limits::RunLimits},
 };
 
@@ -73,17 +76,14 @@ pub(super) fn run_loop(parts: EventLoopParts, node: Option<OpenedNode>, around: 
 }
 
 fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> io::Result<ClosedPorts> {
-    let open = |listener, port| {
+    let capacity = Capacity {
+        clients: config.connections_max,
+        http: config.http_connections(),
+        files: usize::try_from(shared.host.files_max()).unwrap_or(usize::MAX),
+    };
+    let open = |listener, port: Port| {
         let tls = shared.security.tls.clone();
-        PortListener::open(
-            port,
-            listener,
-            &shared.clients.memory,
-            config.connections_max,
-            shared.host.files_max(),
-            tls,
-            &shared.metrics,
-        )
+        PortListener::open(port, listener, port.limits(capacity), &shared.clients.memory, tls, &shared.metrics)
     };
     let peers = open(listeners.peer, Port::Peers)?;
     let clients = open(listeners.client, Port::Clients)?;
@@ -104,6 +104,13 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
 
     if let Some(listener) = listeners.http {
         let listener = open(listener, Port::Http)?;
+        if config.http_connections_max.is_some_and(|wanted| wanted > listener.connections_max()) {
+            tracing::warn!(
+                connections = listener.connections_max(),
+                "the limit of open files allows fewer connections than --http-connections-max; raise it (ulimit -n), or \
+                 lower --connections-max"
+            );
+        }
         shared.spawn("the HTTP port", |shared| http::serve(listener, Sites::of(config), shared, http_data_open));
     }
     Ok(closed)

@@ -1,14 +1,14 @@
 //! A port of the socket server.
 
-use std::{io, net::SocketAddr, os::fd::OwnedFd, time::Duration};
+use std::{io, net::SocketAddr, time::Duration};
 
 use tokio::{
-    net::{TcpListener, TcpSocket, TcpStream},
+    net::{TcpListener, TcpStream},
     time::sleep,
 };
 
 use crate::{
-    net::accept::listener::bind,
+    net::accept::listener::{bind, listen},
     support::{
         log_rate_limit::LogRateLimit,
         stop::{Failure, Trouble},
@@ -35,9 +35,7 @@ impl Listener {
 
     fn with_backlog(bound: std::net::TcpListener) -> io::Result<Self> {
         let address = bound.local_addr()?;
-        bound.set_nonblocking(true)?;
-        // A second `listen` changes only the backlog.
-        let listener = TcpSocket::from_std_stream(OwnedFd::from(bound).into()).listen(BACKLOG)?;
+        let listener = listen(bound, BACKLOG)?;
         Ok(Self { listener, address, log_limit: LogRateLimit::default() })
     }
 

@@ -75,6 +75,20 @@ async fn nobody_keeps_the_http_port() {
     until_metric(&cluster, "kv_connections_left_total{port=\"http\"}", |left| left > 0).await;
 }
 
+#[tokio::test]
+async fn endless_headers_at_the_http_port_count_and_cost_their_connection() {
+    let cluster = cluster().await;
+    let head = format!("GET /health HTTP/1.1\r\nlong: {}", "v".repeat(390_000));
+    let mut streams = silent(cluster.addresses(1).unwrap().http.unwrap(), 30).await;
+    for stream in &mut streams {
+        let _closed = stream.write_all(head.as_bytes()).await;
+    }
+    until_metric(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed > 0).await;
+
+    drop(streams);
+    until_metric(&cluster, "kv_asking_bytes", |bytes| bytes == 0).await;
+}
+
 const PIECE: usize = 16 * 1024;
 const MIB: usize = 1024 * 1024;
 
@@ -117,10 +131,10 @@ async fn endless_messages_cost_their_connection() {
     let cluster = cluster().await;
     let client = cluster.client().await.unwrap();
     client.put("witness", "unharmed").await.unwrap();
-    // Complete messages without meaning first, then ones that never end. They exceed the limit from the third on.
-    let messages = [[(2 * MIB, 2 * MIB); 4].as_slice(), &[(4 * MIB, 3 * MIB); 5]].concat();
+    // Each connection has only one message, so none can be refused in favour of another. The third exceeds the limit.
     let address = cluster.addresses(1).unwrap().client;
-    timeout(PATIENCE, say(address, &messages)).await.expect("the connection is ended");
+    let speakers = [(); 3].map(|()| Box::pin(say(address, &[(4 * MIB, 3 * MIB)])));
+    drop(timeout(PATIENCE, futures_util::future::select_all(speakers)).await.expect("a connection is ended"));
     until_metric(&cluster, "kv_unread_closed_total{what=\"connection\"}", |closed| closed == 1).await;
     until_metric(&cluster, "kv_asking_bytes", |bytes| bytes < 1024 * 1024).await;
     assert_eq!(client.get("witness").await.unwrap().unwrap().value, "unharmed");

@@ -16,7 +16,10 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{frames, support::start_cluster};
+use crate::{
+    frames,
+    support::{start_cluster, until_metric},
+};
 
 /// Much longer than any step takes, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -137,17 +140,10 @@ async fn resets_during_a_stall_do_not_cost_the_connection() {
 }
 
 #[tokio::test]
-async fn rapid_resets_cost_the_connection() {
-    let (_cluster, address) = cluster().await;
-    // A busy machine may just have had a stall, so this must not happen right after one.
-    let closed = async {
-        loop {
-            let mut hasty = Honest::connect(address).await;
-            hasty.say(&[given_up(1, 200), get(401)].concat()).await;
-            if let Err(reason) = hasty.answered(401).await {
-                return reason;
-            }
-        }
-    };
-    assert_eq!(timeout(PATIENCE, closed).await.unwrap(), "too_many_resets");
+async fn a_flood_of_resets_is_slowed_down_and_keeps_its_connection() {
+    let (cluster, address) = cluster().await;
+    let mut hasty = Honest::connect(address).await;
+    hasty.say(&[given_up(1, 6_000), get(12_001)].concat()).await;
+    assert_eq!(hasty.answered(12_001).await, Ok(()));
+    until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |pauses| pauses > 0).await;
 }

@@ -1,11 +1,11 @@
 //! Clients that request much and read nothing. Tests what the node closes, that it spares other clients, and that the
-//! memory is freed.
+//! memory is freed. They ask by transactions, because the node puts the answers of gets off.
 
 use kv_client::Client;
 use kv_proto::v1::{
     self, batch_request_message::Message, cluster_client::ClusterClient, kv_client::KvClient, op::Operation,
 };
-use kv_server::testing::TestCluster;
+use kv_server::testing::{TestCluster, until};
 use tonic::{
     Code, Request, Status,
     codegen::http::uri::PathAndQuery,
@@ -21,11 +21,18 @@ const BOUND_BYTES: usize = 8 * 1024 * 1024;
 async fn cluster() -> (TestCluster, Client) {
     let cluster = start_cluster(1, 1, |config| {
         config.unread_bytes_max = BOUND_BYTES;
+        config.settings.raise_ticks = 20;
     })
     .await;
     let client = cluster.client().await.unwrap();
     client.put("large", vec![7; VALUE_BYTES]).await.unwrap();
+    // A new cluster takes transactions once it has raised its level.
+    until(async || KvClient::new(channel(&cluster).await).transact(long_read()).await.is_ok()).await;
     (cluster, client)
+}
+
+fn long_read() -> v1::TransactRequest {
+    v1::TransactRequest { reads: vec!["large".into()], ..Default::default() }
 }
 
 /// A connection that grants windows of 64 KiB, and new ones only as responses are read.
@@ -45,14 +52,13 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
     let row = rows.iter().find(|row| row.shard != 0).unwrap();
 
     let hello = v1::Hello { protocol: kv_proto::PROTOCOL, cluster: topology.cluster, ..Default::default() };
-    let get = || v1::GetRequest { key: "large".into(), ..Default::default() };
     let ops = (0..20).map(|id| v1::Op {
         user: 0,
         id,
         shard: row.shard,
         epoch: row.epoch,
         deadline_ms: 0,
-        operation: Some(Operation::Get(get())),
+        operation: Some(Operation::Transact(long_read())),
     });
     let batch = v1::BatchRequest { ops: ops.collect() };
     let messages = [Message::Hello(hello), Message::Batch(batch)];
@@ -85,7 +91,7 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
 async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on() {
     let (cluster, client) = cluster().await;
     let channel = channel(&cluster).await;
-    let path = PathAndQuery::from_static("/kv.v1.Kv/Get");
+    let path = PathAndQuery::from_static("/kv.v1.Kv/Transact");
 
     // Each response is a stream, so that the test decides when it is read.
     let mut unread = Vec::new();
@@ -93,9 +99,8 @@ async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on()
     for _ in 0..20 {
         let mut grpc = tonic::client::Grpc::new(channel.clone()).max_decoding_message_size(usize::MAX);
         grpc.ready().await.unwrap();
-        let get = Request::new(v1::GetRequest { key: "large".into(), ..Default::default() });
-        let codec = ProstCodec::<v1::GetRequest, v1::GetResponse>::default();
-        match grpc.server_streaming(get, path.clone(), codec).await {
+        let codec = ProstCodec::<v1::TransactRequest, v1::TransactResponse>::default();
+        match grpc.server_streaming(Request::new(long_read()), path.clone(), codec).await {
             Ok(answer) => unread.push(answer.into_inner()),
             Err(status) => refused = Some(status),
         }

@@ -8,22 +8,24 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use kv_client::forward::Forwarder;
 use kv_core::{
     command::explain_older_refusal,
-    error::{Error, ErrorKind, Outcome},
+    error::{Error, ErrorKind, Outcome, RETRY_AT_ONCE_MS},
     io::{Answer, Operation},
     router::{OperationKind, Relay, Retry},
     scan::{Page, PageRequest},
     shard_map::ShardRow,
-    types::{NodeId, Position, RequestId, Time, UserId},
+    types::{NodeId, Position, RequestId, Time, UserId, VALUE_BYTES_MAX},
 };
 use kv_proto::{limits::DEADLINE_MAX, v1};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{detour::RemoteOperation, reader::revoked_with, session_token};
 use crate::{
     access::{Admission, Caller},
     convert::{
-        answer_to_wire, kind_of, make_sync, operation_from_wire, page_from_wire, position_of, unexpected_answer,
+        answer_to_wire, kind_of, make_sync, operation_from_wire, page_from_wire, position_of, read_bytes,
+        unexpected_answer,
     },
+    net::limits::{connection_state::ConnectionState, memory::no_room_for_value},
     shared::Shared,
     support::clock,
 };
@@ -94,13 +96,23 @@ impl<'a> Route<'a> {
             admission.admit(&mut operation, UserId::NOBODY)?
         };
 
-        let reply = tokio::select! {
+        let is_get = matches!(call, v1::op::Operation::Get(_) | v1::op::Operation::GetTtl(_));
+        let answered = async {
+            let result = self.ask(key, &call, &operation).await.and_then(Reply::into_wire);
+            if let Some(connection) = caller.connection().filter(|_| is_get)
+                && let Some(bytes) = lacking_room(connection, &result, 0)
+            {
+                drop(result);
+                return Box::pin(self.get_with_room(connection, bytes, key, &call, &operation)).await;
+            }
+            result
+        };
+        let result = tokio::select! {
             biased;
             error = revoked => Err(error),
-            reply = self.ask(key, &call, &operation) => reply.map_err(explain_older_refusal),
+            result = answered => result.map_err(explain_older_refusal),
         };
 
-        let result = reply.and_then(Reply::into_wire);
         if let Some(charge) = charge {
             charge.answered(&result);
         }
@@ -108,6 +120,36 @@ impl<'a> Route<'a> {
         let mut answer = result?;
         session_token::add_shard(&mut answer, shard);
         Ok(answer)
+    }
+
+    /// Repeats a get once its connection has room for so many bytes. A waiting get holds no value.
+    async fn get_with_room(
+        &mut self,
+        connection: &Arc<ConnectionState>,
+        mut bytes: usize,
+        key: Position,
+        call: &v1::op::Operation,
+        operation: &Operation,
+    ) -> Result<v1::result::Result, Error> {
+        // A gRPC call ends at its caller's deadline anyway. Without one, the time in which the caller reads its other
+        // answers must not count against the default.
+        let left_micros = self.deadline.micros_since(clock::now());
+        let is_grpc = connection.speaks_http2();
+        let end = Instant::now() + if is_grpc { DEADLINE_MAX } else { Duration::from_micros(left_micros) };
+
+        while Instant::now() < end {
+            let Ok(room) = timeout_at(end, connection.reserve_value(bytes)).await else { break };
+            if is_grpc {
+                self.deadline = clock::now().plus_micros(left_micros);
+            }
+
+            let result = self.ask(key, call, operation).await.and_then(Reply::into_wire);
+            let Some(lacking) = lacking_room(connection, &result, room.bytes()) else { return result };
+            drop(result);
+            bytes = lacking;
+            sleep(Duration::from_millis(RETRY_AT_ONCE_MS)).await;
+        }
+        Err(no_room_for_value())
     }
 
     /// Runs an admitted operation at the shard that has a position. `call` is its form for other nodes.
@@ -195,6 +237,24 @@ impl<'a> Route<'a> {
         return super::traced::ask_here(self.shared, request).await;
         #[cfg(not(feature = "traces"))]
         self.shared.inbox.call(request).await
+    }
+}
+
+/// The bytes for which a get must wait, unless its result can be sent.
+fn lacking_room(
+    connection: &ConnectionState,
+    result: &Result<v1::result::Result, Error>,
+    reserved_bytes: usize,
+) -> Option<usize> {
+    match result {
+        Ok(answer) => {
+            Some(read_bytes(answer)).filter(|bytes| *bytes > reserved_bytes && !connection.admits_value(*bytes))
+        }
+        // The replica has too many values under way, and does not say how long this one is.
+        Err(error) if error.kind() == ErrorKind::Overloaded && error.retry_after_ms() == Some(RETRY_AT_ONCE_MS) => {
+            Some(VALUE_BYTES_MAX)
+        }
+        Err(_) => None,
     }
 }
 

@@ -3,12 +3,15 @@
 //! Such a request counts as a call of its connection until the last byte of its answer is written, so the port neither
 //! cuts nor evicts it. Its body and its answer count towards the memory of clients (see `net/limits/memory.rs`).
 //!
-//! Invariant: connections that have asked for data, open or idle, take at most three quarters of the port. So a health
-//! check always finds a free permit, or a connection without a call to evict.
+//! Invariant: connections that have asked for data, open or idle, leave a part of the port free. So a health check
+//! always finds a free permit, or a connection without a call to evict.
+//!
+//! Invariant: no connection is cut to make room. While slots are short, each answer says that its connection closes,
+//! and requests that would wait are refused. The last slots thus serve one short request after the other.
 
 use std::{
     pin::Pin,
-    sync::{Arc, Mutex, Weak},
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -21,23 +24,33 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use http_body::{Body as _, Frame, SizeHint};
 use kv_core::{
-    error::{Error, ErrorKind},
+    error::{Error, ErrorKind, RETRY_MUCH_LATER_MS},
     types::VALUE_BYTES_MAX,
 };
 use kv_proto::limits::MESSAGE_BYTES_MAX;
 use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
     task::AbortHandle,
     time::{sleep, timeout},
 };
 
 use super::problem::Problem;
-use crate::{
-    net::limits::connection_state::{ConnectionState, OpenCall},
-    support::locks::lock,
+use crate::net::limits::{
+    connection_state::{ConnectionState, OpenCall},
+    memory::{LONG_BYTES, PortMemory, SHORT_BYTES, no_room_for_request},
 };
 
+/// An eighth of the port is for health checks, and another for short requests, but at most so many connections.
+const PROBE_CONNECTIONS_MAX: usize = 64;
+const SHORT_REQUEST_SLOTS_MAX: usize = 128;
+/// Long bodies may take one of so many bytes of the memory of clients. Further ones wait unread.
+const BODIES_DIVISOR: usize = 3;
+/// Time for a body to find that memory. After that the request is refused.
+const MEMORY_WAIT: Duration = Duration::from_secs(10);
 /// Time for the body of a request to arrive. After that the request is refused.
 const RECEIVE_WAIT: Duration = Duration::from_secs(30);
+/// Time for the body of a refused request to arrive. After that the refusal is sent anyway.
+const DISCARD_WAIT: Duration = Duration::from_secs(2);
 /// Time for a client to take an answer, or a piece of a stream of events. After that its connection is closed.
 const SEND_WAIT: Duration = Duration::from_secs(60);
 /// Pause between two looks at whether all requests are answered, while the node stops.
@@ -46,50 +59,101 @@ const IDLE_PAUSE: Duration = Duration::from_millis(10);
 /// The connections that have asked for data.
 pub(super) struct Slots {
     connections_max: usize,
-    connections: Mutex<Vec<Weak<ConnectionState>>>,
+    free: Arc<Semaphore>,
+    /// With fewer free slots, they are short.
+    free_min: usize,
+    /// A permit for each byte that long bodies may take.
+    body_memory: Arc<Semaphore>,
+    /// Each open request has a clone.
+    open: Arc<()>,
 }
 
 impl Slots {
     /// The slots of a port with this limit of connections.
-    pub(super) fn new(port_connections_max: usize) -> Self {
-        Self { connections_max: port_connections_max * 3 / 4, connections: Mutex::default() }
+    pub(super) fn new(port_connections_max: usize, memory: &PortMemory) -> Self {
+        let eighth = port_connections_max.div_ceil(8);
+        let connections_max = port_connections_max - eighth.min(PROBE_CONNECTIONS_MAX);
+        Self {
+            connections_max,
+            free: Arc::new(Semaphore::new(connections_max)),
+            free_min: eighth.min(SHORT_REQUEST_SLOTS_MAX),
+            body_memory: Arc::new(Semaphore::new((memory.bytes_max() / BODIES_DIVISOR).min(Semaphore::MAX_PERMITS))),
+            open: Arc::default(),
+        }
     }
 
-    /// Opens a call. A connection without a slot takes a free one, or that of the connection that is idle for longest.
+    /// Opens a call. A connection keeps its slot from its first call to its end.
     pub(super) fn take(&self, connection: &Arc<ConnectionState>, head: &Parts) -> Result<Slot, Error> {
         if !connection.has_called() {
-            let mut connections = lock(&self.connections);
-            connections.retain(|other| other.upgrade().is_some_and(|other| !(other.is_closing() && other.is_idle())));
-            if connections.len() >= self.connections_max {
-                let others = connections.iter().enumerate().filter_map(|(at, other)| Some((at, other.upgrade()?)));
-                let idle = others.filter(|(_, other)| other.is_idle()).min_by_key(|(_, other)| other.idle_since());
-                let (at, idle) = idle.ok_or_else(|| self.full())?;
-                idle.abort();
-                connections.swap_remove(at);
-            }
-            connections.push(Arc::downgrade(connection));
+            let permit = Arc::clone(&self.free).try_acquire_owned();
+            connection.add_permit(permit.map_err(|_| full(self.connections_max, "HTTP connections"))?);
         }
+
         let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         let target_bytes = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
-        Ok(Slot { call: Arc::new(connection.call(header_bytes + target_bytes)), body_bytes: 0, is_received: false })
+        connection.count_complete(header_bytes + target_bytes);
+
+        let request = OpenRequest { call: connection.call(header_bytes + target_bytes), _open: Arc::clone(&self.open) };
+        let body_memory = Arc::clone(&self.body_memory);
+        Ok(Slot { request: Arc::new(request), body_memory, reserved: None, body_bytes: 0, is_received: false })
     }
 
-    fn full(&self) -> Error {
-        let limit = self.connections_max;
-        Error::overloaded(format!("this node serves {limit} HTTP requests at a time; wait, or ask another"), 1_000)
+    /// Whether the free slots must be kept for short requests.
+    pub(super) fn are_short(&self) -> bool {
+        self.free.available_permits() < self.free_min
+    }
+
+    /// Refuses a request that would keep its slot for long, while slots are short.
+    pub(super) fn check_room_to_wait(&self) -> Result<(), Error> {
+        if self.are_short() {
+            return Err(full(self.connections_max - self.free_min, "HTTP connections that wait or stay open"));
+        }
+        Ok(())
     }
 
     /// Waits until no request is open.
     pub(super) async fn until_idle(&self) {
-        while lock(&self.connections).iter().filter_map(Weak::upgrade).any(|connection| !connection.is_idle()) {
+        while Arc::strong_count(&self.open) > 1 {
             sleep(IDLE_PAUSE).await;
         }
     }
 }
 
+fn full(limit: usize, what: &str) -> Error {
+    let message = format!(
+        "this node serves {limit} {what} at a time; wait, ask another node, or raise --http-connections-max and ulimit -n"
+    );
+    Error::overloaded(message, RETRY_MUCH_LATER_MS)
+}
+
+/// Reads and drops the body of a refused request. A client that is still sending would see a broken connection, and
+/// not the refusal.
+pub(super) async fn discard(connection: &ConnectionState, body: Body) {
+    let mut pieces = body.into_data_stream();
+    let reads = async {
+        let mut bytes = 0;
+        while bytes <= MESSAGE_BYTES_MAX
+            && let Some(Ok(piece)) = pieces.next().await
+        {
+            connection.count_complete(piece.len());
+            bytes += piece.len();
+        }
+    };
+    let _late = timeout(DISCARD_WAIT, reads).await;
+}
+
+/// A request, until the last byte of its answer is written.
+struct OpenRequest {
+    call: OpenCall,
+    _open: Arc<()>,
+}
+
 /// A request that has a slot.
 pub(super) struct Slot {
-    call: Arc<OpenCall>,
+    request: Arc<OpenRequest>,
+    body_memory: Arc<Semaphore>,
+    /// Its part of that memory.
+    reserved: Option<OwnedSemaphorePermit>,
     /// Bytes of its body that are counted.
     body_bytes: usize,
     is_received: bool,
@@ -109,12 +173,19 @@ impl Slot {
             return Err(too_long());
         }
 
+        let length = body.size_hint().exact().map_or(VALUE_BYTES_MAX, |length| VALUE_BYTES_MAX.min(length as usize));
+        if let Err(error) = self.reserve(length).await {
+            discard(self.request.call.connection(), body).await;
+            return Err(error.into());
+        }
+
         let mut pieces = body.into_data_stream();
         let mut value = Vec::new();
         let mut bytes = 0;
         let receives = async {
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|_| Problem::invalid("the body is cut short or malformed; send it again"))?;
+                self.request.call.connection().count_complete(piece.len());
                 bytes += piece.len();
                 if bytes > MESSAGE_BYTES_MAX {
                     return Err(too_long());
@@ -133,22 +204,37 @@ impl Slot {
         })??;
 
         self.is_received = true;
+        // A body in chunks has reserved the most that it could have.
+        self.reserved = self.reserved.take().and_then(|mut reserved| reserved.split(self.body_bytes));
         // The value may stay in a table for long, which counts only its length.
         if bytes > VALUE_BYTES_MAX { Err(too_long()) } else { Ok(value.into_boxed_slice().into()) }
     }
 
+    /// Waits for memory. Bodies that all began to arrive at once would exceed the limit, and cost their connections.
+    async fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+        let memory = self.request.call.connection().port_memory();
+        if bytes < SHORT_BYTES || (bytes < LONG_BYTES && memory.request_bytes() < memory.bytes_max() / 2) {
+            return Ok(());
+        }
+
+        let permits = Arc::clone(&self.body_memory).acquire_many_owned(bytes as u32);
+        let reserved = timeout(MEMORY_WAIT, permits).await.map_err(|_| no_room_for_request())?;
+        self.reserved = reserved.ok();
+        Ok(())
+    }
+
     fn count_body(&mut self, bytes: usize) {
-        self.call.connection().count_partial(std::mem::replace(&mut self.body_bytes, bytes), bytes);
+        self.request.call.connection().count_partial(std::mem::replace(&mut self.body_bytes, bytes), bytes);
     }
 
     /// Whether the connection can serve another request.
     pub(super) fn may_stay(&self) -> bool {
-        self.is_received && !self.call.connection().is_closing()
+        self.is_received && !self.request.call.connection().is_closing()
     }
 
     /// Returns the same body, which keeps the call open and is counted until it is written.
     pub(super) fn send(self, body: Body) -> Body {
-        Body::new(Answer { body, call: Arc::clone(&self.call) })
+        Body::new(Answer { body, request: Arc::clone(&self.request) })
     }
 }
 
@@ -161,7 +247,7 @@ impl Drop for Slot {
 /// The body of a response.
 struct Answer {
     body: Body,
-    call: Arc<OpenCall>,
+    request: Arc<OpenRequest>,
 }
 
 impl http_body::Body for Answer {
@@ -173,7 +259,7 @@ impl http_body::Body for Answer {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
-        polled.map_ok(|frame| frame.map_data(|bytes| Bytes::from_owner(Unsent::new(bytes, &self.call))))
+        polled.map_ok(|frame| frame.map_data(|bytes| Bytes::from_owner(Unsent::new(bytes, &self.request))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -189,18 +275,18 @@ impl http_body::Body for Answer {
 struct Unsent {
     bytes: Bytes,
     timer: AbortHandle,
-    _call: Arc<OpenCall>,
+    _request: Arc<OpenRequest>,
 }
 
 impl Unsent {
-    fn new(bytes: Bytes, call: &Arc<OpenCall>) -> Self {
-        let connection = Arc::clone(call.connection());
-        let bytes = connection.hold(bytes);
+    fn new(bytes: Bytes, request: &Arc<OpenRequest>) -> Self {
+        let connection = Arc::clone(request.call.connection());
+        let bytes = request.call.hold(bytes);
         let timer = tokio::spawn(async move {
             sleep(SEND_WAIT).await;
             connection.abort();
         });
-        Self { bytes, timer: timer.abort_handle(), _call: Arc::clone(call) }
+        Self { bytes, timer: timer.abort_handle(), _request: Arc::clone(request) }
     }
 }
 

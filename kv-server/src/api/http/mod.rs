@@ -67,7 +67,7 @@ const KEEP_ALIVE: &str = "timeout=5";
 
 /// Serves until the node closes. It drops `serves_data` once the node stops and all requests for data are answered.
 pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: Arc<Shared>, serves_data: DropGuard) {
-    let slots = Slots::new(listener.connections_max());
+    let slots = Slots::new(listener.connections_max(), &shared.clients.memory);
     let page = sites.as_ref().filter(|sites| sites.has_page).map(|sites| Page::start(sites, &shared));
     let files = page.as_ref().map_or_else(page::absent, Page::files);
     let api = Arc::new(Api { gateway: Gateway::new(&shared), slots, page });
@@ -133,10 +133,15 @@ async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
     let (head, body) = request.into_parts();
     let mut slot = match api.admit(&head) {
         Ok(slot) => slot,
-        Err(problem) => return problem.into_response(),
+        Err(problem) => {
+            if let Some(connection) = Caller::of(&head.extensions).connection() {
+                limits::discard(connection, body).await;
+            }
+            return problem.into_response();
+        }
     };
     let mut response = api.run(&head, body, &mut slot).await.into_response();
-    if slot.may_stay() && !api.gateway.shared().lifecycle.closing.is_cancelled() {
+    if slot.may_stay() && !api.slots.are_short() && !api.gateway.shared().lifecycle.closing.is_cancelled() {
         response.headers_mut().insert("keep-alive", HeaderValue::from_static(KEEP_ALIVE));
     }
     response.map(|body| slot.send(body))
@@ -166,6 +171,12 @@ impl Api {
         let call = Call { gateway: &self.gateway, caller: Caller::of(&head.extensions), head, query };
         let path = head.uri.path();
         let method = &head.method;
+
+        let is_stream =
+            path == PAGE_EVENTS || path == "/v1/watch" || matches!(topics::route(path), Some((_, "events")));
+        if is_stream || call.query.bytes("wait").is_some() {
+            self.slots.check_room_to_wait()?;
+        }
 
         if let Some(page) = self.page.as_ref().filter(|_| path == PAGE_EVENTS) {
             conditions::check_untagged(&head.headers, false)?;

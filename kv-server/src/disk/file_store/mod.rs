@@ -41,7 +41,7 @@ use crate::{
     telemetry::metrics::Metrics,
 };
 
-/// Of so many files that the process may open, the index may keep one open. The ports take up to eleven sixteenths.
+/// Of so many files that the process may open, the index may keep one open. The ports take up to three quarters.
 const FILES_DIVISOR: u64 = 8;
 /// With less memory for each MiB of files, small records get poor filters or none.
 const SHORT_BYTES_PER_MIB: u64 = 10 * 1024;

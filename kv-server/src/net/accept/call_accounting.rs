@@ -1,30 +1,46 @@
 //! Counts the memory that calls hold on a connection: response bytes from when they are given to HTTP/2 until they are
-//! sent, every open call, and incomplete request messages. The node can free these only by closing the connection.
+//! sent, every open call, and incomplete request messages. It refuses a call that would take the last streams of its
+//! connection, or the last memory of its port.
 //!
 //! This layer sees each call from start to end, so it also runs the [`CallMonitor`] that completes failed calls.
 
 use std::{
     convert::Infallible,
+    future::{poll_fn, ready},
     pin::Pin,
     sync::Arc,
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::{Buf, Bytes};
 use futures_util::future::BoxFuture;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
+use kv_core::error::{Error, RETRY_MUCH_LATER_MS};
+use kv_proto::methods::Method;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, body::Body as TonicBody, codegen::http};
 
 use super::call_errors::{CallMonitor, timeout_in};
-use crate::net::limits::connection_state::{ConnectionState, OpenCall};
+use crate::{
+    convert::error_to_status,
+    net::{
+        http2::STREAMING_CALLS_MAX,
+        limits::{
+            connection_state::{ConnectionState, OpenCall},
+            memory::no_room_for_request,
+        },
+    },
+};
 
 /// Overhead that HTTP/2 counts for each header beside its name and value.
 const HEADER_BYTES: usize = 32;
 /// Prefix of each gRPC message: a compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
+/// Time for the sender of a refused call to notice, and to stop sending.
+const DISCARD_WAIT: Duration = Duration::from_secs(3);
 
 /// Answers a call, from its HTTP request to its HTTP response.
 pub(crate) type Route =
@@ -47,8 +63,23 @@ impl CountedCalls {
     ) -> BoxFuture<'static, Result<http::Response<ResponseBody>, Infallible>> {
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
-        let call = Arc::new(connection.call(header_bytes.sum()));
-        let mut request = request.map(|body| TonicBody::new(RequestBody::new(body, Arc::clone(&call))));
+        let call = connection.call(header_bytes.sum());
+        let is_streaming = is_streaming(request.uri().path());
+        let call = Arc::new(if is_streaming { call.streaming() } else { call });
+
+        // A proxy opens another connection when one has no stream left, so a refusal would only harm its callers.
+        if is_streaming
+            && connection.streaming_calls() > STREAMING_CALLS_MAX
+            && !request.headers().contains_key("x-forwarded-proto")
+        {
+            discard(request.into_body());
+            let response = too_many_streams().into_http().map(|body| ResponseBody { body, call, monitor: None });
+            return Box::pin(ready(Ok(response)));
+        }
+
+        let may_be_refused = self.closing.is_some() && !is_streaming;
+        let mut request =
+            request.map(|body| TonicBody::new(RequestBody::new(Some(body), Arc::clone(&call), may_be_refused)));
         request.extensions_mut().insert(Arc::clone(connection));
 
         let monitor = self.closing.as_ref().and_then(|closing| CallMonitor::new(closing, &call, &mut request));
@@ -69,9 +100,33 @@ impl CountedCalls {
     }
 }
 
+/// Whether a call may keep its stream for long.
+fn is_streaming(path: &str) -> bool {
+    use Method::{Batch, Claim, Scan, Subscribe, Watch, WatchTopology};
+    matches!(Method::of_path(path), Some(Batch | Claim | Scan | Subscribe | Watch | WatchTopology))
+}
+
+fn too_many_streams() -> Status {
+    let message = format!(
+        "the connection is at its limit of {STREAMING_CALLS_MAX} watches, scans, subscriptions and claims; open another \
+         channel, or put several watches on one stream"
+    );
+    error_to_status(&Error::overloaded(message, RETRY_MUCH_LATER_MS))
+}
+
+/// Reads and drops the rest of a refused request. HTTP/2 remembers few streams that it has reset. It takes data for
+/// the others as errors of the client, and closes the connection after too many.
+fn discard(mut body: Incoming) {
+    tokio::spawn(timeout(DISCARD_WAIT, async move {
+        while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {}
+    }));
+}
+
 /// A request body. Counts the message that has not arrived completely.
-struct RequestBody<B> {
-    body: B,
+struct RequestBody {
+    /// `None` once it is refused.
+    body: Option<Incoming>,
+    may_be_refused: bool,
     call: Arc<OpenCall>,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
@@ -84,9 +139,19 @@ struct RequestBody<B> {
     whole: usize,
 }
 
-impl<B> RequestBody<B> {
-    fn new(body: B, call: Arc<OpenCall>) -> Self {
-        Self { body, call, prefix: [0; PREFIX_BYTES], prefix_bytes: 0, missing: 0, received: 0, counted: 0, whole: 0 }
+impl RequestBody {
+    fn new(body: Option<Incoming>, call: Arc<OpenCall>, may_be_refused: bool) -> Self {
+        Self {
+            body,
+            may_be_refused,
+            call,
+            prefix: [0; PREFIX_BYTES],
+            prefix_bytes: 0,
+            missing: 0,
+            received: 0,
+            counted: 0,
+            whole: 0,
+        }
     }
 
     /// Takes bytes that have arrived. Complete messages are decoded at once and not counted as held.
@@ -129,6 +194,18 @@ impl<B> RequestBody<B> {
         self.count(counts);
     }
 
+    /// Whether memory is short, and the connection's other incomplete messages are a large part of the cause. Those go
+    /// on, so some always arrive.
+    fn must_give_way(&self) -> bool {
+        let connection = self.call.connection();
+        let memory = connection.port_memory();
+        self.may_be_refused
+            && self.whole == 0
+            && self.missing > 0
+            && memory.is_near_limit_with(0)
+            && connection.partial_bytes().saturating_sub(self.counted) > memory.bytes_max() / 32
+    }
+
     fn count(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.counted, bytes);
         if before != bytes {
@@ -137,18 +214,27 @@ impl<B> RequestBody<B> {
     }
 }
 
-impl<B> Drop for RequestBody<B> {
+impl Drop for RequestBody {
     fn drop(&mut self) {
         self.count(0);
     }
 }
 
-impl<B: Body<Data = Bytes> + Unpin> Body for RequestBody<B> {
+impl Body for RequestBody {
     type Data = Bytes;
-    type Error = B::Error;
+    type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, B::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(context);
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.must_give_way()
+            && let Some(body) = self.body.take()
+        {
+            discard(body);
+            self.count(0);
+            return Poll::Ready(Some(Err(error_to_status(&no_room_for_request()))));
+        }
+
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let polled = Pin::new(body).poll_frame(context).map_err(|error| Status::from_error(error.into()));
         let mut is_over = false;
         match &polled {
             Poll::Ready(Some(Ok(frame))) => match frame.data_ref() {
@@ -167,11 +253,11 @@ impl<B: Body<Data = Bytes> + Unpin> Body for RequestBody<B> {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.is_end_stream()
+        self.body.as_ref().is_none_or(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.body.size_hint()
+        self.body.as_ref().map(Body::size_hint).unwrap_or_default()
     }
 }
 
@@ -199,7 +285,7 @@ impl Body for ResponseBody {
         {
             monitor.add_detail(trailers);
         }
-        polled.map_ok(|frame| frame.map_data(|piece| self.call.connection().hold(piece)))
+        polled.map_ok(|frame| frame.map_data(|piece| self.call.hold(piece)))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -228,8 +314,8 @@ mod tests {
         assert!(connection.has_called());
         assert!(!connection.is_idle());
 
-        let mut asked = RequestBody::new(TonicBody::empty(), Arc::clone(&call));
-        let counts = |asked: &mut RequestBody<_>, piece: &[u8]| {
+        let mut asked = RequestBody::new(None, Arc::clone(&call), false);
+        let counts = |asked: &mut RequestBody, piece: &[u8]| {
             asked.take(piece);
             memory.request_bytes() - own
         };
@@ -256,7 +342,7 @@ mod tests {
         let modest = ConnectionState::open(&memory, None);
         let small = modest.call(0);
         let call = Arc::new(greedy.call(0));
-        let mut asked: Vec<_> = (0..10).map(|_| RequestBody::new(TonicBody::empty(), Arc::clone(&call))).collect();
+        let mut asked: Vec<_> = (0..10).map(|_| RequestBody::new(None, Arc::clone(&call), false)).collect();
         for asked in &mut asked {
             asked.take(&[0, 0xff, 0xff, 0xff, 0xff]);
             asked.take(&vec![7; 90_000]);

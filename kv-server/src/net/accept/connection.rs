@@ -8,9 +8,13 @@ use std::{
     task::{Context, Poll},
 };
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 
-use super::{socket::Socket, upload::Upload};
+use super::{
+    read_buffer::{READ_BYTES_MAX, ReadBuffer},
+    socket::Socket,
+    upload::Upload,
+};
 use crate::net::limits::{connection_state::ConnectionState, rate_limit::RateLimiter};
 
 /// Bytes that a connection may read before other tasks run. Otherwise a client that sends without a pause would occupy
@@ -22,6 +26,8 @@ pub(crate) struct Connection {
     socket: Socket,
     state: Arc<ConnectionState>,
     rate_limiter: Option<RateLimiter>,
+    /// Present at the HTTP port, which has no rate limiter.
+    read_buffer: Option<ReadBuffer>,
     /// Bytes read since other tasks last ran.
     turn_bytes: usize,
     /// The first byte, if it was looked at and is not read yet.
@@ -39,7 +45,8 @@ impl Drop for Connection {
 impl Connection {
     /// Wraps an accepted socket.
     pub(crate) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
-        Self { socket, state, rate_limiter, turn_bytes: 0, peeked: None, upload: Upload::default() }
+        let read_buffer = rate_limiter.is_none().then(|| ReadBuffer::new(Arc::clone(&state)));
+        Self { socket, state, rate_limiter, read_buffer, turn_bytes: 0, peeked: None, upload: Upload::default() }
     }
 
     /// Its shared state.
@@ -106,6 +113,11 @@ impl AsyncRead for Connection {
         } else if let Some(byte) = connection.peeked.take_if(|_| into.remaining() > 0) {
             into.put_slice(&[byte]);
             Poll::Ready(Ok(()))
+        } else if connection.read_buffer.is_some() {
+            let bytes_max = READ_BYTES_MAX as u64;
+            connection
+                .socket
+                .poll(context, |stream, context| Pin::new(&mut stream.take(bytes_max)).poll_read(context, into))
         } else {
             connection.socket.poll(context, |stream, context| stream.poll_read(context, into))
         };
@@ -119,6 +131,9 @@ impl AsyncRead for Connection {
             connection.socket.heard(&into.filled()[before..], &connection.state);
             let bytes = into.filled().len() - before;
             connection.turn_bytes += bytes;
+            if let Some(read_buffer) = &mut connection.read_buffer {
+                read_buffer.note_read(bytes);
+            }
             if connection.upload.note_read(bytes, connection.state.whole_bytes()) {
                 connection.state.report_progress();
             }

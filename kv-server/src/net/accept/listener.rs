@@ -7,15 +7,16 @@
 use std::{
     io,
     net::{SocketAddr, TcpListener as StdListener},
+    os::fd::OwnedFd,
     sync::{Arc, Weak},
     time::Duration,
 };
 
 use prometheus::IntCounter;
 use tokio::{
-    net::{TcpListener, TcpStream},
+    net::{TcpListener, TcpSocket, TcpStream},
     sync::{OwnedSemaphorePermit, Semaphore},
-    time::{Instant, sleep, sleep_until},
+    time::{Instant, sleep, sleep_until, timeout_at},
 };
 
 use crate::{
@@ -23,18 +24,14 @@ use crate::{
         accept::{connection::Connection, socket::Opener},
         limits::{
             connection_state::ConnectionState,
-            eviction::{Evictor, SWEEP_INTERVAL},
+            eviction::{Evictor, PortLimits, SWEEP_INTERVAL},
             memory::{PortMemory, UNREAD_BYTES_MAX},
-            rate_limit::{
-                RateLimiter,
-                stall::{CHECK_INTERVAL, StallDetector},
-            },
+            rate_limit::RateLimiter,
         },
         port::Port,
         tls::NodeTls,
     },
     support::{
-        clock,
         log_rate_limit::LogRateLimit,
         stop::{Failure, Trouble},
     },
@@ -46,6 +43,13 @@ const EVICTION_WAIT: Duration = Duration::from_secs(1);
 /// Shortest interval between two evictions. It bounds the cost of clients that reconnect as soon as they are evicted.
 /// Meanwhile new connections wait in the kernel's queue.
 const EVICTION_PAUSE: Duration = Duration::from_millis(2);
+/// A full HTTP port gives a new connection at most so long for its request, which then gets a status. Meanwhile further
+/// connections wait in the kernel's queue.
+const REQUEST_WAIT_MAX: Duration = Duration::from_secs(3);
+/// That queue takes half of a port's connections, within these bounds. Pools connect all at once, but in a flood a
+/// longer queue would delay health checks.
+const BACKLOG_MIN: usize = 128;
+const BACKLOG_MAX: usize = 1_024;
 /// Pause after an error of `accept`, which most likely means that the process may open no more files.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
@@ -61,24 +65,21 @@ pub(crate) struct PortListener {
     memory: Arc<PortMemory>,
     counts: PortCounters,
     opener: Arc<Opener>,
-    /// Present if the port speaks HTTP/2, whose frames are rate-limited.
-    stalls: Option<Arc<StallDetector>>,
+    port: Port,
 }
 
 impl PortListener {
-    /// Starts to accept connections on a bound socket. `client_connections_max` applies to the port for clients, and
-    /// `client_memory` also to the HTTP port. The port for peers has limits of its own, so that clients can't cost a peer
-    /// its connection. Must be called inside a runtime.
+    /// Starts to accept connections on a bound socket. `client_memory` applies to the ports for clients and for HTTP.
+    /// The port for peers has a limit of its own, so that clients can't cost a peer its connection. Must be called inside
+    /// a runtime.
     pub(crate) fn open(
         port: Port,
         listener: StdListener,
+        limits: PortLimits,
         client_memory: &Arc<PortMemory>,
-        client_connections_max: usize,
-        files_max: u64,
         tls: Option<Arc<NodeTls>>,
         metrics: &Metrics,
     ) -> io::Result<Self> {
-        let limits = port.limits(client_connections_max, usize::try_from(files_max).unwrap_or(usize::MAX));
         let memory = match port {
             Port::Clients | Port::Http => Arc::clone(client_memory),
             Port::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
@@ -86,18 +87,16 @@ impl PortListener {
         let opener = Opener::new(port, tls, metrics.sockets(port.name()));
         let counts = metrics.port(port.name());
 
-        listener.set_nonblocking(true)?;
-        let listener = TcpListener::from_std(listener)?;
+        let listener = listen(listener, (limits.connections_max / 2).clamp(BACKLOG_MIN, BACKLOG_MAX) as u32)?;
 
         let permits = Arc::new(Semaphore::new(limits.connections_max));
         let evictor = Evictor::new(limits);
-        let stalls = (port != Port::Http).then(|| Arc::new(StallDetector::new(clock::now())));
-        tokio::spawn(watch(Arc::downgrade(&evictor), stalls.clone(), counts.evicted.clone()));
+        tokio::spawn(sweep(Arc::downgrade(&evictor), counts.evicted.clone()));
 
         let errors = LogRateLimit::default();
         let full = LogRateLimit::default();
         let next_eviction = Instant::now();
-        Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory, counts, opener, stalls })
+        Ok(Self { listener, permits, evictor, next_eviction, errors, full, memory, counts, opener, port })
     }
 
     /// Its limit of connections.
@@ -147,15 +146,28 @@ impl PortListener {
         state.set_permit(Some(permit));
         self.evictor.add(&state);
         let rate_limiter =
-            self.stalls.clone().map(|stalls| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone(), stalls));
+            (self.port != Port::Http).then(|| RateLimiter::new(Arc::clone(&state), self.counts.slowed.clone()));
         Some(Connection::new(self.opener.socket(stream, &state), state, rate_limiter))
     }
 
     async fn permit(&mut self, from: SocketAddr) -> Option<OwnedSemaphorePermit> {
+        let is_full = || self.permits.available_permits() == 0;
+        if is_full() {
+            sleep_until(self.next_eviction).await;
+        }
+
+        // No HTTP client repeats a write whose connection was cut, so a connection gets time to ask and to leave.
+        while is_full()
+            && let Some(due) = self.request_due()
+        {
+            if let Ok(permit) = timeout_at(due, Arc::clone(&self.permits).acquire_owned()).await {
+                return permit.ok();
+            }
+        }
         if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
             return Some(permit);
         }
-        sleep_until(self.next_eviction).await;
+
         self.next_eviction = Instant::now() + EVICTION_PAUSE;
         let leaving = self.evictor.evict_for(from.ip());
         if leaving == 0 {
@@ -165,24 +177,34 @@ impl PortListener {
         let permit = Arc::clone(&self.permits).acquire_owned();
         tokio::time::timeout(EVICTION_WAIT, permit).await.ok()?.ok()
     }
+
+    /// When the oldest unused connection of the HTTP port has had its time, if that is yet to come.
+    fn request_due(&self) -> Option<Instant> {
+        if self.port != Port::Http {
+            return None;
+        }
+
+        // Evictions need so long to turn the whole port over, so this wait does not slow them down in a flood.
+        let wait = (EVICTION_PAUSE * self.connections_max() as u32).min(REQUEST_WAIT_MAX);
+        let due = self.evictor.oldest_unused()?.idle_since() + wait;
+        (due > Instant::now()).then_some(due)
+    }
 }
 
-/// Closes unused connections and watches for stalls of the process, until the port is closed.
-async fn watch(evictor: Weak<Evictor>, stalls: Option<Arc<StallDetector>>, left: IntCounter) {
-    let pause = if stalls.is_some() { CHECK_INTERVAL } else { SWEEP_INTERVAL };
-    let mut swept = Instant::now();
+/// Closes unused connections, until the port is closed.
+async fn sweep(evictor: Weak<Evictor>, left: IntCounter) {
     loop {
-        sleep(pause).await;
-        if let Some(stalls) = &stalls {
-            stalls.look(clock::now());
-        }
+        sleep(SWEEP_INTERVAL).await;
         let Some(evictor) = evictor.upgrade() else { return };
-        let now = Instant::now();
-        if now.duration_since(swept) >= SWEEP_INTERVAL {
-            swept = now;
-            left.inc_by(evictor.close_unused(now) as u64);
-        }
+        left.inc_by(evictor.close_unused(Instant::now()) as u64);
     }
+}
+
+/// Hands a bound socket to the runtime, with a queue for so many new connections.
+pub(crate) fn listen(bound: StdListener, backlog: u32) -> io::Result<TcpListener> {
+    bound.set_nonblocking(true)?;
+    // A second `listen` changes only the backlog.
+    TcpSocket::from_std_stream(OwnedFd::from(bound).into()).listen(backlog)
 }
 
 impl axum::serve::Listener for PortListener {

@@ -4,7 +4,7 @@
 //! else, and is closed like any connection without a call. A caller without TLS gets through even where TLS is required:
 //! `access` then refuses its calls, with a sentence that it can read.
 //!
-//! Each port gives handshakes about a quarter of the node's time, and refuses a handshake that has waited for a second.
+//! Each port gives handshakes about a quarter of the node's time, and refuses one that has waited too long.
 
 use std::{
     future::poll_fn,
@@ -51,6 +51,8 @@ const HANDSHAKE_REST_MAX: Duration = Duration::from_millis(50);
 /// A handshake that has not begun after this time is refused. Clients give up after 2 s; with a longer queue, the node
 /// would work only for clients that have gone.
 const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
+/// The same at the HTTP port. Its clients wait longer, and a pool opens many connections at once.
+const HTTP_HANDSHAKE_WAIT: Duration = Duration::from_secs(8);
 
 /// A stream of bytes in both directions.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -141,7 +143,8 @@ impl Opener {
             return Ok(self.plain(stream, state));
         }
 
-        if timeout(HANDSHAKE_WAIT, self.turn()).await.is_err() {
+        let wait = if self.port == Port::Http { HTTP_HANDSHAKE_WAIT } else { HANDSHAKE_WAIT };
+        if timeout(wait, self.turn()).await.is_err() {
             self.failed(state, "too many handshakes wait; clients should keep their connections");
             return Err(io::ErrorKind::TimedOut.into());
         }

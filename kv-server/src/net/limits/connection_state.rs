@@ -13,14 +13,23 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
-use tokio::{sync::OwnedSemaphorePermit, time::Instant};
+use kv_core::error::Error;
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
-use super::memory::{Consumer, PortMemory, StreamQueue, Usage};
+use super::memory::{Consumer, PortMemory, StreamQueue, Usage, no_room_for_request};
 use crate::{net::tls::Credentials, support::locks::lock};
 
 /// Estimated cost of an open call beside its headers: its task, its stream and its buffers.
 const CALL_BYTES: usize = 4 * 1024;
+/// Single writes of one connection that run at a time. Further ones wait here, where the shards would refuse them.
+const RUNNING_WRITES_MAX: usize = 256;
+/// The first and the longest pause between two looks for room. Only one get of a connection looks.
+const ROOM_PAUSE_MIN: Duration = Duration::from_millis(1);
+const ROOM_PAUSE_MAX: Duration = Duration::from_millis(50);
 
 /// State of one connection, shared between its socket, its calls and the port.
 pub(crate) struct ConnectionState {
@@ -29,6 +38,10 @@ pub(crate) struct ConnectionState {
     credentials: OnceLock<Credentials>,
     /// Response bytes given to the connection and not sent yet.
     held_bytes: AtomicUsize,
+    /// The part of them that answers single calls. A paused watch must not hold up the gets beside it.
+    answer_bytes: AtomicUsize,
+    /// The queue of its gets whose values have found no room.
+    waiting_gets: tokio::sync::Mutex<()>,
     /// Bytes of open calls and incomplete messages.
     request_bytes: AtomicUsize,
     /// The part of incomplete messages alone.
@@ -39,14 +52,16 @@ pub(crate) struct ConnectionState {
     /// Calls made so far, and those that are open.
     calls: AtomicU64,
     calls_open: AtomicUsize,
+    streaming_calls: AtomicUsize,
+    running_writes: Semaphore,
     /// Time from opening the connection to the end of its last call.
     idle_nanos: AtomicU64,
     /// The batch streams of the connection; each has a queue.
     queues: Mutex<Vec<Weak<dyn StreamQueue>>>,
     /// It has sent HTTP/2 frames, so that it understands a GOAWAY.
     speaks_http2: AtomicBool,
-    /// Its permit of the port's limit.
-    permit: Mutex<Option<OwnedSemaphorePermit>>,
+    /// Its permits of the port's limits.
+    permits: Mutex<Vec<OwnedSemaphorePermit>>,
     /// Its place in the node's queue of scans. It has one, however many scans it opens.
     pub(crate) scan_place: Arc<tokio::sync::Mutex<()>>,
     closing: CancellationToken,
@@ -62,16 +77,20 @@ impl ConnectionState {
             from,
             credentials: OnceLock::new(),
             held_bytes: AtomicUsize::new(0),
+            answer_bytes: AtomicUsize::new(0),
+            waiting_gets: tokio::sync::Mutex::default(),
             request_bytes: AtomicUsize::new(0),
             partial_bytes: AtomicUsize::new(0),
             whole_bytes: AtomicU64::new(0),
             opened: Instant::now(),
             calls: AtomicU64::new(0),
             calls_open: AtomicUsize::new(0),
+            streaming_calls: AtomicUsize::new(0),
+            running_writes: Semaphore::new(RUNNING_WRITES_MAX),
             idle_nanos: AtomicU64::new(0),
             queues: Mutex::default(),
             speaks_http2: AtomicBool::new(false),
-            permit: Mutex::default(),
+            permits: Mutex::default(),
             scan_place: Arc::default(),
             closing: CancellationToken::new(),
             is_aborted: AtomicBool::new(false),
@@ -122,7 +141,25 @@ impl ConnectionState {
         self.calls_open.fetch_add(1, Ordering::Relaxed);
         let bytes = CALL_BYTES + header_bytes;
         self.count_requests(0, bytes);
-        OpenCall { connection: Arc::clone(self), bytes, has_begun: AtomicBool::new(false) }
+        OpenCall { connection: Arc::clone(self), bytes, has_begun: AtomicBool::new(false), is_streaming: false }
+    }
+
+    /// Its open calls that are [streaming](OpenCall::streaming).
+    pub(crate) fn streaming_calls(&self) -> usize {
+        self.streaming_calls.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a single write may run. Its bytes count meanwhile, and it is refused if they find no room.
+    pub(crate) async fn begin_write(self: &Arc<Self>, bytes: usize) -> Result<SemaphorePermit<'_>, Error> {
+        if let Ok(permit) = self.running_writes.try_acquire() {
+            return Ok(permit);
+        }
+        if self.port.is_near_limit_with(bytes) {
+            return Err(no_room_for_request());
+        }
+
+        let _waiting = self.call(bytes);
+        Ok(self.running_writes.acquire().await.expect("nothing closes the semaphore"))
     }
 
     /// Received bytes of incomplete messages.
@@ -182,13 +219,20 @@ impl ConnectionState {
         self.port.remove_responses(bytes);
     }
 
-    /// Returns the same bytes, which count for as long as the connection holds them.
-    pub(crate) fn hold(self: &Arc<Self>, bytes: Bytes) -> Bytes {
-        self.held_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-        self.port.add_responses(bytes.len());
-        let held = Bytes::from_owner(HeldBytes { bytes, connection: Arc::clone(self) });
-        self.port.enforce_limit();
-        held
+    /// Whether a single call may be answered with a value of this length now.
+    pub(crate) fn admits_value(&self, bytes: usize) -> bool {
+        self.port.admits_value(bytes, self.answer_bytes.load(Ordering::Relaxed))
+    }
+
+    /// Waits behind the connection's earlier gets until it may, and keeps that room.
+    pub(crate) async fn reserve_value(self: &Arc<Self>, bytes: usize) -> Unread {
+        let _first = self.waiting_gets.lock().await;
+        let mut pause = ROOM_PAUSE_MIN;
+        while !self.admits_value(bytes) {
+            sleep(pause).await;
+            pause = (2 * pause).min(ROOM_PAUSE_MAX);
+        }
+        Unread::of_kind(Some(self), bytes, true)
     }
 
     /// Response bytes that it was given and has not sent yet.
@@ -206,9 +250,14 @@ impl ConnectionState {
         self.speaks_http2.load(Ordering::Relaxed)
     }
 
-    /// Replaces its permit, which frees the old one.
+    /// Replaces its permits, which frees the old ones.
     pub(crate) fn set_permit(&self, permit: Option<OwnedSemaphorePermit>) {
-        *lock(&self.permit) = permit;
+        *lock(&self.permits) = permit.into_iter().collect();
+    }
+
+    /// Keeps a further permit until the connection ends.
+    pub(crate) fn add_permit(&self, permit: OwnedSemaphorePermit) {
+        lock(&self.permits).push(permit);
     }
 
     /// Closes the connection in order: it takes no new calls, and open calls have some time to end.
@@ -269,9 +318,23 @@ pub(crate) struct OpenCall {
     connection: Arc<ConnectionState>,
     bytes: usize,
     has_begun: AtomicBool,
+    is_streaming: bool,
 }
 
 impl OpenCall {
+    /// Marks a call that may stay open for long.
+    pub(crate) fn streaming(mut self) -> Self {
+        self.connection.streaming_calls.fetch_add(1, Ordering::Relaxed);
+        self.is_streaming = true;
+        self
+    }
+
+    /// Returns the same bytes of its response, which count for as long as the connection holds them.
+    pub(crate) fn hold(&self, bytes: Bytes) -> Bytes {
+        let unread = Unread::of_kind(Some(&self.connection), bytes.len(), !self.is_streaming);
+        Bytes::from_owner(HeldBytes { bytes, _unread: unread })
+    }
+
     /// The state of its connection.
     pub(crate) fn connection(&self) -> &Arc<ConnectionState> {
         &self.connection
@@ -294,20 +357,26 @@ impl Drop for OpenCall {
         connection.count_requests(self.bytes, 0);
         let nanos = u64::try_from(connection.opened.elapsed().as_nanos()).unwrap_or(u64::MAX);
         connection.idle_nanos.store(nanos, Ordering::Relaxed);
+        connection.streaming_calls.fetch_sub(usize::from(self.is_streaming), Ordering::Relaxed);
         connection.calls_open.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Memory that a scan or a watch holds for its client. It counts as unread responses until this is dropped.
+/// Memory that the node holds for a client. It counts as unread responses until this is dropped.
 pub(crate) struct Unread {
     connection: Option<Arc<ConnectionState>>,
     bytes: usize,
+    is_of_single_call: bool,
 }
 
 impl Unread {
     /// Counts so many bytes for a connection, if there is one.
     pub(crate) fn new(connection: Option<&Arc<ConnectionState>>, bytes: usize) -> Self {
-        let mut unread = Self { connection: connection.cloned(), bytes: 0 };
+        Self::of_kind(connection, bytes, false)
+    }
+
+    fn of_kind(connection: Option<&Arc<ConnectionState>>, bytes: usize, is_of_single_call: bool) -> Self {
+        let mut unread = Self { connection: connection.cloned(), bytes: 0, is_of_single_call };
         unread.set(bytes);
         unread
     }
@@ -321,6 +390,11 @@ impl Unread {
     pub(crate) fn set(&mut self, bytes: usize) {
         let before = std::mem::replace(&mut self.bytes, bytes);
         let Some(connection) = &self.connection else { return };
+        if self.is_of_single_call {
+            connection.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
+            connection.answer_bytes.fetch_sub(before, Ordering::Relaxed);
+        }
+
         if bytes > before {
             connection.held_bytes.fetch_add(bytes - before, Ordering::Relaxed);
             connection.port.add_responses(bytes - before);
@@ -341,18 +415,11 @@ impl Drop for Unread {
 /// Response bytes given to a connection. They are dropped once they are sent or the connection is closed.
 struct HeldBytes {
     bytes: Bytes,
-    connection: Arc<ConnectionState>,
+    _unread: Unread,
 }
 
 impl AsRef<[u8]> for HeldBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
-    }
-}
-
-impl Drop for HeldBytes {
-    fn drop(&mut self) {
-        self.connection.held_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
-        self.connection.port.remove_responses(self.bytes.len());
     }
 }

@@ -125,7 +125,7 @@ impl Evictor {
 
     /// The oldest connection that never made a call. It is near the front: whatever was in front of it has been closed
     /// before.
-    fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
+    pub(crate) fn oldest_unused(&self) -> Option<Arc<ConnectionState>> {
         let mut list = lock(&self.list);
         while list.front().is_some_and(|connection| connection.strong_count() == 0) {
             list.pop_front();

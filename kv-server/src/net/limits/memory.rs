@@ -12,8 +12,11 @@
 //! A caller can't know how long a page or the changes of a shard will be. So from half of the limit on, long ones are
 //! put off before anybody is closed for them: see `response_stream.rs` and `mailbox.rs`.
 //!
-//! Requests count as well: each open call with its headers, and the received part of each incomplete message. They can
-//! only be freed by closing the connection.
+//! The value of a get can be read again, so it is dropped unless it [finds room](PortMemory::admits_value). A batch stream
+//! then refuses the get, and a single call waits.
+//!
+//! Requests count as well: each open call with its headers, and the received part of each incomplete message. Near the
+//! limit, a connection with several long messages under way has some of them refused.
 //!
 //! *Not counted*: responses of the turn that is running, which `Settings::answer_bytes_max` of the core limits, and
 //! those to health checks and scrapes (short texts).
@@ -24,7 +27,11 @@ use std::{
         Arc, Mutex, Weak,
         atomic::{AtomicUsize, Ordering},
     },
+    time::Duration,
 };
+
+use kv_core::error::{Error, RETRY_AT_ONCE_MS, RETRY_LATER_MS};
+use tokio::time::Instant;
 
 use crate::{
     support::{locks::lock, log_rate_limit::LogRateLimit},
@@ -35,8 +42,22 @@ use crate::{
 pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Lowest limit that can be configured: a message for each of a few clients.
 pub(crate) const UNREAD_BYTES_LEAST: usize = 8 * 1024 * 1024;
-/// Shorter answers never wait for memory.
-const LONG_BYTES: usize = 64 * 1024;
+/// A shorter message does not wait for memory, unless its connection has many.
+pub(crate) const LONG_BYTES: usize = 64 * 1024;
+/// A shorter value never waits: its call takes as much memory.
+pub(crate) const SHORT_BYTES: usize = 4 * 1024;
+/// A full port admits one value in this time. Clients that never read are thus closed, and can't stop all long gets.
+const OVERDRAFT_INTERVAL: Duration = Duration::from_millis(50);
+
+/// The refusal of a get whose value finds no room.
+pub(crate) fn no_room_for_value() -> Error {
+    Error::overloaded("too many long values wait to be sent; read faster, or ask for fewer at once", RETRY_AT_ONCE_MS)
+}
+
+/// The refusal of a request whose message or body finds no room.
+pub(crate) fn no_room_for_request() -> Error {
+    Error::overloaded("too many long requests arrive at once; send it again, and fewer at a time", RETRY_LATER_MS)
+}
 
 /// A connection, as the port's limit sees it.
 pub(super) trait Consumer: Send + Sync {
@@ -81,6 +102,7 @@ pub(crate) struct PortMemory {
     connections: Mutex<Vec<Weak<dyn Consumer>>>,
     /// Held while a consumer is chosen and closed, so that two threads don't close two where one is enough.
     enforcing: Mutex<()>,
+    next_overdraft: Mutex<Instant>,
     closed: UnreadCounters,
     log_limit: LogRateLimit,
 }
@@ -95,6 +117,7 @@ impl PortMemory {
             throttled: AtomicUsize::new(0),
             connections: Mutex::default(),
             enforcing: Mutex::default(),
+            next_overdraft: Mutex::new(Instant::now()),
             closed,
             log_limit: LogRateLimit::default(),
         })
@@ -118,6 +141,34 @@ impl PortMemory {
     /// Whether an answer of so many bytes should wait, if it can, because half of the limit would be in use.
     pub(crate) fn is_tight_for(&self, bytes: usize) -> bool {
         bytes >= LONG_BYTES && self.bytes() + bytes > self.bytes_max / 2
+    }
+
+    /// Whether so many more bytes would fill over three quarters of the limit.
+    pub(crate) fn is_near_limit_with(&self, bytes: usize) -> bool {
+        self.bytes() + self.request_bytes() + bytes > self.bytes_max / 4 * 3
+    }
+
+    /// Whether a value may be sent to a reader for whom so many bytes wait already.
+    ///
+    /// A reader with a backlog gets as much as it leaves free, so the next reader always finds room too.
+    pub(crate) fn admits_value(&self, bytes: usize, unsent_bytes: usize) -> bool {
+        if bytes < SHORT_BYTES || unsent_bytes + bytes < LONG_BYTES {
+            return true;
+        }
+        if unsent_bytes >= LONG_BYTES {
+            return !self.is_near_limit_with(unsent_bytes + bytes);
+        }
+        self.bytes() + self.request_bytes() + bytes <= self.bytes_max / 8 * 7 || self.takes_overdraft()
+    }
+
+    fn takes_overdraft(&self) -> bool {
+        let now = Instant::now();
+        let mut next = lock(&self.next_overdraft);
+        let is_due = now >= *next;
+        if is_due {
+            *next = now + OVERDRAFT_INTERVAL;
+        }
+        is_due
     }
 
     /// Connections whose reading is slowed down at the moment.

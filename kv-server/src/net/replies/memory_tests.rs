@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::{
     net::{
         limits::{connection_state::ConnectionState, memory::PortMemory},
-        replies::response_stream::{ResponseSender, tests::got},
+        replies::response_stream::{ResponseSender, tests::fill},
     },
     telemetry::metrics::UnreadCounters,
 };
@@ -16,13 +16,6 @@ const MIB: usize = 1024 * 1024;
 
 fn memory(mib: usize) -> Arc<PortMemory> {
     PortMemory::new(mib * MIB, UnreadCounters::unlisted())
-}
-
-fn fill(sender: &ResponseSender, mib: u64) {
-    for operation in 0..mib {
-        sender.answer(operation, got(MIB));
-    }
-    sender.flush();
 }
 
 #[test]
@@ -55,15 +48,37 @@ fn the_connection_that_holds_the_most_is_aborted() {
     let streams = ConnectionState::open(&memory, None);
     let (sender, _messages) = ResponseSender::new(&streams);
     fill(&sender, 5);
-    let mut held: Vec<_> = (0..10).map(|_| calls.hold(Bytes::from(vec![7; MIB]))).collect();
+    let mut held: Vec<_> = (0..10).map(|_| calls.call(0).hold(Bytes::from(vec![7; MIB]))).collect();
     let context = Context::from_waker(std::task::Waker::noop());
     assert!(calls.poll_aborted(&context).is_pending());
     // This is twice the limit, and only one connection is the cause.
-    held.extend((0..20).map(|_| calls.hold(Bytes::from(vec![7; MIB]))));
+    held.extend((0..20).map(|_| calls.call(0).hold(Bytes::from(vec![7; MIB]))));
     assert!(calls.poll_aborted(&context).is_ready());
     assert!(streams.poll_aborted(&context).is_pending());
     assert!(!sender.is_closed());
     assert_eq!(held[0], vec![7; MIB]);
     drop(held);
     assert!(memory.bytes() < 6 * MIB);
+}
+
+#[test]
+fn readers_with_a_backlog_leave_room_for_the_next_one() {
+    let memory = memory(64);
+    let mut held = Vec::new();
+    let mut admitted = || {
+        let connection = ConnectionState::open(&memory, None);
+        let before = held.len();
+        while connection.admits_value(MIB) {
+            held.push(connection.call(0).hold(Bytes::from(vec![0; MIB])));
+        }
+        held.len() - before
+    };
+    assert_eq!([(); 7].map(|()| admitted()), [24, 12, 6, 3, 2, 1, 1]);
+}
+
+#[test]
+fn a_paused_stream_does_not_hold_up_the_gets_of_its_connection() {
+    let connection = ConnectionState::open(&memory(16), None);
+    let _events = connection.call(0).streaming().hold(Bytes::from(vec![0; 12 * MIB]));
+    assert!(connection.admits_value(MIB));
 }

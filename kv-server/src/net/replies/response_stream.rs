@@ -23,7 +23,10 @@ use tonic::Status;
 use super::{mailbox, pending_charge::PendingCharge};
 use crate::{
     convert::answer_to_result,
-    net::limits::{connection_state::ConnectionState, memory::StreamQueue},
+    net::limits::{
+        connection_state::ConnectionState,
+        memory::{SHORT_BYTES, StreamQueue, no_room_for_value},
+    },
     support::locks::lock,
 };
 
@@ -104,22 +107,41 @@ impl ResponseSender {
 
     /// Keeps a result until the next [`ResponseSender::flush`]. True if it is the first since the last flush.
     ///
-    /// While memory is tight, a stream gets long pages and changes one at a time. Further ones are refused as overloaded.
+    /// While memory is tight, a stream gets long pages and changes one at a time. Further ones are refused as overloaded,
+    /// and so is a get whose value finds no room.
     pub(crate) fn answer(&self, operation: u64, result: Result<Answer, Error>) -> bool {
         let is_of_a_range = matches!(result, Ok(Answer::Page(_) | Answer::Changes(_)));
+        let value_bytes = match &result {
+            Ok(Answer::Got { entry: Some(entry), .. } | Answer::GotTtl { entry: Some(entry), .. }) => {
+                entry.value.as_bytes().len()
+            }
+            _ => 0,
+        };
         let mut result = answer_to_result(operation, result);
         let mut waiting = lock(&self.queue.waiting);
-        if is_of_a_range {
+
+        if value_bytes >= SHORT_BYTES {
+            // The port counts results only from their flush on.
+            let memory = self.queue.connection.port_memory();
+            let unsent = waiting.read_bytes + waiting.bytes;
+            if unsent < STREAM_UNREAD_BYTES_MAX / 4 * 3 && memory.admits_value(waiting.read_bytes + value_bytes, unsent)
+            {
+                waiting.read_bytes += value_bytes;
+            } else {
+                result = answer_to_result(operation, Err(no_room_for_value()));
+            }
+        } else if is_of_a_range {
             let bytes = result.encoded_len();
             let connection = &self.queue.connection;
-            let unsent = waiting.range_bytes + waiting.bytes + connection.held_bytes();
-            if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.range_bytes + bytes) {
+            let unsent = waiting.read_bytes + waiting.bytes + connection.held_bytes();
+            if unsent >= BATCH_BYTES_MAX / 2 && connection.port_memory().is_tight_for(waiting.read_bytes + bytes) {
                 let refusal = Error::overloaded("too many long values wait to be sent; ask again a little later", 50);
                 result = answer_to_result(operation, Err(refusal));
             } else {
-                waiting.range_bytes += bytes;
+                waiting.read_bytes += bytes;
             }
         }
+
         waiting.results.push(result);
         waiting.results.len() == 1
     }
@@ -140,7 +162,7 @@ impl ResponseSender {
     pub(crate) fn flush(&self) {
         let mut waiting = lock(&self.queue.waiting);
         let mut message = std::mem::take(&mut waiting.results);
-        waiting.range_bytes = 0;
+        waiting.read_bytes = 0;
         // It is woken without the lock, which the connection's loop needs at once.
         let waker = waiting.waker.take_if(|_| !message.is_empty());
         // Almost always all results fit into one message, and nothing is moved.
@@ -203,8 +225,8 @@ struct ResponseQueue {
 struct Waiting {
     /// Results that are not flushed yet.
     results: Vec<v1::Result>,
-    /// Bytes of the pages and changes among them.
-    range_bytes: usize,
+    /// Bytes of the pages, changes and long values among them.
+    read_bytes: usize,
     messages: VecDeque<Outgoing>,
     /// Bytes of `messages`.
     bytes: usize,
@@ -360,6 +382,14 @@ pub(crate) mod tests {
         Ok(Answer::Got { entry: Some(entry), revision: Revision(1), age_micros: Some(0) })
     }
 
+    /// Queues so many results of 1 MiB that the stream may not refuse.
+    pub(crate) fn fill(sender: &ResponseSender, mib: u64) {
+        for operation in 0..mib {
+            sender.pass(operation, got(1 << 20).and_then(crate::convert::answer_to_wire));
+        }
+        sender.flush();
+    }
+
     impl ResponseStream {
         /// The next message, if there is one.
         pub(crate) fn try_next(&mut self) -> Option<Result<v1::BatchResponseMessage, Status>> {
@@ -422,10 +452,7 @@ pub(crate) mod tests {
     #[test]
     fn the_stream_of_a_client_that_does_not_read_is_closed_and_its_memory_freed() {
         let (sender, mut messages) = open();
-        for operation in 0..70 {
-            sender.answer(operation, got(1024 * 1024));
-        }
-        sender.flush();
+        fill(&sender, 70);
         assert!(sender.is_closed());
         assert_eq!(sender.queue.bytes(), 0);
         assert_eq!(sender.queue.connection.port_memory().bytes(), 0);

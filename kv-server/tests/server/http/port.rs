@@ -26,8 +26,9 @@ async fn an_idle_connection_is_closed_and_long_requests_stay() {
 }
 
 #[tokio::test]
-async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
-    let (_cluster, caller) = start(1).await;
+async fn waits_leave_room_for_short_requests_and_probes_and_no_connection_is_cut() {
+    let port = 32;
+    let (_cluster, caller) = start_with(1, |config| config.http_connections_max = Some(port)).await;
     let mut idle = caller.begin("GET /v1/keys/k", "").await;
     idle.reply().await.expect(404);
 
@@ -40,15 +41,15 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
         }
     };
 
-    let files_max = rustix::process::getrlimit(rustix::process::Resource::Nofile).current.unwrap_or(u64::MAX);
-    let port = (files_max as usize / 16).min(256);
-    assert_eq!((watches.len(), refusal.header("retry-after")), (port * 3 / 4, Some("1")));
+    assert_eq!((watches.len() + 1, refusal.header("retry-after")), (port * 3 / 4, Some("1")));
+    assert_eq!(caller.ask("GET /v1/keys/k").await.expect(404).header("connection"), Some("close"));
 
     // A browser gives up for good at any other status.
     let mut page = caller.with("accept: text/event-stream").begin("GET /v1/watch?key=k", "").await;
     assert_eq!(page.reply().await.expect(200).header("content-type"), Some("text/event-stream"));
     assert_eq!(page.event().await.data["kind"], "ERROR_KIND_OVERLOADED");
-    assert!(idle.rest().await.is_empty());
+    idle.send("GET /v1/keys/k", b"").await;
+    idle.reply().await.expect(404);
 
     let mut silent = Vec::new();
     for _ in 0..port / 2 {
@@ -63,6 +64,16 @@ async fn data_leaves_room_for_probes_and_idle_connections_make_room_for_data() {
     for watch in &mut watches {
         assert_eq!([watch.event().await.name, watch.event().await.name], ["started", "put"]);
     }
+}
+
+#[tokio::test]
+async fn long_bodies_and_values_of_many_callers_take_turns_in_memory() {
+    let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 * MIB).await;
+    let round_trip = async || {
+        caller.put("k", vec![1; MIB]).await;
+        caller.ask("GET /v1/keys/k?timeout=60s").await.expect(200).body.len()
+    };
+    assert_eq!(futures_util::future::join_all((0..20).map(|_| round_trip())).await, [MIB; 20]);
 }
 
 #[tokio::test]

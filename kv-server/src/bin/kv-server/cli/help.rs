@@ -18,7 +18,10 @@ pub(super) const SERVE: Groups = &[
     ("TLS", &["tls_cert", "tls_key", "tls_ca", "tls_mode", "client_certificates", "insecure"]),
     ("HTTP and web UI", &["http", "http_data", "ui", "ui_write", "http_hosts", "http_origins"]),
     ("Logs and traces", &["log_level", "audit_log", "audit", "traces"]),
-    ("Memory and connections", &["memory_bytes", "unread_bytes_max", "watch_history_bytes", "connections_max"]),
+    (
+        "Memory and connections",
+        &["memory_bytes", "unread_bytes_max", "watch_history_bytes", "connections_max", "http_connections_max"],
+    ),
     ("Storage", &["disk_reserve_bytes", "merge_room", "no_compression", "checkpoint_ticks"]),
     ("Rebalancing", &["move_bytes_per_second", "split_bytes", "shards_per_node"]),
     ("Raft", &["tick_ms", "heartbeat_ticks", "election_ticks", "read_lease"]),

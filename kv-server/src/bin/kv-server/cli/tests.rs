@@ -61,6 +61,17 @@ fn data_over_http_and_the_history_of_watches_are_set_by_flags_or_keys() {
 }
 
 #[test]
+fn the_limit_of_http_connections_is_set_by_a_flag_or_a_key() {
+    let flags = serve(&["--node", "1", "--cluster", "1=a:1", "--http-connections-max", "7"]).keys();
+    let file = parse_file("node = 1\ncluster = '1=a:1'\nhttp_connections_max = 7");
+    for keys in [flags.unwrap(), file.unwrap()] {
+        let config = keys.config().unwrap();
+        assert_eq!(config.http_connections_max, Some(7));
+        assert!(config.check().unwrap_err().message.contains("8 or more"));
+    }
+}
+
+#[test]
 fn every_size_takes_a_unit_as_a_flag_and_as_a_key() {
     let command = Cli::command();
     let flags = command.find_subcommand("serve").unwrap().get_arguments().filter_map(clap::Arg::get_long);

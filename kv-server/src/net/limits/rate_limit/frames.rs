@@ -252,6 +252,6 @@ mod tests {
         for _ in 0..100_000 {
             frame_limit.read(&pair);
         }
-        assert!(frame_limit.has_allowance(), "who resets before a call is taken is closed by HTTP/2's own bound");
+        assert!(frame_limit.has_allowance(), "resets are slowed down by their portions alone");
     }
 }

@@ -3,14 +3,13 @@
 //! Invariant: input that asks for nothing is read at a limited rate. Frames without data have an allowance for each
 //! connection, and so have bytes that complete no message.
 //!
-//! HTTP/2 closes a connection that resets more than a few calls before the server accepted them, because such resets
-//! cost the sender nothing (CVE-2023-44487). After a stall of this node, however, the calls of honest clients arrive
-//! together with the resets by which they were given up. These are passed on in portions, each after the calls before
-//! it were accepted, so that no connection is closed because of our own stall.
+//! A call that is reset at once costs its sender nothing, and escapes the limit of streams (CVE-2023-44487). But honest
+//! clients send such bursts too: when they cancel parallel calls, or when their deadlines pass during a stall. So resets
+//! are passed on in portions, each after the calls before it were accepted. Connections that never stop resetting share
+//! one rate.
 
 pub(crate) mod bytes;
 pub(crate) mod frames;
-pub(crate) mod stall;
 
 use std::{
     pin::Pin,
@@ -19,34 +18,22 @@ use std::{
     time::Duration,
 };
 
-use kv_core::types::Time;
 use prometheus::IntCounter;
 use tokio::{
     io::ReadBuf,
     time::{Instant, Sleep, sleep},
 };
 
-use self::stall::{AFTERMATH_MICROS, StallDetector};
-use crate::{
-    net::{
-        http2::PENDING_RESETS_MAX,
-        limits::{
-            connection_state::ConnectionState,
-            memory::Throttled,
-            rate_limit::{
-                bytes::{ByteLimiter, Traffic},
-                frames::FrameLimiter,
-            },
-        },
-    },
-    support::clock,
+use self::{
+    bytes::{ByteLimiter, Traffic},
+    frames::FrameLimiter,
 };
+use crate::net::limits::{connection_state::ConnectionState, memory::Throttled};
 
-/// Resets of one connection that a stall excuses: a few rounds of all calls that it may have open. Beyond it the limit
-/// of HTTP/2 applies again.
-const EXCUSED_RESETS_MAX: usize = 4_096;
-/// A connection that was opened during a stall is accepted at most this long after the end of the stall.
-const ACCEPT_MICROS: u64 = 100_000;
+/// Resets in a portion.
+const PORTION_RESETS: usize = 32;
+/// Portions in a row that are no flood: a few rounds of all calls that a connection may have open.
+const BURST_PORTIONS_MAX: usize = 128;
 /// Pause between two portions, in which the connection's task accepts the calls.
 const PORTION_PAUSE: Duration = Duration::from_millis(1);
 
@@ -56,14 +43,12 @@ pub(crate) struct RateLimiter {
     frame_limit: FrameLimiter,
     byte_limit: ByteLimiter,
     pause: Option<Pin<Box<Sleep>>>,
-    /// Present while the connection owes more bytes than its credit.
+    /// Present while the connection owes more bytes than its credit, or pauses in a flood of resets.
     throttled: Option<Throttled>,
     /// Counts pauses.
     slowed: IntCounter,
-    stalls: Arc<StallDetector>,
-    opened: Time,
-    /// End of the first stall that excused recent resets, and how many were excused since.
-    excused: (Time, usize),
+    /// Portions of resets since the socket was last empty.
+    portions: usize,
     /// Bytes read from the socket that wait for the next portion.
     buffered: Vec<u8>,
     is_http2: bool,
@@ -71,18 +56,18 @@ pub(crate) struct RateLimiter {
 
 impl RateLimiter {
     /// A connection that has sent nothing yet.
-    pub(crate) fn new(connection: Arc<ConnectionState>, slowed: IntCounter, stalls: Arc<StallDetector>) -> Self {
+    pub(crate) fn new(connection: Arc<ConnectionState>, slowed: IntCounter) -> Self {
         let now = Instant::now();
+        let mut frame_limit = FrameLimiter::new(now);
+        frame_limit.allow_resets(PORTION_RESETS);
         Self {
             connection,
-            frame_limit: FrameLimiter::new(now),
+            frame_limit,
             byte_limit: ByteLimiter::new(now),
             pause: None,
             throttled: None,
             slowed,
-            stalls,
-            opened: clock::now(),
-            excused: (Time(0), 0),
+            portions: 0,
             buffered: Vec::new(),
             is_http2: true,
         }
@@ -136,7 +121,8 @@ impl RateLimiter {
 
     /// Everything that had arrived was read, so the calls in it will have been accepted before the next read.
     pub(crate) fn drained(&mut self) {
-        self.frame_limit.allow_resets(PENDING_RESETS_MAX);
+        self.frame_limit.allow_resets(PORTION_RESETS);
+        self.portions = 0;
     }
 
     /// Checks bytes that were read. Returns how many of them, at least one, may be passed on; the rest is buffered.
@@ -145,16 +131,10 @@ impl RateLimiter {
             self.byte_limit.add_data(bytes.len());
             return bytes.len();
         }
-        let mut passed = self.scan(bytes);
+        let passed = self.scan(bytes);
         if self.frame_limit.is_at_last_reset() {
-            if self.excuses_resets() {
-                self.frame_limit.allow_resets(PENDING_RESETS_MAX);
-                self.pause = Some(Box::pin(sleep(PORTION_PAUSE)));
-                self.buffered.splice(..0, bytes[passed..].iter().copied());
-            } else {
-                self.frame_limit.allow_resets(usize::MAX);
-                passed += self.scan(&bytes[passed..]);
-            }
+            self.buffered.splice(..0, bytes[passed..].iter().copied());
+            self.end_portion();
         }
         passed
     }
@@ -168,19 +148,19 @@ impl RateLimiter {
         scanned.bytes
     }
 
-    /// Whether a stall of this node explains this many resets at once.
-    fn excuses_resets(&mut self) -> bool {
-        let stall = self.stalls.recent(clock::now());
-        // Clients that connected after the stall had no reason to give up.
-        let Some(stall) = stall.filter(|ended| self.opened <= ended.plus_micros(ACCEPT_MICROS)) else {
-            return false;
-        };
-        // A busy machine has many short stalls in a row. They count as one.
-        if stall.micros_since(self.excused.0) >= AFTERMATH_MICROS {
-            self.excused = (stall, 0);
+    /// Pauses before the next portion of resets.
+    fn end_portion(&mut self) {
+        self.frame_limit.allow_resets(PORTION_RESETS);
+        self.portions += 1;
+
+        let mut pause = PORTION_PAUSE;
+        if self.portions > BURST_PORTIONS_MAX {
+            let port = self.connection.port_memory();
+            self.throttled = Some(port.throttle());
+            self.slowed.inc();
+            pause *= port.throttled() as u32;
         }
-        self.excused.1 += PENDING_RESETS_MAX;
-        self.excused.1 <= EXCUSED_RESETS_MAX
+        self.pause = Some(Box::pin(sleep(pause)));
     }
 
     /// Counts sent bytes.

@@ -245,6 +245,11 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_CONNECTIONS_MAX", value_name = "N", value_parser = typed::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     connections_max: Option<usize>,
+    /// Limit of connections to the HTTP port, as far as the process may open files for them [default: 256, or with
+    /// --http-data 8 for each MiB of the memory budget, up to 10000].
+    #[arg(long, env = "KV_HTTP_CONNECTIONS_MAX", value_name = "N", value_parser = typed::number::<usize>)]
+    #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
+    http_connections_max: Option<usize>,
 }
 
 /// Takes each key from the first source that has it.
@@ -261,7 +266,7 @@ impl Keys {
             peers, cluster_id, hold_level, stop_delay_ms,
             node, cluster, join, peer, peer_listen, client, client_address, http, data, shards, replication, durability, zone, weight,
             tls_cert, tls_key, tls_ca, tls_mode, client_certificates, audit_log, audit,
-            http_data, ui, ui_write, traces, http_hosts, http_origins, watch_history_bytes,
+            http_data, ui, ui_write, traces, http_hosts, http_origins, http_connections_max, watch_history_bytes,
             insecure, log_level, tick_ms, heartbeat_ticks, election_ticks, read_lease, checkpoint_ticks, disk_reserve_bytes, merge_room, no_compression,
             move_bytes_per_second, split_bytes, shards_per_node, engine, members, loops, memory_bytes, unread_bytes_max, connections_max)
     }
@@ -398,6 +403,7 @@ impl Keys {
         config.hold_level = self.hold_level.unwrap_or(false);
         config.insecure = self.insecure.unwrap_or(false);
         config.connections_max = self.connections_max.unwrap_or(config.connections_max);
+        config.http_connections_max = self.http_connections_max;
         config.memory_bytes = self.memory_bytes;
         config.unread_bytes_max = self.unread_bytes_max.unwrap_or(config.unread_bytes_max);
 
