@@ -11,6 +11,7 @@ mod data;
 mod doctor;
 mod durability;
 mod failed_calls;
+mod fan_out;
 mod frames;
 mod growth;
 mod hosts;

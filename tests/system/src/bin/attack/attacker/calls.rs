@@ -18,14 +18,17 @@ use super::{
 use crate::{honest::LARGE_KEY, kinds::Port};
 
 const MIB: usize = 1024 * 1024;
-/// The number of streams that the server allows on a connection.
-const STREAMS: u32 = 256;
 /// Length of the frames that carry messages. Every server accepts it.
 const FRAME_BYTES: usize = 16 * 1024;
 /// A window that never fills, for data from the server.
 const WINDOW_BYTES: u32 = 1 << 30;
 /// Number of answers per connection that are requested and not read.
 const UNREAD_ASKED: u32 = 200;
+
+/// The number of streams that the server allows on a connection.
+fn streams_max(port: Port) -> u32 {
+    if port == Port::Peer { 256 } else { 1_280 }
+}
 
 /// The numbers of a client's streams.
 fn streams(count: u32) -> impl Iterator<Item = u32> {
@@ -47,7 +50,7 @@ pub(super) fn slow_call(port: Port) -> Vec<u8> {
 /// Opens the maximum number of calls without sending a message in any of them.
 pub(super) fn open_streams(port: Port) -> Vec<u8> {
     let block = call_headers(streaming(port));
-    streams(STREAMS).flat_map(|stream| frame(HEADERS, END_HEADERS, stream, &block)).collect()
+    streams(streams_max(port)).flat_map(|stream| frame(HEADERS, END_HEADERS, stream, &block)).collect()
 }
 
 /// The maximum length of a message at a port.
@@ -70,7 +73,7 @@ pub(super) async fn unfinished(crowd: &Crowd, stream: TcpStream) -> io::Result<(
     let (read, mut write) = greet(stream).await?.into_split();
     let length = message_bytes_max(crowd.port) - 1024;
     let send = async {
-        for stream in streams(STREAMS) {
+        for stream in streams(streams_max(crowd.port)) {
             write.write_all(&frame(HEADERS, END_HEADERS, stream, &call_headers(single(crowd.port)))).await?;
             write.write_all(&frame(DATA, 0, stream, &prefix(length as u32))).await?;
             let mut left = length - 1;

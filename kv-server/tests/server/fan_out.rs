@@ -1,0 +1,95 @@
+//! Honest callers that make very many calls at once on one connection. The node may slow them down, or refuse single
+//! calls, but keeps their connection.
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use kv_proto::{
+    limits::DEADLINE_MAX,
+    v1::{self, cluster_client::ClusterClient, kv_client::KvClient},
+};
+use kv_server::testing::{TestCluster, until};
+use tonic::{
+    Code,
+    transport::{Channel, Endpoint},
+};
+
+use crate::support::{start_cluster, until_metric};
+
+const MIB: usize = 1024 * 1024;
+
+async fn channel(cluster: &TestCluster, node: u64) -> Channel {
+    let address = cluster.addresses(node).unwrap().client;
+    Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
+}
+
+async fn get(channel: &Channel) -> Result<usize, Code> {
+    let get = v1::GetRequest { key: "k".into(), ..Default::default() };
+    let response = KvClient::new(channel.clone()).get(get).await.map_err(|status| status.code())?;
+    Ok(response.into_inner().entry.map_or(0, |entry| entry.value.len()))
+}
+
+async fn put(channel: &Channel, value: &Bytes) -> Code {
+    let mut put = tonic::Request::new(v1::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() });
+    put.set_timeout(DEADLINE_MAX);
+    KvClient::new(channel.clone()).put(put).await.map_or_else(|status| status.code(), |_| Code::Ok)
+}
+
+#[tokio::test]
+async fn long_values_of_several_times_the_memory_all_arrive_at_any_node() {
+    let cluster = start_cluster(3, 1, |config| config.unread_bytes_max = 8 * MIB).await;
+    let client = cluster.client().await.unwrap();
+    client.put("k", vec![7; MIB]).await.unwrap();
+
+    for node in cluster.nodes() {
+        let channel = channel(&cluster, node).await;
+        assert_eq!(join_all((0..30).map(|_| get(&channel))).await, [Ok(MIB); 30]);
+    }
+    for entry in join_all((0..30).map(|_| client.get("k").deadline(DEADLINE_MAX).into_future())).await {
+        assert_eq!(entry.unwrap().unwrap().value.len(), MIB);
+    }
+}
+
+#[tokio::test]
+async fn long_puts_beyond_the_memory_are_refused_one_by_one() {
+    let cluster = start_cluster(1, 1, |config| config.unread_bytes_max = 8 * MIB).await;
+    let channel = channel(&cluster, 1).await;
+    let value = Bytes::from(vec![7; MIB]);
+
+    let mut codes = join_all((0..100).map(|_| put(&channel, &value))).await;
+    codes.retain(|code| *code != Code::ResourceExhausted);
+    codes.dedup();
+    assert_eq!(codes, [Code::Ok]);
+}
+
+#[tokio::test]
+async fn writes_that_a_shard_would_refuse_wait_for_their_turn() {
+    let cluster = start_cluster(1, 1, |config| config.memory_bytes = Some(512 * MIB)).await;
+    let channel = channel(&cluster, 1).await;
+    let value = Bytes::from(vec![7; 10_000]);
+    let faults = cluster.faults(1).unwrap();
+
+    faults.stall_log();
+    let resumes = async {
+        until_metric(&cluster, "kv_asking_bytes", |bytes| bytes > 15_000_000).await;
+        faults.resume_log();
+    };
+    let (mut codes, ()) = tokio::join!(join_all((0..1_200).map(|_| put(&channel, &value))), resumes);
+    codes.dedup();
+    assert_eq!(codes, [Code::Ok]);
+}
+
+#[tokio::test]
+async fn streaming_calls_leave_streams_to_single_calls() {
+    let cluster = start_cluster(1, 1, |_| ()).await;
+    let channel = channel(&cluster, 1).await;
+    let open = async || ClusterClient::new(channel.clone()).watch_topology(v1::WatchTopologyRequest::default()).await;
+
+    let (streams, refusals): (Vec<_>, Vec<_>) =
+        join_all((0..1_400).map(|_| open())).await.into_iter().partition(Result::is_ok);
+    assert_eq!(streams.len(), 1_024);
+    assert!(refusals.into_iter().all(|refusal| refusal.unwrap_err().code() == Code::ResourceExhausted));
+    assert_eq!(get(&channel).await, Ok(0));
+
+    drop(streams);
+    until(async || open().await.is_ok()).await;
+}
