@@ -12,6 +12,7 @@ use serde_json::{Map, Value};
 use super::failure::{Failure, Result, quoted};
 
 /// The parameters that nobody has read yet.
+#[derive(Clone)]
 pub(crate) struct Params(Map<String, Value>);
 
 impl Params {
@@ -22,6 +23,10 @@ impl Params {
     /// Reads a value of any type.
     pub(crate) fn required(&mut self, name: &str) -> Result<Value> {
         self.0.remove(name).ok_or_else(|| missing(name))
+    }
+
+    pub(crate) fn has(&self, name: &str) -> bool {
+        self.0.contains_key(name)
     }
 
     pub(crate) fn text(&mut self, name: &str) -> Result<Option<String>> {

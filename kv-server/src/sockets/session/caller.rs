@@ -23,7 +23,7 @@ use serde_json::Value;
 use tokio::sync::{Notify, Semaphore};
 use tokio_websockets::Message;
 
-use super::{outbox::Outbox, publish::Queues};
+use super::{chains::LastWrite, outbox::Outbox, publish::Queues};
 use crate::sockets::{
     hub::{
         Admitted, Hub,
@@ -67,6 +67,7 @@ pub(super) struct Caller {
     /// Each stream, with the signal that cancels it.
     pub(super) streams: RefCell<HashMap<Id, Rc<Notify>>>,
     pub(super) publishes: Queues,
+    pub(super) last_write: LastWrite,
     pub(super) catch_up_turns: Semaphore,
     /// One read of the socket at a time waits for memory, so that the sockets take turns.
     read_turn: Semaphore,
@@ -108,6 +109,7 @@ impl Caller {
             unanswered,
             streams: RefCell::default(),
             publishes: Queues::default(),
+            last_write: LastWrite::default(),
             catch_up_turns: Semaphore::new(allowance.batches),
             read_turn: Semaphore::new(1),
             batch_memory: socket.memory.child(),

@@ -10,12 +10,13 @@ use kv_client::{DEADLINE_DEFAULT, ErrorKind, Outcome, text};
 use serde_json::Value;
 use tokio::time::{Instant, timeout_at};
 
-use super::{Job, caller::Caller, keys, publish, streams, topics, transact};
+use super::{Job, caller::Caller, chains, keys, publish, streams, topics, transact};
 use crate::sockets::{
     hub::reads::Read,
     protocol::{
         self, Id, Request,
         failure::{Failure, METHOD_NOT_FOUND, Result, quoted},
+        params::Params,
     },
 };
 
@@ -25,6 +26,9 @@ const CALL_BYTES: usize = 4 * 1024;
 
 /// A call that has not begun.
 pub(super) type Call = LocalBoxFuture<'static, Result<Value>>;
+
+/// Reads the parameters of a call that has this timeout.
+pub(super) type Method = fn(&Rc<Caller>, &mut Params, Duration) -> Result<Call>;
 
 /// The job that answers a request.
 pub(super) enum Started {
@@ -50,13 +54,17 @@ pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<Started> {
 }
 
 fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request, bytes: usize) -> Result<Started> {
+    // This comes first, so that the rest of a refused chain does not use up the user's rate.
+    let may_chain = chains::METHODS.contains(&method.as_str());
+    let predecessor = if may_chain { chains::predecessor(caller, &mut params)? } else { None };
+
     admit(caller, bytes)?;
     let timeout = params.parsed("timeout", text::duration)?.unwrap_or(DEADLINE_DEFAULT);
     if timeout.is_zero() || timeout > TIMEOUT_MAX {
         return Err(Failure::invalid("`timeout` must be above 0, and at most 60s"));
     }
 
-    let read_call = match method.as_str() {
+    let read_call: Method = match method.as_str() {
         "get" => keys::get,
         "put" => keys::put,
         "delete" => keys::delete,
@@ -78,12 +86,14 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
             return Err(Failure::invalid(message).with_code(METHOD_NOT_FOUND));
         }
     };
+
+    let deferred = predecessor.map(|signal| chains::after(signal, caller.clone(), read_call, params.clone(), timeout));
     let call = read_call(caller, &mut params, timeout)?;
     params.finish()?;
     let call = match method.as_str() {
         "get" => within_budget(caller, Read::Value, timeout, call),
         "scan" | "history" => within_budget(caller, Read::Page, timeout, call),
-        _ => call,
+        _ => deferred.unwrap_or(call),
     };
 
     let limit = caller.allowance.open_calls;
@@ -91,6 +101,7 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
         return Err(Failure::overloaded(format!("the socket has {limit} open calls; wait for their answers")));
     }
 
+    let call = if may_chain { chains::append(caller, id, call) } else { call };
     let charges = [caller.open_calls.charge(1), caller.socket.memory.charge(CALL_BYTES + bytes)];
     let caller = caller.clone();
     let id = id.clone();

@@ -61,7 +61,7 @@ pub(super) async fn greet(
         .with("streams", caller.allowance.streams)
         .with("batch_messages", caller.allowance.batch_messages);
     let holder = Object::default().with("user", caller.rights.user.as_str()).with("all", caller.rights.all);
-    caller.answer(&id, Ok(holder.with("limits", limits).into()));
+    caller.answer(&id, Ok(holder.with("chains", true).with("limits", limits).into()));
     Ok((Rc::new(caller), ticket))
 }
 

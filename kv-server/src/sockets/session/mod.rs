@@ -4,6 +4,7 @@
 
 mod caller;
 mod calls;
+mod chains;
 pub(super) mod connection;
 mod hello;
 mod keys;

@@ -28,6 +28,7 @@ const CALLS: &str = r#"
     put key profile/ada/a value 1 ttl 30s
     put key profile/ada/ value64 /w== if_revision 0
     delete key profile/ada/a
+    delete key profile/ada/a follows =1
     increment key profile/ada/n by -1
     renew key profile/ada/a ttl 1h
     scan from profile/ to profile0

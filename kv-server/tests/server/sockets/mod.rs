@@ -1,6 +1,7 @@
 //! The socket server. Only `program` uses real ports. The other tests use pipes, a store in memory and a paused clock.
 
 mod calls;
+mod chains;
 mod client;
 mod drain;
 mod fuzz;

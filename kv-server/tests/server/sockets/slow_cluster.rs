@@ -21,7 +21,7 @@ pub(super) const SLOW_PUT: &str = r#"put {"key":"profile/ada/a","value":"1","tim
 
 /// Reads tickets in a second. Other reads fail after two seconds, and writes at their deadline. No watch starts.
 #[derive(Debug)]
-struct SlowCluster(Client);
+pub(super) struct SlowCluster(pub(super) Client);
 
 impl Relay for SlowCluster {
     fn call(&self, call: Operation, time: Duration) -> BoxFuture<'_, Result<Answer, Error>> {
