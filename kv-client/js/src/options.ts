@@ -147,6 +147,8 @@ export interface PublishOptions extends CallOptions {
   key?: Bytes;
   /** Needs the right `all`. */
   delay?: Duration;
+  /** Chooses a random partition, unless the topic is ordered. Needs the right `all`, and excludes `id` and `key`. */
+  spread?: boolean;
 }
 
 export interface SubscribeOptions extends CallOptions {

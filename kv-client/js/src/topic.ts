@@ -66,7 +66,8 @@ export class Topic {
   }
 
   /**
-   * Stores a message once, even if the connection breaks. A client's publishes to a partition keep their order.
+   * Stores a message once, even if the connection breaks. A client's publishes to a topic keep their order, unless
+   * `key` or `spread` sends them to different partitions.
    *
    * Waiting messages without an `id` travel as a batch. A batch that is larger than the topic's limits can be stored
    * twice if somebody raises those limits while it is resent. An `id` rules that out.
@@ -75,11 +76,13 @@ export class Topic {
     const params = {
       id: randomHex(16),
       ...encode({ value }, { value: bytes }),
-      ...this.#params(options, { id: text, key: bytes, delay: duration }),
+      ...this.#params(options, { id: text, key: bytes, delay: duration, spread: flag }),
     };
     // Only one partition knows an id, so a message that the application may repeat must not go to a random one.
     const hasId = options.id !== undefined;
-    const manner = { keepsId: hasId || options.delay !== undefined, spreads: !hasId && !options.key?.length };
+    check(!options.spread || !(hasId || options.key?.length), "spread", "given without an id or a key");
+
+    const manner = { keepsId: hasId || options.delay !== undefined, spreads: options.spread };
     return readPublished(await this.#calls.run("publish", params, options, manner));
   }
 

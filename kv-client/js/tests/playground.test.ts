@@ -219,9 +219,11 @@ test("apps and extensions connect from their listed origins", async () => {
   for (const origin of ["ionic://localhost", "chrome-extension://other", "null"]) await assert.rejects(open(origin));
 });
 
-test("a backend's 5,000 publishes at once reach all partitions, each in order", async () => {
+test("a backend's 5,000 spread publishes at once reach all partitions, each in order", async () => {
   const topic = await created("burst", { partitions: 4 });
-  const places = await Promise.all(Array.from({ length: 5_000 }, (_, number) => topic.publish(String(number))));
+  const places = await Promise.all(
+    Array.from({ length: 5_000 }, (_, number) => topic.publish(String(number), { spread: true })),
+  );
 
   for (const partition of [0, 1, 2, 3]) {
     const own = [...places.entries()].filter(([, place]) => place.partition === partition);
@@ -238,13 +240,15 @@ test("a backend's 5,000 publishes at once reach all partitions, each in order", 
   }
 });
 
-test("a key, an id and an ordered topic each keep messages in one partition", async () => {
+test("a backend's messages stay in one partition, and in an ordered topic even spread ones do", async () => {
   const wide = await created("wide", { partitions: 4 });
   const ordered = await created("ordered", { partitions: 4, queue: true, ordered: true });
   for (const publish of [
     () => wide.publish("", { key: "a" }),
     () => wide.publish("", { id: "a" }),
-    () => ordered.publish(""),
+    () => wide.publish(""),
+    () => wide.publish("", { spread: false }),
+    () => ordered.publish("", { spread: true }),
   ]) {
     const places = await Promise.all(Array.from({ length: 20 }, publish));
     assert.equal(new Set(places.map(({ partition }) => partition)).size, 1);
