@@ -25,7 +25,7 @@ export interface Manner {
   receiver?: Receiver;
   /** The message can't be stored under the id of a batch. */
   keepsId?: boolean;
-  /** The message may go to any partition, if its sender is a backend. */
+  /** The message may go to any partition. */
   spreads?: boolean;
 }
 
@@ -63,6 +63,11 @@ export function isWrite(call: Call): boolean {
   return !READS.includes(call.method);
 }
 
+/** The server deduplicates no write but a publish. */
+export function mayResend(call: Call): boolean {
+  return !isWrite(call) || call.method === "publish";
+}
+
 export function mayRepeat(call: Call): boolean {
-  return !call.isAbandoned && (!call.isUncertain || call.method === "publish");
+  return !call.isAbandoned && (!call.isUncertain || mayResend(call));
 }

@@ -5,16 +5,20 @@
 //
 // A refused call is repeated. After a break only reads and publishes are, since the server deduplicates no other write.
 // lanes.ts keeps writes in order, and requests.ts lets several calls share a request and its slot.
+//
+// The waiting writes of a key go out together as a chain, in which each request names the one that it follows. The
+// server runs them in turn, and refuses the rest of the chain after a write that the client may repeat.
 
 import { toBytes } from "./bytes.js";
-import { type Call, isWrite, type Manner, mayRepeat, READY, type Receiver } from "./call.js";
-import { Connection, type Listener, requestText } from "./connection.js";
+import { type Call, isWrite, type Manner, mayRepeat, mayResend, READY, type Receiver } from "./call.js";
+import { Connection, type Listener, requestText, type Socket } from "./connection.js";
 import { isTemporary, KvError, mayPass, unknownOutcome } from "./errors.js";
 import { Lanes, laneNames } from "./lanes.js";
 import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
-import { pack, type Request, unpack } from "./requests.js";
+import { chainLength, pack, type Request, unpack } from "./requests.js";
 import { readError } from "./results.js";
+import { awaitStranded } from "./stranded.js";
 import { backoffMs, stopwatch, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
 
@@ -53,6 +57,8 @@ export class Calls implements Listener {
   /** Refused calls keep their slots while they pause, so that a long queue does not storm a busy server. */
   readonly #pausing = new Set<Call>();
   readonly #streams = new Map<number, Receiver>();
+  /** For each socket with stranded writes, the function that reviews them. */
+  readonly #reviews = new Set<() => void>();
   #ready = new Set<Call>();
   #characters = 0;
   #lastId = 0;
@@ -131,6 +137,7 @@ export class Calls implements Listener {
   connected({ user }: wire.Hello): void {
     this.#user = user;
     for (const call of this.#unfinished) call.user ??= user;
+    for (const review of this.#reviews) review();
     this.#pump();
   }
 
@@ -149,14 +156,29 @@ export class Calls implements Listener {
     this.#pump();
   }
 
+  stranded(socket: Socket, cause: KvError): void {
+    const writes = new Map([...this.#sent].filter(([, { calls }]) => !calls.some(mayResend)));
+    for (const id of writes.keys()) this.#take(id);
+
+    const review = awaitStranded(socket, writes, {
+      holdsUp: (call) => this.connection.isOpen && this.#lanes.holdsUp(call),
+      answered: (request, answer) => {
+        this.#settle(request, answer);
+        this.#pump();
+      },
+      lost: ({ calls }) => {
+        this.#interrupt(calls, cause, false);
+        this.#pump();
+      },
+      closed: () => this.#reviews.delete(review),
+    });
+    this.#reviews.add(review);
+    review();
+  }
+
   disconnected(cause: KvError, isClean: boolean): void {
     const interrupted = [...this.#sent.keys()].flatMap((id) => this.#take(id));
-    for (const call of interrupted) {
-      call.isSent = false;
-      call.breaks++;
-      call.isUncertain ||= isWrite(call) && !isClean;
-      if (!mayRepeat(call)) this.#fail(call, cause);
-    }
+    this.#interrupt(interrupted, cause, isClean);
 
     const repeated = interrupted.filter((call) => mayRepeat(call) && this.#lanes.isFirst(call));
     this.#ready = new Set([...repeated, ...this.#ready]);
@@ -170,6 +192,16 @@ export class Calls implements Listener {
     for (const id of this.#sent.keys()) this.#take(id);
     for (const call of this.#unfinished) this.#fail(call, cause);
     for (const receiver of this.receivers) receiver.abort(cause);
+    for (const review of this.#reviews) review();
+  }
+
+  #interrupt(calls: Call[], cause: KvError, isClean: boolean): void {
+    for (const call of calls) {
+      call.isSent = false;
+      call.breaks++;
+      call.isUncertain ||= isWrite(call) && !isClean;
+      if (!mayRepeat(call)) this.#fail(call, cause);
+    }
   }
 
   #enqueue(call: Call): void {
@@ -189,14 +221,43 @@ export class Calls implements Listener {
     if (!hello || !isOpen || this.#leave) return;
 
     for (const call of this.#ready) {
-      if (this.#sent.size + this.#pausing.size >= hello.limits.open_calls) return;
+      if (!this.#hasSlot(hello)) return;
 
       this.#ready.delete(call);
       try {
         if (call.method === READY) this.#succeed(call, hello);
-        else this.#send(call, hello);
+        else this.#sendChain(call, hello);
       } catch (error) {
         this.#fail(call, error);
+      }
+    }
+  }
+
+  #hasSlot({ limits }: wire.Hello): boolean {
+    return this.#sent.size + this.#pausing.size < limits.open_calls;
+  }
+
+  #sendChain(first: Call, hello: wire.Hello): void {
+    // In a backlog, all puts would wait until their last moment. Older ones give way, so that the newest lands.
+    const queue = this.#lanes.queueOf(first);
+    const isBacklog = queue.size > (first.refusal ? 1 : chainLength(hello));
+    if (first.method === "put" && isBacklog && timeLeftMs(first) < first.timeoutMs / 4) throw this.#timedOut(first);
+
+    let previous = this.#send(first, hello, queue);
+    if (mayResend(first)) return;
+
+    let length = 1;
+    for (const call of this.#lanes.behind(first)) {
+      // The server may refuse most of a chain, so long values don't go ahead.
+      const isLong = this.#sentCharacters > hello.limits.request_bytes;
+      if (++length > chainLength(hello) || isLong || !this.#hasSlot(hello)) return;
+
+      try {
+        previous = this.#send(call, hello, new Set(), previous);
+      } catch (error) {
+        // The calls behind this one may become ready now, and must not be sent here as well.
+        this.#fail(call, error);
+        return;
       }
     }
   }
@@ -213,14 +274,15 @@ export class Calls implements Listener {
     if (call.user !== this.#user) return new KvError("Denied", "the new ticket names another user than the write's");
   }
 
-  #send(call: Call, hello: wire.Hello): void {
+  /** Returns the id of the request, which calls of the queue may share. */
+  #send(call: Call, hello: wire.Hello, queue: ReadonlySet<Call>, follows?: number): number {
     // Calls that share a signal hear of its abort one after the other.
     this.throwIfEnded(call.signal);
     const obstacle = this.#obstacle(call);
     if (obstacle) throw obstacle;
 
-    const maySend = (other: Call) => !other.signal?.aborted && !this.#obstacle(other);
-    const request = pack(call, this.#lanes.queueOf(call), hello, maySend);
+    const maySend = (other: Call) => !other.isSent && !other.signal?.aborted && !this.#obstacle(other);
+    const request = pack(call, queue, hello, maySend);
     // After a timeout a batch is resent for the calls that have time left. Other writes have only this attempt.
     const isPublish = call.method === "publish";
     const leftMs = isPublish ? timeLeftMs(call) : Math.max(...request.calls.map(timeLeftMs));
@@ -228,7 +290,8 @@ export class Calls implements Listener {
     const { limits } = hello;
     const id = ++this.#lastId;
     const timeout = `${Math.max(1, Math.ceil(leftMs * (1 - MARGIN)))}ms`;
-    const text = requestText(id, request.method, { ...request.params, timeout, resend: call.isUncertain || undefined });
+    const resend = call.isUncertain || undefined;
+    const text = requestText(id, request.method, { ...request.params, timeout, resend, follows });
     // The server would close the socket. A character has at most three bytes, so most requests need no count.
     if (3 * text.length > limits.request_bytes && toBytes(text).length > limits.request_bytes) {
       throw new KvError("Invalid", `the request is longer than the server's ${limits.request_bytes} bytes; send less`);
@@ -252,14 +315,14 @@ export class Calls implements Listener {
     if (isWrite(call) || limits.batch_messages) {
       this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), sent);
     }
+    return id;
   }
 
   #probeEvery(ms: number, sent: Sent): void {
     sent.probe = setTimeout(() => {
       // Leaving early helps only a call that can be resent, or those that wait behind it.
       const first = sent.calls[0] as Call;
-      const helps =
-        !isWrite(first) || first.method === "publish" || this.#lanes.queueOf(first).size > sent.calls.length;
+      const helps = mayResend(first) || this.#lanes.holdsUp(first);
       if (helps) this.connection.probe(ms + this.#sentCharacters / CHARACTERS_PER_MS);
       this.#probeEvery(ms, sent);
     }, ms);
@@ -279,9 +342,6 @@ export class Calls implements Listener {
     const first = request?.calls[0];
     if (!first) return;
 
-    // These lines throw if the answer is malformed. The request then still counts as under way.
-    const answers = unpack(request, frame);
-    const errors = answers.map((answer) => answer?.error && readError(answer.error));
     if (first.receiver && !frame.error) {
       // The stream's first events may be handled before any promise settles.
       this.#streams.set(id, first.receiver);
@@ -289,7 +349,16 @@ export class Calls implements Listener {
       else first.receiver.opened(id, frame.result as wire.Place);
     }
 
-    for (const [index, call] of this.#take(id).entries()) {
+    this.#settle(request, frame);
+    this.#take(id);
+  }
+
+  #settle(request: Request, frame: wire.Answer): void {
+    // These lines throw if the answer is malformed. The request then still counts as under way.
+    const answers = unpack(request, frame);
+    const errors = answers.map((answer) => answer?.error && readError(answer.error));
+
+    for (const [index, call] of request.calls.entries()) {
       const answer = answers[index];
       const error = errors[index];
       call.isSent = false;

@@ -150,7 +150,7 @@ export class Client {
     return entry ? new Entry(entry) : undefined;
   }
 
-  /** Returns the key's new revision. Puts that wait for an earlier write to their key are merged into the last. */
+  /** Returns the key's new revision. A client's writes to a key take effect in the order of the calls. */
   put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<bigint> {
     return this.#write("put", { key, value }, options, LIFETIME);
   }

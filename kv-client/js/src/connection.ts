@@ -24,9 +24,13 @@ const HELLO_ID = 0;
 /** Every release answers this at once, beyond any limit. No stream has the id of the hello. */
 const PROBE = requestText(HELLO_ID, "cancel", { stream: HELLO_ID });
 
+export type Socket = WebSocket & { terminate?(): void };
+
 export interface Listener {
   connected(hello: wire.Hello): void;
   received(frame: wire.Frame, size: number): void;
+  /** Takes over a socket that the client leaves while it is open. `disconnected` follows. */
+  stranded(socket: Socket, cause: KvError): void;
   /** After a clean end, no unanswered call has had an effect. */
   disconnected(cause: KvError, isClean: boolean): void;
   closed(cause: KvError): void;
@@ -34,6 +38,12 @@ export interface Listener {
 
 export function requestText(id: number, method: string, params: object): string {
   return JSON.stringify({ jsonrpc: "2.0", id, method, params });
+}
+
+export function discard(socket: Socket | undefined): void {
+  socket?.close();
+  // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
+  socket?.terminate?.();
 }
 
 export class Connection {
@@ -51,7 +61,7 @@ export class Connection {
   #turn: number;
   #failures = 0;
   #attempt = new AbortController();
-  #socket: (WebSocket & { terminate?(): void }) | undefined;
+  #socket: Socket | undefined;
   #timer: Timer | undefined;
   #trouble: Timer | undefined;
   #overdue: Timer | undefined;
@@ -120,7 +130,12 @@ export class Connection {
   reconnect(cause: KvError): void {
     const isClean = this.#next === "close";
     if (this.hello && this.#connectedMs() >= (isClean ? STABLE_TICKET_MS : STABLE_MS)) this.#failures = 0;
-    this.#release();
+
+    const mayAnswer = this.isOpen && !isClean;
+    const socket = this.#detach();
+    if (socket && mayAnswer) this.#listener.stranded(socket, cause);
+    else discard(socket);
+
     this.outage = cause;
     this.#after(backoffMs(this.#failures++), () => {
       this.#turn++;
@@ -264,15 +279,16 @@ export class Connection {
   }
 
   #release(): void {
+    discard(this.#detach());
+  }
+
+  #detach(): Socket | undefined {
     const socket = this.#socket;
     this.#socket = undefined;
     this.hello = undefined;
     clearTimeout(this.#timer);
     this.#expectNothing();
     this.#attempt.abort();
-
-    socket?.close();
-    // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
-    socket?.terminate?.();
+    return socket;
   }
 }

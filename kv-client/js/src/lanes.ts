@@ -1,8 +1,8 @@
 // Keeps writes in the order of their calls. The unfinished writes to a key, or to a topic, form a lane. Only a call that
-// is first in all its lanes starts a request, so no write overtakes one that must be repeated.
+// is first in all its lanes starts a batch or a chain, so no write overtakes one that must be repeated.
 //
-// A transaction stays in a topic's lane only until the publishes before it have ended. Transactions can't share a
-// request, so they would otherwise take a round trip each.
+// A transaction stays in a topic's lane only until the publishes before it have ended. Transactions on different keys
+// would otherwise run one at a time.
 
 import { toBase64, toBytes } from "./bytes.js";
 import type { Call } from "./call.js";
@@ -50,6 +50,27 @@ export class Lanes {
     return this.#lanes.get(call.lanes[0]) ?? new Set();
   }
 
+  /** The unsent writes that wait only for this write or for each other, in an order that suits all their lanes. */
+  *behind(first: Call): Generator<Call> {
+    const chain = new Set([first]);
+    const nextIn = (name: string) => this.#first(name, (call) => chain.has(call));
+
+    for (const call of chain) {
+      for (const name of call.lanes) {
+        const next = nextIn(name);
+        if (!next || next.isSent || !next.lanes.every((other) => nextIn(other) === next)) continue;
+
+        chain.add(next);
+        yield next;
+      }
+    }
+  }
+
+  /** Whether an unsent call waits in a lane of this call. */
+  holdsUp(call: Call): boolean {
+    return call.lanes.some((name) => this.#first(name, (other) => other.isSent));
+  }
+
   /** Returns the calls that have moved to the front of a lane. */
   leave(call: Call): Call[] {
     const advanced = [];
@@ -71,7 +92,9 @@ export class Lanes {
     return advanced;
   }
 
-  #first(name: string): Call | undefined {
-    return this.#lanes.get(name)?.values().next().value;
+  #first(name: string, skips?: (call: Call) => unknown): Call | undefined {
+    for (const call of this.#lanes.get(name) ?? []) {
+      if (!skips?.(call)) return call;
+    }
   }
 }

@@ -1,7 +1,8 @@
-// Packs the calls that wait in a lane into one request, so that a lane does not take a round trip for each.
+// Packs the publishes that wait in a lane into a batch, so that they do not take a round trip each. The messages of a
+// batch share one deduplication id if they can, because a partition then stores them in one write.
 //
-// Puts become the last of them, and increments their sum. Publishes become a batch. Its messages share one
-// deduplication id if they can, because a partition then stores them in one write.
+// A key's writes take a commit each. Only increments that have fallen behind are sent as one, since each can still get
+// its exact sum. Without that, a counter that is busier than the commits would fill the client's queue.
 
 import { randomHex, toBytes } from "./bytes.js";
 import type { Call } from "./call.js";
@@ -12,8 +13,8 @@ const MOST_BYTES = 1 << 20;
 /** Room for the fields that a request adds to those of its calls, and a message to those of its publish. */
 const ENVELOPE_BYTES = 300;
 const SPREAD_BYTES = 20;
-/** The sum of a full queue of such increments fits into 64 bits. */
-const MOST_ADDEND = 1e14;
+/** Increments have fallen behind if the first has waited so long, and they are too many for one chain. */
+const BACKLOG_MS = 1_000;
 
 export interface Request {
   calls: Call[];
@@ -23,13 +24,25 @@ export interface Request {
   split(result: unknown): (wire.Answer | null)[];
 }
 
+/** The most writes in a chain. An older server would run them in any order. */
+export function chainLength({ chains, limits }: wire.Hello): number {
+  return (chains && limits.batch_messages) || 1;
+}
+
 /** The request for a call, and for those behind it in its queue that can go along. */
-export function pack(first: Call, queue: Iterable<Call>, hello: wire.Hello, maySend: (call: Call) => boolean): Request {
+export function pack(
+  first: Call,
+  queue: ReadonlySet<Call>,
+  hello: wire.Hello,
+  maySend: (call: Call) => boolean,
+): Request {
   // A resend has the same messages, even those whose callers have given up. Their offsets depend on that.
   if (first.isUncertain && first.batch) return batchOf(first, [...first.batch.calls]);
 
   const isPublish = first.method === "publish";
-  const mostCalls = isPublish ? (hello.limits.batch_messages ?? 1) : Infinity;
+  const isBacklog = queue.size > chainLength(hello) && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
+  const mostAddends = first.method === "increment" && isBacklog ? Infinity : 1;
+  const mostCalls = isPublish ? (hello.limits.batch_messages ?? 1) : mostAddends;
   const room = Math.min(hello.limits.request_bytes, MOST_BYTES) - ENVELOPE_BYTES;
   const calls = [first];
   let bytes = 0;
@@ -38,17 +51,14 @@ export function pack(first: Call, queue: Iterable<Call>, hello: wire.Hello, mayS
     if (calls.length >= mostCalls || !mayJoin(first, call) || !maySend(call)) break;
 
     bytes ||= sizeOf(first);
-    bytes = isPublish ? bytes + sizeOf(call) : Math.max(bytes, sizeOf(call));
+    bytes += sizeOf(call);
     if (bytes > room) break;
     calls.push(call);
   }
 
   if (isPublish && !first.isUncertain) address(first, calls, hello);
-  if (calls.length > 1 && isPublish) return batchOf(first, calls);
-  if (calls.length > 1 && first.method === "increment") return sumOf(first, calls);
-
-  const { method, params } = calls.at(-1) ?? first;
-  return { calls, method, params, split: (result) => calls.map(() => ({ result })) };
+  if (calls.length > 1) return isPublish ? batchOf(first, calls) : sumOf(first, calls);
+  return { calls, method: first.method, params: first.params, split: (result) => [{ result }] };
 }
 
 /** Each call's part of an answer. If one of several calls may be at fault, each is sent again by itself. */
@@ -70,20 +80,11 @@ function sizeOf(call: Call): number {
 function mayJoin(first: Call, call: Call): boolean {
   if (call.method !== first.method || first.goesAlone) return false;
 
-  const both = [first.params, call.params];
-  const hasSameLifetime = call.params.ttl === first.params.ttl && call.params.keep_ttl === first.params.keep_ttl;
-  switch (first.method) {
-    case "put":
-      return hasSameLifetime && both.every((params) => params.if_revision === undefined);
-    case "increment":
-      return hasSameLifetime && both.every((params) => Math.abs(Number(params.by)) <= MOST_ADDEND);
-    case "publish":
-      return call.isUncertain
-        ? !!first.isUncertain && !call.batch
-        : !first.isUncertain && call.keepsId === first.keepsId;
-    default:
-      return false;
+  if (first.method === "increment") {
+    // With mixed signs, the sum could hide that one of the increments overflows.
+    return call.params.ttl === first.params.ttl && Number(call.params.by) < 0 === Number(first.params.by) < 0;
   }
+  return call.isUncertain ? !!first.isUncertain && !call.batch : !first.isUncertain && call.keepsId === first.keepsId;
 }
 
 /** Chooses the id and the partitions of messages that are surely not stored. A resend must keep both. */
@@ -91,7 +92,7 @@ function address(first: Call, calls: Call[], hello: wire.Hello): void {
   const batch = calls.length > 1 && !first.keepsId ? { id: randomHex(16), calls: new Set(calls) } : undefined;
   for (const call of calls) {
     call.batch = batch;
-    call.params.spread = call.spreads && hello.all ? Math.floor(Math.random() * 2 ** 30) : undefined;
+    call.params.spread = call.spreads && hello.limits.batch_messages ? Math.floor(Math.random() * 2 ** 30) : undefined;
   }
 }
 

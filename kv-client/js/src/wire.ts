@@ -17,7 +17,8 @@ export interface Frame extends Answer {
 /** Release 0.1.4 lacks the optional fields, and with them batches and the beats that have `next`. */
 export interface Hello {
   user: string;
-  all?: boolean;
+  /** Writes may have the parameter `follows`. Release 0.1.5 lacks this too. */
+  chains?: boolean;
   limits: { request_bytes: number; open_calls: number; streams: number; batch_messages?: number };
 }
 

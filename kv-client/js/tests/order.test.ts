@@ -48,34 +48,6 @@ scripted("transactions wait for earlier publishes to their topic, but not for ea
   for (const method of ["transact", "transact", "publish"]) socket.take(method);
 });
 
-scripted("waiting puts become the last one, unless a condition or a time to live parts them", async (script, kv) => {
-  const options = [{}, {}, {}, { ifRevision: 2n }, { ttl: "1h" }, { keepTtl: true }];
-  const puts = options.map((option, index) => kv.put("a", String(index), option));
-  const socket = await script.accept();
-  while (socket.requests.length > 0) {
-    const put = socket.take("put");
-    put.answer({ revision: put.params.value });
-  }
-  assert.deepEqual(await Promise.all(puts), [2n, 2n, 2n, 3n, 4n, 5n]);
-});
-
-scripted("a put that is aborted or too long replaces no other", async (script, kv) => {
-  const controller = new AbortController();
-  later(kv.put("a", "kept"));
-  later(kv.put("a", "aborted", { signal: controller.signal }));
-  later(kv.put("a", "x".repeat(70_000)));
-  controller.abort();
-  assert.equal((await script.accept()).take("put").params.value, "kept");
-});
-
-scripted("waiting increments are sent as their sum, and each gets its own result", async (script, kv) => {
-  const increments = [1, -3, 7].map((by) => kv.increment("a", by));
-  const request = (await script.accept()).take("increment");
-  assert.equal(request.params.by, "5");
-  request.answer({ value: "105" });
-  assert.deepEqual(await Promise.all(increments), [101n, 98n, 105n]);
-});
-
 scripted("a batch is resent as it was, whoever has given up or joined", async (script, kv) => {
   const room = kv.topic("room");
   const controller = new AbortController();
