@@ -21,6 +21,8 @@ const plan = JSON.parse(process.argv[2] ?? "");
 const PUBLISHES_PER_CUT = 100;
 /** Some batches exceed the short room, and are then stored message by message. */
 const MOST_IN_BURST = 7;
+/** All but the first increment of a burst travel as a chain. */
+const MOST_INCREMENTS = 4;
 const MODULUS = 2 ** 31 - 1;
 
 let isWriting = true;
@@ -114,8 +116,12 @@ async function publish(kv, { name, timeout }, room) {
 async function increment(kv, { name, timeout }) {
   const key = `counters/${name}`;
   while (isWriting) {
-    const call = kv.increment(key, 1n, { timeout }).then((value) => ({ value }));
-    await write("increment", { key }, call);
+    const add = () => kv.increment(key, 1n, { timeout }).then((value) => ({ value }));
+    const burst = Array.from({ length: 1 + randomBelow(MOST_INCREMENTS) }, add);
+
+    // The judge needs the outcomes in the order of the calls.
+    await Promise.allSettled(burst);
+    for (const call of burst) await write("increment", { key }, call);
     await sleep(randomBelow(plan.pauseMs + 1));
   }
 }

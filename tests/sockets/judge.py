@@ -124,7 +124,7 @@ def check_room(name: str, room: Room, events: list[Event]) -> Iterator[Violation
 
 
 def check_counter(key: str, stored: int, increments: list[Event]) -> Iterator[Violation]:
-    """A counter has one writer, who adds 1 and awaits each outcome."""
+    """A counter has one writer, who adds 1. The increments are in the order of their calls."""
     last = 0
     most = 0
     for increment in increments:
