@@ -13,7 +13,11 @@ import requests
 import schemathesis
 from hypothesis import HealthCheck, settings, strategies
 from launcher import ROOT, Cluster
-from schemathesis.specs.openapi.checks import positive_data_acceptance
+from schemathesis.specs.openapi.checks import (
+    allow_header_conformance,
+    negative_data_rejection,
+    positive_data_acceptance,
+)
 
 schemathesis.openapi.format("kv-duration", strategies.sampled_from(["30s", "45000ms", "1m"]))
 DESCRIPTION = schemathesis.openapi.from_path(ROOT / "kv-server/src/api/http/openapi.json")
@@ -35,7 +39,8 @@ def url() -> Iterator[str]:
 def statuses(url: str) -> Iterator[set[int]]:
     """Makes the key and the topic of the description's examples. A test must then see its operation succeed."""
     requests.put(f"{url}/v1/keys/greeting", "1").raise_for_status()
-    requests.delete(f"{url}/v1/topics/jobs")
+    for topic in requests.get(f"{url}/v1/topics").json()["topics"]:
+        requests.delete(f"{url}/v1/topics/{topic}").raise_for_status()
     requests.put(f"{url}/v1/topics/jobs?groups=workers").raise_for_status()
     requests.post(f"{url}/v1/topics/jobs", "job").raise_for_status()
 
@@ -77,14 +82,22 @@ def names_an_input(detail: str, case: schemathesis.Case[Any]) -> bool:
     return "parameter `" in detail or any(re.search(rf"\b{name}\b", detail) for name in names)
 
 
+def has_bare_switch(case: schemathesis.Case[Any]) -> bool:
+    switches = ["reverse", "keys_only", "with_ttl", "keep_ttl", "queue", "ordered", "dead"]
+    return any((case.query or {}).get(name) in ("", [""]) for name in switches)
+
+
 def adapt(case: schemathesis.Case[Any], delivery: str) -> None:
-    """Makes the id in the description's example a real one, and long polls short."""
+    """Fits a request to the node's state, without changing whether it fits the schema."""
+    # The id of the description's example.
     if case.body == ["0-1-5c0e"]:
         case.body = [delivery]
 
+    # A long poll would hold the test up, and a message that comes due would look like the write of a later request.
     query = case.query or {}
-    if re.fullmatch(r"[\d.]+(ms|s|m)?", str(query.get("wait"))):
-        query["wait"] = "1ms"
+    for name, time in [("wait", "1ms"), ("delay", "1h")]:
+        if re.search(r"\d", str(query.get(name))) and not isinstance(query[name], list | dict):
+            query[name] = time
 
     # Boundary cases set all parameters at once. With both forms of one, the node would look at no other.
     for name in list(query):
@@ -106,11 +119,18 @@ def test_operation(case: schemathesis.Case[Any], url: str, statuses: set[int], d
     statuses.add(response.status_code)
 
     # OpenAPI can't say that two parameters exclude each other, so the node may refuse a request that fits the schema.
-    case.validate_response(response, excluded_checks=[positive_data_acceptance])
+    excluded = [positive_data_acceptance]
+    if case.path == "/v1/keys":
+        # Its methods depend on whether the query names a key.
+        excluded.append(allow_header_conformance)
+    if response.status_code == 413 or has_bare_switch(case):
+        # Schemathesis does not count 413 as a refusal, nor `?reverse=` as true.
+        excluded.append(negative_data_rejection)
+    case.validate_response(response, excluded_checks=excluded)
 
     if response.status_code == 400:
         assert names_an_input(response.json()["detail"], case), response.text
     if response.status_code >= 400 and response.status_code != 424:
         after = stored(url)
-        assert not after - before, "a refused request has written"
+        assert not after - before, f"{response.text} has written {after - before}"
         assert all(can_expire for _, _, can_expire in before - after), "a refused request has deleted"
