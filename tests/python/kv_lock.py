@@ -20,7 +20,7 @@ from typing import Any
 
 import grpc
 
-from kv_put_get import DEADLINE_SECONDS, OPTIONS, stubs
+from kv_put_get import DEADLINE_SECONDS, OPTIONS, detail, stubs
 
 # After these codes another attempt may succeed.
 PASSING = (
@@ -47,7 +47,8 @@ def acquire(kv: ModuleType, node: Any, name: bytes, ttl_ms: int, wait_seconds: f
                 )
                 return int(held.revision)
         except grpc.RpcError as error:
-            if error.code() not in (*PASSING, grpc.StatusCode.FAILED_PRECONDITION):
+            # A broken connection can have any code, but has no detail.
+            if error.code() not in (*PASSING, grpc.StatusCode.FAILED_PRECONDITION) and detail(error, kv) is not None:
                 raise
         if time.monotonic() >= end:
             raise TimeoutError(f"the lock {name!r} is taken, or the cluster does not answer")

@@ -21,14 +21,17 @@ from grpc_tools import protoc
 PROTOS = pathlib.Path(__file__).resolve().parents[2] / "proto"
 DEADLINE_SECONDS = 5
 # For a channel to several nodes. By default grpcio sends the list of addresses as the authority, which HTTP/2 refuses;
-# every node's certificate has this name. Without pings the channel never leaves a node that hangs.
+# every node's certificate has this name. Without pings the channel never leaves a node that hangs, and without
+# health checks it never leaves one that is cut off from the others.
 OPTIONS = [
+    ("grpc.service_config", '{"loadBalancingConfig": [{"round_robin": {}}], "healthCheckConfig": {"serviceName": ""}}'),
     ("grpc.default_authority", "kv-node"),
     ("grpc.keepalive_time_ms", 2_000),
     ("grpc.keepalive_timeout_ms", 3_000),
     ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.keepalive_permit_without_calls", 1),
     ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.max_reconnect_backoff_ms", 1_000),
 ]
 
 

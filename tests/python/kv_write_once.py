@@ -16,7 +16,7 @@ from typing import Any
 
 import grpc
 
-from kv_put_get import detail, stubs
+from kv_put_get import OPTIONS, detail, stubs
 
 # Deadline of one call.
 CALL_SECONDS = 5.0
@@ -76,8 +76,7 @@ class Writer:
                 if not self._again(error, end):
                     raise
 
-    @staticmethod
-    def _again(error: grpc.RpcError, end: float) -> bool:
+    def _again(self, error: grpc.RpcError, end: float) -> bool:
         """Waits as long as the node asks for. False if the call is refused for good, or no time is left.
 
         A pushback of -1 forbids a library to repeat the call by itself. The number in its session allows it.
@@ -93,7 +92,9 @@ class Writer:
         trailers = {trailer.key: trailer.value for trailer in error.trailing_metadata() or ()}
         pushback = int(trailers.get("grpc-retry-pushback-ms", 0))
         pause = max(pushback, 50) / 1000
-        if error.code() in refused or time.monotonic() + pause > end:
+        # A broken connection can have any code, but has no detail.
+        is_final = error.code() in refused and detail(error, self.kv) is not None
+        if is_final or time.monotonic() + pause > end:
             return False
         time.sleep(pause)
         return True
@@ -101,7 +102,7 @@ class Writer:
 
 def main(addresses: list[str]) -> int:
     kv, kv_grpc = stubs()
-    nodes = [kv_grpc.KvStub(grpc.insecure_channel(address)) for address in addresses]
+    nodes = [kv_grpc.KvStub(grpc.insecure_channel(address, options=OPTIONS)) for address in addresses]
     writer = Writer(kv, nodes, "python")
     key = b"{python}visits"
     before = nodes[0].Get(kv.GetRequest(key=key), timeout=CALL_SECONDS).entry
