@@ -28,10 +28,10 @@ from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import ResultSet
 from kombu import serialization
-from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from kv_client import Client, Conflict, KvError, Transaction
+from kv_client.celery.bodies import serialized
 from kv_client.celery.clients import current_client, patient_in_worker
 from kv_client.celery.queues import Queues, quoted
 
@@ -90,7 +90,7 @@ class Chords:
         """Stores a chord before its first part is sent. `not_before` is the earliest Unix time for its body."""
         chord = uuid.uuid4().hex
         ids = tasks_of(header)
-        content_type, encoding, payload = self._serialized(body)
+        content_type, encoding, payload = serialized(body, self._backend.app)
         fields = {"shape": _shape_of(header), "not_before": not_before, "type": content_type, "encoding": encoding}
 
         steps = Transaction()
@@ -100,19 +100,6 @@ class Chords:
 
         awaited = {f"{self._task_prefix(task_id)}{chord}/{place:08}": b"" for place, task_id in enumerate(ids)}
         self._kv.put_many(awaited, ttl=self._ttl)
-
-    def _serialized(self, body: Any) -> Any:
-        app = self._backend.app
-        default = app.conf.task_serializer
-        own = next((name for name in _serializers_of(body, app) if name and name != default), default)
-        content_type, encoding, payload = serialization.dumps(body, own)
-
-        # The worker of a part reads the body, and may accept less than the worker that runs it.
-        accepted = serialization.prepare_accept_content(app.conf.accept_content)
-        if accepted is not None and content_type not in accepted:
-            with suppress(EncodeError):
-                return serialization.dumps(body, default)
-        return content_type, encoding, payload
 
     def extend(self, running_id: str, result: Any) -> bool:
         """Adds tasks to the chord of a running part, and says whether there is such a chord."""
@@ -235,20 +222,6 @@ def _ids_of(signatures: Any) -> Iterator[str]:
                 yield from _ids_of(tasks)
             case {"options": {"task_id": task_id}}:
                 yield task_id
-
-
-def _serializers_of(canvas: Any, app: Any) -> Iterator[str | None]:
-    """The serializers that a signature or a list of them names, also in its inner and following tasks."""
-    if not isinstance(canvas, dict):
-        for signature in canvas if isinstance(canvas, list | tuple) else ():
-            yield from _serializers_of(signature, app)
-        return
-
-    options = canvas.get("options", {})
-    yield options.get("serializer") or getattr(app.tasks.get(canvas["task"]), "serializer", None)
-    if canvas.get("subtask_type"):
-        yield from _serializers_of([canvas["kwargs"].get(name) for name in ("tasks", "header", "body")], app)
-    yield from _serializers_of([options.get(name) for name in ("chain", "chord", "link", "link_error")], app)
 
 
 def _shape_of(result: Any) -> Any:

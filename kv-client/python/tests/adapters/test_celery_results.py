@@ -225,6 +225,38 @@ def test_a_body_is_stored_with_its_own_serializer(app, app_kv, work, named_by, v
     assert list(pickle.loads(base64.b64decode(sent.json()["body"]))[0]) == [[1], value]
 
 
+@pytest.fixture(params=["pickle", "custom"])
+def wide_serializer(request, app):
+    kombu.serialization.register("custom", pickle.dumps, pickle.loads, "application/x-custom", "binary")
+    app.conf.accept_content = ["json", request.param]
+    yield request.param
+    kombu.serialization.unregister("custom")
+
+
+@pytest.mark.parametrize("role", ["errback", "callback", "successor", "sibling"])
+@pytest.mark.parametrize("value", [{7}, {7: (1, 2)}], ids=["no JSON", "changed by JSON"])
+def test_a_narrower_serializer_of_another_task_changes_no_argument(app, app_kv, work, wide_serializer, role, value):
+    app.conf.task_serializer = work.serializer = wide_serializer
+    narrow = work.s().set(serializer="json")
+    body = {
+        "errback": work.s(value).on_error(narrow),
+        "callback": work.s(value).set(link=[narrow]),
+        "successor": chain(work.s(value), narrow),
+        "sibling": group([narrow, work.s(value)]),
+    }[role]
+
+    chord([work.s(1).set(task_id="part")], app=app)(body)
+    app.backend.mark_as_done("part", 1)
+    sent = app_kv.topic("celery.celery").history()[-1]
+    assert list(pickle.loads(base64.b64decode(sent.json()["body"]))[0]) == [[1], value]
+
+
+def test_the_sender_of_a_chord_needs_no_serializer_of_an_errback(app, work, take):
+    chord([work.s(1)], app=app)(work.s().on_error(work.s().set(serializer="absent")))
+    succeed(app, *take())
+    assert [body.args for body in take()] == [[[1]]]
+
+
 def test_a_part_need_not_accept_the_serializer_of_its_body(app, app_kv, work, take):
     chord([work.s(1)], app=app)(work.s().set(serializer="pickle"))
     succeed(app, *take())
