@@ -25,7 +25,7 @@ from kv_client._report import warn
 from kv_client._shared import client_for, warn_of_options
 from kv_client.fsspec.changes import BlobTransaction, Changes, Draft, Removal
 from kv_client.fsspec.errors import os_error, os_errors
-from kv_client.fsspec.files import BlobFile, CompressedWriter, TextWriter
+from kv_client.fsspec.files import BlobFile, CompressedWriter, Handle, TextWriter
 from kv_client.fsspec.moves import plan_move, refuse_ambiguous
 
 __all__ = ["BlobFile", "BlobFileSystem"]
@@ -55,6 +55,7 @@ class BlobFileSystem(AbstractFileSystem):
       waits in a local temporary file, so `TMPDIR` needs room for all of it.
     - Later calls do not see files from `open`, or from calls that use it, such as `put` and `write_text`. These are
       committed last. Their data waits in kv, with up to about 2 MiB of memory for each file.
+    - A file that Python has collected counts as closed, as after `pickle.dump(model, files.open(path, "wb"))`.
     - A closed file from `open` is dropped if a later call overwrites it, or deletes it or its directory.
     - Close each file inside the block, since a wrapper such as that of `fsspec.open` may hold data back. Only a text
       file from this object's `open` is sure to be whole. Any other open file is stored with a `RuntimeWarning`. If it
@@ -234,6 +235,9 @@ class BlobFileSystem(AbstractFileSystem):
         text_options = {name: options.pop(name, None) for name in ("encoding", "errors", "newline")}
         binary_mode = mode if "b" in mode else mode.replace("t", "") + "b"
         file = super().open(path, binary_mode, block_size, cache_options, **options)
+        if self._changes and not file.autocommit:
+            file = Handle(file)
+
         try:
             if codec is not None:
                 file = CompressedWriter(file, compr[codec](file, mode="w"))

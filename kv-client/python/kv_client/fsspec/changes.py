@@ -102,7 +102,7 @@ class Changes:
 
     def closed_files(self, bucket: Bucket, name: str) -> list[BlobFile]:
         """The files that `open` has written under a name, and that wait for the commit."""
-        return [file for file in self._opened.get((bucket.name, name), ()) if file.closed and file._is_pending]
+        return [file for file in self._opened.get((bucket.name, name), ()) if file._is_finished and file._is_pending]
 
     def discard_closed(self, bucket: Bucket, name: str) -> None:
         """Such files are committed last, so they would undo a later write or deletion."""

@@ -1,7 +1,8 @@
 """Open files, and what becomes of those that nobody closes.
 
 A file that was not closed may be whole, or its writer may have failed halfway. So a warning says what has happened
-to it. It is dropped, except for a text file, which Python closes when it collects it.
+to it. It is dropped, except for a text file, which Python closes when it collects it. In a transaction, whose
+end tells a success from a failure, a collected file counts as closed.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ class BlobFile(AbstractBufferedFile):
         self._process = os.getpid()
         # Those of this module, innermost first.
         self._wrappers: list[weakref.ref[Any]] = []
+        self._handle: weakref.ref[Handle] | None = None
         if mode == "rb":
             self.details = fs.info(path)
             if self.details["type"] != "file":
@@ -77,9 +79,15 @@ class BlobFile(AbstractBufferedFile):
         if final and self.autocommit:
             self.commit()
 
+    @property
+    def _is_finished(self) -> bool:
+        """Whether the program has closed the file, or can no longer reach it."""
+        return self.closed or (self._handle is not None and self._handle() is None)
+
     def close_for_transaction(self) -> None:
         """Closes a file that is still open. A wrapper that another library has put around it may hold back data."""
-        if self.closed:
+        if self._is_finished:
+            self.close()
             return
 
         layers = self._layers()
@@ -159,6 +167,26 @@ class BlobFile(AbstractBufferedFile):
 
     def _warn(self, outcome: str) -> None:
         warn(f"kvblob://{self.path} {outcome}; use a `with` block")
+
+
+class Handle(BlobFile):
+    """What the program gets for a file of a transaction. All its state is in that file.
+
+    The transaction keeps the file alive, so only the end of this object shows that the program has dropped it.
+    """
+
+    def __init__(self, file: BlobFile) -> None:
+        super().__setattr__("_file", file)
+        file._handle = weakref.ref(self)
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._file, name)
+
+    def __setattr__(self, name: str, value: object) -> None:
+        setattr(self._file, name, value)
+
+    def __del__(self) -> None:
+        """The transaction closes the file, since an error here would reach nobody."""
 
 
 class CompressedWriter(io.BufferedIOBase):

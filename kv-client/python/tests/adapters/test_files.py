@@ -149,6 +149,43 @@ def test_a_part_of_an_open_file_replaces_no_whole_one(files):
     assert tree_of(files) == TREE
 
 
+@pytest.mark.filterwarnings("error::RuntimeWarning")
+@pytest.mark.parametrize("options", [{}, {"block_size": 1}, {"compression": "gzip"}, {"compression": "zip"}])
+def test_a_dropped_file_of_a_transaction_counts_as_closed(files, outsider, options):
+    with files.transaction:
+        pickle.dump("model", files.open("b/d/one", "wb", **options))
+        assert tree_of(outsider) == TREE
+
+    with suppress(ZeroDivisionError), files.transaction:
+        pickle.dump("discarded", files.open("b/d/one", "wb", **options))
+        raise ZeroDivisionError
+    assert pickle.load(files.open("b/d/one", **options)) == "model"
+
+
+def test_a_dropped_file_may_be_empty_and_gives_way_to_later_calls(files):
+    with files.transaction:
+        for path in ("b/empty", "b/replaced", "b/removed"):
+            files.open(path, "wb")
+        files.pipe("b/replaced", b"later")
+        files.rm_file("b/removed")
+    assert tree_of(files) == {**TREE, "b/empty": b"", "b/replaced": b"later"}
+
+
+def test_a_dropped_file_that_finds_no_room_fails_its_transaction(files, kv_memory):
+    with pytest.raises((OSError, DiskFull)), files.transaction:
+        files.open("b/d/one", "wb").write(b"tea")
+        kv_memory.fail(DiskFull, times=None)
+    kv_memory.heal()
+    assert tree_of(files) == TREE
+
+
+def test_a_file_whose_method_is_kept_is_still_open(files):
+    with pytest.raises(ValueError, match="still open"), files.transaction:
+        write = files.open("b/d/one", "wb").write
+        write(b"half")
+    assert tree_of(files) == TREE
+
+
 def test_an_exclusive_write_spares_an_opened_file_of_its_transaction(files):
     with files.transaction:
         files.write_text("b/new", "first")
