@@ -93,6 +93,11 @@ def caller() -> object:
     return asyncio.current_task()
 
 
+def may_be_pooled() -> bool:
+    """Whether the calls of this `caller` may come from unrelated requests."""
+    return False
+
+
 async def chunks_of(source: Source) -> AsyncIterator[Data]:
     """The chunks of a blob's source. A blocking file is read on a thread, so that it does not stall the loop."""
     if isinstance(source, AsyncIterable) and not _is_async_file(source):

@@ -94,6 +94,11 @@ def caller() -> object:
     return threading.current_thread()
 
 
+def may_be_pooled() -> bool:
+    """Whether the calls of this `caller` may come from unrelated requests."""
+    return threading.current_thread() is not threading.main_thread()
+
+
 def chunks_of(source: Source) -> Iterator[Data]:
     """The chunks of a blob's source."""
     if isinstance(source, Data):

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import sys
+import time
 from contextlib import suppress
 from typing import Literal, overload
-from weakref import WeakSet, ref
+from weakref import WeakKeyDictionary, ref
 
 from kv_client import _native
-from kv_client._asyncio import RUNS_COROUTINES, caller, run
+from kv_client._asyncio import RUNS_COROUTINES, caller, may_be_pooled, run
 from kv_client._report import warn
 from kv_client.aio.streams import EndlessStream, Stream
 from kv_client.arguments import Data, Time
@@ -65,6 +66,8 @@ class _Hold:
         self.guard = ref(guard)
         self.is_released = False
         self.is_released_by_another = False
+        # When its `acquire` began.
+        self.began = 0.0
 
     async def release(self) -> None:
         if not self.is_released:
@@ -102,8 +105,8 @@ class Lock:
         # Several callers may share this object, and one may enter before another has noticed its loss.
         self._holds: dict[object, _Hold] = {}
         self._in_blocks: list[object] = []
-        # The callers whose last `acquire` has not succeeded, and the tasks whose lock another has released.
-        self._contenders: WeakSet[object] = WeakSet()
+        # When each caller's last `acquire` has failed, or a task's lock has gone to another.
+        self._losses: WeakKeyDictionary[object, float] = WeakKeyDictionary()
         # Whether the application holds the lock through this object, as in `threading`, and not through its guards.
         self._is_used_as_holder = False
 
@@ -123,7 +126,6 @@ class Lock:
         With `blocking=False` or a `timeout`, it returns false if another holds the lock, as in `threading`. Otherwise
         it raises `Conflict` at the end of the lock's own `wait`. `blocking_timeout` is redis-py's name for `timeout`.
         """
-        self._contenders.add(caller())
         if not isinstance(blocking, bool):
             raise TypeError("blocking is True or False; give a time as timeout=")
         waits = [wait for wait in (None if blocking else 0, timeout, blocking_timeout) if wait not in (None, -1)]
@@ -135,9 +137,8 @@ class Lock:
         elif await self.owned():
             await self._avoid_own_guard()
 
-        wait = waits[0] if waits else self._wait
         try:
-            guard = Guard(await run(_native.lock(self._client, self._name, self._ttl, wait=wait, value=self._value)))
+            guard = await self._contend(waits[0] if waits else self._wait)
         except Conflict:
             if waits:
                 return False
@@ -148,9 +149,21 @@ class Lock:
                 self._holds.pop(owner, None)
                 # A pool's thread serves many callers, so its next release may be rightful.
                 if earlier.is_released_by_another and RUNS_COROUTINES:
-                    self._contenders.add(owner)
+                    self._losses[owner] = time.monotonic()
         self._holds[caller()] = guard._hold
-        self._contenders.discard(caller())
+        self._losses.pop(caller(), None)
+        return guard
+
+    async def _contend(self, wait: Time | None) -> Guard:
+        contender = caller()
+        began = time.monotonic()
+        try:
+            guard = Guard(await run(_native.lock(self._client, self._name, self._ttl, wait=wait, value=self._value)))
+        except BaseException:
+            self._losses[contender] = time.monotonic()
+            raise
+
+        guard._hold.began = began
         return guard
 
     async def _avoid_own_guard(self) -> None:
@@ -167,27 +180,40 @@ class Lock:
     async def release(self) -> None:
         """Releases the lock. Raises `Conflict` if it was lost, and `Invalid` if this object has not acquired it.
 
-        As in `threading`, a thread or task may release what another has acquired, unless its own `acquire` has failed.
-        `asyncio.to_thread` and Python 3.11's `wait_for` run `acquire` elsewhere, so after their failure this would
-        release another holder's lock. With these, release the `Guard` instead, or use `acquire(timeout=...)`.
+        As in `threading`, a thread or task may release what another has acquired. So call this only after a successful
+        `acquire`, or release the `Guard`, which never frees another holder's lock.
+
+        A caller whose own `acquire` has failed gets `Invalid` while the holder is inside a `with` block. A task or the
+        main thread also gets it for the holder that it has lost against. Other threads don't, as they may serve a pool.
 
         If it fails in an outage, don't repeat it. The renewals have ended, so the lock is free after its `ttl`.
         """
         self._is_used_as_holder = True
 
+        # Some of the holds may be lost.
         holds = self._holds.copy()
-        if caller() in self._contenders and caller() not in holds:
+        hold = holds.get(caller()) or max(holds.values(), key=_Hold.is_held, default=None)
+        if hold is None or hold.is_released:
+            raise Invalid("this object does not hold the lock; release the one whose acquire() has succeeded")
+
+        if caller() not in holds and self._has_lost_against(hold):
             raise Invalid(
                 "this caller does not hold the lock, so nothing was released: its acquire() has failed, or another has "
                 "released its lock; check the result of acquire(), or release the holder's Guard"
             )
 
-        # Some of the holds may be lost.
-        hold = holds.get(caller()) or max(holds.values(), key=_Hold.is_held, default=None)
-        if hold is None or hold.is_released:
-            raise Invalid("this object does not hold the lock; release the one whose acquire() has succeeded")
         hold.is_released_by_another = caller() not in holds
         await hold.release()
+
+    def _has_lost_against(self, hold: _Hold) -> bool:
+        lost_at = self._losses.get(caller())
+        if lost_at is None:
+            return False
+        if any(self._holds.get(owner) is hold for owner in self._in_blocks.copy()):
+            return True
+
+        # A pool's thread may now serve the winner. A later `acquire` may be the caller's own, run by `wait_for`.
+        return not may_be_pooled() and hold.began <= lost_at
 
     async def locked(self) -> bool:
         """Asks the cluster whether anybody holds the lock."""

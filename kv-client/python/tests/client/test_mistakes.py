@@ -122,20 +122,67 @@ def on_new_thread(function):
 
 
 @pytest.mark.parametrize("options", [{}, {"blocking": False}, {"timeout": 0.01}])
-def test_a_thread_that_has_failed_to_acquire_releases_nothing(kv_memory, options):
+def test_a_thread_that_has_failed_to_acquire_spares_a_block(kv_memory, options):
     def contend():
         with suppress(Conflict):
             lock.acquire(**options)
         lock.release()
 
     lock = kv_memory.client().lock("a", wait=0)
-    guard = on_new_thread(lock.acquire)
-    with pytest.raises(Invalid, match="nothing was released"):
-        on_new_thread(contend)
-    assert not guard.is_lost
+    with lock as guard:
+        with pytest.raises(Invalid, match="nothing was released"):
+            on_new_thread(contend)
+        assert not guard.is_lost
 
-    on_new_thread(lock.release)
+
+def test_a_thread_of_a_pool_releases_for_the_winner_after_it_has_served_a_loser(kv_memory):
+    lock = kv_memory.client().lock("a")
+    with ThreadPoolExecutor(1) as one, ThreadPoolExecutor(1) as other:
+        guard = one.submit(lock.acquire).result()
+        assert not other.submit(lock.acquire, blocking=False).result()
+        other.submit(lock.release).result()
     assert guard.is_lost
+
+
+def test_a_thread_releases_what_its_second_try_has_acquired_elsewhere(kv_memory):
+    lock = kv_memory.client().lock("a")
+    first = on_new_thread(lock.acquire)
+    assert not lock.acquire(blocking=False)
+    first.release()
+
+    on_new_thread(lock.acquire)
+    lock.release()
+    assert not lock.locked()
+
+
+def test_a_task_releases_what_its_second_try_has_acquired_elsewhere(kv_memory):
+    async def main():
+        lock = kv_memory.aio_client().lock("a")
+        first = await asyncio.create_task(lock.acquire())
+        assert not await lock.acquire(blocking=False)
+        await first.release()
+
+        # As `wait_for` does in Python 3.11.
+        await asyncio.create_task(lock.acquire())
+        await lock.release()
+        assert not await lock.locked()
+
+    asyncio.run(main())
+
+
+def test_a_task_that_has_lost_spares_a_holder_that_was_already_waiting(kv_memory):
+    async def main():
+        lock = kv_memory.aio_client().lock("a")
+        with kv_memory.client().lock("a"):
+            waiting = asyncio.create_task(lock.acquire())
+            assert not await lock.acquire(timeout=0.01)
+
+        guard = await waiting
+        with pytest.raises(Invalid, match="nothing was released"):
+            await lock.release()
+        await guard.release()
+
+    asyncio.run(main())
 
 
 def test_a_task_whose_acquire_was_cancelled_releases_nothing(kv_memory):
