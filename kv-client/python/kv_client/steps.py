@@ -41,7 +41,9 @@ class Writes(ABC):
 
     def ack(self, delivery: _sync.Delivery | aio.Delivery) -> Self:
         """Acknowledges a delivery, or fails with `Conflict`. So the writes happen once for each message."""
-        return self._add(Step.ack(_native_of(delivery)))
+        step = Step.ack(_native_of(delivery))
+        delivery._note_settled()
+        return self._add(step)
 
 
 class Transaction(Writes):

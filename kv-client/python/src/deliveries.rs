@@ -58,8 +58,8 @@ enum Stage {
     Left,
     /// A stop has ended its loop, so it is given back at once.
     Returned,
-    /// A stop has closed its consumer. Another thread may still work on it, so it is given back when Python drops it.
-    Stopped,
+    /// A crash has closed its consumer, so the attempt counts. Another thread may still work on it.
+    Counted,
     /// Its consumer was closed without an exception, or else for a reason that is not known yet.
     Closed { is_clean: bool },
     /// It is settled, or the runtime lets it time out.
@@ -68,7 +68,11 @@ enum Stage {
 
 impl Stage {
     fn is_extended(self) -> bool {
-        matches!(self, Self::Untried | Self::HandedOut | Self::Latest | Self::Left)
+        !matches!(self, Self::Returned | Self::Over)
+    }
+
+    fn follows_consumer(self) -> bool {
+        matches!(self, Self::HandedOut | Self::Latest | Self::Left)
     }
 
     fn awaits_client(self) -> bool {
@@ -100,14 +104,10 @@ impl Held {
             closed = timeout(visibility, stop.client_closed()) => cause = closed.ok().flatten(),
         }
 
-        if *stages.borrow() == Stage::Stopped {
-            cause = timeout(visibility, stop.wait()).await.ok();
-        }
-
         // The program may have caught an exception, and may end with `sys.exit(1)`. In doubt, the attempt counts.
         let is_given_back = match (*stages.borrow(), cause) {
-            (Stage::Over, _) => false,
-            (Stage::Untried | Stage::Returned, _) | (Stage::Stopped, Some(_)) => true,
+            (Stage::Counted | Stage::Over, _) => false,
+            (Stage::Untried | Stage::Returned, _) => true,
             (Stage::Closed { is_clean }, Some(Cause::ProgramEnded)) => is_clean,
             (_, Some(Cause::ProgramEnded)) => !is_abandoned,
             (_, cause) => cause == Some(Cause::ClientClosed),
@@ -230,7 +230,7 @@ impl Custody {
     fn change(&self, next: impl FnOnce(Stage) -> Stage) {
         let Ok(held) = self.0.get() else { return };
         held.stage.send_modify(|stage| {
-            if stage.is_extended() {
+            if stage.follows_consumer() {
                 *stage = next(*stage);
             }
         });
@@ -255,11 +255,14 @@ impl Custody {
     }
 
     /// An exception has closed its consumer: a failure, or a request to stop.
+    ///
+    /// Only the delivery whose loop it has ended is given up. Other threads may still work on the rest.
     fn interrupt(&self, has_failed: bool) {
         self.change(|stage| match stage {
-            _ if has_failed => Stage::Over,
+            Stage::Left if has_failed => Stage::Over,
             Stage::Left => Stage::Returned,
-            _ => Stage::Stopped,
+            _ if has_failed => Stage::Counted,
+            _ => Stage::Untried,
         });
     }
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Self
@@ -14,6 +14,7 @@ from kv_client import _native
 from kv_client._asyncio import caller, give_way, run
 from kv_client._exit import is_failure, is_generator_closed
 from kv_client._report import logger, warn
+from kv_client._settlements import note_settled
 from kv_client.aio.streams import Stream
 from kv_client.arguments import Start, Time, listed, native_start
 from kv_client.errors import Invalid, KvError, Timeout
@@ -42,6 +43,7 @@ class Delivery(Message):
     async def ack(self) -> None:
         """Settles the message for this group."""
         await run(self._native.settle("ack", 0))
+        self._note_settled()
 
     async def fail(self, reason: object, *, retry_after: Time | None = None, dead: bool = False) -> None:
         """Reports a failed attempt. The message comes again after the topic's backoff, or after `retry_after`.
@@ -49,14 +51,17 @@ class Delivery(Message):
         After its last attempt, or at once with `dead`, it is dead, and `Group.dead` shows the reason.
         """
         await run(self._native.fail((text_of(reason), retry_after, dead)))
+        self._note_settled()
 
     async def retry_after(self, pause: Time) -> None:
         """Gives the message back, for another attempt after this pause."""
         await run(self._native.settle("retry_after", pause))
+        self._note_settled()
 
     async def release(self) -> None:
         """Gives the message back untried. It is due at once, and this delivery counts as no attempt."""
         await run(self._native.settle("release", 0))
+        self._note_settled()
 
     async def extend(self, time: Time) -> None:
         """Keeps the message for this time from now.
@@ -64,6 +69,9 @@ class Delivery(Message):
         The caller takes over by this: the client extends and releases it no more, also if this call fails.
         """
         await run(self._native.settle("extend", time))
+
+    def _note_settled(self) -> None:
+        """Only the job of a worker needs to know."""
 
 
 def hand_out(native: _native.Delivery) -> Delivery:
@@ -75,9 +83,12 @@ def hand_out(native: _native.Delivery) -> Delivery:
 class Consumer:
     """An iterator over deliveries. It claims messages only when it is asked for one.
 
-    A delivery stays hidden until it is settled, Python frees it, this consumer closes, or `hold` ends. An unsettled one
+    A delivery stays hidden until it is settled, Python frees it, its client closes, or `hold` ends. An unsettled one
     then comes again within the visibility time. A clean stop costs it no attempt. A `for` loop waits out outages.
     The loop's variable keeps a skipped delivery alive, so a loop that waits beside one gives a `RuntimeWarning`.
+
+    Other threads can finish their deliveries after this consumer has closed. An exception that closes it gives up only
+    the delivery in hand: that of the loop's last turn, or after a failure that of the caller's last `next`.
 
     It can be read on after an error that `may_pass`. A read that is cancelled loses no message and no attempt.
     """
@@ -91,6 +102,8 @@ class Consumer:
         self._latest: deque[_native.Custody] = deque()
         # By the hash of the caller, and the delivery's id. A task itself could keep its delivery alive.
         self._handed_out: WeakValueDictionary[tuple[int, str], _native.Delivery] = WeakValueDictionary()
+        # The hash of the last read's caller, with its delivery, unless that read was a `claim`.
+        self._in_hand: dict[int, _native.Custody] = {}
         self._has_warned = False
         self._is_closed = False
 
@@ -103,6 +116,8 @@ class Consumer:
                 return None
             if not has_claimed:
                 raise Timeout("no message has come in time; read on")
+
+        self._in_hand = {hash(caller()): taken[0]._native.custody()}
         return self._track(taken)[0]
 
     async def claim(self, count: int = 1, wait: Time | None = 0) -> list[Delivery]:
@@ -115,6 +130,7 @@ class Consumer:
         return self._track(self._take(count))
 
     async def _begin_read(self) -> None:
+        self._in_hand = {}
         for custody in _drained(self._latest):
             custody.supersede()
         if self._unread:
@@ -142,10 +158,15 @@ class Consumer:
         return taken
 
     async def close(self) -> None:
-        """Ends a wait at once, gives back the messages that it has not handed out, and stops extending the others."""
+        """Ends a wait at once, and gives back the messages that it has not handed out."""
         await self._close(sys.exception())
 
     async def _close(self, error: BaseException | None) -> None:
+        # A variable or the traceback would hide the failed delivery until the end of its `hold`.
+        if is_failure(error) and (failed := self._in_hand.get(hash(caller()))):
+            failed.leave()
+        self._in_hand = {}
+
         for custody in self._custodies():
             # After a generator, only the close of the client can tell a stop from a crash.
             if error is None or is_generator_closed(error):
@@ -258,7 +279,7 @@ class Group:
 
     async def ack(self, deliveries: Iterable[Delivery | str]) -> list[str]:
         """As `Delivery.ack`."""
-        return await run(_native.settle(self._client, self._names, _ids_of(deliveries), "ack", 0))
+        return await self._settle(_native.settle, deliveries, "ack", 0)
 
     async def fail(
         self,
@@ -270,15 +291,23 @@ class Group:
     ) -> list[str]:
         """As `Delivery.fail`."""
         failure = (text_of(reason), retry_after, dead)
-        return await run(_native.fail(self._client, self._names, _ids_of(deliveries), failure))
+        return await self._settle(_native.fail, deliveries, failure)
 
     async def retry_after(self, deliveries: Iterable[Delivery | str], pause: Time) -> list[str]:
         """As `Delivery.retry_after`."""
-        return await run(_native.settle(self._client, self._names, _ids_of(deliveries), "retry_after", pause))
+        return await self._settle(_native.settle, deliveries, "retry_after", pause)
 
     async def release(self, deliveries: Iterable[Delivery | str]) -> list[str]:
         """As `Delivery.release`."""
-        return await run(_native.settle(self._client, self._names, _ids_of(deliveries), "release", 0))
+        return await self._settle(_native.settle, deliveries, "release", 0)
+
+    async def _settle(
+        self, call: Callable[..., _native.Call[list[str]]], deliveries: Iterable[Delivery | str], *verdict: object
+    ) -> list[str]:
+        ids = _ids_of(deliveries)
+        late = await run(call(self._client, self._names, ids, *verdict))
+        note_settled(self._names, set(ids).difference(late))
+        return late
 
     async def extend(self, deliveries: Iterable[Delivery | str], time: Time) -> list[str]:
         """As `Delivery.extend`."""

@@ -18,6 +18,7 @@ from kv_client._asyncio import RUNS_COROUTINES, Pool, completed, give_way, run
 from kv_client._exit import is_failure
 from kv_client._forks import running_workers
 from kv_client._report import logger
+from kv_client._settlements import settlements
 from kv_client.aio.consumers import Delivery, text_of
 from kv_client.arguments import Time, check_has_run
 from kv_client.errors import Conflict, Internal, Invalid, KvError, Timeout
@@ -34,11 +35,15 @@ class Job(Delivery):
     """A delivery in the hands of a worker's handler. The handler's end settles it, unless the handler has done so."""
 
     _cancellation: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
+    _settlement: threading.Event = field(default_factory=threading.Event, repr=False, compare=False)
 
     @property
     def is_cancelled(self) -> bool:
         """Whether the worker has given the job up. A long blocking handler should check this, and raise an error."""
         return self._cancellation.is_set()
+
+    def _note_settled(self) -> None:
+        self._settlement.set()
 
 
 class Worker:
@@ -79,7 +84,8 @@ class Worker:
         `sys.exit` in a handler fails that attempt, even with status 0.
 
         A hung handler keeps its thread. If all threads still hang 10 s after `hold` and `grace`, this raises `Timeout`.
-        It does so too if only hung handlers keep the worker from ending at `limit` or `until_idle`.
+        It does so too if only hung handlers keep the worker from ending at `limit` or `until_idle`. A handler that
+        has settled its job never counts as hung.
 
         A child that is forked meanwhile does not inherit the handler of SIGTERM, so `multiprocessing` can terminate it.
         """
@@ -145,6 +151,10 @@ class Worker:
         if self._is_stopped or not running or any(now - one.began < hung_secs for one in running):
             return
 
+        # No other worker would repeat the work that follows an acknowledgement.
+        if any(one.job._settlement.is_set() for one in running):
+            return
+
         is_full = len(running) >= options["concurrency"]
         is_idle = options["until_idle"] is not None and now - self._last_end > _seconds(options["until_idle"])
         if is_full or is_idle or self._started_count == options["limit"]:
@@ -156,6 +166,7 @@ class Worker:
     def _start(self, delivery: _native.Delivery, attempt: _native.Attempt, pool: Pool) -> None:
         message, attempts, name = delivery.hand_out()
         job = Job(*message_fields(message), attempts, name, delivery)
+        settlements[self._names, name] = job._settlement
         self._started_count += 1
 
         # A thread may end the job before `start` returns.

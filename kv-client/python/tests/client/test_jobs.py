@@ -126,6 +126,43 @@ def test_a_worker_with_a_free_thread_works_beside_hung_ones(jobs, monkeypatch):
     assert may_end.is_set()
 
 
+@pytest.mark.parametrize("way", ["_sync", "aio"])
+@pytest.mark.parametrize(
+    "settle",
+    [
+        lambda _, job: job.ack(),
+        lambda _, job: job.fail("no use", dead=True),
+        lambda kv, job: kv.transact(Transaction().ack(job)),
+        lambda kv, job: kv.topic("jobs").group("g").ack([job.id]),
+    ],
+    ids=["ack", "fail", "transaction", "group"],
+)
+def test_a_worker_waits_for_a_handler_that_has_settled_its_job(jobs, kv_memory, monkeypatch, way, settle):
+    kv = kv_memory.client() if way == "_sync" else kv_memory.aio_client()
+    ended = []
+
+    def pass_the_hold():
+        monkeypatch.setattr(f"kv_client.{way}.workers._HUNG_SECS", -10_000)
+
+    def handle(job):
+        settle(kv, job)
+        pass_the_hold()
+        time.sleep(1)
+        ended.append(job.value)
+
+    async def handle_as_task(job):
+        await settle(kv, job)
+        pass_the_hold()
+        await asyncio.sleep(1)
+        ended.append(job.value)
+
+    if way == "_sync":
+        kv.topic("jobs").worker("g", handle, limit=1).run()
+    else:
+        asyncio.run(kv.topic("jobs").worker("g", handle_as_task, limit=1).run())
+    assert ended == [b"1"]
+
+
 def throw(error):
     raise error
 
@@ -387,15 +424,36 @@ def test_a_job_that_only_a_closure_has_stays_hidden(consumer, background):
 
 
 @pytest.mark.parametrize("error", [None, OSError, KeyboardInterrupt])
-def test_a_closed_consumer_hides_no_job(jobs, error):
+def test_jobs_in_use_stay_hidden_after_their_consumer_closes(jobs, faulty, error):
     jobs.publish("2")
-    with suppress(OSError, KeyboardInterrupt), jobs.consume("g", visibility=1) as consumer:
-        held = [copy.copy(consumer.next()), consumer.next()]
+    with suppress(OSError, KeyboardInterrupt), faulty.topic("jobs").consume("g", visibility=1) as consumer:
+        held = [consumer.next(), *consumer.claim()]
         if error:
             raise error
+    assert_hidden(jobs, [job.id for job in held])
 
-    other = jobs.consume("g")
-    assert {other.next(PATIENCE).value for _ in held} == {b"1", b"2"}
+
+def test_the_last_job_of_a_loop_stays_hidden_after_a_clean_close_until_it_is_freed(jobs):
+    with jobs.consume("g", visibility=1) as consumer:
+        held = next(iter(consumer))
+    assert not jobs.consume("g").claim(wait=3)
+
+    del held
+    assert next_attempt(jobs) == 2
+
+
+def test_a_failure_gives_up_the_job_of_the_last_read(jobs):
+    with suppress(OSError), jobs.consume("g", visibility=1) as consumer:
+        _failed = consumer.next()
+        raise OSError
+    assert next_attempt(jobs) == 2
+
+
+def test_a_failure_spares_the_job_of_another_reader(jobs, background):
+    with suppress(OSError), jobs.consume("g", visibility=1) as consumer:
+        held = background(consumer.next).result(PATIENCE)
+        raise OSError
+    assert_hidden(jobs, [held])
 
 
 @pytest.mark.parametrize("error", [None, OSError, KeyboardInterrupt])
