@@ -66,7 +66,7 @@ class Client:
             tls: `Tls(ca, cert, key)`, the files for encrypted connections, unless the URL names them.
             timeout: The time for each call that sets none, with all its retries; 5 s by default.
             consistency: For reads that set none: `"linearizable"` (the default), `"stale"`, or a maximum age.
-            durability: For writes that set none: `"sync"` or `"async"`. By default the cluster decides.
+            durability: For plain puts and deletes that set none: `"sync"` or `"async"`. By default the cluster decides.
             near_cache: Prefixes whose bounded gets a cache in this process answers, each with its size in bytes,
                 as in `{"flags/": 16 << 20}`.
         """
