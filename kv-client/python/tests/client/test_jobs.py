@@ -111,7 +111,8 @@ def test_a_worker_whose_handlers_all_hang_ends(jobs, background, monkeypatch, op
 
 
 def test_a_worker_with_a_free_thread_works_beside_hung_ones(jobs, monkeypatch):
-    monkeypatch.setattr("kv_client._sync.workers._HUNG_SECS", 0)
+    # The last handler must not count as hung before its thread has started.
+    monkeypatch.setattr("kv_client._sync.workers._HUNG_SECS", 2)
     may_end = threading.Event()
 
     def handle(job):
@@ -120,7 +121,7 @@ def test_a_worker_with_a_free_thread_works_beside_hung_ones(jobs, monkeypatch):
             may_end.set()
         may_end.wait(PATIENCE)
 
-    jobs.publish("last", delay=1.5)
+    jobs.publish("last", delay=3.5)
     worker = jobs.worker("g", handle, hold=0.01, grace=0, concurrency=3)
     worker.run()
     assert may_end.is_set()
