@@ -28,7 +28,6 @@ import {
   flag,
   integer,
   listOf,
-  optional,
   type Params,
   type Rule,
   type Rules,
@@ -37,7 +36,7 @@ import {
   timeout,
 } from "./params.js";
 import { type Committed, Entry, readPublished, readWatchEvent, type WatchEvent } from "./results.js";
-import { followStream, openStream, type Source, type Stream } from "./stream.js";
+import { type Source, type Stream, startStream } from "./stream.js";
 import { openPrefixes, readTicket, ticketKey, ticketValue } from "./tickets.js";
 import { Topic } from "./topic.js";
 import type * as wire from "./wire.js";
@@ -47,19 +46,16 @@ const PAGE_SIZE = 100;
 const MOST_WARNINGS = 10;
 
 const ARGUMENTS = { key: bytes, value: bytes, by: integer, ttl: duration };
-const CONDITION = { ifRevision: integer };
 const LIFETIME = { ttl: duration, keepTtl: flag };
 const RANGE = { from: bytes, to: bytes, keysOnly: flag };
 const SCAN = { ...RANGE, after: bytes, limit: count, pageSize: count, reverse: flag, consistency: text };
-const TRANSACTION = {
-  require: listOf(record({ key: bytes, revision: integer })),
-  ...optional({
-    get: listOf(record({ key: bytes })),
-    put: listOf(record({ key: bytes, value: bytes }, LIFETIME)),
-    delete: listOf(record({ key: bytes })),
-    increment: listOf(record({ key: bytes, by: integer })),
-    publish: listOf(record({ topic: text, value: bytes }, { key: bytes })),
-  }),
+const REQUIREMENTS = { require: listOf(record({ key: bytes, revision: integer })) };
+const OPERATIONS = {
+  get: listOf(record({ key: bytes })),
+  put: listOf(record({ key: bytes, value: bytes }, LIFETIME)),
+  delete: listOf(record({ key: bytes })),
+  increment: listOf(record({ key: bytes, by: integer })),
+  publish: listOf(record({ topic: text, value: bytes }, { key: bytes })),
 };
 
 const ticketSource: Rule = (value, name) => {
@@ -74,8 +70,8 @@ const CONNECT = record(
 /** Returns a client at once. It connects to one of the socket servers, and reconnects until it is closed. */
 export function connect(urls: string | URL | readonly (string | URL)[], options: ConnectOptions): Client {
   CONNECT(options, "the options");
-  const hasClass = Boolean(options.WebSocket ?? globalThis.WebSocket);
-  check(hasClass, "the option WebSocket", 'given on this runtime: import WebSocket from "ws"');
+  const WebSocket = options.WebSocket ?? globalThis.WebSocket;
+  check(WebSocket, "the option WebSocket", 'given on this runtime: import WebSocket from "ws"');
 
   const addresses = [urls].flat().map(socketUrl);
   check(addresses.length > 0, "the addresses", "one or more");
@@ -123,7 +119,7 @@ export class Client {
 
   /** Waits until a server has accepted the ticket. Other calls wait for that by themselves. */
   async ready(options: CallOptions = {}): Promise<{ user: string }> {
-    const { user } = await this.#calls.run<wire.Hello>(READY, encodeOptions(options), options);
+    const { user } = await this.#run<wire.Hello>(READY, {}, options);
     return { user };
   }
 
@@ -145,8 +141,7 @@ export class Client {
 
   /** Returns `undefined` if the key is absent. */
   async get(key: Bytes, options: GetOptions = {}): Promise<Entry | undefined> {
-    const params = { ...encode({ key }, ARGUMENTS), ...encodeOptions(options, { consistency: text, withTtl: flag }) };
-    const entry = await this.#calls.run<wire.Entry | null>("get", params, options);
+    const entry = await this.#run<wire.Entry | null>("get", { key }, options, { consistency: text, withTtl: flag });
     return entry ? new Entry(entry) : undefined;
   }
 
@@ -167,8 +162,7 @@ export class Client {
 
   /** Adds to a counter, and returns the sum. `ttl` applies only if the counter is new. */
   async increment(key: Bytes, by: bigint | number = 1n, options: TtlOptions = {}): Promise<bigint> {
-    const params = { ...encode({ key, by }, ARGUMENTS), ...encodeOptions(options, { ttl: duration }) };
-    const { value } = await this.#calls.run<{ value: string }>("increment", params, options);
+    const { value } = await this.#run<{ value: string }>("increment", { key, by }, options, { ttl: duration });
     return BigInt(value);
   }
 
@@ -196,10 +190,7 @@ export class Client {
   /** Once this resolves, no later change is missed. `timeout` bounds only the opening, and has no default. */
   watch(options: WatchOptions): Promise<Stream<WatchEvent>>;
   watch(first: WatchOptions | ((event: WatchEvent) => unknown), second?: WatchOptions) {
-    if (typeof first !== "function") return this.#openWatch(first, second);
-
-    check(second !== undefined, "the options", 'given, such as { key: "a" }');
-    return followStream(this.#calls, watchSource(second, { onError: callback }), first, second);
+    return startStream(this.#calls, watchSource, first, second);
   }
 
   /**
@@ -208,7 +199,7 @@ export class Client {
    * Its messages follow this client's earlier publishes to their topic. Later messages may overtake them.
    */
   async transact(transaction: Transaction, options: CallOptions = {}): Promise<Committed> {
-    const params = { ...encode(transaction, TRANSACTION, "the transaction"), ...encodeOptions(options) };
+    const params = { ...encode(transaction, REQUIREMENTS, OPERATIONS, "the transaction"), ...encodeOptions(options) };
     const { revisions, reads, published } = await this.#calls.run<wire.Committed>("transact", params, options);
 
     const keys = params.get as wire.Pair[];
@@ -223,13 +214,14 @@ export class Client {
   async createTicket(rights: Rights, options: TtlOptions = {}): Promise<string> {
     const value = ticketValue(rights);
     const { ttl } = encodeOptions(options, { ttl: duration });
-    check(Boolean(ttl || rights.all), "ttl", 'given for a ticket, such as { ttl: "1h" }');
+    check(ttl || rights.all, "ttl", 'given for a ticket, such as { ttl: "1h" }');
 
     for (const prefix of openPrefixes(rights)) {
       if (this.#warned.has(prefix) || this.#warned.size >= MOST_WARNINGS) continue;
 
       this.#warned.add(prefix);
-      const [given, neighbour] = [prefix, `${prefix}1`].map((key) => JSON.stringify(key));
+      const given = JSON.stringify(prefix);
+      const neighbour = JSON.stringify(`${prefix}1`);
       this.#calls.connection.log(`the prefix ${given} also covers ${neighbour}; for one key use readKeys or writeKeys`);
     }
 
@@ -248,14 +240,19 @@ export class Client {
     return (await this.delete(await ticketKey(ticket), options)) !== 0n;
   }
 
-  async #openWatch(options: WatchOptions, surplus: unknown): Promise<Stream<WatchEvent>> {
-    check(typeof surplus !== "function", "a callback", "the first argument");
-    return openStream(this.#calls, watchSource(options), options);
+  async #write(method: string, given: Params, options: WriteOptions, rules?: Rules): Promise<bigint> {
+    const { revision } = await this.#run<wire.Revision>(method, given, options, rules, { ifRevision: integer });
+    return BigInt(revision);
   }
 
-  async #write(method: string, given: Params, options: WriteOptions, rules = {}): Promise<bigint> {
-    const params = { ...encode(given, ARGUMENTS), ...encodeOptions(options, rules, CONDITION) };
-    const { revision } = await this.#calls.run<wire.Revision>(method, params, options);
-    return BigInt(revision);
+  #run<Result>(
+    method: string,
+    given: Params,
+    options: CallOptions,
+    rules?: Rules,
+    conditions?: Rules,
+  ): Promise<Result> {
+    const params = { ...encode(given, ARGUMENTS), ...encodeOptions(options, rules, conditions) };
+    return this.#calls.run(method, params, options);
   }
 }

@@ -10,45 +10,37 @@ export type Rules = Record<string, Rule>;
 
 const LONGEST_TIMEOUT_MS = 60_000;
 
-export function check(holds: boolean, name: string, expected: string): asserts holds {
+export function check(holds: unknown, name: string, expected: string): asserts holds {
   if (!holds) throw new TypeError(`${name} must be ${expected}`);
 }
 
-/** Applies a rule to each property that is present, even if its value is `undefined`. */
-export function encode(given: unknown, rules: Rules, name = "the options"): Params {
-  const tag = Object.prototype.toString.call(given);
-  check(tag === "[object Object]", name, "a plain object");
+/** Unlike `instanceof`, this recognizes the objects of other frames and of test sandboxes. */
+function isA(type: string, value: unknown): boolean {
+  return Object.prototype.toString.call(value) === `[object ${type}]`;
+}
 
-  for (const option of Object.keys(given as Params)) {
-    if (!Object.hasOwn(rules, option)) {
-      throw new TypeError(`"${option}" is unknown in ${name}; use ${Object.keys(rules).join(", ")}`);
-    }
+/** Applies a rule to each property that is present. Only an optional one counts as absent if it is `undefined`. */
+export function encode(given: unknown, strict: Rules, optional: Rules = {}, name = "the options"): Params {
+  check(isA("Object", given), name, "a plain object");
+
+  const properties = given as Params;
+  const rules = { ...strict, ...optional };
+  const known = Object.keys(rules);
+  for (const option of Object.keys(properties)) {
+    if (!known.includes(option)) throw new TypeError(`"${option}" is unknown in ${name}; use ${known.join(", ")}`);
   }
 
   const params: Params = {};
   for (const [option, rule] of Object.entries(rules)) {
-    if (!(option in (given as Params))) continue;
+    const isPresent = option in strict ? option in properties : properties[option] !== undefined;
+    if (!isPresent) continue;
 
-    const value = rule((given as Params)[option], option);
-    const parameter = option.replace(/[A-Z]/g, (capital) => `_${capital.toLowerCase()}`);
-    if (isBinary(value)) params[`${parameter}64`] = toBase64(value);
+    const value = rule(properties[option], option);
+    const parameter = option.replace(/[A-Z]/g, "_$&").toLowerCase();
+    if (isA("Uint8Array", value)) params[`${parameter}64`] = toBase64(value as Uint8Array);
     else if (value !== undefined) params[parameter] = value;
   }
   return params;
-}
-
-/** Lets `undefined` stand for an absent option. Conditions never use this. */
-export function optional(rules: Rules): Rules {
-  const lenient: Rules = {};
-  for (const [option, rule] of Object.entries(rules)) {
-    lenient[option] = (value, name) => (value === undefined ? undefined : rule(value, name));
-  }
-  return lenient;
-}
-
-/** Unlike `instanceof`, this recognizes the arrays of other frames and of test sandboxes. */
-function isBinary(value: unknown): value is Uint8Array {
-  return Object.prototype.toString.call(value) === "[object Uint8Array]";
 }
 
 export function text(value: unknown, name: string): string {
@@ -58,7 +50,7 @@ export function text(value: unknown, name: string): string {
 }
 
 export const bytes: Rule = (value, name) => {
-  if (isBinary(value)) return value;
+  if (isA("Uint8Array", value)) return value;
 
   check(typeof value === "string", name, "a string or a Uint8Array");
   return text(value, name);
@@ -70,7 +62,7 @@ export const flag: Rule = (value, name) => {
 };
 
 export const count: Rule = (value, name) => {
-  check(Number.isSafeInteger(value) && Number(value) >= 0, name, "a whole number, 0 or more");
+  check(Number.isSafeInteger(value) && (value as number) >= 0, name, "a whole number, 0 or more");
   return value;
 };
 
@@ -85,8 +77,8 @@ export const quantity: Rule = (value, name) => (typeof value === "string" ? text
 export const duration: Rule = (value, name) => {
   if (typeof value === "string") return text(value, name);
 
-  check(Number.isFinite(value) && Number(value) >= 0, name, 'milliseconds, or a text such as "30s"');
-  return `${Math.ceil(Number(value))}ms`;
+  check(Number.isFinite(value) && (value as number) >= 0, name, 'milliseconds, or a text such as "30s"');
+  return `${Math.ceil(value as number)}ms`;
 };
 
 export const callback: Rule = (value, name) => {
@@ -101,9 +93,9 @@ export function listOf(rule: Rule): Rule {
 }
 
 /** An object that has all of the required properties. */
-export function record(required: Rules, others: Rules = {}): Rule {
+export function record(required: Rules, optional?: Rules): Rule {
   return (value, name) => {
-    const params = encode(value, { ...required, ...optional(others) }, name);
+    const params = encode(value, required, optional, name);
     for (const property of Object.keys(required)) {
       check(property in (value as Params), property, `given in ${name}`);
     }
@@ -120,9 +112,7 @@ const signal: Rule = (value, name) => {
   check(typeof (value as AbortSignal | null)?.aborted === "boolean", name, "an AbortSignal");
 };
 
-const EVERY_CALL = optional({ timeout, signal });
-
 /** The parameters for a call's options. `timeout` and `signal` are checked, and left out. */
-export function encodeOptions(options: unknown, others: Rules = {}, conditions: Rules = {}): Params {
-  return encode(options, { ...conditions, ...optional(others), ...EVERY_CALL });
+export function encodeOptions(options: unknown, optional?: Rules, conditions: Rules = {}): Params {
+  return encode(options, conditions, { ...optional, timeout, signal });
 }

@@ -5,7 +5,7 @@ import type { Receiver } from "./call.js";
 import type { Calls } from "./calls.js";
 import { type KvError, mayPass } from "./errors.js";
 import type { CallbackOptions, CallOptions } from "./options.js";
-import type { Params } from "./params.js";
+import { callback, check, type Params, type Rules } from "./params.js";
 import { readError } from "./results.js";
 import { backoffMs, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
@@ -30,19 +30,25 @@ export interface Source<Event> {
   read(event: wire.Event): Event | undefined;
 }
 
-export async function openStream<Event>(
+/** Serves both forms of `subscribe` and `watch`: options alone, or a callback and options. */
+export function startStream<Event>(
   calls: Calls,
-  source: Source<Event>,
-  options: CallOptions,
-): Promise<Stream<Event>> {
-  calls.throwIfEnded(options.signal);
-  const stream = new ResumingStream(calls, source, options.signal);
-  await stream.open(options.timeout);
-  return stream;
+  sourceOf: (options: CallOptions, rules?: Rules) => Source<Event>,
+  first: CallOptions | ((event: Event) => unknown),
+  second?: CallOptions,
+): Promise<Stream<Event>> | (() => void) {
+  async function open(options: CallOptions): Promise<Stream<Event>> {
+    check(typeof second !== "function", "a callback", "the first argument");
+    return new ResumingStream(calls, sourceOf(options), options.signal).open(options.timeout);
+  }
+  if (typeof first !== "function") return open(first);
+
+  check(second !== undefined, "the options", 'given, such as { key: "a" }');
+  return followStream(calls, sourceOf(second, { onError: callback }), first, second);
 }
 
 /** Passes a stream's events to a callback. The returned function ends that at once, even before the stream is open. */
-export function followStream<Event>(
+function followStream<Event>(
   calls: Calls,
   source: Source<Event>,
   onEvent: (event: Event) => unknown,
@@ -54,8 +60,7 @@ export function followStream<Event>(
   const isWanted = () => !isStopped && !signal?.aborted && connection.ended?.kind !== "Closed";
 
   async function follow(): Promise<void> {
-    await stream.open(timeout);
-    for await (const event of stream) {
+    for await (const event of await stream.open(timeout)) {
       try {
         if (isWanted()) await onEvent(event);
       } catch (error) {
@@ -72,7 +77,7 @@ export function followStream<Event>(
     else connection.log(`${source.method} has ended: ${error}`);
   }
 
-  if (!signal?.aborted) follow().catch(report);
+  follow().catch(report);
   return () => {
     isStopped = true;
     stream.close();
@@ -104,6 +109,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     this.#source = source;
     this.#signal = signal;
     signal?.addEventListener("abort", this.#onAbort);
+    if (signal?.aborted) this.#onAbort();
   }
 
   /** Keeps Vue from wrapping this object in a proxy, which could not read its private fields. */
@@ -111,10 +117,13 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     return "Stream";
   }
 
-  async open(timeout: number | undefined): Promise<void> {
+  /** Opens the stream at the server: at its beginning, or with the parameters of a later place. */
+  async open(timeout?: number, place?: Params): Promise<this> {
     const { method, params } = this.#source;
+    const manner = { patient: true, continues: !!place, receiver: this };
     try {
-      await this.#calls.run(method, params, { timeout, signal: this.#life.signal }, { patient: true, receiver: this });
+      await this.#calls.run(method, { ...params, ...place }, { timeout, signal: this.#life.signal }, manner);
+      return this;
     } catch (error) {
       this.#end(error);
       throw error;
@@ -221,15 +230,8 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
 
   #resume(): void {
     this.#isPaused = false;
-    const params = { ...this.#source.params, ...this.#source.resume(this.#received) };
-    this.#calls
-      .run(
-        this.#source.method,
-        params,
-        { signal: this.#life.signal },
-        { patient: true, continues: true, receiver: this },
-      )
-      .catch((error) => this.#end(error));
+    // A failure ends the stream, so its readers get the error.
+    this.open(undefined, this.#source.resume(this.#received)).catch(() => {});
   }
 
   #cancel(): void {

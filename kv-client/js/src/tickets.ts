@@ -2,7 +2,7 @@
 
 import { sha256Hex, toBytes } from "./bytes.js";
 import type { Rights } from "./options.js";
-import { check, flag, listOf, type Rule, record, text } from "./params.js";
+import { check, flag, listOf, type Params, type Rule, record, text } from "./params.js";
 
 const MOST_RIGHTS_BYTES = 8192;
 
@@ -54,9 +54,9 @@ export async function ticketKey(ticket: string): Promise<string> {
 
 /** The server checks the rights too, but would tell the ticket's holder, who can't mend them. */
 export function ticketValue(rights: Rights): string {
-  const value = JSON.stringify(RIGHTS(rights, "the rights"));
-  const lists = [rights.subscribe, rights.publish, rights.read, rights.write, rights.readKeys, rights.writeKeys];
-  const isNarrow = lists.some((list) => list?.length);
+  const params = RIGHTS(rights, "the rights") as Params;
+  const value = JSON.stringify(params);
+  const isNarrow = Object.values(params).some((right) => Array.isArray(right) && right.length > 0);
   check(!(rights.all && isNarrow), "all", "the only right");
   check(toBytes(value).length <= MOST_RIGHTS_BYTES, "the rights", `at most ${MOST_RIGHTS_BYTES} bytes of JSON`);
   return value;

@@ -10,7 +10,6 @@ import type {
 } from "./options.js";
 import {
   bytes,
-  callback,
   check,
   count,
   duration,
@@ -33,7 +32,7 @@ import {
   type TopicDescription,
   type TopicEvent,
 } from "./results.js";
-import { followStream, openStream, type Source, type Stream } from "./stream.js";
+import { type Source, type Stream, startStream } from "./stream.js";
 import type * as wire from "./wire.js";
 
 const TOPIC_OPTIONS = {
@@ -90,41 +89,39 @@ export class Topic {
   subscribe(onEvent: (event: TopicEvent) => unknown, options?: SubscribeOptions & CallbackOptions): () => void;
   /** Once this resolves, no later message is missed. `timeout` bounds only the opening, and has no default. */
   subscribe(options?: SubscribeOptions): Promise<Stream<TopicEvent>>;
-  subscribe(first: SubscribeOptions | ((event: TopicEvent) => unknown) = {}, options = {}) {
-    if (typeof first !== "function") return this.#open(first, options);
-    return followStream(this.#calls, this.#source(options, { onError: callback }), first, options);
+  subscribe(first: SubscribeOptions | ((event: TopicEvent) => unknown) = {}, second = {}) {
+    return startStream(this.#calls, (options, rules) => this.#source(options, rules), first, second);
   }
 
   /** The newest messages below `before`, oldest first. Only an empty list means that there are no more. */
   async history(options: HistoryOptions = {}): Promise<Message[]> {
-    const params = this.#params(options, { partition: count, before: integer, limit: count });
-    const { messages } = await this.#calls.run<{ messages: wire.Message[] }>("history", params, options);
+    const rules = { partition: count, before: integer, limit: count };
+    const { messages } = await this.#run<{ messages: wire.Message[] }>("history", options, rules);
     return messages.map((message) => new Message(message));
   }
 
   /** Fails with `Conflict` if the topic exists. Needs the right `all`. */
   async create(options: TopicOptions = {}): Promise<void> {
-    await this.#calls.run("create_topic", this.#params(options, TOPIC_OPTIONS), options);
+    await this.#run("create_topic", options, TOPIC_OPTIONS);
   }
 
   /** Needs the right `all`. */
   async describe(options: CallOptions = {}): Promise<TopicDescription> {
-    return readDescription(await this.#calls.run("describe_topic", this.#params(options), options)) as TopicDescription;
+    return readDescription(await this.#run("describe_topic", options)) as TopicDescription;
   }
 
   /** Deletes the topic with its messages. Needs the right `all`. */
   async delete(options: CallOptions = {}): Promise<void> {
-    await this.#calls.run("delete_topic", this.#params(options), options);
-  }
-
-  async #open(options: SubscribeOptions, surplus: unknown): Promise<Stream<TopicEvent>> {
-    check(typeof surplus !== "function", "a callback", "the first argument");
-    return openStream(this.#calls, this.#source(options), options);
+    await this.#run("delete_topic", options);
   }
 
   #source(options: SubscribeOptions, rules?: Rules): Source<TopicEvent> {
     const params = this.#params(options, { from: text, ...rules });
     return { method: "subscribe", params, resume: (from) => ({ from }), read: readTopicEvent };
+  }
+
+  #run<Result>(method: string, options: CallOptions, rules?: Rules): Promise<Result> {
+    return this.#calls.run(method, this.#params(options, rules), options);
   }
 
   #params(options: CallOptions, rules?: Rules): Params {
