@@ -17,6 +17,12 @@ export interface Receiver {
   abort(reason: unknown): void;
 }
 
+/** The unfinished writes to a key or a topic, in the order of their calls. */
+export interface Lane {
+  name: string;
+  calls: Set<Call>;
+}
+
 export interface Manner {
   /** The call has no timeout unless its options give one. */
   patient?: boolean;
@@ -40,8 +46,7 @@ export interface Call extends Manner {
   reject(reason: unknown): void;
   /** Removes the call's timer and its listener for an abort. */
   disarm(): void;
-  /** The names of the call's lanes. */
-  lanes: string[];
+  lanes: Lane[];
   /** The user who made the call. It is unknown until the client's first connection. */
   user: string | undefined;
   /** The connections that have ended while the call was under way. */

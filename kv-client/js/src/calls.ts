@@ -10,10 +10,10 @@
 // server runs them in turn, and refuses the rest of the chain after a write that the client may repeat.
 
 import { toBytes } from "./bytes.js";
-import { type Call, isWrite, type Manner, mayRepeat, mayResend, READY, type Receiver } from "./call.js";
+import { type Call, isWrite, type Lane, type Manner, mayRepeat, mayResend, READY, type Receiver } from "./call.js";
 import { Connection, type Listener, requestText, type Socket } from "./connection.js";
 import { isTemporary, KvError, mayPass, unknownOutcome } from "./errors.js";
-import { Lanes, laneNames } from "./lanes.js";
+import { behind, holdsUp, isFirst, joinLanes, leaveLanes, queueOf } from "./lanes.js";
 import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
 import { chainLength, pack, type Request, unpack } from "./requests.js";
@@ -52,7 +52,7 @@ export class Calls implements Listener {
 
   readonly #timeoutMs: number;
   readonly #unfinished = new Set<Call>();
-  readonly #lanes = new Lanes();
+  readonly #lanes = new Map<string, Lane>();
   readonly #sent = new Map<number, Sent>();
   /** Refused calls keep their slots while they pause, so that a long queue does not storm a busy server. */
   readonly #pausing = new Set<Call>();
@@ -102,7 +102,7 @@ export class Calls implements Listener {
         characters,
         timeoutMs,
         elapsedMs: stopwatch(),
-        lanes: laneNames(method, params),
+        lanes: [],
         user: this.#user,
         breaks: 0,
         refusals: 0,
@@ -161,7 +161,7 @@ export class Calls implements Listener {
     for (const id of writes.keys()) this.#take(id);
 
     const review = awaitStranded(socket, writes, {
-      holdsUp: (call) => this.connection.isOpen && this.#lanes.holdsUp(call),
+      holdsUp: (call) => this.connection.isOpen && holdsUp(call),
       answered: (request, answer) => {
         this.#settle(request, answer);
         this.#pump();
@@ -180,7 +180,7 @@ export class Calls implements Listener {
     const interrupted = [...this.#sent.keys()].flatMap((id) => this.#take(id));
     this.#interrupt(interrupted, cause, isClean);
 
-    const repeated = interrupted.filter((call) => mayRepeat(call) && this.#lanes.isFirst(call));
+    const repeated = interrupted.filter((call) => mayRepeat(call) && isFirst(call));
     this.#ready = new Set([...repeated, ...this.#ready]);
     this.#leave = undefined;
 
@@ -207,12 +207,12 @@ export class Calls implements Listener {
   #enqueue(call: Call): void {
     this.#unfinished.add(call);
     this.#characters += call.characters;
-    this.#lanes.join(call);
+    joinLanes(this.#lanes, call);
     this.#offer(call);
   }
 
   #offer(call: Call): void {
-    if (!call.isSent && this.#lanes.isFirst(call)) this.#ready.add(call);
+    if (!call.isSent && !this.#pausing.has(call) && isFirst(call)) this.#ready.add(call);
   }
 
   /** Sends ready calls while the server has slots for them. */
@@ -239,21 +239,20 @@ export class Calls implements Listener {
 
   #sendChain(first: Call, hello: wire.Hello): void {
     // In a backlog, all puts would wait until their last moment. Older ones give way, so that the newest lands.
-    const queue = this.#lanes.queueOf(first);
-    const isBacklog = queue.size > (first.refusal ? 1 : chainLength(hello));
+    const isBacklog = queueOf(first).size > (first.refusal ? 1 : chainLength(hello));
     if (first.method === "put" && isBacklog && timeLeftMs(first) < first.timeoutMs / 4) throw this.#timedOut(first);
 
-    let previous = this.#send(first, hello, queue);
+    let previous = this.#send(first, hello);
     if (mayResend(first)) return;
 
     let length = 1;
-    for (const call of this.#lanes.behind(first)) {
+    for (const call of behind(first)) {
       // The server may refuse most of a chain, so long values don't go ahead.
       const isLong = this.#sentCharacters > hello.limits.request_bytes;
       if (++length > chainLength(hello) || isLong || !this.#hasSlot(hello)) return;
 
       try {
-        previous = this.#send(call, hello, new Set(), previous);
+        previous = this.#send(call, hello, previous);
       } catch (error) {
         // The calls behind this one may become ready now, and must not be sent here as well.
         this.#fail(call, error);
@@ -274,15 +273,15 @@ export class Calls implements Listener {
     if (call.user !== this.#user) return new KvError("Denied", "the new ticket names another user than the write's");
   }
 
-  /** Returns the id of the request, which calls of the queue may share. */
-  #send(call: Call, hello: wire.Hello, queue: ReadonlySet<Call>, follows?: number): number {
+  /** Returns the id of the request, which the calls behind this one may share. */
+  #send(call: Call, hello: wire.Hello, follows?: number): number {
     // Calls that share a signal hear of its abort one after the other.
     this.throwIfEnded(call.signal);
     const obstacle = this.#obstacle(call);
     if (obstacle) throw obstacle;
 
     const maySend = (other: Call) => !other.isSent && !other.signal?.aborted && !this.#obstacle(other);
-    const request = pack(call, queue, hello, maySend);
+    const request = pack(call, hello, maySend);
     // After a timeout a batch is resent for the calls that have time left. Other writes have only this attempt.
     const isPublish = call.method === "publish";
     const leftMs = isPublish ? timeLeftMs(call) : Math.max(...request.calls.map(timeLeftMs));
@@ -322,7 +321,7 @@ export class Calls implements Listener {
     sent.probe = setTimeout(() => {
       // Leaving early helps only a call that can be resent, or those that wait behind it.
       const first = sent.calls[0] as Call;
-      const helps = mayResend(first) || this.#lanes.holdsUp(first);
+      const helps = mayResend(first) || holdsUp(first);
       if (helps) this.connection.probe(ms + this.#sentCharacters / CHARACTERS_PER_MS);
       this.#probeEvery(ms, sent);
     }, ms);
@@ -371,8 +370,7 @@ export class Calls implements Listener {
 
   #refused(call: Call, error: KvError): void {
     // The first of a lane pauses for all.
-    const isFirst = this.#lanes.isFirst(call);
-    const pauseMs = (error.retryAfterMs ?? 0) + (isFirst ? backoffMs(call.refusals++) : 0);
+    const pauseMs = (error.retryAfterMs ?? 0) + (isFirst(call) ? backoffMs(call.refusals++) : 0);
     const hasTime = call.elapsedMs() + pauseMs < call.timeoutMs * (1 - MARGIN);
     const isUseful = call.patient ? mayPass(error) : isTemporary(error);
     if (error.outcome === "Unknown") call.isUncertain = isWrite(call);
@@ -382,7 +380,7 @@ export class Calls implements Listener {
     }
 
     call.refusal = error;
-    if (!isFirst) return;
+    if (!isFirst(call)) return;
 
     // A patient call may be refused forever, so it must neither go unnoticed nor keep a slot.
     if (call.patient) this.connection.report(error);
@@ -426,6 +424,6 @@ export class Calls implements Listener {
     this.#ready.delete(call);
     this.#pausing.delete(call);
     this.#characters -= call.characters;
-    for (const next of this.#lanes.leave(call)) this.#offer(next);
+    for (const next of leaveLanes(this.#lanes, call)) this.#offer(next);
   }
 }

@@ -5,7 +5,7 @@
 // would otherwise run one at a time.
 
 import { toBase64, toBytes } from "./bytes.js";
-import type { Call } from "./call.js";
+import type { Call, Lane } from "./call.js";
 import type { Params } from "./params.js";
 import type * as wire from "./wire.js";
 
@@ -21,7 +21,7 @@ function topicLane({ topic }: Params): string {
   return TOPIC + topic;
 }
 
-export function laneNames(method: string, params: Params): string[] {
+function laneNames({ method, params }: Call): string[] {
   if (method === "publish") return [topicLane(params)];
   if (method !== "transact") return KEY_WRITES.includes(method) ? [keyLane(params)] : [];
 
@@ -33,68 +33,66 @@ function onlyWaits(call: Call, lane: string): boolean {
   return call.method === "transact" && lane.startsWith(TOPIC);
 }
 
-export class Lanes {
-  readonly #lanes = new Map<string | undefined, Set<Call>>();
+export function joinLanes(lanes: Map<string, Lane>, call: Call): void {
+  for (const name of laneNames(call)) {
+    if (onlyWaits(call, name) && !lanes.has(name)) continue;
 
-  join(call: Call): void {
-    call.lanes = call.lanes.filter((name) => this.#lanes.has(name) || !onlyWaits(call, name));
-    for (const name of call.lanes) this.#lanes.set(name, (this.#lanes.get(name) ?? new Set<Call>()).add(call));
+    const lane = lanes.get(name) ?? { name, calls: new Set() };
+    lanes.set(name, lane);
+    lane.calls.add(call);
+    call.lanes.push(lane);
   }
+}
 
-  isFirst(call: Call): boolean {
-    return call.lanes.every((name) => this.#first(name) === call);
+/** Returns the calls that no longer wait in one of these lanes. */
+export function leaveLanes(lanes: Map<string, Lane>, call: Call): Call[] {
+  const fronts = [];
+  for (const { name, calls } of call.lanes) {
+    calls.delete(call);
+    for (const next of calls) {
+      fronts.push(next);
+      if (!onlyWaits(next, name)) break;
+
+      calls.delete(next);
+      next.lanes = next.lanes.filter((lane) => lane.name !== name);
+    }
+    if (calls.size === 0) lanes.delete(name);
   }
+  return fronts;
+}
 
-  /** The calls of this call's first lane, in their order. */
-  queueOf(call: Call): ReadonlySet<Call> {
-    return this.#lanes.get(call.lanes[0]) ?? new Set();
-  }
+export function isFirst(call: Call): boolean {
+  return call.lanes.every(({ calls: [first] }) => first === call);
+}
 
-  /** The unsent writes that wait only for this write or for each other, in an order that suits all their lanes. */
-  *behind(first: Call): Generator<Call> {
-    const chain = new Set([first]);
-    const nextIn = (name: string) => this.#first(name, (call) => chain.has(call));
+/** Whether an unsent call waits in a lane of this call. */
+export function holdsUp(call: Call): boolean {
+  return call.lanes.some((lane) => find(lane, (other) => !other.isSent));
+}
 
-    for (const call of chain) {
-      for (const name of call.lanes) {
-        const next = nextIn(name);
-        if (!next || next.isSent || !next.lanes.every((other) => nextIn(other) === next)) continue;
+/** The calls of this call's first lane, in their order. */
+export function queueOf(call: Call): ReadonlySet<Call> {
+  return call.lanes[0]?.calls ?? new Set();
+}
 
-        chain.add(next);
-        yield next;
-      }
+/** The unsent writes that wait only for this write or for each other, in an order that suits all their lanes. */
+export function* behind(first: Call): Generator<Call> {
+  const chain = new Set([first]);
+  const nextIn = (lane: Lane) => find(lane, (call) => !chain.has(call));
+
+  for (const call of chain) {
+    for (const lane of call.lanes) {
+      const next = nextIn(lane);
+      if (!next || next.isSent || !next.lanes.every((other) => nextIn(other) === next)) continue;
+
+      chain.add(next);
+      yield next;
     }
   }
+}
 
-  /** Whether an unsent call waits in a lane of this call. */
-  holdsUp(call: Call): boolean {
-    return call.lanes.some((name) => this.#first(name, (other) => other.isSent));
-  }
-
-  /** Returns the calls that have moved to the front of a lane. */
-  leave(call: Call): Call[] {
-    const advanced = [];
-    for (const name of call.lanes) {
-      const wasFirst = this.#first(name) === call;
-      this.#lanes.get(name)?.delete(call);
-
-      let next = this.#first(name);
-      while (next && onlyWaits(next, name)) {
-        this.#lanes.get(name)?.delete(next);
-        next.lanes = next.lanes.filter((other) => other !== name);
-        advanced.push(next);
-        next = this.#first(name);
-      }
-
-      if (!next) this.#lanes.delete(name);
-      else if (wasFirst) advanced.push(next);
-    }
-    return advanced;
-  }
-
-  #first(name: string, skips?: (call: Call) => unknown): Call | undefined {
-    for (const call of this.#lanes.get(name) ?? []) {
-      if (!skips?.(call)) return call;
-    }
+function find({ calls }: Lane, matches: (call: Call) => boolean): Call | undefined {
+  for (const call of calls) {
+    if (matches(call)) return call;
   }
 }

@@ -6,6 +6,7 @@
 
 import { randomHex, toBytes } from "./bytes.js";
 import type { Call } from "./call.js";
+import { queueOf } from "./lanes.js";
 import type { Params } from "./params.js";
 import type * as wire from "./wire.js";
 
@@ -30,15 +31,11 @@ export function chainLength({ chains, limits }: wire.Hello): number {
 }
 
 /** The request for a call, and for those behind it in its queue that can go along. */
-export function pack(
-  first: Call,
-  queue: ReadonlySet<Call>,
-  hello: wire.Hello,
-  maySend: (call: Call) => boolean,
-): Request {
+export function pack(first: Call, hello: wire.Hello, maySend: (call: Call) => boolean): Request {
   // A resend has the same messages, even those whose callers have given up. Their offsets depend on that.
   if (first.isUncertain && first.batch) return batchOf(first, [...first.batch.calls]);
 
+  const queue = queueOf(first);
   const isPublish = first.method === "publish";
   const isBacklog = queue.size > chainLength(hello) && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
   const mostAddends = first.method === "increment" && isBacklog ? Infinity : 1;
