@@ -18,7 +18,6 @@ import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
 import { chainLength, pack, type Request, unpack } from "./requests.js";
 import { readError } from "./results.js";
-import { awaitStranded } from "./stranded.js";
 import { backoffMs, stopwatch, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
 
@@ -35,6 +34,7 @@ const LEAST_PROBE_MS = 1_000;
 const MOST_PROBE_MS = 2_500;
 /** A probe queues behind the requests, which a slow link sends at this rate. */
 const CHARACTERS_PER_MS = 16;
+const REVIEW_MS = 250;
 
 interface Sent extends Request {
   characters: number;
@@ -45,6 +45,12 @@ function timeLeftMs(call: Call): number {
   return call.timeoutMs < Infinity ? call.timeoutMs - call.elapsedMs() : DEFAULT_TIMEOUT_MS;
 }
 
+function discard(socket: Socket | undefined): void {
+  socket?.close();
+  // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
+  socket?.terminate?.();
+}
+
 export class Calls implements Listener {
   readonly connection: Connection;
   /** All streams that count against the server's limit, including those that will resume. */
@@ -53,16 +59,16 @@ export class Calls implements Listener {
   readonly #timeoutMs: number;
   readonly #unfinished = new Set<Call>();
   readonly #lanes = new Map<string, Lane>();
-  readonly #sent = new Map<number, Sent>();
   /** Refused calls keep their slots while they pause, so that a long queue does not storm a busy server. */
   readonly #pausing = new Set<Call>();
   readonly #streams = new Map<number, Receiver>();
   /** For each socket with stranded writes, the function that reviews them. */
   readonly #reviews = new Set<() => void>();
+  /** The unanswered requests of the current socket. */
+  #sent = new Map<number, Sent>();
   #ready = new Set<Call>();
   #characters = 0;
   #lastId = 0;
-  #sentCharacters = 0;
   /** The user of the latest connection. */
   #user: string | undefined;
   /** Ends the connection once all requests are answered. No new ones are sent meanwhile. */
@@ -148,7 +154,7 @@ export class Calls implements Listener {
     }
 
     if (frame.method === "leave") this.#leave ??= () => this.connection.giveUp("the server is draining");
-    else if (typeof frame.id === "number") this.#answered(frame.id, frame);
+    else if (typeof frame.id === "number") this.#answered(this.#sent, frame);
     // An error without an id leaves some call unanswered for good.
     else if (frame.error) this.connection.reconnect(readError(frame.error));
 
@@ -156,32 +162,10 @@ export class Calls implements Listener {
     this.#pump();
   }
 
-  stranded(socket: Socket, cause: KvError): void {
-    const writes = new Map([...this.#sent].filter(([, { calls }]) => !calls.some(mayResend)));
-    for (const id of writes.keys()) this.#take(id);
-
-    const review = awaitStranded(socket, writes, {
-      holdsUp: (call) => this.connection.isOpen && holdsUp(call),
-      answered: (request, answer) => {
-        this.#settle(request, answer);
-        this.#pump();
-      },
-      lost: ({ calls }) => {
-        this.#interrupt(calls, cause, false);
-        this.#pump();
-      },
-      closed: () => this.#reviews.delete(review),
-    });
-    this.#reviews.add(review);
-    review();
-  }
-
-  disconnected(cause: KvError, isClean: boolean): void {
-    const interrupted = [...this.#sent.keys()].flatMap((id) => this.#take(id));
-    this.#interrupt(interrupted, cause, isClean);
-
-    const repeated = interrupted.filter((call) => mayRepeat(call) && isFirst(call));
-    this.#ready = new Set([...repeated, ...this.#ready]);
+  disconnected(cause: KvError, socket: Socket | undefined, isClean: boolean): void {
+    for (const { probe } of this.#sent.values()) clearTimeout(probe);
+    this.#strand(this.#sent, cause, socket, isClean);
+    this.#sent = new Map();
     this.#leave = undefined;
 
     for (const receiver of this.#streams.values()) receiver.interrupted();
@@ -189,19 +173,69 @@ export class Calls implements Listener {
   }
 
   closed(cause: KvError): void {
-    for (const id of this.#sent.keys()) this.#take(id);
     for (const call of this.#unfinished) this.#fail(call, cause);
     for (const receiver of this.receivers) receiver.abort(cause);
     for (const review of this.#reviews) review();
   }
 
-  #interrupt(calls: Call[], cause: KvError, isClean: boolean): void {
-    for (const call of calls) {
-      call.isSent = false;
-      call.breaks++;
-      call.isUncertain ||= isWrite(call) && !isClean;
-      if (!mayRepeat(call)) this.#fail(call, cause);
-    }
+  /**
+   * Moves the requests of a former socket to the next one. Writes that can't be resent wait where they are, since the
+   * socket may only be stalled. It is closed once none of them is worth the wait.
+   */
+  #strand(requests: Map<number, Sent>, cause: KvError, socket: Socket | undefined, isClean: boolean): void {
+    let isSilent = true;
+    let timer: Timer | undefined;
+
+    // On a dead link, a write that used up its time would leave none to the writes behind it.
+    const givesWay = (call: Call) =>
+      isSilent && this.connection.isOpen && timeLeftMs(call) <= call.timeoutMs / 2 && holdsUp(call);
+    const waits = (call: Call) => !mayResend(call) && !call.isAbandoned && !givesWay(call);
+
+    const review = () => {
+      const mayAnswer = !isClean && socket?.readyState === 1;
+      const interrupted = [];
+      for (const [id, { calls }] of requests) {
+        if (mayAnswer && calls.some(waits)) continue;
+
+        requests.delete(id);
+        interrupted.push(...calls);
+      }
+
+      for (const call of interrupted) {
+        call.isSent = false;
+        call.breaks++;
+        call.isUncertain ||= isWrite(call) && !isClean;
+        if (!mayRepeat(call)) this.#fail(call, cause);
+      }
+      this.#repeat(interrupted.filter((call) => mayRepeat(call) && isFirst(call)));
+
+      clearTimeout(timer);
+      if (requests.size > 0) {
+        timer = setTimeout(review, REVIEW_MS);
+      } else {
+        discard(socket);
+        this.#reviews.delete(review);
+      }
+    };
+
+    socket?.addEventListener("message", ({ data }) => {
+      isSilent = false;
+      try {
+        this.#answered(requests, JSON.parse(data));
+        this.#pump();
+      } catch {
+        // The next review fails the writes.
+        discard(socket);
+      }
+    });
+    this.#reviews.add(review);
+    review();
+  }
+
+  /** Sends these calls again, before all others. */
+  #repeat(calls: Call[]): void {
+    this.#ready = new Set([...calls, ...this.#ready]);
+    this.#pump();
   }
 
   #enqueue(call: Call): void {
@@ -248,7 +282,7 @@ export class Calls implements Listener {
     let length = 1;
     for (const call of behind(first)) {
       // The server may refuse most of a chain, so long values don't go ahead.
-      const isLong = this.#sentCharacters > hello.limits.request_bytes;
+      const isLong = this.#sentCharacters() > hello.limits.request_bytes;
       if (++length > chainLength(hello) || isLong || !this.#hasSlot(hello)) return;
 
       try {
@@ -307,7 +341,6 @@ export class Calls implements Listener {
     this.connection.send(text);
     this.connection.expectFrame(leftMs + GRACE_MS * (1 + call.breaks));
     this.#sent.set(id, sent);
-    this.#sentCharacters += text.length;
     for (const member of request.calls) member.isSent = true;
 
     // An older server's long answer would look like silence.
@@ -322,25 +355,26 @@ export class Calls implements Listener {
       // Leaving early helps only a call that can be resent, or those that wait behind it.
       const first = sent.calls[0] as Call;
       const helps = mayResend(first) || holdsUp(first);
-      if (helps) this.connection.probe(ms + this.#sentCharacters / CHARACTERS_PER_MS);
+      if (helps) this.connection.probe(ms + this.#sentCharacters() / CHARACTERS_PER_MS);
       this.#probeEvery(ms, sent);
     }, ms);
   }
 
-  /** Frees the slot of a request, and returns its calls. */
-  #take(id: number): Call[] {
-    const { calls, characters, probe } = this.#sent.get(id) as Sent;
-    clearTimeout(probe);
-    this.#sentCharacters -= characters;
-    this.#sent.delete(id);
-    return calls;
+  #sentCharacters(): number {
+    let sum = 0;
+    for (const { characters } of this.#sent.values()) sum += characters;
+    return sum;
   }
 
-  #answered(id: number, frame: wire.Frame): void {
-    const request = this.#sent.get(id);
+  #answered(requests: Map<number, Sent>, frame: wire.Frame): void {
+    const id = frame.id as number;
+    const request = requests.get(id);
     const first = request?.calls[0];
     if (!first) return;
 
+    // These lines throw if the answer is malformed. The request then still counts as under way.
+    const answers = unpack(request, frame);
+    const errors = answers.map((answer) => answer?.error && readError(answer.error));
     if (first.receiver && !frame.error) {
       // The stream's first events may be handled before any promise settles.
       this.#streams.set(id, first.receiver);
@@ -348,15 +382,8 @@ export class Calls implements Listener {
       else first.receiver.opened(id, frame.result as wire.Place);
     }
 
-    this.#settle(request, frame);
-    this.#take(id);
-  }
-
-  #settle(request: Request, frame: wire.Answer): void {
-    // These lines throw if the answer is malformed. The request then still counts as under way.
-    const answers = unpack(request, frame);
-    const errors = answers.map((answer) => answer?.error && readError(answer.error));
-
+    clearTimeout(request.probe);
+    requests.delete(id);
     for (const [index, call] of request.calls.entries()) {
       const answer = answers[index];
       const error = errors[index];
@@ -388,8 +415,7 @@ export class Calls implements Listener {
 
     call.pause = setTimeout(() => {
       this.#pausing.delete(call);
-      this.#ready = new Set([call, ...this.#ready]);
-      this.#pump();
+      this.#repeat([call]);
     }, pauseMs);
   }
 

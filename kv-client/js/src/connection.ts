@@ -29,21 +29,13 @@ export type Socket = WebSocket & { terminate?(): void };
 export interface Listener {
   connected(hello: wire.Hello): void;
   received(frame: wire.Frame, size: number): void;
-  /** Takes over a socket that the client leaves while it is open. `disconnected` follows. */
-  stranded(socket: Socket, cause: KvError): void;
-  /** After a clean end, no unanswered call has had an effect. */
-  disconnected(cause: KvError, isClean: boolean): void;
+  /** Takes over the socket, which may still be open. After a clean end, no unanswered call has had an effect. */
+  disconnected(cause: KvError, socket: Socket | undefined, isClean: boolean): void;
   closed(cause: KvError): void;
 }
 
 export function requestText(id: number, method: string, params: object): string {
   return JSON.stringify({ jsonrpc: "2.0", id, method, params });
-}
-
-export function discard(socket: Socket | undefined): void {
-  socket?.close();
-  // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
-  socket?.terminate?.();
 }
 
 export class Connection {
@@ -85,7 +77,7 @@ export class Connection {
     globalThis.addEventListener?.("online", this.#onOnline);
 
     // The application's callbacks may refer to the client, so they must not run before `connect` returns.
-    queueMicrotask(() => this.#connect());
+    queueMicrotask(() => this.restart());
   }
 
   get #url(): string {
@@ -117,8 +109,7 @@ export class Connection {
   /** Begins a new attempt at once. */
   restart(): void {
     this.#failures = 0;
-    this.#release();
-    this.#listener.disconnected(new KvError("Unavailable", "the client has reconnected"), false);
+    this.#disconnect(new KvError("Unavailable", "the client has reconnected"));
     this.#connect();
   }
 
@@ -131,18 +122,12 @@ export class Connection {
     const isClean = this.#next === "close";
     if (this.hello && this.#connectedMs() >= (isClean ? STABLE_TICKET_MS : STABLE_MS)) this.#failures = 0;
 
-    const mayAnswer = this.isOpen && !isClean;
-    const socket = this.#detach();
-    if (socket && mayAnswer) this.#listener.stranded(socket, cause);
-    else discard(socket);
-
+    this.#disconnect(cause);
     this.outage = cause;
     this.#after(backoffMs(this.#failures++), () => {
       this.#turn++;
       this.#connect();
     });
-
-    this.#listener.disconnected(cause, isClean);
     this.report(cause, "disconnected");
   }
 
@@ -152,7 +137,7 @@ export class Connection {
     this.ended = cause;
     globalThis.removeEventListener?.("offline", this.#onOffline);
     globalThis.removeEventListener?.("online", this.#onOnline);
-    this.#release();
+    this.#disconnect(cause);
     this.#listener.closed(cause);
     this.report(cause, "closed");
   }
@@ -189,7 +174,6 @@ export class Connection {
   async #connect(): Promise<void> {
     if (this.ended) return;
 
-    this.#release();
     this.#attempt = new AbortController();
     const { signal } = this.#attempt;
     const { ticket } = this.#options;
@@ -278,17 +262,14 @@ export class Connection {
     this.#timer = setTimeout(act, ms);
   }
 
-  #release(): void {
-    discard(this.#detach());
-  }
-
-  #detach(): Socket | undefined {
+  #disconnect(cause: KvError): void {
     const socket = this.#socket;
     this.#socket = undefined;
     this.hello = undefined;
+    this.#listener.disconnected(cause, socket, this.#next === "close");
+
     clearTimeout(this.#timer);
     this.#expectNothing();
     this.#attempt.abort();
-    return socket;
   }
 }
