@@ -339,7 +339,8 @@ export class Calls implements Listener {
 
     const sent = { ...request, characters: text.length };
     this.connection.send(text);
-    this.connection.expectFrame(leftMs + GRACE_MS * (1 + call.breaks));
+    // This leaves a frozen server sooner than its missing heartbeats would.
+    this.connection.giveUpAfter(leftMs + GRACE_MS * (1 + call.breaks), "the server's answer is overdue");
     this.#sent.set(id, sent);
     for (const member of request.calls) member.isSent = true;
 

@@ -50,17 +50,16 @@ export class Connection {
   readonly #urls: string[];
   readonly #options: ConnectOptions;
   readonly #listener: Listener;
+  /** For each reason to give up, the timer that does so. Any progress clears them all. */
+  readonly #deadlines = new Map<string, Timer>();
   #turn: number;
   #failures = 0;
   #attempt = new AbortController();
   #socket: Socket | undefined;
-  #timer: Timer | undefined;
+  #pause: Timer | undefined;
   #trouble: Timer | undefined;
-  #overdue: Timer | undefined;
-  #probe: Timer | undefined;
   /** What the server's latest message has announced. */
   #next: "long" | "close" | undefined;
-  #silentMs = stopwatch();
   #connectedMs = stopwatch();
 
   // A browser can be wrong about being offline, and a local server still works. So the attempts go on.
@@ -93,17 +92,19 @@ export class Connection {
     if (this.isOpen) this.#socket?.send(text);
   }
 
-  /** Leaves a frozen server sooner than its missing heartbeats would. An earlier expectation stays as it is. */
-  expectFrame(withinMs: number): void {
-    this.#overdue ??= setTimeout(() => this.giveUp("the server's answer is overdue"), withinMs);
+  /** Gives up unless there is progress in time. An earlier deadline with the same reason stays as it is. */
+  giveUpAfter(ms: number, reason: string): void {
+    const timer = this.#deadlines.get(reason) ?? setTimeout(() => this.giveUp(reason), ms);
+    this.#deadlines.set(reason, timer);
   }
 
   /** Leaves the connection unless it shows a sign of life in time. That tells a dead link from a slow cluster. */
   probe(withinMs: number): void {
-    if (this.#probe || this.#next === "long") return;
+    const reason = "the connection has fallen silent";
+    if (this.#deadlines.has(reason) || this.#next === "long") return;
 
     this.send(PROBE);
-    this.#probe = setTimeout(() => this.giveUp("the connection has fallen silent"), withinMs);
+    this.giveUpAfter(withinMs, reason);
   }
 
   /** Begins a new attempt at once. */
@@ -124,10 +125,13 @@ export class Connection {
 
     this.#disconnect(cause);
     this.outage = cause;
-    this.#after(backoffMs(this.#failures++), () => {
-      this.#turn++;
-      this.#connect();
-    });
+    this.#pause = setTimeout(
+      () => {
+        this.#turn++;
+        this.#connect();
+      },
+      backoffMs(this.#failures++),
+    );
     this.report(cause, "disconnected");
   }
 
@@ -179,7 +183,7 @@ export class Connection {
     const { ticket } = this.#options;
     const ageMs = stopwatch();
     this.report(undefined, "connecting");
-    this.#after(ATTEMPT_MS, () => this.giveUp("the function `ticket` did not return in time"));
+    this.giveUpAfter(ATTEMPT_MS, "the function `ticket` did not return in time");
 
     try {
       const fetched = typeof ticket === "string" ? ticket : await ticket(signal);
@@ -195,7 +199,8 @@ export class Connection {
   #open(ticket: string, ageMs: () => number): void {
     const socket = new (this.#options.WebSocket ?? WebSocket)(this.#url, "kv.v1") as WebSocket;
     this.#socket = socket;
-    this.#after(ATTEMPT_MS, () => this.giveUp("the server did not answer in time"));
+    this.#expectNothing();
+    this.giveUpAfter(ATTEMPT_MS, "the server did not answer in time");
 
     const on = <Name extends keyof WebSocketEventMap>(name: Name, handle: (event: WebSocketEventMap[Name]) => void) => {
       socket.addEventListener(name, (event) => {
@@ -211,8 +216,7 @@ export class Connection {
     });
 
     on("message", ({ data }) => {
-      this.#silentMs = stopwatch();
-      this.#expectNothing();
+      if (this.hello) this.#heard();
       try {
         const frame: wire.Frame = JSON.parse(data);
         this.#next = frame.params?.next;
@@ -237,29 +241,20 @@ export class Connection {
     this.hello = hello;
     this.outage = undefined;
     this.#connectedMs = stopwatch();
-    this.#watchSilence();
+    this.#heard();
     this.report(undefined, "connected");
     this.#listener.connected(hello);
   }
 
-  #watchSilence(): void {
-    const leftMs = SILENCE_MS - this.#silentMs();
-    if (leftMs > 0) this.#after(leftMs, () => this.#watchSilence());
-    else this.giveUp("the server has fallen silent");
+  #heard(): void {
+    this.#expectNothing();
+    this.giveUpAfter(SILENCE_MS, "the server has fallen silent");
   }
 
   #expectNothing(): void {
-    clearTimeout(this.#overdue);
-    clearTimeout(this.#probe);
-    this.#overdue = undefined;
-    this.#probe = undefined;
+    for (const timer of this.#deadlines.values()) clearTimeout(timer);
+    this.#deadlines.clear();
     this.#next = undefined;
-  }
-
-  /** Sets the deadline of the current state, in place of the last state's. */
-  #after(ms: number, act: () => void): void {
-    clearTimeout(this.#timer);
-    this.#timer = setTimeout(act, ms);
   }
 
   #disconnect(cause: KvError): void {
@@ -268,7 +263,7 @@ export class Connection {
     this.hello = undefined;
     this.#listener.disconnected(cause, socket, this.#next === "close");
 
-    clearTimeout(this.#timer);
+    clearTimeout(this.#pause);
     this.#expectNothing();
     this.#attempt.abort();
   }
