@@ -5,6 +5,10 @@ import type { Params } from "./params.js";
 import type { Timer } from "./time.js";
 import type * as wire from "./wire.js";
 
+export const DEFAULT_TIMEOUT_MS = 10_000;
+/** The server must answer by this share of the time earlier, so that a definite refusal arrives before the timeout. */
+export const MARGIN = 0.1;
+
 /** This call is not sent. It ends as soon as it could be. */
 export const READY = "ready";
 const READS = [READY, "get", "scan", "watch", "subscribe", "history", "describe_topic"];
@@ -75,4 +79,15 @@ export function mayResend(call: Call): boolean {
 
 export function mayRepeat(call: Call): boolean {
   return !call.isAbandoned && (!call.isUncertain || mayResend(call));
+}
+
+export function timeLeftMs(call: Call): number {
+  return call.timeoutMs < Infinity ? call.timeoutMs - call.elapsedMs() : DEFAULT_TIMEOUT_MS;
+}
+
+/** The call's timer is late if the machine has slept, and the topic may have forgotten a publish's id by then. */
+export function isTooLate(call: Call): boolean {
+  // A write that is sent at the last moment would turn a clean failure into an unknown outcome.
+  const neededMs = isWrite(call) && !call.isUncertain ? call.timeoutMs * MARGIN : 0;
+  return timeLeftMs(call) <= neededMs;
 }

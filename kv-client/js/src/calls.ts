@@ -10,10 +10,23 @@
 // server runs them in turn, and refuses the rest of the chain after a write that the client may repeat.
 
 import { toBytes } from "./bytes.js";
-import { type Call, isWrite, type Lane, type Manner, mayRepeat, mayResend, READY, type Receiver } from "./call.js";
+import {
+  type Call,
+  DEFAULT_TIMEOUT_MS,
+  isTooLate,
+  isWrite,
+  type Lane,
+  MARGIN,
+  type Manner,
+  mayRepeat,
+  mayResend,
+  READY,
+  type Receiver,
+  timeLeftMs,
+} from "./call.js";
 import { Connection, type Listener, requestText, type Socket } from "./connection.js";
 import { isTemporary, KvError, mayPass, unknownOutcome } from "./errors.js";
-import { behind, holdsUp, isFirst, joinLanes, leaveLanes, queueOf } from "./lanes.js";
+import { chainFrom, holdsUp, isFirst, joinLanes, leaveLanes, queueOf } from "./lanes.js";
 import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
 import { chainLength, pack, type Request, unpack } from "./requests.js";
@@ -21,12 +34,9 @@ import { readError } from "./results.js";
 import { backoffMs, stopwatch, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
 
-const DEFAULT_TIMEOUT_MS = 10_000;
 /** Beyond so many unfinished calls, or so much of their text, a new call fails with `Overloaded`. */
 const MOST_CALLS = 10_000;
 const MOST_CHARACTERS = 64 << 20;
-/** The server must answer by this share of the time earlier, so that a definite refusal arrives before the timeout. */
-const MARGIN = 0.1;
 /** An answer is overdue so long after the timeout. Each break adds this again, in case the network is just slow. */
 const GRACE_MS = 5_000;
 /** A request probes the connection after a quarter of its time, within these bounds. The probe gets as long again. */
@@ -41,8 +51,10 @@ interface Sent extends Request {
   probe?: Timer;
 }
 
-function timeLeftMs(call: Call): number {
-  return call.timeoutMs < Infinity ? call.timeoutMs - call.elapsedMs() : DEFAULT_TIMEOUT_MS;
+/** In a backlog, all puts would wait until their last moment. Older ones give way, so that the newest lands. */
+function yieldsToNewerPut(call: Call, hello: wire.Hello): boolean {
+  const isBacklog = queueOf(call).size > (call.refusal ? 1 : chainLength(hello));
+  return call.method === "put" && isFirst(call) && isBacklog && timeLeftMs(call) < call.timeoutMs / 4;
 }
 
 function discard(socket: Socket | undefined): void {
@@ -119,14 +131,18 @@ export class Calls implements Listener {
           signal?.removeEventListener("abort", abort);
         },
       };
-      this.#enqueue(call);
+
+      this.#unfinished.add(call);
+      this.#characters += characters;
+      joinLanes(this.#lanes, call);
+      this.#offer(call);
       this.#pump();
     });
   }
 
   cancel(stream: number): void {
     this.#streams.delete(stream);
-    this.connection.send(requestText(++this.#lastId, "cancel", { stream }));
+    this.connection.cancel(stream);
   }
 
   /** Moves to a new connection once the requests are answered. */
@@ -163,19 +179,19 @@ export class Calls implements Listener {
   }
 
   disconnected(cause: KvError, socket: Socket | undefined, isClean: boolean): void {
+    if (this.connection.ended) {
+      for (const call of this.#unfinished) this.#fail(call, cause);
+      for (const receiver of this.receivers) receiver.abort(cause);
+    }
+
     for (const { probe } of this.#sent.values()) clearTimeout(probe);
     this.#strand(this.#sent, cause, socket, isClean);
     this.#sent = new Map();
+    for (const review of this.#reviews) review();
     this.#leave = undefined;
 
     for (const receiver of this.#streams.values()) receiver.interrupted();
     this.#streams.clear();
-  }
-
-  closed(cause: KvError): void {
-    for (const call of this.#unfinished) this.#fail(call, cause);
-    for (const receiver of this.receivers) receiver.abort(cause);
-    for (const review of this.#reviews) review();
   }
 
   /**
@@ -229,20 +245,12 @@ export class Calls implements Listener {
       }
     });
     this.#reviews.add(review);
-    review();
   }
 
   /** Sends these calls again, before all others. */
   #repeat(calls: Call[]): void {
     this.#ready = new Set([...calls, ...this.#ready]);
     this.#pump();
-  }
-
-  #enqueue(call: Call): void {
-    this.#unfinished.add(call);
-    this.#characters += call.characters;
-    joinLanes(this.#lanes, call);
-    this.#offer(call);
   }
 
   #offer(call: Call): void {
@@ -255,35 +263,22 @@ export class Calls implements Listener {
     if (!hello || !isOpen || this.#leave) return;
 
     for (const call of this.#ready) {
-      if (!this.#hasSlot(hello)) return;
+      const freeSlots = hello.limits.open_calls - this.#sent.size - this.#pausing.size;
+      if (freeSlots <= 0) return;
 
       this.#ready.delete(call);
-      try {
-        if (call.method === READY) this.#succeed(call, hello);
-        else this.#sendChain(call, hello);
-      } catch (error) {
-        this.#fail(call, error);
-      }
+      if (call.method === READY) this.#succeed(call, hello);
+      else this.#sendChain(call, hello, freeSlots);
     }
   }
 
-  #hasSlot({ limits }: wire.Hello): boolean {
-    return this.#sent.size + this.#pausing.size < limits.open_calls;
-  }
+  #sendChain(first: Call, hello: wire.Hello, freeSlots: number): void {
+    let previous: number | undefined;
+    let room = mayResend(first) ? 1 : Math.min(chainLength(hello), freeSlots);
 
-  #sendChain(first: Call, hello: wire.Hello): void {
-    // In a backlog, all puts would wait until their last moment. Older ones give way, so that the newest lands.
-    const isBacklog = queueOf(first).size > (first.refusal ? 1 : chainLength(hello));
-    if (first.method === "put" && isBacklog && timeLeftMs(first) < first.timeoutMs / 4) throw this.#timedOut(first);
-
-    let previous = this.#send(first, hello);
-    if (mayResend(first)) return;
-
-    let length = 1;
-    for (const call of behind(first)) {
+    for (const call of chainFrom(first)) {
       // The server may refuse most of a chain, so long values don't go ahead.
-      const isLong = this.#sentCharacters() > hello.limits.request_bytes;
-      if (++length > chainLength(hello) || isLong || !this.#hasSlot(hello)) return;
+      if (previous && this.#sentCharacters() > hello.limits.request_bytes) return;
 
       try {
         previous = this.#send(call, hello, previous);
@@ -292,30 +287,20 @@ export class Calls implements Listener {
         this.#fail(call, error);
         return;
       }
+      if (--room === 0) return;
     }
-  }
-
-  /** The reason why a call must not be sent any more. */
-  #obstacle(call: Call): KvError | undefined {
-    // The call's timer is late if the machine has slept, and the topic may have forgotten a publish's id by now.
-    const leftMs = timeLeftMs(call);
-    if (leftMs <= 0) return this.#timedOut(call);
-    if (!isWrite(call)) return;
-
-    // A write that is sent at the last moment would turn a clean failure into an unknown outcome.
-    if (!call.isUncertain && leftMs < call.timeoutMs * MARGIN) return this.#timedOut(call);
-    if (call.user !== this.#user) return new KvError("Denied", "the new ticket names another user than the write's");
   }
 
   /** Returns the id of the request, which the calls behind this one may share. */
   #send(call: Call, hello: wire.Hello, follows?: number): number {
     // Calls that share a signal hear of its abort one after the other.
     this.throwIfEnded(call.signal);
-    const obstacle = this.#obstacle(call);
-    if (obstacle) throw obstacle;
+    if (isTooLate(call) || yieldsToNewerPut(call, hello)) throw this.#timedOut(call);
+    if (isWrite(call) && call.user !== this.#user) {
+      throw new KvError("Denied", "the new ticket names another user than the write's");
+    }
 
-    const maySend = (other: Call) => !other.isSent && !other.signal?.aborted && !this.#obstacle(other);
-    const request = pack(call, hello, maySend);
+    const request = pack(call, hello);
     // After a timeout a batch is resent for the calls that have time left. Other writes have only this attempt.
     const isPublish = call.method === "publish";
     const leftMs = isPublish ? timeLeftMs(call) : Math.max(...request.calls.map(timeLeftMs));

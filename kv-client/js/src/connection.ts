@@ -21,8 +21,6 @@ const STABLE_TICKET_MS = 250;
 /** A server repeats its reports of trouble, but does not report the end. */
 const TROUBLE_MS = 45_000;
 const HELLO_ID = 0;
-/** Every release answers this at once, beyond any limit. No stream has the id of the hello. */
-const PROBE = requestText(HELLO_ID, "cancel", { stream: HELLO_ID });
 
 export type Socket = WebSocket & { terminate?(): void };
 
@@ -31,7 +29,6 @@ export interface Listener {
   received(frame: wire.Frame, size: number): void;
   /** Takes over the socket, which may still be open. After a clean end, no unanswered call has had an effect. */
   disconnected(cause: KvError, socket: Socket | undefined, isClean: boolean): void;
-  closed(cause: KvError): void;
 }
 
 export function requestText(id: number, method: string, params: object): string {
@@ -92,6 +89,11 @@ export class Connection {
     if (this.isOpen) this.#socket?.send(text);
   }
 
+  /** Every release answers this at once, beyond any limit. Nothing waits for the answer, so it needs no id of its own. */
+  cancel(stream: number): void {
+    this.send(requestText(HELLO_ID, "cancel", { stream }));
+  }
+
   /** Gives up unless there is progress in time. An earlier deadline with the same reason stays as it is. */
   giveUpAfter(ms: number, reason: string): void {
     const timer = this.#deadlines.get(reason) ?? setTimeout(() => this.giveUp(reason), ms);
@@ -103,7 +105,8 @@ export class Connection {
     const reason = "the connection has fallen silent";
     if (this.#deadlines.has(reason) || this.#next === "long") return;
 
-    this.send(PROBE);
+    // No stream has the id of the hello, so this has no effect.
+    this.cancel(HELLO_ID);
     this.giveUpAfter(withinMs, reason);
   }
 
@@ -142,7 +145,6 @@ export class Connection {
     globalThis.removeEventListener?.("offline", this.#onOffline);
     globalThis.removeEventListener?.("online", this.#onOnline);
     this.#disconnect(cause);
-    this.#listener.closed(cause);
     this.report(cause, "closed");
   }
 
@@ -220,10 +222,9 @@ export class Connection {
       try {
         const frame: wire.Frame = JSON.parse(data);
         this.#next = frame.params?.next;
-        if (this.hello) this.#listener.received(frame, data.length);
+        if (this.hello || frame.method) this.#listener.received(frame, data.length);
         else if (frame.error) this.#refused(readError(frame.error), ageMs());
         else if (frame.id === HELLO_ID) this.#greeted(frame.result as wire.Hello);
-        else if (frame.method === "leave") this.giveUp("the server is draining");
       } catch (cause) {
         this.reconnect(new KvError("Internal", `the server's message can't be read: ${cause}`, { cause }));
       }

@@ -75,18 +75,16 @@ export function queueOf(call: Call): ReadonlySet<Call> {
   return call.lanes[0]?.calls ?? new Set();
 }
 
-/** The unsent writes that wait only for this write or for each other, in an order that suits all their lanes. */
-export function* behind(first: Call): Generator<Call> {
+/** This call, and the unsent ones that wait only for it or for each other, in an order that suits all their lanes. */
+export function* chainFrom(first: Call): Generator<Call> {
   const chain = new Set([first]);
   const nextIn = (lane: Lane) => find(lane, (call) => !chain.has(call));
 
   for (const call of chain) {
+    yield call;
     for (const lane of call.lanes) {
       const next = nextIn(lane);
-      if (!next || next.isSent || !next.lanes.every((other) => nextIn(other) === next)) continue;
-
-      chain.add(next);
-      yield next;
+      if (next && !next.isSent && next.lanes.every((other) => nextIn(other) === next)) chain.add(next);
     }
   }
 }

@@ -5,7 +5,7 @@
 // its exact sum. Without that, a counter that is busier than the commits would fill the client's queue.
 
 import { randomHex, toBytes } from "./bytes.js";
-import type { Call } from "./call.js";
+import { type Call, isTooLate } from "./call.js";
 import { queueOf } from "./lanes.js";
 import type { Params } from "./params.js";
 import type * as wire from "./wire.js";
@@ -21,8 +21,6 @@ export interface Request {
   calls: Call[];
   method: string;
   params: Params;
-  /** Each call's part of the result. `null` means that the call was not tried. */
-  split(result: unknown): (wire.Answer | null)[];
 }
 
 /** The most writes in a chain. An older server would run them in any order. */
@@ -31,21 +29,22 @@ export function chainLength({ chains, limits }: wire.Hello): number {
 }
 
 /** The request for a call, and for those behind it in its queue that can go along. */
-export function pack(first: Call, hello: wire.Hello, maySend: (call: Call) => boolean): Request {
+export function pack(first: Call, hello: wire.Hello): Request {
   // A resend has the same messages, even those whose callers have given up. Their offsets depend on that.
   if (first.isUncertain && first.batch) return batchOf(first, [...first.batch.calls]);
 
   const queue = queueOf(first);
-  const isPublish = first.method === "publish";
+  const { method, params } = first;
+  const isPublish = method === "publish";
   const isBacklog = queue.size > chainLength(hello) && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
-  const mostAddends = first.method === "increment" && isBacklog ? Infinity : 1;
+  const mostAddends = method === "increment" && isBacklog ? Infinity : 1;
   const mostCalls = isPublish ? (hello.limits.batch_messages ?? 1) : mostAddends;
   const room = Math.min(hello.limits.request_bytes, MOST_BYTES) - ENVELOPE_BYTES;
   const calls = [first];
   let bytes = 0;
   for (const call of queue) {
     if (call === first) continue;
-    if (calls.length >= mostCalls || !mayJoin(first, call) || !maySend(call)) break;
+    if (calls.length >= mostCalls || !mayJoin(first, call)) break;
 
     bytes ||= sizeOf(first);
     bytes += sizeOf(call);
@@ -54,14 +53,18 @@ export function pack(first: Call, hello: wire.Hello, maySend: (call: Call) => bo
   }
 
   if (isPublish && !first.isUncertain) address(first, calls, hello);
-  if (calls.length > 1) return isPublish ? batchOf(first, calls) : sumOf(first, calls);
-  return { calls, method: first.method, params: first.params, split: (result) => [{ result }] };
+  if (calls.length === 1) return { calls, method, params };
+  return isPublish ? batchOf(first, calls) : { calls, method, params: { ...params, by: String(sumOf(calls)) } };
 }
 
-/** Each call's part of an answer. If one of several calls may be at fault, each is sent again by itself. */
-export function unpack({ calls, split }: Request, answer: wire.Answer): (wire.Answer | null)[] {
-  if (!answer.error) return split(answer.result);
+/** Each call's part of an answer. `null` means that the call was not tried. */
+export function unpack({ calls, method }: Request, answer: wire.Answer): (wire.Answer | null)[] {
+  if (!answer.error) {
+    if (method === "publish_batch") return splitBatch(calls, answer.result as wire.Batch);
+    return calls.length > 1 ? splitSum(calls, answer.result as { value: string }) : [answer];
+  }
 
+  // If one of several calls may be at fault, each is sent again by itself.
   const { kind, outcome } = answer.error.data;
   const isMistake = outcome === "NotApplied" && (kind === "Invalid" || kind === "Denied");
   if (!isMistake || calls.length === 1 || calls[0]?.isUncertain) return calls.map(() => answer);
@@ -75,7 +78,8 @@ function sizeOf(call: Call): number {
 }
 
 function mayJoin(first: Call, call: Call): boolean {
-  if (call.method !== first.method || first.goesAlone) return false;
+  if (call.isSent || call.signal?.aborted || isTooLate(call)) return false;
+  if (call.method !== first.method || call.user !== first.user || first.goesAlone) return false;
 
   if (first.method === "increment") {
     // With mixed signs, the sum could hide that one of the increments overflows.
@@ -95,33 +99,32 @@ function address(first: Call, calls: Call[], hello: wire.Hello): void {
 
 function batchOf({ batch, params: { topic } }: Call, calls: Call[]): Request {
   const messages = calls.map(({ params }) => ({ ...params, topic: undefined, id: batch ? undefined : params.id }));
-
-  function split(result: unknown): (wire.Answer | null)[] {
-    const { answers } = result as wire.Batch;
-    for (const [index, call] of calls.entries()) {
-      const answer = answers[index];
-      if (answer?.error?.data.outcome === "Unknown") continue;
-
-      batch?.calls.delete(call);
-      call.batch = undefined;
-      // The topic may have room for the messages one by one.
-      if (!answer) call.keepsId = true;
-    }
-    return answers;
-  }
-  return { calls, method: "publish_batch", params: { topic, id: batch?.id, messages }, split };
+  return { calls, method: "publish_batch", params: { topic, id: batch?.id, messages } };
 }
 
-function sumOf({ method, params }: Call, calls: Call[]): Request {
-  const addends = calls.map((call) => BigInt(call.params.by as string));
-  const sum = addends.reduce((one, other) => one + other);
+function splitBatch(calls: Call[], { answers }: wire.Batch): (wire.Answer | null)[] {
+  for (const [index, call] of calls.entries()) {
+    const answer = answers[index];
+    if (answer?.error?.data.outcome === "Unknown") continue;
 
-  function split(result: unknown): wire.Answer[] {
-    let value = BigInt((result as { value: string }).value) - sum;
-    return addends.map((addend) => {
-      value += addend;
-      return { result: { value } };
-    });
+    call.batch?.calls.delete(call);
+    call.batch = undefined;
+    // The topic may have room for the messages one by one.
+    if (!answer) call.keepsId = true;
   }
-  return { calls, method, params: { ...params, by: String(sum) }, split };
+  return answers;
+}
+
+function sumOf(calls: Call[]): bigint {
+  let sum = 0n;
+  for (const call of calls) sum += BigInt(call.params.by as string);
+  return sum;
+}
+
+function splitSum(calls: Call[], result: { value: string }): wire.Answer[] {
+  let value = BigInt(result.value) - sumOf(calls);
+  return calls.map((call) => {
+    value += BigInt(call.params.by as string);
+    return { result: { value } };
+  });
 }

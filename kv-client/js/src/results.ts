@@ -9,19 +9,9 @@ function field(pair: wire.Pair, name: "key" | "value"): Bytes | undefined {
   return base64 === undefined ? pair[name] : preferText(fromBase64(base64));
 }
 
-/** JSON has no `bigint` and no bytes. As on the wire, they become decimal strings, and Base64 under names with `64`. */
-function toJSON(this: object): Record<string, unknown> {
-  const properties = Object.entries(this).map(([name, value]) =>
-    value instanceof Uint8Array
-      ? [`${name.replace("Bytes", "")}64`, toBase64(value)]
-      : [name, typeof value === "bigint" ? String(value) : value],
-  );
-  return Object.fromEntries(properties);
-}
-
-/** The method is hidden, since `structuredClone` would refuse it. */
+/** Lends a plain result the `toJSON` of entries. The method is hidden, since `structuredClone` would refuse it. */
 function withJson<const Result extends object>(result: Result): Result {
-  return Object.defineProperty(result, "toJSON", { value: toJSON });
+  return Object.defineProperty(result, "toJSON", { value: Pair.prototype.toJSON });
 }
 
 /** Spares a loop over `bytes` from encoding the value again and again. */
@@ -74,7 +64,13 @@ export class Pair {
 
   /** Spread this to extend the JSON: `JSON.stringify({ ...message })` throws, since that copy has a `bigint`. */
   toJSON(): Record<string, unknown> {
-    return toJSON.call(this);
+    // JSON has no `bigint` and no bytes. As on the wire, they become decimal strings, and Base64 under names with `64`.
+    const json: Record<string, unknown> = {};
+    for (const [name, value] of Object.entries(this)) {
+      if (value instanceof Uint8Array) json[`${name.replace("Bytes", "")}64`] = toBase64(value);
+      else json[name] = typeof value === "bigint" ? String(value) : value;
+    }
+    return json;
   }
 }
 
@@ -176,16 +172,11 @@ export function readPublished(published: wire.Published): Published {
 }
 
 export function readTopicEvent(event: wire.Event): TopicEvent | undefined {
-  switch (event.event) {
-    case "message":
-      return Object.assign(new Message(event), { type: event.event, position: event.position });
-    case "dropped":
-      return withJson({
-        type: event.event,
-        position: event.position,
-        partition: event.partition,
-        count: BigInt(event.count),
-      });
+  if (event.event === "message")
+    return Object.assign(new Message(event), { type: event.event, position: event.position });
+  if (event.event === "dropped") {
+    const { event: type, ...place } = event;
+    return withJson({ type, ...place, count: BigInt(event.count) });
   }
 }
 
@@ -200,9 +191,10 @@ export function readDescription(value: unknown, name = ""): unknown {
   if (Array.isArray(value)) return value.map((item) => readDescription(item));
   if (typeof value !== "object" || value === null) return value;
 
-  const properties = Object.entries(value).map(([property, inner]) => [
-    property.replace(/_(.)/g, (_, letter) => letter.toUpperCase()),
-    readDescription(inner, property),
-  ]);
-  return Object.fromEntries(properties);
+  const description: Record<string, unknown> = {};
+  for (const [property, inner] of Object.entries(value)) {
+    const camelCase = property.replace(/_(.)/g, (_, letter) => letter.toUpperCase());
+    description[camelCase] = readDescription(inner, property);
+  }
+  return description;
 }

@@ -70,14 +70,12 @@ function followStream<Event>(
     }
   }
 
-  function report(error: KvError): void {
+  follow().catch((error) => {
     if (!isWanted()) return;
 
     if (onError) onError(error);
     else connection.log(`${source.method} has ended: ${error}`);
-  }
-
-  follow().catch(report);
+  });
   return () => {
     isStopped = true;
     stream.close();
