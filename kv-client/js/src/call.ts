@@ -3,11 +3,8 @@
 import type { KvError } from "./errors.js";
 import type { Params } from "./params.js";
 import type { Timer } from "./time.js";
+import { DEFAULT_TIMEOUT_MS, MARGIN } from "./time.js";
 import type * as wire from "./wire.js";
-
-export const DEFAULT_TIMEOUT_MS = 10_000;
-/** The server must answer by this share of the time earlier, so that a definite refusal arrives before the timeout. */
-export const MARGIN = 0.1;
 
 /** This call is not sent. It ends as soon as it could be. */
 export const READY = "ready";

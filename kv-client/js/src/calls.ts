@@ -12,11 +12,9 @@
 import { toBytes } from "./bytes.js";
 import {
   type Call,
-  DEFAULT_TIMEOUT_MS,
   isTooLate,
   isWrite,
   type Lane,
-  MARGIN,
   type Manner,
   mayRepeat,
   mayResend,
@@ -31,20 +29,23 @@ import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
 import { chainLength, pack, type Request, unpack } from "./requests.js";
 import { readError } from "./results.js";
-import { backoffMs, stopwatch, type Timer } from "./time.js";
+import {
+  backoffMs,
+  CHARACTERS_PER_MS,
+  DEFAULT_TIMEOUT_MS,
+  GRACE_MS,
+  LEAST_PROBE_MS,
+  MARGIN,
+  MOST_PROBE_MS,
+  REVIEW_MS,
+  stopwatch,
+  type Timer,
+} from "./time.js";
 import type * as wire from "./wire.js";
 
 /** Beyond so many unfinished calls, or so much of their text, a new call fails with `Overloaded`. */
 const MOST_CALLS = 10_000;
 const MOST_CHARACTERS = 64 << 20;
-/** An answer is overdue so long after the timeout. Each break adds this again, in case the network is just slow. */
-const GRACE_MS = 5_000;
-/** A request probes the connection after a quarter of its time, within these bounds. The probe gets as long again. */
-const LEAST_PROBE_MS = 1_000;
-const MOST_PROBE_MS = 2_500;
-/** A probe queues behind the requests, which a slow link sends at this rate. */
-const CHARACTERS_PER_MS = 16;
-const REVIEW_MS = 250;
 
 interface Sent extends Request {
   characters: number;

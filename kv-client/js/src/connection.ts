@@ -8,18 +8,18 @@ import { KvError } from "./errors.js";
 import type { ConnectOptions, Status } from "./options.js";
 import { readError } from "./results.js";
 import { readTicket } from "./tickets.js";
-import { backoffMs, stopwatch, type Timer } from "./time.js";
+import {
+  ATTEMPT_MS,
+  backoffMs,
+  SILENCE_MS,
+  STABLE_MS,
+  STABLE_TICKET_MS,
+  stopwatch,
+  type Timer,
+  TROUBLE_MS,
+} from "./time.js";
 import type * as wire from "./wire.js";
 
-/** The time for fetching a ticket, and again for reaching a server with it. */
-const ATTEMPT_MS = 10_000;
-const SILENCE_MS = 40_000;
-/** A connection that ends sooner counts as a failed attempt, so that the pauses keep growing. */
-const STABLE_MS = 2_000;
-/** The same for a connection that has ended with its ticket. */
-const STABLE_TICKET_MS = 250;
-/** A server repeats its reports of trouble, but does not report the end. */
-const TROUBLE_MS = 45_000;
 const HELLO_ID = 0;
 
 export type Socket = WebSocket & { terminate?(): void };

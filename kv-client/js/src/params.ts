@@ -2,13 +2,12 @@
 // misspelt option or a missing condition must throw here.
 
 import { toBase64 } from "./bytes.js";
+import { LONGEST_TIMEOUT_MS } from "./time.js";
 
 export type Params = Record<string, unknown>;
 /** Checks an argument, and returns its form on the wire. */
 export type Rule = (value: unknown, name: string) => unknown;
 export type Rules = Record<string, Rule>;
-
-const LONGEST_TIMEOUT_MS = 60_000;
 
 export function check(holds: unknown, name: string, expected: string): asserts holds {
   if (!holds) throw new TypeError(`${name} must be ${expected}`);

@@ -8,14 +8,13 @@ import { randomHex, toBytes } from "./bytes.js";
 import { type Call, isTooLate } from "./call.js";
 import { queueOf } from "./lanes.js";
 import type { Params } from "./params.js";
+import { BACKLOG_MS } from "./time.js";
 import type * as wire from "./wire.js";
 
 const MOST_BYTES = 1 << 20;
 /** Room for the fields that a request adds to those of its calls, and a message to those of its publish. */
 const ENVELOPE_BYTES = 300;
 const SPREAD_BYTES = 20;
-/** Increments have fallen behind if the first has waited so long, and they are too many for one chain. */
-const BACKLOG_MS = 1_000;
 
 export interface Request {
   calls: Call[];
