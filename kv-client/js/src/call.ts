@@ -14,7 +14,8 @@ const READS = [READY, "get", "scan", "watch", "subscribe", "history", "describe_
 export interface Receiver {
   opened(id: number, place: wire.Place): void;
   received(events: wire.Event[], size: number): void;
-  interrupted(): void;
+  /** Opens the stream again, after the server has stopped sending it. */
+  resume(): void;
   abort(reason: unknown): void;
 }
 

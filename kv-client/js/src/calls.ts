@@ -165,12 +165,8 @@ export class Calls implements Listener {
   }
 
   received(frame: wire.Frame, size: number): void {
-    if (frame.method === "events" && frame.params) {
-      this.#streams.get(frame.params.stream)?.received(frame.params.events, size);
-      return;
-    }
-
-    if (frame.method === "leave") this.#leave ??= () => this.connection.giveUp("the server is draining");
+    if (frame.params?.events) this.#streams.get(frame.params.stream)?.received(frame.params.events, size);
+    else if (frame.method === "leave") this.#leave ??= () => this.connection.giveUp("the server is draining");
     else if (typeof frame.id === "number") this.#answered(this.#sent, frame);
     // An error without an id leaves some call unanswered for good.
     else if (frame.error) this.connection.reconnect(readError(frame.error));
@@ -179,7 +175,7 @@ export class Calls implements Listener {
     this.#pump();
   }
 
-  disconnected(cause: KvError, socket: Socket | undefined, isClean: boolean): void {
+  disconnected(cause: KvError | undefined, socket: Socket | undefined, isClean: boolean): void {
     if (this.connection.ended) {
       for (const call of this.#unfinished) this.#fail(call, cause);
       for (const receiver of this.receivers) receiver.abort(cause);
@@ -191,7 +187,7 @@ export class Calls implements Listener {
     for (const review of this.#reviews) review();
     this.#leave = undefined;
 
-    for (const receiver of this.#streams.values()) receiver.interrupted();
+    for (const receiver of this.#streams.values()) receiver.resume();
     this.#streams.clear();
   }
 
@@ -199,7 +195,7 @@ export class Calls implements Listener {
    * Moves the requests of a former socket to the next one. Writes that can't be resent wait where they are, since the
    * socket may only be stalled. It is closed once none of them is worth the wait.
    */
-  #strand(requests: Map<number, Sent>, cause: KvError, socket: Socket | undefined, isClean: boolean): void {
+  #strand(requests: Map<number, Sent>, cause: KvError | undefined, socket: Socket | undefined, isClean: boolean): void {
     let isSilent = true;
     let timer: Timer | undefined;
 
@@ -303,8 +299,7 @@ export class Calls implements Listener {
 
     const request = pack(call, hello);
     // After a timeout a batch is resent for the calls that have time left. Other writes have only this attempt.
-    const isPublish = call.method === "publish";
-    const leftMs = isPublish ? timeLeftMs(call) : Math.max(...request.calls.map(timeLeftMs));
+    const leftMs = mayResend(call) ? timeLeftMs(call) : Math.max(...request.calls.map(timeLeftMs));
 
     const { limits } = hello;
     const id = ++this.#lastId;
@@ -332,18 +327,17 @@ export class Calls implements Listener {
 
     // An older server's long answer would look like silence.
     if (isWrite(call) || limits.batch_messages) {
-      this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), sent);
+      this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), call, sent);
     }
     return id;
   }
 
-  #probeEvery(ms: number, sent: Sent): void {
+  #probeEvery(ms: number, call: Call, sent: Sent): void {
     sent.probe = setTimeout(() => {
       // Leaving early helps only a call that can be resent, or those that wait behind it.
-      const first = sent.calls[0] as Call;
-      const helps = mayResend(first) || holdsUp(first);
+      const helps = mayResend(call) || holdsUp(call);
       if (helps) this.connection.probe(ms + this.#sentCharacters() / CHARACTERS_PER_MS);
-      this.#probeEvery(ms, sent);
+      this.#probeEvery(ms, call, sent);
     }, ms);
   }
 
@@ -359,9 +353,8 @@ export class Calls implements Listener {
     const first = request?.calls[0];
     if (!first) return;
 
-    // These lines throw if the answer is malformed. The request then still counts as under way.
-    const answers = unpack(request, frame);
-    const errors = answers.map((answer) => answer?.error && readError(answer.error));
+    // This throws if the answer is malformed. The request then still counts as under way.
+    const answers = unpack(request, frame).map((answer) => (answer?.error ? readError(answer.error) : answer));
     if (first.receiver && !frame.error) {
       // The stream's first events may be handled before any promise settles.
       this.#streams.set(id, first.receiver);
@@ -373,9 +366,8 @@ export class Calls implements Listener {
     requests.delete(id);
     for (const [index, call] of request.calls.entries()) {
       const answer = answers[index];
-      const error = errors[index];
       call.isSent = false;
-      if (error) this.#refused(call, error);
+      if (answer instanceof KvError) this.#refused(call, answer);
       else if (answer) this.#succeed(call, answer.result);
       else if (call.isAbandoned) this.#finish(call);
       else this.#offer(call);

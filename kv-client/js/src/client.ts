@@ -59,8 +59,8 @@ const OPERATIONS = {
 };
 
 const ticketSource: Rule = (value, name) => {
-  check(typeof value === "string" || typeof value === "function", name, "a string, or a function that returns one");
   if (typeof value === "string") readTicket(value);
+  else check(typeof value === "function", name, "a string, or a function that returns one");
 };
 const CONNECT = record(
   { ticket: ticketSource },

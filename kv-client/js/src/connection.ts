@@ -28,7 +28,7 @@ export interface Listener {
   connected(hello: wire.Hello): void;
   received(frame: wire.Frame, size: number): void;
   /** Takes over the socket, which may still be open. After a clean end, no unanswered call has had an effect. */
-  disconnected(cause: KvError, socket: Socket | undefined, isClean: boolean): void;
+  disconnected(cause: KvError | undefined, socket: Socket | undefined, isClean: boolean): void;
 }
 
 export function requestText(id: number, method: string, params: object): string {
@@ -51,7 +51,7 @@ export class Connection {
   readonly #deadlines = new Map<string, Timer>();
   #turn: number;
   #failures = 0;
-  #attempt = new AbortController();
+  #attempt: AbortController | undefined;
   #socket: Socket | undefined;
   #pause: Timer | undefined;
   #trouble: Timer | undefined;
@@ -110,10 +110,10 @@ export class Connection {
     this.giveUpAfter(withinMs, reason);
   }
 
-  /** Begins a new attempt at once. */
+  /** Begins a new attempt at once. No request may be under way, since there is no cause to fail it with. */
   restart(): void {
     this.#failures = 0;
-    this.#disconnect(new KvError("Unavailable", "the client has reconnected"));
+    this.#disconnect();
     this.#connect();
   }
 
@@ -258,7 +258,7 @@ export class Connection {
     this.#next = undefined;
   }
 
-  #disconnect(cause: KvError): void {
+  #disconnect(cause?: KvError): void {
     const socket = this.#socket;
     this.#socket = undefined;
     this.hello = undefined;
@@ -266,6 +266,6 @@ export class Connection {
 
     clearTimeout(this.#pause);
     this.#expectNothing();
-    this.#attempt.abort();
+    this.#attempt?.abort();
   }
 }

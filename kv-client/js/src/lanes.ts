@@ -9,24 +9,18 @@ import type { Call, Lane } from "./call.js";
 import type { Params } from "./params.js";
 import type * as wire from "./wire.js";
 
-const KEY_WRITES = ["put", "delete", "increment", "renew"];
+const WRITES = ["put", "delete", "increment", "renew", "publish"];
 const TOPIC = "topic ";
 
 /** A key has one lane, whether it is given as text or as bytes. */
-function keyLane({ key = "", key64 }: wire.Pair): string {
-  return key64 ?? toBase64(toBytes(key));
+function laneName({ topic, key = "", key64 }: Params & wire.Pair): string {
+  return topic === undefined ? (key64 ?? toBase64(toBytes(key))) : TOPIC + topic;
 }
 
-function topicLane({ topic }: Params): string {
-  return TOPIC + topic;
-}
-
-function laneNames({ method, params }: Call): string[] {
-  if (method === "publish") return [topicLane(params)];
-  if (method !== "transact") return KEY_WRITES.includes(method) ? [keyLane(params)] : [];
-
-  const parts = (list: string) => (params[list] ?? []) as Params[];
-  return [...KEY_WRITES.flatMap(parts).map(keyLane), ...parts("publish").map(topicLane)];
+/** The parameters of each write that a call makes. */
+function writesOf({ method, params }: Call): Params[] {
+  if (method === "transact") return WRITES.flatMap((list) => (params[list] ?? []) as Params[]);
+  return WRITES.includes(method) ? [params] : [];
 }
 
 function onlyWaits(call: Call, lane: string): boolean {
@@ -34,7 +28,7 @@ function onlyWaits(call: Call, lane: string): boolean {
 }
 
 export function joinLanes(lanes: Map<string, Lane>, call: Call): void {
-  for (const name of laneNames(call)) {
+  for (const name of writesOf(call).map(laneName)) {
     if (onlyWaits(call, name) && !lanes.has(name)) continue;
 
     const lane = lanes.get(name) ?? { name, calls: new Set() };

@@ -138,7 +138,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
       if (first) {
         this.position = first.position;
         this.#characters -= first.characters;
-        if (this.#isPaused && this.#unread.length === 0) this.#resume();
+        if (this.#isPaused && this.#unread.length === 0) this.resume();
         return { done: false, value: first.event };
       }
 
@@ -182,9 +182,11 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     }
   }
 
-  interrupted(): void {
+  resume(): void {
     this.#id = undefined;
-    this.#resume();
+    this.#isPaused = false;
+    // A failure ends the stream, so its readers get the error.
+    this.open(undefined, this.#source.resume(this.#received)).catch(() => {});
   }
 
   #keep(raw: wire.Event, characters: number): void {
@@ -223,13 +225,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
 
     this.#cancel();
     this.#report(error);
-    this.#retry = setTimeout(() => this.#resume(), (error.retryAfterMs ?? 0) + backoffMs(this.#failures++));
-  }
-
-  #resume(): void {
-    this.#isPaused = false;
-    // A failure ends the stream, so its readers get the error.
-    this.open(undefined, this.#source.resume(this.#received)).catch(() => {});
+    this.#retry = setTimeout(() => this.resume(), (error.retryAfterMs ?? 0) + backoffMs(this.#failures++));
   }
 
   #cancel(): void {

@@ -90,7 +90,11 @@ export class Topic {
   /** Once this resolves, no later message is missed. `timeout` bounds only the opening, and has no default. */
   subscribe(options?: SubscribeOptions): Promise<Stream<TopicEvent>>;
   subscribe(first: SubscribeOptions | ((event: TopicEvent) => unknown) = {}, second = {}) {
-    return startStream(this.#calls, (options, rules) => this.#source(options, rules), first, second);
+    const sourceOf = (options: SubscribeOptions, rules?: Rules): Source<TopicEvent> => {
+      const params = this.#params(options, { from: text, ...rules });
+      return { method: "subscribe", params, resume: (from) => ({ from }), read: readTopicEvent };
+    };
+    return startStream(this.#calls, sourceOf, first, second);
   }
 
   /** The newest messages below `before`, oldest first. Only an empty list means that there are no more. */
@@ -113,11 +117,6 @@ export class Topic {
   /** Deletes the topic with its messages. Needs the right `all`. */
   async delete(options: CallOptions = {}): Promise<void> {
     await this.#run("delete_topic", options);
-  }
-
-  #source(options: SubscribeOptions, rules?: Rules): Source<TopicEvent> {
-    const params = this.#params(options, { from: text, ...rules });
-    return { method: "subscribe", params, resume: (from) => ({ from }), read: readTopicEvent };
   }
 
   #run<Result>(method: string, options: CallOptions, rules?: Rules): Promise<Result> {

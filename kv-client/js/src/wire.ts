@@ -11,7 +11,7 @@ export interface Frame extends Answer {
   id?: number | null;
   method?: string;
   /** Those of `events`, or `next` of a beat. */
-  params?: { stream: number; events: Event[]; next?: "long" | "close" };
+  params?: { stream: number; events?: Event[]; next?: "long" | "close" };
 }
 
 /** Release 0.1.4 lacks the optional fields, and with them batches and the beats that have `next`. */
