@@ -58,6 +58,8 @@ export interface Call extends Manner {
   pause?: Timer;
   /** The call shares no request. */
   goesAlone?: boolean;
+  /** The request that the latest attempt followed in a chain. */
+  follows?: number;
   isSent?: boolean;
   isAbandoned?: boolean;
   /** An earlier attempt of this write may have taken effect. */

@@ -24,7 +24,7 @@ import {
 } from "./call.js";
 import { Connection, type Listener, requestText, type Socket } from "./connection.js";
 import { isTemporary, KvError, mayPass, unknownOutcome } from "./errors.js";
-import { chainFrom, holdsUp, isFirst, joinLanes, leaveLanes, queueOf } from "./lanes.js";
+import { chainFrom, hasNewerPut, holdsUp, isFirst, joinLanes, leaveLanes, queueOf } from "./lanes.js";
 import type { CallOptions, ConnectOptions } from "./options.js";
 import type { Params } from "./params.js";
 import { chainLength, pack, type Request, unpack } from "./requests.js";
@@ -55,13 +55,8 @@ interface Sent extends Request {
 /** In a backlog, all puts would wait until their last moment. Older ones give way, so that the newest lands. */
 function yieldsToNewerPut(call: Call, hello: wire.Hello): boolean {
   const isBacklog = queueOf(call).size > (call.refusal ? 1 : chainLength(hello));
-  return call.method === "put" && isFirst(call) && isBacklog && timeLeftMs(call) < call.timeoutMs / 4;
-}
-
-function discard(socket: Socket | undefined): void {
-  socket?.close();
-  // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
-  socket?.terminate?.();
+  const isLate = timeLeftMs(call) < call.timeoutMs / 4;
+  return call.method === "put" && isLate && isBacklog && isFirst(call) && hasNewerPut(call);
 }
 
 export class Calls implements Listener {
@@ -226,7 +221,9 @@ export class Calls implements Listener {
       if (requests.size > 0) {
         timer = setTimeout(review, REVIEW_MS);
       } else {
-        discard(socket);
+        socket?.close();
+        // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
+        socket?.terminate?.();
         this.#reviews.delete(review);
       }
     };
@@ -238,7 +235,7 @@ export class Calls implements Listener {
         this.#pump();
       } catch {
         // The next review fails the writes.
-        discard(socket);
+        socket.close();
       }
     });
     this.#reviews.add(review);
@@ -323,6 +320,7 @@ export class Calls implements Listener {
     // This leaves a frozen server sooner than its missing heartbeats would.
     this.connection.giveUpAfter(leftMs + GRACE_MS * (1 + call.breaks), "the server's answer is overdue");
     this.#sent.set(id, sent);
+    call.follows = follows;
     for (const member of request.calls) member.isSent = true;
 
     // An older server's long answer would look like silence.
@@ -375,8 +373,9 @@ export class Calls implements Listener {
   }
 
   #refused(call: Call, error: KvError): void {
-    // The first of a lane pauses for all.
-    const pauseMs = (error.retryAfterMs ?? 0) + (isFirst(call) ? backoffMs(call.refusals++) : 0);
+    // The first of a lane pauses for all. A write that the server has skipped behind a mistaken one needs no pause.
+    const wasSkipped = call.follows && error.kind === "Unavailable";
+    const pauseMs = (error.retryAfterMs ?? 0) + (isFirst(call) && !wasSkipped ? backoffMs(call.refusals++) : 0);
     const hasTime = call.elapsedMs() + pauseMs < call.timeoutMs * (1 - MARGIN);
     const isUseful = call.patient ? mayPass(error) : isTemporary(error);
     if (error.outcome === "Unknown") call.isUncertain = isWrite(call);

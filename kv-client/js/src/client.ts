@@ -70,8 +70,8 @@ const CONNECT = record(
 /** Returns a client at once. It connects to one of the socket servers, and reconnects until it is closed. */
 export function connect(urls: string | URL | readonly (string | URL)[], options: ConnectOptions): Client {
   CONNECT(options, "the options");
-  const WebSocket = options.WebSocket ?? globalThis.WebSocket;
-  check(WebSocket, "the option WebSocket", 'given on this runtime: import WebSocket from "ws"');
+  const socketClass = options.WebSocket ?? globalThis.WebSocket;
+  check(socketClass, "the option WebSocket", 'given on this runtime: import WebSocket from "ws"');
 
   const addresses = [urls].flat().map(socketUrl);
   check(addresses.length > 0, "the addresses", "one or more");

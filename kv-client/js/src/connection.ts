@@ -89,7 +89,7 @@ export class Connection {
     if (this.isOpen) this.#socket?.send(text);
   }
 
-  /** Every release answers this at once, beyond any limit. Nothing waits for the answer, so it needs no id of its own. */
+  /** Every release answers this at once, beyond any limit. Nothing awaits the answer, so any id will do. */
   cancel(stream: number): void {
     this.send(requestText(HELLO_ID, "cancel", { stream }));
   }

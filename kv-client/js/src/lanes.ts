@@ -1,4 +1,4 @@
-// Keeps writes in the order of their calls. The unfinished writes to a key, or to a topic, form a lane. Only a call that
+// Keeps writes in the order of their calls. The unfinished writes to a key or a topic form a lane. Only a call that
 // is first in all its lanes starts a batch or a chain, so no write overtakes one that must be repeated.
 //
 // A transaction stays in a topic's lane only until the publishes before it have ended. Transactions on different keys
@@ -64,6 +64,11 @@ export function holdsUp(call: Call): boolean {
   return call.lanes.some((lane) => find(lane, (other) => !other.isSent));
 }
 
+/** Whether a put waits behind this call, which is the first of its lanes. */
+export function hasNewerPut(call: Call): boolean {
+  return call.lanes.some((lane) => find(lane, (other) => other !== call && other.method === "put"));
+}
+
 /** The calls of this call's first lane, in their order. */
 export function queueOf(call: Call): ReadonlySet<Call> {
   return call.lanes[0]?.calls ?? new Set();
@@ -76,9 +81,8 @@ export function* chainFrom(first: Call): Generator<Call> {
 
   for (const call of chain) {
     yield call;
-    for (const lane of call.lanes) {
-      const next = nextIn(lane);
-      if (next && !next.isSent && next.lanes.every((other) => nextIn(other) === next)) chain.add(next);
+    for (const next of call.lanes.map(nextIn)) {
+      if (next && !next.isSent && next.lanes.every((lane) => nextIn(lane) === next)) chain.add(next);
     }
   }
 }

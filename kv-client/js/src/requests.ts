@@ -15,6 +15,8 @@ const MOST_BYTES = 1 << 20;
 /** Room for the fields that a request adds to those of its calls, and a message to those of its publish. */
 const ENVELOPE_BYTES = 300;
 const SPREAD_BYTES = 20;
+/** A sum of mixed signs can hide an overflow on the way. Such small addends allow that only near the limits. */
+const MOST_ADDEND = 1e14;
 
 export interface Request {
   calls: Call[];
@@ -38,6 +40,7 @@ export function pack(first: Call, hello: wire.Hello): Request {
   const isBacklog = queue.size > chainLength(hello) && first.elapsedMs() > Math.min(BACKLOG_MS, first.timeoutMs / 4);
   const mostAddends = method === "increment" && isBacklog ? Infinity : 1;
   const mostCalls = isPublish ? (hello.limits.batch_messages ?? 1) : mostAddends;
+
   const room = Math.min(hello.limits.request_bytes, MOST_BYTES) - ENVELOPE_BYTES;
   const calls = [first];
   let bytes = 0;
@@ -81,8 +84,7 @@ function mayJoin(first: Call, call: Call): boolean {
   if (call.method !== first.method || call.user !== first.user || first.goesAlone) return false;
 
   if (first.method === "increment") {
-    // With mixed signs, the sum could hide that one of the increments overflows.
-    return call.params.ttl === first.params.ttl && Number(call.params.by) < 0 === Number(first.params.by) < 0;
+    return call.params.ttl === first.params.ttl && Math.abs(Number(call.params.by)) <= MOST_ADDEND;
   }
   return call.isUncertain ? !!first.isUncertain && !call.batch : !first.isUncertain && call.keepsId === first.keepsId;
 }

@@ -25,14 +25,14 @@ const prefixes = listOf((value, name) => {
   return prefix;
 });
 
-const keyList = listOf((value, name) => {
+const key: Rule = (value, name) => {
   check(!/^($|topics\/|tickets\/)/.test(text(value, name)), name, "a key outside topics/ and tickets/");
   return value;
-});
+};
 
 /** An empty list is left out, so that release 0.1.4 still accepts the ticket. */
 const keys: Rule = (value, name) => {
-  const list = keyList(value, name) as string[];
+  const list = listOf(key)(value, name) as string[];
   return list.length > 0 ? list : undefined;
 };
 

@@ -116,18 +116,38 @@ scripted("of late puts that exceed a chain, the newest are sent", async (script,
   assert.equal(valuesOfChain(await script.acceptChains({ batch_messages: 2 })), "45");
 });
 
-scripted("only a backlog of increments is sent as a sum, up to a change of sign", async (script, kv) => {
-  const increments = [1, 1, 2, 7, -3].map((by) => later(kv.increment("a", by)));
+scripted("a late put does not give way to writes that build on it", async (script, kv) => {
+  later(kv.put("a", "1000"));
+  for (let count = 0; count < 40; count++) later(kv.increment("a"));
+  await script.pass(8_000);
+  (await script.acceptChains()).take("put");
+});
+
+scripted("the writes behind a mistaken one are sent again without a pause, but only once", async (script, kv) => {
+  for (const value of "123") later(kv.put("a", value));
+  const socket = await script.acceptChains();
+  for (const kind of ["Denied", "Unavailable", "Unavailable"]) socket.take("put").refuse(kind);
+  await script.pass(0);
+  assert.equal(socket.requests.length, 2);
+
+  for (const put of takeChain(socket)) put.refuse("Unavailable");
+  await script.pass(0);
+  assert.equal(socket.requests.length, 0);
+});
+
+scripted("only a backlog of increments is sent as a sum, of either sign and up to a huge one", async (script, kv) => {
+  const huge = 2n ** 62n;
+  const increments = [1, 1, 2, -3, 7, huge].map((by) => later(kv.increment("a", by)));
   const socket = await script.acceptChains({ batch_messages: 2 });
   await script.pass(1_001);
   for (const value of "12") socket.take("increment").answer({ value });
 
   const sum = socket.take("increment");
-  assert.equal(sum.params.by, "9");
+  assert.equal(sum.params.by, "6");
   assert.deepEqual(socket.requests, []);
-  sum.answer({ value: "11" });
-  socket.take("increment").answer({ value: "8" });
-  assert.deepEqual(await Promise.all(increments), [1n, 2n, 4n, 11n, 8n]);
+  sum.answer({ value: "8" });
+  socket.take("increment").answer({ value: String(huge + 8n) });
+  assert.deepEqual(await Promise.all(increments), [1n, 2n, 4n, 1n, 8n, huge + 8n]);
 });
 
 scripted("increments whose sum overflows are tried one by one", async (script, kv) => {
