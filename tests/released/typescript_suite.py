@@ -1,0 +1,49 @@
+"""The tests of a release's TypeScript client, compiled and run with today's client, on today's server."""
+
+import re
+import shutil
+
+from commands import ROOT, attempt, require
+from suite import Outcome, Suite, read_junit
+
+FOLDER = "kv-client/js"
+FILE_SECS_MAX = 300
+
+
+def compile_tests(suite: Suite) -> None:
+    folder = suite.sources / FOLDER
+    shutil.rmtree(folder / "src")
+    shutil.copytree(ROOT / FOLDER / "src", folder / "src")
+    # By this file, the tests' imports of "kv-client" lead to the package around them.
+    shutil.copy(ROOT / FOLDER / "package.json", folder)
+    (folder / "node_modules").symlink_to(ROOT / FOLDER / "node_modules")
+
+    for project in ["src", "."]:
+        require(["node_modules/.bin/tsc", "-p", project], folder)
+
+
+def run_matching(suite: Suite, file: str, pattern: str) -> list[Outcome]:
+    folder = suite.sources / FOLDER
+    report = folder / "tests" / f"{file}.xml"
+    report.unlink(missing_ok=True)
+
+    # With `--test`, Node.js would count a file without tests as a test that has passed.
+    options = ["--test-reporter=junit", f"--test-reporter-destination={report}", f"--test-name-pattern={pattern}"]
+    command = ["node", *options, f"build/tests/{file.removesuffix('.ts')}.js"]
+    ended = attempt(command, folder, {"KV_PROGRAMS": str(suite.build.directory)}, FILE_SECS_MAX)
+    return read_junit(report, file, ended)
+
+
+def run_file(suite: Suite, file: str) -> list[Outcome]:
+    """Each listed test runs alone. If it waits for something that never comes, Node.js cancels all later tests."""
+    listed = [re.escape(test.partition("::")[2]) for test in suite.listed if test.startswith(f"{file}::")]
+    # Newer versions run a test also if the pattern matches its parent.
+    others = f"^(?!({'|'.join(['<root>', *listed])})$)."
+    patterns = [others, *(f"^{name}$" for name in listed)]
+    return [outcome for pattern in patterns for outcome in run_matching(suite, file, pattern)]
+
+
+def run(suite: Suite) -> list[Outcome]:
+    compile_tests(suite)
+    files = sorted(file.name for file in (suite.sources / FOLDER / "tests").glob("*.test.ts"))
+    return [outcome for file in files if suite.selects(file) for outcome in run_file(suite, file)]
