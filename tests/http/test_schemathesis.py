@@ -119,7 +119,7 @@ def test_operation(case: schemathesis.Case[Any], url: str, statuses: set[int], d
     statuses.add(response.status_code)
 
     # OpenAPI can't say that two parameters exclude each other, so the node may refuse a request that fits the schema.
-    excluded = [positive_data_acceptance]
+    excluded: list[schemathesis.CheckFunction] = [positive_data_acceptance]
     if case.path == "/v1/keys":
         # Its methods depend on whether the query names a key.
         excluded.append(allow_header_conformance)
