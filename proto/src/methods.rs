@@ -261,7 +261,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     use prost::Message;
-    use prost_types::{FileDescriptorProto, FileDescriptorSet};
+    use prost_types::{FileDescriptorProto, FileDescriptorSet, method_options::IdempotencyLevel};
 
     use super::*;
 
@@ -287,6 +287,23 @@ mod tests {
             assert!(path.ends_with(&format!("/{method:?}")), "{path} stands in the row of {method:?}");
         }
         assert_eq!(Method::of_path("/kv.v1.Kv/get"), None);
+    }
+
+    #[test]
+    fn exactly_the_methods_that_are_always_safe_to_repeat_say_so() {
+        for service in protos().into_iter().flat_map(|file| file.service) {
+            for declared in &service.method {
+                let method = Method::of_path(&format!("/kv.v1.{}/{}", service.name(), declared.name())).unwrap();
+                let expected = match method {
+                    Method::OpenSession => IdempotencyLevel::Idempotent,
+                    // They change no key, but open and close what a node holds for a reader.
+                    Method::Snapshot | Method::RunSteps => IdempotencyLevel::IdempotencyUnknown,
+                    _ if method.effect() == Effect::Read => IdempotencyLevel::NoSideEffects,
+                    _ => IdempotencyLevel::IdempotencyUnknown,
+                };
+                assert_eq!(declared.options.clone().unwrap_or_default().idempotency_level(), expected, "{method:?}");
+            }
+        }
     }
 
     #[test]

@@ -3885,7 +3885,7 @@ pub struct ErrorDetail {
     pub current: ::core::option::Option<u64>,
     /// With ERROR_KIND_CONFLICT, if the write asked for the previous entry: the key's entry at the revision `current`. Not
     /// set if the key is absent. Also not set if another write has changed the key meanwhile, if the node has too many
-    /// answers to send, or if the value is longer than 4 KiB and the call is a unary one, whose errors travel in a header.
+    /// answers to send, or if the value is longer than 2 KiB and the call is a unary one, whose errors travel in a header.
     /// Then read the key.
     #[prost(message, optional, tag = "8")]
     pub current_entry: ::core::option::Option<Entry>,
@@ -4259,7 +4259,12 @@ pub mod kv_client {
     /// other clusters refuse the call. With `kv-here-only`, a node answers only from its own replicas; Watch ignores
     /// that.
     ///
-    /// A failed call carries an ErrorDetail in `grpc-status-details-bin`, inside a google.rpc.Status. The gRPC codes mean:
+    /// A failed call carries an ErrorDetail in `grpc-status-details-bin`, inside a google.rpc.Status.
+    ///
+    /// **Without an ErrorDetail the outcome is unknown, whatever the code.** Such an error comes from your library or from a
+    /// proxy. A broken connection can arrive as UNAVAILABLE, INTERNAL, RESOURCE_EXHAUSTED and more.
+    ///
+    /// With an ErrorDetail, the gRPC codes mean:
     ///
     /// |code|did the write happen?|what to do|
     /// |----|---------------------|----------|
@@ -4277,9 +4282,9 @@ pub mod kv_client {
     /// OUT_OF_RANGE (a message over 4 MiB) and UNIMPLEMENTED come from the transport: the operation was not run.
     ///
     /// Many gRPC libraries and proxies repeat calls by themselves. The trailer `grpc-retry-pushback-ms` tells them how many
-    /// milliseconds to wait first. -1 forbids the retry, and is sent whenever a write may have happened. If the connection
-    /// breaks before the answer, your library makes up the code, mostly UNAVAILABLE, whether or not the write happened. So
-    /// let a library repeat writes by itself only if each write has a place in a session: see OpenSession and SessionStamp.
+    /// milliseconds to wait first. -1 forbids the retry, and is sent whenever a write may have happened. A broken connection
+    /// brings no trailer. So let a library repeat only the methods that have an `idempotency_level`, writes that have a
+    /// place in a session (see OpenSession and SessionStamp), and publishes that have an id.
     ///
     /// # Routing by hand, for streams
     ///
@@ -4295,8 +4300,8 @@ pub mod kv_client {
     ///
     /// A node accepts 500 pings a second on a connection. It sends GOAWAY to idle connections when it needs room, to
     /// connections without a call in their first 20 s, and to all connections when it stops. Reflection answers as `v1`
-    /// and `v1alpha`. For an unknown service, the health call Check answers NOT_FOUND, and the health call Watch
-    /// answers SERVICE_UNKNOWN and stays open.
+    /// and `v1alpha`. All services have the same health, which the empty name reports too. For an unknown service, the health
+    /// call Check answers NOT_FOUND, and the health call Watch answers SERVICE_UNKNOWN and stays open.
     #[derive(Debug, Clone)]
     pub struct KvClient<T> {
         inner: tonic::client::Grpc<T>,
@@ -4830,7 +4835,12 @@ pub mod kv_server {
     /// other clusters refuse the call. With `kv-here-only`, a node answers only from its own replicas; Watch ignores
     /// that.
     ///
-    /// A failed call carries an ErrorDetail in `grpc-status-details-bin`, inside a google.rpc.Status. The gRPC codes mean:
+    /// A failed call carries an ErrorDetail in `grpc-status-details-bin`, inside a google.rpc.Status.
+    ///
+    /// **Without an ErrorDetail the outcome is unknown, whatever the code.** Such an error comes from your library or from a
+    /// proxy. A broken connection can arrive as UNAVAILABLE, INTERNAL, RESOURCE_EXHAUSTED and more.
+    ///
+    /// With an ErrorDetail, the gRPC codes mean:
     ///
     /// |code|did the write happen?|what to do|
     /// |----|---------------------|----------|
@@ -4848,9 +4858,9 @@ pub mod kv_server {
     /// OUT_OF_RANGE (a message over 4 MiB) and UNIMPLEMENTED come from the transport: the operation was not run.
     ///
     /// Many gRPC libraries and proxies repeat calls by themselves. The trailer `grpc-retry-pushback-ms` tells them how many
-    /// milliseconds to wait first. -1 forbids the retry, and is sent whenever a write may have happened. If the connection
-    /// breaks before the answer, your library makes up the code, mostly UNAVAILABLE, whether or not the write happened. So
-    /// let a library repeat writes by itself only if each write has a place in a session: see OpenSession and SessionStamp.
+    /// milliseconds to wait first. -1 forbids the retry, and is sent whenever a write may have happened. A broken connection
+    /// brings no trailer. So let a library repeat only the methods that have an `idempotency_level`, writes that have a
+    /// place in a session (see OpenSession and SessionStamp), and publishes that have an id.
     ///
     /// # Routing by hand, for streams
     ///
@@ -4866,8 +4876,8 @@ pub mod kv_server {
     ///
     /// A node accepts 500 pings a second on a connection. It sends GOAWAY to idle connections when it needs room, to
     /// connections without a call in their first 20 s, and to all connections when it stops. Reflection answers as `v1`
-    /// and `v1alpha`. For an unknown service, the health call Check answers NOT_FOUND, and the health call Watch
-    /// answers SERVICE_UNKNOWN and stays open.
+    /// and `v1alpha`. All services have the same health, which the empty name reports too. For an unknown service, the health
+    /// call Check answers NOT_FOUND, and the health call Watch answers SERVICE_UNKNOWN and stays open.
     #[derive(Debug)]
     pub struct KvServer<T> {
         inner: Arc<T>,
@@ -8216,7 +8226,8 @@ pub struct PublishResponse {
     /// Whether the messages wait for their delay. They will get this offset or higher ones.
     #[prost(bool, tag = "3")]
     pub delayed: bool,
-    /// Whether an earlier call had the same id. This is its result, and nothing new is stored.
+    /// Whether an earlier call had the same id. This is its result, and nothing new is stored. The earlier call may be the
+    /// node's own first attempt, if the partition's leader failed before it answered.
     #[prost(bool, tag = "4")]
     pub duplicate: bool,
 }
