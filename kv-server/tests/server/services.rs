@@ -54,7 +54,7 @@ async fn health_is_reported_for_each_service() {
     let cluster = start_cluster(1, 4, |_| {}).await;
     let mut health = HealthClient::new(channel(cluster.addresses(1).unwrap().client).await);
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
-    for service in ["", "kv.v1.Kv", "kv.v1.Cluster"] {
+    for service in ["", "kv.v1.Kv", "kv.v1.Cluster", "kv.v1.Topics", "kv.v1.Access", "kv.v1.Backup"] {
         // The health service learns of readiness a moment later than the test.
         // Waits until it serves.
         until(|| {

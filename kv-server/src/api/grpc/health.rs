@@ -7,6 +7,7 @@
 use std::{future::ready, pin::Pin, sync::Arc};
 
 use futures_util::{Stream, StreamExt, stream};
+use kv_proto::methods::CLIENT_SERVICES;
 use tokio_stream::wrappers::WatchStream;
 use tonic::{Request, Response, Status};
 use tonic_health::pb::{
@@ -15,8 +16,9 @@ use tonic_health::pb::{
 
 use crate::shared::lifecycle::Lifecycle;
 
-/// All names that can be asked about.
-const SERVICES: [&str; 3] = ["", "kv.v1.Kv", "kv.v1.Cluster"];
+/// The services that the port has beside kv's own.
+const STANDARD_SERVICES: [&str; 3] =
+    ["grpc.health.v1.Health", "grpc.reflection.v1.ServerReflection", "grpc.reflection.v1alpha.ServerReflection"];
 
 /// The service.
 pub(super) struct HealthService {
@@ -29,15 +31,15 @@ impl Health for HealthService {
 
     async fn check(&self, request: Request<HealthCheckRequest>) -> Result<Response<HealthCheckResponse>, Status> {
         let service = request.into_inner().service;
-        if !SERVICES.contains(&service.as_str()) {
-            return Err(Status::not_found(format!("this node has no service {service}")));
+        if !is_known(&service) {
+            return Err(Status::not_found(format!("this node has no service {service:.100}")));
         }
         Ok(Response::new(answer(status(self.lifecycle.unready().as_deref()))))
     }
 
     async fn watch(&self, request: Request<HealthCheckRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let closing = self.lifecycle.closing.clone().cancelled_owned();
-        if !SERVICES.contains(&request.get_ref().service.as_str()) {
+        if !is_known(&request.get_ref().service) {
             let unknown = stream::iter([Ok(answer(ServingStatus::ServiceUnknown))]).chain(stream::pending());
             return Ok(Response::new(Box::pin(unknown.take_until(closing))));
         }
@@ -49,6 +51,12 @@ impl Health for HealthService {
         });
         Ok(Response::new(Box::pin(changes.take_until(closing))))
     }
+}
+
+fn is_known(service: &str) -> bool {
+    service.is_empty()
+        || STANDARD_SERVICES.contains(&service)
+        || CLIENT_SERVICES.iter().any(|path| path.trim_matches('/') == service)
 }
 
 fn status(unready: Option<&str>) -> ServingStatus {
