@@ -4,6 +4,9 @@
 //!
 //! Invariant: an operation that may have taken effect fails with a code that is not retried by default, and with a
 //! trailer that forbids it to clients that would.
+//!
+//! A status travels in headers, for which nginx has 4 KiB by default. It counts a node that sends more as failed, for all
+//! its callers. So each part of a status has a limit.
 
 use kv_core::error::{Error, ErrorKind, Outcome};
 use kv_proto::{
@@ -11,24 +14,46 @@ use kv_proto::{
     status::{self, PUSHBACK},
     v1,
 };
-use tonic::{Code, Status, metadata::MetadataMap};
+use tonic::{Code, Status};
 
-/// Longest value in the status of a single call, in bytes. A longer one is omitted, because the status travels in a
-/// header, and gRPC libraries accept 8 KiB of headers by default.
-const STATUS_VALUE_BYTES_MAX: usize = 4 * 1024;
+/// Longest value in the status of a conflict, in bytes. A longer one is omitted. Base64 adds a third.
+const STATUS_VALUE_BYTES_MAX: usize = 2 * 1024;
+/// Longest message of a status. It is sent twice, once with up to three bytes for each.
+const STATUS_MESSAGE_BYTES_MAX: usize = 400;
+/// Longest message of the detail inside a status, which is the one that kv's own clients show.
+const DETAIL_MESSAGE_BYTES_MAX: usize = 1_400;
 
 /// Encodes an error as the status of a single call, with the detail in `grpc-status-details-bin`.
 pub(crate) fn error_to_status(error: &Error) -> Status {
-    let code = code(error);
-    let message = error.to_string();
-    let mut detail = error_to_wire(error);
-    detail.current_entry = detail.current_entry.filter(|entry| entry.value.len() <= STATUS_VALUE_BYTES_MAX);
-    let details = status::to_details(code.into(), &message, &detail);
-    let mut metadata = MetadataMap::new();
+    let mut status = bounded_status(code(error), &error.to_string(), error_to_wire(error));
     if let Some(pause_ms) = pushback_ms(error) {
-        metadata.insert(PUSHBACK, pause_ms.into());
+        status.metadata_mut().insert(PUSHBACK, pause_ms.into());
     }
-    Status::with_details_and_metadata(code, message, details, metadata)
+    status
+}
+
+/// A status with this detail, within the limits.
+pub(crate) fn bounded_status(code: Code, message: &str, mut detail: v1::ErrorDetail) -> Status {
+    let message = abridged(message, STATUS_MESSAGE_BYTES_MAX);
+    detail.message = abridged(&detail.message, DETAIL_MESSAGE_BYTES_MAX);
+    detail.current_entry = detail.current_entry.filter(|entry| entry.value.len() <= STATUS_VALUE_BYTES_MAX);
+
+    let details = status::to_details(code.into(), &message, &detail);
+    Status::with_details(code, message, details)
+}
+
+/// Leaves out the middle of a long message. That is where it quotes the request, and the advice is at its end.
+fn abridged(message: &str, bytes_max: usize) -> String {
+    const GAP: &str = "[...]";
+    if message.len() <= bytes_max {
+        return message.to_owned();
+    }
+
+    let half = (bytes_max - GAP.len()) / 2;
+    let is_boundary = |at: &usize| message.is_char_boundary(*at);
+    let head_end = (0..=half).rfind(is_boundary).unwrap_or(0);
+    let tail_start = (message.len() - half..message.len()).find(is_boundary).unwrap_or(message.len());
+    [&message[..head_end], GAP, &message[tail_start..]].concat()
 }
 
 /// The message of [`error_from_status`] if the other end does not know the call.
@@ -48,7 +73,7 @@ pub(crate) fn refused_call(code: Code, message: &str) -> Status {
         message: message.to_owned(),
         ..Default::default()
     };
-    Status::with_details(code, message, status::to_details(code.into(), message, &detail))
+    bounded_status(code, message, detail)
 }
 
 /// Decodes the status of a call to another node. Without a detail it comes from the transport.

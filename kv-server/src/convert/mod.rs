@@ -23,7 +23,7 @@ pub(crate) use kv_proto::convert::{
 };
 
 pub(crate) use self::{
-    error::{UNKNOWN_CALL, error_from_status, error_to_status, refused_call, unknown_call},
+    error::{UNKNOWN_CALL, bounded_status, error_from_status, error_to_status, refused_call, unknown_call},
     heartbeats::HeartbeatRow,
     operation::{
         UNKNOWN_OPERATION, answer_to_result, answer_to_wire, kind_of, make_sync, method_of, operation_from_wire,

@@ -117,6 +117,56 @@ async fn a_method_of_another_version_is_reported_as_not_executed() {
 }
 
 #[tokio::test]
+async fn a_request_that_is_no_grpc_call_is_refused_by_its_http_status() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let store = cluster.client().await.unwrap();
+    let stream = TcpStream::connect(cluster.addresses(1).unwrap().client).await.unwrap();
+    let (client, connection) = h2::client::handshake(stream).await.unwrap();
+    tokio::spawn(connection);
+
+    let cases =
+        [("GET", "application/grpc", 405), ("POST", "application/json", 415), ("POST", "application/grpc+proto", 200)];
+    for (method, content_type, status) in cases {
+        let request = Request::builder().method(method).uri("http://kv/kv.v1.Kv/Put");
+        let request = request.header("content-type", content_type).body(()).unwrap();
+        let (answer, mut sender) = client.clone().ready().await.unwrap().send_request(request, false).unwrap();
+        sender.send_data(put(1), true).unwrap();
+
+        assert_eq!(answer.await.unwrap().status(), status);
+        assert_eq!(store.get("k").await.unwrap().is_some(), status == 200);
+    }
+}
+
+#[tokio::test]
+async fn a_status_fits_into_the_default_buffer_of_nginx() {
+    let cluster = TestCluster::start(1).await.unwrap();
+    let store = cluster.client().await.unwrap();
+    let mut statuses = Vec::new();
+
+    let condition = Some(v1::put_request::Condition::IfAbsent(true));
+    let conflict = v1::PutRequest { key: "k".into(), condition, return_previous: true, ..Default::default() };
+    for bytes in [2_048, 3_000, 4_096] {
+        store.put("k", vec![7_u8; bytes]).await.unwrap();
+        let status = call(&cluster, "kv.v1.Kv/Put", ("grpc-timeout", "60S"), framed(&conflict.encode_to_vec())).await;
+        assert_eq!(status.code(), Code::FailedPrecondition);
+        statuses.push(status);
+    }
+
+    // These errors may quote the request.
+    let subscribe = v1::SubscribeRequest { topic: "t".into(), position: "€".repeat(3_000) };
+    let subscribe = framed(&subscribe.encode_to_vec());
+    statuses.push(call(&cluster, "kv.v1.Topics/Subscribe", ("grpc-timeout", "60S"), subscribe).await);
+    statuses.push(call(&cluster, "kv.v1.Kv/Put", ("grpc-encoding", &"%".repeat(5_000)), put(1)).await);
+
+    for status in statuses {
+        let mut headers = HeaderMap::new();
+        status.add_header(&mut headers).unwrap();
+        let bytes: usize = headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        assert!(bytes < 4_000, "{bytes} bytes for {status}");
+    }
+}
+
+#[tokio::test]
 async fn a_deadline_is_answered_by_the_node() {
     let mut cluster = TestCluster::start(3).await.unwrap();
     cluster.kill(2).unwrap();

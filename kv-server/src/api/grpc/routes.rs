@@ -6,7 +6,7 @@
 //! The methods are plain `async fn`s, not those of the generated traits. `async_trait` gives each method lifetime bounds of
 //! its own, and rustc then proves anew for each that all of the node's state is `Send`. That took a third of its checks.
 
-use std::{any::Any, collections::HashMap, sync::Arc};
+use std::{any::Any, collections::HashMap, future::ready, sync::Arc};
 
 use bytes::{Buf, Bytes};
 use futures_util::{
@@ -20,15 +20,20 @@ use kv_proto::{
 };
 use prost::Message;
 use tonic::{
-    Request, Response, Status, Streaming,
+    Code, Request, Response, Status, Streaming,
+    body::Body,
     codec::{Codec, CompressionEncoding, DecodeBuf, Decoder, EncodeBuf, Encoder},
+    codegen::http::{
+        self, HeaderValue, StatusCode,
+        header::{ALLOW, CONTENT_TYPE},
+    },
     server::Grpc,
     service::Routes,
 };
 use tower::{ServiceExt, service_fn};
 
 use super::unary;
-use crate::net::accept::call_accounting::Route;
+use crate::{convert::refused_call, net::accept::call_accounting::Route};
 
 /// tonic's limit for a request.
 const REQUEST_BYTES_DEFAULT: usize = 4 * 1024 * 1024;
@@ -51,10 +56,32 @@ impl Router {
     pub(super) fn or_else(self, others: Routes) -> Route {
         let others = others.prepare();
         Arc::new(move |call| match self.0.get(call.uri().path()) {
-            Some(route) => route(call),
+            Some(route) => match refuse_plain_http(&call) {
+                Some(refusal) => ready(refusal).boxed(),
+                None => route(call),
+            },
             None => others.clone().oneshot(call).map(|Ok(response)| response).boxed(),
         })
     }
+}
+
+/// Refuses a request that is no gRPC call. Proxies repeat a GET freely, and a plain HTTP client would take the status 200
+/// of a failed call for a success.
+fn refuse_plain_http(call: &http::Request<Body>) -> Option<http::Response<Body>> {
+    let content_type = call.headers().get(CONTENT_TYPE);
+    let status = if call.method() != http::Method::POST {
+        StatusCode::METHOD_NOT_ALLOWED
+    } else if content_type.is_some_and(|name| !name.as_bytes().starts_with(b"application/grpc")) {
+        StatusCode::UNSUPPORTED_MEDIA_TYPE
+    } else {
+        return None;
+    };
+
+    let advice = "a gRPC call is a POST of application/grpc; send other requests to the node's HTTP port";
+    let mut refusal = refused_call(Code::InvalidArgument, advice).into_http();
+    *refusal.status_mut() = status;
+    refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("POST"));
+    Some(refusal)
 }
 
 /// The messages that a service takes and sends.

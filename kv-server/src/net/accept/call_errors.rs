@@ -14,7 +14,7 @@ use kv_core::error::{Error, ErrorKind, Outcome};
 use kv_proto::{
     limits::DEADLINE_MAX,
     methods::{CLIENT_SERVICES, Effect, Method},
-    status::{PUSHBACK, to_details},
+    status::PUSHBACK,
     v1,
 };
 use tokio::time::{Instant, sleep, sleep_until};
@@ -26,7 +26,7 @@ use tonic::{
 };
 
 use crate::{
-    convert::{error_to_status, parse_timeout},
+    convert::{bounded_status, error_to_status, parse_timeout},
     net::limits::{connection_state::OpenCall, eviction::CLOSE_WAIT},
 };
 
@@ -136,8 +136,7 @@ impl CallMonitor {
             headers.insert(PUSHBACK, HeaderValue::from_static("-1"));
         }
 
-        let details = to_details(code.into(), status.message(), &detail);
-        if Status::with_details(code, status.message(), details).add_header(headers).is_err() {
+        if bounded_status(code, status.message(), detail).add_header(headers).is_err() {
             tracing::error!(%status, "the detail of a failed call can't be written");
         }
     }
