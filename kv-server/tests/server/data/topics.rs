@@ -277,3 +277,30 @@ async fn claims_that_want_more_memory_than_the_node_has_cost_no_message_its_atte
     offsets.sort_unstable();
     assert_eq!(offsets, Vec::from_iter((0..24).map(|offset| (offset, 1))));
 }
+
+#[tokio::test]
+async fn a_publish_with_an_id_outlasts_the_leader_that_it_was_sent_to() {
+    let (mut cluster, client) = cluster(3, 1, |_| {}).await;
+    client.topic("t").create(TopicOptions::default()).await.unwrap();
+    let leader = until(async || client.admin().layout().await.unwrap().shards.last().unwrap().leader).await.0;
+    let mut follower = node(&cluster, leader % 3 + 1).await;
+
+    let messages = vec![v1::TopicMessage::default()];
+    let command = v1::TopicCommand {
+        partition: Some(v1::TopicPartition { topic: "t".into(), ..Default::default() }),
+        action: Some(v1::topic_command::Action::Publish(v1::TopicPublish { messages, delay_ms: 0, id: "a".into() })),
+        ..Default::default()
+    };
+    let request = patient(v1::ExecuteRequest { topic: Some(command), ..Default::default() });
+
+    // The leader takes the call and never answers. The put ends once another node leads.
+    cluster.faults(leader).unwrap().pause();
+    let published = tokio::spawn(async move { follower.execute(request).await });
+    client.put("k", "v").await.unwrap();
+    cluster.kill(leader).unwrap();
+
+    published.await.unwrap().unwrap();
+    let mut follower = topics(&cluster, leader % 3 + 1).await;
+    let described = follower.describe_topic(patient(v1::DescribeTopicRequest { topic: "t".into() })).await;
+    assert_eq!(described.unwrap().into_inner().partitions[0].next, 1);
+}
