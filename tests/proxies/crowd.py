@@ -34,9 +34,9 @@ class Caller:
     """One channel. `scale` multiplies the number of calls in an act, and the length of a pause."""
 
     def __init__(self, testbed: Testbed, target: str, seed: float, scale: float = 1) -> None:
-        options = manual_options() | {"grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
-        if target == PROXY:
-            del options["grpc.service_config"]
+        # The proxy's certificate is made like a node's, and so has this name.
+        options: dict[str, Any] = {"grpc.default_authority": "kv-node"} if target == PROXY else manual_options()
+        options |= {"grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
         tls = grpc.ssl_channel_credentials((testbed.directory / "certs/ca.pem").read_bytes())
         self.channel = grpc.secure_channel(f"ipv4:{target}", tls, list(options.items()))
 
