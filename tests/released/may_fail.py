@@ -18,6 +18,7 @@ class Entry:
     fails_with: str
     kind: str
     reason: str
+    may_pass: bool
 
     def names(self, outcome: Outcome) -> bool:
         """A name without pytest's parameters stands for all of them."""
@@ -27,14 +28,14 @@ class Entry:
 def parse(text: str, suites: Collection[tuple[str, str]]) -> list[Entry]:
     """`suites` are the pairs of a version and a language that exist. No run would check an entry for another pair."""
     entries = [
-        Entry(language, group["releases"], test, fails_with, group["kind"], group["reason"])
+        Entry(language, group["releases"], test, fails_with, group["kind"], group["reason"], group.get("racy", False))
         for language, groups in tomllib.loads(text).items()
         for group in groups
         for test, fails_with in group["tests"].items()
     ]
 
     for entry in entries:
-        if not all(dataclasses.astuple(entry)):
+        if not all([entry.releases, entry.fails_with, entry.reason]):
             raise ValueError(f"the entry for {entry.test} has an empty field")
         if entry.kind not in KINDS:
             raise ValueError(f"the entry for {entry.test} must have one of the kinds {KINDS}")
@@ -50,7 +51,7 @@ def problems_of(outcomes: list[Outcome], entries: list[Entry], is_complete: bool
     for outcome in outcomes:
         listed = [entry for entry in entries if entry.names(outcome)]
         if outcome.failure is None:
-            if listed:
+            if not all(entry.may_pass for entry in listed):
                 problems.append(f"{outcome.test} passes: remove it from may_fail.toml")
         elif not any(entry.fails_with in outcome.failure for entry in listed):
             how = "fails otherwise than may_fail.toml says" if listed else "fails"

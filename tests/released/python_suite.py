@@ -13,7 +13,16 @@ FOLDER = "kv-client/python"
 
 # The other files run the suites of other projects, long loads, or Redis.
 ALL = ["client/**/test_*.py", "adapters/test_*.py", "test_manual.py"]
-QUICK = ["client/test_*.py"]
+
+# The common calls, and the rules that the package adds to the Rust client.
+QUICK = [
+    "client/test_jobs.py",
+    "client/test_keys.py",
+    "client/test_mistakes.py",
+    "client/test_topics.py",
+    "client/test_transactions.py",
+    "adapters/test_files.py",
+]
 
 # These check the release's own generator and manifest.
 LEFT_OUT = [
@@ -36,11 +45,14 @@ def replace_package(suite: Suite) -> None:
 def selected_files(suite: Suite) -> list[str]:
     tests = suite.sources / FOLDER / "tests"
     files = []
-    for pattern in QUICK if suite.is_quick else ALL:
+    for pattern in ALL:
         found = sorted(str(file.relative_to(tests)) for file in tests.glob(pattern))
         if not found:
             raise SuiteError(f"no file of tests is named {pattern}")
         files += found
+
+    if suite.is_quick:
+        files = [file for file in files if file in QUICK]
     return [file for file in files if suite.selects(file)]
 
 

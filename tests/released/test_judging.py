@@ -25,6 +25,12 @@ def test_a_listed_test_may_fail() -> None:
     assert problems_of([PASSED, EXCUSED], parse(LIST, SUITES), is_complete=True) == []
 
 
+def test_a_racy_test_may_pass_but_not_fail_differently() -> None:
+    entries = parse(LIST.replace("kind =", "racy = true\nkind ="), SUITES)
+    assert problems_of([EXCUSED, Outcome("a.py::test_one[cluster]", None)], entries, is_complete=True) == []
+    assert problems_of([Outcome("a.py::test_one", "a job ran twice")], entries, is_complete=True) != []
+
+
 def test_a_partial_run_may_lack_a_listed_test() -> None:
     assert problems_of([PASSED], parse(LIST, SUITES), is_complete=False) == []
 
