@@ -68,6 +68,7 @@ def run_file(suite: Suite, file: str) -> list[Outcome]:
     ]
     variables = {
         "KV_LISTED_TESTS": "\n".join(suite.listed),
+        "KV_LISTED_SECS": "10" if suite.is_quick else "30",
         "KV_SERVER": str(suite.build.directory / "kv-server"),
         "PYTHONPATH": str(folder),
         # The caller's options could deselect tests.
