@@ -11,11 +11,11 @@ use tonic::transport::Endpoint;
 
 use super::port::Port;
 
-/// Streaming calls of one connection at a time, such as watches and subscriptions. A further one is refused, so that
-/// single calls always find a stream.
-pub(crate) const STREAMING_CALLS_MAX: usize = 1_024;
-/// Streams that are left to single calls, and all that a peer has. The client's library delays calls beyond them.
-const SINGLE_CALLS_MIN: usize = 256;
+/// Calls that any connection may have open, and all that a peer has. A client's library delays calls beyond its streams.
+pub(crate) const CALLS_MIN: usize = 256;
+/// A client may have one streaming call for so many bytes of the port's memory, up to a limit.
+const BYTES_PER_STREAMING_CALL: usize = 48 * 1024;
+const STREAMING_CALLS_MAX: usize = 1_024;
 /// Streams that were reset because of errors of the remote end. Beyond it the connection is closed (RUSTSEC-2024-0003).
 const ERROR_RESETS_MAX: usize = 1_024;
 /// Bytes of a call's headers. Beyond it the call is refused.
@@ -51,10 +51,16 @@ pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
 /// The settings with which connections are served.
 pub(crate) type Server = Builder<TokioExecutor>;
 
+/// Streaming calls of one client's connection at a time, such as watches and subscriptions. A further one is refused.
+/// The connection has a quarter more streams, so single calls always find one.
+pub(crate) fn streaming_calls_max(memory_bytes: usize) -> usize {
+    (memory_bytes / BYTES_PER_STREAMING_CALL).clamp(CALLS_MIN, STREAMING_CALLS_MAX)
+}
+
 /// A server with all limits set. The listener sets nodelay.
-pub(crate) fn server(port: Port) -> Server {
+pub(crate) fn server(port: Port, client_memory_bytes: usize) -> Server {
     let is_for_clients = port == Port::Clients;
-    let streams_max = SINGLE_CALLS_MIN + if is_for_clients { STREAMING_CALLS_MAX } else { 0 };
+    let streams_max = if is_for_clients { streaming_calls_max(client_memory_bytes) * 5 / 4 } else { CALLS_MIN };
 
     let mut server = Builder::new(TokioExecutor::new());
     server

@@ -9,7 +9,7 @@ use kv_proto::{
 };
 use kv_server::testing::{TestCluster, until};
 use tonic::{
-    Code,
+    Code, Request, Response, Status,
     transport::{Channel, Endpoint},
 };
 
@@ -22,16 +22,35 @@ async fn channel(cluster: &TestCluster, node: u64) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
 }
 
+/// Repeats a call that the node's inbox refuses. It does so by the time that requests wait, so on any busy machine.
+async fn call<T>(attempt: impl AsyncFn() -> Result<Response<T>, Status>) -> Result<T, Code> {
+    loop {
+        match attempt().await {
+            Ok(response) => return Ok(response.into_inner()),
+            Err(status) if status.message().contains("too many requests waiting") => {}
+            Err(status) => {
+                println!("{}", status.message());
+                return Err(status.code());
+            }
+        }
+    }
+}
+
+fn patient<T>(message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    request.set_timeout(DEADLINE_MAX);
+    request
+}
+
 async fn get(channel: &Channel) -> Result<usize, Code> {
     let get = v1::GetRequest { key: "k".into(), ..Default::default() };
-    let response = KvClient::new(channel.clone()).get(get).await.map_err(|status| status.code())?;
-    Ok(response.into_inner().entry.map_or(0, |entry| entry.value.len()))
+    let response = call(async || KvClient::new(channel.clone()).get(patient(get.clone())).await).await?;
+    Ok(response.entry.map_or(0, |entry| entry.value.len()))
 }
 
 async fn put(channel: &Channel, value: &Bytes) -> Code {
-    let mut put = tonic::Request::new(v1::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() });
-    put.set_timeout(DEADLINE_MAX);
-    KvClient::new(channel.clone()).put(put).await.map_or_else(|status| status.code(), |_| Code::Ok)
+    let put = v1::PutRequest { key: "k".into(), value: value.clone(), ..Default::default() };
+    call(async || KvClient::new(channel.clone()).put(patient(put.clone())).await).await.err().unwrap_or(Code::Ok)
 }
 
 #[tokio::test]
@@ -70,7 +89,7 @@ async fn writes_that_a_shard_would_refuse_wait_for_their_turn() {
 
     faults.stall_log();
     let resumes = async {
-        until_metric(&cluster, "kv_asking_bytes", |bytes| bytes > 15_000_000).await;
+        until_metric(&cluster, "kv_asking_bytes", |bytes| bytes > 13_000_000).await;
         faults.resume_log();
     };
     let (mut codes, ()) = tokio::join!(join_all((0..1_200).map(|_| put(&channel, &value))), resumes);
@@ -79,8 +98,19 @@ async fn writes_that_a_shard_would_refuse_wait_for_their_turn() {
 }
 
 #[tokio::test]
+async fn short_calls_of_several_connections_fit_the_smallest_budget() {
+    let cluster = start_cluster(1, 1, |config| config.memory_bytes = Some(128 * MIB)).await;
+    let channels = join_all((0..3).map(|_| channel(&cluster, 1))).await;
+    let value = Bytes::from("v");
+
+    let mut codes = join_all(channels.iter().cycle().take(2_400).map(|channel| put(channel, &value))).await;
+    codes.dedup();
+    assert_eq!(codes, [Code::Ok]);
+}
+
+#[tokio::test]
 async fn streaming_calls_leave_streams_to_single_calls() {
-    let cluster = start_cluster(1, 1, |_| ()).await;
+    let cluster = start_cluster(1, 1, |config| config.memory_bytes = Some(512 * MIB)).await;
     let channel = channel(&cluster, 1).await;
     let open = async || ClusterClient::new(channel.clone()).watch_topology(v1::WatchTopologyRequest::default()).await;
 

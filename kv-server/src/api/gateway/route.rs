@@ -129,7 +129,7 @@ impl<'a> Route<'a> {
     /// Repeats a get once its connection has room for so many bytes. A waiting get holds no value.
     async fn get_with_room(
         &mut self,
-        connection: &Arc<ConnectionState>,
+        connection: &ConnectionState,
         mut bytes: usize,
         key: Position,
         call: &v1::op::Operation,
@@ -148,8 +148,8 @@ impl<'a> Route<'a> {
             }
 
             let result = self.ask(key, call, operation).await.and_then(Reply::into_wire);
-            let Some(lacking) = lacking_room(connection, &result, room.bytes()) else { return result };
-            drop(result);
+            let Some(lacking) = lacking_room(connection, &result, bytes) else { return result };
+            drop((result, room));
             bytes = lacking;
             sleep(Duration::from_millis(RETRY_AT_ONCE_MS)).await;
         }

@@ -6,10 +6,9 @@ use futures_util::{StreamExt, TryStreamExt, stream::BoxStream};
 use kv_core::error::{Error, ErrorKind};
 use kv_proto::{
     CLUSTER, HERE_ONLY,
-    limits::{DEADLINE_DEFAULT, DEADLINE_MAX},
+    limits::DEADLINE_DEFAULT,
     v1::{self, op::Operation, result::Result as Answered},
 };
-use tokio::time::Instant;
 use tonic::{Request, Response, Status, Streaming, metadata::MetadataMap};
 
 use super::{kv_stream, kv_watch::WatchStream};
@@ -56,20 +55,8 @@ impl KvService {
         let (metadata, extensions, call) = request.into_parts();
         let gateway = self.gateway(&metadata, Method::of_wire(Some(&call)));
         let caller = Caller::of(&extensions);
-        let deadline = timeout_of(&metadata).map(|timeout| Instant::now() + timeout.min(DEADLINE_MAX));
-
-        async move {
-            let is_write = !matches!(call, Operation::Get(_) | Operation::GetTtl(_));
-            let _running = match caller.connection().filter(|_| is_write) {
-                Some(connection) => {
-                    Some(connection.begin_write(call.encoded_len()).await.map_err(|error| error_to_status(&error))?)
-                }
-                None => None,
-            };
-
-            let timeout = deadline.map_or(DEADLINE_DEFAULT, |deadline| deadline - Instant::now());
-            gateway?.call(&caller, timeout, call).await.map_err(|error| error_to_status(&error))
-        }
+        let timeout = timeout_of(&metadata).unwrap_or(DEADLINE_DEFAULT);
+        async move { gateway?.call(&caller, timeout, call).await.map_err(|error| error_to_status(&error)) }
     }
 }
 

@@ -6,12 +6,12 @@
 //! Invariant: connections that have asked for data, open or idle, leave a part of the port free. So a health check
 //! always finds a free permit, or a connection without a call to evict.
 //!
-//! Invariant: no connection is cut to make room. While slots are short, each answer says that its connection closes,
-//! and requests that would wait are refused. The last slots thus serve one short request after the other.
+//! Invariant: no connection is cut to make room. While slots are short, each answer says that its connection closes.
+//! Requests that wait can't take all slots either, so the last ones serve one short request after the other.
 
 use std::{
     pin::Pin,
-    sync::Arc,
+    sync::{Arc, OnceLock},
     task::{Context, Poll},
     time::Duration,
 };
@@ -37,13 +37,14 @@ use tokio::{
 use super::problem::Problem;
 use crate::net::limits::{
     connection_state::{ConnectionState, OpenCall},
-    memory::{LONG_BYTES, PortMemory, SHORT_BYTES, no_room_for_request},
+    memory::{PortMemory, SHORT_BYTES, no_room_for_request},
 };
 
 /// An eighth of the port is for health checks, and another for short requests, but at most so many connections.
 const PROBE_CONNECTIONS_MAX: usize = 64;
 const SHORT_REQUEST_SLOTS_MAX: usize = 128;
-/// Long bodies may take one of so many bytes of the memory of clients. Further ones wait unread.
+/// Bodies are read freely until requests take one of so many bytes of the memory of clients. Then they take turns in as
+/// many bytes again.
 const BODIES_DIVISOR: usize = 3;
 /// Time for a body to find that memory. After that the request is refused.
 const MEMORY_WAIT: Duration = Duration::from_secs(10);
@@ -62,6 +63,8 @@ pub(super) struct Slots {
     free: Arc<Semaphore>,
     /// With fewer free slots, they are short.
     free_min: usize,
+    /// Permits for requests that wait.
+    waits: Arc<Semaphore>,
     /// A permit for each byte that long bodies may take.
     body_memory: Arc<Semaphore>,
     /// Each open request has a clone.
@@ -73,10 +76,12 @@ impl Slots {
     pub(super) fn new(port_connections_max: usize, memory: &PortMemory) -> Self {
         let eighth = port_connections_max.div_ceil(8);
         let connections_max = port_connections_max - eighth.min(PROBE_CONNECTIONS_MAX);
+        let free_min = eighth.min(SHORT_REQUEST_SLOTS_MAX).min(connections_max);
         Self {
             connections_max,
             free: Arc::new(Semaphore::new(connections_max)),
-            free_min: eighth.min(SHORT_REQUEST_SLOTS_MAX),
+            free_min,
+            waits: Arc::new(Semaphore::new(connections_max - free_min)),
             body_memory: Arc::new(Semaphore::new((memory.bytes_max() / BODIES_DIVISOR).min(Semaphore::MAX_PERMITS))),
             open: Arc::default(),
         }
@@ -93,7 +98,11 @@ impl Slots {
         let target_bytes = head.uri.path_and_query().map_or(0, |target| target.as_str().len());
         connection.count_complete(header_bytes + target_bytes);
 
-        let request = OpenRequest { call: connection.call(header_bytes + target_bytes), _open: Arc::clone(&self.open) };
+        let request = OpenRequest {
+            call: connection.call(header_bytes + target_bytes),
+            wait: OnceLock::new(),
+            _open: Arc::clone(&self.open),
+        };
         let body_memory = Arc::clone(&self.body_memory);
         Ok(Slot { request: Arc::new(request), body_memory, reserved: None, body_bytes: 0, is_received: false })
     }
@@ -103,11 +112,11 @@ impl Slots {
         self.free.available_permits() < self.free_min
     }
 
-    /// Refuses a request that would keep its slot for long, while slots are short.
-    pub(super) fn check_room_to_wait(&self) -> Result<(), Error> {
-        if self.are_short() {
-            return Err(full(self.connections_max - self.free_min, "HTTP connections that wait or stay open"));
-        }
+    /// Lets a request keep its slot for long.
+    pub(super) fn allow_wait(&self, slot: &Slot) -> Result<(), Error> {
+        let permit = Arc::clone(&self.waits).try_acquire_owned();
+        let permit = permit.map_err(|_| full(self.connections_max - self.free_min, "waiting HTTP requests"))?;
+        slot.request.wait.get_or_init(|| permit);
         Ok(())
     }
 
@@ -145,6 +154,7 @@ pub(super) async fn discard(connection: &ConnectionState, body: Body) {
 /// A request, until the last byte of its answer is written.
 struct OpenRequest {
     call: OpenCall,
+    wait: OnceLock<OwnedSemaphorePermit>,
     _open: Arc<()>,
 }
 
@@ -174,14 +184,10 @@ impl Slot {
         }
 
         let length = body.size_hint().exact().map_or(VALUE_BYTES_MAX, |length| VALUE_BYTES_MAX.min(length as usize));
-        if let Err(error) = self.reserve(length).await {
-            discard(self.request.call.connection(), body).await;
-            return Err(error.into());
-        }
-
         let mut pieces = body.into_data_stream();
         let mut value = Vec::new();
         let mut bytes = 0;
+        let mut has_room = true;
         let receives = async {
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|_| Problem::invalid("the body is cut short or malformed; send it again"))?;
@@ -190,7 +196,9 @@ impl Slot {
                 if bytes > MESSAGE_BYTES_MAX {
                     return Err(too_long());
                 }
-                if bytes <= VALUE_BYTES_MAX {
+
+                has_room = has_room && (bytes < SHORT_BYTES || self.find_room(length).await);
+                if has_room && bytes <= VALUE_BYTES_MAX {
                     value.extend_from_slice(&piece);
                     self.count_body(bytes);
                 }
@@ -204,23 +212,24 @@ impl Slot {
         })??;
 
         self.is_received = true;
-        // A body in chunks has reserved the most that it could have.
-        self.reserved = self.reserved.take().and_then(|mut reserved| reserved.split(self.body_bytes));
+        if !has_room {
+            return Err(no_room_for_request().into());
+        }
         // The value may stay in a table for long, which counts only its length.
         if bytes > VALUE_BYTES_MAX { Err(too_long()) } else { Ok(value.into_boxed_slice().into()) }
     }
 
-    /// Waits for memory. Bodies that all began to arrive at once would exceed the limit, and cost their connections.
-    async fn reserve(&mut self, bytes: usize) -> Result<(), Error> {
+    /// Waits until more of a body of at most this length may be kept. Bodies that all arrived at once would exceed the
+    /// limit, and cost their connections.
+    async fn find_room(&mut self, length: usize) -> bool {
         let memory = self.request.call.connection().port_memory();
-        if bytes < SHORT_BYTES || (bytes < LONG_BYTES && memory.request_bytes() < memory.bytes_max() / 2) {
-            return Ok(());
+        if self.reserved.is_some() || memory.request_bytes() < memory.bytes_max() / BODIES_DIVISOR {
+            return true;
         }
 
-        let permits = Arc::clone(&self.body_memory).acquire_many_owned(bytes as u32);
-        let reserved = timeout(MEMORY_WAIT, permits).await.map_err(|_| no_room_for_request())?;
-        self.reserved = reserved.ok();
-        Ok(())
+        let permits = Arc::clone(&self.body_memory).acquire_many_owned((length - self.body_bytes) as u32);
+        self.reserved = timeout(MEMORY_WAIT, permits).await.ok().and_then(Result::ok);
+        self.reserved.is_some()
     }
 
     fn count_body(&mut self, bytes: usize) {

@@ -175,7 +175,7 @@ impl Api {
         let is_stream =
             path == PAGE_EVENTS || path == "/v1/watch" || matches!(topics::route(path), Some((_, "events")));
         if is_stream || call.query.bytes("wait").is_some() {
-            self.slots.check_room_to_wait()?;
+            self.slots.allow_wait(slot)?;
         }
 
         if let Some(page) = self.page.as_ref().filter(|_| path == PAGE_EVENTS) {

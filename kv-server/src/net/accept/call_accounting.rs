@@ -6,10 +6,10 @@
 
 use std::{
     convert::Infallible,
-    future::{poll_fn, ready},
+    future::poll_fn,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
     time::Duration,
 };
 
@@ -18,16 +18,16 @@ use futures_util::future::BoxFuture;
 use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use kv_core::error::{Error, RETRY_MUCH_LATER_MS};
-use kv_proto::methods::Method;
+use kv_proto::methods::{Effect, Method};
 use tokio::time::timeout;
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, PollSemaphore};
 use tonic::{Status, body::Body as TonicBody, codegen::http};
 
 use super::call_errors::{CallMonitor, timeout_in};
 use crate::{
     convert::error_to_status,
     net::{
-        http2::STREAMING_CALLS_MAX,
+        http2::{CALLS_MIN, streaming_calls_max},
         limits::{
             connection_state::{ConnectionState, OpenCall},
             memory::no_room_for_request,
@@ -61,25 +61,25 @@ impl CountedCalls {
         connection: &Arc<ConnectionState>,
         request: http::Request<Incoming>,
     ) -> BoxFuture<'static, Result<http::Response<ResponseBody>, Infallible>> {
+        let is_of_client = self.closing.is_some();
+        let method = Method::of_path(request.uri().path());
+        let is_streaming = method.is_some_and(is_streaming);
+        if is_of_client && let Err(error) = check_room(connection, is_streaming, request.headers()) {
+            discard(request.into_body());
+            let response =
+                error_to_status(&error).into_http().map(|body| ResponseBody { body, call: None, monitor: None });
+            return Box::pin(std::future::ready(Ok(response)));
+        }
+
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
         let call = connection.call(header_bytes.sum());
-        let is_streaming = is_streaming(request.uri().path());
         let call = Arc::new(if is_streaming { call.streaming() } else { call });
 
-        // A proxy opens another connection when one has no stream left, so a refusal would only harm its callers.
-        if is_streaming
-            && connection.streaming_calls() > STREAMING_CALLS_MAX
-            && !request.headers().contains_key("x-forwarded-proto")
-        {
-            discard(request.into_body());
-            let response = too_many_streams().into_http().map(|body| ResponseBody { body, call, monitor: None });
-            return Box::pin(ready(Ok(response)));
-        }
-
-        let may_be_refused = self.closing.is_some() && !is_streaming;
+        let is_single_write =
+            is_of_client && !is_streaming && method.is_some_and(|method| method.effect() != Effect::Read);
         let mut request =
-            request.map(|body| TonicBody::new(RequestBody::new(Some(body), Arc::clone(&call), may_be_refused)));
+            request.map(|body| TonicBody::new(RequestBody::new(Some(body), Arc::clone(&call), is_single_write)));
         request.extensions_mut().insert(Arc::clone(connection));
 
         let monitor = self.closing.as_ref().and_then(|closing| CallMonitor::new(closing, &call, &mut request));
@@ -95,23 +95,35 @@ impl CountedCalls {
                 }
                 (None, None) => response.await,
             };
-            Ok(response.map(|body| ResponseBody { body, call, monitor }))
+            Ok(response.map(|body| ResponseBody { body, call: Some(call), monitor }))
         })
     }
 }
 
 /// Whether a call may keep its stream for long.
-fn is_streaming(path: &str) -> bool {
+fn is_streaming(method: Method) -> bool {
     use Method::{Batch, Claim, Scan, Subscribe, Watch, WatchTopology};
-    matches!(Method::of_path(path), Some(Batch | Claim | Scan | Subscribe | Watch | WatchTopology))
+    matches!(method, Batch | Claim | Scan | Subscribe | Watch | WatchTopology)
 }
 
-fn too_many_streams() -> Status {
-    let message = format!(
-        "the connection is at its limit of {STREAMING_CALLS_MAX} watches, scans, subscriptions and claims; open another \
-         channel, or put several watches on one stream"
-    );
-    error_to_status(&Error::overloaded(message, RETRY_MUCH_LATER_MS))
+/// Refuses a client's call that would take the last streams of its connection, or the last memory of the port.
+fn check_room(connection: &ConnectionState, is_streaming: bool, headers: &http::HeaderMap) -> Result<(), Error> {
+    let memory = connection.port_memory();
+    let open = if is_streaming { connection.streaming_calls() } else { connection.single_calls() };
+    if open >= CALLS_MIN && memory.is_near_limit_with(0) {
+        return Err(no_room_for_request());
+    }
+
+    // A proxy can open another connection when one has no stream left, so a refusal would only harm its callers.
+    let limit = streaming_calls_max(memory.bytes_max());
+    if is_streaming && open >= limit && !headers.contains_key("x-forwarded-proto") {
+        let message = format!(
+            "the connection is at its limit of {limit} watches, scans, subscriptions and claims; open another channel, or \
+             put several watches on one stream"
+        );
+        return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
+    }
+    Ok(())
 }
 
 /// Reads and drops the rest of a refused request. HTTP/2 remembers few streams that it has reset. It takes data for
@@ -124,9 +136,10 @@ fn discard(mut body: Incoming) {
 
 /// A request body. Counts the message that has not arrived completely.
 struct RequestBody {
-    /// `None` once it is refused.
+    /// `None` once it has ended, or is refused.
     body: Option<Incoming>,
-    may_be_refused: bool,
+    /// Present while a client's single write has not got its permit to run.
+    write_permits: Option<PollSemaphore>,
     call: Arc<OpenCall>,
     prefix: [u8; PREFIX_BYTES],
     prefix_bytes: usize,
@@ -140,10 +153,11 @@ struct RequestBody {
 }
 
 impl RequestBody {
-    fn new(body: Option<Incoming>, call: Arc<OpenCall>, may_be_refused: bool) -> Self {
+    fn new(body: Option<Incoming>, call: Arc<OpenCall>, is_single_write: bool) -> Self {
+        let write_permits = is_single_write.then(|| PollSemaphore::new(Arc::clone(&call.connection().running_writes)));
         Self {
             body,
-            may_be_refused,
+            write_permits,
             call,
             prefix: [0; PREFIX_BYTES],
             prefix_bytes: 0,
@@ -199,11 +213,43 @@ impl RequestBody {
     fn must_give_way(&self) -> bool {
         let connection = self.call.connection();
         let memory = connection.port_memory();
-        self.may_be_refused
+        self.write_permits.is_some()
             && self.whole == 0
             && self.missing > 0
             && memory.is_near_limit_with(0)
             && connection.partial_bytes().saturating_sub(self.counted) > memory.bytes_max() / 32
+    }
+
+    /// Holds the end of a write's body back until the write may run. Its message counts meanwhile, and it fails as not
+    /// applied if its deadline passes.
+    fn poll_end(&mut self, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(permits) = &mut self.write_permits {
+            let acquired = permits.poll_acquire(context);
+            if acquired.is_pending() && self.counted == 0 {
+                if self.call.connection().port_memory().is_near_limit_with(self.received) {
+                    return self.refuse();
+                }
+                self.count(self.received);
+            }
+
+            self.call.keep_write_permit(ready!(acquired).expect("nothing closes the semaphore"));
+            self.write_permits = None;
+            self.count(0);
+        }
+
+        if self.whole == 1 {
+            self.call.set_begun();
+        }
+        Poll::Ready(None)
+    }
+
+    fn refuse(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if let Some(body) = self.body.take() {
+            discard(body);
+        }
+        self.write_permits = None;
+        self.count(0);
+        Poll::Ready(Some(Err(error_to_status(&no_room_for_request()))))
     }
 
     fn count(&mut self, bytes: usize) {
@@ -225,15 +271,11 @@ impl Body for RequestBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.must_give_way()
-            && let Some(body) = self.body.take()
-        {
-            discard(body);
-            self.count(0);
-            return Poll::Ready(Some(Err(error_to_status(&no_room_for_request()))));
+        if self.must_give_way() {
+            return self.refuse();
         }
 
-        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        let Some(body) = &mut self.body else { return self.poll_end(context) };
         let polled = Pin::new(body).poll_frame(context).map_err(|error| Status::from_error(error.into()));
         let mut is_over = false;
         match &polled {
@@ -241,7 +283,11 @@ impl Body for RequestBody {
                 Some(piece) => self.take(piece.chunk()),
                 None => is_over = true,
             },
-            Poll::Ready(_) => is_over = true,
+            Poll::Ready(Some(Err(_))) => is_over = true,
+            Poll::Ready(None) => {
+                self.body = None;
+                return self.poll_end(context);
+            }
             Poll::Pending => {}
         }
         // A call with a single message may run once the message is complete and nothing follows. A stream may run after
@@ -253,7 +299,7 @@ impl Body for RequestBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.body.as_ref().is_none_or(Body::is_end_stream)
+        self.body.as_ref().is_some_and(Body::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -264,8 +310,8 @@ impl Body for RequestBody {
 /// A response body whose pieces are counted once they leave it.
 pub(crate) struct ResponseBody {
     body: TonicBody,
-    /// The call is open until its response body is dropped.
-    call: Arc<OpenCall>,
+    /// The call is open until its response body is dropped. A refused call was never open.
+    call: Option<Arc<OpenCall>>,
     monitor: Option<CallMonitor>,
 }
 
@@ -274,18 +320,20 @@ impl Body for ResponseBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { body, call: Some(call), monitor } = &mut *self else { return Poll::Ready(None) };
+
         // An aborted connection gets no more data. Otherwise its streams would go on until its own task runs and ends
         // them.
-        if self.call.connection().is_aborted() {
+        if call.connection().is_aborted() {
             return Poll::Pending;
         }
-        let mut polled = Pin::new(&mut self.body).poll_frame(context);
-        if let (Poll::Ready(Some(Ok(frame))), Some(monitor)) = (&mut polled, &self.monitor)
+        let mut polled = Pin::new(body).poll_frame(context);
+        if let (Poll::Ready(Some(Ok(frame))), Some(monitor)) = (&mut polled, monitor)
             && let Some(trailers) = frame.trailers_mut()
         {
             monitor.add_detail(trailers);
         }
-        polled.map_ok(|frame| frame.map_data(|piece| self.call.hold(piece)))
+        polled.map_ok(|frame| frame.map_data(|piece| call.hold(piece)))
     }
 
     fn is_end_stream(&self) -> bool {

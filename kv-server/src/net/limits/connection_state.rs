@@ -13,20 +13,20 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::task::AtomicWaker;
-use kv_core::error::Error;
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit},
+    sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, sleep},
 };
 use tokio_util::sync::CancellationToken;
 
-use super::memory::{Consumer, PortMemory, StreamQueue, Usage, no_room_for_request};
-use crate::{net::tls::Credentials, support::locks::lock};
+use super::memory::{Consumer, PortMemory, StreamQueue, Usage};
+use crate::{
+    net::{http2::CALLS_MIN, tls::Credentials},
+    support::locks::lock,
+};
 
 /// Estimated cost of an open call beside its headers: its task, its stream and its buffers.
 const CALL_BYTES: usize = 4 * 1024;
-/// Single writes of one connection that run at a time. Further ones wait here, where the shards would refuse them.
-const RUNNING_WRITES_MAX: usize = 256;
 /// The first and the longest pause between two looks for room. Only one get of a connection looks.
 const ROOM_PAUSE_MIN: Duration = Duration::from_millis(1);
 const ROOM_PAUSE_MAX: Duration = Duration::from_millis(50);
@@ -53,7 +53,8 @@ pub(crate) struct ConnectionState {
     calls: AtomicU64,
     calls_open: AtomicUsize,
     streaming_calls: AtomicUsize,
-    running_writes: Semaphore,
+    /// Permits for single writes. Further ones wait here, where the shards would refuse them.
+    pub(crate) running_writes: Arc<Semaphore>,
     /// Time from opening the connection to the end of its last call.
     idle_nanos: AtomicU64,
     /// The batch streams of the connection; each has a queue.
@@ -86,7 +87,7 @@ impl ConnectionState {
             calls: AtomicU64::new(0),
             calls_open: AtomicUsize::new(0),
             streaming_calls: AtomicUsize::new(0),
-            running_writes: Semaphore::new(RUNNING_WRITES_MAX),
+            running_writes: Arc::new(Semaphore::new(CALLS_MIN)),
             idle_nanos: AtomicU64::new(0),
             queues: Mutex::default(),
             speaks_http2: AtomicBool::new(false),
@@ -141,7 +142,13 @@ impl ConnectionState {
         self.calls_open.fetch_add(1, Ordering::Relaxed);
         let bytes = CALL_BYTES + header_bytes;
         self.count_requests(0, bytes);
-        OpenCall { connection: Arc::clone(self), bytes, has_begun: AtomicBool::new(false), is_streaming: false }
+        OpenCall {
+            connection: Arc::clone(self),
+            bytes,
+            has_begun: AtomicBool::new(false),
+            is_streaming: false,
+            write_permit: OnceLock::new(),
+        }
     }
 
     /// Its open calls that are [streaming](OpenCall::streaming).
@@ -149,17 +156,9 @@ impl ConnectionState {
         self.streaming_calls.load(Ordering::Relaxed)
     }
 
-    /// Waits until a single write may run. Its bytes count meanwhile, and it is refused if they find no room.
-    pub(crate) async fn begin_write(self: &Arc<Self>, bytes: usize) -> Result<SemaphorePermit<'_>, Error> {
-        if let Ok(permit) = self.running_writes.try_acquire() {
-            return Ok(permit);
-        }
-        if self.port.is_near_limit_with(bytes) {
-            return Err(no_room_for_request());
-        }
-
-        let _waiting = self.call(bytes);
-        Ok(self.running_writes.acquire().await.expect("nothing closes the semaphore"))
+    /// Its other open calls.
+    pub(crate) fn single_calls(&self) -> usize {
+        self.calls_open.load(Ordering::Relaxed).saturating_sub(self.streaming_calls())
     }
 
     /// Received bytes of incomplete messages.
@@ -225,14 +224,17 @@ impl ConnectionState {
     }
 
     /// Waits behind the connection's earlier gets until it may, and keeps that room.
-    pub(crate) async fn reserve_value(self: &Arc<Self>, bytes: usize) -> Unread {
+    pub(crate) async fn reserve_value(&self, bytes: usize) -> Reservation<'_> {
         let _first = self.waiting_gets.lock().await;
         let mut pause = ROOM_PAUSE_MIN;
         while !self.admits_value(bytes) {
             sleep(pause).await;
             pause = (2 * pause).min(ROOM_PAUSE_MAX);
         }
-        Unread::of_kind(Some(self), bytes, true)
+
+        self.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
+        self.port.reserved_bytes.fetch_add(bytes, Ordering::Relaxed);
+        Reservation { connection: self, bytes }
     }
 
     /// Response bytes that it was given and has not sent yet.
@@ -319,6 +321,7 @@ pub(crate) struct OpenCall {
     bytes: usize,
     has_begun: AtomicBool,
     is_streaming: bool,
+    write_permit: OnceLock<Arc<OwnedSemaphorePermit>>,
 }
 
 impl OpenCall {
@@ -329,10 +332,15 @@ impl OpenCall {
         self
     }
 
+    /// Keeps the permit of a write until its answer is sent. That answer may be long, and can't be put off.
+    pub(crate) fn keep_write_permit(&self, permit: OwnedSemaphorePermit) {
+        self.write_permit.get_or_init(|| Arc::new(permit));
+    }
+
     /// Returns the same bytes of its response, which count for as long as the connection holds them.
     pub(crate) fn hold(&self, bytes: Bytes) -> Bytes {
         let unread = Unread::of_kind(Some(&self.connection), bytes.len(), !self.is_streaming);
-        Bytes::from_owner(HeldBytes { bytes, _unread: unread })
+        Bytes::from_owner(HeldBytes { bytes, _unread: unread, _write_permit: self.write_permit.get().cloned() })
     }
 
     /// The state of its connection.
@@ -359,6 +367,19 @@ impl Drop for OpenCall {
         connection.idle_nanos.store(nanos, Ordering::Relaxed);
         connection.streaming_calls.fetch_sub(usize::from(self.is_streaming), Ordering::Relaxed);
         connection.calls_open.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Room for the value of a get, until this is dropped.
+pub(crate) struct Reservation<'a> {
+    connection: &'a ConnectionState,
+    bytes: usize,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        self.connection.answer_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.connection.port.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
@@ -416,6 +437,7 @@ impl Drop for Unread {
 struct HeldBytes {
     bytes: Bytes,
     _unread: Unread,
+    _write_permit: Option<Arc<OwnedSemaphorePermit>>,
 }
 
 impl AsRef<[u8]> for HeldBytes {

@@ -43,7 +43,7 @@ pub(crate) const UNREAD_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// Lowest limit that can be configured: a message for each of a few clients.
 pub(crate) const UNREAD_BYTES_LEAST: usize = 8 * 1024 * 1024;
 /// A shorter message does not wait for memory, unless its connection has many.
-pub(crate) const LONG_BYTES: usize = 64 * 1024;
+const LONG_BYTES: usize = 64 * 1024;
 /// A shorter value never waits: its call takes as much memory.
 pub(crate) const SHORT_BYTES: usize = 4 * 1024;
 /// A full port admits one value in this time. Clients that never read are thus closed, and can't stop all long gets.
@@ -56,7 +56,7 @@ pub(crate) fn no_room_for_value() -> Error {
 
 /// The refusal of a request whose message or body finds no room.
 pub(crate) fn no_room_for_request() -> Error {
-    Error::overloaded("too many long requests arrive at once; send it again, and fewer at a time", RETRY_LATER_MS)
+    Error::overloaded("open requests fill the memory for clients; send it again, and fewer at a time", RETRY_LATER_MS)
 }
 
 /// A connection, as the port's limit sees it.
@@ -96,6 +96,8 @@ pub(crate) struct Usage {
 pub(crate) struct PortMemory {
     bytes: AtomicUsize,
     request_bytes: AtomicUsize,
+    /// Room that is promised to gets. It holds no memory yet, so nobody is closed for it.
+    pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
     /// Connections whose reading is slowed down at the moment.
     throttled: AtomicUsize,
@@ -113,6 +115,7 @@ impl PortMemory {
         Arc::new(Self {
             bytes: AtomicUsize::new(0),
             request_bytes: AtomicUsize::new(0),
+            reserved_bytes: AtomicUsize::new(0),
             bytes_max,
             throttled: AtomicUsize::new(0),
             connections: Mutex::default(),
@@ -155,10 +158,13 @@ impl PortMemory {
         if bytes < SHORT_BYTES || unsent_bytes + bytes < LONG_BYTES {
             return true;
         }
+
+        let reserved = self.reserved_bytes.load(Ordering::Relaxed);
         if unsent_bytes >= LONG_BYTES {
-            return !self.is_near_limit_with(unsent_bytes + bytes);
+            return !self.is_near_limit_with(reserved + unsent_bytes + bytes);
         }
-        self.bytes() + self.request_bytes() + bytes <= self.bytes_max / 8 * 7 || self.takes_overdraft()
+        self.bytes() + self.request_bytes() + reserved + bytes <= self.bytes_max / 8 * 7
+            || (reserved == 0 && self.takes_overdraft())
     }
 
     fn takes_overdraft(&self) -> bool {

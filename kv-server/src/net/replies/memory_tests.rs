@@ -82,3 +82,13 @@ fn a_paused_stream_does_not_hold_up_the_gets_of_its_connection() {
     let _events = connection.call(0).streaming().hold(Bytes::from(vec![0; 12 * MIB]));
     assert!(connection.admits_value(MIB));
 }
+
+#[tokio::test]
+async fn nobody_is_closed_for_room_that_is_only_reserved() {
+    let memory = memory(8);
+    let connection = ConnectionState::open(&memory, None);
+    let _events = connection.call(0).streaming().hold(Bytes::from(vec![0; 15 * MIB / 2]));
+    let _room = connection.reserve_value(MIB).await;
+    assert!(!connection.is_aborted());
+    assert!(!ConnectionState::open(&memory, None).admits_value(MIB));
+}

@@ -41,7 +41,7 @@ async fn waits_leave_room_for_short_requests_and_probes_and_no_connection_is_cut
         }
     };
 
-    assert_eq!((watches.len() + 1, refusal.header("retry-after")), (port * 3 / 4, Some("1")));
+    assert_eq!((watches.len(), refusal.header("retry-after")), (port * 3 / 4, Some("1")));
     assert_eq!(caller.ask("GET /v1/keys/k").await.expect(404).header("connection"), Some("close"));
 
     // A browser gives up for good at any other status.
@@ -74,6 +74,17 @@ async fn long_bodies_and_values_of_many_callers_take_turns_in_memory() {
         caller.ask("GET /v1/keys/k?timeout=60s").await.expect(200).body.len()
     };
     assert_eq!(futures_util::future::join_all((0..20).map(|_| round_trip())).await, [MIB; 20]);
+}
+
+#[tokio::test]
+async fn bodies_that_have_hardly_begun_hold_up_no_other() {
+    let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 * MIB).await;
+    let mut slow = Vec::new();
+    for _ in 0..10 {
+        slow.push(caller.with("content-length: 1000000").begin("PUT /v1/keys/slow", &"v".repeat(10_000)).await);
+    }
+    until(async || caller.metric("kv_asking_bytes").await >= 140_000.0).await;
+    caller.put("k", vec![1; MIB]).await;
 }
 
 #[tokio::test]
