@@ -11,8 +11,8 @@ use tokio::{
 use super::{
     Crowd, floods,
     frames::{
-        ACK, DATA, END_HEADERS, END_STREAM, HEADER_BYTES, HEADERS, SETTINGS, WINDOW_UPDATE, call_headers, frame,
-        greeting, header, single, streaming,
+        ACK, DATA, END_HEADERS, END_STREAM, HEADER_BYTES, HEADERS, SAME_CALL_HEADERS, SETTINGS, WINDOW_UPDATE,
+        call_headers, frame, greeting, header, indexed_call_headers, single, streaming,
     },
 };
 use crate::{honest::LARGE_KEY, kinds::Port};
@@ -49,8 +49,11 @@ pub(super) fn slow_call(port: Port) -> Vec<u8> {
 
 /// Opens the maximum number of calls without sending a message in any of them.
 pub(super) fn open_streams(port: Port) -> Vec<u8> {
-    let block = call_headers(streaming(port));
-    streams(streams_max(port)).flat_map(|stream| frame(HEADERS, END_HEADERS, stream, &block)).collect()
+    let mut frames = frame(HEADERS, END_HEADERS, 1, &indexed_call_headers(streaming(port)));
+    for stream in streams(streams_max(port)).skip(1) {
+        frames.extend(frame(HEADERS, END_HEADERS, stream, &SAME_CALL_HEADERS));
+    }
+    frames
 }
 
 /// The maximum length of a message at a port.

@@ -41,20 +41,40 @@ pub(super) fn greeting(window_bytes: u32) -> Vec<u8> {
     [PREFACE, &frame(SETTINGS, 0, 0, &settings)].concat()
 }
 
-/// The headers of a call to a streaming method. All are literals, so that the connection needs no header table.
+/// The first byte of a literal field that the server does not add to its header table, and of one that it adds.
+const UNINDEXED: u8 = 0;
+const INDEXED: u8 = 0x40;
+
+/// The headers of the last [`indexed_call_headers`] once more, by their numbers in the header table.
+pub(super) const SAME_CALL_HEADERS: [u8; 6] = [0x83, 0x86, 0xc1, 0xc0, 0xbf, 0xbe];
+
+/// The headers of a call. All are literals, so that the connection needs no header table.
 pub(super) fn call_headers(path: &str) -> Vec<u8> {
+    header_block(UNINDEXED, path)
+}
+
+/// The headers of a call, which the server adds to its header table.
+pub(super) fn indexed_call_headers(path: &str) -> Vec<u8> {
+    header_block(INDEXED, path)
+}
+
+fn header_block(indexing: u8, path: &str) -> Vec<u8> {
     // POST and http by their numbers in the static table.
     let mut block = vec![0x83, 0x86];
-    literal(&mut block, b":path", path.as_bytes());
-    literal(&mut block, b":authority", b"kv");
-    literal(&mut block, b"content-type", b"application/grpc");
-    literal(&mut block, b"te", b"trailers");
+    field(&mut block, indexing, b":path", path.as_bytes());
+    field(&mut block, indexing, b":authority", b"kv");
+    field(&mut block, indexing, b"content-type", b"application/grpc");
+    field(&mut block, indexing, b"te", b"trailers");
     block
 }
 
 /// A header field that is not indexed. Names and values are shorter than 127 bytes.
 pub(super) fn literal(block: &mut Vec<u8>, name: &[u8], value: &[u8]) {
-    block.push(0);
+    field(block, UNINDEXED, name, value);
+}
+
+fn field(block: &mut Vec<u8>, indexing: u8, name: &[u8], value: &[u8]) {
+    block.push(indexing);
     for text in [name, value] {
         block.push(u8::try_from(text.len()).unwrap_or(0) & 0x7f);
         block.extend(text);
