@@ -212,7 +212,9 @@ impl Replica {
                 self.propose(cx);
             }
 
-            let can_go_on = self.requests.can_begin_round(&self.consensus) || self.requests.can_unblock(&self.machine);
+            let can_go_on = self.requests.can_begin_round(&self.consensus)
+                || self.requests.can_unblock(&self.machine)
+                || self.requests.has_message_for_watches(&self.consensus);
             if !self.consensus.has_ready() && !can_go_on {
                 break;
             }

@@ -1,9 +1,9 @@
 //! Quiescent replicas: most ticks and heartbeats change nothing, and a node may have a thousand replicas.
 //!
-//! A replica is *idle* when no request waits, all that is committed is applied, no checkpoint is due, and role, term
-//! and leader are those that were last told: a pass over it would do nothing. It is *quiescent* when ticks, too, would
-//! only count. Then it leaves a [`Quiescence`] in its place, which takes its ticks and heartbeats
-//! ([`crate::replica::consensus::heartbeats`]). An ordinary tick of the node reads nothing else of it.
+//! A replica is *idle* when no request waits, all that is committed is applied and told to watched followers, no
+//! checkpoint is due, and role, term and leader are those that were last told: a pass over it would do nothing. It is
+//! *quiescent* when ticks, too, would only count. Then it leaves a [`Quiescence`] in its place, which takes its ticks and
+//! heartbeats ([`crate::replica::consensus::heartbeats`]). An ordinary tick of the node reads nothing else of it.
 //!
 //! Invariant: the outputs of a turn, and their order, are the same as if no replica were quiescent. raft is given every
 //! tick and every message. `node::tests::quiescence` runs the same cluster with all replicas woken before each turn,
@@ -52,6 +52,7 @@ impl Replica {
         self.backup.is_none()
             && !self.consensus.has_successor()
             && self.requests.is_idle()
+            && !self.requests.has_message_for_watches(&self.consensus)
             && self.machine.is_idle(&self.consensus, cx)
     }
 

@@ -139,6 +139,7 @@ impl Requests {
     /// Role, term or leader have changed. Reads need a new proof; writes of a leader that was deposed have an unknown
     /// outcome.
     pub(crate) fn role_changed(&mut self, change: RoleChange, consensus: &Consensus, cx: &mut Context<'_>) {
+        self.ranges.watches.is_announced = false;
         if change.is_new_role_or_term {
             // A round proves a leadership only in its own term, so the reads in it wait for a new one.
             self.reads.start_again();
@@ -363,10 +364,23 @@ impl Requests {
         !follower.waiting.is_empty() || self.ranges.watches.need_a_probe(follower.fresh_as_of, now)
     }
 
+    fn can_probe(&self, consensus: &Consensus) -> bool {
+        !consensus.leads() && !self.reads.is_probing() && consensus.leader().is_some()
+    }
+
     fn probe(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        if !consensus.leads() && !self.reads.is_probing() {
-            self.reads.follower.send_probe(!self.ranges.watches.is_idle(), consensus, cx);
+        if self.can_probe(consensus) {
+            let is_watched = !self.ranges.watches.is_idle();
+            self.ranges.watches.is_announced = is_watched;
+            self.reads.follower.send_probe(is_watched, consensus, cx);
         }
+    }
+
+    /// Whether [`Self::propose`] would send a message without which a follower's watches wait for a heartbeat.
+    #[inline]
+    pub(crate) fn has_message_for_watches(&self, consensus: &Consensus) -> bool {
+        let watches = &self.ranges.watches;
+        watches.has_untold_commit(consensus) || (watches.is_unannounced() && self.can_probe(consensus))
     }
 
     /// Takes another replica's request for a current index.

@@ -126,7 +126,13 @@ impl Requests {
                 if let Some(state) = machine.state() {
                     self.answer_durable_waits(state, cx);
                 }
-                point!(TokenWaited if self.durable_waits.last().is_some_and(|wait| wait.request == id));
+
+                let is_undecided = self.durable_waits.last().is_some_and(|wait| wait.request == id);
+                point!(TokenWaited if is_undecided);
+                // Only a follower that counts as watched hears of the commit before the next heartbeat.
+                if is_undecided && !consensus.leads() {
+                    self.ranges.watches.note_request();
+                }
             }
             Operation::TransferLeader { to } => {
                 let result = self.hand_over(to, consensus, cx);

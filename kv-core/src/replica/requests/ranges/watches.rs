@@ -6,7 +6,8 @@
 //! after a broken connection.
 //!
 //! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the
-//! leader tell each commit at once.
+//! leader tell each commit at once. So a follower also probes as soon as it is watched, and as soon as it has a new
+//! leader. A wait for durability counts as a watch in this.
 //!
 //! Invariant: a replica that can't prove its state to be recent says so, and never that nothing has changed.
 
@@ -50,6 +51,8 @@ pub(in crate::replica::requests) struct Watches {
     /// Revision and arc of the state for which they were last looked at.
     seen: (Revision, Option<Arc>),
     watched_ticks: u64,
+    /// At a follower: whether its last probe has told the present leader that it is watched.
+    pub(in crate::replica::requests) is_announced: bool,
     /// At the leader: ticks for which followers hear of each commit at once, and how much they have heard.
     eager_ticks: u64,
     told_commit: u64,
@@ -101,7 +104,13 @@ impl Watches {
 
     /// Whether a follower whose state was proven at this time has to probe.
     pub(in crate::replica::requests) fn need_a_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
-        !self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS)
+        self.is_unannounced()
+            || (!self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS))
+    }
+
+    /// Whether a follower is watched, and its leader does not know.
+    pub(in crate::replica::requests) fn is_unannounced(&self) -> bool {
+        !self.is_idle() && !self.is_announced
     }
 
     pub(in crate::replica::requests) fn follower_is_watched(&mut self) {
@@ -109,8 +118,8 @@ impl Watches {
         self.expect_more();
     }
 
-    /// Notes a watch's request for changes.
-    pub(super) fn note_request(&mut self) {
+    /// Notes a request that waits for commits.
+    pub(in crate::replica::requests) fn note_request(&mut self) {
         self.watched_ticks = WATCHED_TICKS;
     }
 
@@ -122,10 +131,17 @@ impl Watches {
     /// The leader tells watched followers of new commits, which they would otherwise hear with the next heartbeat.
     #[inline]
     pub(in crate::replica::requests) fn tell_commit(&mut self, consensus: &mut Consensus) {
-        if self.eager_ticks > 0 && std::mem::replace(&mut self.told_commit, consensus.commit_news()) != self.told_commit
-        {
+        if self.has_untold_commit(consensus) {
+            self.told_commit = consensus.commit_news();
             consensus.tell_commit();
         }
+    }
+
+    /// Whether [`Self::tell_commit`] has work. It may have some after the last write was answered, because a follower
+    /// hears of a commit only when it has acknowledged the entry.
+    #[inline]
+    pub(in crate::replica::requests) fn has_untold_commit(&self, consensus: &Consensus) -> bool {
+        self.eager_ticks > 0 && consensus.leads() && self.told_commit != consensus.commit_news()
     }
 
     /// Whether this replica, or a follower while it led, was watched in the last minutes.
