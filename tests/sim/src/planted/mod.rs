@@ -45,7 +45,7 @@ const BUGS: &str = "tests/sim/bugs";
 const SEARCHED: [&str; 2] = ["kv-core/src", "tests/sim/src"];
 
 /// The values of `search`. All but the first are options of `sim`.
-pub const SEARCHES: [&str; 13] = [
+pub const SEARCHES: [&str; 14] = [
     "seeds",
     "overload",
     "changes",
@@ -59,6 +59,7 @@ pub const SEARCHES: [&str; 13] = [
     "snapshots",
     "pauses",
     "troubles",
+    "wakes",
 ];
 
 /// A bug, as its file describes it.

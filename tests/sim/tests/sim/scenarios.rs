@@ -1,5 +1,5 @@
-//! `.ci/run` plays each scenario once or twice; `sim --changes`, `--limits`, `--pauses` and `--troubles` play them with
-//! many more seeds.
+//! `.ci/run` plays each scenario once or twice; `sim --changes`, `--limits`, `--pauses`, `--troubles` and `--wakes`
+//! play them with many more seeds.
 
 use kv_sim::{
     simulator::{
@@ -8,7 +8,7 @@ use kv_sim::{
         report::trace::Trace,
         scenarios::{
             changes::{self, Played},
-            digraphs, every_network, limits, overload, pauses, troubles,
+            digraphs, every_network, limits, overload, pauses, troubles, wakes,
         },
     },
     sweep,
@@ -25,6 +25,11 @@ fn play_twice(scenarios: u64, run: fn(u64, Trace) -> Played) {
 #[test]
 fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
     play_twice(changes::SEEDS_FOR_ALL, changes::run);
+}
+
+#[test]
+fn nothing_that_a_caller_waits_for_needs_a_tick() {
+    play_twice(wakes::SEEDS_FOR_ALL, wakes::run);
 }
 
 #[test]

@@ -23,7 +23,7 @@ use clap::Parser;
 use kv_sim::simulator::{
     plan::{Options, Plan},
     report::{Report, points_reached::Reach, trace::Trace},
-    scenarios::{changes, limits, pauses, troubles},
+    scenarios::{changes, limits, pauses, troubles, wakes},
 };
 
 use self::{
@@ -139,6 +139,9 @@ struct Arguments {
     /// scenarios in turn.
     #[arg(long)]
     troubles: bool,
+    /// Judges that no caller on a healthy cluster waits for a tick; the seeds take the scenarios in turn.
+    #[arg(long)]
+    wakes: bool,
     /// With `--networks`: the first network.
     #[arg(long, default_value_t = 0)]
     from: usize,
@@ -191,6 +194,9 @@ fn main() -> ExitCode {
     }
     if arguments.troubles {
         return scenarios::play_all(&arguments, "--troubles", troubles::run);
+    }
+    if arguments.wakes {
+        return scenarios::play_all(&arguments, "--wakes", wakes::run);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);

@@ -15,7 +15,7 @@ use std::{
 
 use kv_sim::{
     planted::{self, Bug, SEARCHES, VARIABLE, search_arguments},
-    simulator::scenarios::{changes, limits, pauses, troubles},
+    simulator::scenarios::{changes, limits, pauses, troubles, wakes},
 };
 
 use super::out::say;
@@ -194,6 +194,7 @@ impl Variant {
             "limits" => limits::SEEDS_FOR_ALL,
             "pauses" => pauses::SEEDS_FOR_ALL,
             "troubles" => troubles::SEEDS_FOR_ALL,
+            "wakes" => wakes::SEEDS_FOR_ALL,
             _ => 1,
         };
         let runs = (CONTROL_RUNS * scenarios).to_string();

@@ -1,4 +1,4 @@
-//! `sim --changes`, `--limits`, `--pauses` and `--troubles`: scenarios that the seeds take in turn.
+//! `sim --changes`, `--limits`, `--pauses`, `--troubles` and `--wakes`: scenarios that the seeds take in turn.
 
 use std::process::ExitCode;
 

@@ -13,3 +13,4 @@ pub mod pauses;
 pub mod recovery;
 pub mod restores;
 pub mod troubles;
+pub mod wakes;
