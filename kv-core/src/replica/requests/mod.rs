@@ -203,6 +203,7 @@ impl Requests {
             in_vain.push(waiting.request);
             false
         });
+        self.ranges.requeue_quiet();
         self.retain_reads(|read| {
             in_vain.push(read.request);
             false
@@ -251,7 +252,7 @@ impl Requests {
         }
     }
 
-    /// Keeps only the reads of clients for which `keep` says so.
+    /// Keeps only the reads of clients for which `keep` says so, and the quiet watches.
     fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.ranges.retain(&mut keep);
         self.blocked.retain_reads(&mut keep);
@@ -286,6 +287,7 @@ impl Requests {
             }
         }
         self.blocked.retain_writes(|waiting| keep(waiting.deadline, waiting.request, Outcome::NotApplied));
+        self.ranges.requeue_overdue(now);
         self.retain_reads(|read| keep(read.deadline, read.request, Outcome::NotApplied));
         self.durable_waits.retain(|wait| keep(wait.deadline, wait.request, Outcome::Unknown));
 

@@ -6,6 +6,8 @@
 //! Invariant: a shard answers only for positions that it held at the revisions of the answer. Records that are left of
 //! a split stay hidden.
 
+mod quiet;
+mod range_index;
 mod watches;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -153,15 +155,27 @@ impl Ranges {
         self.watches.tick(fresh_as_of, &mut self.queue, consensus, machine, cx);
     }
 
-    /// Keeps only the reads for which `keep` says so.
+    /// Queues all quiet watches again.
+    pub(super) fn requeue_quiet(&mut self) {
+        self.queue.extend(self.watches.quiet.take_all());
+    }
+
+    /// Queues the quiet watches again whose deadline has passed.
+    pub(super) fn requeue_overdue(&mut self, now: Time) {
+        self.queue.extend(self.watches.quiet.take_overdue(now));
+    }
+
+    /// Keeps only the reads for which `keep` says so. This runs at each tick, so it leaves quiet watches out: those that
+    /// it should see must be queued again first.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.queue.retain(|range| keep(&range.read));
         self.cold.retain(|_, range| keep(&range.read));
-        self.watches.waiting.retain(|range| keep(&range.read));
+        self.watches.ahead.retain(|range| keep(&range.read));
     }
 
     pub(super) fn clock_went_back(&mut self, micros: u64) {
-        for range in self.queue.iter_mut().chain(self.cold.values_mut()).chain(&mut self.watches.waiting) {
+        self.requeue_quiet();
+        for range in self.queue.iter_mut().chain(self.cold.values_mut()).chain(&mut self.watches.ahead) {
             range.as_of = None;
             range.read.deadline = range.read.deadline.minus_micros(micros);
         }

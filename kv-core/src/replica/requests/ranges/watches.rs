@@ -1,9 +1,8 @@
 //! Requests of watches that wait for changes.
 //!
-//! When the state changes, the changed keys are sorted once, and each request looks its range up in them. Requests
-//! without a match stay, and move on to the new revision, so that a quiet watch never falls behind the history. Their
-//! callers hear of the new revision before it is a quarter of the history ahead, so that their tokens are still good
-//! after a broken connection.
+//! When the state changes, the changed keys find their requests among the [`QuietWatches`]. The others stay, and move
+//! on to the new revision, so that a quiet watch never falls behind the history. Their callers hear of the new revision
+//! before it is a quarter of the history ahead, so that their tokens are still good after a broken connection.
 //!
 //! A follower with watches probes its leader twice a second. The probe proves that its state is recent, and has the
 //! leader tell each commit at once. So a follower also probes as soon as it is watched, and as soon as it has a new
@@ -13,13 +12,13 @@
 
 use std::collections::VecDeque;
 
-use super::{Proof, RangeRead};
+use super::{Proof, RangeRead, quiet::QuietWatches};
 use crate::{
     model::{
         error::{Error, ErrorKind},
         range::KeyRange,
         shard_map::Arc,
-        types::{Key, Revision, Time},
+        types::{Revision, Time},
     },
     replica::{
         consensus::Consensus,
@@ -47,9 +46,12 @@ const RENEWED_MAX: usize = 64;
 /// The requests of one replica that wait for changes.
 #[derive(Debug, Default)]
 pub(in crate::replica::requests) struct Watches {
-    pub(super) waiting: Vec<RangeRead>,
-    /// Revision and arc of the state for which they were last looked at.
-    seen: (Revision, Option<Arc>),
+    /// Those whose place is that of the state.
+    pub(super) quiet: QuietWatches,
+    /// Those whose place is ahead of the state. They wait until it has caught up, or for a proof that it never will.
+    pub(super) ahead: Vec<RangeRead>,
+    /// The arc of the state for which they were last looked at.
+    seen_arc: Option<Arc>,
     watched_ticks: u64,
     /// At a follower: whether its last probe has told the present leader that it is watched.
     pub(in crate::replica::requests) is_announced: bool,
@@ -60,18 +62,18 @@ pub(in crate::replica::requests) struct Watches {
     /// The revision at the last tick, and that at which the places of all requests were last renewed.
     ticked: Revision,
     renewed: Revision,
-    /// So many of the oldest requests are still to be answered for that.
-    renewals_left: usize,
+    /// While that renewal lasts: the arrivals of quiet requests before it began.
+    renewing: Option<u64>,
 }
 
 impl Watches {
     pub(super) fn len(&self) -> usize {
-        self.waiting.len()
+        self.quiet.len() + self.ahead.len()
     }
 
     /// Whether nobody has watched this replica lately.
     pub(in crate::replica::requests) fn is_idle(&self) -> bool {
-        self.watched_ticks == 0 && self.waiting.is_empty()
+        self.watched_ticks == 0 && self.len() == 0
     }
 
     /// Counts ticks that passed while it was idle.
@@ -81,7 +83,7 @@ impl Watches {
     }
 
     /// Ends the oldest waits if the history is about to leave the tokens of their callers behind.
-    fn renew_places(&mut self, history: &History, revision: Revision) {
+    fn renew_places(&mut self, queue: &mut VecDeque<RangeRead>, history: &History, revision: Revision) {
         let reach = history.reach(revision);
         let last_tick = std::mem::replace(&mut self.ticked, revision);
         // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a
@@ -93,13 +95,17 @@ impl Watches {
 
         // A quiet watch moves on here, but its caller's token does not. An empty answer renews the token before the
         // history has moved past it.
-        if self.renewals_left == 0 && revision.0.abs_diff(self.renewed.0) > reach / 4 {
+        if self.renewing.is_none() && revision.0.abs_diff(self.renewed.0) > reach / 4 {
             self.renewed = revision;
-            self.renewals_left = self.waiting.len();
+            self.renewing = Some(self.quiet.arrivals());
         }
-        let count = self.renewals_left.min(RENEWED_MAX);
-        self.renewals_left -= count;
-        self.waiting.iter_mut().take(count).for_each(|range| range.ticks_max = range.ticks);
+
+        let Some(arrivals) = self.renewing else { return };
+        let oldest = self.quiet.take_earlier(arrivals, RENEWED_MAX);
+        if oldest.len() < RENEWED_MAX {
+            self.renewing = None;
+        }
+        queue.extend(oldest.into_iter().map(|range| RangeRead { ticks_max: range.ticks, ..range }));
     }
 
     /// Whether a follower whose state was proven at this time has to probe.
@@ -167,7 +173,8 @@ impl Watches {
             // The place fits for as long as this process runs, wherever the request moves.
             request.generation = None;
             range.proof = Proof::NotNeeded;
-            request.after = Some(state.revision());
+            debug_assert_eq!(self.quiet.revision(), state.revision(), "watches are woken before any range is read");
+            return self.quiet.insert(range);
         } else if consensus.leads() {
             // The place is ahead of the state. Only a proof tells whether the state lags or the place is lost: a leader
             // gets it by a round, and a follower by its next probe.
@@ -176,51 +183,31 @@ impl Watches {
         } else if range.proof == Proof::NotNeeded {
             range.proof = Proof::Awaited(cx.now);
         }
-        self.waiting.push(range);
+        self.ahead.push(range);
     }
 
     /// Queues the requests again for which the state has news.
     #[inline]
     pub(super) fn wake(&mut self, queue: &mut VecDeque<RangeRead>, machine: &Machine) {
         let Some(state) = machine.state() else { return };
-        let now = (state.revision(), state.arc());
-        let before = std::mem::replace(&mut self.seen, now);
-        if before != now && !self.waiting.is_empty() {
-            // If the arc has changed, or the history has a gap, the changed keys don't tell who is concerned.
-            let events = machine.history.after(before.0, &KeyRange::default()).filter(|_| before.1 == now.1);
-            let keys = events.map(|events| events.map(|event| event.key).collect());
-            self.wake_for(queue, keys, before.0, now.0);
+        let before = self.quiet.revision();
+        let now = state.revision();
+        let has_same_arc = std::mem::replace(&mut self.seen_arc, state.arc()) == self.seen_arc;
+        if has_same_arc && before == now {
+            return;
         }
-    }
 
-    /// `keys` are those that have changed between two revisions; `None` if all requests must look for themselves.
-    fn wake_for(
-        &mut self,
-        queue: &mut VecDeque<RangeRead>,
-        mut keys: Option<Vec<Key>>,
-        before: Revision,
-        now: Revision,
-    ) {
-        keys.iter_mut().for_each(|keys| keys.sort_unstable());
-        let woken = self.waiting.extract_if(.., |range| {
-            let (Target::Changes(request), Some(keys)) = (&mut range.read.target, &keys) else { return true };
-            if request.after > Some(now) {
-                // The state has not reached this request's place yet.
-                return false;
-            }
-            if range.proof != Proof::NotNeeded {
-                return true;
-            }
-            let first = keys.get(keys.partition_point(|key| *key.as_bytes() < request.range.from));
-            let is_touched = first.is_some_and(|key| request.range.contains(key.as_bytes()));
-            let is_woken = is_touched || request.after != Some(before);
-            // A request moves on only past changes that are none of its own. So the history never leaves it behind.
-            if !is_woken {
-                request.after = Some(now);
-            }
-            is_woken
-        });
-        queue.extend(woken);
+        // The changed keys don't tell who is concerned if the arc has changed, if an older state was loaded, or if the
+        // history has a gap.
+        let needs_keys = self.len() > 0 && has_same_arc && before < now;
+        let events = if needs_keys { machine.history.after(before, &KeyRange::default()) } else { None };
+        let wakes_all = events.is_none();
+        let changed = events.map(|events| events.map(|event| event.key).collect());
+        queue.extend(self.quiet.advance(now, changed));
+
+        queue.extend(self.ahead.extract_if(.., |range| {
+            wakes_all || matches!(&range.read.target, Target::Changes(request) if request.after <= Some(now))
+        }));
     }
 
     /// Each tick: ends the waits that have lasted long enough, and all if the replica is cut off.
@@ -234,7 +221,7 @@ impl Watches {
     ) {
         self.pass(1);
         self.watched_ticks = self.watched_ticks.saturating_sub(1);
-        if self.waiting.is_empty() {
+        if self.len() == 0 {
             return;
         }
 
@@ -243,17 +230,23 @@ impl Watches {
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
 
         if let Some(state) = machine.state().filter(|_| is_recent) {
-            self.renew_places(&machine.history, state.revision());
+            self.renew_places(queue, &machine.history, state.revision());
         }
+
         let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
-        let ended = self.waiting.extract_if(.., |range| {
+        let mut ended = self.quiet.tick();
+        if !is_recent {
+            ended.extend(self.quiet.take_aged(unproven_ticks_max));
+        }
+        ended.extend(self.ahead.extract_if(.., |range| {
             range.ticks += 1;
             if matches!(range.proof, Proof::Awaited(since) if fresh_as_of > Some(since)) {
                 range.proof = Proof::Given;
             }
             let can_prove = range.proof == Proof::Given || (range.proof != Proof::NotNeeded && consensus.leads());
             can_prove || range.ticks >= range.ticks_max.min(unproven_ticks_max)
-        });
+        }));
+
         for range in ended {
             if is_recent {
                 queue.push_back(range);
