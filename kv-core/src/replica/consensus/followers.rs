@@ -1,8 +1,8 @@
-//! The status of a leader's followers, for operators: how far each has got, whether it answers, whether it is being
-//! sent a snapshot.
+//! A leader's knowledge of its followers: how far each has got, whether it answers, whether it is being sent a snapshot.
 //!
 //! raft forgets which followers answered whenever it checks that it still has a majority, until the next heartbeat is
-//! answered. So the ticks at which they were heard are kept here once more. No decision of Raft depends on this.
+//! answered. So the ticks at which they were heard are kept here once more. Besides the status, two decisions use them:
+//! a leader puts off a hand-over while it fills a learner that answers, and asks nodes to create replicas that don't.
 
 use std::collections::BTreeMap;
 
