@@ -225,6 +225,11 @@ impl Replica {
 
 /// Snapshots that are sent to other replicas and received from them.
 impl Replica {
+    /// The bytes that were appended to the log since the replica was opened. A snapshot has to outrun them.
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.consensus.log().appended_bytes()
+    }
+
     /// Keeps the log above an index for a replica that is being sent a snapshot.
     pub(crate) fn retain_log_for(&mut self, replica: ReplicaId, index: LogIndex, ticks: u64) {
         self.machine.retained.keep_log_for(replica, index, ticks);

@@ -16,6 +16,7 @@ mod replica_loops;
 mod slots;
 pub(super) mod snapshot_sender;
 pub(super) mod upkeep;
+mod write_credit;
 
 use std::collections::BTreeMap;
 

@@ -5,7 +5,8 @@
 //!
 //! Streams to new replicas share the rate `move_bytes_per_second`: a piece waits for the next tick while the node has
 //! sent more than that. A majority may depend on a voter, so streams to voters have no rate, and places of their own.
-//! Shards that take more than a second [move one at a time](super::long_move).
+//! Shards that take more than a second [move one at a time](super::long_move). Writes to a shard that moves
+//! [add to the rate](super::write_credit).
 //!
 //! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
 
@@ -13,7 +14,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 
-use super::{Replicas, long_move::LongMove, piece_window::PieceWindow};
+use super::{Replicas, long_move::LongMove, piece_window::PieceWindow, write_credit::WriteCredit};
 use crate::{
     checkpoint::{
         job::{CheckpointEvent, CheckpointJob, FileDescription, Manifest},
@@ -42,6 +43,8 @@ pub(crate) struct SnapshotSender {
     streams: BTreeMap<u64, Stream>,
     /// Bytes that were sent to new replicas and that no tick has paid for yet.
     owed_bytes: u64,
+    /// Bytes that this tick allows beyond the rate.
+    credit_bytes: u64,
     long_move: LongMove,
 }
 
@@ -56,6 +59,7 @@ struct Stream {
     is_reading: bool,
     /// Whether the receiver is a new replica, so that the rate holds.
     is_new: bool,
+    credit: WriteCredit,
     files: Vec<FileDescription>,
     /// The checkpoint of the newest file of which a piece was sent.
     sent_index: Option<LogIndex>,
@@ -174,6 +178,7 @@ impl SnapshotSender {
             is_reading: false,
             window: PieceWindow::default(),
             is_new,
+            credit: WriteCredit::new(appended_bytes(shard, replicas)),
             files: Vec::new(),
             sent_index: None,
             sent_bytes: 0,
@@ -268,7 +273,8 @@ impl SnapshotSender {
         let Some((file, offset)) = stream.window.next() else { return };
 
         // A rate of 0 means no limit. Otherwise the piece waits until ticks have paid for the bytes that were sent.
-        if stream.is_new && (1..=self.owed_bytes).contains(&settings.move_bytes_per_tick()) {
+        let owed_bytes = self.owed_bytes.saturating_sub(self.credit_bytes);
+        if stream.is_new && (1..=owed_bytes).contains(&settings.move_bytes_per_tick()) {
             point!(PieceWaitedForTheRate);
         } else {
             stream.is_reading = true;
@@ -340,7 +346,7 @@ impl SnapshotSender {
     /// Has the pieces read that have waited for the rate. Gives up streams whose receiver asks for nothing, that take
     /// too long, or whose replica no longer leads.
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
-        self.pace(cx.settings, cx.outputs);
+        self.pace(replicas, cx);
         // A move is done when the map names the receiver as a replica of the shard.
         self.long_move.tick(|shard, to| cx.map.row(shard).is_none_or(|row| row.replica_on(to).is_some()));
 
@@ -362,12 +368,19 @@ impl SnapshotSender {
         }
     }
 
-    fn pace(&mut self, settings: &Settings, outputs: &mut Vec<Output>) {
+    fn pace(&mut self, replicas: &Replicas, cx: &mut Context<'_>) {
         // Bytes that went without a limit must not count against one that is set later.
-        let rate = settings.move_bytes_per_tick();
-        self.owed_bytes = if rate == 0 { 0 } else { self.owed_bytes.saturating_sub(rate) };
+        let rate = cx.settings.move_bytes_per_tick();
+        let paid = rate.saturating_add(std::mem::take(&mut self.credit_bytes));
+        self.owed_bytes = if rate == 0 { 0 } else { self.owed_bytes.saturating_sub(paid) };
+
+        for stream in self.streams.values_mut().filter(|stream| stream.is_new && !stream.is_verifying) {
+            let credit = stream.credit.tick(appended_bytes(stream.shard, replicas));
+            self.credit_bytes += cx.paced_bytes(stream.shard, credit);
+        }
+
         for number in self.streams.keys().copied().collect::<Vec<_>>() {
-            self.read_next_piece(number, settings, outputs);
+            self.read_next_piece(number, cx.settings, cx.outputs);
         }
     }
 
@@ -387,6 +400,10 @@ impl SnapshotSender {
 /// The lowest index of a checkpoint that serves as the snapshot of this message.
 fn wanted_index(message: &RaftMessage) -> LogIndex {
     message.snapshot.as_ref().map_or(LogIndex(0), |mark| mark.index)
+}
+
+fn appended_bytes(shard: ShardId, replicas: &Replicas) -> u64 {
+    replicas.get(shard).map_or(0, Replica::appended_bytes)
 }
 
 fn job(job: CheckpointJob) -> Output {

@@ -32,6 +32,8 @@ pub(crate) struct LogStore {
     entries: VecDeque<Entry>,
     data: EntryData,
     bytes: usize,
+    /// Bytes of data that were appended since the replica was opened.
+    appended_bytes: u64,
     /// The newest confirmed checkpoint, which a follower that is too far behind is given.
     checkpoint: Option<Boundary>,
     /// The configuration that raft begins with: that of the index from which entries are handed out.
@@ -54,6 +56,7 @@ impl LogStore {
             entries: VecDeque::new(),
             data: EntryData::default(),
             bytes: 0,
+            appended_bytes: 0,
             checkpoint: None,
             snapshot_wanted: Cell::new(false),
         };
@@ -87,6 +90,7 @@ impl LogStore {
 
         for mut entry in entries {
             assert_eq!(entry.index, self.last().0 + 1, "the log has no gaps");
+            self.appended_bytes += entry.data.len() as u64;
             entry.data = self.data.keep(entry.data, self.bytes);
             self.push(entry);
         }
@@ -178,6 +182,10 @@ impl LogStore {
 
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    pub(crate) fn appended_bytes(&self) -> u64 {
+        self.appended_bytes
     }
 
     /// Bytes of the entries at or below an index.

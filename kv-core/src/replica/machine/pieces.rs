@@ -16,11 +16,18 @@ pub(super) struct Pieces {
     /// Pieces of the first of them that wait, by their offsets. Beyond the stream's bound the last is dropped.
     waiting: BTreeMap<u64, Bytes>,
     is_writing: bool,
+    /// Bytes of the pieces whose write has begun.
+    fetched_bytes: u64,
 }
 
 impl Pieces {
     pub(super) fn new(lacking: &[(u32, u64)]) -> Self {
-        Self { lacking: lacking.iter().copied().collect(), waiting: BTreeMap::new(), is_writing: false }
+        Self {
+            lacking: lacking.iter().copied().collect(),
+            waiting: BTreeMap::new(),
+            is_writing: false,
+            fetched_bytes: 0,
+        }
     }
 
     /// The file and offset of the first piece that is not written; `None` at the end.
@@ -30,6 +37,10 @@ impl Pieces {
 
     pub(super) fn is_writing(&self) -> bool {
         self.is_writing
+    }
+
+    pub(super) fn fetched_bytes(&self) -> u64 {
+        self.fetched_bytes
     }
 
     /// Takes a piece from the network.
@@ -53,6 +64,7 @@ impl Pieces {
         let (file, offset) = self.wanted().filter(|_| !self.is_writing)?;
         let bytes = self.waiting.remove(&offset)?;
         self.is_writing = true;
+        self.fetched_bytes += bytes.len() as u64;
         Some((file, offset, bytes))
     }
 

@@ -267,7 +267,8 @@ impl Receiver {
         let Some(transfer) = &mut self.transfer else { return };
         let Stage::Fetching(pieces) = &transfer.stage else { return };
         let Some((file, offset)) = pieces.wanted() else {
-            transfer.stage = Stage::Verifying(Verification::default());
+            let bytes = cx.paced_bytes(self.shard, pieces.fetched_bytes());
+            transfer.stage = Stage::Verifying(Verification::new(bytes, transfer.ticks));
             return self.verify_next_part(cx);
         };
         if !pieces.is_writing() {

@@ -194,6 +194,7 @@ pub(crate) struct Keys {
     no_compression: Option<bool>,
     /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB]. Unless you lower
     /// it, a lost replica is replaced at 128MiB or more. A new replica verifies its files at four times this rate.
+    /// A shard that is being written moves faster, by twice the rate of its writes.
     #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = typed::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     move_bytes_per_second: Option<u64>,

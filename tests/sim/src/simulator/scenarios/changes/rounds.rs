@@ -14,14 +14,15 @@ use crate::{
     },
 };
 
-/// Writes come at about a quarter of the rate of moves, and a node keeps their entries for two seconds.
+/// Writes come at about half of the rate of moves, so files go four times as fast as they. A node keeps their entries
+/// for two seconds.
 pub(super) fn little_memory(plan: &mut Plan) {
     plan.workload.keys = 1_000;
     plan.workload.value_bytes_max = 1_000;
     plan.workload.deletes_percent = 0;
     plan.settings.kept_bytes_max = 12 * 1024;
     plan.settings.kept_node_bytes_max = 32 * 1024;
-    plan.settings.move_bytes_per_second = 48 * 1024;
+    plan.settings.move_bytes_per_second = 24 * 1024;
     plan.chunk_bytes_max = 1024;
 
     // The rate counts stored bytes. Compressed files might arrive before the log has outrun them.
