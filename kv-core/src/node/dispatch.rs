@@ -44,13 +44,10 @@ impl Node {
         match input {
             Input::Tick => self.tick(outputs),
             Input::Peer { from, message } => self.peer_message(from, message, outputs),
-            Input::Request(request) => {
-                if self.pacer.admits(&request, &self.replicas, &self.surroundings) {
-                    self.request(request, outputs);
-                } else {
-                    self.pacer.delay(request, &self.surroundings);
-                }
-            }
+            Input::Request(request) => match self.pacer.holds(&request, &self.replicas, &self.surroundings) {
+                None => self.request(request, outputs),
+                Some(class) => self.pacer.delay(request, class, &self.surroundings),
+            },
             Input::Synced(report) => self.synced(&report, outputs),
             Input::Checkpoint(event) => {
                 self.pacer.note_checkpoint();

@@ -72,9 +72,10 @@ pub use self::{
 };
 use crate::{
     model::types::Time,
+    replica::Replica,
     storage::log::record::LogBatch,
     turn::{
-        Context,
+        BulkLogs, Context, WriteClass,
         io::{Input, Output},
     },
 };
@@ -137,8 +138,8 @@ impl Node {
             has_ticked |= matches!(input, Input::Tick);
             self.take(input, outputs);
         }
-        if self.pacer.has_waiting() {
-            for request in self.pacer.release(&self.replicas, &self.surroundings) {
+        if self.pacer.has_work() {
+            for request in self.pacer.release(&self.replicas, &self.surroundings, outputs) {
                 self.request(request, outputs);
             }
         }
@@ -212,8 +213,19 @@ impl Node {
     fn checkpoint_and_trim(&mut self, outputs: &mut Vec<Output>) {
         let cx = &mut self.surroundings.lend(outputs);
         let kept_bytes = self.replicas.checkpoint_all(cx);
-        let kept_bytes = upkeep::trim_logs(kept_bytes, &mut self.replicas, cx);
-        self.surroundings.pressure.note_kept_bytes(kept_bytes, &self.surroundings.settings);
+
+        let bulk_logs = self.pacer.expects_bulk().then(|| BulkLogs {
+            unconfirmed_bytes: self.replicas.iter().map(Replica::unconfirmed_bytes).sum(),
+            led_bytes: self.replicas.iter().filter(|replica| replica.leads()).map(Replica::appended_bytes).sum(),
+        });
+
+        // Bulk writes stop below the node's bound, and would wait in vain if logs were trimmed only above it.
+        let bulk_bound = WriteClass::Bulk.bound(cx.settings.kept_node_bytes_max);
+        let is_bulk_stopped = bulk_logs.is_some_and(|logs| logs.unconfirmed_bytes > bulk_bound);
+        let bound = if is_bulk_stopped { bulk_bound } else { cx.settings.kept_node_bytes_max };
+
+        let kept_bytes = upkeep::trim_logs(kept_bytes, bound, &mut self.replicas, cx);
+        self.surroundings.pressure.note_kept_bytes(kept_bytes, bulk_logs, &self.surroundings.settings);
         self.upkeep.trim_histories(&mut self.replicas, &self.surroundings.settings);
     }
 

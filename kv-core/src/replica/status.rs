@@ -14,7 +14,7 @@ use crate::{
         types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, ShardId, Term},
     },
     state::ShardState,
-    turn::settings::Settings,
+    turn::{WriteClass, settings::Settings},
 };
 
 /// A replica's role in its group.
@@ -287,9 +287,20 @@ impl Replica {
         self.consensus.log().bytes()
     }
 
+    /// Bytes of the entries above the confirmed checkpoint. It takes a visit of each.
+    pub(crate) fn unconfirmed_bytes(&self) -> usize {
+        let log = self.consensus.log();
+        log.bytes() - self.consensus.confirmed_checkpoint().map_or(0, |confirmed| log.bytes_up_to(confirmed))
+    }
+
     /// The bytes that writes may still add to the log in memory, if few are left.
-    pub(crate) fn scarce_room(&self, settings: &Settings) -> Option<usize> {
-        self.machine.scarce_room(settings)
+    pub(crate) fn scarce_room(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
+        self.machine.scarce_room(class, settings)
+    }
+
+    /// Whether the log has room for a bulk write of so many bytes, behind others that are not proposed yet.
+    pub(crate) fn has_room_for_bulk(&self, unproposed: usize, bytes: usize, settings: &Settings) -> bool {
+        self.machine.has_room_for_bulk(unproposed, bytes, &self.consensus, settings)
     }
 
     /// Bytes of the changes that are kept for watches.

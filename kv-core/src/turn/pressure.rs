@@ -32,6 +32,10 @@ pub(crate) struct WritePressure {
     /// The node keeps as many entries in memory as it may, until marks are confirmed. Other nodes keep as many, so a
     /// hand-over would not help.
     is_kept_full: bool,
+    /// As of the last tick, while bulk writes come.
+    bulk_logs: BulkLogs,
+    /// Bytes that this node's leaders have appended since its kept entries passed their bound.
+    overdrawn_bytes: Option<u64>,
     is_stopping: bool,
     /// No client can connect to the node: it gives leaderships away, but takes writes while it has them.
     stands_aside: bool,
@@ -63,6 +67,34 @@ pub(crate) enum WriteKind {
     Grows,
     /// It frees space, or must go on where space is short: a delete, a renewal, a new session, a change of the cluster.
     Essential,
+}
+
+/// Whether a write may use the last room below the bounds on memory. The node's pacer decides that.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteClass {
+    Ordinary,
+    /// A long write among many.
+    Bulk,
+}
+
+impl WriteClass {
+    /// The part of a bound that writes of this class may fill.
+    #[inline]
+    pub(crate) fn bound(self, bytes_max: usize) -> usize {
+        match self {
+            Self::Ordinary => bytes_max,
+            Self::Bulk => bytes_max - bytes_max / 8,
+        }
+    }
+}
+
+/// Sums over the logs of a node, which it takes only while bulk writes come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct BulkLogs {
+    /// Bytes of the entries that no confirmed checkpoint covers.
+    pub(crate) unconfirmed_bytes: usize,
+    /// Bytes that were ever appended to the replicas that lead now.
+    pub(crate) led_bytes: u64,
 }
 
 /// The bounds that one shard has reached, beside those of its node.
@@ -125,11 +157,27 @@ impl WritePressure {
     }
 
     /// The bytes that writes may still add to the node's memory, if they are [scarce](scarce_room).
-    pub(crate) fn scarce_room(&self, settings: &Settings) -> Option<usize> {
+    pub(crate) fn scarce_room(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.is_kept_full {
             return Some(0);
         }
-        scarce_room(self.tables_bytes, settings.tables_bytes_max.saturating_sub(self.pinned_bytes))
+        scarce_room(self.tables_bytes, class.bound(settings.tables_bytes_max.saturating_sub(self.pinned_bytes)))
+    }
+
+    /// The bytes of bulk writes that the node's memory can bear in this tick.
+    pub(crate) fn bulk_bytes_per_tick(&self, settings: &Settings) -> usize {
+        let allowed = |bytes: usize, bytes_max: usize| {
+            if bytes <= bytes_max / 2 {
+                usize::MAX
+            } else if bytes <= WriteClass::Bulk.bound(bytes_max) {
+                // The leaders on other nodes fill the same memory meanwhile.
+                (bytes_max - bytes).div_ceil(4)
+            } else {
+                0
+            }
+        };
+        let for_tables = allowed(self.tables_bytes, settings.tables_bytes_max.saturating_sub(self.pinned_bytes));
+        for_tables.min(allowed(self.bulk_logs.unconfirmed_bytes, settings.kept_node_bytes_max))
     }
 
     /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
@@ -194,8 +242,18 @@ impl WritePressure {
     }
 
     /// Notes the bytes of the entries that all replicas keep in memory.
-    pub(crate) fn note_kept_bytes(&mut self, bytes: usize, settings: &Settings) {
-        self.is_kept_full = bytes > settings.kept_node_bytes_max;
+    ///
+    /// Bulk writes at other leaders can carry a node past its bound, whatever it refuses itself. Its short writes still
+    /// get the room that was kept for them. A new leadership may use that room up at once, which errs on the safe side.
+    pub(crate) fn note_kept_bytes(&mut self, bytes: usize, bulk_logs: Option<BulkLogs>, settings: &Settings) {
+        let before = std::mem::replace(&mut self.bulk_logs, bulk_logs.unwrap_or_default());
+        let appended = self.bulk_logs.led_bytes.saturating_sub(before.led_bytes);
+        let overdrawn = self.overdrawn_bytes.map_or(0, |overdrawn| overdrawn.saturating_add(appended));
+
+        let bytes_max = settings.kept_node_bytes_max;
+        let reserve = bulk_logs.map_or(0, |_| bytes_max - WriteClass::Bulk.bound(bytes_max));
+        self.overdrawn_bytes = (bytes > bytes_max).then_some(overdrawn);
+        self.is_kept_full = bytes > bytes_max && overdrawn >= reserve as u64;
     }
 
     pub(crate) fn note_sessions_bytes(&mut self, bytes: usize) {

@@ -80,8 +80,7 @@ impl Upkeep {
 /// is behind their checkpoints. Returns the bytes that are left. Any above the bound wait for marks to be confirmed.
 ///
 /// Entries that receivers of snapshots need go last.
-pub(crate) fn trim_logs(mut total: usize, replicas: &mut Replicas, cx: &mut Context<'_>) -> usize {
-    let bound = cx.settings.kept_node_bytes_max;
+pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas, cx: &mut Context<'_>) -> usize {
     if total <= bound {
         return total;
     }

@@ -48,7 +48,7 @@
 
 use super::{
     Fault, Machine, Phase,
-    marks::{Heard, Outvoted},
+    marks::{self, Heard, Outvoted},
 };
 use crate::{
     checkpoint::job::CheckpointJob,
@@ -63,7 +63,7 @@ use crate::{
         record::{Footer, StateHeader},
     },
     storage::log::record::{Boundary, Record},
-    turn::{Context, message::MarkReport, scarce_room, settings::Settings},
+    turn::{Context, WriteClass, message::MarkReport, scarce_room, settings::Settings},
 };
 
 /// A checkpoint for which there was no room is tried again after so many ticks.
@@ -439,11 +439,30 @@ impl Machine {
     }
 
     /// The bytes that writes may still add to the log in memory, if they are [scarce](scarce_room).
-    pub(crate) fn scarce_room(&self, settings: &Settings) -> Option<usize> {
+    pub(crate) fn scarce_room(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.marks.is_unconfirmed_full() {
             return Some(0);
         }
-        scarce_room(self.checkpointing.log_bytes, LOG_FULL_TIMES * settings.checkpoint_log_bytes_max())
+        scarce_room(self.checkpointing.log_bytes, class.bound(LOG_FULL_TIMES * settings.checkpoint_log_bytes_max()))
+    }
+
+    /// Whether the log has room for a bulk write. Entries that are not applied count too: a few of them can be as large
+    /// as all the room that is left.
+    pub(crate) fn has_room_for_bulk(
+        &self,
+        unproposed: usize,
+        bytes: usize,
+        consensus: &Consensus,
+        settings: &Settings,
+    ) -> bool {
+        let log = consensus.log();
+        let unapplied = self.applied().map_or(0, |applied| log.bytes() - log.bytes_up_to(applied));
+        let used = self.checkpointing.log_bytes + unapplied + unproposed;
+
+        // Until a checkpoint is due, no wait would bring more room, however long the write is.
+        let due_bytes = settings.checkpoint_log_bytes_max();
+        let fits = used < due_bytes || used + bytes <= WriteClass::Bulk.bound(LOG_FULL_TIMES * due_bytes);
+        fits && marks::has_room_for_bulk(unproposed, consensus, settings)
     }
 
     /// Whether the log in memory is at its bound: checkpoints can't keep up, or there is no state to make one of. Only

@@ -42,9 +42,10 @@ use crate::{
     replica::consensus::Consensus,
     storage::log::record::Boundary,
     turn::{
-        Context,
+        Context, WriteClass,
         io::{MessageRefusal, Notice},
         message::{MARKS_TOLD_MAX, MarkReport, PeerMessage},
+        settings::Settings,
     },
 };
 
@@ -98,6 +99,8 @@ pub(crate) struct Marks {
 
     /// The committed entries above the confirmed checkpoint have too many bytes.
     is_unconfirmed_full: bool,
+    /// The same for the lower bound of bulk writes.
+    is_full_for_bulk: bool,
     /// The leader takes part in the cut of a backup, which proposes the next mark.
     pub(crate) is_paused: bool,
 }
@@ -409,7 +412,9 @@ impl Marks {
         }
 
         let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.checkpoint_log_bytes_max();
-        self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus);
+        self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus.handed_out(), consensus);
+        self.is_full_for_bulk =
+            has_unconfirmed_bytes(WriteClass::Bulk.bound(bytes_max), consensus.handed_out(), consensus);
 
         // Each further mark in a dispute costs every replica a checkpoint, and may end nothing. So the pauses double.
         let pause_ticks = DISPUTE_TICKS << self.dispute_marks.min(DISPUTE_DOUBLINGS_MAX);
@@ -419,11 +424,11 @@ impl Marks {
         wants_mark
     }
 
-    /// Whether a leader that takes no writes, since too much is committed and not confirmed, should try a further mark.
+    /// Whether a leader that holds writes back, since too much is committed and not confirmed, should try a further mark.
     /// Replicas may each have made a checkpoint of their own, without a mark and at another index: then nothing is left
     /// to confirm, and with no writes coming nothing else would be due for a mark until the next periodic one.
     pub(super) fn holds_up_writes(&self, consensus: &Consensus) -> bool {
-        self.is_unconfirmed_full && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
+        self.is_full_for_bulk && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
     }
 
     /// Whether a voter that has not reported on the newest checkpoint here may yet do so, this replica included. Only
@@ -477,12 +482,18 @@ impl Marks {
     }
 }
 
-/// Whether the entries that are committed and not confirmed have so many bytes.
-fn has_unconfirmed_bytes(bytes: usize, consensus: &Consensus) -> bool {
+/// Whether the unconfirmed entries, with so many bytes that will follow them, are below their bound for bulk writes.
+pub(super) fn has_room_for_bulk(unproposed: usize, consensus: &Consensus, settings: &Settings) -> bool {
+    let bytes_max = WriteClass::Bulk.bound(UNCONFIRMED_TIMES_MAX * settings.checkpoint_log_bytes_max());
+    !has_unconfirmed_bytes(bytes_max.saturating_sub(unproposed), consensus.last_index(), consensus)
+}
+
+/// Whether the unconfirmed entries up to an index have so many bytes.
+fn has_unconfirmed_bytes(bytes: usize, up_to: LogIndex, consensus: &Consensus) -> bool {
     let log = consensus.log();
     // Most often all that is kept is less: then nothing has to be counted.
     log.bytes() >= bytes && {
         let confirmed = consensus.confirmed_checkpoint().map_or(0, |confirmed| log.bytes_up_to(confirmed));
-        log.bytes_up_to(consensus.handed_out()).saturating_sub(confirmed) >= bytes
+        log.bytes_up_to(up_to).saturating_sub(confirmed) >= bytes
     }
 }
