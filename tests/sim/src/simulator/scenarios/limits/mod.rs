@@ -1,10 +1,12 @@
-//! Limits on time and work of scans, watches, expiry and transactions, and on the room that deleted keys take.
+//! Limits on time and work of scans, watches, expiry and transactions, on the room that deleted keys take, and on what
+//! heavy writers cost others.
 //!
-//! Under all faults together nothing bounds how late things are. So each scenario here has at most three nodes and one
+//! Under all faults together nothing bounds how late things are. So each scenario here has at most four nodes and one
 //! kind of fault. The seed chooses the scenario, and draws load and delays. All checks of an ordinary run judge it too.
 
 mod deletes;
 mod expiry;
+mod heavy_writers;
 mod scans;
 mod steps;
 pub(super) mod timers;
@@ -44,6 +46,13 @@ const SCENARIOS: &[Scenario] = &[
     ("readers lock keys beside due timers", timers::lasting_locks, timers::readers_lock_a_partition),
     ("delayed messages come due on a full disk", timers::small_disk, timers::due_messages_fill_the_disk),
     ("forged timers come due", usual, timers::forged_timers),
+    ("long puts fill the log of a shard", heavy_writers::small_shard, heavy_writers::short_puts),
+    ("long puts fill the memory of all nodes", heavy_writers::small_nodes, heavy_writers::short_puts),
+    (
+        "a shard is written faster than the rate of its replacement",
+        heavy_writers::slow_moves,
+        heavy_writers::replacement,
+    ),
 ];
 
 /// So many seeds in a row play each scenario once.
