@@ -94,3 +94,52 @@ fn no_write_waits_on_a_full_disk_or_before_a_stop() {
         assert!(cluster.hooks.replies[&write].is_err());
     }
 }
+
+fn put_a_long_value(cluster: &mut Cluster) -> RequestId {
+    cluster.ask(NODE, ShardId(1), put(write("long", &"v".repeat(32 * KIB)), Durability::Sync))
+}
+
+/// A node whose checkpoints never end, and whose log has taken all long writes that it will.
+fn node_full_of_long_values() -> Cluster {
+    let mut cluster = with_a_slow_disk(1, &Settings { kept_bytes_max: 256 * KIB, ..Settings::default() });
+    for _ in 0..30 {
+        put_a_long_value(&mut cluster);
+        cluster.run_ticks(1);
+    }
+    cluster.run_ticks(8);
+    cluster.hooks.replies.clear();
+    cluster
+}
+
+#[test]
+fn a_short_write_overtakes_long_ones_of_which_the_newest_are_refused() {
+    let mut cluster = node_full_of_long_values();
+    cluster.nodes.get_mut(&NODE).unwrap().surroundings.settings.uncommitted_bytes_max = 200 * KIB;
+    let long: Vec<_> = (0..5).map(|_| put_a_long_value(&mut cluster)).collect();
+    let short = put_a_new_key(&mut cluster);
+    cluster.settle();
+
+    cluster.hooks.replies.remove(&short).unwrap().unwrap();
+    assert_eq!(Vec::from_iter(cluster.hooks.replies.keys().copied()), long[3..]);
+
+    cluster.run_ticks(8);
+    for write in long {
+        let error = cluster.hooks.replies.remove(&write).unwrap().unwrap_err();
+        assert_eq!((error.kind(), error.outcome()), (ErrorKind::Overloaded, Outcome::NotApplied));
+    }
+}
+
+#[test]
+fn long_writes_get_as_much_of_the_last_room_as_short_ones() {
+    let mut cluster = node_full_of_long_values();
+    for _ in 0..8 {
+        put_a_new_key(&mut cluster);
+        cluster.run_ticks(1);
+    }
+
+    let first = put_a_long_value(&mut cluster);
+    let second = put_a_long_value(&mut cluster);
+    cluster.run_ticks(10);
+    assert!(cluster.hooks.replies[&first].is_ok());
+    assert!(cluster.hooks.replies[&second].is_err());
+}
