@@ -80,6 +80,9 @@ pub(crate) struct EventLoopParts {
 /// A longer turn is logged, since it delays everything else, heartbeats included.
 const SLOW_TURN: Duration = Duration::from_millis(200);
 
+/// A turn with more events is a sign of load. A lone request has at most the answers of two followers in one turn.
+const QUIET_EVENTS_MAX: usize = 2;
+
 /// Creates the node from what it knows of its cluster.
 pub(crate) type OpenNode = Box<dyn FnOnce(Membership) -> Result<OpenedNode, Failure> + Send>;
 
@@ -188,6 +191,7 @@ impl EventLoop {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let mut events = Vec::new();
         let mut is_closing = false;
+        let mut is_quiet = false;
         let mut abrupt = std::pin::pin!(shared.stop.abrupt());
         let mut closing = std::pin::pin!(shared.lifecycle.closing.cancelled());
 
@@ -204,24 +208,34 @@ impl EventLoop {
                     is_closing = true;
                     self.answers.end_polls(self.now);
                 }
-                _ = ticks.tick() => shared.inbox.push(Event::Input(Input::Tick)),
+                _ = ticks.tick() => {
+                    // If turns last longer than ticks, the loop never sleeps, and only its yield lets other tasks run.
+                    is_quiet = false;
+                    shared.inbox.push(Event::Input(Input::Tick));
+                }
                 () = shared.inbox.filled() => {}
             }
 
-            // Lets other tasks run first, so that their events belong to the same turn.
-            tokio::task::yield_now().await;
+            // Lets other tasks run first, so that their events belong to the same turn. A yield polls the sockets, which
+            // on a quiet node is a system call in vain: there the other tasks have run while the loop slept.
+            if !is_quiet {
+                tokio::task::yield_now().await;
+            }
             if shared.stop.is_abrupt() {
                 return;
             }
 
             // After one turn the ticks are checked again, so that no load delays them.
             let is_last = shared.inbox.take(clock::now(), &mut events);
+            let event_count = events.len();
             self.turn(&mut events);
 
             // Work that is left over, in the inbox or in the core, must wake the loop again without a new event.
-            if !is_last || self.node.as_ref().is_some_and(Node::has_more) {
+            let has_more = !is_last || self.node.as_ref().is_some_and(Node::has_more);
+            if has_more {
                 shared.inbox.more();
             }
+            is_quiet = event_count <= QUIET_EVENTS_MAX && !has_more && shared.inbox.len() == 0;
         }
     }
 
