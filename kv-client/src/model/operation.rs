@@ -10,7 +10,7 @@ use kv_core::{
     range::KeyRange,
     scan::{Found, Page, PageRequest},
     topic::Wait,
-    types::{Key, Token, Ttl},
+    types::{Entry, Key, Token, Ttl},
     watch::{self, News, Start},
 };
 
@@ -136,6 +136,8 @@ pub(crate) enum Answer {
     Fate(Fate),
     /// To `AwaitMessages`: whether the caller should look.
     Awaited(bool),
+    /// To a subscriber's `AwaitMessages`: its next messages, without a gap.
+    Messages(Vec<Entry>),
 }
 
 /// The news of a watch that has started. It may go on after an error.

@@ -186,6 +186,10 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
             transacted_from_wire(response, transaction).map(Answer::Transacted)
         }
         (Wire::Awaited(is_ready), Operation::AwaitMessages(_)) => Some(Answer::Awaited(is_ready)),
+        (Wire::Messages(messages), Operation::AwaitMessages(wait)) if wait.last_hash.is_some() => {
+            let entries: Result<Vec<_>, _> = messages.entries.into_iter().map(entry_from_wire).collect();
+            entries.ok().filter(|entries| !entries.is_empty()).map(Answer::Messages)
+        }
         (Wire::Increment(response), Operation::Write(_)) => Some(Answer::Counted(response.value)),
         (Wire::Write(response), Operation::Write(_)) => Some(Answer::Receipt(receipt(response))),
         (Wire::WaitDurable(response), Operation::WaitDurable(_)) => Some(Answer::Fate(match response.fate() {
@@ -201,6 +205,7 @@ pub(crate) fn answer(asked: &Operation, result: Option<v1::result::Result>) -> R
             | Wire::Page(_)
             | Wire::Transact(_)
             | Wire::Awaited(_)
+            | Wire::Messages(_)
             | Wire::Increment(_)
             | Wire::Write(_)
             | Wire::WaitDurable(_)

@@ -16,9 +16,11 @@ mod parking;
 mod publishing;
 mod retries;
 mod rules;
+mod tail;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use self::tail::Tail;
 pub use self::{
     availability::Availability,
     draft::{Lookup, Moment, PENDING_CROWDED, PlannedWrite},

@@ -397,6 +397,8 @@ pub enum Answer {
     Transacted(Box<Transacted>),
     /// To `AwaitMessages`: whether the caller should look. If not, the time is over.
     Awaited(bool),
+    /// To a subscriber's `AwaitMessages`: the messages from its offset to the end of the partition, without a gap.
+    Messages(Vec<Entry>),
     /// To `Step`.
     Stepped(Box<StepAnswer>),
     /// To `OpenSession`.

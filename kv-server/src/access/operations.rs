@@ -76,6 +76,12 @@ impl<'a> Admission<'a> {
             return self.allowed(user, &proof, operation.need(), || self.line(user, operation)).map(|()| None);
         }
         operation.set_user(self.user());
+        if let Operation::AwaitMessages(wait) = operation
+            && self.must_admit_each_message()
+        {
+            wait.last_hash = None;
+        }
+
         let audit = &self.security.audit;
         let line = || self.line(self.user.as_ref(), operation);
         self.begin(operation.need(), operation.bytes(), line)?;
@@ -88,6 +94,17 @@ impl<'a> Admission<'a> {
         let opens_snapshot =
             matches!(operation, Operation::Snapshot(request) if matches!(**request, SnapshotRequest::Open(..)));
         Ok(PendingCharge::new(self.meter.clone(), lines, opens_snapshot))
+    }
+
+    /// Whether a subscriber must get its messages by gets, and not by its wait. The audit of reads names each key. And
+    /// where authentication can still be switched on, that may happen during a wait whose right nobody has checked.
+    fn must_admit_each_message(&self) -> bool {
+        self.security.audit.has(Audited::Reads) || (self.security.tls.is_some() && self.users.is_none())
+    }
+
+    /// Whether the caller has the right to read a key. Nothing is counted or audited.
+    pub(crate) fn may_read(&self, key: &[u8]) -> bool {
+        self.users.is_none() || self.user.as_ref().is_some_and(|user| user.rights.allow(Need::Read(key)))
     }
 
     /// Checks only the right to an operation, for a call that is counted already.

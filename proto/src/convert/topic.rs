@@ -234,7 +234,14 @@ pub fn wait_to_wire(wait: &Wait) -> v1::AwaitMessagesRequest {
         Awaited::Offset(offset) => (Bytes::new(), *offset),
     };
     let partition = partition_to_wire(&wait.partition, wait.topic_id);
-    v1::AwaitMessagesRequest { partition, group, offset, count: wait.count, wait_ms: wait.millis }
+    v1::AwaitMessagesRequest {
+        partition,
+        group,
+        offset,
+        count: wait.count,
+        wait_ms: wait.millis,
+        last_hash: wait.last_hash,
+    }
 }
 
 /// Decodes a wait for messages.
@@ -242,5 +249,5 @@ pub fn wait_from_wire(wait: v1::AwaitMessagesRequest) -> Result<Wait, Error> {
     let (partition, topic_id) = partition_from_wire(wait.partition)?;
     let awaited =
         if wait.group.is_empty() { Awaited::Offset(wait.offset) } else { Awaited::Claimable(Name::new(wait.group)?) };
-    Ok(Wait { partition, topic_id, awaited, count: wait.count, millis: wait.wait_ms })
+    Ok(Wait { partition, topic_id, awaited, count: wait.count, millis: wait.wait_ms, last_hash: wait.last_hash })
 }

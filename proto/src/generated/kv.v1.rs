@@ -2736,7 +2736,10 @@ pub struct Result {
     #[prost(bool, tag = "7")]
     pub denied: bool,
     /// The outcome.
-    #[prost(oneof = "result::Result", tags = "2, 3, 4, 5, 6, 8, 9, 10, 11, 12, 15, 16")]
+    #[prost(
+        oneof = "result::Result",
+        tags = "2, 3, 4, 5, 6, 8, 9, 10, 11, 12, 15, 16, 17"
+    )]
     pub result: ::core::option::Option<result::Result>,
 }
 /// Nested message and enum types in `Result`.
@@ -2780,6 +2783,9 @@ pub mod result {
         /// The state of a snapshot.
         #[prost(message, tag = "16")]
         Snapshot(super::SnapshotResult),
+        /// The end of a wait for messages that has `last_hash`, if the leader has them at hand.
+        #[prost(message, tag = "17")]
+        Messages(super::AwaitedMessages),
     }
 }
 /// Reads a key.
@@ -3740,6 +3746,17 @@ pub struct AwaitMessagesRequest {
     /// The longest wait; at most 30,000.
     #[prost(uint64, tag = "5")]
     pub wait_ms: u64,
+    /// If set, a subscriber takes the result `messages` as well as `awaited`. It is the XXH3 hash of the value before
+    /// `offset`, seeded with that value's revision, and at least 1; 0 if the subscriber has not read that value.
+    #[prost(fixed64, optional, tag = "6")]
+    pub last_hash: ::core::option::Option<u64>,
+}
+/// The messages from a wait's offset to the end of the partition, without a gap.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct AwaitedMessages {
+    /// 1 to 128 entries, whose values have less than 4 KiB together.
+    #[prost(message, repeated, tag = "1")]
+    pub entries: ::prost::alloc::vec::Vec<Entry>,
 }
 /// Begins or ends a watch. The stream stays open when the client has finished sending.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

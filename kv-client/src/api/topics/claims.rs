@@ -234,7 +234,8 @@ impl Claims {
         if may_have_more {
             self.turns.again(number);
         } else {
-            self.turns.wait(&group.topic, layout, number, Awaited::Claimable(name.clone()), self.count as u32);
+            let awaited = Awaited::Claimable(name.clone());
+            self.turns.wait(&group.topic, layout, number, awaited, self.count as u32, None);
         }
     }
 }

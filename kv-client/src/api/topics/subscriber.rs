@@ -2,7 +2,8 @@
 //! keeps nothing for them.
 //!
 //! Invariant: a batch is given out only after a later read has shown the same topic, and the same last message. So a
-//! subscriber notices that offsets were given again, after a deletion or a restore.
+//! subscriber notices that offsets were given again, after a deletion or a restore. If a wait brings the messages, the
+//! leader has checked both in the state from which it took them.
 
 use std::{
     collections::VecDeque,
@@ -19,7 +20,10 @@ use futures_util::{
     future::try_join,
     stream::{self, BoxStream},
 };
-use kv_core::topic::{Awaited, Cursor, Extra, Head, Partition};
+use kv_core::{
+    topic::{Awaited, Cursor, Extra, Head, Partition},
+    types::Entry,
+};
 use kv_proto::convert::message_from_value;
 
 use super::{
@@ -140,15 +144,18 @@ impl BatchReader for Reads {
 
     async fn read(&mut self) -> Result<Vec<Item>> {
         let number = self.turns.next().await?;
-        let batch = self.batch(number).await;
+        let batch = match self.turns.take_brought(number) {
+            Some(messages) => Ok(self.batch_of(number, &messages)),
+            None => self.batch(number).await,
+        };
         if let Some((_, cursor)) = batch.as_ref().ok().and_then(|(items, _)| items.last()) {
             self.cursors[number] = *cursor;
         }
-        let next = self.cursors[number].next;
+        let Cursor { next, last_hash } = self.cursors[number];
         if batch.as_ref().is_ok_and(|(_, end)| next < *end) {
             self.turns.again(number);
         } else {
-            self.turns.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1);
+            self.turns.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1, Some(last_hash));
         }
         Ok(batch?.0)
     }
@@ -275,7 +282,7 @@ impl Reads {
             unread = offset + 1;
             let Some(entry) = entry else { continue };
             items.extend(dropped(next, offset));
-            items.push((Received::Message(Message::of(partition, offset, &entry)), Cursor::behind(offset, &entry)));
+            items.push(item_of(partition, offset, &entry));
             next = unread;
             bytes += entry.value.as_bytes().len() as u64;
         }
@@ -283,6 +290,15 @@ impl Reads {
 
         items.extend(dropped(next, stored.offsets.into_iter().find(|offset| *offset >= unread).unwrap_or(head.next)));
         Ok((items, self.checked_head(number).await?.next))
+    }
+
+    /// The same from the messages that a wait has brought.
+    fn batch_of(&self, number: usize, messages: &[Entry]) -> (Vec<Item>, u64) {
+        let partition = &self.layout.partitions[number];
+        let next = self.cursors[number].next;
+        let end = next + messages.len() as u64;
+        let items = (next..end).zip(messages).map(|(offset, entry)| item_of(partition, offset, entry));
+        (items.collect(), end)
     }
 
     /// The head of a partition, if that still has the history which its cursor is from.
@@ -296,6 +312,10 @@ impl Reads {
         let (head, last) = try_join(self.topic.head(partition, self.layout.id), last).await?;
         if cursor.fits(&head, last.as_ref()) { Ok(head) } else { Err(history_lost(&self.topic)) }
     }
+}
+
+fn item_of(partition: &Partition, offset: u64, entry: &Entry) -> Item {
+    (Received::Message(Message::of(partition, offset, entry)), Cursor::behind(offset, entry))
 }
 
 fn history_lost(topic: &Topic) -> Error {

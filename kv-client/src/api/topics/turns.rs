@@ -1,13 +1,19 @@
 //! Chooses the partition that a consumer or a subscriber reads next. Those with messages take turns, and a task waits
 //! at the leader of each other one.
 
-use std::{collections::VecDeque, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use futures_util::{
     FutureExt, StreamExt,
     stream::{self, BoxStream},
 };
-use kv_core::topic::{Awaited, Wait};
+use kv_core::{
+    topic::{Awaited, Wait},
+    types::Entry,
+};
 use tokio::{task::JoinSet, time::sleep};
 
 use super::{Topic, lifecycle::Layout};
@@ -32,7 +38,9 @@ pub(super) struct Turns {
     ready: VecDeque<usize>,
     /// Waits that begin with the next choice. One that nobody needs would take the place of another consumer.
     planned: Vec<(usize, Backend, Wait)>,
-    waits: JoinSet<(usize, Result<()>)>,
+    waits: JoinSet<(usize, Result<Option<Vec<Entry>>>)>,
+    /// The messages that the waits of ready partitions have brought.
+    brought: BTreeMap<usize, Vec<Entry>>,
 }
 
 impl Turns {
@@ -50,7 +58,10 @@ impl Turns {
         let mut refusal = None;
         for (number, waited) in first.into_iter().chain(std::iter::from_fn(|| self.waits.try_join_next())).flatten() {
             self.ready.push_back(number);
-            refusal = waited.err().or(refusal);
+            match waited {
+                Ok(messages) => self.brought.extend(messages.map(|messages| (number, messages))),
+                Err(error) => refusal = Some(error),
+            }
         }
 
         match refusal {
@@ -69,33 +80,47 @@ impl Turns {
         !self.ready.is_empty()
     }
 
+    /// The messages with which the wait of a partition has ended, if any.
+    pub(super) fn take_brought(&mut self, number: usize) -> Option<Vec<Entry>> {
+        self.brought.remove(&number)
+    }
+
     /// Takes a partition back that may have more.
     pub(super) fn again(&mut self, number: usize) {
         self.ready.push_back(number);
     }
 
-    /// Takes a partition back that has nothing now.
-    pub(super) fn wait(&mut self, topic: &Topic, layout: &Layout, number: usize, awaited: Awaited, count: u32) {
+    /// Takes a partition back that has nothing now. With `last_hash`, the wait may bring messages.
+    pub(super) fn wait(
+        &mut self,
+        topic: &Topic,
+        layout: &Layout,
+        number: usize,
+        awaited: Awaited,
+        count: u32,
+        last_hash: Option<u64>,
+    ) {
         let backend = topic.client().backend.clone();
         let partition = layout.partitions[number].clone();
-        let wait = Wait { partition, topic_id: layout.id, awaited, count, millis: WAIT.as_millis() as u64 };
+        let wait = Wait { partition, topic_id: layout.id, awaited, count, millis: WAIT.as_millis() as u64, last_hash };
         self.planned.push((number, backend, wait));
     }
 }
 
 /// It also ends after a failure. The next read will tell the cause, except for an overload: waits have their own limits.
-async fn await_messages(backend: Backend, wait: Wait) -> Result<()> {
+async fn await_messages(backend: Backend, wait: Wait) -> Result<Option<Vec<Entry>>> {
     loop {
         match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * WAIT)).await {
             Ok(Answer::Awaited(false)) => {}
-            Ok(_) => return Ok(()),
+            Ok(Answer::Messages(messages)) => return Ok(Some(messages)),
+            Ok(_) => return Ok(None),
             Err(error) if error.kind() == ErrorKind::Overloaded => {
                 sleep(OVERLOAD_PAUSE).await;
                 return Err(error);
             }
             Err(_) => {
                 sleep(PAUSE).await;
-                return Ok(());
+                return Ok(None);
             }
         }
     }

@@ -1,4 +1,5 @@
-//! The wait of a consumer or a subscriber for messages. It changes nothing, and its answer is only a hint.
+//! The wait of a consumer or a subscriber for messages. It changes nothing. Its answer is a hint to look, or a
+//! subscriber's next messages.
 //!
 //! A claim does not wait by itself. It would keep a sequence of its session open, which stops all writes of its client
 //! to that shard after 1,024 more. And the claim of a consumer that has ended would hide a message from the others.
@@ -21,6 +22,8 @@ pub struct Wait {
     pub count: u32,
     /// It ends without messages after this time.
     pub millis: u64,
+    /// If a subscriber takes messages in the answer: the hash of its [`Cursor`](super::Cursor).
+    pub last_hash: Option<u64>,
 }
 
 /// The messages that end a wait.

@@ -63,8 +63,27 @@ impl Stage {
     }
 
     fn wait(&mut self, awaited: Awaited) -> RequestId {
-        let wait = Wait { partition: self.partition.clone(), topic_id: 0, awaited, count: 1, millis: 2_000 };
+        let wait =
+            Wait { partition: self.partition.clone(), topic_id: 0, awaited, count: 1, millis: 2_000, last_hash: None };
         self.ask(Operation::AwaitMessages(Box::new(wait)))
+    }
+
+    /// A subscriber's wait that takes messages.
+    fn follow(&mut self, topic_id: u64, offset: u64) -> RequestId {
+        let partition = self.partition.clone();
+        let awaited = Awaited::Offset(offset);
+        let wait = Wait { partition, topic_id, awaited, count: 1, millis: 2_000, last_hash: Some(0) };
+        self.ask(Operation::AwaitMessages(Box::new(wait)))
+    }
+
+    /// The number of messages that such a wait gets at once; `None` if it is told to look.
+    fn brought(&mut self, topic_id: u64, offset: u64) -> Option<usize> {
+        let wait = self.follow(topic_id, offset);
+        match &self.cluster.hooks.replies[&wait] {
+            Ok(Answer::Messages(messages)) => Some(messages.len()),
+            Ok(Answer::Awaited(true)) => None,
+            other => panic!("{other:?}"),
+        }
     }
 
     fn woken<const N: usize>(&self, waits: [RequestId; N]) -> [bool; N] {
@@ -201,4 +220,29 @@ fn commands_on_a_huge_head_are_all_answered() {
     let requests = [(); 20].map(|()| stage.cluster.ask(stage.node, stage.shard, operation.clone()));
     stage.cluster.run_ticks(4);
     assert!(requests.iter().all(|request| stage.cluster.hooks.replies[request].is_ok()));
+}
+
+#[test]
+fn a_wait_brings_no_messages_across_a_gap_or_of_another_topic() {
+    let limits = Limits { messages_max: 2, drops_oldest: true, ..Limits::default() };
+    let mut stage = Stage::new(1, limits, Settings::default());
+    stage.run(append(2));
+    stage.run(append(1));
+
+    let brought = [0, 1, 2, 4, u64::MAX].map(|offset| stage.brought(0, offset));
+    assert_eq!(brought, [None, Some(2), Some(1), None, None]);
+    assert_eq!(stage.brought(7, 1), None);
+}
+
+#[test]
+fn the_messages_of_a_wait_are_bounded_in_number_bytes_and_copies() {
+    let mut stage = Stage::new(1, Limits::default(), Settings::default());
+    stage.run(append(128));
+    stage.run(append(1));
+    assert_eq!([0, 1].map(|offset| stage.brought(0, offset)), [None, Some(128)]);
+
+    let crowd = [(); 300].map(|()| stage.follow(0, 129));
+    stage.run(TopicAction::Append(vec![Value::new(vec![0; 4_095]).unwrap()]));
+    assert_eq!(stage.woken(crowd), [true; 300]);
+    assert_eq!([128, 129].map(|offset| stage.brought(0, offset)), [None, Some(1)]);
 }

@@ -3,10 +3,16 @@
 //! The leader looks at a partition again when it has applied a command or an expiry in it, and when a delivery becomes due. It wakes
 //! consumers in the order of their arrival, and only as many as there are messages. A woken consumer may have ended. So
 //! if no claim follows for a whole tick, the leader wakes them all.
+//!
+//! A subscriber gets a short [`Tail`] in its answer. That needs no round of reads: applied messages are committed, and
+//! the answer does not say that there are no later ones.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::refusals::{check_leading, check_row};
+use super::{
+    backups::check_open,
+    refusals::{check_leading, check_row},
+};
 use crate::{
     model::{
         command::Command,
@@ -17,7 +23,7 @@ use crate::{
     replica::{consensus::Consensus, machine::Machine},
     state::Tree,
     storage::disk::StoreError,
-    topics::Moment,
+    topics::{Moment, Tail},
     turn::{
         Context,
         fetch::{FetchNumber, KEY_MISSES_MAX, Purpose},
@@ -27,6 +33,9 @@ use crate::{
 
 /// Misses after which waits end without a look. A look reads the head, the extra record and a group.
 const MISSES_MAX: u8 = 3 * KEY_MISSES_MAX;
+
+/// Most bytes of all copies of one tail. A larger crowd reads for itself, at the pace of its connections.
+const FAN_OUT_BYTES_MAX: usize = 1024 * 1024;
 
 /// The waits at one replica.
 #[derive(Debug, Default)]
@@ -56,6 +65,7 @@ struct Line {
 struct Waiter {
     request: RequestId,
     count: u32,
+    last_hash: Option<u64>,
     /// By the steady clock.
     until: Time,
 }
@@ -88,7 +98,7 @@ impl TopicWaits {
             cx.steady.plus_micros((1_000 * wait.millis.min(WAIT_MILLIS_MAX)).min(deadline.micros_since(cx.now)));
         self.changed.insert(wait.partition.clone());
         let line = self.lines.entry(wait.partition).or_default().entry((wait.topic_id, wait.awaited)).or_default();
-        line.waiters.push_back(Waiter { request, count: wait.count.max(1), until });
+        line.waiters.push_back(Waiter { request, count: wait.count.max(1), last_hash: wait.last_hash, until });
         self.count += 1;
     }
 
@@ -185,6 +195,13 @@ impl TopicWaits {
                         line.misses = 0;
                         // After a split the callers go on at the child, so all of them are woken.
                         let ready = if state.owns(partition.head()) { availability.ready } else { u64::MAX };
+                        if let Awaited::Offset(from) = *awaited
+                            && ready > 0
+                            && line.waiters.iter().any(|waiter| waiter.last_hash.is_some())
+                            && let Some(tail) = tail_at_hand(partition, *topic_id, from, consensus, machine, cx)?
+                        {
+                            self.count -= line.deliver(&tail, cx);
+                        }
                         self.count -= line.wake(ready, cx);
                     }
                     // The answer is only a hint, so no turn waits for the disk because of it. The callers look for
@@ -209,7 +226,52 @@ impl TopicWaits {
     }
 }
 
+/// The tail of a partition, unless a get of one of its keys would be refused, or wait for a lock or the disk.
+fn tail_at_hand(
+    partition: &Partition,
+    topic_id: u64,
+    from: u64,
+    consensus: &Consensus,
+    machine: &Machine,
+    cx: &mut Context<'_>,
+) -> Result<Option<Tail>, StoreError> {
+    let may_show = !machine.is_disputed() && check_open(machine).is_ok() && cx.budget.may_answer();
+    let Some(state) = machine.state().filter(|state| may_show && state.owns(partition.head())) else { return Ok(None) };
+
+    let mut is_locked = false;
+    let mut read_bytes = 0;
+    let found = Tree::attempt(cx.store, consensus.id(), false, |tree| {
+        state.look(tree, |lookup| {
+            Tail::read(partition, topic_id, from, &mut |key| {
+                is_locked |= state.lock_of(key).is_some();
+                lookup(key).inspect(|entry| read_bytes += entry.value.as_bytes().len())
+            })
+        })
+    })?;
+    cx.budget.take_answer_bytes(read_bytes);
+    Ok(found.ok().flatten().filter(|_| !is_locked))
+}
+
 impl Line {
+    /// Answers the subscribers that take this tail, and returns their number.
+    fn deliver(&mut self, tail: &Tail, cx: &mut Context<'_>) -> usize {
+        let before = self.waiters.len();
+        let copy_bytes = tail.bytes + size_of_val(tail.messages.as_slice());
+        if before.saturating_mul(copy_bytes) > FAN_OUT_BYTES_MAX {
+            return 0;
+        }
+
+        self.waiters.retain(|waiter| {
+            let takes_it = waiter.last_hash.is_some_and(|hash| tail.follows(hash));
+            if takes_it {
+                cx.budget.take_answer_bytes(copy_bytes);
+                cx.reply(waiter.request, Ok(Answer::Messages(tail.messages.clone())));
+            }
+            !takes_it
+        });
+        before - self.waiters.len()
+    }
+
     /// Wakes waiters for so many messages, and returns their number.
     fn wake(&mut self, ready: u64, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();

@@ -95,6 +95,10 @@ impl<'a> Route<'a> {
             self.user = admission.user();
             admission.admit(&mut operation, UserId::NOBODY)?
         };
+        // Another node must get a wait as it was admitted.
+        if let (v1::op::Operation::AwaitMessages(sent), Operation::AwaitMessages(admitted)) = (&mut call, &operation) {
+            sent.last_hash = admitted.last_hash;
+        }
 
         let is_get = matches!(call, v1::op::Operation::Get(_) | v1::op::Operation::GetTtl(_));
         let answered = async {

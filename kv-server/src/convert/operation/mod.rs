@@ -326,6 +326,7 @@ pub(crate) fn read_bytes(answer: &result::Result) -> usize {
             let groups = page.groups.iter().map(|group| group.prefix.len() + GROUP_BYTES);
             page.entries.iter().map(|entry| entry.key.len() + entry.value.len()).chain(groups).sum()
         }
+        result::Result::Messages(messages) => messages.entries.iter().map(|entry| entry.value.len()).sum(),
         result::Result::Changes(found) => {
             found.changes.iter().chain(&found.listed).map(|event| event.key.len() + event.value.len()).sum()
         }
@@ -367,6 +368,10 @@ pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
         Answer::Page(page) => Ok(result::Result::Page(page_to_wire(*page))),
         Answer::Changes(changes) => Ok(result::Result::Changes(changes_to_wire(changes))),
         Answer::Awaited(is_ready) => Ok(result::Result::Awaited(is_ready)),
+        Answer::Messages(messages) => {
+            let entries = messages.into_iter().map(entry_to_wire).collect();
+            Ok(result::Result::Messages(v1::AwaitedMessages { entries }))
+        }
         Answer::Snapshot(answer) => Ok(result::Result::Snapshot(snapshot_answer_to_wire(*answer))),
         Answer::Durable => Ok(fate(v1::Fate::Durable)),
         Answer::Lost => Ok(fate(v1::Fate::Lost)),

@@ -14,7 +14,7 @@ use kv_core::{
     io::{Answer, Consistency, Operation},
     range::KeyRange,
     settings::Settings,
-    topic::{Awaited, Head, Name, Partition, TopicAction, TopicCommand, Wait},
+    topic::{Awaited, Cursor, Head, Name, Partition, TopicAction, TopicCommand, Wait},
     types::{Durability, Key, NodeId, RequestId, Ttl, Value},
     watch::ChangesRequest,
 };
@@ -116,8 +116,9 @@ fn messages(run: &mut Run) -> Verdict {
     run.call_with_delays(write(partition.head(), Action::Put(head), Durability::Sync))?;
     run.draw_past();
 
-    let wait = |awaited| {
-        let wait = Wait { partition: partition.clone(), topic_id: 0, awaited, count: 1, millis: DEADLINE_MILLIS };
+    let wait = |awaited, last_hash| {
+        let wait =
+            Wait { partition: partition.clone(), topic_id: 0, awaited, count: 1, millis: DEADLINE_MILLIS, last_hash };
         Operation::AwaitMessages(Box::new(wait))
     };
     let command = |action| {
@@ -127,12 +128,24 @@ fn messages(run: &mut Run) -> Verdict {
     let visibility = Ttl::from_millis(DEADLINE_MILLIS).expect("the time is short");
 
     // The second consumer's turn comes only after the first has claimed.
-    let consumers = [(); 2].map(|()| run.ask(run.leader(), wait(Awaited::Claimable(group.clone()))));
+    let consumers = [(); 2].map(|()| run.ask(run.leader(), wait(Awaited::Claimable(group.clone()), None)));
+    let mut cursor = Cursor::default();
     for (offset, consumer) in (0..).zip(consumers) {
-        let subscriber = run.ask(run.leader(), wait(Awaited::Offset(offset)));
+        let subscriber = run.ask(run.leader(), wait(Awaited::Offset(offset), None));
+        let taker = run.ask(run.leader(), wait(Awaited::Offset(offset), Some(cursor.last_hash)));
+        let stranger =
+            (offset > 0).then(|| run.ask(run.leader(), wait(Awaited::Offset(offset), Some(!cursor.last_hash))));
         run.call_with_delays(command(TopicAction::Append(vec![Value::default()])))?;
         run.expect(subscriber, &Answer::Awaited(true), "the subscriber")?;
         run.expect(consumer, &Answer::Awaited(true), "the consumer")?;
+
+        cursor = match run.answer(taker, "the subscriber that takes messages")? {
+            Answer::Messages(messages) if messages.len() == 1 => Cursor::behind(offset, &messages[0]),
+            other => return Err(format!("the subscriber that takes messages got {other:?}")),
+        };
+        if let Some(stranger) = stranger {
+            run.expect(stranger, &Answer::Awaited(true), "the subscriber of another history")?;
+        }
 
         run.call_with_delays(command(TopicAction::Claim { group: group.clone(), count: 1, visibility }))?;
     }

@@ -150,11 +150,11 @@ impl Draw<'_> {
         }
     }
 
-    pub(super) fn wait(&mut self, awaited: Awaited) -> Operation {
+    pub(super) fn wait(&mut self, awaited: Awaited, last_hash: Option<u64>) -> Operation {
         let millis = if self.is_draining { WAIT_MILLIS_MAX } else { self.time().millis() };
         let partition = self.partition.clone();
         let count = self.count();
-        Operation::AwaitMessages(Box::new(Wait { partition, topic_id: TOPIC_ID, awaited, count, millis }))
+        Operation::AwaitMessages(Box::new(Wait { partition, topic_id: TOPIC_ID, awaited, count, millis, last_hash }))
     }
 
     fn tuning(&mut self) -> Tuning {

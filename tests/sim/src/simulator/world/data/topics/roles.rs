@@ -3,7 +3,7 @@
 use kv_core::{
     command::Transacted,
     io::{Answer, Consistency, Operation},
-    topic::{Awaited, Head, Name, Partition, TopicAction, TopicResult},
+    topic::{Awaited, Cursor, Head, Name, Partition, TopicAction, TopicResult},
 };
 
 use super::draw::Draw;
@@ -25,6 +25,7 @@ pub(super) enum Role {
     /// `head` is the last one that it has read, until it has reached its end.
     Subscriber {
         next: u64,
+        last_hash: u64,
         may_have_more: bool,
         head: Option<Box<Head>>,
     },
@@ -39,7 +40,7 @@ impl Role {
     }
 
     pub(super) fn subscriber() -> Self {
-        Self::Subscriber { next: 0, may_have_more: false, head: None }
+        Self::Subscriber { next: 0, last_hash: 0, may_have_more: false, head: None }
     }
 
     /// Its next call; `None` if it has nothing to do.
@@ -60,9 +61,11 @@ impl Role {
                 let visibility = draw.time();
                 draw.command(TopicAction::Claim { group: group.clone(), count, visibility })
             }
-            Self::Consumer { group, .. } => return Some(draw.wait(Awaited::Claimable(group.clone()))),
-            Self::Subscriber { next, may_have_more: false, head: None } => {
-                return Some(draw.wait(Awaited::Offset(*next)));
+            Self::Consumer { group, .. } => return Some(draw.wait(Awaited::Claimable(group.clone()), None)),
+            Self::Subscriber { next, last_hash, may_have_more: false, head: None } => {
+                // Older clients take no messages in the answer.
+                let last_hash = (!draw.number.is_multiple_of(3)).then_some(*last_hash);
+                return Some(draw.wait(Awaited::Offset(*next), last_hash));
             }
             Self::Subscriber { next, head, .. } => {
                 let offset = head.as_ref().and_then(|head| head.stored.from(*next).next());
@@ -76,6 +79,14 @@ impl Role {
     /// Takes the answer to its call; `None` if that has failed.
     pub(super) fn answered(&mut self, operation: &Operation, answer: Option<&Answer>, draw: &Draw<'_>) -> Judged {
         match (self, operation, answer) {
+            (Self::Subscriber { next, last_hash, .. }, _, Some(Answer::Messages(messages))) => {
+                let Some(ledger) = draw.ledger else { return Ok(()) };
+                for message in messages {
+                    ledger.received(*next, *next + 1, Some(&message.value))?;
+                    *last_hash = Cursor::behind(*next, message).last_hash;
+                    *next += 1;
+                }
+            }
             (
                 Self::Consumer { may_have_more, .. } | Self::Subscriber { may_have_more, .. },
                 Operation::AwaitMessages(_),
@@ -90,13 +101,14 @@ impl Role {
                 }
             }
             (
-                Self::Subscriber { next, may_have_more, head },
+                Self::Subscriber { next, last_hash, may_have_more, head },
                 Operation::GetTtl { key, .. },
                 Some(Answer::GotTtl { entry, .. }),
             ) => {
                 let Some(ledger) = draw.ledger else { return Ok(()) };
                 if let Some((_, offset)) = Partition::of_message(key.as_bytes()) {
                     let from = std::mem::replace(next, offset + 1);
+                    *last_hash = entry.as_ref().map_or(0, |entry| Cursor::behind(offset, entry).last_hash);
                     ledger.received(from, *next, entry.as_ref().map(|entry| &entry.value))?;
                 } else {
                     *head = entry.clone().and_then(|entry| Head::decode(entry).ok()).map(Box::new);
@@ -104,6 +116,9 @@ impl Role {
                 }
 
                 if let Some(ended) = head.take_if(|head| head.stored.count_from(*next) == 0) {
+                    if ended.next != *next {
+                        *last_hash = 0;
+                    }
                     ledger.received(std::mem::replace(next, ended.next), ended.next, None)?;
                 }
             }
