@@ -44,7 +44,7 @@ pub(super) struct Layout {
     pub(super) id: u64,
     pub(super) partitions: Vec<Partition>,
     /// That of the settings.
-    revision: Revision,
+    pub(super) revision: Revision,
 }
 
 impl Client {

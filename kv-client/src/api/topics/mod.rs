@@ -41,6 +41,7 @@ pub(crate) mod import;
 mod imported_delays;
 #[cfg(feature = "json")]
 mod json;
+mod layout_cache;
 mod lifecycle;
 mod message;
 mod options;
@@ -68,6 +69,8 @@ use kv_core::{
     types::{self, Key, Value},
 };
 
+#[doc(hidden)] // For the server.
+pub use self::layout_cache::LayoutCache;
 pub use self::{
     claims::Claims,
     consumer::{Consume, Consumer, VISIBILITY_DEFAULT},

@@ -33,7 +33,7 @@ use crate::{
 #[derive(Clone)]
 #[must_use = "nothing is published until it is awaited"]
 pub struct Publish {
-    topic: Topic,
+    pub(super) topic: Topic,
     messages: Vec<TopicMessage>,
     delay: Option<Duration>,
     id: Option<Bytes>,

@@ -24,7 +24,7 @@ mod watch;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::stream::BoxStream;
-use kv_client::forward::Forwarder;
+use kv_client::{forward::Forwarder, topics::LayoutCache};
 use kv_core::{
     error::{Error, ErrorKind},
     types::Epoch,
@@ -49,6 +49,7 @@ pub(crate) struct Gateway {
     waits: Arc<Forwarder>,
     scans: Arc<Scans>,
     watches: Arc<WatchDriver>,
+    layouts: Arc<LayoutCache>,
     is_here_only: bool,
 }
 
@@ -63,6 +64,7 @@ impl Gateway {
             waits: Arc::new(forwarder(shared)),
             scans,
             watches,
+            layouts: Arc::default(),
             is_here_only: false,
         }
     }

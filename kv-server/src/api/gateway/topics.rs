@@ -21,7 +21,9 @@ use futures_util::{
 };
 use kv_client::{
     Client, Relay,
-    topics::{BATCH_MAX, Delivery, DeliveryId, Nack, Received, Start, Subscriber, VISIBILITY_DEFAULT},
+    topics::{
+        BATCH_MAX, Delivery, DeliveryId, Nack, Publish, Published, Received, Start, Subscriber, VISIBILITY_DEFAULT,
+    },
 };
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
@@ -41,6 +43,7 @@ use tokio::{
 use super::{Gateway, reader::revoked, route::Route};
 use crate::{
     access::{Admission, Caller},
+    convert::read_bytes,
     net::limits::connection_state::Unread,
     shared::clients::TOPIC_READERS_MAX,
     support::{locks::lock, stop::stopping},
@@ -60,6 +63,11 @@ impl Gateway {
     /// A client for one request of this caller. Each operation has this time.
     pub(crate) fn client(&self, caller: Caller, time: Duration) -> Client {
         Client::relayed(Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: None }, time)
+    }
+
+    /// Runs a publish of this caller's [client](Self::client), without a read if the topic's layout is known.
+    pub(crate) async fn publish(&self, caller: &Caller, publish: Publish) -> kv_client::Result<Published> {
+        self.layouts.publish(publish, |key| Admission::new(&self.shared.security, caller).may_read(key)).await
     }
 
     /// The level of the cluster, as far as this node knows.
@@ -291,12 +299,15 @@ impl Relay for Agent {
                 }
             };
             self.has_begun.store(true, Ordering::Relaxed);
-            if let (Some(reader), Answered::Get(v1::GetResponse { entry: Some(entry), .. })) = (&self.reader, &answer) {
-                if reader.is_claim && self.gateway.shared.clients.memory.is_tight_for(entry.value.len()) {
+            if let (Some(reader), Answered::Get(v1::GetResponse { entry: Some(_), .. }) | Answered::Messages(_)) =
+                (&self.reader, &answer)
+            {
+                let value_bytes = read_bytes(&answer);
+                if reader.is_claim && self.gateway.shared.clients.memory.is_tight_for(value_bytes) {
                     return Err(Error::overloaded("the node holds too many long answers; claim again", RETRY_MILLIS));
                 }
                 let mut unread = lock(&reader.unread);
-                let bytes = unread.bytes() + entry.value.len();
+                let bytes = unread.bytes() + value_bytes;
                 unread.set(bytes);
             }
             Ok(answer)

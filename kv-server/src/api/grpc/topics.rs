@@ -81,24 +81,29 @@ impl KvService {
     }
 
     pub(super) async fn publish(self: Arc<Self>, request: Request<v1::PublishRequest>) -> Answer<v1::PublishResponse> {
-        let (client, v1::PublishRequest { topic, values, key }) = self.client(request)?;
-        let published = client.topic(topic).publish_batch(values).key(key).await.map_err(failed)?;
-        Ok(Response::new(published_to_wire(published)))
+        let plain = |v1::PublishRequest { topic, values, key }| v1::PublishWithRequest {
+            topic,
+            values,
+            key,
+            ..Default::default()
+        };
+        self.publish_with(request.map(plain)).await
     }
 
     pub(super) async fn publish_with(
         self: Arc<Self>,
         request: Request<v1::PublishWithRequest>,
     ) -> Answer<v1::PublishResponse> {
-        let (client, v1::PublishWithRequest { topic, values, key, delay_ms, id }) = self.client(request)?;
-        let mut publish = client.topic(topic).publish_batch(values).key(key);
+        let (gateway, caller, time) = self.begin(&request)?;
+        let v1::PublishWithRequest { topic, values, key, delay_ms, id } = request.into_inner();
+        let mut publish = gateway.client(caller.clone(), time).topic(topic).publish_batch(values).key(key);
         if let Some(delay) = optional_time(delay_ms) {
             publish = publish.delay(delay);
         }
         if !id.is_empty() {
             publish = publish.id(id);
         }
-        Ok(Response::new(published_to_wire(publish.await.map_err(failed)?)))
+        Ok(Response::new(published_to_wire(gateway.publish(&caller, publish).await.map_err(failed)?)))
     }
 
     pub(super) async fn subscribe(

@@ -145,7 +145,7 @@ async fn publish(call: &Call<'_>, topic: &str, value: Bytes) -> Answer {
     if let Some(id) = deduplication_id(call) {
         publish = publish.id(id);
     }
-    let published = publish.await?;
+    let published = call.gateway.publish(&call.caller, publish).await?;
 
     let mut answer = json!({ "partition": published.partition, "offset": published.offset });
     for (name, is_so) in [("delayed", published.is_delayed), ("duplicate", published.is_duplicate)] {
