@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::future::try_join_all;
-use kv_client::topics::TopicOptions;
+use kv_client::topics::{Received, TopicOptions};
 use kv_proto::v1::{self, ack_request::Verdict, topics_client::TopicsClient};
 use kv_server::testing::{TestCluster, until};
 use tonic::{Code, transport::Channel};
@@ -303,4 +303,65 @@ async fn a_publish_with_an_id_outlasts_the_leader_that_it_was_sent_to() {
     let mut follower = topics(&cluster, leader % 3 + 1).await;
     let described = follower.describe_topic(patient(v1::DescribeTopicRequest { topic: "t".into() })).await;
     assert_eq!(described.unwrap().into_inner().partitions[0].next, 1);
+}
+
+/// The gets that three nodes have answered.
+async fn gets(cluster: &TestCluster) -> u64 {
+    let mut count = 0;
+    for node in 1..=3 {
+        count += metric(cluster, node, r#"kv_request_seconds_count{method="get",outcome="ok"}"#).await as u64;
+    }
+    count
+}
+
+#[tokio::test]
+async fn a_short_message_goes_from_a_stub_to_its_subscribers_without_a_get() {
+    let (cluster, client) = cluster(3, 1, |_| {}).await;
+    client.topic("t").create(TopicOptions::default()).await.unwrap();
+    let mut subscriber = client.topic("t").subscribe().await.unwrap();
+    let mut stubs = Vec::new();
+    let mut streams = Vec::new();
+    for node in 1..=3 {
+        let mut stub = topics(&cluster, node).await;
+        streams.push(stub.subscribe(subscribe("")).await.unwrap().into_inner());
+        stubs.push(stub);
+    }
+
+    let mut gets_of_a_round = async |value: Bytes| {
+        let before = gets(&cluster).await;
+        for stub in &mut stubs {
+            let offset = stub.publish(publish(vec![value.clone()])).await.unwrap().into_inner().offset;
+            let Received::Message(message) = subscriber.next().await.unwrap().unwrap() else { panic!("a gap") };
+            assert_eq!((message.offset, &message.value), (offset, &value));
+
+            for stream in &mut streams {
+                let message = until(async || stream.message().await.unwrap().unwrap().message.ok_or("a beat")).await;
+                assert_eq!(message.value, value);
+            }
+        }
+        gets(&cluster).await - before
+    };
+
+    assert!(gets_of_a_round(vec![7; 4_096].into()).await >= 12, "each subscriber reads a long message");
+    // An election or a checkpoint can cause gets in a round.
+    let mut counts = Vec::new();
+    for round in 0..5 {
+        counts.push(gets_of_a_round(vec![round; 100].into()).await);
+    }
+    assert!(counts.contains(&0), "{counts:?}");
+}
+
+#[tokio::test]
+async fn a_stub_publishes_by_the_layout_of_a_topic_that_was_created_anew() {
+    let (cluster, client) = cluster(1, 2, |_| {}).await;
+    let topic = client.topic("t");
+    let mut stub = topics(&cluster, 1).await;
+    for partitions in [1, 7, 2] {
+        topic.create(TopicOptions::default().partitions(partitions)).await.unwrap();
+        let first = topic.publish("a").key("k").await.unwrap();
+        let second = stub.publish(publish(vec!["b".into()])).await.unwrap().into_inner();
+        assert_eq!((second.partition, second.offset), (first.partition, 1));
+        topic.delete().await.unwrap();
+    }
+    assert_eq!(stub.publish(publish(vec!["c".into()])).await.unwrap_err().code(), Code::NotFound);
 }

@@ -8,5 +8,6 @@ mod readers;
 mod rights;
 mod snapshots;
 pub(crate) mod support;
+mod topics;
 mod users;
 mod wrong;
