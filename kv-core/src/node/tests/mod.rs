@@ -314,6 +314,8 @@ fn what_waits_for_a_hand_over_to_end_is_bounded_in_bytes() {
     let asked: Vec<_> =
         (0..40).map(|_| cluster.ask(leader, shard, put(write("a", &large), Durability::Sync))).collect();
     cluster.settle();
+    // The pacer passes a part of such a burst on with the next tick.
+    cluster.run_ticks(1);
     let refused = asked.iter().filter_map(|id| cluster.hooks.replies.get(id)).map(|reply| reply.as_ref().unwrap_err());
     assert!(
         refused.clone().all(|error| (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied))

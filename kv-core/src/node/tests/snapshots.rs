@@ -17,7 +17,8 @@ use crate::{
 const ADA: UserId = UserId(1);
 const BOB: UserId = UserId(2);
 const TICKS_IN_A_SECOND: u64 = 20;
-const BUDGET_BYTES: usize = 1_000_000;
+/// A put of a hundredth of it counts as short, and so may use the last room.
+const BUDGET_BYTES: usize = 800_000;
 
 /// Three nodes, and a key with the value "old" whose leader is not the coordinator.
 struct Scene {
