@@ -9,13 +9,18 @@ use std::{
 };
 
 use lru::LruCache;
+use tokio::time::Instant;
 
 use super::{
     Publish, Published,
     lifecycle::{Layout, SETTINGS, partitions_of},
     name_of,
 };
-use crate::model::{error::Result, poison::lock, types::Revision};
+use crate::model::{
+    error::{Error, ErrorKind, Outcome, Result},
+    poison::lock,
+    types::Revision,
+};
 
 /// Most topics of a cache, which then takes about 1 MiB. A publish to another topic costs one more read.
 const TOPICS_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero");
@@ -55,7 +60,16 @@ impl LayoutCache {
             *lock(&topic.0.layout) = Some(Arc::new(Layout { id, partitions, revision }));
         }
 
-        let published = publish.await;
+        let end = Instant::now() + topic.client().backend.deadline();
+        let mut published = publish.clone().await;
+
+        // A node waits out an overload only after a request's first operation, so this attempt begins with the read.
+        let is_put_off =
+            |error: &Error| (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
+        if kept.is_some() && published.as_ref().is_err_and(is_put_off) && Instant::now() < end {
+            *lock(&topic.0.layout) = None;
+            published = publish.deadline(end.saturating_duration_since(Instant::now())).await;
+        }
 
         // After a failure the next publish begins with the read. In an outage, that fails with a known outcome.
         let layout = lock(&topic.0.layout).clone().filter(|_| published.is_ok());
