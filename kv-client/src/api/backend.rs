@@ -97,6 +97,11 @@ pub trait Relay: Debug + Send + Sync {
 
     /// The level of the node's cluster.
     fn level(&self) -> Level;
+
+    /// The bytes that a subscriber should read ahead at most, since it shares the node's memory with others.
+    fn read_ahead_bytes(&self) -> u64 {
+        u64::MAX
+    }
 }
 
 /// A cluster that the client has found, with the parts of the client that depend on it.
@@ -252,6 +257,14 @@ impl Backend {
 
     pub(super) fn durability(&self) -> Option<Durability> {
         self.shared.settings.durability
+    }
+
+    /// See [`Relay::read_ahead_bytes`].
+    pub(crate) fn read_ahead_bytes(&self) -> u64 {
+        match &self.shared.store {
+            Store::Relayed(relay) => relay.read_ahead_bytes(),
+            Store::Cluster(_) | Store::Local(_) | Store::Snapshot { .. } => u64::MAX,
+        }
     }
 
     pub(crate) fn deadline(&self) -> Duration {

@@ -3,9 +3,10 @@
 
 use bytes::Bytes;
 use futures_util::future::join_all;
+use kv_client::topics::TopicOptions;
 use kv_proto::{
     limits::DEADLINE_MAX,
-    v1::{self, cluster_client::ClusterClient, kv_client::KvClient},
+    v1::{self, cluster_client::ClusterClient, kv_client::KvClient, topics_client::TopicsClient},
 };
 use kv_server::testing::{TestCluster, until};
 use tonic::{
@@ -122,4 +123,46 @@ async fn streaming_calls_leave_streams_to_single_calls() {
 
     drop(streams);
     until(async || open().await.is_ok()).await;
+}
+
+#[tokio::test]
+async fn subscribers_that_replay_a_topic_at_once_share_the_memory() {
+    let cluster = start_cluster(1, 1, |config| config.unread_bytes_max = 8 * MIB).await;
+    let topic = cluster.client().await.unwrap().topic("t");
+    until(async || topic.create(TopicOptions::default()).await).await;
+    for number in 0..60 {
+        topic.publish(vec![number; 20_000]).deadline(DEADLINE_MAX).await.unwrap();
+    }
+
+    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
+    let endpoint = endpoint.initial_stream_window_size(64 * 1024);
+    let mut streams = Vec::new();
+    for _ in 0..12 {
+        let mut stub = TopicsClient::new(endpoint.connect().await.unwrap());
+        let request = patient(v1::SubscribeRequest { topic: "t".into(), position: "start".into() });
+        streams.push(stub.subscribe(request).await.unwrap().into_inner());
+    }
+
+    for number in 0..60 {
+        for stream in &mut streams {
+            let message = until(async || stream.message().await.unwrap().unwrap().message.ok_or("a beat")).await;
+            assert!(message.value == vec![number; 20_000]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn publishes_wait_for_checkpoints() {
+    let cluster = start_cluster(1, 1, |config| config.memory_bytes = Some(128 * MIB)).await;
+    let topic = cluster.client().await.unwrap().topic("t");
+    until(async || topic.create(TopicOptions::default()).await).await;
+
+    let publish = v1::PublishRequest { topic: "t".into(), values: vec![vec![7; MIB / 4].into()], ..Default::default() };
+    let publisher = async || {
+        let stub = TopicsClient::new(channel(&cluster, 1).await);
+        for _ in 0..6 {
+            call(async || stub.clone().publish(patient(publish.clone())).await).await.unwrap();
+        }
+    };
+    join_all((0..16).map(|_| publisher())).await;
 }

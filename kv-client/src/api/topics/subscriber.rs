@@ -261,7 +261,8 @@ impl Reads {
         // The size of an average message decides how many fit into a batch. One more offset shows where the next begins.
         let stored = self.stored_from(partition, &head, next, BATCH_MAX + 1).await?;
         let average = head.bytes / (head.stored.count() + stored.outside_head).max(1);
-        let count = (BATCH_BYTES / average.max(1)).clamp(1, BATCH_MAX as u64);
+        let batch_bytes = topic.client().backend.read_ahead_bytes().clamp(1, BATCH_BYTES);
+        let count = (batch_bytes / average.max(1)).clamp(1, BATCH_MAX as u64);
         let offsets: Vec<_> = stored.offsets.iter().copied().take(count as usize).collect();
         let read =
             |offset| async move { Ok::<_, Error>((offset, topic.read(&partition.message(offset), None).await?)) };
@@ -276,7 +277,7 @@ impl Reads {
 
         let mut bytes = 0;
         let mut unread = next;
-        while bytes < 2 * BATCH_BYTES
+        while bytes < 2 * batch_bytes
             && let Some((offset, entry)) = entries.try_next().await?
         {
             unread = offset + 1;

@@ -51,6 +51,8 @@ use crate::{
 
 /// Most bytes of the messages of one claim.
 const CLAIM_BYTES_MAX: usize = 2 * 1024 * 1024;
+/// All subscriptions together read ahead about one part in so many of the memory for clients.
+const READ_AHEAD_DIVISOR: usize = 8;
 /// Longest silence of a subscription. Proxies end idle streams, and only a write shows that a caller has vanished.
 const BEAT: Duration = Duration::from_secs(15);
 /// The pause that is advised at a full topic, and when all permits are taken.
@@ -316,6 +318,12 @@ impl Relay for Agent {
 
     fn level(&self) -> Level {
         self.gateway.level()
+    }
+
+    fn read_ahead_bytes(&self) -> u64 {
+        let clients = &self.gateway.shared.clients;
+        let readers = TOPIC_READERS_MAX - clients.topic_readers.available_permits();
+        (clients.memory.bytes_max() / READ_AHEAD_DIVISOR / readers.max(1)) as u64
     }
 }
 

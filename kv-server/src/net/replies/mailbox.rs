@@ -34,7 +34,10 @@ use prometheus::{Gauge, IntCounter};
 
 use crate::{
     convert::unexpected_answer,
-    net::limits::connection_state::{ConnectionState, Unread},
+    net::limits::{
+        connection_state::{ConnectionState, Unread},
+        memory::{PortMemory, SHORT_BYTES},
+    },
     support::locks::lock,
     telemetry::metrics::Metrics,
 };
@@ -129,7 +132,10 @@ impl Backlog {
         if bytes > 0 && self.bytes.load(Ordering::Relaxed) >= bytes_max {
             return None;
         }
-        if *put_off < PUT_OFF_MAX && port.is_some_and(|port| port.is_tight_for(bytes)) {
+
+        let lacks_room =
+            |port: &PortMemory| port.is_tight_for(bytes) || (bytes >= SHORT_BYTES && port.is_near_limit_with(bytes));
+        if *put_off < PUT_OFF_MAX && port.is_some_and(|port| lacks_room(port)) {
             *put_off += 1;
             return None;
         }
@@ -353,10 +359,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        net::limits::memory::{PortMemory, UNREAD_BYTES_MAX},
-        telemetry::metrics::UnreadCounters,
-    };
+    use crate::{net::limits::memory::UNREAD_BYTES_MAX, telemetry::metrics::UnreadCounters};
 
     const MIB: usize = 1024 * 1024;
 
@@ -371,8 +374,12 @@ mod tests {
     }
 
     fn long_change() -> Box<Changes> {
+        change(MIB)
+    }
+
+    fn change(bytes: usize) -> Box<Changes> {
         let key = Key::new("k").unwrap();
-        let value = Value::new(vec![7; MIB]).unwrap();
+        let value = Value::new(vec![7; bytes]).unwrap();
         let revision = Revision(1);
         let changes = vec![Event { kind: EventKind::Put, key, revision, place: revision, value }];
         let arc = shard_map::Arc::RING;
@@ -405,6 +412,22 @@ mod tests {
             poll.answer(Ok(Answer::Changes(Some(long_change()))));
         }
         assert_eq!(times, PUT_OFF_MAX);
+    }
+
+    #[test]
+    fn a_change_of_medium_length_for_very_many_watchers_closes_none() {
+        let memory = PortMemory::new(8 * MIB, UnreadCounters::unlisted());
+        let watches = Watches::new(1_000, &Metrics::new());
+        let connection = ConnectionState::open(&memory, None);
+        let open =
+            |_| Mailbox::open(KeyRange::default(), false, Backlog::new(Some(&connection)), watches.slot(1).unwrap());
+        let mailboxes: Vec<_> = (0..500).map(open).collect();
+
+        for mailbox in &mailboxes {
+            poll(mailbox).answer(Ok(Answer::Changes(Some(change(30_000)))));
+        }
+        assert!(!connection.is_aborted());
+        assert!(matches!(mailboxes[499].take(), Some(Mail::Again(_))));
     }
 
     #[test]
