@@ -173,7 +173,7 @@ impl Slot {
     /// Reads the body. One that is somewhat too long is read and dropped, so that its sender gets to see the refusal.
     pub(super) async fn receive(&mut self, headers: &HeaderMap, body: Body) -> Result<Bytes, Problem> {
         let too_long = || {
-            let message = format!("the body is too long; a value has at most {VALUE_BYTES_MAX} bytes");
+            let message = format!("the body is too long; a value or a transaction has at most {VALUE_BYTES_MAX} bytes");
             Problem::refused(StatusCode::PAYLOAD_TOO_LARGE, message)
         };
 
