@@ -399,6 +399,8 @@ impl Requests {
             cx.send(from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe, index: None });
         } else if is_watched {
             self.ranges.watches.follower_is_watched();
+        } else {
+            self.ranges.watches.follower_probes();
         }
     }
 

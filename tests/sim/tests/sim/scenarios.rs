@@ -33,6 +33,11 @@ fn nothing_that_a_caller_waits_for_needs_a_tick() {
 }
 
 #[test]
+fn a_wait_for_durability_needs_no_tick_behind_the_probe_of_a_read() {
+    assert_eq!(wakes::run(14, Trace::new(None)).failure, None);
+}
+
+#[test]
 #[ignore = "slow"]
 fn scans_watches_expiry_and_transactions_keep_their_limits() {
     play_twice(limits::SEEDS_FOR_ALL, limits::run);

@@ -38,6 +38,8 @@ const PROBE_MICROS: u64 = 500_000;
 const CUT_OFF_MICROS: u64 = 2_000_000;
 /// A replica counts as watched for so many ticks after the last request, or the last probe of a watched follower.
 const WATCHED_TICKS: u64 = 40;
+/// After any other probe, the leader tells commits at once for so many ticks.
+const PROBED_TICKS: u64 = 2;
 /// For so many ticks, ten minutes by default, it expects the watches to come back.
 const EXPECTED_TICKS: u64 = 12_000;
 /// Most waits of a replica that one tick ends because the history moves on. The others follow at the next ticks.
@@ -122,6 +124,11 @@ impl Watches {
     pub(in crate::replica::requests) fn follower_is_watched(&mut self) {
         self.eager_ticks = WATCHED_TICKS;
         self.expect_more();
+    }
+
+    /// A probe ends only when its follower has applied the index of the answer, so that follower waits for the commit.
+    pub(in crate::replica::requests) fn follower_probes(&mut self) {
+        self.eager_ticks = self.eager_ticks.max(PROBED_TICKS);
     }
 
     /// Notes a request that waits for commits.

@@ -6,7 +6,7 @@
 //!
 //! A lock's next holder and the near cache wait by watches, so the scenario of events covers them.
 //!
-//! *Left out*: waits for time itself, such as expiry; and bounded reads at followers, which may wait for a heartbeat.
+//! *Left out*: waits for time itself, such as expiry.
 
 use fastrand::Rng;
 use kv_core::{
@@ -38,6 +38,7 @@ const SCENARIOS: &[Scenario] = &[
     ("watches wait for events", events),
     ("a caller waits until its write is durable", durability),
     ("a subscriber and a consumer wait for a message", messages),
+    ("a bounded read waits for its replica to catch up", bounded_read),
 ];
 
 /// So many seeds in a row play each scenario once.
@@ -105,6 +106,20 @@ fn durability(run: &mut Run) -> Verdict {
     run.release_in_turn();
 
     run.expect(wait, &Answer::Durable, &format!("the wait for durability at node {node}"))
+}
+
+fn bounded_read(run: &mut Run) -> Verdict {
+    let node = run.draw_past();
+    run.release_in_turn();
+    // Any proof is too old after this.
+    run.tick(1);
+    run.call_with_delays(write(&key("a"), Action::Put(Value::default()), Durability::Sync))?;
+
+    run.hold_some();
+    let consistency = Consistency::Bounded { age_micros_max: 1_000 };
+    let read = run.ask(node, Operation::Get { key: key("a"), consistency });
+    run.release_in_turn();
+    run.answer(read, &format!("the bounded read at node {node}")).map(drop)
 }
 
 fn messages(run: &mut Run) -> Verdict {
