@@ -166,3 +166,15 @@ async fn publishes_wait_for_checkpoints() {
     };
     join_all((0..16).map(|_| publisher())).await;
 }
+
+#[tokio::test]
+async fn connections_share_the_streaming_calls_beyond_their_first() {
+    let cluster = start_cluster(1, 1, |config| config.memory_bytes = Some(512 * MIB)).await;
+    let mut streams = Vec::new();
+    for _ in 0..4 {
+        let stub = ClusterClient::new(channel(&cluster, 1).await);
+        let open = async || stub.clone().watch_topology(v1::WatchTopologyRequest::default()).await;
+        streams.extend(join_all((0..1_024).map(|_| open())).await.into_iter().flatten());
+    }
+    assert_eq!(streams.len(), 4 * 256 + 2_048);
+}

@@ -19,7 +19,7 @@ use http_body::{Body, Frame, SizeHint};
 use hyper::body::Incoming;
 use kv_core::error::{Error, RETRY_MUCH_LATER_MS};
 use kv_proto::methods::{Effect, Method};
-use tokio::time::timeout;
+use tokio::{sync::OwnedSemaphorePermit, time::timeout};
 use tokio_util::sync::{CancellationToken, PollSemaphore};
 use tonic::{Status, body::Body as TonicBody, codegen::http};
 
@@ -64,17 +64,22 @@ impl CountedCalls {
         let is_of_client = self.closing.is_some();
         let method = Method::of_path(request.uri().path());
         let is_streaming = method.is_some_and(is_streaming);
-        if is_of_client && let Err(error) = check_room(connection, is_streaming, request.headers()) {
-            discard(request.into_body());
-            let response =
-                error_to_status(&error).into_http().map(|body| ResponseBody { body, call: None, monitor: None });
-            return Box::pin(std::future::ready(Ok(response)));
-        }
+        let room = if is_of_client { take_room(connection, method, request.headers()) } else { Ok(None) };
+        let permit = match room {
+            Ok(permit) => permit,
+            Err(error) => {
+                discard(request.into_body(), connection);
+                // The response takes more memory than the error, so it is made only when it is sent.
+                return Box::pin(async move {
+                    Ok(error_to_status(&error).into_http().map(|body| ResponseBody { body, call: None, monitor: None }))
+                });
+            }
+        };
 
         let header_bytes =
             request.headers().iter().map(|(name, value)| name.as_str().len() + value.len() + HEADER_BYTES);
         let call = connection.call(header_bytes.sum());
-        let call = Arc::new(if is_streaming { call.streaming() } else { call });
+        let call = Arc::new(if is_streaming { call.streaming(permit) } else { call });
 
         let is_single_write =
             is_of_client && !is_streaming && method.is_some_and(|method| method.effect() != Effect::Read);
@@ -107,7 +112,13 @@ fn is_streaming(method: Method) -> bool {
 }
 
 /// Refuses a client's call that would take the last streams of its connection, or the last memory of the port.
-fn check_room(connection: &ConnectionState, is_streaming: bool, headers: &http::HeaderMap) -> Result<(), Error> {
+/// The call must keep the permit that it gets.
+fn take_room(
+    connection: &ConnectionState,
+    method: Option<Method>,
+    headers: &http::HeaderMap,
+) -> Result<Option<OwnedSemaphorePermit>, Error> {
+    let is_streaming = method.is_some_and(is_streaming);
     let memory = connection.port_memory();
     let open = if is_streaming { connection.streaming_calls() } else { connection.single_calls() };
     if open >= CALLS_MIN && memory.is_near_limit_with(0) {
@@ -123,14 +134,20 @@ fn check_room(connection: &ConnectionState, is_streaming: bool, headers: &http::
         );
         return Err(Error::overloaded(message, RETRY_MUCH_LATER_MS));
     }
-    Ok(())
+
+    if !is_streaming || open < CALLS_MIN || method == Some(Method::Watch) {
+        return Ok(None);
+    }
+    Arc::clone(&memory.further_streams).try_acquire_owned().map(Some).map_err(|_| no_room_for_request())
 }
 
 /// Reads and drops the rest of a refused request. HTTP/2 remembers few streams that it has reset. It takes data for
 /// the others as errors of the client, and closes the connection after too many.
-fn discard(mut body: Incoming) {
+fn discard(mut body: Incoming, connection: &ConnectionState) {
+    let Ok(permit) = Arc::clone(&connection.port_memory().discards).try_acquire_owned() else { return };
     tokio::spawn(timeout(DISCARD_WAIT, async move {
         while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {}
+        drop(permit);
     }));
 }
 
@@ -245,7 +262,7 @@ impl RequestBody {
 
     fn refuse(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         if let Some(body) = self.body.take() {
-            discard(body);
+            discard(body, self.call.connection());
         }
         self.write_permits = None;
         self.count(0);

@@ -147,6 +147,7 @@ impl ConnectionState {
             bytes,
             has_begun: AtomicBool::new(false),
             is_streaming: false,
+            stream_permit: None,
             write_permit: OnceLock::new(),
         }
     }
@@ -321,14 +322,16 @@ pub(crate) struct OpenCall {
     bytes: usize,
     has_begun: AtomicBool,
     is_streaming: bool,
+    stream_permit: Option<OwnedSemaphorePermit>,
     write_permit: OnceLock<Arc<OwnedSemaphorePermit>>,
 }
 
 impl OpenCall {
     /// Marks a call that may stay open for long.
-    pub(crate) fn streaming(mut self) -> Self {
+    pub(crate) fn streaming(mut self, permit: Option<OwnedSemaphorePermit>) -> Self {
         self.connection.streaming_calls.fetch_add(1, Ordering::Relaxed);
         self.is_streaming = true;
+        self.stream_permit = permit;
         self
     }
 

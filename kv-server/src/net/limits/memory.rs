@@ -31,7 +31,7 @@ use std::{
 };
 
 use kv_core::error::{Error, RETRY_AT_ONCE_MS, RETRY_LATER_MS};
-use tokio::time::Instant;
+use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
     support::{locks::lock, log_rate_limit::LogRateLimit},
@@ -48,6 +48,11 @@ const LONG_BYTES: usize = 64 * 1024;
 pub(crate) const SHORT_BYTES: usize = 4 * 1024;
 /// A full port admits one value in this time. Clients that never read are thus closed, and can't stop all long gets.
 const OVERDRAFT_INTERVAL: Duration = Duration::from_millis(50);
+/// Streaming calls of a port beyond the first 256 of their connections. Each has about 10 KiB of buffers that the limit
+/// of bytes does not see. Watches have smaller ones, and don't count.
+const FURTHER_STREAMS_MAX: usize = 2_048;
+/// Refused calls of a port whose senders get time to stop. Further ones are reset at once.
+const DISCARDS_MAX: usize = 4_096;
 
 /// The refusal of a get whose value finds no room.
 pub(crate) fn no_room_for_value() -> Error {
@@ -99,6 +104,9 @@ pub(crate) struct PortMemory {
     /// Room that is promised to gets. It holds no memory yet, so nobody is closed for it.
     pub(super) reserved_bytes: AtomicUsize,
     bytes_max: usize,
+    /// Permits for [`FURTHER_STREAMS_MAX`] and [`DISCARDS_MAX`].
+    pub(crate) further_streams: Arc<Semaphore>,
+    pub(crate) discards: Arc<Semaphore>,
     /// Connections whose reading is slowed down at the moment.
     throttled: AtomicUsize,
     connections: Mutex<Vec<Weak<dyn Consumer>>>,
@@ -117,6 +125,8 @@ impl PortMemory {
             request_bytes: AtomicUsize::new(0),
             reserved_bytes: AtomicUsize::new(0),
             bytes_max,
+            further_streams: Arc::new(Semaphore::new(FURTHER_STREAMS_MAX)),
+            discards: Arc::new(Semaphore::new(DISCARDS_MAX)),
             throttled: AtomicUsize::new(0),
             connections: Mutex::default(),
             enforcing: Mutex::default(),
