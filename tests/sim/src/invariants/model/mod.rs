@@ -263,9 +263,9 @@ impl Model {
 
     /// A key that still waits for its deadline.
     #[must_use]
-    pub fn key_with_deadline(&self) -> Option<&Key> {
+    pub fn key_with_deadline(&self, is_judged: impl Fn(&Key) -> bool) -> Option<&Key> {
         self.shards.values().find_map(|past| match &past.state {
-            State::Users(users) => users.key_with_deadline(),
+            State::Users(users) => users.keys_with_deadlines().find(|key| is_judged(key)),
             State::Meta(_) => None,
         })
     }

@@ -101,10 +101,10 @@ impl Shard {
         &self.header
     }
 
-    /// A key of its arc that has a deadline, or has had one that is still recorded.
-    pub(super) fn key_with_deadline(&self) -> Option<&Key> {
+    /// The keys of its arc that have a deadline, or have had one that is still recorded.
+    pub(super) fn keys_with_deadlines(&self) -> impl Iterator<Item = &Key> {
         let timed = self.entries.iter().filter(|(_, stored)| stored.deadline.is_some()).map(|(key, _)| key);
-        timed.chain(self.rows.iter().map(|(_, key)| key)).find(|key| self.owns(key))
+        timed.chain(self.rows.iter().map(|(_, key)| key)).filter(|key| self.owns(key))
     }
 
     pub(super) fn deadlines(&self) -> impl Iterator<Item = super::Deadline<'_>> {

@@ -42,7 +42,7 @@ fn write_timed(stage: &mut Stage, number: usize, seconds: u64) -> Result<u64, &'
 fn judge_gone_at(stage: &mut Stage, micros: u64) {
     stage.world.run_until(micros.max(stage.world.now));
     stage.world.take_effects();
-    if let Some(key) = stage.world.observer.key_with_deadline() {
+    if let Some(key) = stage.world.observer.key_with_deadline(|_| true) {
         stage.world.fail("no key stays much longer than its time", format!("{key:?} is still there"));
     }
 }
@@ -172,7 +172,7 @@ pub(crate) fn during_a_restore(stage: &mut Stage) -> Reached {
     note(stage, Restore::CHECKING)?;
 
     stage.world.run_until(due + 3 * SECOND);
-    if stage.world.observer.key_with_deadline().is_none() {
+    if stage.world.observer.key_with_deadline(|_| true).is_none() {
         stage.world.fail("no key expires during a restore", "the key is gone".to_owned());
     }
     note(stage, Restore::ENDED)?;

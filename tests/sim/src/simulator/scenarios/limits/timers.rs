@@ -212,7 +212,7 @@ pub(crate) fn forged_timers(stage: &mut Stage) -> Reached {
     until_answered(stage)?;
 
     stage.pass(3 * SECOND);
-    if let Some(key) = stage.world.observer.key_with_deadline() {
+    if let Some(key) = stage.world.observer.key_with_deadline(|_| true) {
         stage.world.fail("an expiry writes no more than its keys say", format!("{key:?} was written again"));
     }
     Ok(())

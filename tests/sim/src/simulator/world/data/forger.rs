@@ -13,7 +13,7 @@ use kv_core::{
     level::Level,
     range::KeyRange,
     topic::{
-        Amount, Extra, GroupExtra, Head, Limits, Name, Partition, Publishing, ReturnQueue, Slot, TopicAction,
+        Amount, Extra, GroupExtra, Head, KeyKind, Limits, Name, Partition, Publishing, ReturnQueue, Slot, TopicAction,
         TopicCommand,
     },
     types::{Durability, Key, META_SHARD, Ttl, Value},
@@ -32,6 +32,11 @@ const DELETES_AT_ONCE: usize = 16;
 /// Whether a key belongs to the forger's topic.
 pub(crate) fn is_forged(key: &Key) -> bool {
     key.as_bytes().starts_with(FORGED_PREFIX)
+}
+
+/// Whether a key is a timer of the forger's topic.
+pub(super) fn is_forged_timer(key: &Key) -> bool {
+    is_forged(key) && matches!(Partition::of_key(key.as_bytes()), Some((_, KeyKind::Slot(Slot::Timer { .. }))))
 }
 
 pub(crate) fn forged_partition() -> Partition {

@@ -29,7 +29,12 @@ use kv_core::{
     watch::{Ask, EventKind},
 };
 
-use self::{forger::is_forged, scans::Scanning, topics::TopicUsers, watches::Watching};
+use self::{
+    forger::{is_forged, is_forged_timer},
+    scans::Scanning,
+    topics::TopicUsers,
+    watches::Watching,
+};
 use super::{Event, World, chance, clients::record};
 use crate::{
     invariants::{
@@ -326,8 +331,11 @@ impl World {
         self.end_forgery();
 
         let limit = self.now + self.plan.quiet_micros_max;
-        let waits =
-            |world: &Self| world.observer.key_with_deadline().map(|key| format!("{key:?} still has a deadline"));
+        let waits = |world: &Self| {
+            // After a loss the forger can't delete its timers, and those without a head start again for ever.
+            let key = world.observer.key_with_deadline(|key| !(world.data.is_after_loss && is_forged_timer(key)))?;
+            Some(format!("{key:?} still has a deadline"))
+        };
         self.wait_for(limit, "in quiet, no key outlives its deadline", waits);
         if !self.data.is_after_loss {
             self.take_effects();

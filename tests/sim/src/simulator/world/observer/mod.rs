@@ -212,8 +212,8 @@ impl Observer {
 
     /// A key that still waits for its deadline.
     #[must_use]
-    pub fn key_with_deadline(&self) -> Option<&Key> {
-        self.checkers.model().key_with_deadline()
+    pub fn key_with_deadline(&self, is_judged: impl Fn(&Key) -> bool) -> Option<&Key> {
+        self.checkers.model().key_with_deadline(is_judged)
     }
 
     /// All deadlines that no shard has expired yet.
