@@ -113,9 +113,9 @@ fn bounded_read(run: &mut Run) -> Verdict {
     run.release_in_turn();
     // Any proof is too old after this.
     run.tick(1);
-    run.call_with_delays(write(&key("a"), Action::Put(Value::default()), Durability::Sync))?;
 
     run.hold_some();
+    run.ask(run.leader(), write(&key("a"), Action::Put(Value::default()), Durability::Sync));
     let consistency = Consistency::Bounded { age_micros_max: 1_000 };
     let read = run.ask(node, Operation::Get { key: key("a"), consistency });
     run.release_in_turn();
