@@ -56,6 +56,8 @@ fn the_commands_print_what_the_page_shows() {
     assert_eq!(steps.remove(0).commands.lines().next(), Some(programs::BUILD));
     steps.retain(|step| !step.commands.starts_with("cargo "));
     assert!(steps.iter().filter(|step| !step.shown.is_empty()).count() >= 6);
+    // On a busy machine a node is rightly shown as slow, where the page shows it as ready.
+    steps[0].commands.push_str("kv config set slow-ms 0\n");
 
     let mut script = "exec 2>&1; set -e; trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT\n".to_owned();
     script.extend(steps.iter().map(|step| format!("{}echo '{STEP_END}'\n", step.commands)));
