@@ -18,6 +18,9 @@ LEFT_OUT = ["dependencies::", "backups::seaweedfs::"]
 # The kv-proto of these releases is built on their own kv-core. Later tests pass it values of today's core.
 WITH_OWN_CORE = ["0.1.2", "0.1.3"]
 
+# Literals in a release's kv-proto, each as today's core needs it. Neither kv-client nor kv-server shows these types.
+CORE_LITERALS = {"millis: wait.wait_ms }": "millis: wait.wait_ms, last_hash: None }"}
+
 TESTS_AT_ONCE = 4
 TEST_SECS_MAX = 600
 
@@ -49,6 +52,10 @@ def compile_protocol(suite: Suite) -> Path:
     crates = {}
     if suite.version in WITH_OWN_CORE:
         crates["kv_core"] = compile_library(suite, "released_core", "kv-core", {})
+    else:
+        for file in (suite.sources / "proto/src/convert").glob("*.rs"):
+            for released, current in CORE_LITERALS.items():
+                file.write_text(file.read_text().replace(released, current))
     return compile_library(suite, "released_proto", "proto", crates)
 
 
