@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
-PAGE = Path("docs/reliability.md")
+PAGE = Path("docs/long-checks.md")
 RECORDS = Path("tests/records/steps.jsonl")
 
 
