@@ -78,6 +78,7 @@ impl Outcome {
 pub struct Error {
     kind: ErrorKind,
     outcome: Outcome,
+    is_of_snapshot: bool,
     message: Cow<'static, str>,
     retry_after: Option<Duration>,
     current: Option<Revision>,
@@ -174,12 +175,18 @@ impl Error {
         Self {
             kind,
             outcome: Outcome::NotApplied,
+            is_of_snapshot: false,
             message: message.into(),
             retry_after: None,
             current: None,
             current_entry: None,
             key: None,
         }
+    }
+
+    /// The error for a snapshot that has ended, or whose node does not answer.
+    pub(crate) fn of_snapshot(kind: ErrorKind, message: String) -> Self {
+        Self { is_of_snapshot: true, ..Self::not_applied(kind, message) }
     }
 
     pub(crate) fn with_outcome(mut self, outcome: Outcome) -> Self {
@@ -205,6 +212,13 @@ impl Error {
     pub(crate) fn with_key(mut self, key: &[u8]) -> Self {
         self.key = Some(key.into());
         self
+    }
+
+    /// Whether a snapshot has ended, or its node does not answer. No other node can help then.
+    #[doc(hidden)] // For the advice of `kv`.
+    #[must_use]
+    pub fn is_of_snapshot(&self) -> bool {
+        self.is_of_snapshot
     }
 
     /// Its text, without the remark on the outcome.

@@ -42,5 +42,5 @@ pub(crate) fn check_read(range: &KeyRange, operation: &Operation) -> Result<()> 
 
 /// The error for a read of a snapshot that has ended.
 pub(crate) fn lost(loss: Loss) -> Error {
-    Error::not_applied(ErrorKind::HistoryLost, loss.to_string())
+    Error::of_snapshot(ErrorKind::HistoryLost, loss.to_string())
 }

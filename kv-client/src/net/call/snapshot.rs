@@ -115,7 +115,7 @@ impl Cluster {
         let unreachable = |reason: &str| {
             self.routing.map_wanted.notify_one();
             let message = format!("node {node}, which keeps the snapshot, can't be reached ({reason})");
-            Error::not_applied(ErrorKind::Unavailable, message)
+            Error::of_snapshot(ErrorKind::Unavailable, message)
         };
         let link = self.link(node, Lane::Calls).ok_or_else(|| unreachable("its address is not known"))?;
 
@@ -129,7 +129,7 @@ impl Cluster {
             }
             LinkError::TimedOut | LinkError::Silent { .. } => {
                 let message = format!("node {node}, which keeps the snapshot, did not answer in time");
-                Error::not_applied(ErrorKind::Timeout, message)
+                Error::of_snapshot(ErrorKind::Timeout, message)
             }
             LinkError::Full | LinkError::Congested | LinkError::NewStream => {
                 congested("too many operations wait for one node").into()

@@ -136,7 +136,12 @@ impl Founding {
                         self.shared.peering.hold.release();
                     }
                     FounderOutput::Waiting(reason) => {
-                        let reason = self.shared.view.addresses.with_likely_cause(reason);
+                        let addresses = &self.shared.view.addresses;
+                        let reason = if self.founder.is_in_first_pause() {
+                            addresses.with_known_cause(reason)
+                        } else {
+                            addresses.with_likely_cause(reason)
+                        };
                         tracing::info!(%reason, "the cluster is not founded yet");
                         self.shared.lifecycle.set_unready(Some(reason));
                     }

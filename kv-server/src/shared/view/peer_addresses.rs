@@ -37,15 +37,16 @@ impl PeerAddresses {
     /// Adds to the reason why a new node waits that a name may lead to loopback. Clients on other machines can't ask the
     /// node that has such a name, so its peers must mention it too.
     pub(crate) fn with_likely_cause(&self, reason: String) -> String {
+        if self.loopback_advice.get().is_some() || !self.configured.iter().any(|address| has_machine_name(address)) {
+            return self.with_known_cause(reason);
+        }
+        format!("{reason}; if that lasts while all nodes run, check that no /etc/hosts maps a node's name to 127.0.1.1")
+    }
+
+    /// Adds to the reason only that this node's own name leads to loopback, if it does.
+    pub(crate) fn with_known_cause(&self, reason: String) -> String {
         match self.loopback_advice.get() {
             Some(advice) => format!("{reason}; {advice}"),
-            // Each first start has this pause.
-            None if reason.starts_with("waiting a moment") => reason,
-            None if self.configured.iter().any(|address| has_machine_name(address)) => {
-                format!(
-                    "{reason}; if that lasts while all nodes run, check that no /etc/hosts maps a node's name to 127.0.1.1"
-                )
-            }
             None => reason,
         }
     }

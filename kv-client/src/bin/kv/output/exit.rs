@@ -126,7 +126,7 @@ fn advice(error: &Error) -> &'static str {
     }
 
     match error.kind() {
-        ErrorKind::Unavailable | ErrorKind::Timeout if error.message().contains("which keeps the snapshot") => {
+        ErrorKind::Unavailable | ErrorKind::Timeout if error.is_of_snapshot() => {
             "A snapshot ends when one of its nodes stops. Run the command again; `kv status` shows which nodes answer. If \
              that node is only slow, allow more time with --timeout."
         }
@@ -147,12 +147,11 @@ fn advice(error: &Error) -> &'static str {
         ErrorKind::SessionExpired => "Try again.",
         ErrorKind::Conflict => "Read the key, then decide again.",
         ErrorKind::Invalid => "Correct the request: it can't succeed as it is.",
-        ErrorKind::Denied if error.to_string().contains(" may not ") => {
-            "An administrator changes rights with `kv user rights`."
-        }
+        // In a batch, nodes refuse an unknown token and a missing right alike. Their message tells the reader which it is.
         ErrorKind::Denied => {
-            "A token comes from KV_TOKEN or `kv context`. Certificates are part of --endpoints (or KV_ENDPOINTS), in quotes: \
-             'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
+            "If the user lacks a right: an administrator changes rights with `kv user rights`.\n    \
+             To log in: a token comes from KV_TOKEN or `kv context`, and certificates are part of --endpoints (or \
+             KV_ENDPOINTS), in quotes: 'host:port?tls=ca.pem&cert=user.pem&key=user.key'."
         }
         ErrorKind::Unsupported => "Upgrade these nodes first.",
         ErrorKind::WrongCluster => {
@@ -165,7 +164,7 @@ fn advice(error: &Error) -> &'static str {
         }
         ErrorKind::NotFound => "`kv topic list` shows the topics, and `kv topic show` the groups of one.",
         ErrorKind::Full => "`kv topic show` has its limits and groups, and `kv topic change` sets the limits.",
-        ErrorKind::HistoryLost if error.message().starts_with("the snapshot ") => "Run the command again.",
+        ErrorKind::HistoryLost if error.is_of_snapshot() => "Run the command again.",
         ErrorKind::HistoryLost => "Subscribe with --from start or --from now.",
         _ => "This is a bug: please report it, with the versions of kv and of the nodes.",
     }

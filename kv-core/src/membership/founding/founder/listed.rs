@@ -39,15 +39,17 @@ impl Listed {
         self.known.is_none_or(|known| known == cluster)
     }
 
-    /// Why it founds no cluster now.
+    pub(super) fn knows_cluster(&self) -> bool {
+        self.known.is_some()
+    }
+
+    /// Why it founds no cluster, if it knows of one.
     pub(super) fn waits_for(&self) -> Option<String> {
-        match self.known {
-            Some(cluster) => Some(format!(
-                "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node \
-                 on a new directory, with only another member in --peers; to found a new cluster, stop the old one's \
-                 nodes, and restart without --cluster-id"
-            )),
-            None => (!self.may_found()).then(|| "waiting a moment for members of a cluster that exists".to_owned()),
-        }
+        let cluster = self.known?;
+        Some(format!(
+            "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node \
+             on a new directory, with only another member in --peers; to found a new cluster, stop the old one's \
+             nodes, and restart without --cluster-id"
+        ))
     }
 }

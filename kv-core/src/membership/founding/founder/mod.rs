@@ -274,6 +274,18 @@ impl Founder {
         self.is_misconfigured
     }
 
+    /// After [`FounderOutput::Waiting`]: whether the node only listens for a cluster that exists. Every first start has
+    /// this pause, so it is no sign of trouble.
+    #[must_use]
+    pub fn is_in_first_pause(&self) -> bool {
+        if let Some(listed) = self.listed.as_ref().filter(|listed| !listed.may_found()) {
+            return !listed.knows_cluster();
+        }
+
+        let listens = self.listening.as_ref().is_some_and(|listening| listening.ticks_left > 0);
+        listens && self.is_lowest() && self.others().iter().all(|node| self.heard.contains_key(node))
+    }
+
     /// Continues with the identity file that is now on disk.
     fn proceed(&mut self, outputs: &mut Vec<FounderOutput>) {
         match self.file.record.clone() {
@@ -493,9 +505,8 @@ impl Founder {
             })
             .collect();
 
-        let listens = self.listening.as_ref().is_some_and(|listening| listening.ticks_left > 0);
         let sentence = match (self.is_lowest(), names.is_empty()) {
-            (true, true) if listens => "waiting a moment for members of a cluster that exists".to_owned(),
+            _ if self.is_in_first_pause() => "waiting a moment for members of a cluster that exists".to_owned(),
             (true, true) => "waiting for all members to confirm".to_owned(),
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),
