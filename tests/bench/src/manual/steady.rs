@@ -51,7 +51,6 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
         "windows" => table(results, &[OVERWRITE, YCSB_A], &Kind::ALL, &WINDOWS),
         "counts" => table(results, &[OVERWRITE, LOW_RATE, YCSB_C], &Kind::ALL, &COUNTS),
         "resources" => table(results, &[OVERWRITE], &Kind::ALL, &RESOURCES),
-        "baseline" => baseline(results),
         "losses" => losses(results),
         _ => return Err(format!("there is no table {name:?}")),
     })
@@ -73,8 +72,11 @@ fn headline(results: &Results) -> String {
         ("gets (YCSB C) per second; Valkey's are not linearizable", YCSB_C, Kind::Kv, PER_SECOND),
         (single, YCSB_C, Kind::KvUnary, PER_SECOND),
     ] {
-        let [kv, etcd, valkey] = [kv, Kind::Etcd, Kind::Valkey].map(|kind| cell(results, &workload, kind, figure));
-        text += &line(&[label, &kv, &etcd, &valkey]);
+        let of = |kind| cell(results, &workload, kind, figure);
+        // The row above has the other stores' figures.
+        let [etcd, valkey] =
+            if kv == Kind::KvUnary { [String::new(), String::new()] } else { [Kind::Etcd, Kind::Valkey].map(of) };
+        text += &line(&[label, &of(kv), &etcd, &valkey]);
     }
 
     for (label, fault) in [
@@ -112,20 +114,6 @@ fn failover(results: &Results) -> String {
     ] {
         let [kv, etcd] = [Kind::Kv, Kind::Etcd].map(|kind| failover_cell(results, kind, &figure));
         text += &line(&[&figure, &kv, &etcd]);
-    }
-    text
-}
-
-/// kv's figures divided by the baseline's of the same round, with a row for each load.
-fn baseline(results: &Results) -> String {
-    let mut text = head(&["load", "per second", "p99", "servers' CPU", "its mean"]);
-    for workload in workload::all().filter(|workload| results.runs(workload.name, Kind::KvBaseline, CPU).is_some()) {
-        let ratios = [PER_SECOND, P99, CPU, MEAN_CPU].map(|figure| {
-            let of = |kind| results.runs(workload.name, kind, figure).unwrap_or_default();
-            let pairs = of(Kind::Kv).iter().zip(of(Kind::KvBaseline));
-            ranged(&pairs.map(|(kv, baseline)| kv / baseline).collect::<Vec<_>>())
-        });
-        text += &line(&[workload.label, &ratios.join(" | ")]);
     }
     text
 }
