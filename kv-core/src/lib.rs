@@ -68,7 +68,7 @@ pub use self::{
 pub mod backup {
     #[cfg(feature = "files")]
     pub use crate::{
-        checkpoint::{backup_reader::*, job::MANIFEST_FILES_MAX, transfer::offers::CHUNK_BYTES_MAX},
+        checkpoint::{backup_diff::*, backup_reader::*, job::MANIFEST_FILES_MAX, transfer::offers::CHUNK_BYTES_MAX},
         storage::disk::FileSource,
     };
     pub use crate::{model::backup::*, routing::backup_cut::*};

@@ -78,21 +78,27 @@ impl BackupReader {
     /// # Errors
     /// The place of the damage, for people.
     pub fn verify_shard(&mut self, files: &mut dyn FileSource, shard: &BackupShard) -> Result<(), String> {
-        shard.read(files, |key, record| {
-            if shard.own_key(SPACE_ENTRIES, &key).is_some() {
-                self.keys += decode_record(record).map(|_| 1)?;
-            } else if let Some(name) = shard.own_key(SPACE_LOCKS, &key) {
-                // Copies, so that no lock keeps a whole buffer alive.
-                self.locks.push(KeyLock::decode(Bytes::copy_from_slice(&name), Bytes::copy_from_slice(&record))?);
-            } else if is_users_key(&key) {
-                self.users = Users::decode(record)?;
-            }
+        let mut records = Records::open(files, shard)?;
+        while let Some((key, record)) = records.next(files)? {
+            self.note(shard, &key, record).map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
 
-            // A parent's files may still have the commit list of a split child, which is out of date. Only the shard
-            // that has the primary key is believed.
-            self.listed.extend(listed_of_key(&key).filter(|(primary, _)| shard.has(*primary)));
-            Ok(())
-        })
+    fn note(&mut self, shard: &BackupShard, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
+        if shard.own_key(SPACE_ENTRIES, key).is_some() {
+            self.keys += decode_record(record).map(|_| 1)?;
+        } else if let Some(name) = shard.own_key(SPACE_LOCKS, key) {
+            // Copies, so that no lock keeps a whole buffer alive.
+            self.locks.push(KeyLock::decode(Bytes::copy_from_slice(&name), Bytes::copy_from_slice(&record))?);
+        } else if is_users_key(key) {
+            self.users = Users::decode(record)?;
+        }
+
+        // A parent's files may still have the commit list of a split child, which is out of date. Only the shard
+        // that has the primary key is believed.
+        self.listed.extend(listed_of_key(key).filter(|(primary, _)| shard.has(*primary)));
+        Ok(())
     }
 
     /// Adds what another reader has collected from other shards.
@@ -112,7 +118,7 @@ impl BackupReader {
         writes.filter(|lock| primary.has(lock.owner.primary)).map(|lock| &lock.key)
     }
 
-    /// Gives each entry of a shard once. All shards must be verified first.
+    /// Gives each entry of a shard once, ascending by key. All shards must be verified first.
     ///
     /// # Errors
     /// The place of the damage, for people.
@@ -122,28 +128,80 @@ impl BackupReader {
         shard: &BackupShard,
         mut give: impl FnMut(BackupEntry),
     ) -> Result<(), String> {
+        let mut entries = Entries::open(self, files, shard, &[])?;
+        while let Some(entry) = entries.next(files)? {
+            give(entry);
+        }
+        Ok(())
+    }
+
+    /// The committed locks in a shard's arc whose keys have a prefix.
+    pub(super) fn committed(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<&Key, &KeyLock> {
         // A lock is committed exactly if the list of its primary shard has it. The keys of all other locks keep their
         // old values.
         let is_committed = |lock: &&KeyLock| self.listed.contains(&(lock.owner.primary, lock.id()));
-        let committed = self.locks.iter().filter(|lock| shard.has(lock.id().position)).filter(is_committed);
-        let mut committed: BTreeMap<_, _> = committed.map(|lock| (&lock.key, lock)).collect();
+        let is_wanted = |lock: &&KeyLock| shard.has(lock.id().position) && lock.key.as_bytes().starts_with(prefix);
+        self.locks.iter().filter(is_wanted).filter(is_committed).map(|lock| (&lock.key, lock)).collect()
+    }
+}
 
-        shard.read(files, |key, record| {
-            let Some(name) = shard.own_key(SPACE_ENTRIES, &key) else { return Ok(()) };
-            let key = Key::new(name).map_err(|_| CodecError("a key"))?;
-            let stored = decode_record(record)?;
-            let ttl =
-                stored.ttl_millis(shard.time).and_then(|left| Ttl::from_millis(left.clamp(1, Ttl::MILLIS_MAX)).ok());
-            match committed.remove(&key) {
-                Some(lock) => written_by(lock, ttl).into_iter().for_each(&mut give),
-                None => give(BackupEntry { key, entry: stored.entry, ttl }),
+/// A shard's entries with a prefix, ascending by key, as they are after the writes of the committed locks.
+pub(super) struct Entries<'a> {
+    shard: &'a BackupShard,
+    prefix: &'a [u8],
+    records: Records,
+    committed: BTreeMap<&'a Key, &'a KeyLock>,
+    /// A stored entry that waits for the locks of lower keys.
+    stored: Option<BackupEntry>,
+    /// The locks and the commit list among the records so far.
+    pub(super) met: BackupReader,
+}
+
+impl<'a> Entries<'a> {
+    pub(super) fn open(
+        reader: &'a BackupReader,
+        files: &mut dyn FileSource,
+        shard: &'a BackupShard,
+        prefix: &'a [u8],
+    ) -> Result<Self, String> {
+        let records = Records::open(files, shard)?;
+        let committed = reader.committed(shard, prefix);
+        Ok(Self { shard, prefix, records, committed, stored: None, met: BackupReader::default() })
+    }
+
+    /// `None` means that the whole shard is read and proven.
+    pub(super) fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<BackupEntry>, String> {
+        loop {
+            while self.stored.is_none()
+                && let Some((key, record)) = self.records.next(files)?
+            {
+                self.stored = self.decode(&key, record).map_err(|error| error.to_string())?;
             }
-            Ok(())
-        })?;
 
-        // The committed locks that are left have met no entry: their transactions create these keys.
-        committed.into_values().filter_map(|lock| written_by(lock, None)).for_each(give);
-        Ok(())
+            let is_due = |locked: &Key| self.stored.as_ref().is_none_or(|stored| *locked <= stored.key);
+            let Some(due) = self.committed.first_entry().filter(|first| is_due(first.key())) else {
+                return Ok(self.stored.take());
+            };
+            let lock = due.remove();
+            let replaced = self.stored.take_if(|stored| stored.key == lock.key);
+            if let Some(written) = written_by(lock, replaced.and_then(|replaced| replaced.ttl)) {
+                return Ok(Some(written));
+            }
+        }
+    }
+
+    fn decode(&mut self, key: &Bytes, record: Bytes) -> Result<Option<BackupEntry>, CodecError> {
+        if key.first() != Some(&SPACE_ENTRIES) {
+            return self.met.note(self.shard, key, record).map(|()| None);
+        }
+        let name = self.shard.own_key(SPACE_ENTRIES, key);
+        let Some(name) = name.filter(|name| name.starts_with(self.prefix)) else { return Ok(None) };
+
+        let key = Key::new(name).map_err(|_| CodecError("a key"))?;
+        let stored = decode_record(record)?;
+        let left_millis = stored.ttl_millis(self.shard.time);
+        let ttl = left_millis.and_then(|left| Ttl::from_millis(left.clamp(1, Ttl::MILLIS_MAX)).ok());
+        Ok(Some(BackupEntry { key, entry: stored.entry, ttl }))
     }
 }
 
@@ -155,8 +213,14 @@ fn written_by(lock: &KeyLock, old_ttl: Option<Ttl>) -> Option<BackupEntry> {
 }
 
 impl BackupShard {
+    /// Whether a shard of a later backup is this one, or has split off it.
+    #[must_use]
+    pub fn contains(&self, later: &Self) -> bool {
+        later.arc.map_or(self.arc.is_none(), |arc| self.has(arc.first) && self.has(arc.last))
+    }
+
     /// Files also have records of split children, which have moved on since.
-    fn has(&self, position: Position) -> bool {
+    pub(super) fn has(&self, position: Position) -> bool {
         self.arc.is_some_and(|own| own.contains(position))
     }
 
@@ -164,27 +228,39 @@ impl BackupShard {
     fn own_key(&self, space: u8, key: &Bytes) -> Option<Bytes> {
         (key.first() == Some(&space) && self.has(ring::position(&key[1..]))).then(|| key.slice(1..))
     }
+}
 
-    fn read(
-        &self,
-        files: &mut dyn FileSource,
-        mut take: impl FnMut(Bytes, Bytes) -> Result<(), CodecError>,
-    ) -> Result<(), String> {
-        let mut read = || {
-            let mut merged = MergedReader::open(files, BACKUP_DIRECTORY, &self.files)?;
-            if merged.footer().map(|footer| (footer.digest, footer.header.arc)) != Some((self.digest, self.arc)) {
-                return Err(Damaged("the files hold another checkpoint than the manifest names".to_owned()));
-            }
-            let mut records = Vec::new();
-            let mut is_end = false;
-            while !is_end {
-                is_end = merged.slice(files, &mut Slice::default(), &mut records)?;
-                let taken = records.drain(..).try_for_each(|(key, record)| take(key, record));
-                taken.map_err(|error| Damaged(error.to_string()))?;
-            }
-            merged.prove()
-        };
-        read().map_err(|Damaged(reason)| reason)
+/// The live records of a shard's files, ascending.
+struct Records {
+    merged: MergedReader,
+    /// The rest of the last slice, with the next record at its end.
+    slice: Vec<(Bytes, Bytes)>,
+    is_proven: bool,
+}
+
+impl Records {
+    fn open(files: &mut dyn FileSource, shard: &BackupShard) -> Result<Self, String> {
+        let merged = MergedReader::open(files, BACKUP_DIRECTORY, &shard.files).map_err(|Damaged(reason)| reason)?;
+        if merged.footer().map(|footer| (footer.digest, footer.header.arc)) != Some((shard.digest, shard.arc)) {
+            return Err("the files hold another checkpoint than the manifest names".to_owned());
+        }
+        Ok(Self { merged, slice: Vec::new(), is_proven: false })
+    }
+
+    fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Bytes)>, String> {
+        while self.slice.is_empty() && !self.is_proven {
+            self.read_slice(files).map_err(|Damaged(reason)| reason)?;
+        }
+        Ok(self.slice.pop())
+    }
+
+    fn read_slice(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
+        if self.merged.slice(files, &mut Slice::default(), &mut self.slice)? {
+            self.merged.prove()?;
+            self.is_proven = true;
+        }
+        self.slice.reverse();
+        Ok(())
     }
 }
 

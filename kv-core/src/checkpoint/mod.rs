@@ -32,7 +32,9 @@
 //! | [`tasks`] | load, write, merge, proof, scrub, and the copy of a split child |
 //! | [`worker`] | the lanes in which the tasks take turns |
 //! | [`offline`], [`backup_reader`] | the same files while no node runs, and in a backup |
+//! | [`backup_diff`] | the keys that differ between two backups |
 
+pub(crate) mod backup_diff;
 pub(crate) mod backup_reader;
 mod chain;
 mod format;

@@ -1,0 +1,105 @@
+//! Finds the keys that differ between two backups of one cluster, for an undo.
+//!
+//! Shards only ever split. So each shard of the later backup is merged with the one earlier shard that contains its arc.
+//!
+//! The merge also verifies both shards, so most are read only once. But which locks are committed is known only after
+//! all shards are read. So a caller compares all shards, [unites](BackupDiff::unite) the results, and then compares
+//! again those that [have committed locks](BackupDiff::has_committed_locks).
+
+use std::cmp::Ordering;
+
+use bytes::Bytes;
+
+use super::backup_reader::{BackupEntry, BackupReader, BackupShard, Entries};
+use crate::{
+    model::{ring, types::Key},
+    storage::disk::FileSource,
+};
+
+/// A key that only one backup has, that has two values, or that has a time to live in only one backup.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// The key.
+    pub key: Key,
+    /// Its entry in the earlier backup.
+    pub earlier: Option<BackupEntry>,
+    /// Its entry in the later one.
+    pub later: Option<BackupEntry>,
+}
+
+/// A comparison of the keys with a prefix, and the locks that it knows of.
+#[derive(Debug)]
+pub struct BackupDiff {
+    prefix: Bytes,
+    earlier: BackupReader,
+    later: BackupReader,
+}
+
+impl BackupDiff {
+    /// A comparison that knows of no locks yet.
+    #[must_use]
+    pub fn new(prefix: Bytes) -> Self {
+        Self { prefix, earlier: BackupReader::default(), later: BackupReader::default() }
+    }
+
+    /// Gives the differences in the later shard's arc, ascending by key, and proves the hashes and digests of both shards.
+    /// Returns the locks that it has met.
+    ///
+    /// # Errors
+    /// The place of the damage, for people.
+    pub fn compare(
+        &self,
+        (earlier_files, earlier_shard): (&mut dyn FileSource, &BackupShard),
+        (later_files, later_shard): (&mut dyn FileSource, &BackupShard),
+        give: &mut dyn FnMut(Difference),
+    ) -> Result<Self, String> {
+        let mut earlier_entries = Entries::open(&self.earlier, earlier_files, earlier_shard, &self.prefix)?;
+        let mut later_entries = Entries::open(&self.later, later_files, later_shard, &self.prefix)?;
+        let mut next_earlier = None;
+        let mut next_later = None;
+
+        loop {
+            if next_earlier.is_none() {
+                next_earlier = earlier_entries.next(earlier_files)?;
+            }
+            if next_later.is_none() {
+                next_later = later_entries.next(later_files)?;
+            }
+
+            let order = match (&next_earlier, &next_later) {
+                (Some(earlier), Some(later)) => earlier.key.cmp(&later.key),
+                _ => Ordering::Equal,
+            };
+            let earlier = next_earlier.take_if(|_| order.is_le());
+            let later = next_later.take_if(|_| order.is_ge());
+            let Some(BackupEntry { key, .. }) = earlier.as_ref().or(later.as_ref()) else { break };
+
+            let is_same = earlier.as_ref().map(state_of) == later.as_ref().map(state_of);
+            if !is_same && later_shard.has(ring::position(key.as_bytes())) {
+                give(Difference { key: key.clone(), earlier, later });
+            }
+        }
+
+        // A shard that has split is read once for each part. Only the first part reports its locks.
+        let is_first_part = earlier_shard.arc.map(|arc| arc.first) == later_shard.arc.map(|arc| arc.first);
+        let earlier = if is_first_part { earlier_entries.met } else { BackupReader::default() };
+        Ok(Self { prefix: self.prefix.clone(), earlier, later: later_entries.met })
+    }
+
+    /// Adds the locks that the comparison of a shard has met.
+    pub fn unite(&mut self, other: Self) {
+        self.earlier.unite(other.earlier);
+        self.later.unite(other.later);
+    }
+
+    /// Whether either backup has a committed write in this shard's arc that is still in its lock.
+    #[must_use]
+    pub fn has_committed_locks(&self, later_shard: &BackupShard) -> bool {
+        [&self.earlier, &self.later].iter().any(|reader| !reader.committed(later_shard, &self.prefix).is_empty())
+    }
+}
+
+/// Revisions can't stand for this: a time to live is set without a new one, and a put may repeat a value.
+fn state_of(found: &BackupEntry) -> (&Bytes, bool) {
+    (found.entry.value.as_bytes(), found.ttl.is_some())
+}
