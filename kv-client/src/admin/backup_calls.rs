@@ -119,6 +119,11 @@ impl Nodes {
         calls.iter().map(|call| (*call, next())).collect()
     }
 
+    /// Makes a node the likely leader of a shard.
+    pub fn expect_leader(&self, shard: ShardId, node: NodeId) {
+        lock(&self.leaders).insert(shard, node);
+    }
+
     /// Calls the likely leader of a shard once. After a failure the next call goes to a likelier one.
     pub async fn call_leader<M, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,

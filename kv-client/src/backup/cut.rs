@@ -1,20 +1,26 @@
 //! Drives the [cuts](kv_core::backup) of one backup over the network.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
     sync::Mutex,
     time::{Duration, SystemTime},
 };
 
+use futures_util::future::join;
 use kv_client::admin::backup_calls::{Nodes, lock};
 use kv_core::{
-    backup::{Call, Cut, CutId, ShardCut},
+    backup::{BackupStep, Call, Cut, CutId, ShardCut},
     error::Error as CoreError,
-    types::ShardId,
+    types::{NodeId, ShardId},
 };
 use tokio::time::Instant;
 
-use super::{CLEAN_UP_WAIT, error::Result};
+use super::{
+    CLEAN_UP_WAIT,
+    error::Result,
+    round::{CopyTime, Round, Rounds, STRAGGLER_WAIT},
+};
 
 /// The patience begins anew after so many attempts that came as far as the hold. Each has held writes up.
 const HELD_ATTEMPTS_MAX: usize = 8;
@@ -22,7 +28,8 @@ const HELD_ATTEMPTS_MAX: usize = 8;
 /// A complete cut. The nodes keep its files for a minute.
 pub(super) struct Made {
     pub(super) id: CutId,
-    pub(super) began: SystemTime,
+    /// The marks of all shards were made between these times.
+    pub(super) span: Range<SystemTime>,
     pub(super) parts: BTreeMap<ShardId, ShardCut>,
 }
 
@@ -31,21 +38,22 @@ pub(super) struct Made {
 pub(super) struct Cuts {
     /// The steps that end the last cut.
     releases: Mutex<Option<(CutId, Vec<Call>)>>,
+    /// The nodes without which a round of that cut has ended.
+    stragglers: Mutex<BTreeSet<NodeId>>,
     longest_hold: Mutex<Duration>,
 }
 
 impl Cuts {
     /// Makes attempts until one is complete, or they have failed for the client's patience.
-    pub(super) async fn make(&self, nodes: &Nodes) -> Result<Made> {
+    pub(super) async fn make(&self, nodes: &Nodes, copy_time: CopyTime<'_>) -> Result<Made> {
         let patience_micros = nodes.patience.as_micros() as u64;
         let mut cut = nodes.with_map(|map| Some(Cut::new(map.map(), patience_micros)))?;
         let mut retries = None;
         let mut held_attempts = 0;
         loop {
             let id = CutId(fastrand::u64(..));
-            let began = SystemTime::now();
-            let error = match self.attempt(nodes, id, &mut cut).await {
-                Ok(parts) => return Ok(Made { id, began, parts }),
+            let error = match self.attempt(Rounds::new(nodes, id, copy_time), id, &mut cut).await {
+                Ok(made) => return Ok(made),
                 Err(error) => error,
             };
             self.release(nodes).await;
@@ -61,19 +69,26 @@ impl Cuts {
         }
     }
 
-    async fn attempt(
-        &self,
-        nodes: &Nodes,
-        id: CutId,
-        cut: &mut Cut,
-    ) -> std::result::Result<BTreeMap<ShardId, ShardCut>, CoreError> {
+    async fn attempt(&self, mut rounds: Rounds<'_>, id: CutId, cut: &mut Cut) -> std::result::Result<Made, CoreError> {
         *lock(&self.releases) = Some((id, cut.releases()));
+        let mut span = SystemTime::now()..SystemTime::now();
         loop {
             if let Some(parts) = cut.complete() {
-                return Ok(parts.clone());
+                return Ok(Made { id, span, parts: parts.clone() });
+            }
+
+            let calls = cut.calls();
+            let step = calls.first().map(|call| call.step);
+            if matches!(step, Some(BackupStep::Hold { .. })) {
+                span.start = SystemTime::now();
             }
             let began = Instant::now();
-            let results = nodes.run(id, cut.calls(), Duration::from_micros(cut.wait_micros())).await;
+            let Round { results, stragglers } = rounds.run(&calls, Duration::from_micros(cut.wait_micros())).await;
+            if step == Some(BackupStep::Prove) {
+                span.end = SystemTime::now().max(span.start);
+            }
+
+            lock(&self.stragglers).extend(stragglers);
             let advanced = cut.advance(results, began.elapsed().as_micros() as u64);
 
             let mut longest_hold = lock(&self.longest_hold);
@@ -85,7 +100,9 @@ impl Cuts {
     /// Frees all that the nodes hold for the last cut.
     pub(super) async fn release(&self, nodes: &Nodes) {
         let Some((id, calls)) = lock(&self.releases).take() else { return };
-        nodes.run(id, calls, CLEAN_UP_WAIT).await;
+        let stragglers = std::mem::take(&mut *lock(&self.stragglers));
+        let (doubtful, others) = calls.into_iter().partition(|call| stragglers.contains(&call.node));
+        join(nodes.run(id, doubtful, STRAGGLER_WAIT), nodes.run(id, others, CLEAN_UP_WAIT)).await;
     }
 
     /// No cut has held writes back for longer.

@@ -65,7 +65,7 @@ impl Selection {
     }
 
     /// Whether this is the key of a ticket that nobody has asked for. An application's own keys there are no SHA-256.
-    fn withholds(&self, key: &[u8]) -> bool {
+    pub(super) fn withholds(&self, key: &[u8]) -> bool {
         let is_hash = |name: &[u8]| name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit);
         key.strip_prefix(TICKETS).is_some_and(is_hash) && !self.bytes.starts_with(TICKETS)
     }

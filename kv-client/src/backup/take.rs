@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     num::NonZeroUsize,
+    ops::Range,
     sync::Mutex,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
@@ -37,8 +38,10 @@ use super::{
     store::{
         Store,
         failure::Failure,
+        files::Search,
         lock::StoreLock,
         manifest::{Backup, FORMAT_NEWEST, Hex, Manifest, Shard, format_for},
+        predecessor::Predecessor,
         prune::Pruning,
         retention::Retention,
         upload::Uploads,
@@ -118,6 +121,7 @@ struct Run<'a> {
     cuts: Cuts,
     uploads: Uploads<'a>,
     options: &'a BackupOptions,
+    search: Search,
     state: Mutex<State>,
 }
 
@@ -158,11 +162,26 @@ impl Store {
     /// a warning.
     ///
     /// # Errors
-    /// If no backup was made. Only a store that fails at the very last write may have it all the same.
+    /// If no backup was made. Only a store that fails at the very last write may have it all the same. `Invalid` if
+    /// the last backup shows that the cluster was recovered without these nodes.
     pub async fn back_up(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {
+        self.take(client, options, Search::WholeStore).await
+    }
+
+    /// The same for frequent backups, in a time that hardly grows with their number. It reuses only the files of the last
+    /// backup, and prunes only a full store. Call [`Self::back_up`] every few minutes, and after a failure.
+    ///
+    /// # Errors
+    /// As [`Self::back_up`].
+    pub async fn back_up_quickly(&self, client: &Client, options: &BackupOptions) -> Result<Taken> {
+        self.take(client, options, Search::Predecessor).await
+    }
+
+    async fn take(&self, client: &Client, options: &BackupOptions, search: Search) -> Result<Taken> {
         let nodes = Nodes::of(client).await?;
         let uploads = Uploads::new(self, nodes.cluster_id(), &options.recipients)?;
-        let run = Run { store: self, nodes, cuts: Cuts::default(), uploads, options, state: Mutex::default() };
+        let mut run =
+            Run { store: self, nodes, cuts: Cuts::default(), uploads, options, search, state: Mutex::default() };
 
         self.take_was_full();
         let error = match run.under_lock().await {
@@ -176,6 +195,8 @@ impl Store {
             return Err(error);
         }
         self.tracker.warn(format!("{} was full, so it was pruned before the backup", self.url()));
+        // The lock was free meanwhile, so the files of the first try need a full look.
+        run.search = Search::WholeStore;
         let taken = run.under_lock().await?;
         Ok(Taken { removed: taken.removed.clone().map(|count| count + pruned.removed.len()), ..taken })
     }
@@ -187,8 +208,9 @@ impl Run<'_> {
         let mut written = None;
         let mut is_noted = false;
         let work = async {
-            self.prepare().await?;
-            let backup = written.insert(self.write_backup(&store_lock).await?);
+            let predecessor = self.store.predecessor(self.nodes.cluster_id(), &store_lock).await?;
+            self.prepare(predecessor.backup.as_ref()).await?;
+            let backup = written.insert(self.write_backup(&predecessor, &store_lock).await?);
             if self.options.is_protected {
                 self.store.protect_under_lock(backup).await?;
             }
@@ -206,10 +228,8 @@ impl Run<'_> {
     }
 
     /// Looks at the store before the cluster is troubled.
-    async fn prepare(&self) -> Result<()> {
-        let predecessor = self.store.predecessor(self.nodes.cluster_id()).await?;
-        if let Some(last) = predecessor.as_ref().filter(|last| last.is_encrypted && self.options.recipients.is_empty())
-        {
+    async fn prepare(&self, predecessor: Option<&Backup>) -> Result<()> {
+        if let Some(last) = predecessor.filter(|last| last.is_encrypted && self.options.recipients.is_empty()) {
             let what = format!("the last backup in {} is encrypted to {}", self.store.url(), last.recipients());
             if self.options.stays_encrypted {
                 let advice = "name the key with --encrypt-to, or add --no-encryption";
@@ -218,27 +238,35 @@ impl Run<'_> {
             self.store.tracker.warn(format!("{what}, but this one is not encrypted"));
         }
 
-        self.uploads.prepare().await?;
+        self.uploads.prepare(self.search).await?;
         if predecessor.is_none() {
             self.store.note_orphans().await?;
         }
         if !self.options.is_full {
-            self.uploads.find_earlier(predecessor.as_ref()).await?;
+            self.uploads.find_earlier(predecessor, self.search).await?;
         }
         Ok(())
     }
 
     /// Brings all files of one cut into the store, and then their manifest.
-    async fn write_backup(&self, store_lock: &StoreLock<'_>) -> Result<Backup> {
+    async fn write_backup(&self, predecessor: &Predecessor, store_lock: &StoreLock<'_>) -> Result<Backup> {
         let mut futile_cuts = 0;
         loop {
             self.store.tracker.begin("making checkpoints", 0);
-            let Made { id, began, parts } = self.cuts.make(&self.nodes).await?;
+            let Made { id, span, parts } =
+                self.cuts.make(&self.nodes, &|shard, node, offer| self.copy_time(shard, node, offer)).await?;
+            let revisions = parts.values().filter(|part| part.state.arc.is_some()).map(|part| part.state.revision.0);
+            predecessor.check_successor(self.nodes.cluster_id(), revisions.max().unwrap_or(0))?;
+
             let sources = self.choose(id, parts).await;
             let copied_before = lock(&self.state).copied.len();
 
             let error = match self.copy_shards(id, &sources).await {
-                Ok(()) => match self.store.write_manifest(self.manifest(began, &sources), store_lock).await? {
+                Ok(()) => match self
+                    .store
+                    .write_manifest(self.manifest(&span, &sources), predecessor, self.search, store_lock)
+                    .await?
+                {
                     Some(backup) => return Ok(backup),
                     None => Error::Store(
                         "the store loses files during the backup; see that nothing else deletes there".to_owned(),
@@ -265,6 +293,8 @@ impl Run<'_> {
         let mut releases = Vec::new();
         let mut total_bytes = 0;
         for (shard, ShardCut { state, mut offers, .. }) in parts {
+            // The note of the backup must not wait for a preferred leader that is silent.
+            self.nodes.expect_leader(shard, offers[0].0);
             offers.sort_by_cached_key(|(node, offer)| {
                 (lock(&self.state).failed.contains(&(shard, *node)), self.lacking_bytes(shard, offer))
             });
@@ -281,6 +311,18 @@ impl Run<'_> {
 
     fn lacking_bytes(&self, shard: ShardId, offer: &OfferedFiles) -> u64 {
         offer.files.iter().filter(|file| !self.uploads.may_have(shard, file)).map(|file| file.bytes).sum()
+    }
+
+    fn copy_time(&self, shard: ShardId, node: NodeId, offer: &OfferedFiles) -> Duration {
+        // A quick replica with a damaged file must not win every cut against a slow one.
+        if lock(&self.state).failed.contains(&(shard, node)) {
+            return Duration::MAX;
+        }
+        let rate = match self.options.bytes_per_second {
+            0 => BYTES_PER_SECOND_DEFAULT,
+            limit => limit.min(BYTES_PER_SECOND_DEFAULT),
+        };
+        Duration::from_micros(self.lacking_bytes(shard, offer).saturating_mul(1_000_000) / rate)
     }
 
     async fn copy_shards(&self, cut: CutId, sources: &[Source]) -> Result<()> {
@@ -408,7 +450,7 @@ impl Run<'_> {
         }
     }
 
-    fn manifest(&self, began: SystemTime, sources: &[Source]) -> Manifest {
+    fn manifest(&self, span: &Range<SystemTime>, sources: &[Source]) -> Manifest {
         let copy_of = |shard, file| self.uploads.copy_of(shard, file).expect("all files of the cut are copied");
         let shards = sources.iter().map(|Source { shard, state, offer, .. }| Shard {
             shard: shard.0,
@@ -423,10 +465,13 @@ impl Run<'_> {
         // The files decide, since the map may be older than a rise of the level. Those that were reused need no look: each
         // shard's last file ends at the mark of this cut, so it was read, and no earlier one has a later format.
         let format = lock(&self.state).manifest_format.unwrap_or(FORMAT_NEWEST);
+        let millis = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64;
         Manifest {
             format,
             cluster: Hex(self.nodes.cluster_id().0),
-            millis: began.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64,
+            millis: millis(span.start),
+            // Rounded up, so that it stays a bound.
+            span_millis: Some(millis(span.end) + 1 - millis(span.start)),
             recipients: self.uploads.recipients(),
             shards: shards.collect(),
         }
@@ -451,7 +496,7 @@ impl Run<'_> {
     async fn prune(&self, store_lock: &StoreLock<'_>) -> Result<usize> {
         // The manifest names the files of the backup now. Those of its failed cuts may go.
         let pruning = Pruning { spared: BTreeSet::new(), ..self.pruning() };
-        if pruning.retention.keeps_all() {
+        if pruning.retention.keeps_all() || self.search == Search::Predecessor {
             return Ok(0);
         }
         Ok(self.store.prune_with(&pruning, store_lock).await?.removed.len())

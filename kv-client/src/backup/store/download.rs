@@ -81,6 +81,14 @@ impl<'a> Download<'a> {
         Ok(Self { store, objects, is_wanted, failure: RefCell::default(), damage: RefCell::new(damage) })
     }
 
+    /// For one of two downloads that make up one job.
+    pub(crate) fn with_half_the_memory(mut self) -> Self {
+        for object in &mut self.objects {
+            object.range_bytes = object.range_bytes.div_ceil(2);
+        }
+        self
+    }
+
     /// Lets the core read the files, and checks their hashes.
     pub(crate) fn read(
         &self,

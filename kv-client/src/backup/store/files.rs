@@ -2,17 +2,28 @@
 
 use std::collections::BTreeMap;
 
+use futures_util::future::try_join_all;
 use kv_core::backup::BACKUP_DIRECTORY;
 use object_store::ObjectMeta;
 use serde::{Deserialize, Serialize};
 
-use super::{Store, is_hex};
+use super::{Store, is_hex, path};
 use crate::backup::error::Result;
 
 pub(super) const HASHES: &str = "hashes";
 pub(super) const DAMAGED: &str = "damaged";
 /// A file's name begins with so many digits of its *source*.
 pub(super) const SOURCE_DIGITS: usize = 32;
+const LOOKUPS_AT_ONCE: usize = 32;
+
+/// Where a backup looks for files that it need not send.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Search {
+    /// In a listing of all files, which grows with the number of backups.
+    WholeStore,
+    /// In the manifest of the last backup.
+    Predecessor,
+}
 
 /// A checkpoint file in the store, as a manifest names it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -39,6 +50,23 @@ impl Store {
             hashes: self.objects_in(HASHES).await?,
             damaged: self.objects_in(DAMAGED).await?,
         })
+    }
+
+    /// As [`Files::seems_whole`] for each of these files, without a listing of all others.
+    pub(super) async fn all_seem_whole(&self, files: &[&File]) -> Result<bool> {
+        for some in files.chunks(LOOKUPS_AT_ONCE) {
+            let lookups: Vec<_> = some.iter().map(|file| self.has_with_its_size(file)).collect();
+            if try_join_all(lookups).await?.contains(&false) {
+                return Ok(false);
+            }
+        }
+        let damaged = self.objects_in(DAMAGED).await?;
+        Ok(files.iter().all(|file| !damaged.contains_key(&file.name)))
+    }
+
+    async fn has_with_its_size(&self, file: &File) -> Result<bool> {
+        let found = self.head(&path(BACKUP_DIRECTORY, &file.name)).await?;
+        Ok(found.is_some_and(|object| object.size == file.stored_bytes))
     }
 
     /// Keeps later backups from building on a file. Credentials that only read can't.

@@ -1,10 +1,13 @@
 //! Finds backups: reads the manifests that the [listing](super::listing) has put in order.
 
+use std::time::Duration;
+
+use futures_util::{StreamExt, stream};
 use kv_core::types::ClusterId;
 
 use super::{
     Store,
-    listing::{At, is_ahead},
+    listing::{At, Listed, is_ahead, is_up_to},
     manifest::Backup,
 };
 use crate::backup::error::{Error, Result};
@@ -17,8 +20,10 @@ impl Store {
     pub async fn list(&self) -> Result<Vec<Result<Backup>>> {
         let list = async {
             let mut backups = Vec::new();
-            for listed in self.manifests().await? {
-                match self.read_manifest(&listed).await {
+            let all = self.manifests().await?;
+            let mut reads = stream::iter(&all).zip(self.read_manifests(&all));
+            while let Some((listed, read)) = reads.next().await {
+                match read {
                     // A prune has removed it since the listing.
                     Err(_) if matches!(self.head(&listed.object.location).await, Ok(None)) => {}
                     read => backups.push(read?),
@@ -35,7 +40,24 @@ impl Store {
     /// `Invalid` if there is none.
     pub async fn find(&self, at: &At) -> Result<Backup> {
         let all = self.tracker.run(self.manifests()).await?;
-        let listed = self.choose(&all, at)?;
+        let found = self.find_among(&all, at).await?;
+        let At::Time(time) = *at else { return Ok(found) };
+        let Some(end) = found.end_time().filter(|end| !is_up_to(*end, time)) else { return Ok(found) };
+
+        let span = humantime::format_duration(end.duration_since(found.time).unwrap_or_default());
+        let date = humantime::format_rfc3339_millis(found.time);
+        let doubt = format!("backup {} may have writes from up to {span} after {date}", found.id);
+        // The time that a listing shows for a backup must choose that backup.
+        if found.time >= time {
+            self.tracker.warn(format!("{doubt}; name an earlier second to rule them out"));
+            return Ok(found);
+        }
+        self.tracker.warn(format!("{doubt}, so it is passed over"));
+        self.find_among(&all, &At::Time(found.time - Duration::from_secs(1))).await
+    }
+
+    async fn find_among(&self, all: &[Listed], at: &At) -> Result<Backup> {
+        let listed = self.choose(all, at)?;
         if let Some(warning) = listed.dated_ahead() {
             self.tracker.warn(warning);
         }

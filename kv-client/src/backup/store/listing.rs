@@ -128,10 +128,10 @@ impl Store {
         Ok(all)
     }
 
-    /// Ranks a new backup above all others, unless its date does that.
-    pub(super) async fn rank_last(&self, id: &str, time: SystemTime) -> Result<()> {
-        let Some(last) = self.manifests().await?.pop().filter(|last| last.rank >= time) else { return Ok(()) };
-        let millis = last.rank.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() + 1;
+    /// Ranks a new backup above the highest rank so far, unless its date does that.
+    pub(super) async fn rank_above(&self, highest: Option<SystemTime>, id: &str, time: SystemTime) -> Result<()> {
+        let Some(highest) = highest.filter(|highest| *highest >= time) else { return Ok(()) };
+        let millis = highest.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() + 1;
         self.put(ORDER, &format!("{id}-{millis}"), "").await?;
         Ok(())
     }
@@ -148,7 +148,7 @@ pub(super) fn is_ahead(time: SystemTime) -> bool {
 }
 
 /// Whether a date lies in the second of `time`, or before.
-fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
+pub(super) fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
     date.duration_since(time).unwrap_or_default().as_secs() == 0
 }
 
@@ -166,8 +166,14 @@ impl Listed {
     }
 }
 
-/// An id or its first four or more digits; `newest`; or a time, in UTC unless it has an offset. A date or a minute
-/// stands for its last second.
+/// The time that lies an age such as `5m` back. A number without a unit is more likely a part of an id.
+pub(super) fn time_of_age(text: &str) -> Option<SystemTime> {
+    let age = kv_client::text::duration(text).ok().filter(|_| text.ends_with(char::is_alphabetic))?;
+    Some(UNIX_EPOCH + UNIX_EPOCH.elapsed().unwrap_or_default().saturating_sub(age))
+}
+
+/// An id or its first four or more digits; `newest`; an age, such as `5m`; or a time, in UTC unless it has an offset. A
+/// date or a minute stands for its last second.
 impl FromStr for At {
     type Err = Error;
 
@@ -179,9 +185,13 @@ impl FromStr for At {
         if (SHORT_ID_DIGITS_MIN..=ID_DIGITS).contains(&text.len()) && is_hex(text, text.len()) {
             return Ok(Self::Id(text.to_lowercase()));
         }
+        if let Some(time) = time_of_age(text) {
+            // A time includes the second that begins with it.
+            return Ok(Self::Time((time - Duration::from_secs(1)).max(UNIX_EPOCH)));
+        }
 
         let advice = "write the id of a backup, or a time in UTC or with its offset, such as 2027-01-31 or \
-                      2027-01-31T03:00+01:00; `kv backup list` shows both";
+                      2027-01-31T03:00+01:00; `kv backup list` shows both. An age such as 5m works too";
         let span = kv_client::text::date(text).ok_or_else(|| Error::Invalid(advice.to_owned()))?;
         Ok(Self::Time(*span.end()))
     }

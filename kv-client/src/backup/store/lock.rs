@@ -119,6 +119,11 @@ impl<'a> StoreLock<'a> {
         self.acquire().await
     }
 
+    /// The last term that has begun.
+    pub(super) fn term(&self) -> Term {
+        lock(&self.state).term
+    }
+
     /// Whether this term still lasts.
     pub(super) fn is_in(&self, term: Term) -> bool {
         let state = lock(&self.state);

@@ -12,6 +12,7 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
+use futures_util::{Stream, StreamExt, stream};
 use kv_core::{
     backup::{BackupShard, MANIFEST_FILES_MAX, cover_the_ring},
     shard_map,
@@ -23,10 +24,12 @@ use serde::{Deserialize, Serialize};
 use super::{
     Store,
     failure::Cause,
-    files::{File, is_file_name},
+    files::{File, Search, is_file_name},
     listing::{ID_DIGITS, Listed, MANIFESTS},
     lock::StoreLock,
-    path, sha256,
+    path,
+    predecessor::Predecessor,
+    sha256,
 };
 use crate::backup::error::{Error, Result};
 
@@ -36,13 +39,19 @@ pub(crate) const FORMAT_NEWEST: u32 = 2;
 const FIRST_FILE_HEAD: &[u8] = b"kvckpt\x01";
 /// A longer manifest counts as damaged. That of 16,384 shards with 64 files each is shorter.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
+/// So many manifests are read at once, or as many as have [`READ_BYTES_MAX`] together.
+const READS_AT_ONCE: u64 = 16;
+const READ_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Manifest {
     pub(crate) format: u32,
     pub(crate) cluster: Hex,
-    /// When the cut began, in milliseconds since 1970.
+    /// A time just before the cut's moment, in milliseconds since 1970.
     pub(crate) millis: u64,
+    /// The moment came at most so much later. Releases up to 0.1.5 write none.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) span_millis: Option<u64>,
     /// The public keys to which the files are encrypted.
     pub(crate) recipients: BTreeSet<String>,
     pub(crate) shards: Vec<Shard>,
@@ -106,6 +115,13 @@ impl Store {
         }
     }
 
+    /// Reads several at once, and gives one result for each, in their order.
+    pub(super) fn read_manifests(&self, all: &[Listed]) -> impl Stream<Item = Result<Result<Backup>>> + Send + Unpin {
+        let longest_bytes = all.iter().map(|listed| listed.object.size).fold(1, u64::max);
+        let at_once = (READ_BYTES_MAX / longest_bytes).clamp(1, READS_AT_ONCE);
+        stream::iter(0..all.len()).map(move |at| self.read_manifest(&all[at])).buffered(at_once as usize)
+    }
+
     /// Fails if a backup was removed. A prune removes the manifest first, so files that are missing without it are no damage.
     pub(crate) async fn check_not_removed(&self, backup: &Backup) -> Result<()> {
         match self.head(&backup.object).await? {
@@ -114,27 +130,14 @@ impl Store {
         }
     }
 
-    /// The last backup of a cluster, or else of any. It warns of what is odd about the store.
-    pub(crate) async fn predecessor(&self, cluster: ClusterId) -> Result<Option<Backup>> {
-        let all = self.manifests().await?;
-        if let Some(directory) = self.place.directory.as_ref().filter(|_| all.is_empty()) {
-            self.tracker.warn(directory.first_backup());
-        }
-        all.iter().filter_map(Listed::dated_ahead).take(1).for_each(|warning| self.tracker.warn(warning));
-
-        let mut last = None;
-        for listed in all.into_iter().rev() {
-            let Ok(backup) = self.read_manifest(&listed).await? else { continue };
-            if backup.cluster == cluster {
-                return Ok(Some(backup));
-            }
-            last.get_or_insert(backup);
-        }
-        Ok(last)
-    }
-
     /// Makes the backup exist. Returns `None` if the store has lost some of its files, or found them damaged.
-    pub(crate) async fn write_manifest(&self, manifest: Manifest, lock: &StoreLock<'_>) -> Result<Option<Backup>> {
+    pub(crate) async fn write_manifest(
+        &self,
+        manifest: Manifest,
+        predecessor: &Predecessor,
+        search: Search,
+        lock: &StoreLock<'_>,
+    ) -> Result<Option<Backup>> {
         let bytes = serde_json::to_vec_pretty(&manifest).expect("it has only texts, numbers and lists");
         let id = sha256(&bytes)[..ID_DIGITS].to_owned();
         let time = UNIX_EPOCH + Duration::from_millis(manifest.millis);
@@ -142,11 +145,27 @@ impl Store {
         let name = format!("{}-{id}.json", humantime::format_rfc3339_millis(time)).replace(':', "_");
 
         let term = lock.renew().await?;
-        if !self.has_files_of(&manifest).await? {
+        let mut rank = predecessor.rank;
+        if term != predecessor.term {
+            // Another backup may have come in between.
+            let cluster = ClusterId(manifest.cluster.0);
+            let latest = self.predecessor(cluster, lock).await?;
+            latest.check_successor(cluster, manifest.revision_max())?;
+            rank = latest.rank;
+        }
+
+        // Within one term no prune has doomed a new file, or one of the predecessor. So their hashes need no look.
+        let has_files = if search == Search::Predecessor && term == predecessor.term {
+            self.all_seem_whole(&Vec::from_iter(manifest.files())).await?
+        } else {
+            self.has_files_of(&manifest).await?
+        };
+        if !has_files {
             return Ok(None);
         }
+
         self.expect_manifest().await?;
-        self.rank_last(&id, time).await?;
+        self.rank_above(rank, &id, time).await?;
         self.put(MANIFESTS, &name, bytes).await?;
 
         // Between two terms a prune may have removed the files, which no manifest named yet.
@@ -198,6 +217,13 @@ impl Listed {
 }
 
 impl Backup {
+    /// It has no write that began after this time, by the same clock as [`Self::time`]. `None` for a backup by release
+    /// 0.1.5 or earlier, which may have writes from many seconds after its time.
+    #[must_use]
+    pub fn end_time(&self) -> Option<SystemTime> {
+        self.time.checked_add(Duration::from_millis(self.manifest.span_millis?))
+    }
+
     /// The keys to which it is encrypted, for messages.
     pub(crate) fn recipients(&self) -> String {
         Vec::from_iter(self.manifest.recipients.iter().map(|key| key.escape_debug().to_string())).join(" or ")
@@ -221,6 +247,11 @@ impl Backup {
 impl Manifest {
     pub(crate) fn files(&self) -> impl Iterator<Item = &File> {
         self.shards.iter().flat_map(|shard| &shard.files)
+    }
+
+    /// The highest revision of any shard with keys. A recovery makes it leap.
+    pub(crate) fn revision_max(&self) -> u64 {
+        self.shards.iter().filter(|shard| shard.arc.is_some()).map(|shard| shard.revision).max().unwrap_or(0)
     }
 
     pub(super) fn has_keys(&self) -> bool {

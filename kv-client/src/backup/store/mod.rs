@@ -19,18 +19,20 @@ mod cloud;
 mod directory;
 pub(super) mod download;
 pub(super) mod failure;
-mod files;
+pub(super) mod files;
 mod find;
 mod keys;
 pub(super) mod listing;
 pub(super) mod lock;
 pub(super) mod manifest;
 mod orphans;
+pub(super) mod predecessor;
 pub(super) mod prune;
 mod requests;
 pub(super) mod retention;
 mod transient;
 pub(super) mod upload;
+pub(super) mod window;
 
 use std::{
     collections::BTreeMap,

@@ -278,7 +278,7 @@ impl Store {
     }
 
     async fn divide(&self, pruning: &Pruning, files: &Files, lock: &StoreLock<'_>) -> Result<Division> {
-        let all = self.manifests().await?;
+        let mut all = self.manifests().await?;
         if all.is_empty() && !pruning.allows_no_manifest {
             self.check_no_orphans(files).await?;
         }
@@ -299,9 +299,11 @@ impl Store {
         let mut division = Division { needed: pruning.spared.clone(), ended_protections, ..Division::default() };
         // The clusters of which a backup stays that would bring keys back.
         let mut covered = BTreeSet::new();
-        for listed in all.into_iter().rev() {
-            // Manifests are read twice, since all of them together may not fit into memory.
-            let backup = self.read_manifest(&listed).await??;
+        all.reverse();
+        // Manifests are read twice, since all of them together may not fit into memory.
+        let mut backups = self.read_manifests(&all);
+        while let Some(read) = backups.next().await {
+            let backup = read??;
             let is_kept = kept.contains(&backup.id) || pruning.cluster.is_some_and(|cluster| cluster != backup.cluster);
             let is_useful = backup.manifest.has_keys() && backup.manifest.files().all(|file| files.seems_whole(file));
             let is_last_useful = is_useful && covered.insert(backup.cluster);
@@ -315,10 +317,11 @@ impl Store {
             if is_kept || is_last_useful {
                 division.needed.extend(backup.manifest.files().map(|file| file.name.clone()));
                 division.kept.insert(backup.id);
-            } else {
-                division.old.push(listed);
             }
         }
+        drop(backups);
+        all.retain(|listed| !division.kept.contains(&listed.id));
+        division.old = all;
 
         let now = lock.now(&self.objects_in(RUNNING).await?);
         self.spare(self.orphans(now, pruning.removes_orphans).await?, files, &mut division);
@@ -344,12 +347,13 @@ impl Store {
     async fn kept_by_rules(&self, pruning: &Pruning, all: &[Listed], files: &Files) -> Result<BTreeSet<String>> {
         let mut kept = BTreeSet::new();
         let mut clusters = BTreeMap::<ClusterId, (Vec<String>, Vec<Candidate>)>::new();
-        for listed in all {
-            if listed.is_protected {
-                kept.insert(listed.id.clone());
+        let mut backups = self.read_manifests(all);
+        while let Some(read) = backups.next().await {
+            let backup = read??;
+            if backup.is_protected {
+                kept.insert(backup.id);
                 continue;
             }
-            let backup = self.read_manifest(listed).await??;
             let is_whole = backup.manifest.files().all(|file| files.seems_whole(file));
             let (ids, candidates) = clusters.entry(backup.cluster).or_default();
             ids.push(backup.id);

@@ -24,7 +24,7 @@ use tokio::io::AsyncWriteExt;
 use super::{
     Store,
     failure::Cause,
-    files::{File, HASHES, SOURCE_DIGITS, hash_name},
+    files::{DAMAGED, File, HASHES, SOURCE_DIGITS, Search, hash_name},
     keys::{self, Recipients},
     manifest::Backup,
     path,
@@ -80,9 +80,11 @@ impl<'a> Uploads<'a> {
     }
 
     /// Prepares a directory for the files. The caller holds the lock.
-    pub(crate) async fn prepare(&self) -> Result<()> {
-        let preparing = self.store.in_directory("write to", |directory| {
-            directory.remove_halves()?;
+    pub(crate) async fn prepare(&self, search: Search) -> Result<()> {
+        let preparing = self.store.in_directory("write to", move |directory| {
+            if search == Search::WholeStore {
+                directory.remove_halves()?;
+            }
             directory.make_folder(BACKUP_DIRECTORY)?;
             Ok(directory.close_files())
         });
@@ -91,7 +93,16 @@ impl<'a> Uploads<'a> {
     }
 
     /// Finds the files in the store on which this backup may build.
-    pub(crate) async fn find_earlier(&self, predecessor: Option<&Backup>) -> Result<()> {
+    pub(crate) async fn find_earlier(&self, predecessor: Option<&Backup>, search: Search) -> Result<()> {
+        let by_source = |file: File| (file.name[..SOURCE_DIGITS].to_owned(), file);
+        if search == Search::Predecessor {
+            let damaged = self.store.objects_in(DAMAGED).await?;
+            let files = predecessor.iter().flat_map(|backup| backup.manifest.files());
+            *lock(&self.earlier) =
+                files.filter(|file| !damaged.contains_key(&file.name)).cloned().map(by_source).collect();
+            return Ok(());
+        }
+
         let files = self.store.files().await?;
         let mut usable: Vec<_> = files.usable().collect();
 
@@ -99,7 +110,7 @@ impl<'a> Uploads<'a> {
         let current: BTreeSet<_> =
             predecessor.iter().flat_map(|backup| backup.manifest.files()).map(|file| &file.name).collect();
         usable.sort_by_key(|file| (files.files[&file.name].last_modified, current.contains(&file.name)));
-        *lock(&self.earlier) = usable.into_iter().map(|file| (file.name[..SOURCE_DIGITS].to_owned(), file)).collect();
+        *lock(&self.earlier) = usable.into_iter().map(by_source).collect();
         Ok(())
     }
 
