@@ -24,9 +24,11 @@ mod error;
 mod live_restore;
 mod pacing;
 mod restore;
+mod round;
 mod store;
 mod take;
 mod tracker;
+mod undo;
 mod verify;
 
 use std::time::Duration;
@@ -35,9 +37,17 @@ pub use self::{
     error::{Error, Result},
     live_restore::{Plan, Preview, Restored, Selection},
     restore::{cancel_restore, check_restore},
-    store::{JOBS_DEFAULT, Store, StoreOptions, listing::At, manifest::Backup, prune::Pruned, retention::Retention},
+    store::{
+        JOBS_DEFAULT, Store, StoreOptions,
+        listing::At,
+        manifest::Backup,
+        prune::Pruned,
+        retention::Retention,
+        window::{Window, WindowEnd},
+    },
     take::{BYTES_PER_SECOND_DEFAULT, BackupOptions, Taken},
     tracker::{Progress, Tracker},
+    undo::{ChangeKind, Undo, UndoReport, Verdict},
     verify::Verified,
 };
 

@@ -1,0 +1,89 @@
+//! Reads the shards of two backups side by side.
+
+use std::sync::Arc;
+
+use futures_util::future::try_join;
+use kv_core::backup::BackupDiff;
+use tokio::{sync::mpsc, task::spawn_blocking};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::change::Change;
+use crate::backup::{
+    error::{Error, Result},
+    live_restore::Selection,
+    store::{Store, download::Download, manifest::Shard, window::Window},
+};
+
+/// The reader of a shard waits while so many changes are not taken yet. Each may have 1 MiB.
+const QUEUED_MAX: usize = 4;
+
+/// The places in the two manifests of an earlier shard, and of a later one within its arc.
+pub(super) type Pair = (usize, usize);
+
+#[derive(Clone)]
+pub(super) struct Comparison {
+    pub(super) store: Store,
+    pub(super) window: Window,
+    pub(super) selection: Selection,
+    pub(super) diff: Arc<BackupDiff>,
+}
+
+impl Comparison {
+    pub(super) fn shards(&self, (earlier, later): Pair) -> [&Shard; 2] {
+        [&self.window.earlier.manifest.shards[earlier], &self.window.later.manifest.shards[later]]
+    }
+
+    pub(super) fn stored_bytes(&self, pair: Pair) -> u64 {
+        self.shards(pair).into_iter().map(Shard::stored_bytes).fold(0, u64::saturating_add)
+    }
+
+    /// Proves a pair on another thread, while `work` takes all its changes. Also returns the locks that it has met.
+    pub(super) async fn read<T, F: Future<Output = Result<T>>>(
+        &self,
+        pair: Pair,
+        work: impl FnOnce(ReceiverStream<Change>) -> F,
+    ) -> Result<(BackupDiff, T)> {
+        let (sender, changes) = mpsc::channel(QUEUED_MAX);
+        let comparison = self.clone();
+        let reading = spawn_blocking(move || comparison.send_changes(pair, &sender));
+        let read = async { reading.await.unwrap_or_else(|error| Err(Error::Store(format!("can't read: {error}")))) };
+        try_join(read, work(ReceiverStream::new(changes))).await
+    }
+
+    fn send_changes(&self, pair: Pair, sender: &mpsc::Sender<Change>) -> Result<BackupDiff> {
+        let [earlier_shard, later_shard] = self.shards(pair);
+        let is_wanted = || !sender.is_closed();
+        let earlier = Download::new(&self.store, earlier_shard, &is_wanted)?.with_half_the_memory();
+        let later = Download::new(&self.store, later_shard, &is_wanted)?.with_half_the_memory();
+        let mut give = |difference| {
+            // If nobody listens any more, the downloads end with their next range.
+            let _unheard = sender.blocking_send(Change::new(difference, &self.selection));
+        };
+
+        // The results go around the downloads, which would each mark their own files for damage in the other's.
+        let mut later_read = Ok(());
+        let mut compared = None;
+        earlier.read(self.window.earlier.is_encrypted, |earlier_files| {
+            later_read = later.read(self.window.later.is_encrypted, |later_files| {
+                compared = Some(self.diff.compare(
+                    (&mut *earlier_files, &earlier_shard.to_read()),
+                    (later_files, &later_shard.to_read()),
+                    &mut give,
+                ));
+                Ok(())
+            });
+            Ok(())
+        })?;
+        later_read?;
+        compared.expect("a download that succeeds has given its files").map_err(Error::Damaged)
+    }
+
+    /// Has a verification say which backup is damaged, was pruned meanwhile, or needs another identity.
+    pub(super) async fn explained<T>(&self, result: Result<T>) -> Result<T> {
+        if matches!(result, Err(Error::Damaged(_) | Error::Invalid(_))) {
+            self.store.verify(&self.window.earlier).await?;
+            self.store.verify(&self.window.later).await?;
+        }
+        result
+    }
+}

@@ -1,0 +1,242 @@
+//! Gives the keys that differ between two backups their earlier state, by the conditional writes of an ordinary client.
+//!
+//! One pass proves both backups and finds the [changes](change). They stay in memory as far as they fit. The shards of the
+//! others are read again for the preview, and for the writes.
+//!
+//! An undo stores nothing about itself. A second run finds the keys of the first in their earlier state, and passes them.
+
+mod change;
+mod comparison;
+
+use std::{
+    fmt,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering},
+    },
+};
+
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use kv_client::{Client, admin::backup_calls::lock};
+use kv_core::backup::BackupDiff;
+use tokio_stream::wrappers::ReceiverStream;
+
+pub use self::change::{ChangeKind, Verdict};
+use self::{
+    change::Change,
+    comparison::{Comparison, Pair},
+};
+use super::{
+    error::{Error, Result},
+    live_restore::Selection,
+    store::{Store, window::Window},
+};
+
+/// So many bytes of changes stay in memory.
+const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
+/// So many keys of each shard that is worked on are read or written at once. Each may have 1 MiB.
+const KEYS_AT_ONCE: usize = 16;
+/// A report names so many keys.
+const EXAMPLES_MAX: usize = 10;
+
+/// The changes between two proven backups; made by [`Store::compare`].
+pub struct Undo {
+    comparison: Comparison,
+    /// Each with its changes, if they fit into memory.
+    pairs: Vec<(Pair, Option<Vec<Change>>)>,
+}
+
+/// The numbers of keys by [`Verdict`], and by [`ChangeKind`] for the first three verdicts.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct UndoReport {
+    /// Deleted in the window.
+    pub deleted: u64,
+    /// Overwritten in the window.
+    pub overwritten: u64,
+    /// Created in the window.
+    pub created: u64,
+    /// Written by this run; in a preview, to be written.
+    pub undone: u64,
+    /// In their earlier state already.
+    pub already_undone: u64,
+    /// Changed again since the later backup.
+    pub changed: u64,
+    /// The first ten of those.
+    pub changed_examples: Vec<Bytes>,
+    /// Left out for their time to live.
+    pub expiring: u64,
+    /// Left out as parts of topics and blobs.
+    pub parts: u64,
+    /// Left out as tickets.
+    pub tickets: u64,
+}
+
+impl Store {
+    /// Proves both backups, and finds the keys with a prefix that differ. [Pin](Self::pin) both first, if backups may run.
+    ///
+    /// # Errors
+    /// As [`Self::verify`].
+    pub async fn compare(&self, window: &Window, prefix: &[u8]) -> Result<Undo> {
+        let without_locks = || BackupDiff::new(Bytes::copy_from_slice(prefix));
+        let mut comparison = Comparison {
+            store: self.clone(),
+            window: window.clone(),
+            selection: Selection::prefix(prefix),
+            diff: Arc::new(without_locks()),
+        };
+        let room_bytes = AtomicUsize::new(KEPT_BYTES_MAX);
+
+        let mut diff = without_locks();
+        let mut pairs = find_changes(&comparison, window.pairs()?, &room_bytes, |met| diff.unite(met)).await?;
+
+        // Only now is it known which locks are committed. Their shards were compared without those writes.
+        let is_outdated = |pair: Pair| diff.has_committed_locks(&comparison.shards(pair)[1].to_read());
+        let mut outdated = Vec::new();
+        for (pair, kept) in pairs.extract_if(.., |(pair, kept)| kept.is_some() && is_outdated(*pair)) {
+            room_bytes.fetch_add(bytes_of(&kept.unwrap_or_default()), Ordering::Relaxed);
+            outdated.push(pair);
+        }
+        comparison.diff = Arc::new(diff);
+        pairs.extend(find_changes(&comparison, outdated, &room_bytes, drop).await?);
+        Ok(Undo { comparison, pairs })
+    }
+}
+
+/// Reads several pairs at once, and keeps their changes as far as there is room.
+async fn find_changes(
+    comparison: &Comparison,
+    pairs: Vec<Pair>,
+    room_bytes: &AtomicUsize,
+    mut take_locks: impl FnMut(BackupDiff),
+) -> Result<Vec<(Pair, Option<Vec<Change>>)>> {
+    let store = &comparison.store;
+    let total_bytes = pairs.iter().map(|pair| comparison.stored_bytes(*pair)).fold(0, u64::saturating_add);
+    store.tracker.begin("verifying and comparing", total_bytes);
+
+    let read = |pair| comparison.read(pair, move |changes| async move { Ok((pair, keep(changes, room_bytes).await)) });
+    let found = stream::iter(pairs).map(read).buffer_unordered(store.jobs).map_ok(|(met, found)| {
+        take_locks(met);
+        found
+    });
+    comparison.explained(store.tracker.run(found.try_collect()).await).await
+}
+
+/// Takes all changes, and returns them if they fit.
+async fn keep(mut changes: ReceiverStream<Change>, room_bytes: &AtomicUsize) -> Option<Vec<Change>> {
+    let mut kept = Vec::new();
+    while let Some(change) = changes.next().await {
+        // One task polls all callers, so none comes between the load and the store.
+        let Some(left_bytes) = room_bytes.load(Ordering::Relaxed).checked_sub(change.bytes()) else {
+            room_bytes.fetch_add(bytes_of(&kept), Ordering::Relaxed);
+            drop(kept);
+            // The rest of the shard must still be proven.
+            changes.count().await;
+            return None;
+        };
+        room_bytes.store(left_bytes, Ordering::Relaxed);
+        kept.push(change);
+    }
+    Some(kept)
+}
+
+fn bytes_of(changes: &[Change]) -> usize {
+    changes.iter().map(Change::bytes).sum()
+}
+
+impl Undo {
+    /// Finds what [`Self::apply`] would do now, and gives each key to `list`, in no order. Changes nothing.
+    ///
+    /// # Errors
+    /// If the cluster or the store fails. `Invalid` if the backups are of another cluster.
+    pub async fn preview(&self, client: &Client, list: impl Fn(&[u8], ChangeKind, Verdict)) -> Result<UndoReport> {
+        let list = &list;
+        let check = |change: Change| async move {
+            change.check(client).await.inspect(|verdict| list(&change.key, change.kind, *verdict))
+        };
+        self.each_change(client, "checking", check).await
+    }
+
+    /// Gives the keys their earlier state, one by one. It skips and counts those that have changed again.
+    ///
+    /// # Errors
+    /// As [`Self::preview`]. Some keys may be written then, and an undo of the same two backups writes the rest.
+    pub async fn apply(&self, client: &Client) -> Result<UndoReport> {
+        self.each_change(client, "undoing", |change| async move { change.undo(client).await }).await
+    }
+
+    async fn each_change<F: Future<Output = Result<Verdict>>>(
+        &self,
+        client: &Client,
+        doing: &'static str,
+        work: impl Fn(Change) -> F,
+    ) -> Result<UndoReport> {
+        let Comparison { store, window, .. } = &self.comparison;
+        if client.cluster_id().await? != window.later.cluster {
+            return Err(Error::Invalid("the backups are of another cluster; check the endpoints".to_owned()));
+        }
+        let bytes = self.pairs.iter().map(|(pair, kept)| match kept {
+            Some(kept) => bytes_of(kept) as u64,
+            None => self.comparison.stored_bytes(*pair),
+        });
+        store.tracker.begin(doing, bytes.sum());
+
+        let report = &Mutex::new(UndoReport::default());
+        let work_and_note = |change: Change| {
+            let working = work(change.clone());
+            async move { working.await.map(|verdict| lock(report).note(change, verdict)) }
+        };
+        let pairs = stream::iter(0..self.pairs.len()).map(Ok);
+        let all = pairs.try_for_each_concurrent(store.jobs, |at| self.each_of_pair(at, &work_and_note));
+        self.comparison.explained(store.tracker.run(all).await).await?;
+        Ok(std::mem::take(&mut *lock(report)))
+    }
+
+    async fn each_of_pair<F: Future<Output = Result<()>>>(&self, at: usize, work: impl Fn(Change) -> F) -> Result<()> {
+        let (pair, kept) = &self.pairs[at];
+        let Some(kept) = kept else {
+            let work_on = |changes: ReceiverStream<Change>| changes.map(Ok).try_for_each_concurrent(KEYS_AT_ONCE, work);
+            return self.comparison.read(*pair, work_on).await.map(drop);
+        };
+
+        let tracked = |change: Change| {
+            self.comparison.store.tracker.add(change.bytes());
+            work(change)
+        };
+        stream::iter(kept.iter().cloned()).map(Ok).try_for_each_concurrent(KEYS_AT_ONCE, tracked).await
+    }
+}
+
+impl fmt::Debug for Undo {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Window { earlier, later } = &self.comparison.window;
+        f.debug_struct("Undo").field("from", &earlier.id).field("to", &later.id).finish_non_exhaustive()
+    }
+}
+
+impl UndoReport {
+    fn note(&mut self, change: Change, verdict: Verdict) {
+        match verdict {
+            Verdict::Undo => self.undone += 1,
+            Verdict::AlreadyUndone => self.already_undone += 1,
+            Verdict::Changed => {
+                self.changed += 1;
+                self.changed_examples.push(change.key);
+                self.changed_examples.sort();
+                self.changed_examples.truncate(EXAMPLES_MAX);
+            }
+            Verdict::Expiring => self.expiring += 1,
+            Verdict::Part => self.parts += 1,
+            Verdict::Ticket => self.tickets += 1,
+        }
+
+        if matches!(verdict, Verdict::Undo | Verdict::AlreadyUndone | Verdict::Changed) {
+            match change.kind {
+                ChangeKind::Deleted => self.deleted += 1,
+                ChangeKind::Overwritten => self.overwritten += 1,
+                ChangeKind::Created => self.created += 1,
+            }
+        }
+    }
+}
