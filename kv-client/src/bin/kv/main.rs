@@ -111,6 +111,7 @@ async fn run(matches: &ArgMatches) -> Result<(), Exit> {
         }
         Command::Blob(command) => blob::run(&args.common, command, &output).await,
         Command::Backup(command) => commands::backup::run(&args.common, command, &output).await,
+        Command::Undo(wanted) => commands::backup::undo::run(&args.common, wanted, &output).await,
         Command::Restore(wanted) => commands::backup::restore::run(&args.common, wanted, &output).await,
 
         Command::Status(wanted) => status::run(&args.common, wanted, &output).await,

@@ -5,7 +5,7 @@ use kv_client::console::help::Groups;
 pub(super) const COMMANDS: Groups = &[
     ("Keys and files", &["get", "put", "del", "scan", "count", "ttl", "incr", "txn", "watch", "lock", "blob"]),
     ("Pub/sub and queues", &["topic", "publish", "subscribe", "consume"]),
-    ("Backup and migration", &["backup", "restore", "export", "import"]),
+    ("Backup and migration", &["backup", "restore", "undo", "export", "import"]),
     ("Cluster", &["status", "doctor", "config", "node", "shard", "upgrade", "bench"]),
     ("Access control", &["auth", "user", "ticket", "audit"]),
     ("Setup", &["context", "completion", "man"]),
@@ -23,6 +23,8 @@ pub(super) const BACKUP: Groups = &[
 
 pub(super) const RESTORE: Groups =
     &[("What to restore", &["at", "prefix", "key", "only_missing", "skip_damaged", "with_users"])];
+
+pub(super) const UNDO: Groups = &[("What to undo", &["prefix", "from", "to", "skip_changed"])];
 
 pub(super) const BENCH: Groups = &[
     ("Load", &["mix", "out", "rate", "connections", "consistency", "is_async"]),

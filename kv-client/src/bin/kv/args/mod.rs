@@ -13,7 +13,7 @@ use kv_client::console::{
 
 use crate::{
     commands::{
-        backup::{BackupCommand, restore::Restore},
+        backup::{BackupCommand, restore::Restore, undo::UndoCommand},
         bench,
         cluster::{
             config::{self, ConfigCommand},
@@ -164,6 +164,12 @@ pub(crate) enum Command {
     #[command(option_groups = help::RESTORE)]
     #[command(examples = &["kv restore /var/backups/kv", "kv restore /var/backups/kv --prefix orders/ --only-missing"])]
     Restore(Restore),
+    /// Take back the changes between two backups
+    ///
+    /// Keys that differ between the backups get their earlier state. Later writes stay, so applications may run.
+    #[command(option_groups = help::UNDO)]
+    #[command(examples = &["kv undo /var/backups/kv --prefix orders/ --from 10m --to 5m --dry-run"])]
+    Undo(UndoCommand),
     /// Show nodes, shards, leaders, terms and lag
     ///
     /// --wait does not wait for a drained, dead or leaving node if that node's shards tolerate one more failure.

@@ -20,7 +20,7 @@ use crate::{
 struct Source {
     /// The directory or object store URL of the backups
     url: String,
-    /// The backup with this id, or the last one up to this time (in UTC, or with an offset); by default the newest
+    /// The backup with this id, or the last one up to this time (in UTC, or with an offset) or age; by default the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]

@@ -1,10 +1,12 @@
 //! `backup` and its subcommands.
 
+mod every;
 mod look;
 mod prune;
 pub(crate) mod restore;
 mod session;
 mod take;
+pub(crate) mod undo;
 mod verify;
 
 use kv_client::admin::format::size;

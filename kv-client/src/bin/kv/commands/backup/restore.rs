@@ -28,7 +28,7 @@ pub(crate) struct Restore {
     /// The directory or object store URL of the backups
     #[arg(required_unless_present = "cancel")]
     url: Option<String>,
-    /// The backup with this id, or the last one up to this time (in UTC, or with an offset); by default the newest
+    /// The backup with this id, or the last one up to this time (in UTC, or with an offset) or age; by default the newest
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     /// Restore the keys with this prefix into a live cluster; '' for all keys

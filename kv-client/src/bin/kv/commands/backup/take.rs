@@ -1,12 +1,14 @@
 //! `backup URL`: takes a backup.
 
-use std::path::Path;
+use std::{path::Path, time::Duration};
 
 use kv_client::admin::format::size;
 use serde_json::json;
 
 use super::{
-    as_json, name,
+    as_json,
+    every::{self, Series},
+    name,
     prune::Rules,
     session::{Session, stopped},
 };
@@ -18,6 +20,8 @@ use crate::{
 
 /// The exit code of a backup that is whole, and so must not be taken again at once.
 const NOT_PRUNED: u8 = 9;
+pub(super) const NOT_MADE: &str =
+    "No backup was made. Earlier ones are whole, and the next one uses the files that were copied.";
 
 const SUBCOMMANDS: [&str; 7] = ["list", "verify", "scan", "get", "protect", "prune", "remove"];
 /// Words that other tools have as subcommands.
@@ -30,6 +34,9 @@ pub(super) struct Take {
     /// The directory or object store URL of the backups
     #[arg(required = true)]
     url: Option<String>,
+    /// Keep running, and begin a backup at this interval, such as 10s; a failed one is reported and repeated
+    #[arg(long, value_name = "DURATION", value_parser = every::interval, conflicts_with_all = ["protect", "full"])]
+    every: Option<Duration>,
     #[command(flatten)]
     rules: Rules,
     /// Keep this backup until you delete it with `kv backup remove`
@@ -73,20 +80,27 @@ pub(super) async fn run(common: &Common, wanted: Take, session: Session, output:
         bytes_per_second: wanted.bytes_per_second,
         ..BackupOptions::default()
     };
+    if let Some(interval) = wanted.every {
+        let series = Series { common, session: &session, url: &url, options: &options };
+        return Box::pin(series.run(interval, output)).await;
+    }
 
     let client = common.connect().await?;
     let taking = async { Store::create(&url, session.options.clone()).await?.back_up(&client, &options).await };
-    let state = "No backup was made. Earlier ones are whole, and the next one uses the files that were copied.";
-    let taken = session.follow_to_its_end(taking).await.map_err(stopped(state))?;
+    let taken = session.follow_to_its_end(taking).await.map_err(stopped(NOT_MADE))?;
     tell(&taken, output)?;
+    check_pruned(&taken, &options)
+}
 
-    let state = if wanted.protect && !taken.backup.is_protected {
+/// Fails if the backup was not protected as asked, or older ones were not removed.
+pub(super) fn check_pruned(taken: &Taken, options: &BackupOptions) -> Result<(), Exit> {
+    let state = if options.is_protected && !taken.backup.is_protected {
         format!("The backup is whole, but not protected. Run `kv backup protect URL {}`.", taken.backup.id)
     } else {
         "The backup is whole, but older ones or their files are not removed. The next backup tries that again."
             .to_owned()
     };
-    taken.removed.map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
+    taken.removed.clone().map(drop).map_err(|error| Exit::Status(NOT_PRUNED, Some(format!("{error}\n    {state}"))))
 }
 
 /// Any other word is a directory, into which all keys would be written.
@@ -100,7 +114,7 @@ fn is_meant_as_subcommand(word: &str) -> bool {
     is_known || (is_slip && word.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
-fn tell(taken: &Taken, output: &Output) -> Result<(), Exit> {
+pub(super) fn tell(taken: &Taken, output: &Output) -> Result<(), Exit> {
     if !taken.is_noted {
         eprintln!("kv: the cluster has not noted the backup's time, so `kv status` does not show it");
     }

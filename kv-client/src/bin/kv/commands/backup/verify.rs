@@ -18,7 +18,7 @@ const AFTER_DAMAGE: &str = "Take a new backup now: it sends the damaged files ag
 pub(super) struct Verify {
     /// The directory or object store URL of the backups
     url: String,
-    /// Only the backup with this id, or the last one up to this time (in UTC, or with an offset), or `newest`
+    /// Only the backup with this id, or the last one up to this time (in UTC, or with an offset) or age, or `newest`
     #[arg(long, value_name = "TIME|ID")]
     at: Option<At>,
     #[command(flatten)]

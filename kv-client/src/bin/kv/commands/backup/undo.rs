@@ -1,0 +1,241 @@
+//! `undo`: compares two backups, says what it would take back, and does that.
+
+use std::{
+    cell::OnceCell,
+    ffi::OsString,
+    io::{self, IsTerminal},
+};
+
+use kv_client::{Client, console::counted};
+use serde_json::json;
+
+use super::{
+    as_json,
+    session::{Reading, Session, StoreTimeout, URLS, stopped},
+    time,
+};
+use crate::{
+    backup::{ChangeKind, Error, Store, Undo, UndoReport, Verdict, Window, WindowEnd},
+    input,
+    options::Common,
+    output::{Format, Output, exit::Exit, json_bytes, json_line, shown},
+};
+
+/// The exit code of a condition that has failed.
+const CONFLICT: u8 = 4;
+
+/// Undoes the changes between two backups.
+#[derive(Debug, clap::Args)]
+#[command(after_help = URLS)]
+pub(crate) struct UndoCommand {
+    /// The directory or object store URL of the backups
+    url: String,
+    /// Undo the changes of the keys with this prefix; '' for all keys
+    #[arg(long)]
+    prefix: OsString,
+    /// The backup with this id, or the last one before this time (in UTC, or with an offset) or age, such as 5m
+    #[arg(long, value_name = "TIME|ID")]
+    from: WindowEnd,
+    /// The backup with this id, or the first one after this time or age
+    #[arg(long, value_name = "TIME|ID", default_value = "newest")]
+    to: WindowEnd,
+    /// Leave the keys that have changed again since, and undo the others
+    #[arg(long)]
+    skip_changed: bool,
+    /// List the keys and what would happen to each, but write nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Write without asking for confirmation
+    #[arg(long)]
+    yes: bool,
+    #[command(flatten)]
+    reading: Reading,
+    #[command(flatten)]
+    timeout: StoreTimeout,
+}
+
+pub(crate) async fn run(common: &Common, wanted: UndoCommand, output: &Output) -> Result<(), Exit> {
+    let session = Session::new(&wanted.timeout).for_reading(&wanted.reading)?;
+    let store = session.open(&wanted.url).await?;
+    let client = common.connect().await?;
+
+    let (window, undo) = prepare(&session, &store, &client, &wanted).await.map_err(unchanged)?;
+    let preview = match wanted.dry_run {
+        true => list_keys(&session, &undo, &client, output).await?,
+        false => session.follow(undo.preview(&client, |_, _, _| {})).await.map_err(unchanged)?,
+    };
+    tell_preview(&window, &preview);
+
+    if preview.changed > 0 && !wanted.skip_changed {
+        print_json(&window, &preview, false, output)?;
+        let advice = format!("nothing was written; --skip-changed undoes the other {}", preview.undone);
+        return Err(Exit::Status(CONFLICT, Some(advice)));
+    }
+    if wanted.dry_run {
+        eprintln!("{} would be undone; nothing was written", counted(preview.undone));
+        return print_json(&window, &preview, false, output);
+    }
+
+    let mut report = preview.clone();
+    if preview.undone > 0 {
+        if !wanted.yes {
+            ask(preview.undone)?;
+        }
+        let state = format!("Some keys may be undone. To finish, run the command again with {}.", ends(&window));
+        report = session.follow_to_its_end(undo.apply(&client)).await.map_err(stopped(&state))?;
+    }
+
+    if report.changed != preview.changed {
+        tell_changed(&report);
+    }
+    print_json(&window, &report, true, output)?;
+    if report.changed > 0 && !wanted.skip_changed {
+        return Err(Exit::Status(CONFLICT, Some(format!("{}; --dry-run lists them", summary(&report)))));
+    }
+    if output.format == Format::Json { Ok(()) } else { output.line(format!("OK  {}", summary(&report))) }
+}
+
+/// Chooses, pins, proves and compares the backups.
+async fn prepare(
+    session: &Session,
+    store: &Store,
+    client: &Client,
+    wanted: &UndoCommand,
+) -> Result<(Window, Undo), Error> {
+    let cluster = client.cluster_id().await?;
+    let window = session.follow(store.window(&wanted.from, &wanted.to, cluster)).await?;
+
+    if !wanted.dry_run {
+        for backup in [&window.earlier, &window.later] {
+            match session.follow(store.pin(backup)).await {
+                Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove backup {}.", backup.id),
+                pinned => pinned?,
+            }
+        }
+    }
+
+    let undo = session.follow(store.compare(&window, wanted.prefix.as_encoded_bytes())).await?;
+    Ok((window, undo))
+}
+
+fn unchanged(error: Error) -> Exit {
+    let after_damage =
+        "Nothing was written. `kv backup verify` shows which backups are whole; choose two by their ids.";
+    stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { "Nothing was written." })(error)
+}
+
+/// Prints a line for each key. A progress bar would garble them.
+async fn list_keys(session: &Session, undo: &Undo, client: &Client, output: &Output) -> Result<UndoReport, Exit> {
+    let failure = OnceCell::new();
+    let list = |key: &[u8], kind, verdict| {
+        if let Err(exit) = print_key(key, kind, verdict, output) {
+            failure.get_or_init(|| exit);
+            session.options.tracker.interrupt();
+        }
+    };
+    let preview = undo.preview(client, list).await;
+    failure.into_inner().map_or_else(|| preview.map_err(unchanged), Err)
+}
+
+fn print_key(key: &[u8], kind: ChangeKind, verdict: Verdict, output: &Output) -> Result<(), Exit> {
+    let change = match kind {
+        ChangeKind::Deleted => "deleted",
+        ChangeKind::Overwritten => "overwritten",
+        ChangeKind::Created => "created",
+    };
+    let verdict = match verdict {
+        Verdict::Undo => "undo",
+        Verdict::AlreadyUndone => "already_undone",
+        Verdict::Changed => "changed",
+        Verdict::Expiring => "expiring",
+        Verdict::Part => "topic_or_blob",
+        Verdict::Ticket => "ticket",
+    };
+
+    let mut line = Vec::new();
+    match output.format {
+        Format::Table => return output.line(format!("{verdict:14}  {change:11}  {}", shown(key))),
+        Format::Raw => output.raw_line(&mut line, &[verdict.as_bytes(), change.as_bytes(), key], None),
+        Format::Json => {
+            let mut object = json!({ "verdict": verdict, "change": change });
+            json_bytes(&mut object, "key", key);
+            json_line(&mut line, &object);
+        }
+    }
+    output.bytes(&line)
+}
+
+fn tell_preview(window: &Window, preview: &UndoReport) {
+    let UndoReport { deleted, overwritten, created, .. } = *preview;
+    let span = format!("from {} to {}", time(&window.earlier), time(&window.later));
+    eprintln!("{span}: {} deleted, {overwritten} overwritten, {created} created", counted(deleted));
+    // An age, or the newest backup, moves on. A second run would then also undo the writes since the first.
+    eprintln!("to repeat or finish this undo, use {}", ends(window));
+    if preview.undone > 0 {
+        eprintln!("the good writes of this window are undone too");
+        eprintln!("a transaction is undone only in part if one of its keys is skipped, left out or outside the prefix");
+    }
+
+    for (keys, which) in [
+        (preview.expiring, "with a time to live, such as locks"),
+        (preview.parts, "of topics or blobs; `kv restore` brings those back whole"),
+        (preview.tickets, "of tickets, which may be revoked; `kv restore --prefix tickets/` brings those back"),
+    ] {
+        if keys > 0 {
+            eprintln!("left out: {} {which}", counted(keys));
+        }
+    }
+    if preview.already_undone > 0 {
+        eprintln!("already in the earlier state: {}", counted(preview.already_undone));
+    }
+    tell_changed(preview);
+}
+
+fn tell_changed(UndoReport { changed, changed_examples, .. }: &UndoReport) {
+    let mut keys: Vec<_> = changed_examples.iter().map(|key| shown(key)).collect();
+    if let more @ 1.. = changed - keys.len() as u64 {
+        keys.push(format!("and {more} more, which --dry-run lists"));
+    }
+    if *changed > 0 {
+        let verb = if *changed == 1 { "has" } else { "have" };
+        eprintln!("{changed} {verb} changed again since: {}", keys.join(", "));
+    }
+}
+
+fn ends(window: &Window) -> String {
+    format!("--from {} --to {}", window.earlier.id, window.later.id)
+}
+
+fn summary(report: &UndoReport) -> String {
+    let mut clauses = vec![format!("{} undone", counted(report.undone))];
+    if report.changed > 0 {
+        clauses.push(format!("{} changed again and skipped", report.changed));
+    }
+    if let left_out @ 1.. = report.expiring + report.parts + report.tickets {
+        clauses.push(format!("{left_out} left out"));
+    }
+    clauses.join("; ")
+}
+
+/// Prints the report, if the format is JSON.
+fn print_json(window: &Window, report: &UndoReport, is_applied: bool, output: &Output) -> Result<(), Exit> {
+    if output.format != Format::Json {
+        return Ok(());
+    }
+    let (written, would_write) = if is_applied { (report.undone, 0) } else { (0, report.undone) };
+    output.line(json!({
+        "from": as_json(&window.earlier), "to": as_json(&window.later),
+        "deleted": report.deleted, "overwritten": report.overwritten, "created": report.created,
+        "written": written, "would_write": would_write,
+        "already_undone": report.already_undone, "changed": report.changed,
+        "left_out": { "expiring": report.expiring, "topic_or_blob": report.parts, "ticket": report.tickets },
+    }))
+}
+
+fn ask(keys: u64) -> Result<(), Exit> {
+    if !io::stdin().is_terminal() {
+        return Err(Exit::Usage("nothing was written; agree to the above with --yes".to_owned()));
+    }
+    let question = format!("Undo {}?", counted(keys));
+    if input::agrees(&question) { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
+}
