@@ -186,6 +186,15 @@ groups:
         annotations:
           summary: "The last backup is {{ $value | humanizeDuration }} old"
           action: "Read the output of the timer that runs `kv backup`, or run it by hand."
+      # Backups count as frequent if, within the last day, the newest was under two minutes old in 12 of 15 minutes.
+      - alert: KvFrequentBackupsStopped
+        expr: >-
+          max by (job) (kv_cluster_backup_age_seconds) > 300
+          and max_over_time(count_over_time((0 < max by (job) (kv_cluster_backup_age_seconds) < 120)[15m:1m])[26h:5m]) >= 12
+        labels: { severity: warning }
+        annotations:
+          summary: "Backups were frequent, but the last is {{ $value | humanizeDuration }} old"
+          action: "Read the output of `kv backup --every`. If you have stopped it on purpose, silence this for 27 hours."
       - alert: KvNoBackup
         expr: max by (job) (kv_cluster_backup_age_seconds) == 0
         for: 26h

@@ -97,6 +97,18 @@ tests:
           - { labels: '{alertname="KvReplicasMissing"}', value: 1 }
           - { labels: '{alertname="KvAuthorityExpires"}', value: 1 }
           - { labels: '{alertname="KvBackupOld"}', value: 1 }
+  # Only frequent backups that have stopped are missed within minutes.
+  - interval: 1m
+    input_series:
+      - { series: 'kv_cluster_backup_age_seconds{job="stopped",instance="a:7301"}', values: '8x25 68+60x14' }
+      - { series: 'kv_cluster_backup_age_seconds{job="stopped",instance="b:7301"}', values: '0x40' }
+      - { series: 'kv_cluster_backup_age_seconds{job="running",instance="a:7301"}', values: '8x40' }
+      - { series: 'kv_cluster_backup_age_seconds{job="hourly",instance="a:7301"}', values: '0x20 8+60x19' }
+    promql_expr_test:
+      - expr: count(ALERTS{alertstate="firing"}) by (alertname, job)
+        eval_time: 31m
+        exp_samples:
+          - { labels: '{alertname="KvFrequentBackupsStopped",job="stopped"}', value: 1 }
   # A stuck queue whose leader changes, and a healthy topic with old messages.
   - interval: 1m
     input_series:

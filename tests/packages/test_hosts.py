@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -139,6 +140,21 @@ def test_a_scheduled_backup_brings_deleted_keys_back(hosts: None) -> None:
     follow("Try a restore")
     assert on("host1", "kv scan bench/ | sha256sum") == before
     assert on("host1", "kv scan bench/ -o json | wc -l") == "2000"
+
+
+def test_frequent_backups_take_the_place_of_the_timer(hosts: None) -> None:
+    follow("Install")
+    start_cluster()
+    follow("Schedule backups")
+    follow("Back up every ten seconds")
+
+    for value in ("first", "second"):
+        on("host1", f"kv put latest {value}")
+        read = f"podman exec host1 kv backup get /var/lib/kv-backup latest | grep -q {value}"
+        until("a backup has the value", partial(succeeds, read))
+
+    on("host1", "systemctl stop kv-backup-frequent")
+    assert unit("host1", "Result", "kv-backup-frequent") == "success"
 
 
 def attempts_of_a_backup(*exit_codes: int) -> tuple[int, str]:
