@@ -55,6 +55,20 @@ fn a_backup_outlives_the_nodes_that_it_reads() {
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
 
+#[test]
+#[ignore = "slow"]
+fn a_backup_does_not_wait_until_a_node_that_is_cut_off_gives_up() {
+    let cluster = Cluster::of(TestCluster::start_with(3, None, |config| config.shards = 3));
+    let url = cluster.path("store");
+    cluster.nodes.partition(&[1, 2], &[3]).unwrap();
+    cluster.fill(100, 10);
+
+    let began = std::time::Instant::now();
+    cluster.back_up(&url);
+    assert!(began.elapsed().as_micros() < kv_core::backup::OFFER_ANSWER_MICROS.into());
+    assert!(cluster.ok(&format!("backup verify {url}")).ends_with(": 100 keys\n"));
+}
+
 /// The request with which a restore begins to read a shard of the only backup: once to verify it, and once to write it.
 fn lookup_of_shard(s3: &S3, shard: usize) -> String {
     let manifest = json(&String::from_utf8(s3.read(&s3.names("backups/")[0])).unwrap());

@@ -4,6 +4,7 @@ mod bad_input;
 mod damage;
 mod directories;
 mod formats;
+mod frequent;
 mod interrupted;
 mod pruning;
 mod s3;
@@ -11,6 +12,8 @@ mod seaweedfs;
 mod selections;
 mod stores;
 mod topics_and_blobs;
+mod undo;
+mod undo_model;
 
 use std::{
     fs,

@@ -9,10 +9,16 @@ use super::{
 
 /// Writes a backup's manifest anew, as a machine with this clock would have. Returns its new id.
 fn redate(url: &str, id: &str, time: &str) -> String {
+    rewrite(url, id, time, |_| {})
+}
+
+/// The same with a further change.
+fn rewrite(url: &str, id: &str, time: &str, change: impl FnOnce(&mut serde_json::Value)) -> String {
     let old = files(url, "backups").into_iter().find(|file| file.to_str().unwrap().contains(id)).unwrap();
     let mut manifest = json(&fs::read_to_string(&old).unwrap());
     let since = humantime::parse_rfc3339(&format!("{time}:00Z")).unwrap().duration_since(std::time::UNIX_EPOCH);
     manifest["millis"] = u64::try_from(since.unwrap().as_millis()).unwrap().into();
+    change(&mut manifest);
 
     let text = manifest.to_string();
     let id = kv_core::codec::hex(&ring::digest::digest(&ring::digest::SHA256, text.as_bytes()).as_ref()[..8]);
@@ -293,4 +299,40 @@ fn nothing_is_pruned_until_a_protected_backup_without_a_manifest_is_given_up() {
 
     cluster.ok(&format!("backup prune {url} --orphans"));
     cluster.ok(&format!("backup {url} --keep 1"));
+}
+
+#[test]
+fn a_time_passes_over_a_backup_whose_cut_ended_later() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    cluster.ok("put price good");
+    let as_released = |manifest: &mut serde_json::Value| {
+        manifest.as_object_mut().unwrap().remove("span_millis").unwrap();
+    };
+    rewrite(&url, &cluster.back_up(&url), "2020-01-30T10:00", as_released);
+    cluster.ok("put price wrong");
+    rewrite(&url, &cluster.back_up(&url), "2020-01-30T11:00", |manifest| manifest["span_millis"] = 2_500.into());
+
+    for (second, price, warning) in
+        [(0, "wrong", "name an earlier second"), (1, "good", "passed over"), (2, "wrong", "")]
+    {
+        let ran = cluster.kv(&format!("backup get {url} price --at 2020-01-30T11:00:0{second}Z"));
+        ran.fails(0, warning);
+        assert_eq!(ran.out, price);
+    }
+}
+
+#[test]
+fn nodes_that_a_recovery_has_left_behind_add_and_remove_nothing() {
+    let (cluster, url) = backed_up();
+    let leap = |manifest: &mut serde_json::Value| manifest["shards"][1]["revision"] = kv_core::leap::LEAP_MIN.into();
+    let recovered = rewrite(&url, &cluster.ids(&url)[0], "2020-01-30T10:00", leap);
+    let files_before = files(&url, "files").len();
+
+    cluster.kv(&format!("backup {url} --keep 1")).fails(2, "recovered without them");
+    assert_eq!(cluster.ids(&url), [recovered]);
+    assert_eq!(files(&url, "files").len(), files_before);
+
+    // The revisions of another cluster say nothing.
+    Cluster::start().back_up(&url);
 }

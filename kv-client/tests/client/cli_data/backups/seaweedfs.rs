@@ -9,7 +9,10 @@ use std::{
 
 use kv_server::testing::TestCluster;
 
-use super::s3::{URL, variables};
+use super::{
+    s3::{URL, variables},
+    undo::Mistake,
+};
 use crate::cli_data::{Cluster, Running, json, until};
 
 #[test]
@@ -44,6 +47,12 @@ fn a_backup_goes_to_seaweedfs_in_parts_and_comes_back() {
     assert_eq!(json(&old.ok(&format!("backup {URL} --keep 1 -o json")))["removed"], 2);
     new.ok(&format!("restore {URL}"));
     assert!(new.content() == old.content());
+
+    let (identity, recipient) = old.identity("identity");
+    let Mistake { content, undo, .. } = Mistake::make(&old, URL, &format!("--encrypt-to {recipient}"));
+    old.ok(&format!("{undo} --yes --identity {identity}"));
+    assert!(old.content() == content);
+
     old.variables.push(("AWS_SECRET_ACCESS_KEY", "wrong".to_owned()));
     old.kv(&format!("backup {URL}")).fails(5, "SignatureDoesNotMatch");
 }

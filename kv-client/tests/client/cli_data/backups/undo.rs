@@ -1,0 +1,149 @@
+//! `kv undo`, case by case. [`super::undo_model`] draws its cases.
+
+use std::time::SystemTime;
+
+use super::{Cluster, files, flip_a_bit, json};
+
+/// A cluster in which a mistake has deleted `key-1`, overwritten `key-2` and created `key-x`.
+pub(super) struct Mistake {
+    /// The keys from before it.
+    pub(super) content: Vec<String>,
+    /// The ids of the backups around it.
+    ids: [String; 2],
+    /// The command that undoes it.
+    pub(super) undo: String,
+}
+
+impl Mistake {
+    pub(super) fn make(cluster: &Cluster, url: &str, backup_options: &str) -> Self {
+        let back_up = || cluster.back_up(format!("{url} {backup_options}").trim());
+        cluster.fill(20, 100);
+        let content = cluster.content();
+        let from = back_up();
+        for line in ["del key-1", "put key-2 junk", "put key-x junk"] {
+            cluster.ok(line);
+        }
+
+        let to = back_up();
+        let undo = format!("undo {url} --prefix key- --from {from} --to {to}");
+        Self { content, ids: [from, to], undo }
+    }
+}
+
+#[test]
+fn an_undo_previews_asks_and_spares_later_writes() {
+    let cluster = Cluster::start();
+    let Mistake { content, undo, .. } = Mistake::make(&cluster, &cluster.path("store"), "");
+    cluster.kv(&undo).fails(2, "1 key deleted, 1 overwritten, 1 created");
+    cluster.kv(&undo).fails(2, "the good writes of this window are undone too");
+
+    cluster.ok("put key-2 corrected");
+    cluster.ok("put key-3 later");
+    let before = cluster.content();
+    cluster.kv(&format!("{undo} --yes")).fails(4, "1 has changed again since: key-2");
+    let listed = cluster.ok(&format!("{undo} --skip-changed --dry-run"));
+    let mut listed: Vec<_> = listed.lines().collect();
+    listed.sort_unstable();
+    assert_eq!(listed, ["changed\toverwritten\tkey-2", "undo\tcreated\tkey-x", "undo\tdeleted\tkey-1"]);
+    assert_eq!(cluster.content(), before);
+
+    for (written, already_undone) in [(2, 0), (0, 2)] {
+        let report = json(&cluster.ok(&format!("{undo} --skip-changed --yes -o json")));
+        assert_eq!([&report["written"], &report["already_undone"], &report["changed"]], [written, already_undone, 1]);
+    }
+    let mut others = cluster.content();
+    others.retain(|entry| !content.contains(entry));
+    assert_eq!(others, [r#""key-2" "corrected" false"#, r#""key-3" "later" false"#]);
+    assert_eq!(cluster.content().len(), content.len());
+}
+
+#[test]
+fn times_choose_the_backups_around_them() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let now = || humantime::format_rfc3339_micros(SystemTime::now());
+    let back_up_with = |price| {
+        cluster.ok(&format!("put price {price}"));
+        cluster.back_up(&url)
+    };
+
+    back_up_with("old");
+    back_up_with("right");
+    let from = now();
+    back_up_with("wrong");
+    cluster.ok("put price worse");
+    let to = now();
+    let undo = format!("undo {url} --prefix price --from {from} --to {to} --yes");
+    cluster.kv(&undo).fails(2, "no backup after the end of that time");
+
+    cluster.back_up(&url);
+    cluster.ok("put price-list later");
+    cluster.back_up(&url);
+    assert_eq!(cluster.ok(&undo), "OK  1 key undone\n");
+    assert_eq!([cluster.ok("get price"), cluster.ok("get price-list")], ["right", "later"]);
+}
+
+#[test]
+fn locks_and_topics_are_left_out_and_named() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    cluster.ok("put lock held --ttl 1h");
+    cluster.ok("topic create jobs");
+    let from = cluster.back_up(&url);
+    cluster.ok("del lock");
+    cluster.ok("publish jobs first");
+    cluster.back_up(&url);
+
+    let before = cluster.content();
+    let ran = cluster.kv(&format!("undo {url} --prefix= --from {from} --yes"));
+    ran.fails(0, "left out: 1 key with a time to live");
+    ran.fails(0, "of topics or blobs");
+    assert_eq!(cluster.content(), before);
+}
+
+#[test]
+fn a_damaged_pruned_or_foreign_backup_is_refused_before_any_write() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let Mistake { ids: [from, to], undo, .. } = Mistake::make(&cluster, &url, "");
+    let before = cluster.content();
+
+    Cluster::start().kv(&format!("{undo} --yes")).fails(2, "is of another cluster");
+    cluster.kv(&format!("undo {url} --prefix key- --from {to} --to {from} --yes")).fails(2, "swap them");
+    cluster.kv(&format!("undo {url} --prefix key- --from 1h --yes")).fails(2, "it may be pruned");
+
+    for file in files(&url, "files") {
+        let whole = std::fs::read(&file).unwrap();
+        flip_a_bit(&file);
+        cluster.kv(&format!("{undo} --yes")).fails(1, "Nothing was written");
+        std::fs::write(file, whole).unwrap();
+    }
+    assert_eq!(cluster.content(), before);
+}
+
+#[test]
+fn an_undo_of_encrypted_backups_needs_their_key() {
+    let cluster = Cluster::start();
+    let (identity, recipient) = cluster.identity("identity");
+    let Mistake { content, undo, .. } =
+        Mistake::make(&cluster, &cluster.path("store"), &format!("--encrypt-to {recipient}"));
+
+    cluster.kv(&format!("{undo} --yes")).fails(2, "--identity");
+    cluster.ok(&format!("{undo} --yes --identity {identity}"));
+    assert_eq!(cluster.content(), content);
+}
+
+#[test]
+#[ignore = "slow"]
+fn changes_that_do_not_fit_into_memory_are_read_again() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    cluster.fill_with(24, || "x".repeat(1 << 20));
+    let content = cluster.content();
+    let from = cluster.back_up(&url);
+    cluster.ok("del --prefix key- --yes");
+    cluster.back_up(&url);
+
+    assert_eq!(cluster.ok(&format!("undo {url} --prefix key- --from {from} --yes")), "OK  24 keys undone\n");
+    assert!(cluster.content() == content);
+}

@@ -1,0 +1,252 @@
+//! The judge of `kv undo`: seeded histories on a real node, against a model.
+//!
+//! One writer makes drawn puts, deletes, transactions and expiries, and notes the state after each. Two backups and two
+//! splits happen meanwhile, so each backup has one of several states. Then `kv undo` runs and is killed, several times,
+//! while another writer overwrites some of the keys. The result must be the model's for some two of those states.
+//!
+//! `KV_SEEDS=100..200` chooses other seeds for the slow test.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::{Range, RangeInclusive},
+    sync::atomic::{AtomicBool, AtomicUsize, Ordering},
+    thread,
+    time::Duration,
+};
+
+use fastrand::Rng;
+use futures_util::future::join_all;
+use kv_client::{Client, Transaction};
+use tokio::runtime::Runtime;
+
+use super::{Cluster, json, until};
+
+const KEYS: usize = 160;
+const PREFIX: &str = "in/";
+const HOUR: Duration = Duration::from_secs(3600);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Stored {
+    value: String,
+    has_ttl: bool,
+    /// The step that wrote the value. It stands for the revision.
+    step: usize,
+}
+
+type State = BTreeMap<String, Stored>;
+
+/// The keys as `kv export` shows them: each with its value, and whether it expires.
+type Seen = BTreeMap<String, (String, bool)>;
+
+/// Every eighth key is outside the prefix.
+fn key(number: usize) -> String {
+    format!("{}{number}", if number.is_multiple_of(8) { "out/" } else { PREFIX })
+}
+
+/// A writer that has one call under way at a time.
+struct Writer<'a> {
+    client: &'a Client,
+    rng: Rng,
+    /// The state after each step, beginning with the empty one.
+    states: Vec<State>,
+}
+
+impl Writer<'_> {
+    async fn step(&mut self) {
+        let step = self.states.len();
+        let mut state = self.states[step - 1].clone();
+        let name = key(self.rng.usize(..KEYS));
+        // Some values recur, so that a key can return to its earlier value with a new revision.
+        let value = if self.rng.u32(..4) == 0 { "common".to_owned() } else { format!("value {step}") };
+        let stored = |has_ttl| Stored { value: value.clone(), has_ttl, step };
+
+        match self.rng.u32(..100) {
+            0..2 => {
+                self.client.put(&name, value.clone()).ttl(Duration::from_millis(1)).await.unwrap();
+                state.insert(name.clone(), stored(true));
+                self.states.push(state.clone());
+                while self.client.get(&name).await.unwrap().is_some() {
+                    tokio::time::sleep(Duration::from_millis(5)).await;
+                }
+                state.remove(&name);
+            }
+            2..10 => {
+                self.client.put(&name, value.clone()).ttl(HOUR).await.unwrap();
+                state.insert(name, stored(true));
+            }
+            10..20 => {
+                let has_ttl = self.rng.bool();
+                let call = if has_ttl { self.client.renew(&name, HOUR) } else { self.client.remove_ttl(&name) };
+                if let Some(stored) = state.get_mut(&name) {
+                    call.await.unwrap();
+                    stored.has_ttl = has_ttl;
+                }
+            }
+            20..30 => {
+                self.client.delete(&name).await.unwrap();
+                state.remove(&name);
+            }
+            30..45 => {
+                self.client.put(&name, value.clone()).await.unwrap();
+                state.insert(name, stored(false));
+            }
+            _ => {
+                let mut transaction = Transaction::new();
+                for name in (0..5).map(|_| key(self.rng.usize(..KEYS))).collect::<BTreeSet<_>>() {
+                    if self.rng.u32(..4) == 0 {
+                        transaction = transaction.delete(&name);
+                        state.remove(&name);
+                    } else {
+                        transaction = transaction.put(&name, value.clone());
+                        state.insert(name, stored(false));
+                    }
+                }
+                self.client.transact(transaction).await.unwrap();
+            }
+        }
+        self.states.push(state);
+    }
+}
+
+/// The writer's states, and the two backups among them.
+struct History {
+    states: Vec<State>,
+    /// The id of each backup, and the states that it may have.
+    backups: [(String, RangeInclusive<usize>); 2],
+}
+
+/// Takes the backups and splits shards while the writer runs.
+fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut Rng) -> History {
+    let steps = AtomicUsize::new(0);
+    let stops = AtomicBool::new(false);
+    let mut writer = Writer { client, rng: rng.fork(), states: vec![State::new()] };
+    let done = || steps.load(Ordering::SeqCst);
+
+    let backups = thread::scope(|scope| {
+        let operating = scope.spawn(|| {
+            let back_up_after = |more_steps| {
+                let wanted = done() + more_steps;
+                until(|| done() >= wanted);
+                let first = done();
+                let id = cluster.back_up(&cluster.path("store"));
+                // A call may be under way, and an expiry is two steps.
+                (id, first..=done() + 2)
+            };
+
+            let earlier = back_up_after(60);
+            if rng.bool() {
+                until(|| cluster.kv("shard split 1").code == 0);
+            }
+            let later = back_up_after(30);
+            stops.store(true, Ordering::SeqCst);
+            if rng.bool() {
+                until(|| cluster.kv("shard split 2").code == 0);
+            }
+            [earlier, later]
+        });
+
+        while !stops.load(Ordering::SeqCst) && !operating.is_finished() {
+            runtime.block_on(writer.step());
+            steps.store(writer.states.len() - 1, Ordering::SeqCst);
+        }
+        operating.join().unwrap()
+    });
+
+    for _ in 0..rng.usize(2..8) {
+        runtime.block_on(writer.step());
+    }
+    History { states: writer.states, backups }
+}
+
+/// The promise: the keys that differ between the backups get their earlier state, unless they have changed since, or the
+/// first backup that has them gives them a time to live.
+fn undone(earlier: &State, later: &State, present: &State) -> Seen {
+    let seen = |stored: &Stored| (stored.value.clone(), stored.has_ttl);
+    let result = (0..KEYS).map(key).filter_map(|name| {
+        let [earlier, later, present] = [earlier, later, present].map(|state| state.get(&name));
+        let differs = earlier.map(seen) != later.map(seen);
+        let expires = earlier.or(later).is_some_and(|first| first.has_ttl);
+        let is_undone = name.starts_with(PREFIX) && differs && !expires && present == later;
+        Some((name, seen(if is_undone { earlier } else { present }?)))
+    });
+    result.collect()
+}
+
+/// Runs the undo, and kills it after some of its writes. As it begins to write, a sixth of the keys are overwritten.
+/// Returns those keys.
+async fn undo_beside_a_writer(cluster: &Cluster, client: &Client, undo: &str, rng: &mut Rng) -> Vec<String> {
+    let mut changes = client.watch_prefix(PREFIX).await.unwrap();
+    let mut running = cluster.spawn(undo, None);
+    let mut overwritten = Vec::new();
+
+    let mut events_left = rng.usize(2..60);
+    while events_left > 0 && running.child.try_wait().unwrap().is_none() {
+        let Ok(event) = tokio::time::timeout(Duration::from_millis(20), changes.next()).await else { continue };
+        event.unwrap().unwrap();
+        events_left -= 1;
+        if overwritten.is_empty() {
+            overwritten.extend((0..KEYS).filter(|_| rng.u32(..6) == 0).map(key));
+            let puts = overwritten.iter().map(|name| client.put(name, "later").into_future());
+            join_all(puts).await.into_iter().for_each(|put| drop(put.unwrap()));
+        }
+    }
+    overwritten
+}
+
+fn play(seed: u64) {
+    let mut rng = Rng::with_seed(seed);
+    let cluster = Cluster::start();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let client = Client::builder().url(&cluster.nodes.url()).unwrap().deadline(Duration::from_secs(60));
+    let client = runtime.block_on(client.connect()).unwrap();
+
+    let History { states, backups: [(from, earlier), (to, later)] } =
+        make_history(&cluster, &runtime, &client, &mut rng);
+    let url = cluster.path("store");
+    let undo = format!("undo {url} --prefix {PREFIX} --from {from} --to {to} --skip-changed --yes -o json");
+    let mut overwritten = Vec::new();
+    for _ in 0..rng.usize(1..3) {
+        overwritten.extend(runtime.block_on(undo_beside_a_writer(&cluster, &client, &undo, &mut rng)));
+    }
+    cluster.ok(&undo);
+    assert_eq!(json(&cluster.ok(&undo))["written"], 0, "seed {seed}: a finished undo writes again");
+
+    let entry = |line: &str| {
+        let text = |field| json(line)[field].as_str().unwrap().to_owned();
+        (text("key"), (text("value"), line.contains("\"ttl")))
+    };
+    let seen: Seen = cluster.ok("export").lines().map(entry).collect();
+
+    let mut present = states[states.len() - 1].clone();
+    let later_write = Stored { value: "later".to_owned(), has_ttl: false, step: states.len() };
+    present.extend(overwritten.into_iter().map(|name| (name, later_write.clone())));
+    let wrong_keys = |right: Seen| -> Vec<_> {
+        let wrong = (0..KEYS).map(key).filter(|name| seen.get(name) != right.get(name));
+        wrong.map(|name| format!("{name} is {:?}, not {:?}", seen.get(&name), right.get(&name))).collect()
+    };
+
+    let candidates = states[earlier].iter().flat_map(|one| states[later.clone()].iter().map(move |other| (one, other)));
+    let mut nearest = vec![String::new(); KEYS + 1];
+    for (earlier, later) in candidates {
+        nearest = std::cmp::min_by_key(nearest, wrong_keys(undone(earlier, later, &present)), Vec::len);
+        if nearest.is_empty() {
+            return;
+        }
+    }
+    panic!("seed {seed}: no two states explain the result; in the nearest, {nearest:#?}");
+}
+
+#[test]
+fn an_undo_gives_the_models_result() {
+    play(1);
+}
+
+#[test]
+#[ignore = "slow"]
+fn an_undo_gives_the_models_result_for_more_seeds() {
+    let range = |text: String| -> Range<u64> {
+        let (first, end) = text.split_once("..").expect("KV_SEEDS is like 100..200");
+        first.parse().unwrap()..end.parse().unwrap()
+    };
+    std::env::var("KV_SEEDS").map_or(2..8, range).for_each(play);
+}
