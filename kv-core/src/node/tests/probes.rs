@@ -140,6 +140,29 @@ fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_proof()
 }
 
 #[test]
+fn a_leader_answers_bounded_reads_by_itself_until_its_proof_is_too_old() {
+    let mut place = place(&Settings::default());
+    let shard = place.shard;
+    let leader = place.leader;
+
+    // The round takes 600 ms, which count towards the age.
+    place.cluster.now = place.cluster.now.plus_micros(2_000_000);
+    let first = place.cluster.ask(leader, shard, get("a", BOUNDED));
+    let outputs = place.turn(leader);
+    assert!(!answers(&outputs, first), "it has no proof yet");
+    place.cluster.now = place.cluster.now.plus_micros(600_000);
+    place.cluster.perform(leader, outputs);
+    place.cluster.settle();
+
+    let second = place.cluster.ask(leader, shard, get("a", BOUNDED));
+    assert!(answers(&place.turn(leader), second), "the proof is young enough");
+
+    place.cluster.now = place.cluster.now.plus_micros(500_000);
+    let third = place.cluster.ask(leader, shard, get("a", BOUNDED));
+    assert!(!answers(&place.turn(leader), third), "the round began over a second ago");
+}
+
+#[test]
 fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
     let mut place = place(&Settings::default());
     let [follower, other] = place.followers;

@@ -160,8 +160,8 @@ impl Requests {
 
     /// The state has applied up to here: a probe for this index, or one before it, has proven the state's age.
     pub(crate) fn settle_probe(&mut self, machine: &Machine) {
-        if let Some(applied) = machine.applied() {
-            self.reads.follower.settle_probe(applied);
+        if let Some(as_of) = machine.applied().and_then(|applied| self.reads.follower.settle_probe(applied)) {
+            self.reads.fresh_as_of = self.reads.fresh_as_of.max(Some(as_of));
         }
     }
 
@@ -215,6 +215,8 @@ impl Requests {
                 continue;
             }
 
+            // The proof serves later bounded reads too.
+            self.reads.fresh_as_of = self.reads.fresh_as_of.max(Some(proven.as_of));
             match &proven.waiter {
                 Waiter::Probe { from, probe } => {
                     let index = Some(proven.index);
@@ -265,7 +267,7 @@ impl Requests {
     /// The state's age, if a read of this consistency may be answered from it now. The age itself is `None` if it is
     /// not known.
     pub(super) fn age_if_fresh(&self, wanted: Consistency, cx: &Context<'_>) -> Option<Option<u64>> {
-        let age = self.reads.follower.fresh_as_of.map(|since| cx.now.micros_since(since));
+        let age = self.reads.fresh_as_of.map(|since| cx.now.micros_since(since));
         match wanted {
             Consistency::Linearizable => None,
             Consistency::Stale => Some(age),

@@ -128,7 +128,7 @@ impl Requests {
             self.topic_waits.tick(machine, cx);
         }
         self.reads.tick(cx.settings.heartbeat_ticks, consensus.leads());
-        self.ranges.tick(self.reads.follower.fresh_as_of, consensus, machine, cx);
+        self.ranges.tick(self.reads.fresh_as_of, consensus, machine, cx);
         self.reads.follower.tick(cx.settings.election_ticks);
         // A replica that has just started probes once, to learn when it has caught up.
         if self.needs_probe(cx.now) || (consensus.needs_current_index() && machine.state().is_some()) {
@@ -232,12 +232,12 @@ impl Requests {
 
     /// The state is lost. The next one may be older, so the age that was proven is forgotten.
     pub(crate) fn state_lost(&mut self) {
-        self.reads.follower.fresh_as_of = None;
+        self.reads.fresh_as_of = None;
     }
 
     /// Whether the state was once proven to be current.
     pub(crate) fn has_proven_state(&self) -> bool {
-        self.reads.follower.fresh_as_of.is_some()
+        self.reads.fresh_as_of.is_some()
     }
 
     /// The node's clock went back by so much. Deadlines go with it, and the age of the state is not known any more.
@@ -362,8 +362,7 @@ impl Requests {
 
     /// Whether reads or watches need a newer proof of this follower's state.
     fn needs_probe(&self, now: Time) -> bool {
-        let follower = &self.reads.follower;
-        !follower.waiting.is_empty() || self.ranges.watches.need_a_probe(follower.fresh_as_of, now)
+        !self.reads.follower.waiting.is_empty() || self.ranges.watches.need_a_probe(self.reads.fresh_as_of, now)
     }
 
     fn can_probe(&self, consensus: &Consensus) -> bool {

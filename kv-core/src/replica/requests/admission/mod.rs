@@ -297,7 +297,7 @@ impl Requests {
             }
             return answered;
         }
-        // A leader proves itself for a bounded read as for a linearizable one: it has nobody to probe.
+        // A leader has nobody to probe, so it renews its proof as for a linearizable read.
         if consensus.leads() || read.consistency == Consistency::Linearizable {
             self.reads.waiting.push(Waiter::Read(read));
         } else {

@@ -103,6 +103,8 @@ pub(super) struct Reads {
     pub(super) too_late: Vec<Read>,
     /// The term in which the rounds were sent.
     term: Term,
+    /// The state is at least as new as everything acknowledged before this time. A round or a probe has proven that.
+    pub(super) fresh_as_of: Option<Time>,
     /// At a replica that does not lead.
     pub(super) follower: FollowerReads,
     asked_proof: Proof,
@@ -158,7 +160,7 @@ impl Reads {
 
     /// The clock went back: no age is known any more, and reads wait no longer than before.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
-        self.follower.fresh_as_of = None;
+        self.fresh_as_of = None;
         // The start times of the rounds are of the old clock. The reads get new rounds, whose age is known.
         self.start_again();
         let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {

@@ -2,9 +2,10 @@
 //!
 //! At a replica that does not lead, a read of bounded age requests an index from the leader by a *probe*. The state
 //! is then at most as old as the moment at which the probe was sent, on this node's clock. A heartbeat does not show
-//! how old a state is. At the leader such a read shares a round, and its age reaches back to when that began: a leader
-//! that stood still meanwhile may have been deposed, and does not know it. If a read's own probe or round takes
-//! longer than its bound, the read is answered as a linearizable one, with an age of 0.
+//! how old a state is. At the leader a round takes the probe's place, and the age reaches back to when that began: a
+//! leader that stood still meanwhile may have been deposed, and does not know it. Either proof serves all later reads
+//! whose bound it is within. If a read's own probe or round takes longer than its bound, the read is answered as a
+//! linearizable one, with an age of 0.
 //!
 //! A peer's message about reads counts only if the peer holds the shard, and an answer to a probe only from the leader
 //! that got the probe: a node that could answer for another could have old states taken for new ones. A peer waits with
@@ -24,8 +25,6 @@ pub(in crate::replica::requests) struct FollowerReads {
     pub(in crate::replica::requests) waiting: Vec<Read>,
     /// The probe under way.
     probe: Option<Probe>,
-    /// The state is at least as new as everything acknowledged before this time.
-    pub(in crate::replica::requests) fresh_as_of: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -42,20 +41,16 @@ struct Probe {
 }
 
 impl FollowerReads {
-    /// The probe's index is applied: the state is as new as the moment at which the probe was sent.
-    pub(in crate::replica::requests) fn settle_probe(&mut self, applied: LogIndex) {
-        if let Some(probe) = &self.probe
-            && let Some(index) = probe.index
-        {
-            // The leader has proven the index, not this state: the state is that new only once it has applied so far.
-            if index > applied {
-                point!(ProbeWaitedForApply);
-                return;
-            }
-            self.fresh_as_of = self.fresh_as_of.max(Some(probe.asked_at));
-            self.probe = None;
-            self.waiting.iter_mut().for_each(|read| read.is_proven |= read.asked);
+    /// Ends the probe if its index is applied. Returns the moment at which it was sent, as of which the state is new.
+    pub(in crate::replica::requests) fn settle_probe(&mut self, applied: LogIndex) -> Option<Time> {
+        let index = self.probe.as_ref()?.index?;
+        // The leader has proven the index, not this state: the state is that new only once it has applied so far.
+        if index > applied {
+            point!(ProbeWaitedForApply);
+            return None;
         }
+        self.waiting.iter_mut().for_each(|read| read.is_proven |= read.asked);
+        self.probe.take().map(|probe| probe.asked_at)
     }
 
     pub(super) fn is_probing(&self) -> bool {
