@@ -280,10 +280,15 @@ impl Backend {
         deadline.unwrap_or(self.deadline()).min(TIMEOUT_MAX)
     }
 
+    /// The cluster, if the client has found it.
+    pub(super) fn found(&self) -> Option<&Connected> {
+        let Store::Cluster(lazy) = &self.shared.store else { return None };
+        lazy.found.get()
+    }
+
     /// The near-caches, if the client has found its cluster.
     pub(super) fn near_caches(&self) -> Option<&NearCaches> {
-        let Store::Cluster(lazy) = &self.shared.store else { return None };
-        Some(&lazy.found.get()?.near_caches)
+        Some(&self.found()?.near_caches)
     }
 
     /// Runs an operation. It may begin before the first poll.

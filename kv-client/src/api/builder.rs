@@ -88,7 +88,7 @@ impl ClientBuilder {
     ///
     /// `?tls=ca.pem` at the end switches [`Tls`] on, and `&cert=app.pem&key=app.key` adds the client's certificate. In the
     /// names of these files, write `%26` for `&` and `%25` for `%`. `kv://user:token@host:port` gives a [token](Self::token).
-    /// `?cluster=ID` names the [cluster](Self::cluster).
+    /// `?cluster=ID` names the [cluster](Self::cluster), and `?zone=NAME` the [zone](Self::zone).
     ///
     /// # Errors
     /// `Invalid` if the text is not such a list.
@@ -105,9 +105,10 @@ impl ClientBuilder {
             dial.token = Some(Secret(token.to_owned()));
             list = rest;
         }
-        let (tls, cluster) = query.map(parse_query).transpose()?.unwrap_or_default();
+        let Query { tls, cluster, zone } = query.map(parse_query).transpose()?.unwrap_or_default();
         dial.tls = tls.or(dial.tls.take());
         dial.cluster = cluster.or(dial.cluster);
+        dial.zone = zone.or(dial.zone.take());
         Ok(self.endpoints(parse(list)?))
     }
 
@@ -115,6 +116,13 @@ impl ClientBuilder {
     /// it, the client refuses addresses of several clusters, but takes any cluster if that one alone answers in time.
     pub fn cluster(mut self, cluster: ClusterId) -> Self {
         self.settings.dial.cluster = Some(cluster);
+        self
+    }
+
+    /// The client's zone, as its nodes name it with `--zone`; an empty text for none. Stale and bounded reads, and watches,
+    /// try the nodes of that zone first. If no node is in it, the client logs a warning and uses all nodes.
+    pub fn zone(mut self, zone: impl Into<String>) -> Self {
+        self.settings.dial.zone = Some(zone.into());
         self
     }
 
@@ -316,23 +324,33 @@ fn parse(url: &str) -> Result<Vec<String>> {
         .collect()
 }
 
-/// The parts of `tls=FILE&cert=FILE&key=FILE&cluster=ID`. The certificate's file may hold the key too.
-fn parse_query(query: &str) -> Result<(Option<Tls>, Option<ClusterId>)> {
+/// The parameters of an address.
+#[derive(Default)]
+struct Query {
+    tls: Option<Tls>,
+    cluster: Option<ClusterId>,
+    zone: Option<String>,
+}
+
+/// The parts of `tls=FILE&cert=FILE&key=FILE&cluster=ID&zone=NAME`. The certificate's file may hold the key too.
+fn parse_query(query: &str) -> Result<Query> {
     let mistake = |cause: &str| invalid(format!("{cause}; write kv://host:port?tls=ca.pem&cert=app.pem&key=app.key"));
 
     let mut authorities = None;
     let mut certificate = None;
     let mut key = None;
     let mut cluster = None;
+    let mut zone = None;
     for part in query.split('&').map(str::trim).filter(|part| !part.is_empty()) {
-        let (name, file) = part.split_once('=').unwrap_or((part, ""));
+        let (name, value) = part.split_once('=').unwrap_or((part, ""));
         let place = match name {
             "tls" => &mut authorities,
             "cert" => &mut certificate,
             "key" => &mut key,
+            "zone" => &mut zone,
             "cluster" => {
-                let is_id = file.len() == 32 && file.bytes().all(|digit| digit.is_ascii_hexdigit());
-                let id = u128::from_str_radix(file, 16).ok().filter(|_| is_id && cluster.is_none());
+                let is_id = value.len() == 32 && value.bytes().all(|digit| digit.is_ascii_hexdigit());
+                let id = u128::from_str_radix(value, 16).ok().filter(|_| is_id && cluster.is_none());
                 let advice =
                     "`cluster` in the address must be one id: the 32 hexadecimal digits that `kv status` shows";
                 cluster = Some(ClusterId(id.ok_or_else(|| invalid(advice.to_owned()))?));
@@ -341,24 +359,26 @@ fn parse_query(query: &str) -> Result<(Option<Tls>, Option<ClusterId>)> {
             _ => return Err(mistake(&format!("an address has no parameter {name:?}"))),
         };
 
-        let file = percent_decode_str(file).decode_utf8_lossy().into_owned();
-        if file.is_empty() || place.replace(file).is_some() {
-            return Err(mistake(&format!("`{name}` in the address must name one file")));
+        let value = percent_decode_str(value).decode_utf8_lossy().into_owned();
+        if value.is_empty() || place.replace(value).is_some() {
+            return Err(match name {
+                "zone" => invalid("`zone` in the address must name one zone, as in kv://host:port?zone=b".to_owned()),
+                _ => mistake(&format!("`{name}` in the address must name one file")),
+            });
         }
     }
 
-    if cluster.is_some() && (&authorities, &certificate, &key) == (&None, &None, &None) {
-        return Ok((None, cluster));
+    if (cluster.is_some() || zone.is_some()) && (&authorities, &certificate, &key) == (&None, &None, &None) {
+        return Ok(Query { tls: None, cluster, zone });
     }
 
     let tls = Tls::new(authorities.ok_or_else(|| mistake("the address names no authority"))?);
-    match (certificate, key) {
-        (Some(certificate), key) => {
-            Ok((Some(tls.certificate(certificate.clone(), key.unwrap_or(certificate))), cluster))
-        }
-        (None, Some(_)) => Err(mistake("the address has a key and no certificate")),
-        (None, None) => Ok((Some(tls), cluster)),
-    }
+    let tls = match (certificate, key) {
+        (Some(certificate), key) => tls.certificate(certificate.clone(), key.unwrap_or(certificate)),
+        (None, Some(_)) => return Err(mistake("the address has a key and no certificate")),
+        (None, None) => tls,
+    };
+    Ok(Query { tls: Some(tls), cluster, zone })
 }
 
 /// Checks that the address is `host:port`. The host name is not resolved here, but at each connect.
@@ -414,6 +434,16 @@ mod tests {
         for wrong in ["cluster", "cluster=abc", &format!("cluster={id}&cluster={id}"), &format!("cluster={id}&cert=c")]
         {
             assert_eq!(parsed(wrong).unwrap_err().kind(), ErrorKind::Invalid, "{wrong}");
+        }
+    }
+
+    #[test]
+    fn an_address_may_name_a_zone() {
+        let zone = |query: &str| Client::builder().url(&format!("a:1?{query}")).map(|built| built.settings.dial.zone);
+        assert_eq!(zone("zone=b").unwrap().as_deref(), Some("b"));
+        assert_eq!(zone("tls=t&zone=r%26d\r\n").unwrap().as_deref(), Some("r&d"));
+        for wrong in ["zone", "zone=", "zone=a&zone=b", "zone=a&cert=c"] {
+            assert_eq!(zone(wrong).unwrap_err().kind(), ErrorKind::Invalid, "{wrong}");
         }
     }
 

@@ -74,6 +74,13 @@ impl Cluster {
     pub(crate) async fn connect(settings: &Settings, deadline: Instant) -> Result<Self> {
         let dialer = Dialer::new(settings)?;
         let routing = Arc::new(discover(&settings.endpoints, settings.cluster, &dialer, deadline).await?);
+        if let Some(zone) = &settings.zone {
+            routing.router().set_zone(zone.clone());
+        }
+        if let Some(warning) = routing.router().zone_warning() {
+            tracing::warn!("{warning}");
+        }
+
         let dialer = Arc::new(dialer.only_to(routing.cluster()));
         let home = Home { runtime: Handle::current(), links: BTreeMap::new(), upkeep: None, checked_at: None };
         let home = Arc::new(Mutex::new(home));

@@ -21,3 +21,4 @@ mod idle_subscribers;
 mod newcomer;
 mod routing;
 mod snapshots;
+mod zones;

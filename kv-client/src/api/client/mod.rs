@@ -330,6 +330,13 @@ impl Client {
         self.backend.near_caches().map(NearCaches::statistics).unwrap_or_default()
     }
 
+    /// A warning if the client has found its cluster, and no node is in the client's [zone](crate::ClientBuilder::zone).
+    #[doc(hidden)] // For `kv`, which has no log.
+    #[must_use]
+    pub fn zone_warning(&self) -> Option<String> {
+        self.backend.found()?.cluster.routing.router().zone_warning()
+    }
+
     /// The cluster's level, by the client's map.
     #[doc(hidden)] // For the server.
     pub async fn level(&self) -> Result<kv_core::level::Level> {

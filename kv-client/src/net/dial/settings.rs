@@ -17,6 +17,8 @@ pub(crate) struct Settings {
     pub(crate) endpoints: Vec<String>,
     /// The cluster that they must belong to.
     pub(crate) cluster: Option<ClusterId>,
+    /// The zone whose nodes are asked first, where any replica may answer.
+    pub(crate) zone: Option<String>,
     pub(crate) connect_timeout: Duration,
     pub(crate) tls: Option<Tls>,
     pub(crate) token: Option<Secret>,
@@ -29,6 +31,7 @@ impl Default for Settings {
         Self {
             endpoints: Vec::new(),
             cluster: None,
+            zone: None,
             connect_timeout: CONNECT_TIMEOUT_DEFAULT,
             tls: None,
             token: None,

@@ -6,7 +6,7 @@
 //! stalls another.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, Ordering},
@@ -27,6 +27,8 @@ use crate::{
 
 /// Most watches of one connection: half of the streams that a node allows. The next watch opens another connection.
 const WATCHES_MAX: usize = 128;
+/// After so many nodes of the client's zone have failed a watch, it tries the other zones.
+const NEAR_TRIES_MAX: usize = 2;
 /// Bytes that a node may send to one watch before the application has read them. Then it must wait.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The same for a connection. It is never reached. h2 closes a connection whose unread frames would take half of this
@@ -55,7 +57,8 @@ impl Connection {
 }
 
 impl Connections {
-    /// A connection with room for a watch, to a node that is not among `tried`. `None` if there is no such node.
+    /// A connection with room for a watch, to a node that is not among `tried`, if possible in the client's zone. `None`
+    /// if there is no such node.
     pub(super) fn take(&self, cluster: &Cluster, tried: &BTreeSet<NodeId>) -> Option<Arc<Connection>> {
         let members = cluster.routing.members();
         let mut open = lock(&self.0);
@@ -68,13 +71,22 @@ impl Connections {
             is_sound && (Arc::strong_count(connection) > 1 || !std::mem::replace(&mut has_idle, true))
         });
 
-        let has_room = |one: &&Arc<Connection>| !tried.contains(&one.node) && Arc::strong_count(one) <= WATCHES_MAX;
+        let untried = members.difference(tried).filter_map(|node| Some((*node, cluster.routing.address(*node)?)));
+        let mut candidates: BTreeMap<_, _> = untried.collect();
+        let is_near = |node: &NodeId| cluster.routing.router().is_near(*node);
+        if candidates.keys().any(is_near) {
+            // A whole zone may be unreachable, and a watch has only a few seconds to start.
+            let stays_near = tried.len() < NEAR_TRIES_MAX || candidates.keys().all(is_near);
+            candidates.retain(|node, _| is_near(node) == stays_near);
+        }
+
+        let has_room =
+            |one: &&Arc<Connection>| candidates.contains_key(&one.node) && Arc::strong_count(one) <= WATCHES_MAX;
         if let Some(connection) = open.iter().find(has_room) {
             return Some(connection.clone());
         }
 
-        let untried = members.difference(tried).filter_map(|node| Some((*node, cluster.routing.address(*node)?)));
-        let (node, address) = fastrand::choice(untried.collect::<Vec<_>>())?;
+        let (node, address) = fastrand::choice(candidates)?;
         let dialer = cluster.dialer.clone();
         let target = address.clone();
         let channel = async move { dialer.channel_with(&target, STREAM_WINDOW_BYTES, CONNECTION_WINDOW_BYTES).await };

@@ -56,6 +56,13 @@ impl ShardMap {
         self.node(self.members.hosts.of(node)).map_or("", |host| &host.zone)
     }
 
+    /// Whether two nodes name the same zone.
+    #[must_use]
+    pub fn share_zone(&self, one: NodeId, other: NodeId) -> bool {
+        let zone = self.zone_of(one);
+        !zone.is_empty() && zone == self.zone_of(other)
+    }
+
     /// The row of a shard.
     #[must_use]
     pub fn row(&self, shard: ShardId) -> Option<&ShardRow> {

@@ -24,6 +24,7 @@ mod restore;
 mod routes;
 mod throttle;
 mod window;
+mod zone;
 
 pub use attempt::{
     ANSWER_MICROS_MIN, Attempt, Decision, Last, OperationKind, SENDS_PER_ROUND_MAX, SILENCE_MICROS, WAIT_MICROS_MAX,
@@ -77,6 +78,10 @@ pub struct Router {
     health: BTreeMap<NodeId, Health>,
     /// At most one entry for a node of the map.
     throttles: BTreeMap<NodeId, throttle::Throttle>,
+    /// The client's zone, if it has named one.
+    zone: Option<String>,
+    /// At most one entry for a node of the map.
+    avoided_until: BTreeMap<NodeId, Time>,
     witnesses: restore::Witnesses,
     restores: u64,
     /// The fingerprint of the map that the last restore has replaced.
@@ -148,6 +153,7 @@ impl Router {
         if let (true, Some(map)) = (taken, &self.map) {
             self.health.retain(|node, _| map.node(*node).is_some());
             self.throttles.retain(|node, _| map.node(*node).is_some());
+            self.avoided_until.retain(|node, _| map.node(*node).is_some());
             self.align_leaders();
         }
         Ok(taken)
@@ -175,6 +181,7 @@ impl Router {
         // anew.
         let mut restored = Self { restores: self.restores + 1, dropped: Some(self.witnesses.own), ..Self::default() };
         restored.take_map(map)?;
+        restored.zone = self.zone.take();
         *self = restored;
         Ok(true)
     }

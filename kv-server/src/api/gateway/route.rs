@@ -168,11 +168,8 @@ impl<'a> Route<'a> {
         operation: &Operation,
     ) -> Result<Reply, Error> {
         let kind = kind_of(operation);
-        let leader = match self.shared.view.known_map()?.row_at(key) {
-            Some(row) if kind != OperationKind::ReadAnywhere => self.shared.view.leaders.leader_of(row.shard),
-            _ => None,
-        };
-        let mut relay = Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_here_only).toward(leader);
+        let first = self.first_choice(key, kind)?;
+        let mut relay = Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_here_only).toward(first);
         let mut call = Cow::Borrowed(call);
         let mut operation = Cow::Borrowed(operation);
 
@@ -225,6 +222,23 @@ impl<'a> Route<'a> {
                 make_sync(call.to_mut(), operation.to_mut());
             }
         }
+    }
+
+    /// The other node to ask first: the known leader, or a replica in this node's zone if any replica may answer.
+    fn first_choice(&self, key: Position, kind: OperationKind) -> Result<Option<NodeId>, Error> {
+        let map = self.shared.view.known_map()?;
+        let Some(row) = map.row_at(key) else { return Ok(None) };
+        if kind != OperationKind::ReadAnywhere {
+            return Ok(self.shared.view.leaders.leader_of(row.shard));
+        }
+
+        let own = self.shared.identity.node();
+        if row.replica_on(own).is_some() {
+            return Ok(None);
+        }
+        let is_near =
+            |node: &NodeId| map.map().share_zone(own, *node) && self.shared.peering.starts.is_answering(*node);
+        Ok(fastrand::choice(row.replicas.iter().map(|place| place.node).filter(is_near).collect::<Vec<_>>()))
     }
 
     /// Remembers which node answers as the leader of a shard, unless a replica here knows better.

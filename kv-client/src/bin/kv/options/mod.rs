@@ -16,7 +16,8 @@ pub(crate) struct Common {
     /// Nodes to connect to, as host:port,host:port
     ///
     /// One node that answers is enough. With TLS, add ?tls=ca.pem&cert=user.pem&key=user.key and put all of it in
-    /// quotes. A token comes from KV_TOKEN or a context
+    /// quotes. With ?zone=NAME, stale and bounded reads and watches try that zone first. A token comes from KV_TOKEN or a
+    /// context
     #[arg(
         long,
         global = true,
@@ -57,7 +58,11 @@ impl Common {
 
     /// Finds the cluster.
     pub(crate) async fn connect(&self) -> Result<Client, Exit> {
-        Ok(self.builder().connect().await?)
+        let client = self.builder().connect().await?;
+        if let Some(warning) = client.zone_warning() {
+            eprintln!("kv: {warning}");
+        }
+        Ok(client)
     }
 }
 

@@ -13,8 +13,9 @@
 //! * A write whose session has expired continues in a new session if it certainly had no effect ([`Decision::Renew`]).
 //!   Otherwise it ends with an unknown outcome, because the new session could not prevent a second run.
 //! * Invariant: the caller's own choices say nothing about a node. A short deadline, or a long local queue for the
-//!   node, does not affect other operations. A node is considered down if a connection fails, or if it was asked and no
+//!   node, does not keep other operations from it. A node is considered down if a connection fails, or if it was asked and no
 //!   message at all has come from it for [`ANSWER_MICROS_MIN`].
+//! * A read that any replica may answer tries those in the client's zone first.
 //! * Hints from nodes are followed, but in one round each node is asked once, and at most [`SENDS_PER_ROUND_MAX`]
 //!   attempts are made. After each round the operation waits, between [`WAIT_MICROS_MIN`] and [`WAIT_MICROS_MAX`], and
 //!   half of the wait is random. While the shard has no leader, it waits a quarter of the time since its first failure.
@@ -180,6 +181,7 @@ impl Attempt {
             self.first_failure.get_or_insert(now);
         }
 
+        let asked = self.sent.map(|sent| sent.node);
         let reaction = match (last, self.sent.take()) {
             (_, None) => Reaction::Again,
             (Last::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
@@ -190,6 +192,9 @@ impl Attempt {
             // A caller that reports nothing after an attempt does not know its result.
             (failure, Some(sent)) => self.failed(router, sent, failure, now, random),
         };
+        if let Some(node) = asked.filter(|node| self.kind == OperationKind::ReadAnywhere && self.tried.contains(node)) {
+            router.read_failed_at(node, now);
+        }
 
         match reaction {
             Reaction::GiveUp(error) => Decision::GiveUp(error),
@@ -397,7 +402,11 @@ impl Attempt {
         let is_untried = |node: &NodeId| !self.tried.contains(node) && !self.skips(*node, router, now);
         let untried = leader.into_iter().chain(replicas).filter(is_untried);
         let pauses = untried.map(|node| (router.pause_micros(node, now), node));
-        let chosen = pauses.clone().find(|(pause, _)| *pause == 0).map(|(_, node)| node);
+        let mut ready = pauses.clone().filter(|(pause, _)| *pause == 0).map(|(_, node)| node);
+        let chosen = match self.kind {
+            OperationKind::ReadAnywhere => router.nearest(ready, now, random / count as u64),
+            _ => ready.next(),
+        };
 
         let Some(node) = chosen.filter(|_| self.sends_in_round < SENDS_PER_ROUND_MAX) else {
             // If only failed nodes are left, wait until the first of them is due.

@@ -77,7 +77,7 @@ impl Relay {
         }
     }
 
-    /// Sets the known leader of the call's shard, if there is one.
+    /// Sets the node to ask first, such as the known leader of the call's shard.
     #[must_use]
     pub fn toward(self, leader: Option<NodeId>) -> Self {
         Self { hint: leader, ..self }

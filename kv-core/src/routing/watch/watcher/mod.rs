@@ -149,7 +149,8 @@ impl Watcher {
         })
     }
 
-    /// The requests to send now. Each goes to the replica that answered last, and at first to one on the node `near`.
+    /// The requests to send now. Each goes to the replica that answered last. At first it goes to one on the node `near`,
+    /// or else in that node's zone.
     #[must_use]
     pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
         debug_assert_eq!(self.tries.len(), self.token.places.len(), "each place has its tries");
@@ -171,7 +172,7 @@ impl Watcher {
 
             let row = row_of(place, map, tries);
             let shard = row.map_or(place.shard, |row| row.shard);
-            let (node, pause_micros) = tries.next_node(row, near);
+            let (node, pause_micros) = tries.next_node(row, near, map);
             self.last_id += 1;
             tries.asked = Some((self.last_id, node, shard));
 
@@ -355,11 +356,12 @@ impl Watcher {
 
 impl Tries {
     /// The node to ask, and the pause before.
-    fn next_node(&mut self, row: Option<&ShardRow>, near: NodeId) -> (NodeId, u64) {
+    fn next_node(&mut self, row: Option<&ShardRow>, near: NodeId, map: &CheckedMap) -> (NodeId, u64) {
         let nodes = || row.into_iter().flat_map(|row| &row.replicas).map(|place| place.node);
         let untried = |tries: &Self| {
             let preferred = tries.node.into_iter().chain(nodes().find(|node| *node == near));
-            preferred.chain(nodes()).find(|node| !tries.tried.contains(node))
+            let in_zone = nodes().filter(|node| map.map().share_zone(*node, near));
+            preferred.chain(in_zone).chain(nodes()).find(|node| !tries.tried.contains(node))
         };
         if let Some(node) = untried(self) {
             return (node, 0);

@@ -109,3 +109,22 @@ fn a_watch_that_is_referred_to_a_shard_which_never_serves_ends_with_an_error() {
     });
     assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::NoQuorum));
 }
+
+#[test]
+fn a_node_without_a_replica_asks_its_own_zone_first() {
+    let mut map = record(4, 1, 3).layout();
+    let replicas: Vec<_> = map.shards[1].replicas.iter().map(|place| place.node).collect();
+    let own = (1..=4).map(NodeId).find(|node| !replicas.contains(node)).unwrap();
+    for node in &mut map.nodes {
+        node.zone = if [own, replicas[2]].contains(&node.node) { "b" } else { "a" }.to_owned();
+    }
+
+    let map = CheckedMap::new(map).unwrap();
+    let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
+    let ask = watcher.asks(&map, own).remove(0);
+    assert_eq!(ask.node, replicas[2]);
+
+    let down = Error::not_applied(ErrorKind::NoQuorum, "it is down");
+    watcher.answered(ask.id, Err(down), &map, Time(0)).unwrap();
+    assert_eq!(watcher.asks(&map, own)[0].node, replicas[0]);
+}

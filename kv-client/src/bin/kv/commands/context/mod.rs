@@ -212,7 +212,7 @@ fn absolute(address: &str) -> String {
     let Some((list, query)) = address.split_once('?') else { return address.to_owned() };
     let parts = query.split('&').filter_map(|part| part.trim().split_once('=')).map(|(name, file)| {
         match std::path::absolute(&*percent_decode_str(file).decode_utf8_lossy()) {
-            Ok(path) if name != "cluster" => {
+            Ok(path) if matches!(name, "tls" | "cert" | "key") => {
                 format!("{name}={}", path.display().to_string().replace('%', "%25").replace('&', "%26"))
             }
             _ => format!("{name}={file}"),

@@ -3,6 +3,7 @@
 
 mod failover;
 mod short_deadlines;
+mod zones;
 
 use std::collections::BTreeMap;
 

@@ -1,0 +1,66 @@
+//! A client that names its zone.
+
+use std::time::Duration;
+
+use kv_client::{Client, Consistency};
+
+use crate::fake::Cluster;
+
+/// Three nodes, in the zones a, b and c.
+fn cluster() -> Cluster {
+    let cluster = Cluster::start(3);
+    for (node, zone) in cluster.store.lock().map.nodes.iter_mut().zip(["a", "b", "c"]) {
+        node.zone = zone.to_owned();
+    }
+    cluster
+}
+
+async fn in_zone(cluster: &Cluster, zone: &str) -> Client {
+    let builder = Client::builder().url(&format!("{}?zone={zone}", cluster.url())).unwrap();
+    builder.deadline(Duration::from_secs(20)).connect().await.unwrap()
+}
+
+#[tokio::test]
+async fn stale_and_bounded_reads_stay_in_the_zone_while_it_answers() {
+    let mut cluster = cluster();
+    // A fake node answers only as a leader, and sees the other attempts too.
+    cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
+    let client = in_zone(&cluster, "b").await;
+    for consistency in [Consistency::Stale, Consistency::Bounded(Duration::from_secs(1))].repeat(10) {
+        client.get("a").consistency(consistency).await.unwrap();
+    }
+    assert_eq!(cluster.store.lock().seen.iter().map(|seen| seen.node).collect::<Vec<_>>(), [2; 20]);
+
+    cluster.kill(2);
+    cluster.store.lock().leaders.clear();
+    client.get("a").consistency(Consistency::Stale).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_watch_tries_its_zone_first() {
+    let cluster = cluster();
+    for (node, zone) in (1..).zip(["a", "b", "c"]) {
+        cluster.store.lock().watched.clear();
+        let client = in_zone(&cluster, zone).await;
+        assert!(client.watch_prefix("a").await.is_err(), "each of these nodes refuses it");
+        assert_eq!(cluster.store.lock().watched[0].0, node);
+    }
+}
+
+#[test]
+#[cfg(feature = "cli")]
+fn a_context_keeps_its_zone_and_kv_warns_of_one_without_nodes() {
+    let cluster = cluster();
+    let home = tempfile::tempdir().unwrap();
+    let warnings = |line: &str| {
+        let mut kv = std::process::Command::new(env!("CARGO_BIN_EXE_kv"));
+        kv.env_clear().env("HOME", home.path()).env("KV_CONNECT_TIMEOUT", "60s");
+        String::from_utf8(kv.args(line.split(' ')).output().unwrap().stderr).unwrap()
+    };
+
+    for zone in ["b", "d"] {
+        warnings(&format!("context add {zone} {}?zone={zone}", cluster.url()));
+    }
+    assert_eq!(warnings("put a 1 --context b"), "");
+    assert!(warnings("put a 1 --context d").contains("no node is in zone \"d\""));
+}

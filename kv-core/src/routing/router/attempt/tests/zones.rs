@@ -1,0 +1,52 @@
+//! Reads of a client that has named its zone.
+
+use super::*;
+use crate::routing::router::zone::AVOIDED_MICROS;
+
+/// The router of a client in zone b. The key's replicas are in these zones.
+fn router_in_b(zones: [&str; 3]) -> Router {
+    let mut map = map();
+    for (node, zone) in nodes().into_iter().zip(zones) {
+        map.nodes[node.0 as usize - 1].zone = zone.to_owned();
+    }
+
+    let mut router = Router::new();
+    router.set_zone("b".to_owned());
+    router.take_map(&map).unwrap();
+    router
+}
+
+/// How many of 60 operations go to each replica first.
+fn first_choices(router: &mut Router, kind: OperationKind, now: Time) -> [usize; 3] {
+    let first = |random| {
+        let mut attempt = Attempt::new(kind, (&key()).into(), now.plus_micros(SECOND));
+        sent_to(&attempt.next(router, Last::Nothing, now, random)).unwrap()
+    };
+    let chosen: Vec<_> = (0..60).map(first).collect();
+    nodes().map(|node| chosen.iter().filter(|other| **other == node).count())
+}
+
+#[test]
+fn only_reads_at_any_replica_stay_in_the_zone() {
+    let reads = |zones, kind| first_choices(&mut router_in_b(zones), kind, Time(0));
+    assert_eq!(reads(["a", "b", "c"], OperationKind::ReadAnywhere), [0, 60, 0]);
+    assert_eq!(reads(["a", "b", "b"], OperationKind::ReadAnywhere), [0, 30, 30]);
+    assert!(reads(["a", "", "c"], OperationKind::ReadAnywhere).iter().all(|count| *count > 15));
+    assert_eq!(reads(["a", "b", "c"], OperationKind::Read), [60, 0, 0]);
+}
+
+#[test]
+fn a_near_replica_that_has_failed_a_read_comes_last_for_a_while() {
+    let mut router = router_in_b(["a", "b", "c"]);
+    let near = nodes()[1];
+    let mut read = attempt(OperationKind::ReadAnywhere);
+    assert_eq!(sent_to(&read.next(&mut router, Last::Nothing, Time(0), 0)), Some(near));
+
+    // It answers other calls, so it does not count as down.
+    router.node_answered(near, Time(SECOND));
+    assert_ne!(sent_to(&read.next(&mut router, Last::NoAnswer, Time(SECOND), 0)).unwrap(), near);
+
+    let end = SECOND + AVOIDED_MICROS;
+    assert_eq!(first_choices(&mut router, OperationKind::ReadAnywhere, Time(end - 1))[1], 0);
+    assert_eq!(first_choices(&mut router, OperationKind::ReadAnywhere, Time(end))[1], 60);
+}
