@@ -9,4 +9,5 @@ pub mod scan;
 pub mod snapshot;
 pub mod spread;
 pub mod topics;
+pub mod undo;
 pub mod watch;

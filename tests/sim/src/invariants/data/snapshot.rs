@@ -80,6 +80,12 @@ impl Contents {
         self.entries.keys()
     }
 
+    /// A key's entry, and whether it has a time to live.
+    #[must_use]
+    pub fn get(&self, key: &Key) -> Option<(&Entry, bool)> {
+        self.entries.get(key).map(|(entry, ttl_millis)| (entry, ttl_millis.is_some()))
+    }
+
     /// Judges the answer to a get.
     ///
     /// # Errors

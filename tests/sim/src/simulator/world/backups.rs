@@ -1,5 +1,6 @@
 //! Operators who take backups with the core's own [`Cut`], copy the files, and have the entries
-//! [judged](crate::invariants::data::backup).
+//! [judged](crate::invariants::data::backup). Each backup is also compared with the one before, as for an
+//! [undo](crate::invariants::data::undo).
 //!
 //! Their steps are late or lost, and reach a node across any partition, so they also meet deposed leaders. Now and then
 //! an operator vanishes in the middle of a backup, and releases nothing.
@@ -16,8 +17,8 @@ use bytes::Bytes;
 use fastrand::Rng;
 use kv_core::{
     backup::{
-        BACKUP_DIRECTORY, BackupAnswer, BackupReader, BackupRequest, BackupShard, BackupStep, Call, Cut, CutId,
-        FileCheck, FileDescription, FileSource, HOLD_MICROS_MIN, OfferedFiles,
+        BACKUP_DIRECTORY, BackupAnswer, BackupDiff, BackupReader, BackupRequest, BackupShard, BackupStep, Call, Cut,
+        CutId, Difference, FileCheck, FileDescription, FileSource, HOLD_MICROS_MIN, OfferedFiles,
     },
     disk::DiskError,
     error::{Error, ErrorKind},
@@ -32,7 +33,8 @@ use super::{Event, World};
 use crate::{
     invariants::data::{
         moment::{self, SeenCut},
-        snapshot, topics,
+        snapshot::{self, Contents},
+        topics, undo,
     },
     simulator::plan::Plan,
 };
@@ -63,6 +65,8 @@ pub(crate) struct Backups {
     /// The time at which the last complete backup began.
     last_began: u64,
     last_error: Option<Error>,
+    /// The shards of the last backup that was judged, and the model's state at its cut.
+    last_judged: Option<(Vec<BackupShard>, Contents)>,
 }
 
 #[derive(Debug)]
@@ -93,7 +97,33 @@ struct Copying {
 #[derive(Debug, Default)]
 struct Store(BTreeMap<String, Bytes>);
 
-impl FileSource for Store {
+impl Store {
+    /// The differences between two backups, found in the steps of `kv undo`.
+    fn compare(&self, pairs: &[(&BackupShard, &BackupShard)], prefix: &Bytes) -> Result<Vec<Difference>, String> {
+        let compare = |diff: &BackupDiff, (earlier, later): (&BackupShard, &BackupShard)| {
+            let mut found = Vec::new();
+            let met = diff.compare((&mut &*self, earlier), (&mut &*self, later), &mut |one| found.push(one))?;
+            Ok::<_, String>((met, found))
+        };
+
+        let mut with_locks = BackupDiff::new(prefix.clone());
+        let mut found_by_pair = Vec::new();
+        for pair in pairs {
+            let (met, found) = compare(&BackupDiff::new(prefix.clone()), *pair)?;
+            with_locks.unite(met);
+            found_by_pair.push(found);
+        }
+
+        for (pair, found) in pairs.iter().zip(&mut found_by_pair) {
+            if with_locks.has_committed_locks(pair.1) {
+                *found = compare(&with_locks, *pair)?.1;
+            }
+        }
+        Ok(found_by_pair.concat())
+    }
+}
+
+impl FileSource for &Store {
     fn size_of(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
         Ok(self.0.get(path).map(|file| file.len() as u64))
     }
@@ -120,7 +150,7 @@ fn lopsided_delay(call: Call, late_shard: Option<ShardId>, rng: &mut Rng) -> u64
 impl Backups {
     pub(crate) fn new(plan: &Plan) -> Self {
         let (running, asked, store) = Default::default();
-        Self { rng: plan.stream("backups"), running, asked, store, last_began: 0, last_error: None }
+        Self { rng: plan.stream("backups"), running, asked, store, last_began: 0, last_error: None, last_judged: None }
     }
 
     /// Whether an operator waits for this request.
@@ -289,7 +319,7 @@ impl World {
             BackupShard { arc: part.state.arc, time: part.state.time, digest: *digest, files }
         });
         let shards: Vec<_> = shards.collect();
-        let store = &mut self.backups.store;
+        let store = &mut &self.backups.store;
         let mut reader = BackupReader::default();
         let mut entries = Vec::new();
         let unreadable = |what| ("a backup can be read", what);
@@ -300,21 +330,44 @@ impl World {
         let genuine: Vec<_> = entries.iter().filter(|(key, _)| !super::data::forger::is_forged(key)).cloned().collect();
         topics::judge_backup(&genuine)?;
         self.data.backups.judge(self.data.spread.versions(), backup.began, entries.clone())?;
-        self.judge_marks(backup, &entries.into_iter().collect())
+        let contents = self.judge_marks(backup, &entries.into_iter().collect())?;
+
+        self.judge_undo(&shards, &contents).map_err(|what| (undo::NAME, what))?;
+        self.backups.last_judged = Some((shards, contents));
+        Ok(())
     }
 
-    /// Judges a backup by the indexes of its marks.
-    fn judge_marks(&mut self, backup: &Running, entries: &BTreeMap<Key, Entry>) -> Result<(), (&'static str, String)> {
+    /// Judges the differences between the last backup and this one: of all keys, and of those with one first byte.
+    fn judge_undo(&self, shards: &[BackupShard], later: &Contents) -> Result<(), String> {
+        let Some((parents, earlier)) = &self.backups.last_judged else { return Ok(()) };
+        let pairs = shards.iter().map(|shard| Some((parents.iter().find(|parent| parent.contains(shard))?, shard)));
+        // With two operators, a backup from before a split can end after one from behind it.
+        let Some(pairs) = pairs.collect::<Option<Vec<_>>>() else { return Ok(()) };
+
+        let first_byte = later.keys().last().map(|key| key.as_bytes().slice(..1));
+        for prefix in first_byte.into_iter().chain([Bytes::new()]) {
+            undo::judge(earlier, later, &prefix, &self.backups.store.compare(&pairs, &prefix)?)?;
+        }
+        Ok(())
+    }
+
+    /// Judges a backup by the indexes of its marks, and returns the model's state there.
+    fn judge_marks(
+        &mut self,
+        backup: &Running,
+        entries: &BTreeMap<Key, Entry>,
+    ) -> Result<Contents, (&'static str, String)> {
         let parts = backup.cut.complete().into_iter().flatten();
         let indexes: Vec<_> = parts.map(|(shard, part)| (*shard, part.state.index)).collect();
         let contents = self.observer.contents_at(&indexes, &KeyRange::default());
-        contents.and_then(|contents| contents.check_all(entries)).map_err(|what| (snapshot::NAME, what))?;
+        let contents = contents.map_err(|what| (snapshot::NAME, what))?;
+        contents.check_all(entries).map_err(|what| (snapshot::NAME, what))?;
 
         if backup.is_one_moment {
             let cut = SeenCut { called: backup.began.micros, answered: self.now, indexes };
             self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
         }
-        Ok(())
+        Ok(contents)
     }
 
     /// In the quiet phase: a backup succeeds.

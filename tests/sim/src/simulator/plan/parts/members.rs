@@ -41,7 +41,7 @@ pub struct Members {
     pub users: f64,
     /// How often in a simulated minute an operator changes a setting of the cluster, on average.
     pub settings: f64,
-    /// Whether each founder names a zone, which the operator may choose for the leaders.
+    /// Whether each founder names a zone, which the operator may choose for the leaders. Clients then draw one too.
     pub has_zones: bool,
     /// How many nodes in a row share such a zone.
     pub zone_nodes: u64,

@@ -22,7 +22,7 @@ use kv_core::{
     founding::FoundingRecord,
     io::{Answer, Consistency, Operation, Request},
     router::{Attempt, Decision, Last, OperationKind, Router, SILENCE_MICROS, Window},
-    types::{Durability, Key, RequestId, SessionId, ShardId, Time, Token},
+    types::{Durability, Key, NodeId, RequestId, SessionId, ShardId, Time, Token},
 };
 use kv_judge::history;
 
@@ -41,6 +41,7 @@ use crate::simulator::{
             network::Fate,
             requests::{TWICE, WATCHES},
         },
+        members::maps::zone_of,
     },
 };
 
@@ -107,6 +108,11 @@ impl Client {
     #[must_use]
     pub fn new(index: usize, plan: &Plan, founding: &FoundingRecord) -> Self {
         let mut router = Router::new();
+        // The zone after the founders' has no node.
+        if plan.members.has_zones {
+            let node = plan.stream(&format!("zone of client {index}")).u64(1..=plan.nodes + 1);
+            router.set_zone(zone_of(NodeId(node)));
+        }
         if plan.clients.old_map {
             router.take_map(&maps::of_long_ago(&founding.layout())).expect("an old map is a map");
         } else if !plan.clients.one_endpoint {

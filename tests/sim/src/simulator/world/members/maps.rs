@@ -19,7 +19,7 @@ use crate::simulator::{
 };
 
 /// The zone of a founder, in runs that have zones. Each has its own, so no replica moves for the sake of zones.
-pub(super) fn zone_of(node: NodeId) -> String {
+pub(crate) fn zone_of(node: NodeId) -> String {
     format!("zone-{node}")
 }
 

@@ -1,0 +1,88 @@
+//! The differences of two backups (ours): an undo finds exactly the keys whose value differs between the model's states
+//! at the two cuts, or which have a time to live in only one. It finds each once, with both of its entries.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kv_core::{
+    backup::{BackupEntry, Difference},
+    types::{Entry, Key},
+};
+
+use super::snapshot::Contents;
+
+/// The name of the property.
+pub const NAME: &str = "an undo finds the model's changes";
+
+/// An entry, and whether it has a time to live.
+type State<'a> = Option<(&'a Entry, bool)>;
+
+/// Judges the differences among the keys with a prefix.
+///
+/// # Errors
+/// The first key for which the model has another difference, or none.
+pub fn judge(earlier: &Contents, later: &Contents, prefix: &[u8], differences: &[Difference]) -> Result<(), String> {
+    let keys = earlier.keys().chain(later.keys()).filter(|key| key.as_bytes().starts_with(prefix));
+    let right = keys.map(|key| (key, [earlier.get(key), later.get(key)]));
+    check(&right.collect(), differences)
+}
+
+fn check(states: &BTreeMap<&Key, [State<'_>; 2]>, differences: &[Difference]) -> Result<(), String> {
+    let mut found = BTreeMap::new();
+    for Difference { key, earlier, later } in differences {
+        if found.insert(key, [state_of(earlier.as_ref()), state_of(later.as_ref())]).is_some() {
+            return Err(format!("it finds {key:?} twice"));
+        }
+    }
+
+    let differs = |both: &&[State<'_>; 2]| {
+        let [earlier, later] = both.map(|state| state.map(|(entry, has_ttl)| (&entry.value, has_ttl)));
+        earlier != later
+    };
+    for key in states.keys().chain(found.keys()).collect::<BTreeSet<_>>() {
+        let right = states.get(key).filter(differs);
+        if found.get(key) != right {
+            return Err(format!("it finds {key:?} as {:?}, and the model as {right:?}", found.get(key)));
+        }
+    }
+    Ok(())
+}
+
+fn state_of(found: Option<&BackupEntry>) -> State<'_> {
+    found.map(|found| (&found.entry, found.ttl.is_some()))
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::types::{Revision, Value};
+
+    use super::*;
+
+    fn entry(value: &'static str, revision: u64) -> Entry {
+        Entry { revision: Revision(revision), value: Value::new(value).unwrap() }
+    }
+
+    #[test]
+    fn a_missing_doubled_invented_or_misdated_difference_is_refused() {
+        let [changed, repeated] = ["changed", "repeated"].map(|name| Key::new(name).unwrap());
+        let [old, new, again] = [entry("old", 1), entry("new", 2), entry("old", 3)];
+        let states = BTreeMap::from([
+            (&changed, [Some((&old, false)), Some((&new, false))]),
+            (&repeated, [Some((&old, false)), Some((&again, false))]),
+        ]);
+        let difference = |key: &Key, later: &Entry| {
+            let found = |entry: &Entry| Some(BackupEntry { key: key.clone(), entry: entry.clone(), ttl: None });
+            Difference { key: key.clone(), earlier: found(&old), later: found(later) }
+        };
+
+        let right = difference(&changed, &new);
+        assert_eq!(check(&states, std::slice::from_ref(&right)), Ok(()));
+        for wrong in [
+            vec![],
+            vec![right.clone(), right.clone()],
+            vec![right, difference(&repeated, &again)],
+            vec![difference(&changed, &entry("new", 9))],
+        ] {
+            assert!(check(&states, &wrong).is_err(), "{wrong:?}");
+        }
+    }
+}
