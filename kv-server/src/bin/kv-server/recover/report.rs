@@ -146,11 +146,19 @@ fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
                 if *left == 1 { "is" } else { "are" }
             ),
             Fate::Checkpoint => format!(
-                "{names} {has} lost every write since the last checkpoint that is whole. Deleted keys can come back, and a \
-                 transaction over several shards can survive in part."
+                "{names} {has} lost every write since the last checkpoint that is whole. Deleted keys can come back."
             ),
             Fate::Gone => format!("{names} {has} lost everything, and will begin empty: no replica is left."),
         });
+    }
+
+    if !is_whole {
+        lines.push(
+            "Each shard goes on from a moment of its own, so a transaction over several shards can survive in part, such as \
+             half of a transfer. A backup is of one moment: if keys must agree with each other, use `kv restore` with a new \
+             cluster instead, and lose the writes since that backup."
+                .to_owned(),
+        );
     }
 
     if undecided > 0 {
@@ -323,6 +331,8 @@ mod tests {
             "The list of members (the meta shard) and shards 2-3 can have lost the last acknowledged writes: 1 of 3 replicas is left",
             "Shard 1 has all acknowledged writes",
             "Shard 4 has lost everything",
+            "can survive in part",
+            "use `kv restore`",
             "Up to 3 entries",
             "nodes 1 and 3. Wipe their disks",
         ] {
