@@ -266,7 +266,7 @@ fn the_shipped_programs_have_no_clock_that_tests_can_pause() {
         compiled.iter().any(|package| package.starts_with("tokio v") && package.contains("test-util"))
     };
     assert!(can_pause(&["--workspace"]));
-    assert!(!can_pause(&["-p", "kv-server", "-p", "kv-client"]));
+    assert!(!can_pause(&["-p", "kv-server", "-p", "kv-client", "-p", "kv-tests"]));
 }
 
 #[test]
