@@ -31,6 +31,7 @@ pub mod durable;
 pub mod generate;
 pub mod once;
 pub mod order;
+pub mod outcome;
 pub mod present;
 pub mod register;
 pub mod revisions;
@@ -45,7 +46,7 @@ use crate::history::{
 };
 
 /// The result of judging a run.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Judged {
     /// One for each promise, in the order of the table. That of transactions is there only if the run has any.
     pub findings: Vec<Finding>,

@@ -3,7 +3,7 @@
 use super::svg::{line, rect, text};
 use crate::{
     checkers::words::span,
-    history::run::{Run, What},
+    history::run::{Run, RunEvent, What},
 };
 
 /// Width of every picture.
@@ -27,6 +27,12 @@ impl Axis {
     /// The position of a moment.
     pub(super) fn x(&self, micros: u64) -> f64 {
         LEFT + (END - LEFT) * (micros.min(self.until_micros) as f64 / self.until_micros as f64)
+    }
+
+    /// Where a fault ends. kv-test gives no end to one that was never undone; other programs may mean a single moment.
+    pub(super) fn end_micros(&self, run: &Run, fault: &RunEvent) -> u64 {
+        let is_own = matches!(run.about.program.as_str(), "chaos" | "check");
+        fault.until_micros.unwrap_or(if is_own { self.until_micros } else { fault.from_micros })
     }
 
     /// Vertical lines at round times over a height, each with its time below.
@@ -53,7 +59,7 @@ impl Axis {
             let from = self.x(event.from_micros);
             match event.what {
                 What::Fault { .. } => {
-                    let to = self.x(event.until_micros.unwrap_or(event.from_micros));
+                    let to = self.x(self.end_micros(run, event));
                     svg += &rect("band", (from, top), ((to - from).max(1.5), bottom - top), "");
                 }
                 What::FinalReads { .. } => svg += &line("end", (from, top), (from, bottom)),

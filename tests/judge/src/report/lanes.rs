@@ -21,7 +21,7 @@ const SHARDS_SHOWN_MAX: usize = 64;
 const COLOURS: u64 = 7;
 
 /// A fault in the picture: its beginning, its end, and its tooltip.
-type Spell = (u64, Option<u64>, String);
+type Spell = (u64, u64, String);
 
 /// The faults, with a lane for each kind. Empty if there were none.
 pub(super) fn faults(run: &Run, axis: &Axis) -> String {
@@ -36,7 +36,11 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
                     .until_micros
                     .map_or(String::new(), |until| format!(" for {}", span(until - event.from_micros.min(until))));
                 let says = format!("{name} {nodes} at {}{until} {detail}", span(event.from_micros));
-                lanes.entry(name).or_default().push((event.from_micros, event.until_micros, says.trim().to_owned()));
+                lanes.entry(name).or_default().push((
+                    event.from_micros,
+                    axis.end_micros(run, event),
+                    says.trim().to_owned(),
+                ));
             }
             What::Note(text) => notes.push((event.from_micros, text.as_str())),
             What::Leader { .. } | What::FinalReads { .. } => {}
@@ -56,7 +60,7 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
         svg += &lane(name, y, FAULT_LANE);
         for (from, until, says) in faults {
             let x = axis.x(*from);
-            let width = until.map_or(3.0, |until| axis.x(until) - x).max(3.0);
+            let width = (axis.x(*until) - x).max(3.0);
             svg += &rect("fault", (x, y + 5.0), (width, FAULT_LANE - 10.0), says);
         }
         y += FAULT_LANE;

@@ -2,7 +2,7 @@
 //!
 //! The verdict is on top, with the operations that broke a promise. Below it are pictures with a common time axis:
 //! faults, operations by their outcome, latency, and the leaders of the shards. So a reader can look down from a fault
-//! to its effects. The page is made from the run alone.
+//! to its effects.
 
 pub mod svg;
 
@@ -18,18 +18,22 @@ use slices::Slices;
 use svg::escaped;
 
 use crate::{
-    checkers::{Judged, Status, Verdict, text, words},
+    checkers::{
+        Judged, Status, Verdict,
+        outcome::{Kind, Outcome},
+        text, words,
+    },
     history::run::{Run, What},
 };
 
-/// The page of a run and its judgement. `command` is the command that repeats the judgement or the run.
+/// The page of a run. `outcome` includes the problems of `judged`, and `command` judges the history again.
 #[must_use]
-pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
+pub fn html(run: &Run, judged: &Judged, outcome: &Outcome, command: &str) -> String {
     let axis = Axis::of(run.until_micros());
     let slices = Slices::of(run, &axis);
     let title = if run.about.workload.is_empty() { "A history".to_owned() } else { run.about.workload.clone() };
 
-    let mut body = banner(judged);
+    let mut body = banner(judged, outcome);
     body +=
         &format!("<h1>{}</h1>\n<p class=\"lead\">{}</p>\n", escaped(&heading(run)), escaped(&text::about(run)[0].1));
     // A history of Jepsen need not have times.
@@ -55,9 +59,10 @@ pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
     }
 
     body += "<h2>What was promised</h2>\n";
-    body += &promises(judged);
+    body += &promises(judged, outcome);
     body += "<h2>The run</h2>\n";
     body += &settings(run);
+    body += "<p>This command checks the history again, without the findings beside it:</p>\n";
     body += &format!("<pre>{}</pre>\n", escaped(command));
 
     format!(
@@ -65,32 +70,39 @@ pub fn html(run: &Run, judged: &Judged, command: &str) -> String {
          <meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\
          <title>{}: {}</title>\n<style>{STYLE}{}</style></head>\n<body><main>\n{body}</main></body></html>\n",
         escaped(&title),
-        word(judged.verdict()),
+        outcome.headline(),
         cycle::STYLE
     )
 }
 
-fn word(verdict: Verdict) -> &'static str {
+/// The class and the sign of a verdict.
+fn marks(verdict: Verdict) -> (&'static str, &'static str) {
     match verdict {
-        Verdict::Ok => "ok",
-        Verdict::Violated => "violated",
-        Verdict::Undecided => "undecided",
+        Verdict::Ok => ("ok", "&#10003;"),
+        Verdict::Violated => ("violated", "&#10007;"),
+        Verdict::Undecided => ("undecided", "?"),
     }
 }
 
-fn banner(judged: &Judged) -> String {
-    let (sign, words) = match judged.verdict() {
-        Verdict::Ok => ("&#10003;", "Every promise was held"),
-        Verdict::Violated => ("&#10007;", "A promise was broken"),
-        Verdict::Undecided => ("?", "Undecided"),
-    };
-    let line = text::headline(judged);
-    let line = line.split_once(": ").map_or(line.as_str(), |(_, rest)| rest);
-    format!(
-        "<div class=\"banner {}\"><b>{sign}</b><div><strong>{words}</strong><span>{}</span></div></div>\n",
-        word(judged.verdict()),
-        escaped(line)
-    )
+fn banner(judged: &Judged, outcome: &Outcome) -> String {
+    let (class, sign) = marks(match outcome.worst() {
+        None => Verdict::Ok,
+        Some(Kind::Violation | Kind::Application) => Verdict::Violated,
+        Some(Kind::NotTested | Kind::Undecided | Kind::Slow | Kind::Incomplete) => Verdict::Undecided,
+    });
+
+    let mut problems: Vec<_> = outcome.problems.iter().collect();
+    problems.sort_by_key(|problem| std::cmp::Reverse(problem.kind));
+    let mut lines: String = problems
+        .iter()
+        .map(|problem| format!("<span><em>{}</em> {}</span>", problem.kind.label(), escaped(&problem.what)))
+        .collect();
+    if problems.is_empty() {
+        lines = format!("<span>{}</span>", text::headline(judged).trim_start_matches("ok: "));
+    }
+
+    let headline = outcome.headline();
+    format!("<div class=\"banner {class}\"><b>{sign}</b><div><strong>{headline}</strong>{lines}</div></div>\n")
 }
 
 fn heading(run: &Run) -> String {
@@ -128,18 +140,25 @@ fn tiles(run: &Run, slices: &Slices) -> String {
     format!("<div class=\"tiles\">{}</div>\n", tiles.concat())
 }
 
-fn promises(judged: &Judged) -> String {
+fn promises(judged: &Judged, outcome: &Outcome) -> String {
     let mut rows = String::new();
-    for finding in &judged.findings {
-        let (class, sign, detail) = match &finding.status {
-            Status::Held(judged) => ("ok", "&#10003;", judged.clone()),
-            Status::NotAsked(why) => ("none", "&#8211;", format!("not asked for: {why}")),
-            Status::Undecided(why) => ("undecided", "?", why.clone()),
-            Status::Violated(violated) => ("violated", "&#10007;", violated.why.clone()),
-        };
-        let words = escaped(finding.promise.words());
-        let detail = escaped(&detail);
+    let mut row = |(class, sign), words: &str, detail: &str| {
+        let words = escaped(words);
+        let detail = escaped(detail);
         rows += &format!("<tr class=\"{class}\"><td>{sign}</td><td>{words}</td><td>{detail}</td></tr>\n");
+    };
+
+    for finding in &judged.findings {
+        let words = finding.promise.words();
+        match &finding.status {
+            Status::Held(judged) => row(marks(Verdict::Ok), words, judged),
+            Status::NotAsked(why) => row(("none", "&#8211;"), words, &format!("not asked for: {why}")),
+            Status::Undecided(why) => row(marks(Verdict::Undecided), words, why),
+            Status::Violated(violated) => row(marks(Verdict::Violated), words, &violated.why),
+        }
+    }
+    for (name, verdict, summary) in &outcome.workloads {
+        row(marks(*verdict), &format!("the workload {name}"), summary);
     }
     format!("<div class=\"wide\"><table>{rows}</table></div>\n")
 }
@@ -180,7 +199,8 @@ body{background:var(--paper);color:var(--ink);font:15px/1.5 system-ui,sans-serif
 main{max-width:1080px;margin:0 auto;padding:28px 24px 64px}
 h1{font-size:26px;margin:22px 0 2px}h2{font-size:19px;margin:38px 0 4px}p{margin:4px 0 12px;color:var(--faint)}.lead{font-size:15px}
 .banner{display:flex;align-items:center;gap:18px;border-radius:12px;padding:16px 22px}
-.banner b{font-size:34px;line-height:1}.banner strong{display:block;font-size:21px}.banner span{opacity:.85}
+.banner b{font-size:34px;line-height:1}.banner strong{display:block;font-size:21px}
+.banner span{display:block;margin-top:4px;white-space:pre-wrap;overflow-wrap:anywhere}.banner em{font:600 12px system-ui,sans-serif}
 .banner.ok{background:var(--goodpaper);color:var(--good)}.banner.violated{background:var(--badpaper);color:var(--bad)}
 .banner.undecided{background:var(--doubtpaper);color:var(--doubt)}
 .tiles{display:grid;grid-template-columns:repeat(auto-fill,minmax(118px,1fr));gap:10px;margin:14px 0}

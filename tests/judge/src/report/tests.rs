@@ -2,12 +2,15 @@
 
 use super::html;
 use crate::{
-    checkers::{generate, judge},
+    checkers::{generate, judge, outcome::Outcome},
     history::run::{Run, RunEvent, What},
 };
 
 fn page(run: &Run) -> String {
-    html(run, &judge(run), "check <run>")
+    let judged = judge(run);
+    let mut outcome = Outcome::default();
+    outcome.add_history(&judged);
+    html(run, &judged, &outcome, "check <run>")
 }
 
 fn assert_whole(page: &str) {
@@ -87,4 +90,17 @@ fn a_cycle_is_drawn_and_its_text_stays_text() {
         assert!(!page.contains("<i>"), "{page}");
         assert!(!page.contains("<u>"), "{page}");
     }
+}
+
+#[test]
+fn a_fault_that_was_never_undone_is_drawn_to_the_end() {
+    let bars = |until_micros| {
+        let mut run = Run { history: "0 c1 1@0 put k a sync => 2@100 written 1".parse().unwrap(), ..Run::default() };
+        run.about.program = "check".into();
+        let what = What::Fault { name: "kill".into(), nodes: Vec::new(), detail: String::new() };
+        run.events.push(RunEvent { from_micros: 50, until_micros, what });
+        page(&run).split('<').filter(|tag| tag.starts_with("rect")).collect::<String>()
+    };
+    assert_eq!(bars(None), bars(Some(100)));
+    assert_ne!(bars(None), bars(Some(60)));
 }

@@ -1,30 +1,14 @@
 //! The end of a run. All faults are undone; then the cluster has to become whole, take writes, and hold all
-//! acknowledged ones. After that the history is judged.
+//! acknowledged ones.
 
-use std::{
-    collections::BTreeMap,
-    fs::{self, File},
-    io::BufReader,
-    path::Path,
-    time::Duration,
-};
+use std::{fs, time::Duration};
 
 use futures_util::future::join_all;
 use kv_client::ClientBuilder;
-use kv_judge::{
-    checkers::{self, Status, text},
-    history::{Answer, End, Name, index::Index, run::Run, transactions::Step},
-    report,
-};
+use kv_judge::checkers::outcome::Kind;
 use tokio::time::timeout;
 
-use crate::{
-    chaos::{
-        waits::{self, Waits},
-        world::{World, arcs::Arcs, changes, watch},
-    },
-    workloads::Workload,
-};
+use crate::chaos::world::{World, changes, watch};
 
 /// The cluster must be whole this long after all faults are undone.
 const WHOLE_WAIT: Duration = Duration::from_secs(60);
@@ -46,12 +30,13 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     }
 
     // After a violation, or with a node that stays out, changes may never end.
-    let can_settle = world.out.borrow().is_empty() && world.violations.borrow().is_empty();
+    let has_failed = [Kind::Violation, Kind::Slow].into_iter().any(|kind| world.outcome.borrow().count(kind) > 0);
+    let can_settle = world.out.borrow().is_empty() && !has_failed;
     if can_settle && let Err(why) = changes::settle(world).await {
-        world.violated(why);
+        world.late(why);
     }
     if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await {
-        world.violated(format!("not whole {} s after all faults were undone: {lacks}", WHOLE_WAIT.as_secs()));
+        world.late(format!("not whole {} s after all faults were undone: {lacks}", WHOLE_WAIT.as_secs()));
     }
 
     let shards = world.arcs.borrow().shards();
@@ -59,8 +44,8 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     for (shard, took) in shards.iter().zip(probes) {
         match took {
             Some(took) if took <= WRITE_WAIT => {}
-            Some(took) => world.violated(format!("a write to shard {shard} took {took:?} after all was whole")),
-            None => world.violated(format!("shard {shard} took no write after all was whole")),
+            Some(took) => world.late(format!("a write to shard {shard} took {took:?} after all was whole")),
+            None => world.late(format!("shard {shard} took no write after all was whole")),
         }
     }
 
@@ -73,25 +58,24 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         }
         // A new client, so that the result does not depend on what the others have cached.
         let client = builder.connect().await.unwrap_or_else(|error| {
-            world.violated(format!("no client could connect in the end: {error}"));
+            world.late(format!("no client could connect in the end: {error}"));
             world.client.clone()
         });
         let (keys, unread) = load.final_reads(client).await;
         if !unread.is_empty() {
-            world.violated(format!(
-                "{} of {keys} keys could not be read in the end, first {}",
-                unread.len(),
-                unread[0]
-            ));
+            world.late(format!("{} of {keys} keys could not be read in the end, first {}", unread.len(), unread[0]));
         }
     }
 
     let data = world.data.borrow_mut().take();
     if let Some(mut data) = data {
         let findings = data.finish().await?;
-        // The cluster is whole, so a final read that fails is an error of the store.
-        for violation in findings.iter().flat_map(|finding| finding.violations().into_iter().chain(finding.unread())) {
-            world.violated(violation);
+        for finding in &findings {
+            finding.add_to(&mut world.outcome.borrow_mut());
+            // The cluster is whole, so it had to answer the final read.
+            if let Some(why) = finding.unread() {
+                world.late(why);
+            }
         }
         *world.findings.borrow_mut() = findings;
     }
@@ -99,7 +83,6 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     // The judges have to know of a split that the cluster made by itself meanwhile.
     world.status().await?;
     keep_metrics(world).await;
-    look_for_panics(world);
     Ok(())
 }
 
@@ -118,7 +101,7 @@ async fn keep_metrics(world: &World) {
 }
 
 /// A panic that was caught took a replica out of service or stopped the node: either is a bug.
-fn look_for_panics(world: &World) {
+pub(super) fn look_for_panics(world: &World) {
     for node in world.cluster.borrow().machines() {
         let text = fs::read(world.cluster.borrow().log_file(node)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);
@@ -126,98 +109,10 @@ fn look_for_panics(world: &World) {
             text.lines().filter(|line| line.contains("panicked") || line.contains("quarantined")).collect();
         if !lines.is_empty() {
             let shown = lines[..lines.len().min(LINES_SHOWN_MAX)].join("\n");
-            world.violated(format!("node {node} logged {} lines of panics: {shown}", lines.len()));
+            world
+                .outcome
+                .borrow_mut()
+                .add(Kind::Violation, format!("node {node} logged {} lines of panics: {shown}", lines.len()));
         }
     }
-}
-
-/// The judgement of a run's history.
-pub(crate) struct Judged {
-    pub(crate) operations: usize,
-    /// The number of answers of each kind.
-    pub(crate) answers: BTreeMap<String, u64>,
-    /// The longest times that callers waited.
-    pub(crate) waits: Waits,
-    pub(crate) violations: Vec<String>,
-    /// Workloads without any acknowledged write.
-    pub(crate) silent: Vec<Workload>,
-}
-
-/// Judges the history of a run and writes its page beside it. `patience` is the deadline of calls that must not fail
-/// before it.
-pub(crate) fn judge(
-    path: &Path,
-    arcs: &Arcs,
-    workloads: &[Workload],
-    patience: Option<Duration>,
-) -> Result<Judged, String> {
-    let file = File::open(path).map_err(|error| format!("{}: {error}", path.display()))?;
-    let run = Run::read(BufReader::new(file)).map_err(|error| format!("{}: {error}", path.display()))?;
-
-    let mut answers: BTreeMap<String, u64> = BTreeMap::new();
-    for operation in run.history.operations() {
-        let name = match operation.answer() {
-            None => "never".to_owned(),
-            Some(Answer::Read { .. }) => "read".to_owned(),
-            Some(Answer::Written { .. }) => "written".to_owned(),
-            Some(Answer::Accepted { .. }) => "accepted".to_owned(),
-            Some(Answer::Durability(durability)) => format!("{durability:?}").to_lowercase(),
-            Some(Answer::Failed { kind, outcome, .. }) => format!("{}/{outcome:?}", kind.name()),
-        };
-        *answers.entry(name).or_default() += 1;
-    }
-
-    for transaction in &run.transactions {
-        let name = match transaction.end() {
-            End::Ok => "transaction/committed",
-            End::Fail => "transaction/NotApplied",
-            End::Info => "transaction/Unknown",
-        };
-        *answers.entry(name.to_owned()).or_default() += 1;
-    }
-
-    if run.final_reads_from().is_none() {
-        return Err("the run has no final reads".to_owned());
-    }
-    let silent = workloads.iter().filter(|workload| !is_heard(**workload, &run)).copied().collect();
-
-    // This program knows the shard of each key, so that the promises about a shard are judged over all of its keys.
-    let index = Index::with_shards(&run.history, |key| arcs.shard_of(key.as_str()));
-    let judged = checkers::judge_by(&run, &index);
-    let mut violations: Vec<_> = judged
-        .violations()
-        .map(|(promise, violated)| format!("{}\n{}", promise.words(), text::violation(violated)))
-        .collect();
-    // An undecided promise has not passed.
-    violations.extend(judged.findings.iter().filter_map(|finding| match &finding.status {
-        Status::Undecided(why) => Some(format!("undecided: {}: {why}", finding.promise.words())),
-        _ => None,
-    }));
-    violations.extend(patience.and_then(|time| waits::impatient(run.history.operations(), time)));
-
-    let page = path.with_extension("html");
-    let command = format!("kv-test check {}", path.display());
-    fs::write(&page, report::html(&run, &judged, &command)).map_err(|error| format!("{}: {error}", page.display()))?;
-    let waits = Waits::of(run.history.operations());
-    Ok(Judged {
-        operations: run.history.operations().len() + run.transactions.len(),
-        answers,
-        waits,
-        violations,
-        silent,
-    })
-}
-
-/// Whether any write of a workload was acknowledged.
-fn is_heard(workload: Workload, run: &Run) -> bool {
-    if workload == Workload::Transactions {
-        let committed = run.transactions.iter().filter(|transaction| transaction.end() == End::Ok);
-        return committed.flat_map(|transaction| &transaction.steps).any(|step| matches!(step, Step::Append(..)));
-    }
-
-    let is_own = |key: &Name| key.as_str().split('/').next() == Some(workload.name());
-    run.history.operations().iter().any(|operation| {
-        operation.call.key().is_some_and(is_own)
-            && matches!(operation.answer(), Some(Answer::Written { .. } | Answer::Accepted { .. }))
-    })
 }

@@ -14,7 +14,7 @@
 //! `run.html` (its page), the nodes' logs and metrics, and `seed`. If a promise was broken, it also holds the data of
 //! all nodes.
 //!
-//! Exit status: 0 nothing was violated, 1 something was, 2 the run could not be done. Processes are ended only by their
+//! [`verdict`] gives the exit status, and writes the page, even after Ctrl-C. Processes are ended only by their
 //! id. The run's processes, namespaces and mounts are removed also on Ctrl-C and after a panic. If this program is
 //! killed, its nodes end with it, and the next run removes the namespaces and mounts.
 //!
@@ -31,10 +31,13 @@ mod machines;
 mod nemesis;
 mod options;
 mod run;
+mod verdict;
 mod waits;
 mod world;
 
 use std::process::ExitCode;
+
+use kv_judge::checkers::outcome::Kind;
 
 use self::nemesis::Nemesis;
 pub(crate) use self::options::Options;
@@ -54,8 +57,13 @@ pub(crate) fn main(options: &Options) -> ExitCode {
         ran
     });
     match ran {
-        Ok(violations) if violations.is_empty() => ExitCode::SUCCESS,
-        Ok(_) => ExitCode::FAILURE,
+        Ok(outcome) => {
+            // Scripts look for the reason of status 2 on the standard error.
+            if let Some(problem) = outcome.problems.iter().rfind(|problem| problem.kind == Kind::Incomplete) {
+                eprintln!("chaos: {}", problem.what);
+            }
+            ExitCode::from(verdict::status(&outcome))
+        }
         Err(error) => {
             eprintln!("chaos: {error}");
             ExitCode::from(2)

@@ -15,7 +15,8 @@ use crate::{
 
 /// Run a local cluster under faults, and check every answer that its clients got.
 ///
-/// Exit status: 0 nothing was violated, 1 something was or your command failed, 2 the run could not be done.
+/// Exit status: 0 nothing was violated, 1 something was or your command failed, 2 no verdict: the run was incomplete,
+/// a promise could not be checked, or the machine was too slow.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
     /// The kinds of faults (nemeses), separated by commas; `all` for all that can run here, `none` for none.

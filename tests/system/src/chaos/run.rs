@@ -1,39 +1,42 @@
 //! A run from its beginning to its end.
 
 use std::{
+    cell::OnceCell,
     fs,
     path::{Path, PathBuf},
+    pin::pin,
     time::{Duration, Instant},
 };
 
 use futures_util::future::join_all;
 use kv_client::Client;
 use kv_judge::{
+    checkers::outcome::{Kind, Outcome},
     history::{
         recorder::Recorder,
         run::{About, Settings},
     },
-    records::chaos::Line,
 };
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::{
     chaos::{
         application::{Application, Orphans},
-        campaign,
-        end::{self, Judged},
+        campaign, end,
         machines::{
             cluster::{Cluster, Setup},
             disks, namespaces, tools,
         },
         nemesis::{self, Need, Nemesis},
         options::Options,
+        verdict::{self, Report},
+        waits::PATIENT_DEADLINE,
         world::{World, watch},
     },
     harness::Interrupts,
     workloads::{
         Load, Shape, Workload,
-        data::{Chosen, DataLoad, Finding},
+        data::{Chosen, DataLoad},
     },
 };
 
@@ -43,8 +46,6 @@ const START_WAIT: Duration = Duration::from_secs(60);
 const CALM: Duration = Duration::from_secs(2);
 /// Default deadline of a call.
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Deadline of a call with `--patient`.
-const PATIENT_DEADLINE: Duration = Duration::from_secs(10);
 /// Number of clients, each with connections and a router of its own.
 const CLIENTS: usize = 4;
 /// Time to connect to a node. It is short, so that a stopped node does not delay checks of the others.
@@ -55,9 +56,11 @@ const SECURE_CONNECT_WAIT: Duration = Duration::from_secs(3);
 const TURN_MS: u64 = 20_000;
 /// Seconds after which the load turns to new keys.
 const KEY_SECS: u64 = 20;
+/// After Ctrl-C, the nemeses have this long to undo and record their faults.
+const UNDO_WAIT: Duration = Duration::from_secs(1);
 
-/// Makes a run, and returns the violations.
-pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Vec<String>, String> {
+/// Makes a run, and reports it. An error means that it has not begun.
+pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Outcome, String> {
     let namespaces = options.namespaces();
     let (nemeses, lacking) = options.nemeses(namespaces.is_ok())?;
     lacking.iter().for_each(|lacking| println!("chaos: {lacking}"));
@@ -70,18 +73,45 @@ pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Vec<String
 
     let mut interrupts = Interrupts::catch()?;
     let orphans = (!options.command.is_empty()).then(Orphans::adopt).transpose()?;
-    let ran = tokio::select! {
-        ran = run_in(options, server, &nemeses, namespaces, &directory) => ran,
-        () = interrupts.next() => Err("interrupted".to_owned()),
-    };
+    let world = OnceCell::new();
+    let running = run_in(options, server, &nemeses, namespaces, &directory, &world);
+    let ran = until_interrupted(running, &mut interrupts, &world).await;
+
+    let mut report = Report::new(options, &nemeses, world.get(), ran);
+    report.write_page(&directory);
+    report.print(options, world.get());
+    drop(world);
     drop(orphans);
 
-    let keeps = options.keep || !ran.as_ref().is_ok_and(Vec::is_empty);
+    let keeps = options.keep || verdict::status(&report.outcome) != 0;
     if !keeps {
         remove_data(&directory);
     }
     println!("directory   {}{}", directory.display(), if keeps { ", with the data of all nodes" } else { "" });
-    ran
+    Ok(report.outcome)
+}
+
+async fn until_interrupted(
+    running: impl Future<Output = Result<(), String>>,
+    interrupts: &mut Interrupts,
+    world: &OnceCell<World>,
+) -> Result<(), String> {
+    let mut running = pin!(running);
+    tokio::select! {
+        // The signal must be seen before the nodes that it has ended.
+        biased;
+        () = interrupts.next() => {}
+        ran = &mut running => return ran,
+    }
+
+    if let Some(world) = world.get() {
+        world.is_interrupted.set(true);
+        // Once the faults have stopped by themselves, only checks are left, and those need the nodes.
+        if !world.stops.replace(true) || world.faults_now() > 0 {
+            let _cut_short = timeout(UNDO_WAIT, running).await;
+        }
+    }
+    Err("interrupted; the history so far was checked, but not the final state".to_owned())
 }
 
 fn make_directory(options: &Options) -> Result<PathBuf, String> {
@@ -133,13 +163,15 @@ fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespa
     }
 }
 
+/// Leaves the world in `shared`, so that a run that fails or is interrupted can still be judged.
 async fn run_in(
     options: &Options,
     server: PathBuf,
     nemeses: &[Nemesis],
     namespaces: Result<(), String>,
     directory: &Path,
-) -> Result<Vec<String>, String> {
+    shared: &OnceCell<World>,
+) -> Result<(), String> {
     let workloads = options.workloads()?;
     let setup = Setup {
         server,
@@ -175,7 +207,7 @@ async fn run_in(
     let path = directory.join("run.jsonl");
     let about = about(options, nemeses, &workloads, namespaces.is_ok());
     let recorder = Recorder::start(&path, &about).map_err(|error| format!("{}: {error}", path.display()))?;
-    let world = World::new(cluster, links, recorder, client);
+    let world = shared.get_or_init(|| World::new(cluster, links, recorder, client));
     world.wait_whole(START_WAIT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
 
     let url = access.url(&endpoints);
@@ -208,56 +240,38 @@ async fn run_in(
     let application = Application { options, directory, url: &url, token: token.as_deref() };
     let under_faults = async {
         sleep(CALM).await;
-        let command = async { (run_application(&world, &application).await, world.recorder.micros()) };
-        tokio::join!(inject_faults(&world, options, nemeses), command)
+        let command = async { (run_application(world, &application).await, world.recorder.micros()) };
+        tokio::join!(inject_faults(world, options, nemeses), command)
     };
-    let (injected, (mut outcome, ended_micros)) = tokio::select! {
-        () = watch::watch(&world) => unreachable!("the watch has no end"),
+    let (injected, (has_succeeded, ended_micros)) = tokio::select! {
+        () = watch::watch(world) => unreachable!("the watch has no end"),
         results = under_faults => results,
     };
-
-    end::heal(&world, builder).await?;
-    if outcome.is_ok() {
-        outcome = application.verify().await;
+    if world.is_interrupted.get() {
+        return Ok(());
     }
-    world.recorder.finish().map_err(|error| format!("{}: {error}", path.display()))?;
-    let (mut violations, silent) = finish(options, nemeses, &world, &path)?;
-
-    // A nemesis that waits for a whole cluster may strike after the command has ended.
-    let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
-    match &outcome {
-        _ if options.command.is_empty() => {}
-        Ok(()) if has_met_fault => println!("application passed"),
-        Ok(()) => println!(
-            "APPLICATION NOT TESTED: the command succeeded, but met no fault; let it run longer, or lower --every-ms"
-        ),
-        Err(how) => println!("APPLICATION {how}"),
+    if let Err(why) = injected.and_then(|()| made_every_fault(options, nemeses, world)) {
+        world.found(Kind::Incomplete, why);
     }
-    violations.extend(outcome.err());
 
-    // A violation counts whatever else failed. Without one, a run that tested less than it was asked to has not passed.
-    match injected.and_then(|()| proves_something(options, nemeses, &world, &silent)) {
-        Err(error) if violations.is_empty() => Err(error),
-        Err(error) => {
-            eprintln!("chaos: {error}");
-            Ok(violations)
+    end::heal(world, builder).await?;
+    if has_succeeded {
+        // A nemesis that waits for a whole cluster may strike after the command has ended.
+        let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
+        match application.verify().await {
+            Err(how) => world.found(Kind::Application, how),
+            Ok(()) if has_met_fault || options.command.is_empty() => {}
+            Ok(()) => {
+                let why = "the command succeeded, but met no fault; let it run longer, or lower --every-ms";
+                world.found(Kind::NotTested, why.to_owned());
+            }
         }
-        Ok(()) => Ok(violations),
     }
+    Ok(())
 }
 
-/// Checks that every workload wrote and every nemesis made its fault. Otherwise the run proves nothing about them.
-///
-/// # Errors
-/// The workload or the nemeses without effect.
-fn proves_something(options: &Options, nemeses: &[Nemesis], world: &World, silent: &[Workload]) -> Result<(), String> {
-    if let Some(workload) = silent.first() {
-        return Err(format!("nothing of the workload {workload} was done: the run says nothing of it"));
-    }
-    let idle: Vec<_> = world.findings.borrow().iter().filter_map(Finding::idle).collect();
-    if !idle.is_empty() {
-        return Err(idle.join("; "));
-    }
+/// Checks that every nemesis made its fault. Otherwise the run proves nothing about it.
+fn made_every_fault(options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
     let faults = world.faults.borrow();
     let idle = nemeses.iter().filter(|nemesis| !faults.contains_key(nemesis.name()));
     let idle: Vec<_> = idle.map(|nemesis| nemesis.name()).collect();
@@ -288,13 +302,13 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
     }
 }
 
-/// Runs the user's command, if there is one. Its end is the end of the faults.
-async fn run_application(world: &World, application: &Application<'_>) -> Result<(), String> {
-    let outcome = application.run().await.inspect_err(|how| eprintln!("chaos: {how}"));
+/// Runs the user's command, if there is one, and says whether it succeeded. Its end is the end of the faults.
+async fn run_application(world: &World, application: &Application<'_>) -> bool {
+    let outcome = application.run().await.map_err(|how| world.found(Kind::Application, how));
     if !application.options.command.is_empty() {
         world.stops.set(true);
     }
-    outcome
+    outcome.is_ok()
 }
 
 /// Runs the nemeses for the time of the run.
@@ -328,61 +342,4 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
         time
     );
     ended.into_iter().collect()
-}
-
-/// Judges the run, prints the result, and returns the violations and the workloads without any acknowledged write.
-fn finish(
-    options: &Options,
-    nemeses: &[Nemesis],
-    world: &World,
-    path: &Path,
-) -> Result<(Vec<String>, Vec<Workload>), String> {
-    let setup = world.cluster.borrow().setup().clone();
-    let patience = options.patient.then_some(PATIENT_DEADLINE);
-    let judged = end::judge(path, &world.arcs.borrow(), &options.workloads()?, patience)?;
-    let Judged { operations, answers, waits, violations, silent } = judged;
-    let mut all = world.violations.borrow().clone();
-    all.extend(violations);
-
-    let faults = world.faults.borrow().clone();
-    let failovers = world.failovers.borrow();
-    println!("operations  {operations}: {answers:?}");
-    world.findings.borrow().iter().for_each(|finding| println!("{finding}"));
-    println!("waits       {waits}");
-    println!("faults      {faults:?}");
-    let resident: Vec<_> = world.resident_bytes_max.borrow().values().map(|bytes| bytes / 1024 / 1024).collect();
-    println!("memory      at most {resident:?} MiB");
-    failovers.print();
-
-    if let Some(campaign) = &options.campaign {
-        let now = campaign::now();
-        let line = Line {
-            date: now.split('T').next().unwrap_or_default().to_owned(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            seed: options.seed,
-            nodes: setup.nodes,
-            namespaces: setup.namespaces,
-            nemeses: nemeses.iter().map(|nemesis| nemesis.name().to_owned()).collect(),
-            workload: [
-                options.workload.as_str(),
-                if options.data { ",data" } else { "" },
-                if options.topics { ",topics" } else { "" },
-                if options.snapshots { ",snapshots" } else { "" },
-            ]
-            .concat(),
-            secs: world.recorder.micros() / 1_000_000,
-            faults,
-            operations: operations as u64,
-            failover_ms: failovers.kills.iter().flatten().map(|took| took.as_millis() as u64).collect(),
-            violations: all.clone(),
-        };
-        campaign::add(campaign, &line)?;
-        println!("campaign    {}", campaign::sum(campaign)?);
-    }
-
-    for violation in &all {
-        println!("VIOLATION   {violation}");
-    }
-    println!("violations  {}", all.len());
-    Ok((all, silent))
 }

@@ -10,6 +10,8 @@ use kv_judge::history::{Answer, Operation};
 
 use crate::workloads::Workload;
 
+/// Deadline of a call with `--patient`.
+pub(super) const PATIENT_DEADLINE: Duration = Duration::from_secs(10);
 /// A call that took this share of its deadline failed because of it.
 const DEADLINE_SHARE: f64 = 0.9;
 

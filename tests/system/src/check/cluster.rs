@@ -49,7 +49,7 @@ pub(super) struct Ran {
     /// Those of the workloads of `--data`.
     pub(super) findings: Vec<Finding>,
     /// Why the run is not the one that was asked for. Its history can still show a violation.
-    pub(super) cut_short: Option<String>,
+    pub(super) cut_short: Vec<String>,
 }
 
 /// Runs a load and records it into the file.
@@ -138,7 +138,9 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
         () = interrupts.next() => Err(format!("interrupted; keys that end with {suffix} may be left")),
     };
     recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
-    finished.map(|ran| Ran { cut_short: cut_short.or(ran.cut_short), ..ran })
+    let mut ran = finished.unwrap_or_else(|why| Ran { cut_short: vec![why], ..Ran::default() });
+    ran.cut_short.extend(cut_short);
+    Ok(ran)
 }
 
 /// Stops the workloads, reads their keys a last time, and deletes them.
@@ -164,7 +166,7 @@ async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Resu
         say(&format!("check: some keys of this run stay: {fault}"));
     }
     let cut_short = unread.first().map(|key| format!("{key} could not be read in the end; is the cluster back?"));
-    Ok(Ran { findings, cut_short })
+    Ok(Ran { findings, cut_short: Vec::from_iter(cut_short) })
 }
 
 async fn connected(builder: ClientBuilder) -> Result<Client, String> {

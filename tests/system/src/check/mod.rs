@@ -1,7 +1,7 @@
 //! `check` judges saved histories: it says whether the store's promises allow the answers that clients had.
 //!
 //! `check FILE --cluster ADDRESSES` makes the history first, on a running cluster. With `--data` the workloads of
-//! [`crate::workloads::data`] run too. Their findings count for the exit status, but are not in the file.
+//! [`crate::workloads::data`] run too. Their findings count for the verdict and the page, but are not in the file.
 //!
 //! `check FILE` reads a run as JSON lines (`tests/judge/src/history/json/mod.rs` describes the format, which other programs may
 //! write too), a history as the simulator prints it, or a history as Jepsen writes it, and prints a verdict. A
@@ -18,7 +18,6 @@ mod target;
 use std::{
     fs::File,
     io::{BufWriter, Write},
-    iter,
     path::{Path, PathBuf},
     process::ExitCode,
     time::Instant,
@@ -26,12 +25,14 @@ use std::{
 
 use input::Input;
 use kv_judge::{
-    checkers::{self, Verdict, generate, register, text},
+    checkers::{
+        self, Judged, Verdict, generate,
+        outcome::{Kind, Outcome},
+        register, text,
+    },
     history::{Name, edn, jepsen::Jepsen, run::Run},
     report,
 };
-
-use crate::workloads::data::Finding;
 
 /// Check a saved history, or record one on your cluster and check that.
 ///
@@ -77,7 +78,7 @@ pub(crate) struct Arguments {
     workload: String,
     /// With --cluster: also check transfers and counters, watches, locks with fencing, and keys that expire.
     ///
-    /// These four workloads check invariants, not linearizability. Their calls are not in FILE or the page, so only
+    /// These four workloads check invariants, not linearizability. Their calls are not in FILE, so only
     /// this run judges them. Their keys begin with kv-check/ and are deleted afterwards. No node may run release 0.1.0.
     #[arg(long, requires = "live", conflicts_with = "generate")]
     data: bool,
@@ -103,9 +104,12 @@ pub(crate) struct Arguments {
 
 pub(crate) fn main(arguments: &Arguments) -> ExitCode {
     match run(arguments) {
-        Ok(Verdict::Ok) => ExitCode::SUCCESS,
-        Ok(Verdict::Violated) => ExitCode::from(1),
-        Ok(Verdict::Undecided) => ExitCode::from(2),
+        Ok(outcome) => ExitCode::from(match outcome.worst() {
+            None => 0,
+            Some(Kind::Violation | Kind::Application) => 1,
+            Some(Kind::NotTested | Kind::Undecided | Kind::Slow) => 2,
+            Some(Kind::Incomplete) => 3,
+        }),
         Err(fault) => {
             say(&format!("check: {fault}"));
             ExitCode::from(3)
@@ -113,7 +117,7 @@ pub(crate) fn main(arguments: &Arguments) -> ExitCode {
     }
 }
 
-fn run(arguments: &Arguments) -> Result<Verdict, String> {
+fn run(arguments: &Arguments) -> Result<Outcome, String> {
     let shown = arguments.file.display();
     if let Some(operations) = arguments.generate {
         let Arguments { seed, clients, keys, unknown: unknown_percent, .. } = *arguments;
@@ -123,41 +127,64 @@ fn run(arguments: &Arguments) -> Result<Verdict, String> {
     }
 
     let is_live = arguments.cluster.is_some() || arguments.context.is_some();
-    let cluster::Ran { findings, cut_short } =
-        if is_live { cluster::record(arguments)? } else { cluster::Ran::default() };
-    findings.iter().for_each(print_finding);
+    let mut outcome = if is_live { record(arguments)? } else { Outcome::default() };
 
     let began = Instant::now();
     let input = input::read(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
     let read_secs = began.elapsed().as_secs_f64();
-    let verdict = match input {
-        Input::Run(run) => judge_run(&run, arguments)?,
-        Input::Jepsen(history) => judge_jepsen(history, arguments)?,
-    };
-    say(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
-
-    let all = worst(verdict, findings.iter().map(Finding::verdict));
-    if all != verdict {
-        let word = if all == Verdict::Violated { "VIOLATED" } else { "UNDECIDED, which is no pass" };
-        print(&format!("{word}: see the workloads of --data above\n"));
+    match input {
+        Input::Run(run) => judge_run(&run, arguments, &mut outcome)?,
+        Input::Jepsen(history) => judge_jepsen(history, arguments, &mut outcome)?,
     }
-    cut_short.filter(|_| all != Verdict::Violated).map_or(Ok(all), Err)
+    say(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
+    Ok(outcome)
 }
 
-fn judge_run(run: &Run, arguments: &Arguments) -> Result<Verdict, String> {
+/// Records a history on the cluster, and returns what was found beside it.
+fn record(arguments: &Arguments) -> Result<Outcome, String> {
+    let ran = cluster::record(arguments)?;
+    let mut outcome = Outcome::default();
+    for finding in &ran.findings {
+        print(&format!("{finding}\n"));
+        finding.add_to(&mut outcome);
+        if let Some(why) = finding.unread() {
+            outcome.add(Kind::Undecided, why);
+        }
+    }
+    for why in ran.cut_short {
+        say(&format!("check: {why}"));
+        outcome.add(Kind::Incomplete, why);
+    }
+    outcome.problems.iter().for_each(|problem| print(&format!("{problem}\n")));
+    Ok(outcome)
+}
+
+fn judge_run(run: &Run, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
+    let has_other_problems = outcome.worst().is_some();
     let judged = checkers::judge(run);
-    print(&text::report(run, &judged));
+    outcome.add_history(&judged);
+
+    let report = text::report(run, &judged);
+    if has_other_problems {
+        print_parts(&[("History", report)], outcome);
+    } else {
+        print(&report);
+    }
+    write_files(run, &judged, outcome, arguments)
+}
+
+fn write_files(run: &Run, judged: &Judged, outcome: &Outcome, arguments: &Arguments) -> Result<(), String> {
     if let Some(out) = &arguments.page {
-        let page = report::html(run, &judged, &format!("kv-test check {}", arguments.file.display()));
+        let page = report::html(run, judged, outcome, &format!("kv-test check {}", arguments.file.display()));
         std::fs::write(out, page).map_err(|fault| format!("{}: {fault}", out.display()))?;
     }
     if let Some(out) = &arguments.edn {
         write_edn(run, out, arguments.key.as_deref())?;
     }
-    Ok(judged.verdict())
+    Ok(())
 }
 
-fn judge_jepsen(history: Jepsen, arguments: &Arguments) -> Result<Verdict, String> {
+fn judge_jepsen(history: Jepsen, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
     let Jepsen { registers, transactions, remarks } = history;
     if !registers.is_empty() && (arguments.page.is_some() || arguments.edn.is_some()) {
         return Err("Jepsen's histories of registers get only a report as text; leave out --page and --edn".into());
@@ -168,39 +195,36 @@ fn judge_jepsen(history: Jepsen, arguments: &Arguments) -> Result<Verdict, Strin
 
     let lists = Run { transactions, ..Run::default() };
     if registers.is_empty() {
-        return judge_run(&lists, arguments);
+        return judge_run(&lists, arguments, outcome);
     }
 
-    let (of_registers, report) = register::judge_all(&registers);
+    let (verdict, report) = register::judge_all(&registers);
+    match verdict {
+        Verdict::Ok => {}
+        Verdict::Violated => outcome.add(Kind::Violation, "the registers are not linearizable".to_owned()),
+        Verdict::Undecided => outcome.add(Kind::Undecided, "the registers could not be checked".to_owned()),
+    }
     if lists.transactions.is_empty() {
         print(&report);
-        return Ok(of_registers);
+        return Ok(());
     }
 
-    // Only the whole history gets a line `verdict`, so that nobody takes the "ok" of one part for it.
     let judged = checkers::judge(&lists);
-    for (part, report) in [("Registers", report), ("Transactions", text::report(&lists, &judged))] {
+    outcome.add_history(&judged);
+    print_parts(&[("Registers", report), ("Transactions", text::report(&lists, &judged))], outcome);
+    Ok(())
+}
+
+/// Only the whole gets a line `verdict`, so that nobody takes the "ok" of one part for it.
+fn print_parts(parts: &[(&str, String)], outcome: &Outcome) {
+    for (part, report) in parts {
         print(&format!("{part}\n{}\n\n", report.replacen("\nverdict", "\nresult ", 1).trim_end()));
     }
-
-    let all = worst(of_registers, iter::once(judged.verdict()));
-    print(match all {
-        Verdict::Ok => "verdict  ok: both the registers and the transactions have passed\n",
-        Verdict::Violated => "verdict  VIOLATED: see the results above\n",
-        Verdict::Undecided => "verdict  UNDECIDED, which is no pass: see the results above\n",
+    print(&match outcome.worst() {
+        None => "verdict  ok: both the registers and the transactions have passed\n".to_owned(),
+        Some(Kind::Violation) => "verdict  VIOLATED: see the results above\n".to_owned(),
+        Some(kind) => format!("verdict  {}, which is no pass: see the results above\n", kind.label()),
     });
-    Ok(all)
-}
-
-/// A violation outweighs an undecided verdict, and that outweighs a pass.
-fn worst(first: Verdict, others: impl Iterator<Item = Verdict>) -> Verdict {
-    others.fold(first, |worst, other| if worst == Verdict::Violated || other == Verdict::Ok { worst } else { other })
-}
-
-fn print_finding(finding: &Finding) {
-    print(&format!("{finding}\n"));
-    finding.violations().iter().for_each(|violation| print(&format!("VIOLATION   {violation}\n")));
-    finding.idle().into_iter().chain(finding.unread()).for_each(|why| print(&format!("UNDECIDED   {why}\n")));
 }
 
 /// Prints to the standard output. A closed pipe is not an error of the history.

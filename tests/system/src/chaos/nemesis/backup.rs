@@ -40,11 +40,12 @@ pub(super) async fn drill(world: &World) -> Result<bool, String> {
         }
         Err(error) => return Err(error.to_string()),
     };
+    let until = Some(world.recorder.micros());
 
     let data = tempfile::tempdir_in(&directory).map_err(|error| error.to_string())?;
     let new = LocalCluster::start(&server, data.path(), 5, &["--shards", "5"]).await?;
     match drill.restore(&new.client(Duration::from_secs(60)).await?, &store).await {
-        Ok(count) => world.record("backup", from, &[], format!("{count} transactions are restored")),
+        Ok(count) => world.record_until("backup", from, until, &[], format!("{count} transactions are restored")),
         Err(error) => world.violated(format!("the drill with backup {} failed: {error}", drill.backup.id)),
     }
 

@@ -75,7 +75,13 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
     if wants_log {
         world.out.borrow_mut().insert(victim.taken.node);
         victim.refuses(EXIT_DAMAGED, "log").await?;
-        victim.record("flip", format!("one bit of {short}; it stays out"));
+        world.record_until(
+            "flip",
+            victim.from,
+            None,
+            &[victim.taken.node],
+            format!("one bit of {short}; it stays out"),
+        );
     } else {
         victim.record("flip", format!("one bit of {short}"));
         victim.comes_back().await?;
@@ -192,7 +198,7 @@ impl<'a> Victim<'a> {
         let silent: Vec<_> =
             shards.iter().zip(took).filter(|(_, took)| took.is_none()).map(|(shard, _)| shard).collect();
         if !silent.is_empty() && self.is_alone() {
-            self.world.violated(format!("without node {} no write was taken by shards {silent:?}", self.taken.node));
+            self.world.late(format!("without node {} no write was taken by shards {silent:?}", self.taken.node));
         }
     }
 
@@ -208,7 +214,7 @@ impl<'a> Victim<'a> {
         }
         if let Err(lacks) = world.wait_whole(REPAIR_WAIT).await {
             if self.is_alone() {
-                world.violated(format!("not whole {} s after node {node} was back: {lacks}", REPAIR_WAIT.as_secs()));
+                world.late(format!("not whole {} s after node {node} was back: {lacks}", REPAIR_WAIT.as_secs()));
             }
             return Ok(());
         }

@@ -61,6 +61,8 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     world.kill(&[taken.node]);
     let back = async {
         world.hold(Duration::from_millis(random.u64(AWAY_MS))).await;
+        // The probes may take much longer than the fault.
+        world.record("kill", from, &[taken.node], format!("SIGKILL; it led {} shards", led.len()));
         world.cluster.borrow_mut().spawn(taken.node)
     };
     let (waits, is_back) = tokio::join!(join_all(led.iter().map(|shard| world.probe(*shard))), back);
@@ -71,7 +73,6 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     if !took.is_empty() && alone.still(world) {
         world.failovers.borrow_mut().kills.push(took);
     }
-    world.record("kill", from, &[taken.node], format!("SIGKILL; it led {} shards", led.len()));
     Ok(true)
 }
 
@@ -115,6 +116,9 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
         world.hold(time).await;
         let stood = used_before.is_some() && used_before == used_if_still(process);
         world.cluster.borrow_mut().resume(taken.node);
+        if stood {
+            world.record("pause", from, &[taken.node], "SIGSTOP, SIGCONT; no thread of it ran".to_owned());
+        }
         stood
     };
     let (waits, stood) = tokio::join!(join_all(led.iter().map(|shard| world.probe(*shard))), hold);
@@ -122,9 +126,6 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
     let took: Vec<_> = waits.into_iter().flatten().collect();
     if stood && !took.is_empty() && alone.still(world) {
         world.failovers.borrow_mut().freezes.push(took);
-    }
-    if stood {
-        world.record("pause", from, &[taken.node], "SIGSTOP, SIGCONT; no thread of it ran".to_owned());
     }
     Ok(stood)
 }

@@ -43,7 +43,7 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     match took {
         Some(took) if is_judged => world.failovers.borrow_mut().slow_nodes.push(took),
         None if is_judged => {
-            world.violated(format!("node {} still leads {HAND_OVER_WAIT:?} after its disk became slow", taken.node));
+            world.late(format!("node {} still leads {HAND_OVER_WAIT:?} after its disk became slow", taken.node));
         }
         _ => {}
     }

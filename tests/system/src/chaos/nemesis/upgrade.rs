@@ -38,14 +38,14 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     let began = world.cluster.borrow_mut().spawn(node);
     world.may_end.borrow_mut().remove(&node);
     began?;
+    let detail = if goes_back { "back to the older version" } else { "to the newer version" };
+    world.record("upgrade", from, &[node], detail.to_owned());
 
     if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await
         && world.faults_now() == 1
     {
-        world.violated(format!("not whole {} s after node {node} was exchanged: {lacks}", WHOLE_WAIT.as_secs()));
+        world.late(format!("not whole {} s after node {node} was exchanged: {lacks}", WHOLE_WAIT.as_secs()));
     }
-    let detail = if goes_back { "back to the older version" } else { "to the newer version" };
-    world.record("upgrade", from, &[node], detail.to_owned());
 
     let is_done = !world.nodes().into_iter().any(|node| world.cluster.borrow().is_older(node));
     drop(taken);
@@ -54,7 +54,7 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
         // A node that stays out can hold the rise up for ever.
         && world.out.borrow().is_empty()
     {
-        world.violated(format!("upgrade: {why}"));
+        world.late(format!("upgrade: {why}"));
     }
     Ok(true)
 }
@@ -72,7 +72,7 @@ async fn until_raised(world: &World) -> Result<(), String> {
 async fn end(world: &World, node: usize) {
     world.cluster.borrow_mut().tell_to_end(node);
     if world.wait_ended(node, END_WAIT).await.is_none() {
-        world.violated(format!("node {node} was told to end, and still runs after {} s", END_WAIT.as_secs()));
+        world.late(format!("node {node} was told to end, and still runs after {} s", END_WAIT.as_secs()));
         world.kill(&[node]);
     }
 }

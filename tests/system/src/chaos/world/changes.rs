@@ -59,7 +59,7 @@ pub(crate) async fn possible(world: &World) -> Option<Layout> {
     (has_level && world.out.borrow().is_empty() && !world.stops.get()).then_some(layout)
 }
 
-/// Records a change, or the violation that it was not carried out. That ends the run: its members are not known then.
+/// Records a change, or that it was not carried out in time. That ends the run: its members are not known then.
 pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done: Result<String, String>) -> bool {
     match done {
         Ok(detail) => {
@@ -69,7 +69,7 @@ pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done
         // A node that stays out can hold a change up for ever.
         Err(_) if !world.out.borrow().is_empty() => {}
         Err(why) => {
-            world.violated(format!("{name}: {why}"));
+            world.late(format!("{name}: {why}"));
             world.stops.set(true);
         }
     }

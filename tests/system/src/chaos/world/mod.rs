@@ -3,21 +3,26 @@
 pub(crate) mod arcs;
 pub(crate) mod changes;
 pub(crate) mod failovers;
+mod pressure;
 pub(crate) mod watch;
 
 use std::{
     cell::{Cell, RefCell},
     collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
     process::ExitStatus,
     time::{Duration, Instant},
 };
 
 use kv_client::{Client, ClusterDetail, ClusterStatus, admin::Layout};
 use kv_core::types::ShardId;
-use kv_judge::history::{
-    Mode,
-    recorder::Recorder,
-    run::{RunEvent, What},
+use kv_judge::{
+    checkers::outcome::{Kind, Outcome},
+    history::{
+        Mode,
+        recorder::Recorder,
+        run::{RunEvent, What},
+    },
 };
 use tokio::time::sleep;
 use tonic::transport::Channel;
@@ -76,7 +81,9 @@ pub(crate) struct World {
     /// When the earliest of these faults began.
     pub(crate) first_fault_micros: Cell<Option<u64>>,
     pub(crate) failovers: RefCell<Failovers>,
-    pub(crate) violations: RefCell<Vec<String>>,
+    pub(crate) outcome: RefCell<Outcome>,
+    /// Ctrl-C reaches the nodes too, so their failures after it mean nothing.
+    pub(crate) is_interrupted: Cell<bool>,
     /// How often each node has ended by itself.
     pub(crate) deaths: RefCell<BTreeMap<usize, u32>>,
     /// The maximum memory of each node.
@@ -138,7 +145,8 @@ impl World {
             faults: RefCell::default(),
             first_fault_micros: Cell::default(),
             failovers: RefCell::default(),
-            violations: RefCell::default(),
+            outcome: RefCell::default(),
+            is_interrupted: Cell::new(false),
             deaths: RefCell::default(),
             resident_bytes_max: RefCell::default(),
             probes: Cell::new(PROBES_FROM),
@@ -197,13 +205,24 @@ impl World {
         Alone(self.wait_whole(wait).await.is_ok().then(|| self.faults_begun()))
     }
 
-    /// Counts and records a fault that is over.
+    /// Counts and records a fault that has ended just now.
     pub(crate) fn record(&self, name: &str, from_micros: u64, nodes: &[usize], detail: String) {
+        self.record_until(name, from_micros, Some(self.recorder.micros()), nodes, detail);
+    }
+
+    /// The same for a fault that has ended earlier, or will never end.
+    pub(crate) fn record_until(
+        &self,
+        name: &str,
+        from_micros: u64,
+        until_micros: Option<u64>,
+        nodes: &[usize],
+        detail: String,
+    ) {
         *self.faults.borrow_mut().entry(name.to_owned()).or_default() += 1;
         let first_micros = self.first_fault_micros.get().map_or(from_micros, |first| first.min(from_micros));
         self.first_fault_micros.set(Some(first_micros));
 
-        let until_micros = Some(self.recorder.micros());
         let nodes = nodes.iter().map(|node| *node as u64).collect();
         let what = What::Fault { name: name.to_owned(), nodes, detail };
         self.recorder.event(&RunEvent { from_micros, until_micros, what });
@@ -374,7 +393,21 @@ impl World {
 
     /// Records a violation.
     pub(crate) fn violated(&self, what: String) {
-        eprintln!("chaos: {what}");
-        self.violations.borrow_mut().push(what);
+        self.found(Kind::Violation, what);
+    }
+
+    /// Records that the cluster has missed a deadline. That is a violation unless the machine is overloaded.
+    pub(crate) fn late(&self, what: String) {
+        let (kind, what) = pressure::blame(what);
+        self.found(kind, what);
+    }
+
+    /// Records a reason why the run has not passed.
+    pub(crate) fn found(&self, kind: Kind, what: String) {
+        if !self.is_interrupted.get() {
+            self.outcome.borrow_mut().add(kind, what.clone());
+            // The terminal may be gone, and the report must still be written.
+            let _shown = writeln!(io::stderr(), "chaos: {what}");
+        }
     }
 }

@@ -5,7 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use kv_judge::history::run::{RunEvent, What};
+use kv_judge::{
+    checkers::outcome::Kind,
+    history::run::{RunEvent, What},
+};
 use tokio::time::sleep;
 
 use super::World;
@@ -55,6 +58,10 @@ pub(crate) async fn watch(world: &World) {
 
 /// Records a violation for every node that ended without a fault that has to end it, and starts the node again.
 pub(crate) fn look_for_the_dead(world: &World) {
+    if world.is_interrupted.get() {
+        return;
+    }
+
     for node in world.nodes() {
         if world.may_end.borrow().contains(&node) || world.out.borrow().contains(&node) {
             continue;
@@ -81,6 +88,6 @@ pub(crate) fn look_for_the_dead(world: &World) {
 fn progress(world: &World) {
     let seconds = world.recorder.micros() / 1_000_000;
     let faults: u64 = world.faults.borrow().values().sum();
-    let violations = world.violations.borrow().len();
+    let violations = world.outcome.borrow().count(Kind::Violation);
     eprintln!("chaos: {seconds:>5} s, {faults} faults, {violations} violations");
 }

@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use kv_judge::checkers::Verdict;
+use kv_judge::checkers::{
+    Verdict,
+    outcome::{Kind, Outcome},
+};
 
 /// A finding keeps the evidence of this many violations. More are only counted.
 const SHOWN_MAX: usize = 5;
@@ -72,6 +75,17 @@ impl Finding {
         }
     }
 
+    /// Adds all to the outcome of the run, except [`Self::unread`], whose kind depends on the state of the cluster.
+    pub(crate) fn add_to(&self, outcome: &mut Outcome) {
+        outcome.workloads.push((self.workload, self.verdict(), self.summary.clone()));
+        for violation in self.violations() {
+            outcome.add(Kind::Violation, violation);
+        }
+        if let Some(why) = self.idle() {
+            outcome.add(Kind::Undecided, why);
+        }
+    }
+
     /// Asserts that a violation has these words in its evidence.
     #[cfg(test)]
     #[track_caller]
@@ -89,5 +103,34 @@ impl fmt::Display for Finding {
             Verdict::Undecided => "UNDECIDED",
         };
         write!(f, "{:<11} {verdict}: {}", self.workload, self.summary)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_judge::{checkers::judge, history::run::Run, report};
+
+    use super::*;
+
+    #[test]
+    fn a_finding_reaches_the_verdict_and_the_page() {
+        let held = Finding::new("locks", "7 grants".into());
+        let mut idle = held.clone();
+        idle.needs(0, "nobody wrote");
+        let mut broken = held.clone();
+        broken.violated("two holders".into());
+
+        for (finding, worst, said) in [
+            (held, None, "7 grants"),
+            (idle, Some(Kind::Undecided), "nobody wrote"),
+            (broken, Some(Kind::Violation), "two holders"),
+        ] {
+            let mut outcome = Outcome::default();
+            finding.add_to(&mut outcome);
+            assert_eq!(outcome.worst(), worst);
+
+            let run = Run::default();
+            assert!(report::html(&run, &judge(&run), &outcome, "").contains(said), "{said}");
+        }
     }
 }

@@ -1,0 +1,267 @@
+//! Judges a run, however it has ended. One [`Outcome`] gives the exit status, the last lines and the page.
+
+use std::{
+    collections::BTreeMap,
+    fs::{self, File},
+    io::BufReader,
+    path::Path,
+};
+
+use kv_judge::{
+    checkers::{
+        self, Judged,
+        outcome::{Kind, Outcome},
+    },
+    history::{Answer, End, Name, index::Index, run::Run, transactions::Step},
+    records::chaos::Line,
+    report,
+};
+
+use crate::{
+    chaos::{
+        campaign, end,
+        nemesis::Nemesis,
+        options::Options,
+        waits::{self, PATIENT_DEADLINE, Waits},
+        world::World,
+    },
+    workloads::Workload,
+};
+
+/// A run that is judged.
+#[derive(Default)]
+pub(super) struct Report {
+    pub(super) outcome: Outcome,
+    run: Run,
+    judged: Judged,
+    /// The totals of `--campaign`.
+    campaign: Option<String>,
+}
+
+impl Report {
+    /// There is no `world` if the cluster never started. `ran` says why the run has ended early.
+    pub(super) fn new(options: &Options, nemeses: &[Nemesis], world: Option<&World>, ran: Result<(), String>) -> Self {
+        let mut report = Self::default();
+        let is_complete = ran.is_ok();
+        if let Some(world) = world {
+            end::look_for_panics(world);
+            report.outcome = world.outcome.take();
+
+            let mut judged = report.judge(options, world, is_complete);
+            if is_complete {
+                judged = judged.and_then(|()| report.close(options, nemeses, world));
+            }
+            report.needs(judged);
+        }
+        report.needs(ran);
+        report
+    }
+
+    fn needs(&mut self, step: Result<(), String>) {
+        if let Err(why) = step {
+            self.outcome.add(Kind::Incomplete, why);
+        }
+    }
+
+    fn judge(&mut self, options: &Options, world: &World, is_complete: bool) -> Result<(), String> {
+        let path = world.recorder.finish().map_err(|error| format!("the history can't be written: {error}"))?;
+        let file = File::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+        self.run = Run::read(BufReader::new(file)).map_err(|error| format!("{}: {error}", path.display()))?;
+
+        // With the shard of each key, the promises about a shard are judged over all of its keys. But a run that has
+        // ended early may not have learned of the last split.
+        self.judged = if is_complete {
+            let index = Index::with_shards(&self.run.history, |key| world.arcs.borrow().shard_of(key.as_str()));
+            checkers::judge_by(&self.run, &index)
+        } else {
+            checkers::judge(&self.run)
+        };
+        self.outcome.add_history(&self.judged);
+
+        if options.patient
+            && !world.is_interrupted.get()
+            && let Some(why) = waits::impatient(self.run.history.operations(), PATIENT_DEADLINE)
+        {
+            self.outcome.add(Kind::Violation, why);
+        }
+        Ok(())
+    }
+
+    /// Adds a complete run to its campaign, and checks that it has tested every workload.
+    fn close(&mut self, options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
+        self.run.final_reads_from().ok_or("the run has no final reads")?;
+        if let Some(path) = &options.campaign {
+            campaign::add(path, &self.line(options, nemeses, world))?;
+            self.campaign = Some(campaign::sum(path)?);
+        }
+
+        match options.workloads()?.into_iter().find(|workload| !is_heard(*workload, &self.run)) {
+            Some(workload) => Err(format!("nothing of the workload {workload} was done: the run says nothing of it")),
+            None => Ok(()),
+        }
+    }
+
+    fn line(&self, options: &Options, nemeses: &[Nemesis], world: &World) -> Line {
+        // A campaign has only one list, and must not count a doubtful run as clean.
+        let is_of_store = |kind| matches!(kind, Kind::Violation | Kind::Slow | Kind::Undecided);
+        let problems = self.outcome.problems.iter().filter(|problem| is_of_store(problem.kind));
+        let setup = world.cluster.borrow().setup().clone();
+        let now = campaign::now();
+        Line {
+            date: now.split('T').next().unwrap_or_default().to_owned(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            seed: options.seed,
+            nodes: setup.nodes,
+            namespaces: setup.namespaces,
+            nemeses: nemeses.iter().map(|nemesis| nemesis.name().to_owned()).collect(),
+            workload: [
+                options.workload.as_str(),
+                if options.data { ",data" } else { "" },
+                if options.topics { ",topics" } else { "" },
+                if options.snapshots { ",snapshots" } else { "" },
+            ]
+            .concat(),
+            secs: world.recorder.micros() / 1_000_000,
+            faults: world.faults.borrow().clone(),
+            operations: self.operations() as u64,
+            failover_ms: world.failovers.borrow().kills.iter().flatten().map(|took| took.as_millis() as u64).collect(),
+            violations: problems.map(ToString::to_string).collect(),
+        }
+    }
+
+    fn operations(&self) -> usize {
+        self.run.history.operations().len() + self.run.transactions.len()
+    }
+
+    pub(super) fn write_page(&mut self, directory: &Path) {
+        let command = format!("kv-test check {}", directory.join("run.jsonl").display());
+        let page = directory.join("run.html");
+        if let Err(error) = fs::write(&page, report::html(&self.run, &self.judged, &self.outcome, &command)) {
+            // The first part of a page would show a verdict that no longer holds.
+            let _gone = fs::remove_file(&page);
+            self.outcome.add(Kind::Incomplete, format!("{}: {error}", page.display()));
+        }
+    }
+
+    pub(super) fn print(&self, options: &Options, world: Option<&World>) {
+        if let Some(world) = world {
+            println!("operations  {}: {:?}", self.operations(), answers(&self.run));
+            world.findings.borrow().iter().for_each(|finding| println!("{finding}"));
+            println!("waits       {}", Waits::of(self.run.history.operations()));
+            println!("faults      {:?}", world.faults.borrow());
+            let resident: Vec<_> =
+                world.resident_bytes_max.borrow().values().map(|bytes| bytes / 1024 / 1024).collect();
+            println!("memory      at most {resident:?} MiB");
+            world.failovers.borrow().print();
+        }
+        if let Some(totals) = &self.campaign {
+            println!("campaign    {totals}");
+        }
+        println!("{}", last_lines(&self.outcome, !options.command.is_empty()));
+    }
+}
+
+/// The exit status.
+pub(super) fn status(outcome: &Outcome) -> u8 {
+    match outcome.worst() {
+        None | Some(Kind::NotTested) => 0,
+        Some(Kind::Violation | Kind::Application) => 1,
+        Some(Kind::Undecided | Kind::Slow | Kind::Incomplete) => 2,
+    }
+}
+
+fn last_lines(outcome: &Outcome, has_command: bool) -> String {
+    let (violations, others): (Vec<_>, Vec<_>) =
+        outcome.problems.iter().partition(|problem| problem.kind == Kind::Violation);
+    let mut lines: Vec<_> = violations.iter().map(ToString::to_string).collect();
+    lines.push(format!("violations  {}", violations.len()));
+    lines.extend(others.iter().map(ToString::to_string));
+
+    if has_command && others.iter().all(|problem| matches!(problem.kind, Kind::Undecided | Kind::Slow)) {
+        lines.push("application passed".to_owned());
+    }
+    lines.push(format!("verdict     {}", outcome.headline()));
+    lines.join("\n")
+}
+
+/// The number of answers of each kind.
+fn answers(run: &Run) -> BTreeMap<String, u64> {
+    let mut answers: BTreeMap<String, u64> = BTreeMap::new();
+    for operation in run.history.operations() {
+        let name = match operation.answer() {
+            None => "never".to_owned(),
+            Some(Answer::Read { .. }) => "read".to_owned(),
+            Some(Answer::Written { .. }) => "written".to_owned(),
+            Some(Answer::Accepted { .. }) => "accepted".to_owned(),
+            Some(Answer::Durability(durability)) => format!("{durability:?}").to_lowercase(),
+            Some(Answer::Failed { kind, outcome, .. }) => format!("{}/{outcome:?}", kind.name()),
+        };
+        *answers.entry(name).or_default() += 1;
+    }
+
+    for transaction in &run.transactions {
+        let name = match transaction.end() {
+            End::Ok => "transaction/committed",
+            End::Fail => "transaction/NotApplied",
+            End::Info => "transaction/Unknown",
+        };
+        *answers.entry(name.to_owned()).or_default() += 1;
+    }
+    answers
+}
+
+/// Whether any write of a workload was acknowledged.
+fn is_heard(workload: Workload, run: &Run) -> bool {
+    if workload == Workload::Transactions {
+        let committed = run.transactions.iter().filter(|transaction| transaction.end() == End::Ok);
+        return committed.flat_map(|transaction| &transaction.steps).any(|step| matches!(step, Step::Append(..)));
+    }
+
+    let is_own = |key: &Name| key.as_str().split('/').next() == Some(workload.name());
+    run.history.operations().iter().any(|operation| {
+        operation.call.key().is_some_and(is_own)
+            && matches!(operation.answer(), Some(Answer::Written { .. } | Answer::Accepted { .. }))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_status_the_last_lines_and_the_page_agree_on_each_way_to_fail() {
+        let directory = tempfile::tempdir().unwrap();
+        let mut report = Report::default();
+
+        // The problems add up, so each also has to outweigh those before it.
+        for (kind, expected, class, headline) in [
+            (Kind::NotTested, 0, "undecided", "The application was not tested"),
+            (Kind::Undecided, 2, "undecided", "Undecided"),
+            (Kind::Slow, 2, "undecided", "The machine was too slow"),
+            (Kind::Incomplete, 2, "undecided", "The run is incomplete"),
+            (Kind::Application, 1, "violated", "The application failed"),
+            (Kind::Violation, 1, "violated", "A promise was broken"),
+        ] {
+            report.outcome.add(kind, format!("<{kind:?}>"));
+            report.write_page(directory.path());
+            assert_eq!(status(&report.outcome), expected);
+
+            let lines = last_lines(&report.outcome, true);
+            assert!(lines.contains(&format!("verdict     {headline}")), "{lines}");
+            assert!(lines.contains(&format!("<{kind:?}>")), "{lines}");
+            assert!(!lines.contains("passed"), "{lines}");
+
+            let page = fs::read_to_string(directory.path().join("run.html")).unwrap();
+            assert!(page.contains(&format!("banner {class}")), "{page}");
+            assert!(page.contains(&format!("<strong>{headline}")), "{page}");
+            assert!(page.contains(&format!("&lt;{kind:?}&gt;")), "{page}");
+        }
+    }
+
+    #[test]
+    fn a_run_whose_page_is_lost_has_not_passed() {
+        let mut report = Report::default();
+        report.write_page(&tempfile::tempdir().unwrap().path().join("missing"));
+        assert_eq!(status(&report.outcome), 2);
+    }
+}
