@@ -58,6 +58,19 @@ pub struct Moment {
     pub micros: u64,
 }
 
+impl Moment {
+    /// Checks that these moments have one counter of events, and one clock.
+    fn check_one_run(mut moments: Vec<Self>) -> Result<(), String> {
+        moments.sort_unstable();
+        let clash = moments.windows(2).find(|pair| pair[0].event == pair[1].event || pair[0].micros > pair[1].micros);
+        match clash {
+            None => Ok(()),
+            Some(pair) if pair[0].event == pair[1].event => Err(format!("event {} is given twice", pair[0].event)),
+            Some(pair) => Err(format!("time goes back from event@micros {} to {}", pair[0], pair[1])),
+        }
+    }
+}
+
 /// How an operation ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum End {
@@ -354,14 +367,8 @@ impl History {
             return Err(format!("operation {} was called at {} and answered at {at}", operation.id, operation.invoked));
         }
         let answered = answered.map(|(at, _)| at);
-        let mut moments: Vec<_> = self.operations.iter().map(|operation| operation.invoked).chain(answered).collect();
-        moments.sort_unstable();
-        let clash = moments.windows(2).find(|pair| pair[0].event == pair[1].event || pair[0].micros > pair[1].micros);
-        match clash {
-            None => Ok(self),
-            Some(pair) if pair[0].event == pair[1].event => Err(format!("event {} is given twice", pair[0].event)),
-            Some(pair) => Err(format!("time goes back from event@micros {} to {}", pair[0], pair[1])),
-        }
+        Moment::check_one_run(self.operations.iter().map(|operation| operation.invoked).chain(answered).collect())?;
+        Ok(self)
     }
 
     /// Records a call and gives its number, for [`History::stamp`] and [`History::complete`].

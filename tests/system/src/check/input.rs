@@ -7,14 +7,13 @@ use std::{
 };
 
 use kv_client::text;
-use kv_judge::history::{
-    History,
-    jepsen::{self, Jepsen},
-    run::Run,
-};
+use kv_judge::history::{History, ReadError, jepsen::Jepsen, run::Run};
 
 /// Maximum size of a history in another form than JSON lines, in bytes, since these are read as a whole.
 const TEXT_BYTES_MAX: u64 = 1 << 30;
+
+/// Reads Jepsen's forms, in the order of their lines or of their times.
+type JepsenReader = fn(&str) -> Result<Jepsen, ReadError>;
 
 /// A history.
 #[derive(Debug)]
@@ -29,7 +28,7 @@ pub(crate) enum Input {
 /// ends.
 ///
 /// JSON lines in UTF-8 are read one by one, so that a large history is in memory once. Other files are read as a whole.
-pub(crate) fn read(path: &Path) -> Result<Input, String> {
+pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, String> {
     let file = File::open(path).map_err(|fault| fault.to_string())?;
     let mut input = BufReader::with_capacity(1 << 20, file);
     if input.fill_buf().map_err(|fault| fault.to_string())?.starts_with(BYTE_ORDER_MARK) {
@@ -51,15 +50,15 @@ pub(crate) fn read(path: &Path) -> Result<Input, String> {
         && !bytes.contains(&b'\r')
         && !bytes.contains(&0)
     {
-        return read_text(text);
+        return read_text(text, read_jepsen);
     }
     match text::decode(&bytes) {
         Ok(text) => {
             drop(bytes);
-            read_text(&text)
+            read_text(&text, read_jepsen)
         }
         // A register's log may have other text between the operations. These forms may not.
-        Err(fault) => match jepsen::read(&String::from_utf8_lossy(&bytes)) {
+        Err(fault) => match read_jepsen(&String::from_utf8_lossy(&bytes)) {
             Ok(log) if !has_replaced_bytes(&log) => Ok(Input::Jepsen(log)),
             _ => Err(fault.to_string()),
         },
@@ -85,7 +84,7 @@ fn read_run(input: impl BufRead) -> Result<Input, String> {
     Run::read(input).map(|run| Input::Run(Box::new(run))).map_err(|fault| fault.to_string())
 }
 
-fn read_text(text: &str) -> Result<Input, String> {
+fn read_text(text: &str, read_jepsen: JepsenReader) -> Result<Input, String> {
     if is_run(text.as_bytes()) {
         return read_run(text.as_bytes());
     }
@@ -93,7 +92,7 @@ fn read_text(text: &str) -> Result<Input, String> {
         let history = text.parse::<History>().map_err(|fault| fault.to_string())?.in_order()?;
         return Ok(Input::Run(Box::new(Run { history, ..Run::default() })));
     }
-    jepsen::read(text).map(Input::Jepsen).map_err(|fault| fault.to_string())
+    read_jepsen(text).map(Input::Jepsen).map_err(|fault| fault.to_string())
 }
 
 /// JSON lines that may end with a carriage return, with or without a line feed. Each return ends the line, and a line
@@ -141,7 +140,7 @@ mod tests {
     fn read_bytes(bytes: &[u8]) -> Result<String, String> {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), bytes).unwrap();
-        read(file.path()).map(|input| format!("{input:?}"))
+        read(file.path(), kv_judge::history::jepsen::read).map(|input| format!("{input:?}"))
     }
 
     #[test]

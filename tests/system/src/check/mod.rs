@@ -30,7 +30,11 @@ use kv_judge::{
         outcome::{Kind, Outcome},
         register, text,
     },
-    history::{Name, edn, jepsen::Jepsen, run::Run},
+    history::{
+        Name, edn,
+        jepsen::{self, Jepsen},
+        run::Run,
+    },
     report,
 };
 
@@ -45,6 +49,13 @@ use kv_judge::{
 pub(crate) struct Arguments {
     /// The history.
     file: PathBuf,
+    /// The value of each register before its first write, such as 0, nil or '"none"'. By default nil, but a history that
+    /// is right only with 0 is undecided.
+    #[arg(long, value_name = "VALUE", value_parser = initial, allow_hyphen_values = true)]
+    initial: Option<register::Initial>,
+    /// Order the entries by their :time, as for the joined files of several processes. All must have read one clock.
+    #[arg(long)]
+    by_time: bool,
     /// Write a report with diagrams to this HTML file.
     #[arg(long, value_name = "OUT.html")]
     page: Option<PathBuf>,
@@ -102,6 +113,10 @@ pub(crate) struct Arguments {
     unknown: u64,
 }
 
+fn initial(text: &str) -> Result<register::Initial, String> {
+    jepsen::read_value(text).map(register::Initial::Given).map_err(|fault| fault.what)
+}
+
 pub(crate) fn main(arguments: &Arguments) -> ExitCode {
     match run(arguments) {
         Ok(outcome) => ExitCode::from(match outcome.worst() {
@@ -130,9 +145,17 @@ fn run(arguments: &Arguments) -> Result<Outcome, String> {
     let mut outcome = if is_live { record(arguments)? } else { Outcome::default() };
 
     let began = Instant::now();
-    let input = input::read(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
+    let input = input::read(&arguments.file, if arguments.by_time { jepsen::read_by_time } else { jepsen::read })
+        .map_err(|fault| format!("{shown}: {fault}"))?;
     let read_secs = began.elapsed().as_secs_f64();
+    let has_registers = matches!(&input, Input::Jepsen(history) if !history.registers.is_empty());
     match input {
+        _ if arguments.initial.is_some() && !has_registers => {
+            return Err("--initial is only for Jepsen's histories of registers; leave it out".to_owned());
+        }
+        Input::Run(_) if arguments.by_time => {
+            return Err("--by-time is only for Jepsen's histories; leave it out".to_owned());
+        }
         Input::Run(run) => judge_run(&run, arguments, &mut outcome)?,
         Input::Jepsen(history) => judge_jepsen(history, arguments, &mut outcome)?,
     }
@@ -185,12 +208,20 @@ fn write_files(run: &Run, judged: &Judged, outcome: &Outcome, arguments: &Argume
 }
 
 fn judge_jepsen(history: Jepsen, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
-    let Jepsen { registers, transactions, remarks } = history;
+    let Jepsen { registers, transactions, remarks, missing_values, unreadable_times } = history;
     if !registers.is_empty() && (arguments.page.is_some() || arguments.edn.is_some()) {
         return Err("Jepsen's histories of registers get only a report as text; leave out --page and --edn".into());
     }
     if remarks > 0 {
         print(&format!("ignored  {remarks} entries of the nemesis or lines of other text\n"));
+    }
+    if unreadable_times > 0 {
+        print(&format!(
+            "ignored  the :time of {unreadable_times} entries, which is no number; the order of the lines counts\n"
+        ));
+    }
+    if missing_values > 0 {
+        print(&format!("assumed  nil for {missing_values} entries without a :value\n"));
     }
 
     let lists = Run { transactions, ..Run::default() };
@@ -198,7 +229,7 @@ fn judge_jepsen(history: Jepsen, arguments: &Arguments, outcome: &mut Outcome) -
         return judge_run(&lists, arguments, outcome);
     }
 
-    let (verdict, report) = register::judge_all(&registers);
+    let (verdict, report) = register::judge_all(&registers, &arguments.initial.clone().unwrap_or_default());
     match verdict {
         Verdict::Ok => {}
         Verdict::Violated => outcome.add(Kind::Violation, "the registers are not linearizable".to_owned()),

@@ -96,21 +96,58 @@ pub fn judge(operations: &[RegisterOperation]) -> Judged {
     Judged::Undecided
 }
 
+/// The value that registers hold before their first write.
+#[derive(Clone, Debug, Default)]
+pub enum Initial {
+    /// Nobody has said it. It is `nil`, but many tests begin with 0, so a history that fits 0 is no violation.
+    #[default]
+    Assumed,
+    /// This one; `None` is `nil`.
+    Given(Option<String>),
+}
+
+/// Judges a history whose register holds this value at first.
+fn judge_from(value: Option<&str>, operations: &[RegisterOperation]) -> Judged {
+    let Some(value) = value else { return judge(operations) };
+    let call = RegisterCall::Write(Some(value.to_owned()));
+    let first = RegisterOperation { event: 1, lines: [0; 2], process: String::new(), call, end: Some((2, End::Ok)) };
+    let later = operations.iter().map(|operation| RegisterOperation {
+        event: operation.event + 2,
+        end: operation.end.map(|(event, end)| (event + 2, end)),
+        ..operation.clone()
+    });
+    judge(&std::iter::once(first).chain(later).collect::<Vec<_>>())
+}
+
 /// Judges each register up to the first violation. Returns the verdict on all, and a report for a terminal.
 #[must_use]
-pub fn judge_all(registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>) -> (super::Verdict, String) {
+pub fn judge_all(
+    registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>,
+    initial: &Initial,
+) -> (super::Verdict, String) {
     let ends = || registers.values().flatten().map(|operation| operation.end.map_or(End::Info, |(_, end)| end));
     let [ok, failed, unknown] = [End::Ok, End::Fail, End::Info].map(|kind| ends().filter(|end| *end == kind).count());
     let what = if registers.len() == 1 { "one register".into() } else { format!("{} registers", registers.len()) };
     let all = counted(ends().count(), "operation");
     let mut out = format!("history  {what}, {all}: {ok} ok, {failed} failed, {unknown} unknown\n");
 
+    if ok == 0 {
+        return (super::Verdict::Undecided, out + "verdict  UNDECIDED, which is no pass: no operation has succeeded\n");
+    }
+
+    let first_value = if let Initial::Given(value) = initial { value.as_deref() } else { None };
+    let is_assumed = matches!(initial, Initial::Assumed);
     let mut undecided = None;
     for (key, operations) in registers {
         let of_key = key.as_ref().map(|key| format!(" of key {key}")).unwrap_or_default();
-        match judge(operations) {
+        match judge_from(first_value, operations) {
             Judged::Ok => {}
-            Judged::Undecided => undecided = Some(of_key),
+            Judged::Undecided => undecided = Some(format!("the search{of_key} was given up after {STEPS_MAX} steps")),
+            Judged::Violated(_) if is_assumed && judge_from(Some("0"), operations) == Judged::Ok => {
+                let doubt =
+                    format!("the history{of_key} is right only if the register begins with 0, and not with nil");
+                undecided = Some(format!("{doubt}; say which with --initial 0 or --initial nil"));
+            }
             Judged::Violated(core) => {
                 out += "verdict  VIOLATED: linearizability: no order of the operations explains every answer\n\n";
                 out += &format!("{}:\n\n", enough(core.operations.len(), operations.len(), &of_key));
@@ -118,15 +155,16 @@ pub fn judge_all(registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>) -
                 if core.is_cut_short {
                     out += &format!("\n{CUT_SHORT}\n");
                 }
+                if is_assumed {
+                    out += "\nA register is taken to begin with nil; --initial sets another value.\n";
+                }
                 return (super::Verdict::Violated, out);
             }
         }
     }
 
-    if let Some(of_key) = undecided {
-        out +=
-            &format!("verdict  UNDECIDED, which is no pass: the search{of_key} was given up after {STEPS_MAX} steps\n");
-        return (super::Verdict::Undecided, out);
+    if let Some(why) = undecided {
+        return (super::Verdict::Undecided, out + &format!("verdict  UNDECIDED, which is no pass: {why}\n"));
     }
     (super::Verdict::Ok, out + "verdict  ok: linearizability: some order of the operations explains every answer\n")
 }
@@ -189,6 +227,22 @@ mod tests {
         assert!(matches!(then(":fail", 2), Judged::Violated(_)));
         assert!(matches!(then(":ok", 1), Judged::Violated(_)));
         assert!(matches!(then(":info", 3), Judged::Violated(_)));
+    }
+
+    #[test]
+    fn no_verdict_is_given_without_a_success_or_on_a_guessed_first_value() {
+        use crate::checkers::Verdict::{Ok, Undecided, Violated};
+
+        let verdict = |text: &str, initial| judge_all(&read(text).unwrap().registers, &initial).0;
+        let given = |value: &str| Initial::Given(Some(value.to_owned()));
+        assert_eq!(verdict("0 :invoke :write 1\n0 :info :write 1", Initial::Assumed), Undecided);
+
+        let from_zero = "0 :invoke :cas [0 3]\n0 :ok :cas [0 3]\n0 :invoke :read nil\n0 :ok :read 3";
+        assert_eq!(verdict(from_zero, Initial::Assumed), Undecided);
+        assert_eq!(verdict(from_zero, given("0")), Ok);
+        assert_eq!(verdict(from_zero, given("1")), Violated);
+        assert_eq!(verdict(from_zero, Initial::Given(None)), Violated);
+        assert_eq!(verdict(&from_zero.replace("read 3", "read 0"), Initial::Assumed), Violated);
     }
 
     #[test]

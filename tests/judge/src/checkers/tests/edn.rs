@@ -3,7 +3,7 @@
 use crate::{
     checkers::{
         self, Verdict,
-        register::{Judged, judge, judge_all},
+        register::{Initial, Judged, judge, judge_all},
     },
     history::{History, Name, edn::write, jepsen::read, run::Run},
 };
@@ -50,7 +50,7 @@ fn of_many_keys_each_value_has_its_key_and_no_process_lives_on() {
 
 #[test]
 fn a_history_of_many_keys_keeps_its_verdict() {
-    let verdict = |found| judge_all(&read(&written(None, found)).unwrap().registers).0;
+    let verdict = |found| judge_all(&read(&written(None, found)).unwrap().registers, &Initial::Assumed).0;
     assert_eq!(verdict("7:v1"), Verdict::Ok);
     assert_eq!(verdict("6:v0"), Verdict::Violated);
 }

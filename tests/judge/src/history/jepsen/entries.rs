@@ -12,9 +12,13 @@ pub(super) struct Entry<'a> {
     /// Jepsen's `:f`.
     pub(super) function: &'a str,
     pub(super) value: Value<'a>,
+    /// Whether it is a map without the field `:value`.
+    pub(super) lacks_value: bool,
     /// Some tests name the register in a field of its own.
     pub(super) key: Option<Value<'a>>,
-    pub(super) nanos: Option<u64>,
+    /// Jepsen's `:time`, which is in nanoseconds. Other programs may use another unit, or no number.
+    pub(super) time: Option<f64>,
+    pub(super) has_unreadable_time: bool,
 }
 
 type Take<'t, 'a> = &'t mut dyn FnMut(Entry<'a>) -> Result<(), ReadError>;
@@ -69,15 +73,18 @@ fn entry_of_map(map: Value<'_>, line: usize) -> Result<Entry<'_>, String> {
     }
 
     let [process, kind, function, value, key, time] = fields;
+    let number = time.as_ref().and_then(|time| time.word()?.parse().ok()).filter(|time: &f64| time.is_finite());
     Ok(Entry {
         line,
         process: process.as_ref().and_then(Value::word).ok_or("expected a :process")?,
         kind: kind.as_ref().and_then(Value::word).ok_or("expected a :type")?,
         // Elle needs no :f.
         function: function.as_ref().and_then(Value::word).unwrap_or("txn"),
+        lacks_value: value.is_none(),
         value: value.unwrap_or(Value::Nil),
         key,
-        nanos: time.and_then(|time| time.word()?.parse().ok()),
+        time: number,
+        has_unreadable_time: time.is_some() && number.is_none(),
     })
 }
 
@@ -126,7 +133,17 @@ fn entry_of_line(text: &str, line: usize) -> Result<Option<Entry<'_>>, ReadError
         }
         let has_value = matches!(kind, "invoke" | "ok") && !value.is_empty();
         let value = if has_value { Parser::new(value, line).value()? } else { Value::Nil };
-        return Ok(Some(Entry { line, process, kind, function, value, key: None, nanos: None }));
+        return Ok(Some(Entry {
+            line,
+            process,
+            kind,
+            function,
+            value,
+            lacks_value: false,
+            key: None,
+            time: None,
+            has_unreadable_time: false,
+        }));
     }
     Ok(None)
 }

@@ -1,7 +1,8 @@
 //! Histories as Jepsen writes them, so that the checkers can judge other stores.
 //!
 //! A history is a series of maps such as `{:process 0, :type :ok, :f :read, :value 3}`, in EDN or JSON, bare or within
-//! a list. A log has lines such as `0 :invoke :read nil`, among other text. The order of the file is that of real time.
+//! a list. A log has lines such as `0 :invoke :read nil`, among other text. The order of the file is that of real time,
+//! and a history whose [times] contradict that is refused.
 //!
 //! | Model | Operations |
 //! |---|---|
@@ -13,13 +14,18 @@
 
 mod entries;
 mod syntax;
+mod times;
 
 use std::{
     collections::{BTreeMap, HashMap},
     fmt,
 };
 
-use self::{entries::Entry, syntax::Value};
+use self::{
+    entries::Entry,
+    syntax::{Parser, Value},
+    times::Times,
+};
 use super::{
     End, Moment, Name, ReadError,
     transactions::{Element, Step, Transaction},
@@ -34,6 +40,10 @@ pub struct Jepsen {
     pub transactions: Vec<Transaction>,
     /// The number of entries and lines that are no operations of clients, such as those of the nemesis.
     pub remarks: usize,
+    /// The number of writes and answers to reads that lack a `:value`, and count as `nil`.
+    pub missing_values: usize,
+    /// The number of entries whose `:time` is no number.
+    pub unreadable_times: usize,
 }
 
 /// An operation on a register.
@@ -71,6 +81,9 @@ impl fmt::Display for RegisterOperation {
             RegisterCall::Cas(old, new) => (format!("cas [{} {}]", word(old), word(new)), None),
         };
         let [call_line, line] = self.lines;
+        if call_line == 0 {
+            return write!(f, "at the start: {asked}");
+        }
         let end = match self.end {
             None => "no end".into(),
             Some((_, End::Fail)) => format!("fail at line {line}"),
@@ -89,17 +102,38 @@ impl fmt::Display for RegisterOperation {
 /// The first line that is malformed or fits no model; an end without a call; a text without any operation.
 pub fn read(text: &str) -> Result<Jepsen, ReadError> {
     let mut pairing = Pairing::default();
-    let other_lines = entries::for_each(text, &mut |entry| {
-        pairing.take(&entry).map_err(|what| ReadError { line: entry.line, what })
-    })?;
+    let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
+    pairing.finish(other_lines)
+}
 
-    let mut history = pairing.history;
-    history.remarks += other_lines;
-    if history.registers.is_empty() && history.transactions.is_empty() {
-        let what = "expected lines such as `0 :invoke :read nil`, or maps with :process and :type, found none";
-        return Err(ReadError { line: 0, what: what.into() });
+/// Reads a history in the order of its times.
+///
+/// # Errors
+/// As [`read`], and an entry without a time.
+pub fn read_by_time(text: &str) -> Result<Jepsen, ReadError> {
+    let mut all = Vec::new();
+    let other_lines = entries::for_each(text, &mut |entry| {
+        all.push(entry);
+        Ok(())
+    })?;
+    let of_nemesis = all.extract_if(.., |entry| entry.process == "nemesis").count();
+
+    let mut pairing = Pairing::default();
+    times::sorted(all)?.iter().try_for_each(|entry| pairing.take_line(entry))?;
+    pairing.finish(other_lines + of_nemesis)
+}
+
+/// A value in EDN or JSON, as a [`RegisterCall`] has it.
+///
+/// # Errors
+/// If the text is not one value.
+pub fn read_value(text: &str) -> Result<Option<String>, ReadError> {
+    let mut parser = Parser::new(text, 1);
+    let value = parser.value()?;
+    if parser.peek()?.is_some() {
+        return Err(ReadError { line: 1, what: "expected one value".into() });
     }
-    Ok(history)
+    Ok((!matches!(value, Value::Nil | Value::Atom("null"))).then(|| value.to_string()))
 }
 
 /// Joins each call with its end.
@@ -113,7 +147,10 @@ struct Pairing<'a> {
     /// Each key of a list once.
     keys: HashMap<String, Name>,
     events: usize,
-    first_nanos: Option<u64>,
+    first_nanos: Option<f64>,
+    times: Times<'a>,
+    /// For writes and for answers to reads: the line of the first without a `:value`, until one has it.
+    without_values: BTreeMap<&'a str, Option<usize>>,
 }
 
 enum Place {
@@ -122,6 +159,29 @@ enum Place {
 }
 
 impl<'a> Pairing<'a> {
+    fn finish(self, other_lines: usize) -> Result<Jepsen, ReadError> {
+        let mut history = self.history;
+        history.remarks += other_lines;
+        if history.registers.is_empty() && history.transactions.is_empty() {
+            let what = "expected lines such as `0 :invoke :read nil`, or maps with :process and :type, found none";
+            return Err(ReadError { line: 0, what: what.into() });
+        }
+
+        // Some programs leave `nil` out. But if no entry has the field, the values are under another name.
+        if let Some((function, line)) = self.without_values.iter().find_map(|(name, line)| Some((name, (*line)?))) {
+            return Err(ReadError {
+                line,
+                what: format!("expected a :value, which no :{function} of this history has"),
+            });
+        }
+        self.times.check()?;
+        Ok(history)
+    }
+
+    fn take_line(&mut self, entry: &Entry<'a>) -> Result<(), ReadError> {
+        self.take(entry).map_err(|what| ReadError { line: entry.line, what })
+    }
+
     fn take(&mut self, entry: &Entry<'a>) -> Result<(), String> {
         // Any process may log remarks of its own between its calls.
         let may_write = matches!(entry.function, "write" | "cas" | "txn");
@@ -132,6 +192,14 @@ impl<'a> Pairing<'a> {
         }
 
         self.events += 1;
+        self.times.note(entry);
+        self.history.unreadable_times += usize::from(entry.has_unreadable_time);
+        if matches!((entry.kind, entry.function), ("ok", "read") | ("invoke", "write")) {
+            self.history.missing_values += usize::from(entry.lacks_value);
+            let first = self.without_values.entry(entry.function).or_insert(Some(entry.line));
+            *first = first.filter(|_| entry.lacks_value);
+        }
+
         match entry.kind {
             "invoke" => self.invoke(entry),
             "ok" => self.complete(entry, End::Ok),
@@ -214,8 +282,8 @@ impl<'a> Pairing<'a> {
     }
 
     fn moment(&mut self, entry: &Entry<'_>) -> Moment {
-        let nanos = entry.nanos.map_or(0, |nanos| nanos.saturating_sub(*self.first_nanos.get_or_insert(nanos)));
-        Moment { event: self.events as u64, micros: nanos / 1_000 }
+        let nanos = entry.time.map_or(0.0, |nanos| nanos - *self.first_nanos.get_or_insert(nanos));
+        Moment { event: self.events as u64, micros: (nanos / 1e3) as u64 }
     }
 
     fn steps(&mut self, entry: &Entry<'_>) -> Result<Vec<Step>, &'static str> {

@@ -179,7 +179,7 @@ impl<'a> Value<'a> {
     }
 }
 
-/// Equal values give equal texts, whatever their spacing and the order within their maps and sets.
+/// Equal values give equal texts, whatever their spacing, their escapes, and the order within their maps and sets.
 impl fmt::Display for Value<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let joined = |items: &[Self]| items.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
@@ -190,6 +190,14 @@ impl fmt::Display for Value<'_> {
         };
         match self {
             Self::Nil => f.write_str("nil"),
+            Self::Atom(string) if string.starts_with('"') && string.contains(['\\', '\n', '\t', '\r']) => {
+                // EDN allows line breaks and tabs in a string, and otherwise has the escapes of JSON.
+                let json = string.replace('\n', "\\n").replace('\t', "\\t").replace('\r', "\\r");
+                match serde_json::from_str(&json) {
+                    Ok(text @ serde_json::Value::String(_)) => text.fmt(f),
+                    _ => f.write_str(string),
+                }
+            }
             // Clojure marks a big integer, which equals the plain one.
             Self::Atom(atom) => {
                 f.write_str(atom.strip_suffix('N').filter(|digits| digits.parse::<i128>().is_ok()).unwrap_or(atom))

@@ -68,6 +68,44 @@ fn a_pair_is_a_value_if_the_key_has_a_field_of_its_own() {
 }
 
 #[test]
+fn a_string_is_the_same_however_it_is_escaped() {
+    let written = |string: &str| read(&format!("0 :invoke :write {string}")).unwrap().registers[&None][0].call.clone();
+    assert_eq!(written(r#""\u00e4\/\ud83d\ude00""#), written("\"ä/😀\""));
+    assert_eq!(written(r#""a\tb""#), written("\"a\tb\""));
+    assert_ne!(written(r#""a\\tb""#), written(r#""a\tb""#));
+}
+
+/// The entries of a read by process 0 and then of a write by process 1, with these four times.
+fn read_then_write(times: [f64; 4]) -> String {
+    let entries = [(0, "invoke", "read"), (0, "ok", "read"), (1, "invoke", "write"), (1, "ok", "write")];
+    let line =
+        |((process, kind, f), time)| format!("{{:process {process} :type :{kind} :f :{f} :value 7 :time {time}}}\n");
+    entries.into_iter().zip(times).map(line).collect()
+}
+
+#[test]
+fn times_that_contradict_the_lines_are_refused_in_any_unit() {
+    for unit in [1e9, 1e3, 1e-2] {
+        let joined = read_then_write([50.0, 51.0, 10.0, 11.0].map(|time| time * unit));
+        let error = read(&joined).unwrap_err();
+        assert_eq!(error.line, 4);
+        assert!(error.what.contains("--by-time"), "{error}");
+
+        let sorted = read_by_time(&joined).unwrap();
+        assert_eq!(sorted.registers[&None][0].process, "1");
+    }
+    assert!(read(&read_then_write([0.0, 9e9, 1e9, 9.1e9])).is_ok(), "the call was only appended late");
+    assert!(read(&read_then_write([0.0, 9e9, 8.98e9, 8.99e9])).is_ok(), "the clocks differ a little");
+}
+
+#[test]
+fn operations_whose_times_touch_are_concurrent() {
+    let history = read_by_time(&read_then_write([1.0, 2.0, 2.0, 3.0])).unwrap();
+    let [read, write] = &history.registers[&None][..] else { panic!("{history:?}") };
+    assert!(write.event < read.end.unwrap().0);
+}
+
+#[test]
 fn malformed_input_is_refused_with_its_line() {
     for (text, line, what) in [
         ("", 0, "expected lines such as"),
@@ -94,6 +132,8 @@ fn malformed_input_is_refused_with_its_line() {
         (&MAPS.replace(":value 3,", ":value"), 4, "a value for each key"),
         (&MAPS.replace(":value 3", ":value 3 :value 4"), 4, "only once"),
         (&MAPS.replace(":type :ok", ""), 4, "expected a :type"),
+        (&MAPS.replace(":value 3", ":result 3"), 4, "which no :read of this history has"),
+        ("{:process 0 :type :invoke :f :write :val 1}", 1, "which no :write of this history has"),
         (&"[".repeat(100_000), 1, "nested more than"),
         (&"#_".repeat(100_000), 1, "nested more than"),
     ] {

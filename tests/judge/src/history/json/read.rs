@@ -65,6 +65,8 @@ struct RunReader {
     events: Vec<RunEvent>,
     /// Each name once. A run of a million operations has few keys, and reads repeat the values of puts.
     names: HashSet<std::sync::Arc<str>>,
+    /// The names of texts that had to be escaped.
+    escaped_names: HashSet<Name>,
 }
 
 type Parsed<T> = Result<T, String>;
@@ -273,6 +275,8 @@ impl RunReader {
         let name = Name::foreign(text);
         if name.as_str() == text {
             self.names.insert(name.0.clone());
+        } else {
+            self.escaped_names.insert(name.clone());
         }
         name
     }
@@ -284,6 +288,15 @@ impl RunReader {
         // Other programs may write calls in another order than they made them.
         let history = History::from_operations(self.operations).in_order();
         let history = history.map_err(|what| ReadError { line: 0, what })?;
+
+        let answers = self.transactions.iter().filter_map(|transaction| Some(transaction.completed?.0));
+        let moments = self.transactions.iter().map(|transaction| transaction.invoked).chain(answers);
+        Moment::check_one_run(moments.collect()).map_err(|what| ReadError { line: 0, what })?;
+
+        if let Some(name) = self.escaped_names.iter().find(|name| self.names.contains(name.as_str())) {
+            let what = format!("{name} occurs both with these escapes and without, and the two can't be told apart");
+            return Err(ReadError { line: 0, what });
+        }
         Ok(Run { about, history, transactions: self.transactions, events: self.events })
     }
 }

@@ -106,3 +106,19 @@ fn damaged_bytes_never_panic() {
         let _ = Run::read(&text[..place]);
     }
 }
+
+#[test]
+fn joined_transactions_and_texts_that_would_look_alike_are_refused() {
+    let error = |first: &str, second: &str| {
+        let call = |id, fields| format!(r#"{{"type":"invoke","id":{id},"client":{id},{fields}}}"#);
+        let text = [r#"{"type":"about","format":1}"#.to_owned(), call(0, first), call(1, second)].join("\n");
+        Run::read(text.as_bytes()).unwrap_err().what
+    };
+
+    let transaction = |event, micros| format!(r#""event":{event},"micros":{micros},"f":"txn","steps":[]"#);
+    assert!(error(&transaction(1, 0), &transaction(1, 5)).contains("given twice"));
+    assert!(error(&transaction(1, 5), &transaction(2, 0)).contains("time goes back"));
+
+    let get = |event, key| format!(r#""event":{event},"micros":0,"f":"get","key":"{key}""#);
+    assert!(error(&get(1, "a b"), &get(2, r"a\\x20b")).contains("can't be told apart"));
+}
