@@ -28,6 +28,7 @@ enum Program {
     #[command(examples = &[
         "kv-test chaos --nemesis kill,partition --secs 30",
         "kv-test chaos --verify './app verify' -- ./app run",
+        "kv-test chaos --application-faults -- ./worker",
     ])]
     Chaos(Box<chaos::Options>),
     /// Print a completion script for a shell.
@@ -43,6 +44,7 @@ enum Program {
 }
 
 const CHECK: Groups = &[
+    ("Jepsen's histories", &["initial", "by_time"]),
     ("Reports", &["page", "edn", "key"]),
     ("Record on a cluster", &["cluster", "context", "secs", "workload", "data", "topics", "fault", "fault_secs"]),
     ("Generate a history", &["generate", "clients", "keys", "unknown"]),
@@ -52,13 +54,17 @@ const CHAOS: Groups = &[
     ("Faults", &["nemesis", "list", "secs", "faults", "every_ms", "seed", "lying_syncs"]),
     ("Cluster", &["nodes", "shards", "secure", "server", "older", "server_flags", "loopback"]),
     ("Workloads", &["workload", "data", "topics", "snapshots", "tasks", "pause_ms", "keys", "patient"]),
-    ("Your application", &["verify", "timeout_secs"]),
+    ("Your application", &["verify", "application_faults", "copies", "app_pause_secs", "min_faults", "timeout_secs"]),
     ("Results", &["directory", "keep", "campaign"]),
 ];
 
 /// Runs the program, as if its first argument were `subcommand` if that is given.
 #[must_use]
 pub fn main(subcommand: Option<&str>) -> ExitCode {
+    if env::var_os(chaos::keeper::VARIABLE).is_some() {
+        return chaos::keeper::main(&env::args_os().skip(1).collect::<Vec<_>>());
+    }
+
     let words = ["kv-test"].into_iter().chain(subcommand).map(Into::into);
     let words: Vec<_> = words.chain(env::args_os().skip(1)).collect();
 

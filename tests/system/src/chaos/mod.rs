@@ -9,6 +9,7 @@
 //! are not in the history.
 //!
 //! A command after `--` is the user's [`application`]. It runs under the same faults, and its failure fails the run.
+//! With `--application-faults` it is hit by faults too.
 //!
 //! A run leaves a directory, which is printed at the end. It holds `run.jsonl` (the history, with faults and leaders),
 //! `run.html` (its page), the nodes' logs and metrics, and `seed`. If a promise was broken, it also holds the data of
@@ -16,7 +17,7 @@
 //!
 //! [`verdict`] gives the exit status, and writes the page, even after Ctrl-C. Processes are ended only by their
 //! id. The run's processes, namespaces and mounts are removed also on Ctrl-C and after a panic. If this program is
-//! killed, its nodes end with it, and the next run removes the namespaces and mounts.
+//! killed, its nodes and the application end with it, and the next run removes the namespaces and mounts.
 //!
 //! A nemesis counts only faults with a proven effect: packets dropped, syncs failed, a file lost with the power. A run
 //! in which a nemesis or a workload had no effect ends with exit status 2.
@@ -40,7 +41,7 @@ use std::process::ExitCode;
 use kv_judge::checkers::outcome::Kind;
 
 use self::nemesis::Nemesis;
-pub(crate) use self::options::Options;
+pub(crate) use self::{application::keeper, options::Options};
 use crate::harness::find_server;
 
 pub(crate) fn main(options: &Options) -> ExitCode {
@@ -74,7 +75,7 @@ pub(crate) fn main(options: &Options) -> ExitCode {
 /// Describes each nemesis, and says whether this machine can run it.
 fn list(options: &Options) {
     let namespaces = options.namespaces();
-    for nemesis in Nemesis::ALL {
+    for nemesis in Nemesis::all() {
         let lacks =
             options.lacks(nemesis, namespaces.is_ok()).map_or(String::new(), |lacks| format!(" [not here: {lacks}]"));
         println!("{:<11} {}{lacks}", nemesis.name(), nemesis.about());

@@ -19,13 +19,15 @@ use crate::{
 /// a promise could not be checked, or the machine was too slow.
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The kinds of faults (nemeses), separated by commas; `all` for all that can run here, `none` for none.
-    #[arg(long, value_name = "LIST", default_value = "kill,pause,partition")]
-    pub(crate) nemesis: String,
+    /// The kinds of faults (nemeses), separated by commas; `all` for all faults of the cluster that can run here,
+    /// `none` for none. By default kill,pause,partition; with --application-faults only kill.
+    #[arg(long, value_name = "LIST")]
+    nemesis: Option<String>,
     /// Describe each nemesis, say whether it can run here, and exit.
     #[arg(long)]
     pub(crate) list: bool,
-    /// How long to inject faults, in seconds. By default 60, or for as long as COMMAND runs.
+    /// How long to inject faults, in seconds. By default 60, or for as long as COMMAND runs; with
+    /// --application-faults 65.
     #[arg(long)]
     secs: Option<u64>,
     /// End after this number of faults, if that is before the time is over.
@@ -109,6 +111,23 @@ pub(crate) struct Options {
     /// A shell command that checks your application's data, once COMMAND has succeeded and the cluster is healed.
     #[arg(long, value_name = "SCRIPT", requires = "command")]
     pub(crate) verify: Option<String>,
+    /// Run several copies of COMMAND, and pause, kill and disconnect them. Also lose async writes.
+    ///
+    /// This adds the nemeses isolate, app-pause, app-kill, app-cut and app-answers. A killed copy is started again, so
+    /// let COMMAND work until the Unix time in KV_TEST_END.
+    #[arg(long, requires = "command")]
+    application_faults: bool,
+    /// The number of copies of COMMAND, each with its number in KV_TEST_COPY. By default 1; with --application-faults 4.
+    #[arg(long, value_name = "N", requires = "command", value_parser = clap::value_parser!(u8).range(1..=64))]
+    copies: Option<u8>,
+    /// The seconds for which copies are paused, in turn. One should be longer than your locks and visibility timeouts,
+    /// which last 15 and 30 s by default.
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "17,5,32")]
+    #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    pub(crate) app_pause_secs: Vec<u64>,
+    /// Repeat COMMAND until it has met this number of faults. If the time is over before, the exit status is 2.
+    #[arg(long, value_name = "N", requires = "command")]
+    pub(crate) min_faults: Option<u64>,
     /// Seconds after which COMMAND or the script of --verify is killed, and has failed.
     #[arg(long, value_name = "SECS", default_value_t = 600)]
     pub(crate) timeout_secs: u32,
@@ -120,13 +139,45 @@ pub(crate) struct Options {
 impl Options {
     /// The longest time in which faults are made, in seconds.
     pub(crate) fn secs(&self) -> u64 {
-        self.secs.unwrap_or(if self.command.is_empty() { 60 } else { self.timeout_secs.into() })
+        self.secs.unwrap_or(match self.command.is_empty() {
+            true => 60,
+            // Time for each of the default pauses.
+            false if self.application_faults => 65,
+            false => self.timeout_secs.into(),
+        })
+    }
+
+    /// The number of copies of the command.
+    pub(crate) fn copies(&self) -> usize {
+        match self.command.is_empty() {
+            true => 0,
+            false => self.copies.unwrap_or(if self.application_faults { 4 } else { 1 }).into(),
+        }
+    }
+
+    /// The names of the nemeses that were asked for.
+    fn names(&self) -> Vec<&str> {
+        // An application can't make its mistakes while the cluster has no majority.
+        let default = if self.application_faults { "kill" } else { "kill,pause,partition" };
+        let list = self.nemesis.as_deref().unwrap_or(default);
+        let mut names: Vec<_> = list.split(',').map(str::trim).filter(|name| !matches!(*name, "none" | "")).collect();
+
+        if self.application_faults {
+            let added = Nemesis::OF_APPLICATION.map(Nemesis::name);
+            names.retain(|name| !added.contains(name));
+            names.extend(added);
+        }
+        names
     }
 
     /// Whether nodes get network namespaces, or the reason why not.
     pub(crate) fn namespaces(&self) -> Result<(), String> {
         if self.loopback {
             return Err("asked for by --loopback".to_owned());
+        }
+        let named: Vec<_> = self.names().into_iter().filter_map(Nemesis::named).collect();
+        if Self::need(&named, Need::ClientProxies) {
+            return Err("the command reaches the nodes through proxies".to_owned());
         }
         if !tools::is_root() {
             return Err("namespaces need root".to_owned());
@@ -145,9 +196,9 @@ impl Options {
     pub(crate) fn nemeses(&self, namespaces: bool) -> Result<(Vec<Nemesis>, Vec<String>), String> {
         let mut chosen = Vec::new();
         let mut lacking = Vec::new();
-        for name in self.nemesis.split(',').map(str::trim).filter(|name| *name != "none" && !name.is_empty()) {
+        for name in self.names() {
             if name == "all" {
-                for nemesis in Nemesis::ALL {
+                for nemesis in Nemesis::OF_CLUSTER {
                     match self.lacks(nemesis, namespaces) {
                         None => chosen.push(nemesis),
                         Some(lacks) => lacking.push(format!("{nemesis} is left out: {lacks}")),
@@ -160,14 +211,16 @@ impl Options {
             if let Some(lacks) = self.lacks(nemesis, namespaces) {
                 return Err(format!("{nemesis}: {lacks}"));
             }
+            if nemesis.needs().contains(&Need::Command) && self.command.is_empty() {
+                return Err(format!("{nemesis}: it needs your command, after --"));
+            }
             chosen.push(nemesis);
         }
 
         // Nodes that join are known under one address everywhere, and proxies give each link one of its own.
         let has_proxies = Self::need(&chosen, Need::Proxies) || (!namespaces && Self::need(&chosen, Need::Links));
         if has_proxies && Self::need(&chosen, Need::Direct) {
-            let is_among_all = self.nemesis.split(',').any(|name| name.trim() == "all");
-            if !is_among_all {
+            if !self.names().contains(&"all") {
                 return Err("join and replace can't go with slow and cut, nor with partitions on loopback".to_owned());
             }
             chosen.retain(|nemesis| !nemesis.needs().contains(&Need::Direct));

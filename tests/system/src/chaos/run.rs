@@ -21,7 +21,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::{
     chaos::{
-        application::{Application, Orphans},
+        application::{Application, Contacts},
         campaign, end,
         machines::{
             cluster::{Cluster, Setup},
@@ -72,7 +72,6 @@ pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Outcome, S
     }
 
     let mut interrupts = Interrupts::catch()?;
-    let orphans = (!options.command.is_empty()).then(Orphans::adopt).transpose()?;
     let world = OnceCell::new();
     let running = run_in(options, server, &nemeses, namespaces, &directory, &world);
     let ran = until_interrupted(running, &mut interrupts, &world).await;
@@ -81,7 +80,6 @@ pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Outcome, S
     report.write_page(&directory);
     report.print(options, world.get());
     drop(world);
-    drop(orphans);
 
     let keeps = options.keep || verdict::status(&report.outcome) != 0;
     if !keeps {
@@ -183,6 +181,8 @@ async fn run_in(
         namespaces: namespaces.is_ok(),
         proxies: Options::need(nemeses, Need::Proxies)
             || (namespaces.is_err() && !Options::need(nemeses, Need::Direct)),
+        client_proxies: Options::need(nemeses, Need::ClientProxies),
+        http_data: !options.command.is_empty(),
         disks: Options::need(nemeses, Need::Disks),
         clocks: Options::need(nemeses, Need::Clocks),
         lies: options.lying_syncs,
@@ -237,10 +237,11 @@ async fn run_in(
     *world.data.borrow_mut() = data;
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
 
-    let application = Application { options, directory, url: &url, token: token.as_deref() };
+    let contacts = contacts(&world.cluster.borrow(), token);
     let under_faults = async {
         sleep(CALM).await;
-        let command = async { (run_application(world, &application).await, world.recorder.micros()) };
+        let application = world.application.get_or_init(|| Application::new(options, directory, contacts));
+        let command = async { (run_application(world, options, application).await, world.recorder.micros()) };
         tokio::join!(inject_faults(world, options, nemeses), command)
     };
     let (injected, (has_succeeded, ended_micros)) = tokio::select! {
@@ -255,19 +256,29 @@ async fn run_in(
     }
 
     end::heal(world, builder).await?;
-    if has_succeeded {
+    if let Some(application) = world.application.get().filter(|_| has_succeeded) {
         // A nemesis that waits for a whole cluster may strike after the command has ended.
         let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
         match application.verify().await {
             Err(how) => world.found(Kind::Application, how),
             Ok(()) if has_met_fault || options.command.is_empty() => {}
             Ok(()) => {
-                let why = "the command succeeded, but met no fault; let it run longer, or lower --every-ms";
+                let why = "the command succeeded, but met no fault; add --min-faults, which repeats it";
                 world.found(Kind::NotTested, why.to_owned());
             }
         }
     }
     Ok(())
+}
+
+fn contacts(cluster: &Cluster, token: Option<String>) -> Contacts {
+    let scheme = if cluster.setup().secure { "https" } else { "http" };
+    let http = cluster.for_command(|addresses| addresses.http).into_iter().take(cluster.setup().nodes);
+    Contacts {
+        url: cluster.access.url(&cluster.for_command(|addresses| addresses.client)),
+        http: http.map(|address| format!("{scheme}://{address}")).collect(),
+        token,
+    }
 }
 
 /// Checks that every nemesis made its fault. Otherwise the run proves nothing about it.
@@ -293,6 +304,9 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
     let limit = if options.command.is_empty() { "for" } else { "while the command runs, at most" };
     println!("chaos       {} {limit} {} s, seed {}", names.join(","), options.secs(), options.seed);
     println!("cluster     {} nodes of {}, {} shards", setup.nodes, setup.server.display(), setup.shards);
+    if options.copies() > 1 {
+        println!("command     {} copies", options.copies());
+    }
     if setup.secure {
         println!("access      TLS and users");
     }
@@ -303,10 +317,23 @@ fn describe(options: &Options, nemeses: &[Nemesis], setup: &Setup, no_namespaces
 }
 
 /// Runs the user's command, if there is one, and says whether it succeeded. Its end is the end of the faults.
-async fn run_application(world: &World, application: &Application<'_>) -> bool {
-    let outcome = application.run().await.map_err(|how| world.found(Kind::Application, how));
-    if !application.options.command.is_empty() {
+async fn run_application(world: &World, options: &Options, application: &Application) -> bool {
+    let lacks_faults = || options.min_faults.is_some_and(|least| world.faults_made() < least);
+    let outcome = application.run(|| lacks_faults() && !world.stops.get()).await;
+    if !options.command.is_empty() {
         world.stops.set(true);
+    }
+
+    match &outcome {
+        Err(how) => world.found(Kind::Application, how.clone()),
+        Ok(()) if lacks_faults() => {
+            let made = world.faults_made();
+            world.found(
+                Kind::Incomplete,
+                format!("the command met only {made} faults; raise --secs, or lower --every-ms"),
+            );
+        }
+        Ok(()) => {}
     }
     outcome.is_ok()
 }
@@ -324,7 +351,7 @@ async fn inject_faults(world: &World, options: &Options, nemeses: &[Nemesis]) ->
         let began = Instant::now();
         while began.elapsed().as_secs() < options.secs()
             && !world.stops.get()
-            && options.faults.is_none_or(|most| world.faults.borrow().values().sum::<u64>() < most)
+            && options.faults.is_none_or(|most| world.faults_made() < most)
         {
             sleep(Duration::from_millis(100)).await;
         }

@@ -44,7 +44,7 @@ fn start(directory: &Path, arguments: &[&str]) -> Process {
 #[test]
 #[ignore = "slow"]
 fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
-    let outlives_a_node = r#"nodes=$(grep -ls kv-server $(grep -ls "^PPid:.$PPID$" /proc/*/status))
+    let outlives_a_node = r#"nodes=$(grep -ls kv-server $(grep -ls "^$(grep PPid /proc/$PPID/status)$" /proc/*/status))
         [ "$nodes" ] && "$KV" put a b && while ls $nodes > /dev/null; do sleep 1; done"#;
     let needs_its_token = r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#;
     // A run ends with its command, and fails if no write of the workload was acknowledged by then. One write may lose
@@ -64,20 +64,71 @@ fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
         let log = fs::read_to_string(directory.path().join("log")).unwrap();
         assert_eq!(ended.unwrap().code(), Some(status), "{log}");
         assert!(log.contains(said), "{log}");
+        assert_eq!(is_green(directory.path()), said == "application passed", "{log}");
     }
+}
+
+fn is_green(directory: &Path) -> bool {
+    fs::read_to_string(directory.join("run/run.html")).unwrap().contains("Every promise was held")
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_short_command_is_repeated_until_it_has_met_faults() {
+    for (faults, status, said) in [("--nemesis=pause", 0, "application passed"), ("--faults=1", 2, "met only")] {
+        let directory = tempfile::tempdir().unwrap();
+        let arguments = [faults, "--min-faults=4", "--every-ms=200", "--", "sh", "-c", "sleep 0.2; echo >> runs"];
+        let ended = start(directory.path(), &arguments).wait();
+
+        let log = fs::read_to_string(directory.path().join("log")).unwrap();
+        assert_eq!(ended.unwrap().code(), Some(status), "{log}");
+        assert!(log.contains(said), "{log}");
+        assert!(fs::read(directory.path().join("runs")).unwrap().len() > 1, "{log}");
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn each_fault_of_an_application_reaches_its_copies() {
+    // A copy ends once the history has every fault, and it has seen those of its processes itself.
+    let script = r#"trap 'touch resumed' CONT
+        [ -e "started-$KV_TEST_COPY" ] && touch restarted
+        touch "started-$KV_TEST_COPY"
+        met() { for fault; do grep -q "\"$fault\"" "$KV_TEST_DIRECTORY/run.jsonl" || return; done; }
+        until [ -e resumed ] && [ -e restarted ] && met isolate app-cut app-answers; do
+            "$KV" put "copy/$KV_TEST_COPY" "$KV_TEST_HTTP" --timeout 2s > /dev/null 2>&1
+            sleep 0.3
+        done"#;
+    let directory = tempfile::tempdir().unwrap();
+    let options = "--application-faults --nemesis=none --copies=2 --app-pause-secs=1 --secs=300 --timeout-secs=300";
+    let verify = r#""$KV" get copy/1 | grep -q ^http://127"#;
+    let arguments: Vec<_> = options.split(' ').chain(["--verify", verify, "--", "sh", "-c", script]).collect();
+    let ended = start(directory.path(), &arguments).wait();
+
+    let log = fs::read_to_string(directory.path().join("log")).unwrap();
+    assert_eq!(ended.unwrap().code(), Some(0), "{log}");
+    assert!(directory.path().join("started-2").exists(), "{log}");
 }
 
 #[tokio::test]
 #[ignore = "slow"]
-async fn an_interrupt_ends_even_the_daemons_of_an_application() {
-    let directory = tempfile::tempdir().unwrap();
-    let script = "(setsid sleep 600 & echo $! $$ > new; mv new ids); sleep 600";
-    let mut run = start(directory.path(), &["--", "sh", "-c", script]);
-    let ids = until(Duration::from_secs(180), async || fs::read_to_string(directory.path().join("ids"))).await.unwrap();
+async fn even_the_daemons_of_an_application_end_with_a_run_that_is_interrupted_or_killed() {
+    for signal in [Signal::INT, Signal::KILL] {
+        let directory = tempfile::tempdir().unwrap();
+        let script = "(setsid sleep 600 & echo $! $$ > new; mv new ids); sleep 600";
+        let mut run = start(directory.path(), &["--", "sh", "-c", script]);
+        let read_ids = async || fs::read_to_string(directory.path().join("ids"));
+        let ids = until(Duration::from_secs(180), read_ids).await.unwrap();
 
-    run.signal(Signal::INT);
-    assert_eq!(run.wait().unwrap().code(), Some(2));
-    for id in ids.split_whitespace() {
-        assert!(!Path::new("/proc").join(id).exists(), "{id} of {ids}");
+        run.signal(signal);
+        let ended = run.wait().unwrap();
+        let is_left = |id: &&str| Path::new("/proc").join(id).exists();
+        let patience = Duration::from_secs(if signal == Signal::KILL { 60 } else { 0 });
+        until(patience, async || ids.split_whitespace().find(is_left).map_or(Ok(()), Err)).await.unwrap();
+
+        if signal == Signal::INT {
+            assert_eq!(ended.code(), Some(2));
+            assert!(!is_green(directory.path()));
+        }
     }
 }

@@ -12,6 +12,7 @@ use std::{
 
 use super::{
     access::Access,
+    client_proxies::ClientProxies,
     disks::Disk,
     links::Links,
     namespaces::{Namespaces, Network},
@@ -45,6 +46,10 @@ pub(crate) struct Setup {
     pub(crate) namespaces: bool,
     /// Whether connections between nodes go through proxies.
     pub(crate) proxies: bool,
+    /// Whether the user's command reaches the nodes through proxies.
+    pub(crate) client_proxies: bool,
+    /// Whether the nodes serve keys over HTTP.
+    pub(crate) http_data: bool,
     /// Whether each node has a disk of its own.
     pub(crate) disks: bool,
     /// Whether nodes get their wall clock from libfaketime.
@@ -62,6 +67,7 @@ pub(crate) struct Setup {
 pub(crate) struct Cluster {
     setup: Setup,
     pub(crate) access: Access,
+    pub(crate) client_proxies: ClientProxies,
     local: LocalCluster,
     nodes: Vec<Node>,
     disks: Vec<Disk>,
@@ -98,7 +104,9 @@ impl Cluster {
         let flags: Vec<_> = flags.iter().chain(&setup.flags).map(String::as_str).collect();
         let local = LocalCluster::new(&setup.directory, &flags).with_builder(access.admin());
 
-        let mut cluster = Self { setup, access, local, nodes: Vec::new(), disks: Vec::new(), namespaces };
+        let client_proxies = ClientProxies::default();
+        let mut cluster =
+            Self { setup, access, client_proxies, local, nodes: Vec::new(), disks: Vec::new(), namespaces };
         for node in 1..=machines {
             cluster.add_machine(node)?;
         }
@@ -107,7 +115,14 @@ impl Cluster {
     }
 
     fn add_machine(&mut self, node: usize) -> Result<(), String> {
-        self.local.add(self.place(node)?)?;
+        let addresses = self.place(node)?;
+        self.local.add(addresses)?;
+        if self.setup.client_proxies {
+            for port in [addresses.client, addresses.http] {
+                self.client_proxies.add(port).map_err(|error| format!("a proxy can't be started: {error}"))?;
+            }
+        }
+
         let is_older = self.setup.older.is_some();
         self.nodes.push(Node { lies: None, is_older, id: node as u64, is_spare: node > self.setup.nodes });
 
@@ -185,6 +200,12 @@ impl Cluster {
         self.nodes[node - 1].is_spare = true;
     }
 
+    /// The addresses at which the user's command reaches one of the ports of each machine.
+    pub(crate) fn for_command(&self, port: fn(Addresses) -> SocketAddr) -> Vec<String> {
+        let targets = self.machines().map(|node| port(self.addresses(node)));
+        targets.map(|target| self.client_proxies.before(target).unwrap_or(target).to_string()).collect()
+    }
+
     /// The settings.
     pub(crate) fn setup(&self) -> &Setup {
         &self.setup
@@ -238,6 +259,14 @@ impl Cluster {
         command.args(words);
         if !words.is_empty() {
             command.arg(&server);
+        }
+
+        // As variables, since an older server would refuse a flag that it does not know.
+        if self.setup.http_data {
+            command.env("KV_HTTP_DATA", "true");
+        }
+        if let Some(proxy) = self.client_proxies.before(self.addresses(node).client) {
+            command.env("KV_CLIENT_ADDRESS", proxy.to_string());
         }
 
         if let Some(library) = Tool::Libfaketime.path().filter(|_| self.setup.clocks) {

@@ -3,6 +3,7 @@
 //! A fault of a process or its disk reserves the node, so that no two such faults affect it at once. Faults of the
 //! network add up. Every nemesis undoes its fault, also if the run ends meanwhile.
 
+mod application;
 mod backup;
 mod clock;
 mod damage;
@@ -23,7 +24,10 @@ use std::{fmt, time::Duration};
 use tokio::time::sleep;
 
 use crate::chaos::{
-    machines::tools::{self, Tool},
+    machines::{
+        client_proxies::Effect,
+        tools::{self, Tool},
+    },
     world::World,
 };
 
@@ -59,6 +63,11 @@ pub(crate) enum Nemesis {
     Split,
     Backup,
     SlowNode,
+    Isolate,
+    AppPause,
+    AppKill,
+    AppCut,
+    AppAnswers,
 }
 
 /// A requirement of a nemesis.
@@ -83,10 +92,19 @@ pub(crate) enum Need {
     Direct,
     /// Links that can be blocked: between namespaces, or else by proxies.
     Links,
+    /// A command after `--`.
+    Command,
+    /// Proxies between that command and the nodes.
+    ClientProxies,
 }
 
 impl Nemesis {
-    pub(crate) const ALL: [Self; 29] = [
+    /// Those of `--application-faults`.
+    pub(crate) const OF_APPLICATION: [Self; 5] =
+        [Self::Isolate, Self::AppPause, Self::AppKill, Self::AppCut, Self::AppAnswers];
+
+    /// Those of `--nemesis all`.
+    pub(crate) const OF_CLUSTER: [Self; 29] = [
         Self::Kill,
         Self::KillAll,
         Self::Pause,
@@ -117,6 +135,11 @@ impl Nemesis {
         Self::Backup,
         Self::SlowNode,
     ];
+
+    /// All nemeses.
+    pub(crate) fn all() -> impl Iterator<Item = Self> {
+        Self::OF_CLUSTER.into_iter().chain(Self::OF_APPLICATION)
+    }
 
     /// Its name on the command line and in histories.
     pub(crate) fn name(self) -> &'static str {
@@ -155,11 +178,17 @@ impl Nemesis {
             Self::Drain => "drain",
             Self::Split => "split",
             Self::Backup => "backup",
+
+            Self::Isolate => "isolate",
+            Self::AppPause => "app-pause",
+            Self::AppKill => "app-kill",
+            Self::AppCut => "app-cut",
+            Self::AppAnswers => "app-answers",
         }
     }
 
     pub(crate) fn named(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|nemesis| nemesis.name() == name)
+        Self::all().find(|nemesis| nemesis.name() == name)
     }
 
     /// A description in one line.
@@ -201,6 +230,12 @@ impl Nemesis {
             Self::Backup => "a backup is taken among transactions, restored on five new nodes, and judged",
             Self::Upgrade => "nodes are upgraded one by one; now and then one goes back while an older one is left",
             Self::IndexLost => "a key index is deleted; the node must build it anew and answer for every key",
+
+            Self::Isolate => "a leader is cut from its followers while clients reach it, which loses async writes",
+            Self::AppPause => "SIGSTOP of all copies of your command but one, for --app-pause-secs",
+            Self::AppKill => "kill -9 of a copy of your command, which is then started again",
+            Self::AppCut => "a copy of your command reaches no node for up to 7 s; its requests arrive afterwards",
+            Self::AppAnswers => "the requests of a copy of your command arrive, and their answers are lost for 6 s",
         }
     }
 
@@ -214,13 +249,15 @@ impl Nemesis {
             Self::Replace | Self::Join => &[Need::Direct],
             Self::Drain | Self::Split | Self::Backup => &[],
             // Packets are dropped between namespaces. Without namespaces proxies hold bytes back.
-            Self::Partition | Self::OneWay | Self::Bridge | Self::Flap => &[Need::Links],
+            Self::Partition | Self::OneWay | Self::Bridge | Self::Flap | Self::Isolate => &[Need::Links],
             Self::Loss => &[Need::Root, Need::Namespaces],
             Self::Slow | Self::Cut => &[Need::Proxies],
             Self::DiskFull => &[Need::Root, Need::Disks],
             Self::Power | Self::PowerAll => &[Need::Root, Need::Disks, Need::Checkpoints],
             Self::SyncFails | Self::SyncSlow | Self::SlowNode => &[Need::Strace],
             Self::Clock => &[Need::Clocks],
+            Self::AppPause | Self::AppKill => &[Need::Command],
+            Self::AppCut | Self::AppAnswers => &[Need::Command, Need::ClientProxies],
         }
     }
 
@@ -267,6 +304,12 @@ impl Nemesis {
             Self::Drain => members::drain(world, random).await,
             Self::Split => split::split(world, random).await,
             Self::Backup => backup::drill(world).await,
+
+            Self::Isolate => network::isolate(world, random).await,
+            Self::AppPause => application::pause(world, random).await,
+            Self::AppKill => application::kill(world, random).await,
+            Self::AppCut => application::disconnect(world, random, Effect::CutOff).await,
+            Self::AppAnswers => application::disconnect(world, random, Effect::AnswersLost).await,
         }
     }
 }
@@ -283,6 +326,7 @@ impl Need {
             Self::Root => (!tools::is_root()).then(|| "it needs root".to_owned()),
             Self::Namespaces => (!namespaces).then(|| "it needs network namespaces".to_owned()),
             Self::Proxies | Self::Checkpoints | Self::Older | Self::Direct | Self::Links => None,
+            Self::Command | Self::ClientProxies => (!cfg!(target_os = "linux")).then(|| "it needs Linux".to_owned()),
             Self::Disks => [Tool::MkfsExt4, Tool::Losetup].into_iter().find_map(Tool::missing),
             Self::Clocks => Tool::Libfaketime.missing(),
             Self::Strace => Tool::Strace.missing(),

@@ -11,6 +11,10 @@ use crate::chaos::world::World;
 
 /// Milliseconds that a partition holds.
 const HELD_MS: std::ops::Range<u64> = 1_000..10_000;
+/// Milliseconds that a leader is isolated: long enough for an election among the others.
+const ISOLATED_MS: std::ops::Range<u64> = 2_000..3_000;
+/// Longest wait for a whole cluster before that.
+const WHOLE_WAIT: Duration = Duration::from_secs(3);
 /// Milliseconds between two changes of a flapping link.
 const FLAP_MS: std::ops::Range<u64> = 60..900;
 /// Number of changes.
@@ -59,6 +63,30 @@ pub(super) async fn partition(world: &World, random: &mut fastrand::Rng) -> Resu
     let stopped = hold(world, random, &pairs).await?;
     let clients = if clients_too { "; clients on the larger side" } else { "" };
     Ok(record(world, "partition", from, minority, stopped, format!("{minority:?} | {majority:?}{clients}")))
+}
+
+/// Cuts the leader of some shard from all other nodes. It acknowledges async writes until it notices, and its successor
+/// lacks them.
+pub(super) async fn isolate(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+    // Without a healthy majority there is no successor, and the writes survive.
+    if world.wait_whole(WHOLE_WAIT).await.is_err() || world.stops.get() {
+        return Ok(false);
+    }
+    let _reserved = world.take_all();
+
+    let status = world.status().await?;
+    let leaders: Vec<_> = status.shards.iter().filter_map(|shard| shard.leader).collect();
+    let Some(leader) = random.choice(leaders).and_then(|leader| world.cluster.borrow().node_of(leader.0)) else {
+        return Ok(false);
+    };
+    let mut others = world.nodes();
+    others.retain(|node| *node != leader);
+
+    let from = world.recorder.micros();
+    let blocked = world.block(&between(&[leader], &others)).await?;
+    world.hold(Duration::from_millis(random.u64(ISOLATED_MS))).await;
+    let stopped = world.unblock(blocked).await?;
+    Ok(record(world, "isolate", from, &[leader], stopped, format!("[{leader}] | {others:?}")))
 }
 
 /// One node does not hear the others, or is not heard.

@@ -7,7 +7,7 @@ mod pressure;
 pub(crate) mod watch;
 
 use std::{
-    cell::{Cell, RefCell},
+    cell::{Cell, OnceCell, RefCell},
     collections::{BTreeMap, BTreeSet},
     io::{self, Write},
     process::ExitStatus,
@@ -29,11 +29,14 @@ use tonic::transport::Channel;
 
 use self::{arcs::Arcs, changes::Changes, failovers::Failovers};
 use crate::{
-    chaos::machines::{
-        cluster::Cluster,
-        links::Links,
-        namespaces::{Network, Rule},
-        tools::aside,
+    chaos::{
+        application::Application,
+        machines::{
+            cluster::Cluster,
+            links::Links,
+            namespaces::{Network, Rule},
+            tools::aside,
+        },
     },
     harness::until,
     workloads::{
@@ -55,6 +58,10 @@ const LOOK_PAUSE: Duration = Duration::from_millis(100);
 
 /// A run as nemeses see it.
 pub(crate) struct World {
+    /// The user's command, once it is started. It is dropped before the cluster.
+    pub(crate) application: OnceCell<Application>,
+    /// The copies of it that stand still.
+    pub(crate) paused_copies: RefCell<Vec<usize>>,
     pub(crate) cluster: RefCell<Cluster>,
     pub(crate) links: Links,
     pub(crate) network: Option<Network>,
@@ -128,6 +135,8 @@ impl World {
     pub(crate) fn new(cluster: Cluster, links: Links, recorder: Recorder, client: Client) -> Self {
         let network = cluster.network();
         Self {
+            application: OnceCell::new(),
+            paused_copies: RefCell::default(),
             cluster: RefCell::new(cluster),
             links,
             network,
@@ -192,6 +201,11 @@ impl World {
     /// The number of rounds that were begun.
     pub(crate) fn faults_begun(&self) -> u64 {
         self.begun.get().0
+    }
+
+    /// The number of faults that were recorded.
+    pub(crate) fn faults_made(&self) -> u64 {
+        self.faults.borrow().values().sum()
     }
 
     /// The number of rounds that are not over.

@@ -87,7 +87,7 @@ pub(crate) fn look_for_the_dead(world: &World) {
 
 fn progress(world: &World) {
     let seconds = world.recorder.micros() / 1_000_000;
-    let faults: u64 = world.faults.borrow().values().sum();
+    let faults = world.faults_made();
     let violations = world.outcome.borrow().count(Kind::Violation);
     eprintln!("chaos: {seconds:>5} s, {faults} faults, {violations} violations");
 }

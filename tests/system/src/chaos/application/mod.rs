@@ -1,0 +1,156 @@
+//! Runs the user's commands against the cluster of a run: the copies of the application, and then the script of
+//! `--verify`. Each runs under a [`keeper`], so none of their processes outlives the run.
+
+pub(crate) mod keeper;
+pub(crate) mod processes;
+
+use std::{
+    cell::RefCell,
+    ffi::OsString,
+    path::Path,
+    process::ExitStatus,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use futures_util::future::try_join_all;
+use kv_client::TOKEN_VARIABLE;
+
+use self::keeper::Kept;
+use super::options::Options;
+use crate::harness::until;
+
+/// The user's commands, and what they learn of the run.
+pub(crate) struct Application {
+    options: Options,
+    variables: Vec<(&'static str, OsString)>,
+    copies: Vec<RefCell<State>>,
+}
+
+/// How the commands reach the cluster.
+pub(super) struct Contacts {
+    pub(super) url: String,
+    /// The URL of each node's HTTP port.
+    pub(super) http: Vec<String>,
+    pub(super) token: Option<String>,
+}
+
+/// The state of a copy.
+enum State {
+    Running(Kept),
+    /// A nemesis has killed it, and will start it again.
+    Killed,
+    /// Its command has not begun, or has ended. Its background processes may still run.
+    Idle {
+        _kept: Option<Kept>,
+    },
+}
+
+impl Application {
+    /// The commands of a run whose faults begin now.
+    pub(super) fn new(options: &Options, directory: &Path, contacts: Contacts) -> Self {
+        let end = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_add(options.secs());
+        let mut variables = vec![
+            ("KV_ENDPOINTS", contacts.url.into()),
+            ("KV_TEST_HTTP", contacts.http.join(",").into()),
+            ("KV_TEST_SEED", options.seed.to_string().into()),
+            ("KV_TEST_DIRECTORY", directory.into()),
+            ("KV_TEST_COPIES", options.copies().to_string().into()),
+            ("KV_TEST_END", end.to_string().into()),
+        ];
+        variables.extend(contacts.token.map(|token| (TOKEN_VARIABLE, token.into())));
+
+        let copies = (0..options.copies()).map(|_| RefCell::new(State::Idle { _kept: None })).collect();
+        Self { options: options.clone(), variables, copies }
+    }
+
+    /// Runs the copies of the command after `--`, each again for as long as `repeats` says so. The error says how the first
+    /// one failed; the others are killed then.
+    pub(super) async fn run(&self, repeats: impl Fn() -> bool) -> Result<(), String> {
+        let run_copy = async |copy| loop {
+            self.run_once(copy).await.map_err(|how| match self.copies.len() {
+                1 => format!("the command failed: {how}"),
+                _ => format!("the command failed in copy {copy}: {how}"),
+            })?;
+            if !repeats() {
+                return Ok(());
+            }
+        };
+
+        let ran = try_join_all((1..=self.copies.len()).map(run_copy)).await;
+        if ran.is_err() {
+            self.copies.iter().for_each(|state| drop(state.replace(State::Idle { _kept: None })));
+        }
+        ran.map(drop)
+    }
+
+    async fn run_once(&self, copy: usize) -> Result<(), String> {
+        self.start(copy)?;
+        let state = &self.copies[copy - 1];
+        let ended = self.wait_for(|| match &mut *state.borrow_mut() {
+            State::Running(kept) => kept.ended(),
+            State::Killed | State::Idle { .. } => None,
+        });
+        ended.await?;
+
+        if let State::Running(kept) = state.replace(State::Killed) {
+            state.replace(State::Idle { _kept: Some(kept) });
+        }
+        Ok(())
+    }
+
+    /// Runs the command of `--verify`, if there is one.
+    pub(super) async fn verify(&self) -> Result<(), String> {
+        let Some(script) = &self.options.verify else { return Ok(()) };
+        let mut kept = self.spawn(&["sh".into(), "-c".into(), script.into()], None)?;
+        self.wait_for(|| kept.ended()).await.map_err(|how| format!("--verify failed: {how}"))
+    }
+
+    /// The copies that run, each with the process id of its keeper.
+    pub(crate) fn running(&self) -> Vec<(usize, u32)> {
+        let running = (1..).zip(&self.copies).filter_map(|(copy, state)| match &*state.borrow() {
+            State::Running(kept) => Some((copy, kept.id())),
+            State::Killed | State::Idle { .. } => None,
+        });
+        running.collect()
+    }
+
+    /// Kills all processes of a copy that runs.
+    pub(crate) fn kill(&self, copy: usize) {
+        self.copies[copy - 1].replace(State::Killed);
+    }
+
+    /// Starts a killed copy again, unless another copy has failed meanwhile.
+    pub(crate) fn restart(&self, copy: usize) -> Result<(), String> {
+        let is_killed = matches!(*self.copies[copy - 1].borrow(), State::Killed);
+        if is_killed { self.start(copy) } else { Ok(()) }
+    }
+
+    /// The lengths of the pauses of copies, which take turns.
+    pub(crate) fn pause_secs(&self) -> &[u64] {
+        &self.options.app_pause_secs
+    }
+
+    fn start(&self, copy: usize) -> Result<(), String> {
+        // The background processes of an earlier start end first.
+        self.kill(copy);
+        self.copies[copy - 1].replace(State::Running(self.spawn(&self.options.command, Some(copy))?));
+        Ok(())
+    }
+
+    fn spawn(&self, words: &[OsString], copy: Option<usize>) -> Result<Kept, String> {
+        Kept::spawn(|command| {
+            // The user's own context and token are those of another cluster.
+            command.args(words).env_remove("KV_CONTEXT").env_remove(TOKEN_VARIABLE);
+            command.envs(self.variables.clone()).envs(copy.map(|copy| ("KV_TEST_COPY", copy.to_string())));
+        })
+    }
+
+    async fn wait_for(&self, mut ended: impl FnMut() -> Option<ExitStatus>) -> Result<(), String> {
+        let secs = self.options.timeout_secs;
+        match until(Duration::from_secs(secs.into()), async || ended().ok_or(())).await {
+            Ok(status) if status.success() => Ok(()),
+            Ok(status) => Err(status.to_string()),
+            Err(()) => Err(format!("it was killed after {secs} s; see --timeout-secs")),
+        }
+    }
+}
