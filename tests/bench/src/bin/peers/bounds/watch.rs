@@ -1,4 +1,4 @@
-//! Watches: the time from a put to its event on an idle cluster, and the memory of many watchers of one node.
+//! Watches: the time from a put to its event on an idle cluster, and what many quiet watchers cost one node.
 
 use std::time::{Duration, Instant};
 
@@ -42,6 +42,7 @@ pub(super) async fn delay(run: &Run<'_>, table: &mut Table) -> Result<(), String
             ("acknowledgement to event, p50", &after_answer, 0.5, Bound::AtMost(2.0)),
             ("acknowledgement to event, p99", &after_answer, 0.99, Bound::None),
             ("call of the put to event, p50", &after_call, 0.5, Bound::None),
+            ("call of the put to event, p99", &after_call, 0.99, Bound::None),
         ] {
             let delay = quantile(delays, share).ok_or("no event was timed")?;
             table.row(&format!("watcher at {place}: {name}, ms"), 2, bound).add(run.kind, delay);
@@ -83,15 +84,16 @@ pub(super) async fn memory(run: &Run<'_>, table: &mut Table) -> Result<(), Strin
         ("prefixes on one stream", Watched::Prefix, WATCHERS),
         ("prefixes with a stream each", Watched::Prefix, 1),
     ] {
-        let grown = growth(&run.cluster(&[]).await?, watched, per_stream as usize).await?;
-        let name = format!("{} watchers of {name}: MiB", number(WATCHERS as f64, 0));
-        table.row(&name, 0, Bound::AtMost(100.0)).add(run.kind, grown as f64 / f64::from(1 << 20));
+        let (grown, cpu) = cost(&run.cluster(&[]).await?, watched, per_stream as usize).await?;
+        let name = format!("{} watchers of {name}", number(WATCHERS as f64, 0));
+        table.row(&format!("{name}: MiB"), 0, Bound::AtMost(100.0)).add(run.kind, grown as f64 / f64::from(1 << 20));
+        table.row(&format!("{name}: % of a core"), 1, Bound::None).add(run.kind, 100.0 * cpu.div_duration_f64(QUIET));
     }
     Ok(())
 }
 
-/// The bytes by which the resident memory of the first node grows with its watchers.
-async fn growth(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: usize) -> Result<u64, String> {
+/// The bytes by which the resident memory of the first node grows with its watchers, and its CPU time while they are quiet.
+async fn cost(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: usize) -> Result<(u64, Duration), String> {
     let key = |id: u64| format!("watched/{id:07}/");
     let all: Vec<_> = (1..=WATCHERS).map(|id| (id, watched(key(id)))).collect();
     let store = cluster.store().await?;
@@ -109,17 +111,18 @@ async fn growth(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: u
         }
     }
 
+    let started = Usage::of(&node)?;
     if let Ok(news) = tokio::time::timeout(QUIET, changes.recv()).await {
         return Err(format!("a quiet watcher got {news:?}"));
     }
-    let grown = Usage::of(&node)?.resident_bytes.saturating_sub(before);
+    let quiet = Usage::of(&node)?;
 
     for id in (1..=WATCHERS).step_by(CHECKED_EVERY) {
         let revision = store.put(&key(id), value(id)).await?;
         let change = in_time("event", async { changes.recv().await.ok_or("no watcher is left")? }).await?;
         check(&change, &Change { watch: id, key: bytes(&key(id)), revision, value: Some(value(id)) })?;
     }
-    Ok(grown)
+    Ok((quiet.resident_bytes.saturating_sub(before), quiet.cpu.saturating_sub(started.cpu)))
 }
 
 fn check(change: &Change, expected: &Change) -> Result<(), String> {
