@@ -32,6 +32,8 @@ class Run:
     """How else the run differed from the usual one."""
     result: str
     notes: list[str]
+    counts: dict[str, float] = dataclasses.field(default_factory=dict)
+    """The work that was done, by unit, such as seeds."""
 
     def covers(self, size: int, settings: list[str]) -> bool:
         """Whether this run did at least as much as one of that size and with those settings."""
@@ -80,6 +82,15 @@ def has_passed(runs: list[Run], wanted: argparse.Namespace) -> bool:
     return False
 
 
+def sums(lines: str) -> dict[str, float]:
+    """Adds up lines such as `200 seeds`."""
+    counts: dict[str, float] = {}
+    for line in lines.splitlines():
+        number, unit = line.split(maxsplit=1)
+        counts[unit] = counts.get(unit, 0) + float(number)
+    return counts
+
+
 def add(records: Path, ended: argparse.Namespace) -> None:
     run = Run(
         step=ended.step,
@@ -91,6 +102,7 @@ def add(records: Path, ended: argparse.Namespace) -> None:
         settings=ended.settings,
         result=ended.result,
         notes=sys.stdin.read().splitlines(),
+        counts=sums(ended.counts.read_text()),
     )
     with records.open("a") as file:
         print(json.dumps(dataclasses.asdict(run)), file=file)
@@ -107,17 +119,28 @@ def shown(runs: list[Run], version: str) -> list[Run]:
     return rows
 
 
-def cells(run: Run, version: str) -> str:
-    age = "" if run.version == version else " (**old**)"
-    size = ", ".join([{0: "quick", 100: "full"}.get(run.size, f"{run.size} %"), *run.settings])
+def extent(run: Run) -> str:
+    """How much ran. Who built the programs makes no difference to a reader."""
+    share = {0: "quick", 100: "full"}.get(run.size, f"{run.size} %")
+    counts = [f"{count:,.12g} {unit}" for unit, count in run.counts.items()]
+    details = ", ".join(counts + [setting for setting in run.settings if setting != "prebuilt"])
+    return f"{share}: {details}" if details else share
+
+
+def verdict(run: Run) -> str:
     result = run.result if run.result == "passed" else f"**{run.result}**"
-    notes = ": " + "; ".join(run.notes) if run.notes else ""
-    return f"{run.version}{age}, `{run.commit}` | {size} | {result}{notes}"
+    return f"{result}: {'; '.join(run.notes)}" if run.notes else result
+
+
+def cells(last: Run, larger: list[Run], version: str) -> str:
+    age = "" if last.version == version else " (**old**)"
+    others = [f"On `{run.commit}` ({extent(run)}) {verdict(run)}" for run in larger]
+    return f"{last.version}{age}, `{last.commit}` | {extent(last)} | {'. '.join([verdict(last), *others])}"
 
 
 def table(steps: list[str], runs: list[Run], version: str) -> str:
     """The table for these lines of `.ci/long --list`."""
-    rows = ["| check | version | size | result |", "|---|---|---|---|"]
+    rows = ["| check | version | what ran | result |", "|---|---|---|---|"]
     current = 0
     missing = 0
     for step in steps:
@@ -126,8 +149,7 @@ def table(steps: list[str], runs: list[Run], version: str) -> str:
         match shown([run for run in runs if run.step == name], version):
             case [last, *larger]:
                 current += last.version == version
-                rows.append(f"| {check} | {cells(last, version)} |")
-                rows += [f"| `{name}`, an earlier run | {cells(run, version)} |" for run in larger]
+                rows.append(f"| {check} | {cells(last, larger, version)} |")
             case _:
                 missing += 1
                 rows.append(f"| {check} | | | **no record** |")
@@ -157,6 +179,7 @@ def main() -> None:
     commands.add_parser("has-passed", parents=[run], help="exit with 0 if this run need not be repeated")
     adding = commands.add_parser("add", parents=[run], help="record a run, with the notes on standard input")
     adding.add_argument("--result", required=True, choices=["passed", "incomplete", "failed"])
+    adding.add_argument("--counts", required=True, type=Path, help="a file with lines such as `200 seeds`")
     commands.add_parser("table", help="write the table for the steps on standard input")
     arguments = parser.parse_args()
 

@@ -101,9 +101,15 @@ def test_a_quick_run_neither_hides_nor_spares_a_full_one(first: str) -> None:
     for options, status in [("--quick", 0), ("", 1), ("--quick", 0)]:
         run(f"PROGRAMS=target/bin .ci/long {options} networks", status)
 
-    quick, full = rows("networks")
-    assert quick.endswith("quick, prebuilt, profile dev | passed")
-    assert "full, prebuilt | **failed**" in full
+    [row] = rows("networks")
+    assert f"quick: 1 networks, profile dev | passed. On `{first}` (full) **failed**" in row
+
+
+def test_a_row_counts_only_the_work_that_was_done(first: str) -> None:
+    Path("target/bin/commit").write_text(first)
+    program("sim", 'case "$1" in --data | --limits) ;; *) exit 1 ;; esac')
+    run("SIZE=10 PROGRAMS=target/bin .ci/long scenarios", status=1)
+    assert "| 10 %: 110 seeds, 2 subjects | **failed**" in rows("scenarios")[0]
 
 
 def test_a_pass_against_one_release_does_not_hide_a_failure_against_all() -> None:
@@ -111,7 +117,7 @@ def test_a_pass_against_one_release_does_not_hide_a_failure_against_all() -> Non
     program("cargo", 'case "$*" in *fb7aaa8*) exit 1 ;; esac')
     run(".ci/long compatible", status=1)
     run(".ci/long --quick compatible")
-    assert "**failed**" in rows("compatible")[1]
+    assert "**failed**" in rows("compatible")[0]
 
 
 def test_prebuilt_programs_are_recorded_with_their_own_commit(first: str) -> None:
@@ -121,7 +127,7 @@ def test_prebuilt_programs_are_recorded_with_their_own_commit(first: str) -> Non
 
     program("kv-server", f"echo 'kv-server 1.0.0 (commit {first}, data format 5)'")
     run(command)
-    assert rows("networks") == [f"1.0.0 (**old**), `{first}` | 5 %, prebuilt | passed"]
+    assert rows("networks") == [f"1.0.0 (**old**), `{first}` | 5 %: 480 networks | passed"]
     assert rows("alerts") == [f"1.0.1, `{second}` | full | passed"]
 
     Path("target/bin/commit").write_text(second)
