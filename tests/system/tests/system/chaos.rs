@@ -115,7 +115,8 @@ fn each_fault_of_an_application_reaches_its_copies() {
 async fn even_the_daemons_of_an_application_end_with_a_run_that_is_interrupted_or_killed() {
     for signal in [Signal::INT, Signal::KILL] {
         let directory = tempfile::tempdir().unwrap();
-        let script = "(setsid sleep 600 & echo $! $$ > new; mv new ids); sleep 600";
+        // The keeper gets a signal too, as when CI signals all processes of a job.
+        let script = "kill $PPID; (setsid sleep 600 & echo $! $$ > new; mv new ids); sleep 600";
         let mut run = start(directory.path(), &["--", "sh", "-c", script]);
         let read_ids = async || fs::read_to_string(directory.path().join("ids"));
         let ids = until(Duration::from_secs(180), read_ids).await.unwrap();

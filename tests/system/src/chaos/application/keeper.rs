@@ -24,7 +24,10 @@ use std::{
 use rustix::process::{Pid, Signal, WaitOptions, wait};
 
 use super::processes;
-use crate::harness::Process;
+use crate::{
+    chaos::machines::tools::Tool,
+    harness::{Interrupts, Process},
+};
 
 /// With this variable the program is a keeper, and its arguments are the command.
 pub(crate) const VARIABLE: &str = "KV_TEST_KEEPER";
@@ -35,6 +38,7 @@ const END_WAIT: Duration = Duration::from_secs(5);
 pub(super) struct Kept {
     keeper: Process,
     socket: UnixStream,
+    status: Option<ExitStatus>,
 }
 
 impl Kept {
@@ -44,10 +48,15 @@ impl Kept {
         let (socket, theirs) = UnixStream::pair().map_err(failed)?;
         socket.set_nonblocking(true).map_err(failed)?;
 
+        // This link still leads to the program after a build or an upgrade has replaced its file.
+        let program =
+            if cfg!(target_os = "linux") { "/proc/self/exe".into() } else { env::current_exe().map_err(failed)? };
+        let mut keeper = Command::new(program);
+        keeper.arg0("kv-test-keeper");
+
         // A signal to the run's process group must not hit the keeper.
-        let mut keeper = Command::new(env::current_exe().map_err(failed)?);
         set_up(keeper.env(VARIABLE, "1").process_group(0).stdin(OwnedFd::from(theirs)));
-        Ok(Self { keeper: Process::spawn(&mut keeper)?, socket })
+        Ok(Self { keeper: Process::spawn(&mut keeper)?, socket, status: None })
     }
 
     /// The keeper's process id.
@@ -55,8 +64,13 @@ impl Kept {
         self.keeper.id()
     }
 
-    /// The command's exit status, once it has ended. Ask no more after that.
+    /// The command's exit status, once it has ended.
     pub(super) fn ended(&mut self) -> Option<ExitStatus> {
+        self.status = self.status.or_else(|| self.read_status());
+        self.status
+    }
+
+    fn read_status(&mut self) -> Option<ExitStatus> {
         let mut status = [0; 4];
         match self.socket.read_exact(&mut status) {
             Ok(()) => Some(ExitStatus::from_raw(i32::from_ne_bytes(status))),
@@ -92,10 +106,17 @@ fn keep(command: &[OsString]) -> io::Result<()> {
 
     let mut from_run = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut to_run = from_run.try_clone()?;
-    let (program, arguments) = command.split_first().ok_or(io::ErrorKind::NotFound)?;
+
+    // CI may signal every process of a job. The run gets that signal too, and then has the keeper clean up.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let _caught = runtime.block_on(async { Interrupts::catch() }).map_err(io::Error::other)?;
+
+    // If the keeper is killed too, the kernel kills at least the command's first process.
+    let setpriv = Tool::Setpriv.path().map(|path| [path.into(), "--pdeathsig".into(), "KILL".into(), "--".into()]);
+    let mut words = setpriv.iter().flatten().chain(command);
+    let mut child = Command::new(words.next().ok_or(io::ErrorKind::NotFound)?);
     // A script that cleans up with `kill 0` must not hit its keeper.
-    let child =
-        Command::new(program).args(arguments).env_remove(VARIABLE).process_group(0).stdin(Stdio::null()).spawn()?;
+    let child = child.args(words).env_remove(VARIABLE).process_group(0).stdin(Stdio::null()).spawn()?;
     let first = Pid::from_child(&child);
 
     // This ends when no descendant is left.

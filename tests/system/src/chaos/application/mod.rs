@@ -107,8 +107,8 @@ impl Application {
 
     /// The copies that run, each with the process id of its keeper.
     pub(crate) fn running(&self) -> Vec<(usize, u32)> {
-        let running = (1..).zip(&self.copies).filter_map(|(copy, state)| match &*state.borrow() {
-            State::Running(kept) => Some((copy, kept.id())),
+        let running = (1..).zip(&self.copies).filter_map(|(copy, state)| match &mut *state.borrow_mut() {
+            State::Running(kept) => kept.ended().is_none().then(|| (copy, kept.id())),
             State::Killed | State::Idle { .. } => None,
         });
         running.collect()
