@@ -44,7 +44,7 @@ enum Program {
 }
 
 const CHECK: Groups = &[
-    ("Jepsen's histories", &["initial", "by_time"]),
+    ("Jepsen's histories", &["initial", "by_time", "by_line"]),
     ("Reports", &["page", "edn", "key"]),
     ("Record on a cluster", &["cluster", "context", "secs", "workload", "data", "topics", "fault", "fault_secs"]),
     ("Generate a history", &["generate", "clients", "keys", "unknown"]),

@@ -56,6 +56,9 @@ pub(crate) struct Arguments {
     /// Order the entries by their :time, as for the joined files of several processes. All must have read one clock.
     #[arg(long)]
     by_time: bool,
+    /// Trust the order of the lines, even if their :time contradicts it, as when each process has its own clock.
+    #[arg(long, conflicts_with = "by_time")]
+    by_line: bool,
     /// Write a report with diagrams to this HTML file.
     #[arg(long, value_name = "OUT.html")]
     page: Option<PathBuf>,
@@ -145,16 +148,20 @@ fn run(arguments: &Arguments) -> Result<Outcome, String> {
     let mut outcome = if is_live { record(arguments)? } else { Outcome::default() };
 
     let began = Instant::now();
-    let input = input::read(&arguments.file, if arguments.by_time { jepsen::read_by_time } else { jepsen::read })
-        .map_err(|fault| format!("{shown}: {fault}"))?;
+    let read_jepsen = match (arguments.by_time, arguments.by_line) {
+        (true, _) => jepsen::read_by_time,
+        (_, true) => jepsen::read_by_line,
+        _ => jepsen::read,
+    };
+    let input = input::read(&arguments.file, read_jepsen).map_err(|fault| format!("{shown}: {fault}"))?;
     let read_secs = began.elapsed().as_secs_f64();
     let has_registers = matches!(&input, Input::Jepsen(history) if !history.registers.is_empty());
     match input {
         _ if arguments.initial.is_some() && !has_registers => {
             return Err("--initial is only for Jepsen's histories of registers; leave it out".to_owned());
         }
-        Input::Run(_) if arguments.by_time => {
-            return Err("--by-time is only for Jepsen's histories; leave it out".to_owned());
+        Input::Run(_) if arguments.by_time || arguments.by_line => {
+            return Err("--by-time and --by-line are only for Jepsen's histories; leave them out".to_owned());
         }
         Input::Run(run) => judge_run(&run, arguments, &mut outcome)?,
         Input::Jepsen(history) => judge_jepsen(history, arguments, &mut outcome)?,

@@ -106,6 +106,17 @@ pub fn read(text: &str) -> Result<Jepsen, ReadError> {
     pairing.finish(other_lines)
 }
 
+/// Reads a history whatever its times are.
+///
+/// # Errors
+/// As [`read`].
+pub fn read_by_line(text: &str) -> Result<Jepsen, ReadError> {
+    let mut pairing = Pairing::default();
+    let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
+    pairing.times = Times::default();
+    pairing.finish(other_lines)
+}
+
 /// Reads a history in the order of its times.
 ///
 /// # Errors

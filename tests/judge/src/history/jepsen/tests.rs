@@ -93,6 +93,7 @@ fn times_that_contradict_the_lines_are_refused_in_any_unit() {
 
         let sorted = read_by_time(&joined).unwrap();
         assert_eq!(sorted.registers[&None][0].process, "1");
+        assert_eq!(read_by_line(&joined).unwrap().registers[&None][0].process, "0");
     }
     assert!(read(&read_then_write([0.0, 9e9, 1e9, 9.1e9])).is_ok(), "the call was only appended late");
     assert!(read(&read_then_write([0.0, 9e9, 8.98e9, 8.99e9])).is_ok(), "the clocks differ a little");

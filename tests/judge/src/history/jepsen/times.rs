@@ -37,6 +37,7 @@ impl<'a> Times<'a> {
         if entry.kind == "invoke" {
             self.before_calls.extend(self.latest.map(|latest| (entry.process, latest)));
         } else if let Some((later, line)) = before_call
+            && entry.kind == "ok"
             && self.worst.is_none_or(|(worst, ..)| later - time > worst)
         {
             self.worst = Some((later - time, entry.line, line));
@@ -55,7 +56,8 @@ impl<'a> Times<'a> {
             Some((early, line, later_line)) if early > SLACK_NANOS_MAX.min(span * SLACK_SHARE_MAX) => {
                 let what = format!(
                     "by its :time this operation ended before line {later_line}, which precedes its call. If the files of \
-                     several processes with one clock were joined, give each a :process of its own, and add --by-time"
+                     several processes with one clock were joined, give each a :process of its own, and add --by-time. If \
+                     the lines are in order and the clocks differ, add --by-line"
                 );
                 Err(ReadError { line, what })
             }
