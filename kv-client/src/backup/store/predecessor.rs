@@ -59,7 +59,8 @@ impl Predecessor {
         Err(Error::Invalid(format!(
             "these nodes are at revision {revision_max}, but backup {} of their cluster is at {reached}, so the cluster \
              seems to have been recovered without them. If so, stop them and their backups. If these nodes are the ones \
-             in use, back them up to another path",
+             in use, back them up to another path. If they run on copies of older disks, first run `kv-server recover` on \
+             those",
             last.id
         )))
     }

@@ -1,5 +1,7 @@
 //! `kv backup --every`.
 
+use std::io::{BufRead, BufReader};
+
 use kv_server::testing::TestCluster;
 use nix::sys::signal::Signal;
 
@@ -86,4 +88,21 @@ fn wrong_usage_and_a_denial_end_the_series() {
 
     cluster.variables = vec![("KV_TOKEN", cluster.ok("user add app --all-keys").trim().to_owned())];
     ends(cluster.spawn(&format!("{backup} 1s"), None), 7, "No backup was made");
+}
+
+#[test]
+fn a_series_outlives_a_certificate_that_is_missing_for_a_moment() {
+    let cluster = Cluster::of(TestCluster::start_secure_with(1, None, |config| config.shards = 1));
+    let authority = cluster.nodes.certificates().unwrap().join("ca.pem");
+    let mut series = cluster.spawn(&format!("backup {} --every 100ms", cluster.path("store")), None);
+    series.line();
+
+    let aside = cluster.path("aside");
+    std::fs::rename(&authority, &aside).unwrap();
+    let mut warnings = BufReader::new(series.child.stderr.take().unwrap()).lines();
+    assert!(warnings.any(|line| line.unwrap().contains("tries again")));
+
+    std::fs::rename(&aside, &authority).unwrap();
+    series.lines.try_iter().for_each(drop);
+    series.line();
 }

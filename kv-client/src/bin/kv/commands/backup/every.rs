@@ -52,14 +52,16 @@ impl Series<'_> {
         let tracker = self.session.options.tracker.clone();
         let mut signal = tokio::spawn(signals::interrupted().map(move |()| tracker.interrupt()));
         let mut last_prune: Option<LastPrune> = None;
+        let mut has_succeeded = false;
         loop {
             let began = Instant::now();
             // Only a success puts it back. A quick run would not find the files that a failed one has copied.
             let recent = last_prune.take().filter(|last| last.is_recent(self.options.retention.last));
             let mut pause_max = interval;
 
-            match self.session.follow(self.take_one(recent.is_some())).await {
+            match self.session.follow(self.take_one(recent.is_some(), has_succeeded)).await {
                 Ok(taken) => {
+                    has_succeeded = true;
                     tell(&taken, output)?;
                     match check_pruned(&taken, self.options) {
                         Ok(()) => last_prune = Some(LastPrune::after_run(recent, began)),
@@ -84,13 +86,14 @@ impl Series<'_> {
         }
     }
 
-    async fn take_one(&self, is_quick: bool) -> Result<Taken, Failed> {
+    async fn take_one(&self, is_quick: bool, has_succeeded: bool) -> Result<Taken, Failed> {
         let connected = tokio::select! {
             connected = self.common.builder().connect() => connected,
             () = signals::interrupted() => return Err(Error::Interrupted.into()),
         };
         let client = connected.map_err(|error| match error.kind() {
-            ErrorKind::Invalid => Failed::ForGood(error.into()),
+            // Once the address has worked, this is a certificate that is just being renewed.
+            ErrorKind::Invalid if !has_succeeded => Failed::ForGood(error.into()),
             _ => Error::Cluster(error).into(),
         })?;
 
