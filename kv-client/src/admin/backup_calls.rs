@@ -154,7 +154,7 @@ impl Nodes {
         let address = routing.address(node).unwrap_or_default();
         let unreached = |reason: &str| self.unreached(node, ErrorKind::NoQuorum, reason);
         let channel = Arc::clone(lock(&self.channels).entry(node).or_default());
-        let channel = channel.get_or_try_init(|| dialer.channel(&address)).await;
+        let channel = channel.get_or_try_init(|| dialer.lasting_channel(&address)).await;
         let client = BackupClient::new(channel.map_err(|reason| unreached(&reason.to_string()))?.clone());
 
         let sent = send(client, dialer.request(message)).await;

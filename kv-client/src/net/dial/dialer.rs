@@ -13,7 +13,7 @@ use kv_proto::{
 };
 use rustls::ClientConfig;
 use tokio::{task::spawn_blocking, time::timeout};
-use tonic::{Extensions, Request, metadata::MetadataMap, transport::Channel};
+use tonic::{Extensions, Request, Status, metadata::MetadataMap, transport::Channel};
 
 use super::{
     credential::{self, NEEDS_TLS, is_loopback},
@@ -27,7 +27,7 @@ use crate::{
     },
     net::{
         convert,
-        transport::{self, Dial, NotConnected, OnData},
+        transport::{self, Dial, NotConnected, OnData, Reconnect},
     },
 };
 
@@ -114,22 +114,44 @@ impl Dialer {
         stream_window_bytes: u32,
         connection_window_bytes: u32,
     ) -> Result<Channel, NotConnected> {
-        let channel = self.connect(address, stream_window_bytes, connection_window_bytes, None).await?;
-        let Some(expected) = self.cluster else { return Ok(channel) };
+        let channel = self.connect(address, stream_window_bytes, connection_window_bytes, None, Reconnect::Yes).await?;
+        // A node that refuses this question has no cluster yet, or will refuse the caller's own with a better reason.
+        self.check_cluster(&channel).await?;
+        Ok(channel)
+    }
+
+    /// A channel that only ever reaches a node of this cluster, however long it is kept. Backups need that: during an
+    /// outage, a new cluster may be started at the addresses of the lost one.
+    #[cfg(any(feature = "backup", feature = "cli"))]
+    pub(crate) async fn lasting_channel(&self, address: &str) -> Result<Channel, NotConnected> {
+        let channel = self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::No).await?;
+        match self.check_cluster(&channel).await? {
+            Some(refusal) if !convert::is_denial(&refusal) => {
+                Err(NotConnected::Unreachable(refusal.message().to_owned()))
+            }
+            _ => Ok(channel),
+        }
+    }
+
+    /// Fails if the node is of another cluster. Returns its refusal if it does not say.
+    async fn check_cluster(&self, channel: &Channel) -> Result<Option<Status>, NotConnected> {
+        let Some(expected) = self.cluster else { return Ok(None) };
         let mut client = ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         // No map has changed since this version, so the answer is short.
         let asked = client.topology(self.request(TopologyRequest { changes_since: u64::MAX }));
         let answer = timeout(self.timeout, asked).await.map_err(|_| self.silent())?;
-        // A node that refuses this question has no cluster yet, or will refuse the caller's own with a better reason.
-        match answer.ok().and_then(|answer| convert::cluster(&answer.get_ref().cluster)) {
-            Some(found) if found != expected => Err(foreign(found, expected)),
-            _ => Ok(channel),
+
+        match answer.map(|answer| convert::cluster(&answer.get_ref().cluster)) {
+            Ok(Some(found)) if found == expected => Ok(None),
+            Ok(Some(found)) => Err(foreign(found, expected)),
+            Ok(None) => Ok(Some(Status::unavailable("it names no cluster"))),
+            Err(refusal) => Ok(Some(refusal)),
         }
     }
 
     /// Connects to an address, for a call that finds out the node's cluster by itself.
     pub(crate) async fn unchecked(&self, address: &str) -> Result<Channel, NotConnected> {
-        self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None).await
+        self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::Yes).await
     }
 
     async fn connect(
@@ -138,6 +160,7 @@ impl Dialer {
         stream_window_bytes: u32,
         connection_window_bytes: u32,
         on_data: Option<OnData>,
+        reconnect: Reconnect,
     ) -> Result<Channel, NotConnected> {
         // The given addresses were checked at the start, but the map may name others.
         if self.tls.is_none() && !self.metadata.is_empty() && !is_loopback(address) {
@@ -154,7 +177,9 @@ impl Dialer {
             .initial_stream_window_size(stream_window_bytes)
             .initial_connection_window_size(connection_window_bytes);
 
-        let Some((tls, last)) = &self.tls else { return transport::connect_plain_observed(endpoint, on_data).await };
+        let Some((tls, last)) = &self.tls else {
+            return transport::connect_plain_observed(endpoint, on_data, reconnect).await;
+        };
         let config = newest(tls.clone(), last).await;
         let connecting = Box::pin(transport::connect_tls_observed(endpoint, config, None, on_data));
         timeout(self.timeout, connecting).await.unwrap_or_else(|_| Err(self.silent()))
@@ -208,6 +233,6 @@ impl Dial for Dialer {
         address: &'a str,
         on_data: OnData,
     ) -> BoxFuture<'a, Result<Channel, NotConnected>> {
-        Box::pin(self.connect(address, WINDOW_BYTES, WINDOW_BYTES, Some(on_data)))
+        Box::pin(self.connect(address, WINDOW_BYTES, WINDOW_BYTES, Some(on_data), Reconnect::Yes))
     }
 }

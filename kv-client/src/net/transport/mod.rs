@@ -135,18 +135,32 @@ pub fn endpoint(address: &str) -> Result<Endpoint, NotConnected> {
 /// # Errors
 /// If the address does not answer.
 pub async fn connect_plain(endpoint: Endpoint) -> Result<Channel, NotConnected> {
-    connect_plain_observed(endpoint, None).await
+    connect_plain_observed(endpoint, None, Reconnect::Yes).await
+}
+
+/// Whether a channel without TLS connects again by itself, to whoever has the address by then.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Reconnect {
+    Yes,
+    #[cfg(any(feature = "backup", feature = "cli"))]
+    No,
 }
 
 pub(crate) async fn connect_plain_observed(
     endpoint: Endpoint,
     on_data: Option<OnData>,
+    reconnect: Reconnect,
 ) -> Result<Channel, NotConnected> {
     let own = endpoint.clone();
+    let mut may_connect = true;
     let connector = service_fn(move |_: Uri| {
         let endpoint = own.clone();
         let on_data = on_data.clone();
+        let connects = std::mem::replace(&mut may_connect, reconnect == Reconnect::Yes);
         async move {
+            if !connects {
+                return Err(io::Error::other("the connection was closed"));
+            }
             let socket = open_tcp(&endpoint).await.map_err(|reason| io::Error::other(reason.to_string()))?;
             io::Result::Ok(TokioIo::new(Observed { socket, on_data }))
         }

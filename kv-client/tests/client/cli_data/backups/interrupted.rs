@@ -1,5 +1,12 @@
 //! Backups and restores that stand still in the middle, because the store hangs, while something else happens.
 
+use std::time::Duration;
+
+use kv_client::admin::backup_calls::Nodes;
+use kv_core::{
+    backup::{BackupStep, Call, CutId},
+    types::{NodeId, ShardId},
+};
 use kv_proto::v1::{NoteRestoreRequest, RestoreProgress, backup_client::BackupClient};
 use kv_server::testing::TestCluster;
 use nix::sys::signal::Signal;
@@ -67,6 +74,26 @@ fn a_backup_does_not_wait_until_a_node_that_is_cut_off_gives_up() {
     cluster.back_up(&url);
     assert!(began.elapsed().as_micros() < kv_core::backup::OFFER_ANSWER_MICROS.into());
     assert!(cluster.ok(&format!("backup verify {url}")).ends_with(": 100 keys\n"));
+}
+
+#[tokio::test]
+async fn the_steps_of_a_backup_never_reach_a_new_cluster_at_the_same_address() {
+    let mut cluster = TestCluster::start(1).await.unwrap();
+    let nodes = Nodes::of(&cluster.client().await.unwrap()).await.unwrap();
+    let prepare = async || {
+        let call = Call { node: NodeId(1), shard: ShardId(1), step: BackupStep::Prepare };
+        nodes.run(CutId(1), vec![call], Duration::from_secs(60)).await.remove(0).1
+    };
+    prepare().await.unwrap();
+
+    cluster.kill(1).unwrap();
+    std::fs::remove_dir_all(cluster.data(1)).unwrap();
+    cluster.restart(1).unwrap();
+    cluster.ready().await.unwrap();
+
+    assert!(prepare().await.is_err());
+    let error = prepare().await.unwrap_err();
+    assert!(error.message().contains("another cluster"), "{error}");
 }
 
 /// The request with which a restore begins to read a shard of the only backup: once to verify it, and once to write it.

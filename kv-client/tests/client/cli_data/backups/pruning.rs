@@ -8,7 +8,7 @@ use super::{
 };
 
 /// Writes a backup's manifest anew, as a machine with this clock would have. Returns its new id.
-fn redate(url: &str, id: &str, time: &str) -> String {
+pub(super) fn redate(url: &str, id: &str, time: &str) -> String {
     rewrite(url, id, time, |_| {})
 }
 
