@@ -20,6 +20,8 @@ use super::{
 use crate::backup::error::{Error, Result};
 
 const SECOND: Duration = Duration::from_secs(1);
+/// The last second of the year 9999, beyond which no time can be printed.
+const LAST_DATE: Duration = Duration::from_secs(253_402_300_799);
 const CHOOSE_BY_ID: &str = "give --from and --to the ids of two backups of `kv backup list`";
 
 /// One end of a [`Window`].
@@ -95,8 +97,10 @@ impl Store {
     async fn first_after(&self, all: &[Listed], time: SystemTime) -> Result<Backup> {
         let Some(listed) = all.get(count_before(all, time)?) else {
             return Err(Error::Invalid(format!(
-                "{} has no backup after the end of that time; take one with `kv backup`, or choose `newest`",
-                self.url
+                "{} has no backup after {}, and it is {} now; wait for the next backup, take one, or choose `newest`",
+                self.url,
+                format_rfc3339_seconds(time.min(UNIX_EPOCH + LAST_DATE)),
+                format_rfc3339_seconds(SystemTime::now())
             )));
         };
         self.read_manifest(listed).await?

@@ -2,7 +2,7 @@
 
 use std::time::SystemTime;
 
-use super::{Cluster, files, flip_a_bit, json};
+use super::{Cluster, files, flip_a_bit, json, pruning::redate};
 
 /// A cluster in which a mistake has deleted `key-1`, overwritten `key-2` and created `key-x`.
 pub(super) struct Mistake {
@@ -74,13 +74,27 @@ fn times_choose_the_backups_around_them() {
     cluster.ok("put price worse");
     let to = now();
     let undo = format!("undo {url} --prefix price --from {from} --to {to} --yes");
-    cluster.kv(&undo).fails(2, "no backup after the end of that time");
+    cluster.kv(&undo).fails(2, "wait for the next backup");
 
     cluster.back_up(&url);
     cluster.ok("put price-list later");
     cluster.back_up(&url);
     assert_eq!(cluster.ok(&undo), "OK  1 key undone\n");
     assert_eq!([cluster.ok("get price"), cluster.ok("get price-list")], ["right", "later"]);
+}
+
+#[test]
+fn a_dry_run_names_a_window_that_is_far_too_wide_and_keeps_its_backups() {
+    let cluster = Cluster::start();
+    let url = cluster.path("store");
+    let Mistake { ids: [from, _], .. } = Mistake::make(&cluster, &url, "");
+    let from = redate(&url, &from, "2020-01-30T10:00");
+
+    let undo = format!("undo {url} --prefix key- --from 2020-01-30T11:00 --to 2020-01-30T11:01 --dry-run");
+    cluster.kv(&undo).fails(0, "before --from");
+    cluster.kv(&undo).fails(0, "after --to");
+    cluster.back_up(&format!("{url} --keep 1"));
+    assert_eq!(cluster.ids(&url)[0], from);
 }
 
 #[test]

@@ -4,9 +4,10 @@ use std::{
     cell::OnceCell,
     ffi::OsString,
     io::{self, IsTerminal},
+    time::SystemTime,
 };
 
-use kv_client::{Client, console::counted};
+use kv_client::{Client, admin::format::span, console::counted};
 use serde_json::json;
 
 use super::{
@@ -23,6 +24,8 @@ use crate::{
 
 /// The exit code of a condition that has failed.
 const CONFLICT: u8 = 4;
+/// The preview points out an end of the window that is so many seconds from its time. Frequent backups are nearer.
+const EXCESS_SECS_MIN: u64 = 15;
 
 /// Undoes the changes between two backups.
 #[derive(Debug, clap::Args)]
@@ -65,6 +68,7 @@ pub(crate) async fn run(common: &Common, wanted: UndoCommand, output: &Output) -
         false => session.follow(undo.preview(&client, |_, _, _| {})).await.map_err(unchanged)?,
     };
     tell_preview(&window, &preview);
+    tell_excess(&window, &wanted);
 
     if preview.changed > 0 && !wanted.skip_changed {
         print_json(&window, &preview, false, output)?;
@@ -105,12 +109,11 @@ async fn prepare(
     let cluster = client.cluster_id().await?;
     let window = session.follow(store.window(&wanted.from, &wanted.to, cluster)).await?;
 
-    if !wanted.dry_run {
-        for backup in [&window.earlier, &window.later] {
-            match session.follow(store.pin(backup)).await {
-                Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove backup {}.", backup.id),
-                pinned => pinned?,
-            }
+    // Also for a dry run, whose reader will come back with these ids.
+    for backup in [&window.earlier, &window.later] {
+        match session.follow(store.pin(backup)).await {
+            Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove backup {}.", backup.id),
+            pinned => pinned?,
         }
     }
 
@@ -167,8 +170,8 @@ fn print_key(key: &[u8], kind: ChangeKind, verdict: Verdict, output: &Output) ->
 
 fn tell_preview(window: &Window, preview: &UndoReport) {
     let UndoReport { deleted, overwritten, created, .. } = *preview;
-    let span = format!("from {} to {}", time(&window.earlier), time(&window.later));
-    eprintln!("{span}: {} deleted, {overwritten} overwritten, {created} created", counted(deleted));
+    let times = format!("from {} to {}", time(&window.earlier), time(&window.later));
+    eprintln!("{times}: {} deleted, {overwritten} overwritten, {created} created", counted(deleted));
     // An age, or the newest backup, moves on. A second run would then also undo the writes since the first.
     eprintln!("to repeat or finish this undo, use {}", ends(window));
     if preview.undone > 0 {
@@ -177,7 +180,7 @@ fn tell_preview(window: &Window, preview: &UndoReport) {
     }
 
     for (keys, which) in [
-        (preview.expiring, "with a time to live, such as locks"),
+        (preview.expiring, "with a time to live, such as locks; `kv restore --key` brings one back"),
         (preview.parts, "of topics or blobs; `kv restore` brings those back whole"),
         (preview.tickets, "of tickets, which may be revoked; `kv restore --prefix tickets/` brings those back"),
     ] {
@@ -189,6 +192,22 @@ fn tell_preview(window: &Window, preview: &UndoReport) {
         eprintln!("already in the earlier state: {}", counted(preview.already_undone));
     }
     tell_changed(preview);
+}
+
+/// The backups around a time may be far from it, above all once those nearby are pruned.
+fn tell_excess(window: &Window, wanted: &UndoCommand) {
+    let secs_between =
+        |earlier: SystemTime, later: SystemTime| later.duration_since(earlier).unwrap_or_default().as_secs();
+    if let WindowEnd::Time(from) = &wanted.from
+        && let secs @ EXCESS_SECS_MIN.. = secs_between(window.earlier.time, *from.start())
+    {
+        eprintln!("no backup is nearer, so the window begins {} before --from", span(secs));
+    }
+    if let WindowEnd::Time(to) = &wanted.to
+        && let secs @ EXCESS_SECS_MIN.. = secs_between(*to.end(), window.later.time)
+    {
+        eprintln!("no backup is nearer, so the window ends {} after --to", span(secs));
+    }
 }
 
 fn tell_changed(UndoReport { changed, changed_examples, .. }: &UndoReport) {
