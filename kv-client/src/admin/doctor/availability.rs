@@ -30,7 +30,8 @@ fn leaders(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
         2 * silent.count() >= shard.replicas.len()
     };
     let advice = if unserved.iter().any(lacks_majority) {
-        "Bring the silent nodes back. Only if they are lost for good, stop the others and run `kv-server recover`."
+        "Bring the silent nodes back. Only if they are lost for good, stop the others and run `kv-server recover`. \
+         If transactions must stay whole, restore a backup into a new cluster instead."
     } else if unserved.iter().any(|shard| shard.is_stopped) {
         "See the finding on damaged replicas."
     } else {

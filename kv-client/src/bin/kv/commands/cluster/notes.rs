@@ -77,7 +77,8 @@ pub(crate) fn lost_majorities(layout: &Layout) -> Option<String> {
     let silent = nodes_that(layout.nodes.iter().filter(|node| node.is_silent()).map(|node| node.node), "is", "are")?;
     Some(format!(
         "{shards} no majority while {silent} silent\n    Bring silent nodes back. If they are lost for good, stop the \
-         others and run `kv-server recover` on their data directories."
+         others and run `kv-server recover` on their data directories. If transactions must stay whole, restore a backup \
+         into a new cluster instead."
     ))
 }
 
