@@ -135,6 +135,13 @@ pub fn judge_all(
         return (super::Verdict::Undecided, out + "verdict  UNDECIDED, which is no pass: no operation has succeeded\n");
     }
 
+    // Writes alone fit any order, so a history has shown nothing if all its attempts to look have failed.
+    let looks = || registers.values().flatten().filter(|operation| !matches!(operation.call, RegisterCall::Write(_)));
+    if looks().next().is_some() && !looks().any(|operation| matches!(operation.end, Some((_, End::Ok)))) {
+        let why = "no read and no compare-and-set has succeeded";
+        return (super::Verdict::Undecided, out + &format!("verdict  UNDECIDED, which is no pass: {why}\n"));
+    }
+
     let first_value = if let Initial::Given(value) = initial { value.as_deref() } else { None };
     let is_assumed = matches!(initial, Initial::Assumed);
     let mut undecided = None;
@@ -236,6 +243,8 @@ mod tests {
         let verdict = |text: &str, initial| judge_all(&read(text).unwrap().registers, &initial).0;
         let given = |value: &str| Initial::Given(Some(value.to_owned()));
         assert_eq!(verdict("0 :invoke :write 1\n0 :info :write 1", Initial::Assumed), Undecided);
+        let blind = "0 :invoke :write 1\n0 :ok :write 1\n0 :invoke :read nil\n0 :fail :read nil";
+        assert_eq!(verdict(blind, Initial::Assumed), Undecided);
 
         let from_zero = "0 :invoke :cas [0 3]\n0 :ok :cas [0 3]\n0 :invoke :read nil\n0 :ok :read 3";
         assert_eq!(verdict(from_zero, Initial::Assumed), Undecided);

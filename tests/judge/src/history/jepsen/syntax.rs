@@ -65,6 +65,8 @@ impl<'a> Parser<'a> {
                     1
                 }
                 [byte, ..] if is_blank(*byte) || (self.is_json && *byte == b':') => 1,
+                // Each of several joined files may begin with a byte-order mark.
+                [0xef, 0xbb, 0xbf, ..] => 3,
                 [b';', ..] => self.rest.find('\n').unwrap_or(self.rest.len()),
                 [b'#', b'_', ..] => {
                     self.take(2);

@@ -29,6 +29,7 @@ fn logs_and_histories_in_every_form_are_read_alike() {
         JSON.trim_matches(['[', ']']),
         &format!("[{MAPS}] ; the end ["),
         &format!("(#_{{:process 9}} {MAPS})"),
+        &MAPS.replace('\n', "\n\u{feff}"),
         &MAPS.replace("{:", "#jepsen.history.Op{:"),
         &MAPS.replace(":index 1", r#":cause [#object[a.B 0x1f "c"] \] \ä ##Inf #"\d" #:a{:b 1/2}]"#),
         &MAPS.replace(":value 3", ":value 3N"),

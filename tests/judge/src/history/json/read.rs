@@ -306,7 +306,9 @@ fn about(bytes: &[u8]) -> Parsed<About> {
     let mut line: Value = serde_json::from_slice(bytes).map_err(|fault| expected(fault.to_string()))?;
     let kind = line.as_object_mut().and_then(|fields| fields.remove("type"));
     if kind.as_ref().and_then(Value::as_str) != Some("about") {
-        return Err(expected("its `type` is another".into()));
+        return Err(expected(
+            "its `type` is another; a line in Jepsen's form needs a field `process`, in lower case".into(),
+        ));
     }
     let about: About = serde_json::from_value(line).map_err(|fault| expected(fault.to_string()))?;
     if about.format != FORMAT {
