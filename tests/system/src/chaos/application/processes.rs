@@ -1,8 +1,26 @@
-//! Finds the descendants of a process and their connections, in the `/proc` of Linux.
+//! Finds the descendants of a process and their connections, on Linux.
 
-use std::{collections::BTreeMap, fs};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{Read, Write},
+    net::{IpAddr, SocketAddr},
+};
 
 use rustix::process::{Pid, Signal, kill_process};
+use socket2::{Socket, Type};
+
+// These are from netlink(7) and sock_diag(7).
+const AF_NETLINK: i32 = 16;
+const NETLINK_SOCK_DIAG: i32 = 4;
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const NLM_F_REQUEST: u16 = 1;
+const AF_INET: u8 = 2;
+const IPPROTO_TCP: u8 = 6;
+/// The length of a `nlmsghdr` with an `inet_diag_req_v2`.
+const REQUEST_BYTES: u32 = 72;
+/// The place of `idiag_inode` in the answer.
+const INODE_OFFSET: usize = 84;
 
 /// The children of a process, then their children, and so on.
 pub(crate) fn generations(ancestor: u32) -> Vec<Vec<u32>> {
@@ -37,12 +55,9 @@ pub(crate) fn signal(processes: &[u32], signal: Signal) {
     }
 }
 
-/// Whether a descendant of this process has the TCP connection between these two ports.
-pub(crate) fn has_connection(ancestor: u32, own_port: u16, other_port: u16) -> bool {
-    // Java reaches addresses of IPv4 through sockets of IPv6.
-    let Some(inode) = ["tcp", "tcp6"].into_iter().find_map(|table| inode_in(table, own_port, other_port)) else {
-        return false;
-    };
+/// Whether a descendant of this process has the TCP connection from one address to the other.
+pub(crate) fn has_connection(ancestor: u32, own: SocketAddr, other: SocketAddr) -> bool {
+    let Some(inode) = inode_of(own, other) else { return false };
 
     let socket = format!("socket:[{inode}]");
     let processes = generations(ancestor).concat();
@@ -51,13 +66,36 @@ pub(crate) fn has_connection(ancestor: u32, own_port: u16, other_port: u16) -> b
     files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == socket.as_str()))
 }
 
-fn inode_in(table: &str, own_port: u16, other_port: u16) -> Option<u64> {
-    let own = format!(":{own_port:04X}");
-    let other = format!(":{other_port:04X}");
-    fs::read_to_string(format!("/proc/net/{table}")).ok()?.lines().find_map(|line| {
-        let fields: Vec<_> = line.split_whitespace().collect();
-        let is_meant = fields.get(1)?.ends_with(&own) && fields.get(2)?.ends_with(&other);
-        // A connection that was closed has the inode 0.
-        fields.get(9)?.parse().ok().filter(|inode| is_meant && *inode != 0)
-    })
+/// Asks the kernel for one socket. `/proc/net/tcp` would list all of the machine, which takes too long on a busy one.
+fn inode_of(own: SocketAddr, other: SocketAddr) -> Option<u32> {
+    let mut request = Vec::new();
+    request.extend(REQUEST_BYTES.to_ne_bytes());
+    request.extend(SOCK_DIAG_BY_FAMILY.to_ne_bytes());
+    request.extend(NLM_F_REQUEST.to_ne_bytes());
+    request.extend([0; 8]); // The sequence number and the sender.
+
+    // This also finds a socket of IPv6 that is connected to an address of IPv4, as those of Java are.
+    request.extend([AF_INET, IPPROTO_TCP, 0, 0]);
+    request.extend([0xff; 4]); // In any state.
+    request.extend(own.port().to_be_bytes());
+    request.extend(other.port().to_be_bytes());
+    for address in [own, other] {
+        let IpAddr::V4(address) = address.ip() else { return None };
+        request.extend(address.octets());
+        request.extend([0; 12]);
+    }
+    request.extend([0; 4]); // On any interface.
+    request.extend([0xff; 8]); // With any cookie.
+
+    let mut kernel = Socket::new(AF_NETLINK.into(), Type::DGRAM, Some(NETLINK_SOCK_DIAG.into())).ok()?;
+    kernel.write_all(&request).ok()?;
+    let mut answer = [0; 1024];
+    let length = kernel.read(&mut answer).ok()?;
+
+    // An error has another type.
+    if answer[4..6] != SOCK_DIAG_BY_FAMILY.to_ne_bytes() {
+        return None;
+    }
+    let inode = answer[..length].get(INODE_OFFSET..)?.first_chunk()?;
+    Some(u32::from_ne_bytes(*inode))
 }

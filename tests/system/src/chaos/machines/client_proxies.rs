@@ -93,8 +93,8 @@ impl ClientProxies {
 
 /// A client's connection to a proxy.
 struct Connection {
-    client_port: u16,
-    proxy_port: u16,
+    client: SocketAddr,
+    proxy: SocketAddr,
     faults: watch::Receiver<Vec<Arc<Fault>>>,
     /// Whether it is of the descendants of each of these processes. A look takes milliseconds, so only faults cause one.
     owners: Mutex<BTreeMap<u32, bool>>,
@@ -106,9 +106,8 @@ async fn carry(mut client: TcpStream, target: SocketAddr, faults: watch::Receive
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
 
-    let client_port = client.peer_addr()?.port();
-    let proxy_port = client.local_addr()?.port();
-    let connection = Connection { client_port, proxy_port, faults, owners: Mutex::default() };
+    let connection =
+        Connection { client: client.peer_addr()?, proxy: client.local_addr()?, faults, owners: Mutex::default() };
     let (from_client, to_client) = client.split();
     let (from_node, to_node) = node.split();
     tokio::select! {
@@ -154,8 +153,8 @@ impl Connection {
             return *known;
         }
 
-        let Self { client_port, proxy_port, .. } = *self;
-        let is_own = spawn_blocking(move || has_connection(keeper, client_port, proxy_port)).await.unwrap_or(false);
+        let Self { client, proxy, .. } = *self;
+        let is_own = spawn_blocking(move || has_connection(keeper, client, proxy)).await.unwrap_or(false);
         owners().insert(keeper, is_own);
         is_own
     }
