@@ -1,7 +1,7 @@
 """Checks `kv backup --every` beside many kept backups, and a backup beside a frozen node. Exits with 1 if one fails.
 
-One series fills a store, while its memory is sampled. Then short series take turns in that store and in one with ten
-backups, so that a change in the machine's load hits both. Last, it prints what backups add to a store under load.
+One series keeps ten backups, while its memory is sampled. Another fills a second store. Then short series take turns in
+the two, so that a change in the machine's load hits both. Last, it prints what backups add to a store under load.
 """
 
 import json
@@ -40,14 +40,20 @@ def series(cluster: Cluster, store: Path, keep: int, runs: int) -> Iterator[int]
             process.terminate()
 
 
+def keeps_its_memory(cluster: Cluster, runs: int) -> bool:
+    """The store does not grow here, and with it the list of backups that each run reads."""
+    memory = list(series(cluster, cluster.directory / f"keep-{FEW}", FEW, runs))
+    early = memory[runs // 10]
+    print(f"memory: {early} KiB after {runs // 10} runs, {memory[runs // 2]} halfway, {memory[-1]} after {runs}")
+    return memory[-1] <= MEMORY_GROWTH_MAX * early
+
+
 def scales(cluster: Cluster, many: int) -> bool:
     stores = {keep: cluster.directory / f"keep-{keep}" for keep in (FEW, many)}
-    memory = list(series(cluster, stores[many], many, many))
-    early = memory[many // 10]
-    print(f"memory: {early} KiB after {many // 10} runs, {memory[many // 2]} halfway, {memory[-1]} after {many}")
+    *_, memory = series(cluster, stores[many], many, many)
+    print(f"memory: {memory} KiB beside {many} backups")
     sizes = [stat.st_size for stat in files(stores[many]).values()]
     print(f"each run has added {len(sizes) / many:.1f} objects and {sum(sizes) / many:.0f} bytes")
-    list(series(cluster, stores[FEW], FEW, FEW))
 
     pruning: dict[int, list[float]] = {keep: [] for keep in stores}
     others: dict[int, list[float]] = {keep: [] for keep in stores}
@@ -60,7 +66,7 @@ def scales(cluster: Cluster, many: int) -> bool:
 
     for keep in stores:
         print(f"beside {keep}: a run takes {median(others[keep]):.3f} s, with a prune {median(pruning[keep]):.3f} s")
-    return memory[-1] <= MEMORY_GROWTH_MAX * early and median(others[many]) <= 2 * median(others[FEW])
+    return median(others[many]) <= 2 * median(others[FEW])
 
 
 def timed_backup(cluster: Cluster) -> tuple[float, float]:
@@ -115,7 +121,11 @@ def main() -> None:
 
     with Cluster(3, "--shards 3", programs=options.programs.resolve()) as cluster:
         cluster.keep_busy(20, "load/")
-        results = [scales(cluster, options.backups), passes_a_frozen_node(cluster)]
+        results = [
+            keeps_its_memory(cluster, options.backups),
+            scales(cluster, options.backups),
+            passes_a_frozen_node(cluster),
+        ]
     with Cluster(3, "--memory-bytes 2GiB", programs=options.programs.resolve()) as cluster:
         print_cost(cluster)
     sys.exit(0 if all(results) else 1)
