@@ -27,7 +27,7 @@ pub(crate) struct Options {
     #[arg(long)]
     pub(crate) list: bool,
     /// How long to inject faults, in seconds. By default 60, or for as long as COMMAND runs; with
-    /// --application-faults 65.
+    /// --application-faults 70.
     #[arg(long)]
     secs: Option<u64>,
     /// End after this number of faults, if that is before the time is over.
@@ -122,7 +122,7 @@ pub(crate) struct Options {
     copies: Option<u8>,
     /// The seconds for which copies are paused, in turn. One should be longer than your locks and visibility timeouts,
     /// which last 15 and 30 s by default.
-    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "17,5,32")]
+    #[arg(long, value_name = "LIST", value_delimiter = ',', default_value = "17,17,32")]
     #[arg(value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub(crate) app_pause_secs: Vec<u64>,
     /// Repeat COMMAND until it has met this number of faults. If the time is over before, the exit status is 2.
@@ -142,7 +142,7 @@ impl Options {
         self.secs.unwrap_or(match self.command.is_empty() {
             true => 60,
             // Time for each of the default pauses.
-            false if self.application_faults => 65,
+            false if self.application_faults => 70,
             false => self.timeout_secs.into(),
         })
     }

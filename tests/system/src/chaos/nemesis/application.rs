@@ -3,11 +3,12 @@
 //! *Can't produce* a lost answer at will for a client that lives for one call, such as `kv` in a script. While answers
 //! are lost, its handshake fails, so it sends no write. HTTP without TLS has no handshake.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use tokio::time::sleep;
 
+use super::Nemesis;
 use crate::chaos::{
     application::processes::{generations, signal},
     machines::client_proxies::Effect,
@@ -31,35 +32,73 @@ fn awake(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32)> {
     copies
 }
 
-/// Stops all copies but one. So the holder of a lock or a job is likely among them, and one is left to take over.
+/// Copies that stand still.
+struct Paused {
+    copies: Vec<usize>,
+    /// Their processes, by generation.
+    processes: Vec<Vec<u32>>,
+    from_micros: u64,
+}
+
+/// Stops all copies but one, and then lets the two groups take turns. So each pause hits all copies that have worked
+/// just before it, and with them the holder of a lock or a job, while others are there to take over.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let mut victims = awake(world, random);
-    victims.truncate(victims.len().saturating_sub(1).max(1));
-    let Some(application) = world.application.get().filter(|_| !victims.is_empty()) else { return Ok(false) };
-    let earlier_pauses = world.faults.borrow().get("app-pause").copied().unwrap_or(0);
-    let secs = application.pause_secs()[earlier_pauses as usize % application.pause_secs().len()];
+    let Some(application) = world.application.get() else { return Ok(false) };
+    let mut paused = None;
 
-    let from = world.recorder.micros();
-    let (mut copies, keepers): (Vec<_>, Vec<_>) = victims.into_iter().unzip();
-    copies.sort_unstable();
-    world.paused_copies.replace(copies.clone());
-    let stopped = stop(&keepers).await;
-    world.hold(Duration::from_secs(secs)).await;
+    for secs in application.pause_secs() {
+        let mut victims = awake(world, random);
+        if paused.is_none() {
+            victims.truncate(victims.len().saturating_sub(1).max(1));
+        }
+        if victims.is_empty() || world.stops.get() {
+            break;
+        }
 
+        let from_micros = world.recorder.micros();
+        let (mut copies, keepers): (Vec<_>, Vec<_>) = victims.into_iter().unzip();
+        copies.sort_unstable();
+        world.paused_copies.borrow_mut().extend(&copies);
+        let processes = stop(&keepers).await;
+        if let Some(earlier) = paused.replace(Paused { copies, processes, from_micros }) {
+            resume(world, earlier).await;
+        }
+
+        let length = Duration::from_secs(*secs);
+        world.pause.set(Some((Instant::now(), length)));
+        world.hold(length).await;
+    }
+
+    world.pause.set(None);
+    let Some(last) = paused else { return Ok(false) };
+    resume(world, last).await;
+    Ok(true)
+}
+
+async fn resume(world: &World, Paused { copies, processes, from_micros }: Paused) {
     // A supervisor such as `kv lock` ends its command once it sees that its lease is over. No scheduler promises that it
     // runs first, so here it runs last.
-    for (depth, generation) in stopped.iter().enumerate().rev() {
+    for (depth, generation) in processes.iter().enumerate().rev() {
         signal(generation, Signal::CONT);
         if depth > 0 && !world.is_interrupted.get() {
             sleep(HEAD_START).await;
         }
     }
-    world.paused_copies.take();
+    world.paused_copies.borrow_mut().retain(|copy| !copies.contains(copy));
 
-    if !stopped.is_empty() {
-        world.record("app-pause", from, &[], format!("SIGSTOP, SIGCONT of the copies {copies:?}"));
+    if !processes.is_empty() {
+        world.record("app-pause", from_micros, &[], format!("SIGSTOP, SIGCONT of the copies {copies:?}"));
     }
-    Ok(!stopped.is_empty())
+}
+
+/// Whether this nemesis must leave the rest of a pause calm, so that the next pause finds the application at work.
+///
+/// After a fault of its own, the application may wait for a lock's time to live. The cluster recovers sooner.
+pub(super) fn must_wait(nemesis: Nemesis, world: &World) -> bool {
+    let Some((began, length)) = world.pause.get() else { return false };
+    let hits_copies = matches!(nemesis, Nemesis::AppKill | Nemesis::AppCut | Nemesis::AppAnswers);
+    let time_for_faults = if hits_copies { length / 3 } else { length * 2 / 3 };
+    began.elapsed() > time_for_faults
 }
 
 /// Stops all descendants of these processes, and returns them by generation.

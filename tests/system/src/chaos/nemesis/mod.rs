@@ -232,7 +232,7 @@ impl Nemesis {
             Self::IndexLost => "a key index is deleted; the node must build it anew and answer for every key",
 
             Self::Isolate => "a leader is cut from its followers while clients reach it, which loses async writes",
-            Self::AppPause => "SIGSTOP of all copies of your command but one, for --app-pause-secs",
+            Self::AppPause => "SIGSTOP of all copies of your command but one, then of that one, for --app-pause-secs",
             Self::AppKill => "kill -9 of a copy of your command, which is then started again",
             Self::AppCut => "a copy of your command reaches no node for up to 7 s; its requests arrive afterwards",
             Self::AppAnswers => "the requests of a copy of your command arrive, and their answers are lost for 6 s",
@@ -334,6 +334,9 @@ impl Need {
     }
 }
 
+/// Pause before a nemesis looks again whether it can make its fault.
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+
 /// Repeats a nemesis' fault until the run's time is over.
 pub(crate) async fn repeat(
     nemesis: Nemesis,
@@ -343,6 +346,9 @@ pub(crate) async fn repeat(
 ) -> Result<(), String> {
     loop {
         world.hold(Duration::from_millis(random.u64(pause.clone()))).await;
+        while application::must_wait(nemesis, world) {
+            sleep(RETRY_PAUSE).await;
+        }
         if world.stops.get() {
             return Ok(());
         }
@@ -354,7 +360,7 @@ pub(crate) async fn repeat(
             world.stops.set(true);
         }
         if !did.map_err(|error| format!("{nemesis}: {error}"))? {
-            sleep(Duration::from_millis(200)).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 }

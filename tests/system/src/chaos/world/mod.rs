@@ -62,6 +62,8 @@ pub(crate) struct World {
     pub(crate) application: OnceCell<Application>,
     /// The copies of it that stand still.
     pub(crate) paused_copies: RefCell<Vec<usize>>,
+    /// The start and the length of their pause.
+    pub(crate) pause: Cell<Option<(Instant, Duration)>>,
     pub(crate) cluster: RefCell<Cluster>,
     pub(crate) links: Links,
     pub(crate) network: Option<Network>,
@@ -137,6 +139,7 @@ impl World {
         Self {
             application: OnceCell::new(),
             paused_copies: RefCell::default(),
+            pause: Cell::default(),
             cluster: RefCell::new(cluster),
             links,
             network,
