@@ -6,7 +6,7 @@
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
-use tokio::time::sleep;
+use tokio::{task::spawn_blocking, time::sleep};
 
 use super::Nemesis;
 use crate::chaos::{
@@ -59,7 +59,8 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
         let (mut copies, keepers): (Vec<_>, Vec<_>) = victims.into_iter().unzip();
         copies.sort_unstable();
         world.paused_copies.borrow_mut().extend(&copies);
-        let processes = stop(&keepers).await;
+        // This thread also runs the proxies. If it searched, the copies would all be stopped in the middle of a call.
+        let processes = spawn_blocking(move || stop(&keepers)).await.map_err(|error| error.to_string())?;
         if let Some(earlier) = paused.replace(Paused { copies, processes, from_micros }) {
             resume(world, earlier).await;
         }
@@ -102,7 +103,7 @@ pub(super) fn must_wait(nemesis: Nemesis, world: &World) -> bool {
 }
 
 /// Stops all descendants of these processes, and returns them by generation.
-async fn stop(keepers: &[u32]) -> Vec<Vec<u32>> {
+fn stop(keepers: &[u32]) -> Vec<Vec<u32>> {
     let mut stopped = Vec::new();
     // A process may fork just before it stops.
     loop {
@@ -117,7 +118,7 @@ async fn stop(keepers: &[u32]) -> Vec<Vec<u32>> {
 
         signal(&found.concat(), Signal::STOP);
         stopped = found;
-        sleep(Duration::from_millis(2)).await;
+        std::thread::sleep(Duration::from_millis(2));
     }
 }
 

@@ -346,12 +346,17 @@ pub(crate) async fn repeat(
 ) -> Result<(), String> {
     loop {
         world.hold(Duration::from_millis(random.u64(pause.clone()))).await;
-        while application::must_wait(nemesis, world) {
-            sleep(RETRY_PAUSE).await;
-        }
         if world.stops.get() {
             return Ok(());
         }
+        if application::must_wait(nemesis, world) {
+            // A whole pause between faults follows, in which the copies that are resumed do what they were about to.
+            while application::must_wait(nemesis, world) {
+                sleep(RETRY_PAUSE).await;
+            }
+            continue;
+        }
+
         world.begin();
         let did = nemesis.round(world, &mut random).await;
         world.end();
