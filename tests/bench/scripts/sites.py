@@ -61,7 +61,8 @@ def measure(cluster: Sites, secs: int) -> None:
     cluster.value_bytes = 100
     cluster.bench("--fill --count 1")
 
-    for cluster.here in sorted(set(cluster.zones))[:2]:
+    for here in sorted(set(cluster.zones))[:2]:
+        cluster.here = here
         cells = [", ".join(cluster.zones), cluster.here]
         for operation, flags in COLUMNS.values():
             report = cluster.bench(f"--mix {operation} --out 1 --warm-up 500ms --duration {secs}s {flags}")
