@@ -6,7 +6,7 @@ use kv_core::backup::Difference;
 
 use crate::backup::{error::Result, live_restore::Selection};
 
-/// What happened to a key between two backups.
+/// The way in which a key has changed between two backups.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
     /// Only the earlier backup has it.
@@ -17,7 +17,7 @@ pub enum ChangeKind {
     Created,
 }
 
-/// What an undo does with a key.
+/// The decision of an undo about one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Verdict {

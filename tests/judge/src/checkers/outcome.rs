@@ -18,7 +18,7 @@ pub struct Outcome {
 pub struct Problem {
     /// Its kind.
     pub kind: Kind,
-    /// What happened.
+    /// The message for the reader.
     pub what: String,
     /// The operations that prove it, for a terminal. A page draws them instead.
     pub proof: Option<String>,

@@ -74,6 +74,7 @@ impl Writer<'_> {
                 self.client.put(&name, value.clone()).ttl(HOUR).await.unwrap();
                 state.insert(name, stored(true));
             }
+
             10..20 => {
                 let has_ttl = self.rng.bool();
                 let call = if has_ttl { self.client.renew(&name, HOUR) } else { self.client.remove_ttl(&name) };
@@ -82,6 +83,7 @@ impl Writer<'_> {
                     stored.has_ttl = has_ttl;
                 }
             }
+
             20..30 => {
                 self.client.delete(&name).await.unwrap();
                 state.remove(&name);
@@ -90,6 +92,7 @@ impl Writer<'_> {
                 self.client.put(&name, value.clone()).await.unwrap();
                 state.insert(name, stored(false));
             }
+
             _ => {
                 let mut transaction = Transaction::new();
                 for name in (0..5).map(|_| key(self.rng.usize(..KEYS))).collect::<BTreeSet<_>>() {

@@ -25,7 +25,7 @@ use crate::chaos::application::processes::has_connection;
 /// Maximum number of bytes that are passed on at a time. A proxy holds no more in each direction of a connection.
 const PIECE_BYTES: usize = 32 * 1024;
 
-/// What a fault does to the connections of a copy.
+/// The effect of a fault on the connections of a copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Nothing passes. The bytes arrive when the fault ends, as after a partition.
