@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     fs,
     io::{Read, Write},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
 };
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -64,6 +64,16 @@ pub(crate) fn has_connection(ancestor: u32, own: SocketAddr, other: SocketAddr) 
     let mut files =
         processes.iter().flat_map(|process| fs::read_dir(format!("/proc/{process}/fd"))).flatten().flatten();
     files.any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == socket.as_str()))
+}
+
+/// Whether the kernel tells who has a connection. Some sandboxes lack that call.
+pub(crate) fn can_find_connections() -> bool {
+    let find_own = || {
+        let listener = TcpListener::bind(("127.0.0.1", 0)).ok()?;
+        let stream = TcpStream::connect(listener.local_addr().ok()?).ok()?;
+        inode_of(stream.local_addr().ok()?, stream.peer_addr().ok()?)
+    };
+    find_own().is_some()
 }
 
 /// Asks the kernel for one socket. `/proc/net/tcp` would list all of the machine, which takes too long on a busy one.

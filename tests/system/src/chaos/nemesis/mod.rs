@@ -24,6 +24,7 @@ use std::{fmt, time::Duration};
 use tokio::time::sleep;
 
 use crate::chaos::{
+    application::processes::can_find_connections,
     machines::{
         client_proxies::Effect,
         tools::{self, Tool},
@@ -326,7 +327,8 @@ impl Need {
             Self::Root => (!tools::is_root()).then(|| "it needs root".to_owned()),
             Self::Namespaces => (!namespaces).then(|| "it needs network namespaces".to_owned()),
             Self::Proxies | Self::Checkpoints | Self::Older | Self::Direct | Self::Links => None,
-            Self::Command | Self::ClientProxies => (!cfg!(target_os = "linux")).then(|| "it needs Linux".to_owned()),
+            Self::Command => (!cfg!(target_os = "linux")).then(|| "it needs Linux".to_owned()),
+            Self::ClientProxies => (!can_find_connections()).then(|| "it needs Linux with sock_diag".to_owned()),
             Self::Disks => [Tool::MkfsExt4, Tool::Losetup].into_iter().find_map(Tool::missing),
             Self::Clocks => Tool::Libfaketime.missing(),
             Self::Strace => Tool::Strace.missing(),
