@@ -48,7 +48,7 @@ fn layer(class: &str, slices: &Slices, axis: &Axis, ends: Ends, y: &impl Fn(f64)
     let mut back = Vec::new();
     let mut is_empty = true;
     for slice in &slices.all {
-        let (from, to) = (axis.x(slice.from_micros), axis.x(slice.from_micros + slices.slice_micros));
+        let (from, to) = (axis.x(slice.from_micros), axis.x(slice.from_micros.saturating_add(slices.slice_micros)));
         let (low, high) = ends(slice);
         is_empty &= low == high;
         let (low, high) = (y(slices.per_second(low)), y(slices.per_second(high)));
@@ -81,7 +81,7 @@ pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
                 goes_on = false;
                 continue;
             };
-            let x = axis.x(slice.from_micros + slices.slice_micros / 2);
+            let x = axis.x(slice.from_micros.saturating_add(slices.slice_micros / 2));
             path += &format!("{}{x:.1},{:.1}", if goes_on { "L" } else { "M" }, y.at(ms(micros)));
             if !goes_on {
                 // A single slice is drawn as a dot.
@@ -117,7 +117,7 @@ fn legend(entries: &[(&str, &str)]) -> String {
 fn points(slices: &Slices, axis: &Axis) -> String {
     let mut svg = String::new();
     for slice in &slices.all {
-        let (from, to) = (axis.x(slice.from_micros), axis.x(slice.from_micros + slices.slice_micros));
+        let (from, to) = (axis.x(slice.from_micros), axis.x(slice.from_micros.saturating_add(slices.slice_micros)));
         let latency = match (slice.p50_micros, slice.p99_micros) {
             (Some(p50), Some(p99)) => format!("; median {}, 99th percentile {}", span(p50), span(p99)),
             _ => String::new(),
