@@ -168,22 +168,14 @@ reliability:
     .ci/long --table
     KV_REGENERATE=1 cargo test --workspace --test system reliability::
 
-# Fuzzing for long: so many made-up inputs for each target (the three nodes take a tenth), a line for each; some 15 minutes of
-# CPU for 10,000,000. `just fuzz 100000 7 log` takes other inputs, for the targets whose names have `log` in them.
-fuzz runs="10000000" seed="1" only="":
-    .ci/fuzz {{runs}} {{seed}} {{only}}
+# Each fuzz target under libFuzzer. `just fuzz 600 log` takes ten minutes for each target whose name has `log` in it.
+fuzz secs="120" only="":
+    .ci/fuzz {{secs}} {{only}}
 
-# What a target makes of one input, such as one that failed and was written to target/fuzz: `just fuzz-one fuzz::log FILE`.
+# What a target makes of one input, such as one that failed and was written to target/fuzzing: `just fuzz-one fuzz::log FILE`.
 # Those of the server are in `"kv-server --lib"`.
 fuzz-one target input package="kv-sim --test sim":
     KV_FUZZ_INPUT={{absolute_path(input)}} cargo test -p {{package}} -- --nocapture {{target}}
-
-# The same with libFuzzer, which is guided by coverage: one target of kv-sim, its corpus, and how many inputs.
-fuzz-guided target corpus runs="10000000":
-    mkdir -p target/fuzz/{{corpus}}
-    RUSTFLAGS="--cfg fuzzing --cfg fuzzing_libfuzzer -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=3 -Cllvm-args=-sanitizer-coverage-inline-8bit-counters -Cllvm-args=-sanitizer-coverage-pc-table -Cllvm-args=-sanitizer-coverage-trace-compares" \
-    BOLERO_LIBFUZZER_ARGS="../../target/fuzz/{{corpus}} corpus/{{corpus}} -runs={{runs}} -max_len=16384" \
-    cargo test --release --target x86_64-unknown-linux-gnu -p kv-sim --test sim -- --nocapture --test-threads 1 fuzz::{{target}}
 
 # The generated gRPC code and its descriptor set, from the protos.
 regenerate:

@@ -8,15 +8,17 @@
 //!   first time. `KV_FUZZ_RUNS` sets the number of inputs and `KV_FUZZ_SEED` the seed. `KV_FUZZ_KEEP=1` writes new
 //!   inputs into the corpus. The last line of output has runs, CPU seconds, corpus and verdict. `KV_FUZZ_INPUT=FILE`
 //!   runs only this input, and shows the target's sentence.
-//! - In a build with `--cfg fuzzing`, bolero with the engine of that build, such as libFuzzer, which is guided by
-//!   coverage. bolero's own random engine is not used: it draws its seeds from the system and stops by the clock, so
-//!   that no two runs are the same.
+//! - In `.ci/fuzz`, which builds with `--cfg fuzzing`, libFuzzer through bolero. It is guided by coverage, and begins
+//!   with the same inputs. bolero's own random engine is not used: it draws its seeds from the system and stops by the
+//!   clock, so that no two runs are the same.
 //!
-//! An input on which a target panics is reduced and written to `target/fuzz/`. After the fix it is kept in the corpus,
+//! An input on which a target panics is reduced and written to `target/fuzzing/`. After the fix it is kept in the corpus,
 //! under a name that says what it found.
 //!
 //! *Caveat*: our own engine sees only the sentences of targets and the named points of the core, not which code runs.
 //! Checksums and hashes would stop it, so targets correct them in some of their inputs.
+
+#![cfg_attr(fuzzing, allow(dead_code, unused_imports, reason = "our own engine is not used then"))]
 
 mod mutate;
 
@@ -31,6 +33,28 @@ use kv_core::points::{self, Counts, Point};
 use xxhash_rust::xxh3::xxh3_64;
 
 pub use mutate::mutate;
+
+/// Splits off the first byte of an input, which says what to do with the rest.
+#[must_use]
+pub fn mode(input: &[u8]) -> (u8, &[u8]) {
+    input.split_first().map_or((0, input), |(mode, rest)| (*mode, rest))
+}
+
+/// An input with this first byte and this rest.
+#[must_use]
+pub fn with_mode(mode: u8, rest: &[u8]) -> Vec<u8> {
+    [&[mode], rest].concat()
+}
+
+/// The kind of an error's message: its words without those in quotes, which come from the input.
+///
+/// # Panics
+/// If the message has a control character that a terminal would obey.
+#[must_use]
+pub fn unquoted(message: &str) -> String {
+    assert!(!message.contains(|letter: char| letter.is_control() && letter != '\n'), "{message:?} is not plain text");
+    message.split(['`', '"']).step_by(2).collect()
+}
 
 /// A function to fuzz, with the settings for it.
 pub struct Target<'a> {
@@ -111,9 +135,17 @@ impl Target<'_> {
         assert!(seen.sentences.len() > 1, "every input of {} comes to the same: the target tests nothing", self.name);
     }
 
-    /// Lets bolero's engine generate the inputs, for as long as it likes.
+    /// Lets libFuzzer generate the inputs, and ends the process when its time is up.
     #[cfg(fuzzing)]
     pub fn run(self, test: impl Fn(&[u8]) -> String) {
+        // libFuzzer reads its first inputs from the working directory, and adds those that reach new code.
+        let directory = output_directory().join(self.name).join("corpus");
+        fs::create_dir_all(&directory).expect("the directory target can be written to");
+        std::env::set_current_dir(&directory).expect("it was just made");
+        for input in self.seeds.iter().chain(self.corpus().iter().map(|(_, bytes)| bytes)) {
+            fs::write(format!("{:016x}", xxh3_64(input)), input).expect("the directory target can be written to");
+        }
+
         let location = bolero::TargetLocation {
             package_name: env!("CARGO_PKG_NAME"),
             manifest_dir: env!("CARGO_MANIFEST_DIR"),
@@ -123,16 +155,22 @@ impl Target<'_> {
             item_path: module_path!(),
             test_name: Some(self.name.to_owned()),
         };
-        if std::env::var_os("KV_FUZZ_KEEP").is_some() {
-            // The engine reads its first inputs from files.
-            for seed in &self.seeds {
-                self.keep(seed, "a valid encoding");
-            }
-        }
         let test = AssertUnwindSafe(test);
         bolero::test(location).for_each(move |input: &[u8]| {
             let input = &input[..input.len().min(self.bytes_max)];
             let _said = test(input);
+        });
+    }
+
+    /// As [`Self::run`], for inputs that are text. `test` gets each input again with one of its numbers made huge, since
+    /// an engine would hardly hit the twenty digits at which a number overflows.
+    pub fn run_on_text(self, test: impl Fn(&[u8]) -> String) {
+        self.run(|input| {
+            let said = test(input);
+            if let Some(huge) = with_huge_number(input) {
+                test(&huge);
+            }
+            said
         });
     }
 
@@ -159,7 +197,7 @@ impl Target<'_> {
         let tried = |input: &[u8]| catch_unwind(AssertUnwindSafe(|| test(input)));
         tried(input).unwrap_or_else(|panic| {
             let small = shrink(input.to_vec(), |input| tried(input).is_err());
-            let directory = PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/fuzz"));
+            let directory = output_directory();
             let path = directory.join(format!("{}-{:016x}", self.name, xxh3_64(&small)));
             let written = fs::create_dir_all(&directory).and_then(|()| fs::write(&path, &small));
             println!(
@@ -183,6 +221,22 @@ impl Target<'_> {
         let written = fs::create_dir_all(self.directory()).and_then(|()| fs::write(self.directory().join(name), input));
         written.expect("the corpus can be written to");
     }
+}
+
+/// Replaces one decimal number by the highest of some type. The input's hash chooses both, so a failure can be repeated.
+fn with_huge_number(input: &[u8]) -> Option<Vec<u8>> {
+    let mut random = fastrand::Rng::with_seed(xxh3_64(input));
+    let huge = random.choice([u64::MAX, i64::MAX as u64, u32::MAX.into()])?.to_string();
+
+    let mut words: Vec<_> = input.chunk_by(|one, next| one.is_ascii_digit() == next.is_ascii_digit()).collect();
+    let numbers: Vec<_> = words.iter_mut().filter(|word| word[0].is_ascii_digit()).collect();
+    *random.choice(numbers)? = huge.as_bytes();
+    Some(words.concat())
+}
+
+/// The place for failed inputs, and for those that libFuzzer has found.
+fn output_directory() -> PathBuf {
+    PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/fuzzing"))
 }
 
 /// The effects of all inputs so far.
@@ -279,6 +333,14 @@ mod tests {
         });
         let small = shrink(found.expect("it is found"), |input| catch_unwind(|| test(input)).is_err());
         assert_eq!(small, [0x80, 0x00, 0xff]);
+    }
+
+    #[test]
+    fn a_number_of_a_text_becomes_huge() {
+        let huge = String::from_utf8(with_huge_number(b"at 12 s").unwrap()).unwrap();
+        let number: u64 = huge["at ".len()..].strip_suffix(" s").unwrap().parse().unwrap();
+        assert!(number >= u32::MAX.into());
+        assert_eq!(with_huge_number(b"no number"), None);
     }
 
     #[test]

@@ -26,14 +26,13 @@ use kv_core::{
     },
 };
 use kv_judge::fuzz::Target;
-use xxhash_rust::xxh3::xxh3_64;
 
 use crate::fuzz::{
     bounded, mode,
     samples::{
         DROPPED, changed_map, cluster_commands, commands, description, leader_commands, record, split, user_commands,
     },
-    sized, with_mode,
+    seal, sized, with_mode,
 };
 
 const BYTES_MAX: usize = 4 * 1024;
@@ -115,14 +114,6 @@ fn shard_map() {
             Err(error) => error.to_string() + &taken,
         }
     });
-}
-
-/// Corrects the hash at the end.
-fn seal(bytes: &mut [u8]) {
-    if let Some(length) = bytes.len().checked_sub(8) {
-        let hash = xxh3_64(&bytes[..length]);
-        bytes[length..].copy_from_slice(&hash.to_le_bytes());
-    }
 }
 
 /// The records and messages of a founding. The low bits of the first byte say what the input is, and 16 asks for a

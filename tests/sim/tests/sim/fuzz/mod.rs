@@ -17,14 +17,19 @@ mod checkpoint;
 mod cluster;
 mod codecs;
 mod dense;
+mod histories;
 mod log;
+mod node_files;
 mod reader;
 mod samples;
+mod tokens;
 mod topics;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
+use kv_judge::fuzz::{mode, with_mode};
 use kv_sim::sweep;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The memory that is allowed beyond a multiple of the input.
 const SPARE_BYTES: u64 = 64 * 1024;
@@ -44,20 +49,18 @@ fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
     result
 }
 
+/// Corrects the hash of 8 bytes at the end.
+fn seal(bytes: &mut [u8]) {
+    if let Some(length) = bytes.len().checked_sub(8) {
+        let hash = xxh3_64(&bytes[..length]);
+        bytes[length..].copy_from_slice(&hash.to_le_bytes());
+    }
+}
+
 /// Whether a replica is out of service because an assertion of the core or of raft has failed. The node catches that
 /// panic and goes on, but no input may cause it.
 fn is_caught_panic(reason: &str) -> bool {
     reason.contains("must be impossible")
-}
-
-/// Splits off the first byte, which says what to do with the rest.
-fn mode(input: &[u8]) -> (u8, &[u8]) {
-    input.split_first().map_or((0, input), |(mode, rest)| (*mode, rest))
-}
-
-/// An input with this first byte and this rest.
-fn with_mode(mode: u8, rest: &[u8]) -> Vec<u8> {
-    [&[mode], rest].concat()
 }
 
 #[test]

@@ -161,23 +161,30 @@ fn data_commands() -> Vec<Command> {
     writes.into_iter().map(Command::Write).chain(others).collect()
 }
 
-pub(super) fn user_commands() -> Vec<Command> {
+const TOKEN: TokenHash = TokenHash([7; 32]);
+
+fn user_changes() -> [UserChange; 5] {
     let name = || "app".to_owned();
-    let token = TokenHash([7; 32]);
-    let user = User::new(UserId(5), "app", Rights::all(), token);
-    let changes = [
+    let user = User::new(UserId(5), "app", Rights::all(), TOKEN);
+    [
         UserChange::Add(user.clone()),
         UserChange::Enable(user, vec![name()]),
         UserChange::Rights(name(), Rights::all()),
         UserChange::Limit(name(), [Some(1), None, Some(3)]),
-        UserChange::Rotate(name(), token, 9),
-    ];
-    let users = changes.iter().fold(Users::default(), |users, change| users.after(change, 1).unwrap());
-    let records =
-        changes.map(|change| UserStoreCommand::Record(Proof::Certificate(name()), AuditEvent::default(), Some(change)));
+        UserChange::Rotate(name(), TOKEN, 9),
+    ]
+}
+
+pub(super) fn users() -> Users {
+    user_changes().iter().fold(Users::default(), |users, change| users.after(change, 1).unwrap())
+}
+
+pub(super) fn user_commands() -> Vec<Command> {
+    let proof = || Proof::Certificate("app".to_owned());
+    let records = user_changes().map(|change| UserStoreCommand::Record(proof(), AuditEvent::default(), Some(change)));
     let all = records
         .into_iter()
-        .chain([UserStoreCommand::Restore(users.into()), UserStoreCommand::Read(Proof::Token(token), 1)]);
+        .chain([UserStoreCommand::Restore(users().into()), UserStoreCommand::Read(Proof::Token(TOKEN), 1)]);
     all.map(|command| Command::Cluster(ClusterCommand::UserStore(command.into()).into()))
         .chain([Command::OpenSession(UserId(5))])
         .collect()

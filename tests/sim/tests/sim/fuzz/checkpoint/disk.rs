@@ -13,7 +13,7 @@ use kv_sim::disk::{AMPLE_PLAN, MemoryStore, SimDisk};
 
 /// Files in memory; all clones are the same disk.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Files(pub(super) Rc<RefCell<BTreeMap<String, Vec<u8>>>>);
+pub(in crate::fuzz) struct Files(pub(super) Rc<RefCell<BTreeMap<String, Vec<u8>>>>);
 
 impl FileDisk for Files {
     fn list(&mut self, directory: &str) -> Result<Vec<String>, DiskError> {

@@ -4,9 +4,10 @@
 //! right checksums and hashes, and bit 2 for right digests too, so that the input reaches the code behind these checks.
 //! Without bit 4 the files are a replica's own, with it a peer's.
 //!
-//! [`stored_index`] has the target for the indexes of such files.
+//! [`stored_index`] has the target for the indexes of such files, and [`backup`] that for the records in them.
 
-mod disk;
+mod backup;
+pub(super) mod disk;
 mod seal;
 mod seeds;
 mod stored_index;

@@ -168,7 +168,7 @@ fn grant(key: &Key) -> Granted {
 
 /// The steps of a transaction with a key in each shard, a write that meets its lock, and the whole transaction in both
 /// orders of its keys.
-fn two_phase_commit() -> Vec<Command> {
+pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
     let put = |key: &Key| Mutation { key: key.clone(), put: Some((Value::default(), Lifetime::Forever)) };
     let transaction = Transaction { mutations: EVERYWHERE.keys.values().map(put).collect(), ..Transaction::default() };
     let mut reversed = transaction.clone();

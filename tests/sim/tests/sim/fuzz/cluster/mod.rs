@@ -37,7 +37,7 @@
 //! requires of all.
 
 mod clients;
-mod commands;
+pub(super) mod commands;
 mod liar;
 mod plain;
 mod reads;

@@ -1,0 +1,43 @@
+//! The tokens of watches and the partitions of scans, which applications keep and bring back.
+
+use bytes::Bytes;
+use kv_core::{
+    parallel::Partition,
+    range::KeyRange,
+    types::{ClusterId, Revision},
+    watch::WatchToken,
+};
+use kv_judge::fuzz::Target;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{bounded, mode, samples, sized, with_mode};
+
+/// The smallest place of a token takes 10 bytes, and about 90 in memory.
+const TIMES: u64 = 10;
+
+/// The first byte says which of the two the input is. The target adds the checksum.
+#[test]
+fn a_token_or_a_partition() {
+    let range = KeyRange { from: "a".into(), to: Some("b".into()) };
+    let token = WatchToken::at(ClusterId(7), &range, Revision(300), Some("ab".into())).encode();
+    let partition = Partition::all(&range, &samples::changed_map())[0].encode();
+    let seeds = vec![with_mode(0, &token[..token.len() - 4]), with_mode(1, &partition[..partition.len() - 4])];
+
+    Target { name: "tokens", runs: sized(50_000), bytes_max: 512, seeds }.run(|input| {
+        let (mode, body) = mode(input);
+        let bytes = Bytes::from([body, &(xxh3_64(body) as u32).to_le_bytes()].concat());
+        let again = match mode % 2 {
+            0 => bounded(TIMES, bytes.len(), || WatchToken::decode(&bytes)).map(|token| {
+                let _ = token.check(ClusterId(7), &range);
+                token.encode()
+            }),
+            _ => bounded(TIMES, bytes.len(), || Partition::decode(&bytes)).map(|partition| partition.encode().into()),
+        };
+
+        match again {
+            Ok(again) => assert_eq!(again, bytes, "it has two encodings"),
+            Err(error) => return error.message().to_owned(),
+        }
+        "accepted".to_owned()
+    });
+}
