@@ -87,6 +87,9 @@ pub mod testing;
 
 mod tools;
 
+#[cfg(all(test, feature = "cli"))]
+mod fuzz;
+
 pub use admin::status::{
     ClusterDetail,
     report::{

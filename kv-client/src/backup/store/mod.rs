@@ -21,6 +21,8 @@ pub(super) mod download;
 pub(super) mod failure;
 pub(super) mod files;
 mod find;
+#[cfg(test)]
+mod fuzz;
 mod keys;
 pub(super) mod listing;
 pub(super) mod lock;

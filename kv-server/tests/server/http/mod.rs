@@ -1,6 +1,7 @@
 //! Keys over HTTP, on real nodes: what curl, scripts and browsers send, and what they get.
 
 mod browsers;
+mod fuzz;
 mod keys;
 mod openapi;
 mod page;

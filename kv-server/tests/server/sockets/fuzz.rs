@@ -1,6 +1,7 @@
-//! The fuzz target for tickets and messages: no panic, one answer for each message, and nothing beyond the rights.
+//! The fuzz targets of the socket server. Nothing may panic, and the server must free all that a connection took.
 //!
-//! An input's first byte says what the rest is:
+//! Each message gets one answer, and reaches nothing beyond the ticket's rights. The first byte of such an input says
+//! what the rest is:
 //!
 //! * `t`: the rights of a ticket, which then tries to reach every key and topic.
 //! * `m`: a whole message.
@@ -10,11 +11,11 @@
 use std::{collections::BTreeSet, panic::catch_unwind};
 
 use kv_client::{Bytes, topics::TopicOptions};
-use kv_judge::fuzz::Target;
+use kv_judge::fuzz::{Target, mode, with_mode};
 use serde_json::{Map, Value, json};
 
 use super::{
-    client::{TEXT, frame, lines, request, text, verdict},
+    client::{CLOSE, ORIGIN, PING, TEXT, UPGRADE, frame, lines, request, text, verdict},
     support::{ADA, ALL, MOMENT, TestServer, issue, paused},
 };
 
@@ -58,7 +59,7 @@ fn a_ticket_or_a_message() {
     }
 
     let seeds = seeds.into_iter().map(String::into_bytes).collect();
-    Target { name: "socket", runs: 500, bytes_max: 1024, seeds }.run(|input| {
+    Target { name: "socket", runs: 500, bytes_max: 1024, seeds }.run_on_text(|input| {
         let rest = String::from_utf8_lossy(input.get(1..).unwrap_or_default());
         let (rights, messages) = match input.first() {
             Some(b't') => (&*rest, probes()),
@@ -68,6 +69,38 @@ fn a_ticket_or_a_message() {
         };
         let mut said = String::new();
         paused(async { said = run(rights, rights, &messages).await });
+        said
+    });
+}
+
+/// An input is all that a client sends on its connection. After the first byte `h` it has said hello before.
+#[test]
+fn the_bytes_of_a_connection() {
+    let get = request(2, r#"get {"key":"profile/b"}"#);
+    let (begin, end) = get.as_bytes().split_at(9);
+    let frames = [frame(TEXT & 0x7f, begin), frame(PING, b"1"), frame(0x80, end), frame(CLOSE, &[3, 232])].concat();
+    let seeds = vec![
+        with_mode(b'h', &frames),
+        with_mode(b'h', &frame(TEXT, format!("[{get},{get}]").as_bytes())),
+        with_mode(b'u', &[UPGRADE.as_bytes(), b"\r\n", &frames].concat()),
+        with_mode(b'u', format!("{UPGRADE}Origin: {ORIGIN}:443\r\nContent-Length: 0\r\n\r\n").as_bytes()),
+    ];
+
+    Target { name: "socket_bytes", runs: 300, bytes_max: 1024, seeds }.run(|input| {
+        let (mode, bytes) = mode(input);
+        let mut said = String::new();
+        paused(async {
+            let server = TestServer::start().await;
+            let mut socket = if mode == b'h' { server.login(ADA).await } else { server.dial().await };
+            socket.write(bytes).await;
+            if mode != b'h' {
+                said = socket.http("").await.lines().next().unwrap().to_owned();
+            }
+            if mode == b'h' || said.starts_with("HTTP/1.1 101") {
+                socket.listen(MOMENT).await;
+                said += &format!("{:?} {:?}", socket.answers.front().map(verdict), socket.close_code);
+            }
+        });
         said
     });
 }

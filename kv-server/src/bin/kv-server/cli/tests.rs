@@ -180,7 +180,7 @@ fn a_configuration_file() {
     let seeds = seeds.map(|seed| seed.as_bytes().to_vec()).to_vec();
     let target = kv_judge::fuzz::Target { name: "configuration", runs: 15_000, bytes_max: 4 * 1024, seeds };
 
-    target.run(|input| {
+    target.run_on_text(|input| {
         let mut said = String::new();
         let info = allocation_counter::measure(|| {
             said = match file::parse_bytes(input).map(Keys::config) {

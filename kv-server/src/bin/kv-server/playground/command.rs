@@ -193,7 +193,26 @@ fn nodes(text: &str) -> Option<Vec<u64>> {
 
 #[cfg(test)]
 mod tests {
+    use kv_judge::fuzz::Target;
+
     use super::*;
+
+    #[test]
+    fn any_script_is_read_or_refused() {
+        let scripts = [
+            "put 'a b' \"c; d\" --ttl 30s; put a it's --keep-ttl; get a; del a; ttl a 1h; incr n -2",
+            "scan --prefix a --limit 5 --reverse; del --prefix a; watch --prefix a; lock l --ttl 3s; txn",
+            "topic create t --queue --max-bytes 1MiB --backoff 1s..2s; publish t m; subscribe t --from last:5; consume t g",
+            "\\partition 1 2,3; \\kill 2; \\sleep 10ms; status",
+        ];
+        let seeds = scripts.map(|script| script.as_bytes().to_vec()).to_vec();
+
+        Target { name: "playground", runs: 500, bytes_max: 256, seeds }.run_on_text(|input| {
+            let script = String::from_utf8_lossy(input);
+            let refusals = split_script(&script).filter_map(|line| Command::parse(line).err());
+            refusals.map(|refusal| refusal.chars().take(12).chain(['\n']).collect::<String>()).collect()
+        });
+    }
 
     #[test]
     fn quotes_are_removed_as_in_a_shell() {

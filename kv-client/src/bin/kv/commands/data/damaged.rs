@@ -7,7 +7,7 @@ const PIECES: &[u8] =
     b"\"|'|\\|\\u|\\ud800|\\x|{|}|[|]|,|:|#| |\t|\0|\x1b|-|.|=|null|1e999|99999999999999999999|--ttl|\
     \xff|\xc3|\xc3\xbc|\xef\xbb\xbf|\xc2\xa0|\xe2\x80\xa8|\xf0\x9f\x8f\x94|\r|\n";
 
-/// Inputs of each kind for one text.
+/// Inputs for one text.
 const INPUTS: usize = 1_500;
 
 /// The text with one of its lines damaged, and the number of that line. The first line and all line ends stay.
@@ -19,21 +19,6 @@ pub(crate) fn in_one_line(text: &str) -> impl Iterator<Item = (Vec<u8>, usize)> 
         damage(&mut lines[at], &mut rng);
         lines[at].retain(|byte| !b"\r\n".contains(byte));
         (lines.join(&b"\r\n"[..]), at + 1)
-    })
-}
-
-/// The text in UTF-8 or UTF-16, damaged anywhere, and the highest number that one of its lines can have.
-pub(crate) fn anywhere(text: &str) -> impl Iterator<Item = (Vec<u8>, usize)> {
-    let mut rng = Rng::with_seed(2);
-    (0..INPUTS).map(move |_| {
-        let mut bytes: Vec<_> = match rng.u8(..4) {
-            0 => text.encode_utf16().flat_map(u16::to_le_bytes).collect(),
-            1 => "\u{feff}".encode_utf16().chain(text.encode_utf16()).flat_map(u16::to_be_bytes).collect(),
-            _ => text.as_bytes().to_vec(),
-        };
-        damage(&mut bytes, &mut rng);
-        let lines = 1 + bytes.iter().filter(|byte| b"\r\n".contains(byte)).count();
-        (bytes, lines)
     })
 }
 

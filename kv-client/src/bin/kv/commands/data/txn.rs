@@ -197,6 +197,8 @@ fn as_json(done: &Done) -> serde_json::Value {
 
 #[cfg(test)]
 mod tests {
+    use kv_judge::fuzz::{Target, unquoted};
+
     use super::*;
     use crate::commands::data::damaged;
 
@@ -272,9 +274,29 @@ mod tests {
                 refused += 1;
             }
             assert!(refused > 500, "{refused}");
-            for (bytes, lines) in damaged::anywhere(text) {
-                assert!(place(&bytes) <= Some(lines), "{}", bytes.escape_ascii());
-            }
         }
+    }
+
+    #[test]
+    fn any_file_is_read_or_gets_a_place_in_it() {
+        let more = "incr n -7\nput 'a b' \"\\u{20ac}\\xff\" --keep-ttl".to_owned();
+        let counted = r#"{"op":"incr","key":"n","by":-1}{"op":"put","key":"a","value":"","keep_ttl":true}"#.to_owned();
+        let texts = [LINES.to_owned(), more, counted, OBJECTS.join("\n"), format!("[{}]", OBJECTS.join(",\n"))];
+        let mut seeds = texts.map(String::into_bytes).to_vec();
+        seeds.push(LINES.encode_utf16().flat_map(u16::to_le_bytes).collect());
+
+        Target { name: "txn", runs: 4_000, bytes_max: 1_024, seeds }.run_on_text(|input| {
+            let why = match parse(input) {
+                Ok(script) => {
+                    let _transaction = statement::transaction(&script.statements);
+                    return format!("{} statements", script.statements.len());
+                }
+                Err(why) => why,
+            };
+
+            let places = 1 + input.iter().filter(|byte| b"\r\n,".contains(byte)).count();
+            assert!(place(input) <= Some(places), "{why}");
+            unquoted(&why)
+        });
     }
 }

@@ -115,6 +115,9 @@ fn next_part<T: DeserializeOwned>(object: &str, at: usize) -> Option<(T, Range<u
 
 #[cfg(test)]
 mod tests {
+    use kv_client::{Revision, admin::backup_calls::key_entry};
+    use kv_judge::fuzz::{Target, mode, unquoted, with_mode};
+
     use super::*;
     use crate::commands::data::damaged;
 
@@ -236,12 +239,6 @@ mod tests {
             refused += 1;
         }
         assert!(refused > 500, "{refused}");
-        for (bytes, lines) in damaged::anywhere(&text) {
-            let Err(Mistake { line, cause }) = read(&bytes[..], 1, |_| true) else { continue };
-            let is_plain = !cause.is_empty() && !cause.contains(['\x1b', '\0']);
-            assert!((1..=lines as u64).contains(&line), "{}: {line}: {cause:?}", bytes.escape_ascii());
-            assert!(is_plain, "{}: {line}: {cause:?}", bytes.escape_ascii());
-        }
     }
 
     /// The entries of an input, and how it ends.
@@ -313,12 +310,38 @@ mod tests {
         }
     }
 
+    /// The first byte of an input says where a read ends, and at which line the import begins.
     #[test]
-    fn a_damaged_dump_is_refused_in_plain_text() {
-        let mistakes = damaged::anywhere(DUMP).filter_map(|(bytes, _)| outcome(&bytes[..], 1).1.err());
-        let causes: Vec<_> = mistakes.map(|mistake| mistake.cause).collect();
-        assert!(causes.len() > 100, "{}", causes.len());
-        assert_eq!(causes.iter().find(|cause| cause.contains(char::is_control)), None);
+    fn any_file_is_read_or_refused_at_a_line() {
+        let exported = r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}{"key_hex":"00ff","value64":"","revision":7}"#;
+        let array = format!("[{GOOD},\n{{\"key\":\"b\",\n\"value\":[1.5, {{\"c\":\"]\"}}]}}]");
+        let leased = r#"[{"key":"YQ==","create_revision":1,"lease":"7","value":"MQ=="}]"#;
+        let files = [exported, &array, DUMP, leased].into_iter().flat_map(as_editors_save);
+        let seeds = files.map(|file| with_mode(40, &file)).collect();
+
+        Target { name: "import", runs: 3_000, bytes_max: 2_048, seeds }.run_on_text(|input| {
+            let (mode, file) = mode(input);
+            let from_line = 1 + u64::from(mode % 4);
+            let whole = outcome(file, from_line);
+            let (before, behind) = file.split_at(usize::from(mode / 4) * file.len() / 64);
+            assert_eq!(outcome(before.chain(behind), from_line), whole, "it matters where a read ends");
+
+            let (entries, end) = whole;
+            assert!(entries.is_sorted_by(|one, next| one.next_line <= next.line), "a resumed import skips an entry");
+            entries.iter().for_each(check_export);
+
+            let Err(Mistake { line, cause }) = end else { return format!("{} entries", entries.len()) };
+            let lines = 2 + file.iter().filter(|byte| b"\r\n".contains(byte)).count();
+            assert!((1..=lines as u64).contains(&line), "line {line}: {cause}");
+            unquoted(&cause)
+        });
+    }
+
+    /// An export of the entry must import as the same entry.
+    fn check_export(entry: &Entry) {
+        let stored = key_entry(entry.key.clone(), entry.value.clone(), Revision(1), entry.ttl);
+        let (again, _) = outcome(record::of_entry(&stored).to_string().as_bytes(), 1);
+        assert_eq!((&again[0].key, &again[0].value, again[0].ttl), (&entry.key, &entry.value, entry.ttl));
     }
 
     #[test]
