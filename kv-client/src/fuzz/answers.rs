@@ -34,7 +34,7 @@ fn an_answer() {
     let entry = Some(v1::Entry { value: "v".into(), revision: 7 });
     let results = [
         Wire::Get(v1::GetResponse { entry: entry.clone(), revision: 7, age_ms: Some(9) }),
-        Wire::GetTtl(v1::GetTtlResponse { entry, ttl_ms: Some(9), ..Default::default() }),
+        Wire::GetTtl(v1::GetTtlResponse { entry, ttl_ms: Some(9) }),
         Wire::Transact(v1::TransactResponse { outcome: Some(Outcome::Committed(Default::default())) }),
         Wire::Error(error_to_wire(&Error::not_applied(ErrorKind::NotLeader, "ask another node"))),
     ];

@@ -8,10 +8,10 @@ use bytes::Bytes;
 use kv_judge::fuzz::{Target, mode, with_mode};
 
 use crate::{
-    Client, KeyEntry,
+    api::{client::Client, topics::TopicOptions},
     import::{Catalog, Import, ImportOptions},
+    model::types::KeyEntry,
     testing::MemoryKv,
-    topics::TopicOptions,
 };
 
 #[test]

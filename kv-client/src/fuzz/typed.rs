@@ -9,10 +9,13 @@ use kv_core::snapshot::SnapshotId;
 use kv_judge::fuzz::Target;
 
 use crate::{
-    Client, Partition, WatchToken,
+    api::{
+        client::Client,
+        topics::{DeliveryId, Position, Start},
+    },
+    model::{partition::Partition, watch_token::WatchToken},
     text::{self, Decoder, pasted},
-    ticket, topic_text,
-    topics::{DeliveryId, Position, Start},
+    tools::{ticket, topic_text},
 };
 
 const SEEDS: [&str; 16] = [
