@@ -50,8 +50,10 @@ fn a_request() {
         if !may_wait(&text) {
             return runtime.block_on(asking);
         }
-        // The node sees a cancelled call.
-        runtime.block_on(async { timeout(Duration::from_millis(20), asking).await.unwrap_or_default() })
+
+        // The node sees a cancelled call. Whether it has answered before must not decide which inputs come next.
+        let _status = runtime.block_on(async { timeout(Duration::from_millis(20), asking).await });
+        "it may wait".to_owned()
     });
 }
 

@@ -294,7 +294,8 @@ mod tests {
                 Err(why) => why,
             };
 
-            let places = 1 + input.iter().filter(|byte| b"\r\n,".contains(byte)).count();
+            let separators = if why.starts_with("element ") { "," } else { "\r\n" };
+            let places = 1 + input.iter().filter(|byte| separators.as_bytes().contains(byte)).count();
             assert!(place(input) <= Some(places), "{why}");
             unquoted(&why)
         });

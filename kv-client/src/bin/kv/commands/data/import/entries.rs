@@ -331,8 +331,10 @@ mod tests {
             entries.iter().for_each(check_export);
 
             let Err(Mistake { line, cause }) = end else { return format!("{} entries", entries.len()) };
-            let lines = 2 + file.iter().filter(|byte| b"\r\n".contains(byte)).count();
-            assert!((1..=lines as u64).contains(&line), "line {line}: {cause}");
+            let lines = 1 + file.iter().filter(|byte| b"\r\n".contains(byte)).count() as u64;
+            // A file that ends before `from_line` is refused at the line after its last.
+            assert!((1..=lines.max(from_line - 1)).contains(&line), "line {line}: {cause}");
+            assert_eq!(cause.lines().count(), 1, "{cause:?}");
             unquoted(&cause)
         });
     }
