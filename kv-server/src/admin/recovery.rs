@@ -293,7 +293,7 @@ impl LeftCluster {
         }
 
         let lives = self.survivors.iter().map(|left| left.starts.cluster_incarnation().number);
-        let number = lives.max().unwrap_or_default() + 1;
+        let number = lives.max().unwrap_or_default().saturating_add(1);
         let run = random()?;
         let (disks, _locks): (Vec<_>, Vec<_>) =
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();

@@ -39,7 +39,7 @@ pub const COUNT_MICROS: u64 = 60_000_000;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Start {
     /// Its number, including the increases since the start; 0 if the disk had no room to count, or the build does not
-    /// count.
+    /// count. A forged number saturates instead of wrapping to 0, so peers refuse the start after it.
     pub number: u64,
     /// Its random number; 0 if its build does not count.
     pub run: u64,
@@ -80,14 +80,14 @@ impl Starts {
             let forgotten = self.own.earlier.len().saturating_sub(EARLIER_MAX);
             self.own.earlier.drain(..forgotten);
         }
-        self.own.start = Start { number: before.number + 1, run };
+        self.own.start = Start { number: before.number.saturating_add(1), run };
         assert!(self.own.earlier.len() <= EARLIER_MAX, "a file with more starts would not decode");
     }
 
     /// Increases the number, after the node has run for [`COUNT_MICROS`]. It must be stored before it is sent to any
     /// peer.
     pub fn count_up(&mut self) {
-        self.own.start.number += 1;
+        self.own.start.number = self.own.start.number.saturating_add(1);
     }
 
     /// The start of this node, for its greeting.
@@ -166,7 +166,7 @@ impl Starts {
             if start.run == known.run {
                 // A greeting may arrive after one later increase, but not after two. Further back means that the
                 // directory was replaced while the node ran.
-                if start.number + 1 < known.number {
+                if start.number.saturating_add(1) < known.number {
                     return Err(Refusal::OlderCopy { node: peer });
                 }
                 if start.number <= known.number {
@@ -354,5 +354,19 @@ mod tests {
         for copy in [Starts::uncounted(9), started(1)] {
             assert_eq!(judge.meet(PEER, copy.own(), false), Err(Refusal::OlderCopy { node: PEER }));
         }
+    }
+
+    #[test]
+    fn a_forged_highest_number_never_wraps_and_its_next_start_is_refused() {
+        let mut judge = started(1);
+        let mut node = started(1);
+        node.own.start.number = u64::MAX;
+        assert_eq!(judge.meet(PEER, node.own(), false), Ok(true));
+        assert_eq!(judge.meet(PEER, node.own(), true), Ok(false));
+
+        node.count_up();
+        node.begin(7);
+        assert_eq!(node.own().start.number, u64::MAX);
+        assert_eq!(judge.meet(PEER, node.own(), false), Err(Refusal::OlderCopy { node: PEER }));
     }
 }
