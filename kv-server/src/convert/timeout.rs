@@ -22,6 +22,8 @@ pub(crate) fn parse_timeout(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use kv_judge::fuzz::Target;
+
     use super::*;
 
     #[test]
@@ -31,5 +33,17 @@ mod tests {
         for bad in ["", "S", "5", "123456789S", "5x", "-1S", "5\u{e4}"] {
             assert_eq!(parse_timeout(bad), None, "{bad}");
         }
+    }
+
+    #[test]
+    fn any_timeout_is_bounded_or_refused() {
+        let longest = Duration::from_secs(99_999_999 * 3_600);
+        let seeds = vec![b"99999999H".to_vec(), b"250m".to_vec()];
+
+        Target { name: "grpc_timeout", runs: 2_000, bytes_max: 32, seeds }.run_on_text(|input| {
+            let timeout = parse_timeout(&String::from_utf8_lossy(input));
+            assert!(timeout <= Some(longest));
+            format!("{timeout:?}")
+        });
     }
 }

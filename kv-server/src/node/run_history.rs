@@ -129,6 +129,8 @@ fn content(mut file: &File) -> io::Result<Vec<u8>> {
 mod tests {
     use std::fs;
 
+    use kv_judge::fuzz::Target;
+
     use super::*;
     use crate::support::stop::{Failure, Trouble};
 
@@ -146,5 +148,24 @@ mod tests {
         let disruptions = Disruptions::default();
         RunHistory::begin(&directory.path().into(), 5_002, &disruptions);
         assert_eq!(disruptions.causes(clock::now()), [Cause::Killed, Cause::Failed, Cause::Stopped]);
+    }
+
+    #[test]
+    fn any_file_gets_the_present_run_and_stays_short() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("runs");
+        let seeds = vec![b"1 stopped\n2 killed\n4990 failed: no room\n4999 stopped\n".to_vec()];
+
+        Target { name: "run_history", runs: 200, bytes_max: 1_024, seeds }.run_on_text(|input| {
+            fs::write(&file, input).unwrap();
+            let disruptions = Disruptions::default();
+            RunHistory::begin(&directory.path().into(), 5_000, &disruptions).end(Some(Ending::Shutdown));
+
+            let stored = fs::read_to_string(&file).unwrap();
+            fs::remove_file(&file).unwrap();
+            assert_eq!(stored.lines().last(), Some("5000 stopped"));
+            assert!(stored.lines().count() <= KEPT_MAX + 1);
+            format!("{:?}", disruptions.causes(clock::now()))
+        });
     }
 }

@@ -69,6 +69,8 @@ impl RunLimits {
 
 #[cfg(test)]
 mod tests {
+    use kv_judge::fuzz::Target;
+
     use super::*;
 
     #[test]
@@ -83,5 +85,16 @@ mod tests {
         for text in cut.chain(["2 1 0 1 0\n", "1 -1 0 1 0\n", "1 1 0 1 0 0\n"]) {
             assert_eq!(RunLimits::decode(text), None, "{text:?}");
         }
+    }
+
+    #[test]
+    fn any_accepted_line_reads_the_same_once_stored() {
+        let seeds = vec![b"1 134217728 0 1 4096\n".to_vec()];
+
+        Target { name: "run_limits", runs: 2_000, bytes_max: FILE_BYTES_MAX, seeds }.run_on_text(|input| {
+            let read = RunLimits::decode(&String::from_utf8_lossy(input));
+            assert_eq!(read.and_then(|limits| RunLimits::decode(&limits.encode())), read);
+            format!("{read:?}")
+        });
     }
 }

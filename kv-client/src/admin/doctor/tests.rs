@@ -4,7 +4,9 @@ use kv_core::{
     shard_map::{Arc, NodeDescription, ReplicaPlace, ShardRow},
     types::{Epoch, Incarnation, META_SHARD, Position, ReplicaId, ShardId},
 };
+use kv_judge::fuzz::{Target, mode, with_mode};
 use kv_proto::v1::SlowReason;
+use prost::Message;
 
 use super::*;
 
@@ -183,4 +185,33 @@ fn indexes_above_70_percent_of_their_limit_are_named_with_the_fullest() {
 #[test]
 fn a_node_that_tells_no_limit_of_its_indexes_is_not_named() {
     assert_eq!(index_memory([0, 0, 1], 0), None);
+}
+
+/// Each input is merged into the reports of healthy nodes. Its first byte has a bit for each node that gets it.
+#[test]
+fn any_report_gives_findings_in_plain_text() {
+    let map = map_of_three();
+    let healthy = |node| status_of(node, v1::Vitals::default(), false);
+    let mut troubled = v1::StatusResponse { version: "0.1\u{1b}[2J".to_owned(), ..healthy(2) };
+    troubled.shards[1].trouble = "damaged\u{1b}[2J".to_owned();
+    let seeds = vec![with_mode(1, &healthy(1).encode_to_vec()), with_mode(2, &troubled.encode_to_vec())];
+
+    Target { name: "status", runs: 1_000, bytes_max: 1_024, seeds }.run(|input| {
+        let (chosen, forged) = mode(input);
+        let answer = |node: u64| {
+            let mut status = healthy(node);
+            if chosen & (1 << (node - 1)) != 0 {
+                status.merge(forged).map_err(|_| "no answer".to_owned())?;
+            }
+            Ok((status, SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH))
+        };
+        let checkup = Checkup::of(ClusterId(1), &map, (1..=3).map(|node| (NodeId(node), answer(node))).collect());
+
+        let layout = &checkup.detail.layout;
+        let findings = checkup.findings.iter().map(|finding| format!("{} {}", finding.what, finding.advice));
+        for text in findings.chain(layout.sentences()).chain(layout.plan().unwrap_or_default()) {
+            assert!(!text.contains(char::is_control), "{text:?}");
+        }
+        Vec::from_iter(checkup.findings.iter().map(|finding| finding.id)).join("\n")
+    });
 }

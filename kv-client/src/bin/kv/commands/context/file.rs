@@ -153,6 +153,8 @@ impl Contexts {
 
 #[cfg(test)]
 mod tests {
+    use kv_judge::fuzz::{Target, unquoted};
+
     use super::*;
 
     #[test]
@@ -166,5 +168,23 @@ mod tests {
             assert!(cause.starts_with("line 2: "), "{cause}");
             assert!(!cause.contains("kv_1"), "{cause}");
         }
+    }
+
+    #[test]
+    fn any_file_reads_the_same_once_stored_or_is_refused_without_its_token() {
+        let text = "current = 'a'\n[contexts.a]\nendpoints = 'h:1'\ntoken = 'kv_1'\n";
+        let seeds = vec![text.into(), text.encode_utf16().flat_map(u16::to_le_bytes).collect()];
+        let stored = |bytes: &[u8]| Contexts::parse::<Contexts>(bytes).map(|read| toml::to_string(&read).unwrap());
+
+        Target { name: "contexts", runs: 2_000, bytes_max: 512, seeds }.run(|input| match stored(input) {
+            Ok(file) => {
+                assert_eq!(stored(file.as_bytes()), Ok(file));
+                "read".to_owned()
+            }
+            Err(cause) => {
+                assert!(!cause.contains("kv_"), "{cause}");
+                unquoted(&text::shown(cause.as_bytes()))
+            }
+        });
     }
 }
