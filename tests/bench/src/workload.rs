@@ -36,7 +36,7 @@ pub struct Workload {
     pub systems: &'static [Kind],
 }
 
-/// All data sets. The manual shows the first, and the loads of the others run only if they are named.
+/// All data sets.
 pub const DATA_SETS: [DataSet; 3] = [
     DataSet {
         keys: 500_000,
@@ -104,7 +104,7 @@ pub(crate) const LONE_PUT: Workload = Workload {
 pub(crate) const LONE_GET: Workload =
     Workload { name: "lone-get", label: "gets of one caller", put_percent: 0, ..LONE_PUT };
 
-const LONG_PUT: Workload = Workload {
+pub(crate) const LONG_PUT: Workload = Workload {
     name: "put-64k",
     label: "puts of 64 KiB",
     callers: 16,
@@ -113,13 +113,15 @@ const LONG_PUT: Workload = Workload {
     ..OVERWRITE
 };
 
-const SHORT_PUT: Workload = Workload {
+pub(crate) const SHORT_PUT: Workload = Workload {
     name: "put-128",
     label: "puts of 128 B",
+    secs: 2,
     systems: &[Kv, KvUnary, KvBaseline, KvGathered, KvLease, Etcd, Valkey],
     ..OVERWRITE
 };
-const SHORT_GET: Workload = Workload { name: "get-128", label: "gets of 128 B", put_percent: 0, secs: 2, ..SHORT_PUT };
+pub(crate) const SHORT_GET: Workload =
+    Workload { name: "get-128", label: "gets of 128 B", put_percent: 0, secs: 1, ..SHORT_PUT };
 
 /// The loads of all data sets.
 pub fn all() -> impl Iterator<Item = &'static Workload> {

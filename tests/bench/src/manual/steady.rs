@@ -9,17 +9,22 @@ use crate::{
         MEAN_CPU, MEMORY, OPERATIONS, P50, P99, P999, PER_SECOND, READ, Results, SECONDS, SYNCS, Series, WRITTEN,
         number,
     },
-    workload::{self, HIGH_RATE, LONE_GET, LONE_PUT, LOW_RATE, OVERWRITE, Workload, YCSB_A, YCSB_C},
+    workload::{
+        self, HIGH_RATE, LONE_GET, LONE_PUT, LONG_PUT, LOW_RATE, OVERWRITE, SHORT_GET, SHORT_PUT, Workload, YCSB_A,
+        YCSB_C,
+    },
 };
 
 /// The heading of a figure in the manual, and its name in the results.
 type Column = (&'static str, &'static str);
 
 const COMPARED: [Kind; 5] = [Kind::Kv, Kind::Kv2Gib, Kind::KvUnary, Kind::Etcd, Kind::Valkey];
+const TUNED: [Kind; 3] = [Kind::Kv, Kind::KvGathered, Kind::KvLease];
 
 const SPEED: [Column; 4] =
     [("per second", PER_SECOND), ("servers' CPU µs", CPU), ("its mean", MEAN_CPU), ("client's CPU µs", CLIENT_CPU)];
 const LATENCY: [Column; 4] = [("per second", PER_SECOND), ("p50 ms", P50), ("p99 ms", P99), ("longest ms", LONGEST)];
+const BRIEF: [Column; 3] = [("per second", PER_SECOND), ("p99 ms", P99), ("mean CPU µs", MEAN_CPU)];
 const COUNTS: [Column; 4] = [
     ("log syncs", SYNCS),
     ("file reads", FILE_READS),
@@ -46,6 +51,8 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
 
         "throughput" => table(results, &[OVERWRITE, YCSB_A, YCSB_C], &COMPARED, &SPEED),
         "latency" => table(results, &[LOW_RATE, HIGH_RATE, LONE_PUT, LONE_GET], &COMPARED, &LATENCY),
+        "values" => table(results, &[LONG_PUT, SHORT_PUT, SHORT_GET], &COMPARED, &BRIEF),
+        "leaders" => table(results, &[SHORT_PUT, SHORT_GET], &TUNED, &BRIEF),
         "failover" => failover(results),
 
         "windows" => table(results, &[OVERWRITE, YCSB_A], &Kind::ALL, &WINDOWS),

@@ -3,10 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Parser, ValueEnum, builder::PossibleValuesParser, value_parser};
-use kv_bench::{
-    kind::Kind,
-    workload::{self, DATA_SETS},
-};
+use kv_bench::{kind::Kind, workload};
 
 /// The name by which `--loads` selects the faults of a leader.
 pub(crate) const FAILOVER: &str = "failover";
@@ -62,7 +59,7 @@ pub(crate) struct Steady {
     /// Systems, joined by commas; all if not given
     #[arg(long, value_delimiter = ',', value_enum)]
     systems: Vec<Kind>,
-    /// Loads, joined by commas; if not given, failover and those with values of 1 KiB
+    /// Loads, joined by commas; all if not given
     #[arg(long, value_delimiter = ',')]
     #[arg(value_parser = PossibleValuesParser::new(workload::all().map(|workload| workload.name).chain([FAILOVER])))]
     loads: Vec<String>,
@@ -89,10 +86,7 @@ pub(crate) struct Steady {
 impl Steady {
     /// Whether the load with this name is to run.
     pub(crate) fn has(&self, load: &str) -> bool {
-        if self.loads.is_empty() {
-            return load == FAILOVER || DATA_SETS[0].workloads.iter().any(|workload| workload.name == load);
-        }
-        self.loads.iter().any(|name| name == load)
+        self.loads.is_empty() || self.loads.iter().any(|name| name == load)
     }
 
     /// The systems that are to run.
