@@ -107,8 +107,11 @@ impl Steady {
             let has_server = |kind: &Kind| *kind != Kind::KvBaseline || self.baseline.is_some();
             kinds.extend(Kind::ALL.into_iter().filter(has_load).filter(has_server));
 
-            let has_budget = self.flags.as_ref().is_some_and(|flags| flags.contains("--memory-bytes"));
-            kinds.retain(|kind| *kind != Kind::Kv2Gib || !has_budget);
+            // A server refuses a flag that it gets twice.
+            for (variant, own_flag) in [(Kind::Kv2Gib, "--memory-bytes"), (Kind::KvLease, "--read-lease")] {
+                let is_given = self.flags.as_ref().is_some_and(|flags| flags.contains(own_flag));
+                kinds.retain(|kind| *kind != variant || !is_given);
+            }
         }
         if kinds.contains(&Kind::KvBaseline) != self.baseline.is_some() {
             return Err("give --baseline exactly if the system kv-baseline gets a load".to_owned());
