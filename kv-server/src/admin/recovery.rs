@@ -357,8 +357,9 @@ fn failure(error: RecoveryError, path: &Path) -> Failure {
 fn left_out(what: &str) -> Failure {
     let what = what.trim_end_matches(". Nothing was changed");
     let message = format!(
-        "{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is; \
-         move that of a further member out of its host"
+        "{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is. \
+         If it is inside the directory of a host, move it out of there. If you have no other directory, restore a \
+         backup into a new cluster"
     );
     Failure::new(Trouble::Damaged, message)
 }

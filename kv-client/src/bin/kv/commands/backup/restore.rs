@@ -223,8 +223,8 @@ async fn cancel(common: &Common, output: &Output) -> Result<(), Exit> {
 }
 
 fn unchanged(error: Error) -> Exit {
-    let after_damage = "Nothing was written. `kv backup verify` shows which backups are whole; choose one with --at, \
-        or restore the whole shards of this one with --skip-damaged.";
+    let after_damage = "Nothing was written. `kv backup verify` shows which backups are whole; choose one with --at. \
+        If this one's manifest is intact, --skip-damaged restores its whole shards.";
     stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
 }
 
