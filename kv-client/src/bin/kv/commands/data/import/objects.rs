@@ -129,7 +129,8 @@ impl<R: Read> Objects<R> {
     fn close_object(&mut self, OpenObject { line, offset, part, bytes, .. }: OpenObject) -> Result<Object, Mistake> {
         let text = self.text.checked(&bytes).map_err(|cause| Mistake { line, cause })?.to_owned();
         self.skip_gap(Some(line))?;
-        let next_line = self.line + u64::from(self.peek()? != Some(b'{'));
+        let ends_line = matches!(self.peek()?, None | Some(b'\n'));
+        let next_line = self.line + u64::from(ends_line);
         Ok(Object { line, offset, next_line, text, part })
     }
 
