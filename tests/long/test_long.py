@@ -109,7 +109,7 @@ def test_a_row_counts_only_the_work_that_was_done(first: str) -> None:
     Path("target/bin/commit").write_text(first)
     program("sim", 'case "$1" in --data | --limits) ;; *) exit 1 ;; esac')
     run("SIZE=10 PROGRAMS=target/bin .ci/long scenarios", status=1)
-    assert "| 10 %: 110 seeds, 2 subjects | **failed**" in rows("scenarios")[0]
+    assert "| 10 %: 200 seeds, 2 subjects | **failed**" in rows("scenarios")[0]
 
 
 def test_a_pass_against_one_release_does_not_hide_a_failure_against_all() -> None:
