@@ -42,9 +42,15 @@ pub(super) fn one_large_key(plan: &mut Plan) {
     plan.workload.operations_per_second = 10;
 }
 
+/// A leadership can pass only to another replica of its shard, so only those nodes are compared with its leader.
 fn expect_even(stage: &mut Stage) {
     let counts = leaderships(stage.world);
-    if counts.iter().any(|count| counts.iter().any(|other| *count > other + 1)) {
+    let is_uneven = stage.world.membership.map.shards[1..].iter().any(|row| {
+        let Some(leader) = stage.world.leader_of(row.shard) else { return true };
+        row.nodes().into_iter().any(|node| counts[leader] > counts[node.0 as usize - 1] + 1)
+    });
+
+    if is_uneven {
         stage.world.fail(NAME, format!("the nodes lead {counts:?} shards"));
     }
 }
