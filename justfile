@@ -48,7 +48,7 @@ sim-long:
 sim-century:
     cargo run --profile sim -p kv-sim -- --campaign tests/records/simulated.txt --days 36525 --jobs 2 --brief
 
-# Measures kv beside etcd and Valkey for 20 minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
+# Measures kv beside etcd and Valkey for 25 minutes, and rewrites docs/benchmarks.md. `--render` only rewrites.
 [positional-arguments]
 benchmarks *args:
     tests/bench/scripts/benchmarks "$@"
