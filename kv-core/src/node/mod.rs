@@ -75,7 +75,7 @@ use crate::{
     replica::Replica,
     storage::log::record::LogBatch,
     turn::{
-        BulkLogs, Context, WriteClass,
+        Context, WriteClass,
         io::{Input, Output},
     },
 };
@@ -213,19 +213,16 @@ impl Node {
     fn checkpoint_and_trim(&mut self, outputs: &mut Vec<Output>) {
         let cx = &mut self.surroundings.lend(outputs);
         let kept_bytes = self.replicas.checkpoint_all(cx);
-
-        let bulk_logs = self.pacer.expects_bulk().then(|| BulkLogs {
-            unconfirmed_bytes: self.replicas.iter().map(Replica::unconfirmed_bytes).sum(),
-            led_bytes: self.replicas.iter().filter(|replica| replica.leads()).map(Replica::appended_bytes).sum(),
-        });
+        let unconfirmed_bytes =
+            self.pacer.expects_bulk().then(|| self.replicas.iter().map(Replica::unconfirmed_bytes).sum());
 
         // Bulk writes stop below the node's bound, and would wait in vain if logs were trimmed only above it.
         let bulk_bound = WriteClass::Bulk.bound(cx.settings.kept_node_bytes_max);
-        let is_bulk_stopped = bulk_logs.is_some_and(|logs| logs.unconfirmed_bytes > bulk_bound);
+        let is_bulk_stopped = unconfirmed_bytes.is_some_and(|bytes| bytes > bulk_bound);
         let bound = if is_bulk_stopped { bulk_bound } else { cx.settings.kept_node_bytes_max };
 
         let kept_bytes = upkeep::trim_logs(kept_bytes, bound, &mut self.replicas, cx);
-        self.surroundings.pressure.note_kept_bytes(kept_bytes, bulk_logs, &self.surroundings.settings);
+        self.surroundings.pressure.note_kept_bytes(kept_bytes, unconfirmed_bytes, &self.surroundings.settings);
         self.upkeep.trim_histories(&mut self.replicas, &self.surroundings.settings);
     }
 

@@ -31,7 +31,7 @@ pub(crate) use self::{
     budget::TurnBudget,
     outbox::Outbox,
     peer_health::{LossCause, PeerHealth},
-    pressure::{BulkLogs, ShardPressure, WriteClass, WriteKind, WritePressure, scarce_room},
+    pressure::{ShardPressure, WriteClass, WriteKind, WritePressure, scarce_room},
 };
 use self::{
     fetch::{Fetch, Purpose},

@@ -3,6 +3,8 @@
 //!
 //! The node notes what it measures, and every replica checks here before it queues a write.
 
+use std::cell::Cell;
+
 use super::{
     batcher::Batcher,
     disk_room::{DiskRoom, Room},
@@ -32,10 +34,10 @@ pub(crate) struct WritePressure {
     /// The node keeps as many entries in memory as it may, until marks are confirmed. Other nodes keep as many, so a
     /// hand-over would not help.
     is_kept_full: bool,
-    /// As of the last tick, while bulk writes come.
-    bulk_logs: BulkLogs,
-    /// Bytes that this node's leaders have appended since its kept entries passed their bound.
-    overdrawn_bytes: Option<u64>,
+    /// Bytes of the entries that no confirmed checkpoint covers, as of the last tick. Zero unless bulk writes come.
+    unconfirmed_bytes: usize,
+    /// Bytes that this node's leaders have proposed since its kept entries passed their bound.
+    overdrawn_bytes: Cell<Option<usize>>,
     is_stopping: bool,
     /// No client can connect to the node: it gives leaderships away, but takes writes while it has them.
     stands_aside: bool,
@@ -86,15 +88,6 @@ impl WriteClass {
             Self::Bulk => bytes_max - bytes_max / 8,
         }
     }
-}
-
-/// Sums over the logs of a node, which it takes only while bulk writes come.
-#[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct BulkLogs {
-    /// Bytes of the entries that no confirmed checkpoint covers.
-    pub(crate) unconfirmed_bytes: usize,
-    /// Bytes that were ever appended to the replicas that lead now.
-    pub(crate) led_bytes: u64,
 }
 
 /// The bounds that one shard has reached, beside those of its node.
@@ -177,7 +170,7 @@ impl WritePressure {
             }
         };
         let for_tables = allowed(self.tables_bytes, settings.tables_bytes_max.saturating_sub(self.pinned_bytes));
-        for_tables.min(allowed(self.bulk_logs.unconfirmed_bytes, settings.kept_node_bytes_max))
+        for_tables.min(allowed(self.unconfirmed_bytes, settings.kept_node_bytes_max))
     }
 
     /// Notes the bytes of all memtables. They hold for the whole turn, so that all shards of a turn are treated alike.
@@ -241,19 +234,25 @@ impl WritePressure {
         }
     }
 
-    /// Notes the bytes of the entries that all replicas keep in memory.
+    /// Notes the bytes of the entries that all replicas keep in memory. While bulk writes come, the node also counts
+    /// the unconfirmed ones among them.
     ///
     /// Bulk writes at other leaders can carry a node past its bound, whatever it refuses itself. Its short writes still
-    /// get the room that was kept for them. A new leadership may use that room up at once, which errs on the safe side.
-    pub(crate) fn note_kept_bytes(&mut self, bytes: usize, bulk_logs: Option<BulkLogs>, settings: &Settings) {
-        let before = std::mem::replace(&mut self.bulk_logs, bulk_logs.unwrap_or_default());
-        let appended = self.bulk_logs.led_bytes.saturating_sub(before.led_bytes);
-        let overdrawn = self.overdrawn_bytes.map_or(0, |overdrawn| overdrawn.saturating_add(appended));
+    /// get the room that was kept for them.
+    pub(crate) fn note_kept_bytes(&mut self, bytes: usize, unconfirmed_bytes: Option<usize>, settings: &Settings) {
+        self.unconfirmed_bytes = unconfirmed_bytes.unwrap_or(0);
 
         let bytes_max = settings.kept_node_bytes_max;
-        let reserve = bulk_logs.map_or(0, |_| bytes_max - WriteClass::Bulk.bound(bytes_max));
-        self.overdrawn_bytes = (bytes > bytes_max).then_some(overdrawn);
-        self.is_kept_full = bytes > bytes_max && overdrawn >= reserve as u64;
+        let reserve = unconfirmed_bytes.map_or(0, |_| bytes_max - WriteClass::Bulk.bound(bytes_max));
+        let overdrawn = self.overdrawn_bytes.get().unwrap_or(0);
+        self.overdrawn_bytes.set((bytes > bytes_max).then_some(overdrawn));
+        self.is_kept_full = bytes > bytes_max && overdrawn >= reserve;
+    }
+
+    /// Charges a leader's new entry to the room for short writes, if the kept entries are past their bound.
+    #[inline]
+    pub(crate) fn note_proposed(&self, bytes: usize) {
+        self.overdrawn_bytes.set(self.overdrawn_bytes.get().map(|overdrawn| overdrawn.saturating_add(bytes)));
     }
 
     pub(crate) fn note_sessions_bytes(&mut self, bytes: usize) {

@@ -52,6 +52,9 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
         // So many callers write in opposite orders that some of both kinds end their pause at each tick: on two nodes, and on one.
         ("transactions lock two keys in opposite orders", 28),
         ("transactions lock two keys in opposite orders", 38),
+        // A node takes a leadership over while its log entries are past their bound.
+        ("long puts fill the memory of all nodes", 1_798_996_451),
+        ("long puts fill the memory of all nodes", 5_059),
     ];
     for (name, seed) in kept {
         assert_eq!(limits::run_named(name, seed, Trace::new(None)).failure, None, "seed {seed}: {name}");

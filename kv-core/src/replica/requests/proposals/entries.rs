@@ -138,7 +138,9 @@ impl Proposals {
             group.insert(0, Queued::own(Command::Time(machine.time(cx))));
         }
         let data = encode_commands(group.iter().map(|queued| &queued.command));
+        let bytes = data.len();
         let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
+        cx.pressure.note_proposed(bytes);
 
         let term = consensus.term();
         let mut share = Share { stamps: Vec::with_capacity(group.len()), ..Share::default() };
