@@ -143,3 +143,17 @@ fn long_writes_get_as_much_of_the_last_room_as_short_ones() {
     assert!(cluster.hooks.replies[&first].is_ok());
     assert!(cluster.hooks.replies[&second].is_err());
 }
+
+#[test]
+fn beside_long_writes_short_ones_pass_the_bound_of_the_logs_by_an_eighth_and_no_more() {
+    let mut cluster = with_a_slow_disk(1, &Settings { kept_node_bytes_max: 128 * KIB, ..Settings::default() });
+    put_a_long_value(&mut cluster);
+    for _ in 0..60 {
+        put_a_new_key(&mut cluster);
+        cluster.run_ticks(1);
+    }
+
+    // The node notices each bound only at the tick after the write that has passed it.
+    let log_bytes = cluster.nodes[&NODE].replicas.get(ShardId(1)).unwrap().log_bytes();
+    assert!((144 * KIB..156 * KIB).contains(&log_bytes), "{log_bytes} bytes");
+}
