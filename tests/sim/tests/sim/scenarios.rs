@@ -64,8 +64,12 @@ fn scans_watches_expiry_and_transactions_keep_their_limits() {
 #[test]
 #[ignore = "slow"]
 fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() {
-    // The node with the most leaderships leads no shard of the node with the fewest.
-    let kept = [1_798_996_462];
+    let kept = [
+        // The node with the most leaderships leads no shard of the node with the fewest.
+        1_798_996_462,
+        // Promises delay an election, and a client begins its pause just before that ends.
+        5_079,
+    ];
     for seed in (1..=pauses::SEEDS_FOR_ALL).chain(kept) {
         let played = pauses::run(seed, Trace::new(None));
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);

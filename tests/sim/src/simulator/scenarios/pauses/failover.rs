@@ -10,8 +10,8 @@ use crate::simulator::{
 };
 
 const KILL_MICROS_MAX: u64 = 60 * MILLI;
-/// The followers' promises must run out first.
-const KILL_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
+/// The followers' promises run out after 375 ms, which they notice at their next tick.
+const ELECTION_WITH_LEASES_MICROS_MAX: u64 = 450 * MILLI;
 /// Each step of the election waits for a slow sync. A slow node's own election timeout is over a second.
 const ELECTION_BESIDE_SLOW_MICROS_MAX: u64 = 700 * MILLI;
 const FREEZE_MICROS_MAX: u64 = 600 * MILLI;
@@ -29,8 +29,16 @@ pub(super) fn five_replicas(plan: &mut Plan) {
 
 pub(super) fn kill(stage: &mut Stage) -> Reached {
     stage.world.stop(stage.draw_leader(), false, "killed");
-    let has_leases = stage.world.plan.settings.read_lease;
-    stage.bound_pause(if has_leases { KILL_WITH_LEASES_MICROS_MAX } else { KILL_MICROS_MAX });
+    stage.bound_pause(KILL_MICROS_MAX);
+    Ok(())
+}
+
+pub(super) fn kill_with_leases(stage: &mut Stage) -> Reached {
+    stage.world.stop(stage.draw_leader(), false, "killed");
+    bound_election(stage, ELECTION_WITH_LEASES_MICROS_MAX);
+
+    // A client that has just missed the new leader waits a quarter of the time for which it has searched.
+    stage.bound_pause(ELECTION_WITH_LEASES_MICROS_MAX / 4);
     Ok(())
 }
 
@@ -83,16 +91,20 @@ pub(super) fn kill_beside_a_slow_node(stage: &mut Stage) -> Reached {
     stage.world.network.hold(victim, healthy, stage.world.now + SECOND);
     stage.pass(200 * MILLI);
     stage.world.stop(victim, false, "killed");
+    bound_election(stage, ELECTION_BESIDE_SLOW_MICROS_MAX);
+    Ok(())
+}
 
+/// Lets so much time pass. Fails the run if a shard has had no leader in all of it.
+fn bound_election(stage: &mut Stage, micros_max: u64) {
     let mut leaderless = stage.world.shards();
-    for _ in 0..ELECTION_BESIDE_SLOW_MICROS_MAX / (10 * MILLI) {
+    for _ in 0..micros_max / (10 * MILLI) {
         stage.pass(10 * MILLI);
         leaderless.retain(|shard| stage.world.leader_of(*shard).is_none());
     }
     if !leaderless.is_empty() {
         stage.world.fail(NO_PAUSE, format!("the shards {leaderless:?} have elected no leader"));
     }
-    Ok(())
 }
 
 pub(super) fn freeze(stage: &mut Stage) -> Reached {

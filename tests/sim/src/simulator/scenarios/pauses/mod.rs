@@ -27,7 +27,7 @@ type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
 const SCENARIOS: &[Scenario] = &[
     ("a node is killed", usual, failover::kill),
     ("a node is killed while its last messages are under way", usual, failover::kill_with_late_messages),
-    ("a node with read leases is killed", failover::leases, failover::kill),
+    ("a node with read leases is killed", failover::leases, failover::kill_with_leases),
     ("a node of five is killed", failover::five_replicas, failover::kill_one_of_five),
     ("the node with all leaders is killed", usual, failover::kill_gathered),
     ("a node freezes, or all its packets are dropped", usual, failover::freeze),
