@@ -92,19 +92,19 @@ impl Stage<'_> {
         self.world.ended_calls.iter().flatten().filter(move |call| began.contains(&call.began))
     }
 
-    /// Lets two seconds pass. Fails the run if a write in a session fails, or ends more than `micros_max` after the
-    /// present fault and its own beginning. A write without a session can only wait for its node.
+    /// Lets two seconds pass. Fails the run if a write in a session fails, or ends more than `micros_max` after both
+    /// now and its own beginning. A write without a session can only wait for its node.
     pub(super) fn bound_pause(&mut self, micros_max: u64) {
-        let fault_at = self.world.now;
+        let from = self.world.now;
         self.pass(2 * SECOND);
 
         let is_bad = |call: &&EndedCall| {
-            call.is_in_session && (call.failure.is_some() || call.ended > call.began.max(fault_at) + micros_max)
+            call.is_in_session && (call.failure.is_some() || call.ended > call.began.max(from) + micros_max)
         };
         let bad = self.calls(0..self.world.now).find(is_bad).map(|call| format!("{call:?}"));
         let stuck = self.world.oldest_write_in_session().filter(|began| self.world.now - began > micros_max);
         if let Some(call) = bad.or(stuck.map(|began| format!("a write that began at {began}"))) {
-            self.world.fail(NO_PAUSE, format!("the fault at {fault_at} may cost {micros_max} us, but not {call}"));
+            self.world.fail(NO_PAUSE, format!("from {from} on, writes may wait {micros_max} us, but not {call}"));
         }
     }
 }
