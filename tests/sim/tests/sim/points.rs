@@ -30,11 +30,9 @@ fn sources(directory: &Path, text: &mut String) {
 fn every_point_of_the_list_has_a_place_in_the_core() {
     let mut text = String::new();
     sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../kv-core/src"), &mut text);
-    let has_place = |point: &Point| {
-        let name = point.name();
-        text.contains(&format!("point!({name})")) || text.contains(&format!("point!({name} if "))
-    };
-    let lost: Vec<_> = Point::ALL.iter().filter(|point| !has_place(point)).collect();
+    let placed: Vec<_> = text.split("point!(").skip(1).filter_map(|rest| rest.split([')', ' ']).next()).collect();
+
+    let lost: Vec<_> = Point::ALL.iter().filter(|point| !placed.contains(&point.name())).collect();
     assert!(lost.is_empty(), "declared, and reached nowhere: {lost:?}");
 }
 
