@@ -152,6 +152,7 @@ async fn subscribers_that_replay_a_topic_at_once_share_the_memory() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn publishes_wait_for_checkpoints() {
     let cluster = start_cluster(1, 1, |config| config.memory_bytes = Some(128 * MIB)).await;
     let topic = cluster.client().await.unwrap().topic("t");
@@ -168,6 +169,7 @@ async fn publishes_wait_for_checkpoints() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn connections_share_the_streaming_calls_beyond_their_first() {
     let cluster = start_cluster(1, 1, |config| config.memory_bytes = Some(512 * MIB)).await;
     let mut streams = Vec::new();

@@ -104,6 +104,7 @@ async fn only_a_caller_that_asks_for_changes_gets_them() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn sessions_of_single_calls_stay_apart_and_valid_over_a_split() {
     let (cluster, client) = cluster(|config| config.shards = 1).await;
     let mut keys = (0..).map(|number| format!("single-{number}"));

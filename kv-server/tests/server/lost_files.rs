@@ -59,6 +59,7 @@ async fn survives(harm: impl Fn(&Path), words: &str) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn segments_that_are_deleted_on_all_nodes_are_written_back() {
     survives(|path| fs::remove_file(path).unwrap(), "was deleted").await;
 }

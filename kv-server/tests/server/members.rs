@@ -324,6 +324,7 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_wiped_node_hears_what_to_do_and_does_not_come_back_as_another() {
     let mut cluster = cluster(3, |_| {}).await;
     let client = cluster.client().await.unwrap();

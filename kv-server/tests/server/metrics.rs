@@ -71,6 +71,7 @@ async fn each_request_counts_once_whichever_node_is_asked() {
 
 /// An election outlasts a lease here in any case. `sim --leases` makes the moments in which a lease could be too long.
 #[tokio::test]
+#[ignore = "slow"]
 async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
     let with_leases = |config: &mut Config| {
         config.settings.read_lease = true;

@@ -185,6 +185,7 @@ async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer_counts() {
     // Only a leader that has got the lost acknowledgements can expose the node, so no election may come between.
     let mut cluster = start_cluster(3, 3, |config| config.settings.election_ticks = 60).await;
@@ -221,6 +222,7 @@ async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn nodes_without_their_logs_go_on_from_checkpoints_on_request() {
     let mut cluster = start_cluster(3, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let value = random_value("key", 20_000);

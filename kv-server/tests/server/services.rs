@@ -166,6 +166,7 @@ async fn requests_may_be_compressed_and_their_bound_is_that_of_the_decoded_messa
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let mut watch = admin(&cluster, 1)

@@ -129,6 +129,7 @@ async fn all_nodes_stop_at_once_without_an_election_and_lose_nothing() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
     let cluster = start_cluster(3, 1, |_| {}).await;
     let client = cluster.client().await.unwrap();

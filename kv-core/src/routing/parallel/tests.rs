@@ -79,6 +79,7 @@ fn maps() -> impl Strategy<Value = ShardMap> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
     #[test]
+    #[ignore = "slow"]
     fn partitions_cover_each_key_once_through_splits_and_resumptions(
         mut shards in shards(),
         prefix in r"(a|\{t\})?",

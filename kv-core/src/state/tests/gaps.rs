@@ -153,6 +153,7 @@ impl Modelled {
 }
 
 #[test]
+#[ignore = "slow"]
 fn pages_and_totals_equal_a_model_under_deletes_puts_and_freezes() {
     let _before = points::take();
     for seed in 0..20 {

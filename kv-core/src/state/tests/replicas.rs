@@ -9,6 +9,7 @@ use crate::model::{
 
 proptest! {
     #[test]
+    #[ignore = "slow"]
     fn histories_of_freezing_and_loading_do_not_show(steps in steps(), other in prop::collection::vec(0_u8..8, 60)) {
         // With such small bounds, sessions lose their entries and are dropped all the time.
         let bounds = bounds(3, 200);

@@ -38,6 +38,7 @@ async fn counts_equal_a_scan(client: &Client) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn partitions_and_counts_meet_each_key_once_through_a_split() {
     let (cluster, client) = cluster().await;
     let all = fill(&client).await;

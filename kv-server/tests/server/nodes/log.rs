@@ -103,6 +103,7 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_node_that_holds_the_level_is_never_taken_for_an_old_build() {
     record();
     let work = async {

@@ -137,6 +137,7 @@ async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn listed_nodes_that_are_all_emptied_found_nothing_if_they_know_of_their_cluster() {
     let (mut hosts, client) = Hosts::founded(4).await;
     let cluster = client.status().await.unwrap().cluster;

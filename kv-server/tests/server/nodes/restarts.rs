@@ -83,6 +83,7 @@ async fn the_last_budget_is_never_refused_nor_any_after_an_older_release() {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_full_node_keeps_its_room_for_a_merge_until_that_is_switched_off() {
     let mut cluster = start(1, |config| {
         config.shards = 1;

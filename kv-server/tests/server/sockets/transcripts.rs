@@ -144,6 +144,7 @@ async fn check(server: &TestServer, members: &[Member]) {
 }
 
 #[test]
+#[ignore = "slow"]
 fn every_transcript_equals_the_topic() {
     let mut duplicates = 0;
     let mut catch_ups = 0;

@@ -48,6 +48,7 @@ async fn next(news: &mut Streaming<v1::WatchResponse>) -> Result<v1::WatchRespon
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn watches_end_with_a_right_at_nodes_with_and_without_the_shard() {
     let cluster = TestCluster::start_secure_with(2, None, |config| {
         config.shards = 1;

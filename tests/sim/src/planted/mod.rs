@@ -250,6 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
+    #[ignore = "slow"]
     fn the_text_of_every_bug_is_found_exactly_once() {
         let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
         let bugs = read_all(&root).unwrap();

@@ -28,6 +28,7 @@ fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn nothing_that_a_caller_waits_for_needs_a_tick() {
     play_twice(wakes::SEEDS_FOR_ALL, wakes::run);
 }

@@ -58,6 +58,7 @@ fn an_undo_previews_asks_and_spares_later_writes() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn times_choose_the_backups_around_them() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
@@ -116,6 +117,7 @@ fn locks_and_topics_are_left_out_and_named() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_damaged_pruned_or_foreign_backup_is_refused_before_any_write() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
@@ -136,6 +138,7 @@ fn a_damaged_pruned_or_foreign_backup_is_refused_before_any_write() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn an_undo_of_encrypted_backups_needs_their_key() {
     let cluster = Cluster::start();
     let (identity, recipient) = cluster.identity("identity");

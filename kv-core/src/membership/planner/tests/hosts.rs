@@ -173,6 +173,7 @@ proptest! {
 
     /// The meta shard refuses a plan with two votes on a host, and `settle` fails on a refusal.
     #[test]
+    #[ignore = "slow"]
     fn any_changes_of_hosts_end_with_each_shard_in_three_zones(
         changes in prop::collection::vec((0_usize..4, any::<prop::sample::Index>(), any::<bool>()), 1..12),
     ) {

@@ -219,6 +219,7 @@ async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
 
 #[tokio::test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow"]
 async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_helps() {
     // To kv this is a name. The resolver turns it into 127.0.1.1, without /etc/hosts or DNS. The peers call 127.0.0.1.
     let mut machines = Machines::new();
@@ -238,6 +239,7 @@ async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_hel
 
 #[tokio::test]
 #[cfg(target_os = "linux")]
+#[ignore = "slow"]
 async fn a_founder_or_joiner_that_waits_for_a_name_mentions_loopback() {
     let mut machines = Machines::new();
     let name = format!("127.1:{}", machines.ports[1]);

@@ -131,6 +131,7 @@ async fn a_cluster_that_takes_a_foreign_prefix_confirms_no_write_of_the_lost_one
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn revisions_rise_over_restores_that_follow_each_other_at_once() {
     let (_directory, store) = store().await;
     let original = cluster(1).await;

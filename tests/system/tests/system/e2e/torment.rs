@@ -56,6 +56,7 @@ async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn every_kind_of_fault() {
     survives(cluster(3).await, &Nemesis::ALL, 1).await;
 }

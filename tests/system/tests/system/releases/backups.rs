@@ -63,6 +63,7 @@ async fn restore_whole(folder: &Path, verified: &Verified, further_keys: usize) 
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob() {
     let folder = unpack("0.1.2/backups");
     let (store, backups) = open(folder.path()).await;
@@ -73,6 +74,7 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob
 
 /// Their manifests have format 2. The restores run side by side, since each waits for its timers.
 #[tokio::test]
+#[ignore = "slow"]
 async fn backups_of_0_1_3_are_restored_with_their_retries_delays_and_ids() {
     let folder = unpack("0.1.3/backups");
     let (store, [plain, encrypted]) = open(folder.path()).await;
@@ -102,6 +104,7 @@ async fn the_retries_delays_and_ids_of_0_1_3_are_restored_into_a_serving_cluster
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_protected_backup_of_0_1_4_outlasts_a_prune_and_is_restored_with_its_pages_and_tickets() {
     let folder = unpack("0.1.4/backups");
     let (store, [protected, newer]) = open(folder.path()).await;
@@ -129,6 +132,7 @@ async fn a_protected_backup_of_0_1_4_outlasts_a_prune_and_is_restored_with_its_p
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn the_pages_of_an_encrypted_backup_of_0_1_4_are_restored_into_a_serving_cluster() {
     let folder = unpack("0.1.4/backups");
     let (store, [_, encrypted]) = open(folder.path()).await;

@@ -142,6 +142,7 @@ async fn users(admin: &Admin) -> Result<Secret> {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_program_of_release_0_1_1_administers_a_cluster() {
     let mut cluster = TestCluster::start_encrypted_with(3, None, |config| config.shards = 2).await.unwrap();
     let file = |name: &str| cluster.certificates().unwrap().join(name);

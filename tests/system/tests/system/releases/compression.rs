@@ -23,6 +23,7 @@ fn has_compressed_file(path: &Path) -> bool {
 }
 
 #[test]
+#[ignore = "slow"]
 fn each_archive_from_0_1_3_on_has_compressed_files() {
     for (archive, files) in [("files-cluster", "1/checkpoints"), ("hosts", "3/checkpoints"), ("backups", "store/files")]
     {

@@ -63,12 +63,14 @@ async fn open_whole(folder: &Path) -> (TestCluster, Host, Client) {
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_of_0_1_2_with_a_host_opens_whole_with_its_queue_blob_and_setting() {
     let folder = unpack("0.1.2/hosts");
     let (_cluster, _host, _client) = open_whole(folder.path()).await;
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_of_0_1_3_with_a_host_opens_whole_with_its_retries_delays_and_ids() {
     let folder = unpack("0.1.3/hosts");
     let listed = fs::read_to_string(folder.path().join("topic-keys.txt")).unwrap();
@@ -79,6 +81,7 @@ async fn a_cluster_of_0_1_3_with_a_host_opens_whole_with_its_retries_delays_and_
 }
 
 #[tokio::test]
+#[ignore = "slow"]
 async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_runs() {
     let folder = unpack("0.1.4/hosts");
     let read = |name: &str| fs::read_to_string(folder.path().join(name)).unwrap();

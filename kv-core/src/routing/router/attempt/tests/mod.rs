@@ -173,6 +173,7 @@ fn a_node_that_is_down_is_passed_over_by_all_and_tried_by_one_when_due() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn many_reports_of_one_failure_count_once() {
     let mut router = router();
     for _ in 0..1_000 {

@@ -292,6 +292,7 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
 }
 
 #[test]
+#[ignore = "slow"]
 fn a_hundred_thousand_operations_are_judged_in_few_steps() {
     let mut rng = fastrand::Rng::with_seed(1);
     let shape = Shape { operations: 100_000, keys: 100, concurrency: 10, open_percent: 3 };

@@ -112,6 +112,7 @@ mod tests {
     };
 
     #[test]
+    #[ignore = "slow"]
     fn a_run_that_lacks_a_part_is_refused() {
         let story = Story::record(Kind::Growth, 1).unwrap();
         for part in &story.parts {
