@@ -222,9 +222,16 @@ impl Reads {
     }
 
     /// At the leader: has a request of its own wait for the next round.
+    ///
+    /// Such requests have no deadline, and would pile up while the log stalls. So the new one replaces the earlier ones,
+    /// for which its proof holds too. The oldest proven one stays, or a stream of requests could put off every answer.
     pub(super) fn ask_for_proof(&mut self) -> Proof {
+        let is_own = |waiter: &Waiter| matches!(waiter, Waiter::Own(_));
+        let mut is_oldest = true;
+        self.waiting.retain(|waiter| !is_own(waiter));
+        self.proven.retain(|proven| !is_own(&proven.waiter) || std::mem::take(&mut is_oldest));
+
         self.asked_proof.0 += 1;
-        self.waiting.retain(|waiter| !matches!(waiter, Waiter::Own(_)));
         self.waiting.push(Waiter::Own(self.asked_proof));
         self.asked_proof
     }
@@ -396,5 +403,23 @@ impl Reads {
         // A caller that was told "accepted" must read its write, which may not be committed yet.
         let index = index.max(acknowledged);
         self.proven.extend(waiters.into_iter().map(|waiter| Proven { index, as_of, waiter }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn of_own_requests_that_wait_for_a_stalled_log_only_the_oldest_and_the_newest_stay() {
+        let mut reads = Reads::default();
+        for index in 1..=10 {
+            reads.ask_for_proof();
+            let waiters = std::mem::take(&mut reads.waiting);
+            reads.prove(LogIndex(index), LogIndex(0), Time::default(), waiters);
+        }
+
+        let indexes: Vec<_> = reads.proven.iter().map(|proven| proven.index).collect();
+        assert_eq!(indexes, [LogIndex(1), LogIndex(10)]);
     }
 }
