@@ -26,7 +26,7 @@ use crate::{
     topics::{Expired, prefetch_keys},
 };
 
-/// A trial leaves out a partition with a larger head. Decoding forged heads would cost more than waiting for the disk.
+/// A trial takes a larger head for absent. Decoding forged heads would cost more than waiting for the disk.
 const TRIAL_HEAD_BYTES_MAX: usize = 64 * 1024;
 
 impl ShardState {

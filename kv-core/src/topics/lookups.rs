@@ -9,9 +9,12 @@ use super::{
     draft::{Draft, Lookup, Moment},
     retries::{RETRIES_PENDING_MAX, returns_per_command},
 };
-use crate::model::topic::{
-    Amount, Group, KeyKind, Name, OFFSETS_MAX, PENDING_MAX, Page, Partition, Publishing, Slot, Timer, TopicAction,
-    Verdict,
+use crate::model::{
+    topic::{
+        Amount, Group, Head, KeyKind, Name, OFFSETS_MAX, PENDING_MAX, Page, Partition, Publishing, Slot, Timer,
+        TopicAction, Verdict,
+    },
+    types::{Entry, Key, Revision, Value},
 };
 
 /// Looks up the keys that the commands of one entry may read in one partition, as far as the records that it gets tell
@@ -23,13 +26,15 @@ pub fn prefetch_keys(
     moment: Moment,
     lookup: Lookup<'_>,
 ) {
-    // The entry may create the head. And if both keys have to be fetched, they are fetched together.
+    // An expiry reads these keys even if the head is damaged.
     moment.has_timers().then(|| lookup(&partition.extra()));
     if moment.lists_retries() && !expired.is_empty() {
         lookup(&partition.index());
     }
 
-    let Ok(draft) = Draft::open(partition, 0, moment, lookup) else { return };
+    // The entry may create the head before its commands run, so a partition without one counts as new.
+    let mut lookup = |key: &Key| lookup(key).or_else(|| (key == partition.head()).then(new_head)?);
+    let Ok(draft) = Draft::open(partition, 0, moment, &mut lookup) else { return };
     let may_be_queue = draft.head.limits.is_queue || actions.iter().any(|action| changes_settings(action));
     let mut lookups = Lookups { draft, actions, may_be_queue, offsets: Vec::new(), has_pins: false };
     lookups.has_pins = lookups.draft.extra.retries > 0 || !lookups.draft.pages.index.pages.is_empty();
@@ -45,6 +50,11 @@ pub fn prefetch_keys(
         lookups.of_search(expired.len());
     }
     lookups.of_oldest(expired.len());
+}
+
+fn new_head() -> Option<Entry> {
+    let value = Value::new(Head::default().encode()).ok()?;
+    Some(Entry { revision: Revision::default(), value })
 }
 
 fn changes_settings(action: &TopicAction) -> bool {

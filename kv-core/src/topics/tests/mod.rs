@@ -75,6 +75,28 @@ impl Shard {
         Moment { time: LogTime(self.seconds * 1_000_000), revision: self.revision.next(), level: self.level }
     }
 
+    /// The keys that a replica fetches for an entry with these commands.
+    fn prefetch(&self, actions: &[TopicAction]) -> BTreeSet<Key> {
+        let actions: Vec<_> = actions.iter().collect();
+        let mut prefetched = BTreeSet::new();
+        prefetch_keys(&partition(), &actions, &[], self.moment(), &mut |key| {
+            prefetched.insert(key.clone());
+            self.entries.get(key).cloned()
+        });
+        prefetched
+    }
+
+    /// Runs the commands of one entry, which may read only these keys.
+    fn run_with(&mut self, prefetched: &BTreeSet<Key>, actions: impl IntoIterator<Item = TopicAction>) {
+        for action in actions {
+            let plan = TopicCommand { partition: partition(), topic_id: 7, action }.plan(self.moment(), &mut |key| {
+                assert!(prefetched.contains(key), "{key:?} at {:?}", self.level);
+                self.entries.get(key).cloned()
+            });
+            plan.writes.into_iter().for_each(|write| self.write(write));
+        }
+    }
+
     /// Also checks the encodings, and that all lookups were prefetched.
     fn run(&mut self, action: TopicAction) -> Result<TopicResult, Refusal> {
         let command = TopicCommand { partition: partition(), topic_id: 7, action };
@@ -83,12 +105,7 @@ impl Shard {
         assert!(bytes.len() <= command.bytes_about() + partition().head().as_bytes().len());
         assert_eq!(TopicCommand::decode(&mut Reader::new(bytes.into())).unwrap(), command);
 
-        let mut prefetched = BTreeSet::new();
-        prefetch_keys(&partition(), &[&command.action], &[], self.moment(), &mut |key| {
-            prefetched.insert(key.clone());
-            self.entries.get(key).cloned()
-        });
-
+        let prefetched = self.prefetch(std::slice::from_ref(&command.action));
         let moment = self.moment();
         self.lookups = 0;
         let Plan { writes, result } = command.plan(moment, &mut |key| {
@@ -258,18 +275,19 @@ fn the_sweep_is_prefetched_if_one_entry_adds_and_removes_a_group() {
         let claim = TopicAction::Claim { group: name("new"), count: 1, visibility: second() };
         let actions = [claim, TopicAction::RemoveGroup(name("new"))];
 
-        let mut prefetched = BTreeSet::new();
-        prefetch_keys(&partition(), &actions.each_ref(), &[], shard.moment(), &mut |key| {
-            prefetched.insert(key.clone());
-            shard.entries.get(key).cloned()
-        });
-        for action in actions {
-            let plan = TopicCommand { partition: partition(), topic_id: 7, action }.plan(shard.moment(), &mut |key| {
-                assert!(prefetched.contains(key), "{key:?} at {level:?}");
-                shard.entries.get(key).cloned()
-            });
-            plan.writes.into_iter().for_each(|write| shard.write(write));
-        }
+        let prefetched = shard.prefetch(&actions);
+        shard.run_with(&prefetched, actions);
+    }
+}
+
+#[test]
+fn commands_are_prefetched_if_their_entry_creates_the_topic() {
+    for level in [Level::TOPICS, Level::TOPIC_TIMERS, Level::LISTED_RETRIES] {
+        let claim = TopicAction::Claim { group: name("new"), count: 1, visibility: second() };
+        let actions = [claim, TopicAction::Configure(Limits::default())];
+
+        let prefetched = Shard { level, ..Shard::default() }.prefetch(&actions);
+        Shard { level, ..Shard::new(QUEUE) }.run_with(&prefetched, actions);
     }
 }
 

@@ -62,8 +62,8 @@ fn clusters_that_lost_a_majority_go_on() {
     // In the first large seed two members of one host are left without their first. In the second a kept replica has a
     // rotten delta, and its log still reaches back to an older checkpoint. In the third it replays the promotion of a
     // lost replica, which the observer must not count again. In 599 a client knows a split that is undone.
-    // Seed 51 has a forger.
-    let told = (1..=30).chain([51, 599, 1_798_492_470, 1_798_513_921, 1_798_558_324]).map(|seed| {
+    // Seed 51 has a forger. In the last large seed one entry creates a lost topic again, and claims from it.
+    let told = (1..=30).chain([51, 599, 1_798_492_470, 1_798_513_921, 1_798_558_324, 1_799_026_313]).map(|seed| {
         recovery::run(seed, Trace::new(None)).unwrap_or_else(|what| {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
         })
