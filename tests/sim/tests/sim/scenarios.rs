@@ -92,7 +92,8 @@ fn shards_commit_and_keys_expire_while_troubles_last() {
 #[test]
 #[ignore = "slow"]
 fn backups_under_faults_are_complete_and_tear_no_transaction() {
-    let judged = (1..=6).map(|seed| {
+    // In the large seed the forger sends a command of level 5 to a cluster of level 4.
+    let judged = (1..=6).chain([1_799_027_395]).map(|seed| {
         let mut plan = Plan::draw(seed, Options::default());
         plan.aim_at_backups();
         let (report, _) = simulator::run(plan, Trace::new(None));

@@ -148,10 +148,12 @@ impl World {
         }
         let is_increment =
             matches!(operation, Operation::Write { write, .. } if matches!(write.action, Action::Increment(..)));
+        // The forger also sends commands of a level that the run never reaches.
+        let is_known_to_all = self.plan.members.older == 0 && operation.level() <= self.plan.members.newest();
         if let Err(error) = result
             && error.kind() == ErrorKind::Invalid
             && !is_increment
-            && self.plan.members.older == 0
+            && is_known_to_all
         {
             self.fail("who keeps to the rules is not told otherwise", format!("{operation:?} failed: {error}"));
         }
