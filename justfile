@@ -88,6 +88,7 @@ real-data *args:
     tests/bench/scripts/real-data "$@"
 
 # The manual's picture of the page; `just pictures --help` has all screens, and the page's cost. Needs chromium.
+[positional-arguments]
 pictures *args:
     .ci/python
     cargo build --release -p kv-server -p kv-client
