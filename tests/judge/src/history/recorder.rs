@@ -3,7 +3,7 @@
 //! The moment of a call is taken before the call is made, and that of its answer after it came, so that the interval
 //! between them holds the operation. Both are taken under the lock that orders the lines of the file. So event numbers
 //! rise with the lines, and an answer that came before a call has the lower number. The lock is held while one line
-//! goes into a buffer, about a microsecond. Nothing of the run is kept in memory.
+//! goes into a buffer, about a microsecond, or while that buffer is written out. Nothing of the run is kept in memory.
 
 use std::{
     fs::File,
@@ -104,10 +104,11 @@ impl Recorder {
         state.note(written);
     }
 
-    /// Records an event once all of it is known: a fault when it is over.
+    /// Records an event once all of it is known: a fault when it is over. It is in the file at once, so that a command
+    /// under test can wait for it.
     pub fn event(&self, event: &RunEvent) {
         let mut state = self.lock();
-        let written = state.writer.event(event);
+        let written = state.writer.event(event).and_then(|()| state.writer.flush());
         state.note(written);
     }
 
@@ -185,6 +186,17 @@ mod tests {
         assert_eq!(operations.iter().filter(|operation| operation.completed.is_none()).count(), 1);
         assert_eq!(run.final_reads_from().map(|event| event + 1), operations.last().map(|last| last.invoked.event));
         assert_eq!(operations.iter().filter(|operation| operation.stamps.len() == 1).count(), 300);
+    }
+
+    #[test]
+    fn an_event_is_in_the_file_before_the_run_ends() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("run.jsonl");
+        let recorder = Recorder::start(&path, &About::default()).unwrap();
+
+        recorder.event(&RunEvent { from_micros: 1, until_micros: None, what: What::FinalReads { event: 7 } });
+        let run = Run::read(BufReader::new(File::open(path).unwrap())).unwrap();
+        assert_eq!(run.final_reads_from(), Some(7));
     }
 
     fn call(recorder: &Recorder, client: u64, turn: u64) {
