@@ -85,11 +85,10 @@ class Operator:
     def make_substitute(self, name: Path, *, stays_outside: bool = False) -> Path:
         """Makes a copy of a file or directory, or one with the same names and other bytes, and protects it."""
         node = self.node
-        node.make_room()
         original = node.home / name
         is_copy = self.random.random() < 0.5
         substitute = node.new_path("copy" if is_copy else "unrelated")
-        copy(original, substitute)
+        copy(node, original, substitute)
         if not is_copy:
             self.scramble(substitute)
         node.give(substitute)
@@ -228,7 +227,7 @@ class Operator:
 
     def copy_with_cp(self) -> str:
         target = self.begin_copy()
-        copy(self.node.home, target)
+        copy(self.node, self.node.home, target)
         self.cluster.foreign.seal(target)
         return target.name
 
@@ -266,7 +265,9 @@ class Operator:
         return f"{free_bytes} bytes stay free"
 
 
-def copy(source: Path, target: Path) -> None:
+def copy(node: Node, source: Path, target: Path) -> None:
+    """Copies within the node's disk. A node can serve from a full one, on which the copy would have empty files."""
+    node.make_room()
     # `cp` fails for each file that a running node deletes meanwhile, and copies the rest.
     subprocess.run(["cp", "-aL", "--sparse=always", source, target], capture_output=True)
 

@@ -38,7 +38,7 @@ def start_copy_of_earlier_run(cluster: Cluster, node: Node) -> None:
 def start_older_copy(cluster: Cluster, node: Node, *, restarts: bool) -> None:
     older = node.new_path("backup")
     with node.paused():
-        copy(node.home, older)
+        copy(node, node.home, older)
     if restarts:
         cluster.stop([node])
         Caretaker(cluster).restore_service()
@@ -63,7 +63,7 @@ def go_back_to_copies(cluster: Cluster, _: Node) -> None:
     copied_at = time.time()
     copies = {node: node.new_path("backup") for node in cluster.nodes}
     for node, target in copies.items():
-        copy(node.home, target)
+        copy(node, node.home, target)
     Caretaker(cluster).restore_service()
 
     cluster.stop(cluster.nodes)

@@ -11,6 +11,7 @@ from advice import EXITS, Step, step_for
 from campaign import never_seen
 from caretaker import Caretaker
 from cluster import Cluster
+from drills import go_back_to_copies
 from exposure import Exposure
 from foreign import Foreign
 from journal import Journal, Violation
@@ -165,3 +166,18 @@ def test_advice_must_help_the_first_time(cluster: Cluster) -> None:
 
 def test_runs_without_acts_show_too_little() -> None:
     assert "delete file" in never_seen(Counter({("outcomes", "acknowledged writes"): 9}), MACHINE, runs=10)
+
+
+def test_a_drill_makes_room_before_it_copies(cluster: Cluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the copy has empty files, and the judge blames kv for refusing it."""
+    node = cluster.nodes[0]
+    node.exposure.is_disk_full = True
+    monkeypatch.setattr("nodes.leave_free", lambda *_: None)
+
+    def stop_at_first_copy(*_: object, **__: object) -> None:
+        assert not node.exposure.is_disk_full
+        raise InterruptedError
+
+    monkeypatch.setattr("subprocess.run", stop_at_first_copy)
+    with pytest.raises(InterruptedError):
+        go_back_to_copies(cluster, node)
