@@ -1,5 +1,6 @@
 """`.ci/long` records its steps and resumes. It runs in a small repository, with scripts in place of its programs."""
 
+import json
 import os
 import shutil
 import subprocess
@@ -110,6 +111,18 @@ def test_a_row_counts_only_the_work_that_was_done(first: str) -> None:
     program("sim", 'case "$1" in --data | --limits) ;; *) exit 1 ;; esac')
     run("SIZE=10 PROGRAMS=target/bin .ci/long scenarios", status=1)
     assert "| 10 %: 200 seeds, 2 subjects | **failed**" in rows("scenarios")[0]
+
+
+def test_a_record_does_not_name_the_directory_of_prebuilt_programs(first: str) -> None:
+    Path("target/bin/commit").write_text(first)
+    for name in ["kv", "kv-server"]:
+        program(name, "true")
+    Path("tests/files").mkdir()
+    Path("tests/files/run").symlink_to(Path("target/bin/kv").resolve())
+
+    run("PROGRAMS=$PWD/target/bin SEED=1 .ci/long files")
+    proof = json.loads(Path("tests/records/proofs.jsonl").read_text())
+    assert proof["command"].startswith("tests/files/run PROGRAMS --seed 1 ")
 
 
 def test_a_pass_against_one_release_does_not_hide_a_failure_against_all() -> None:
