@@ -36,6 +36,11 @@ class Operator:
     def draw_name(self, fits: Callable[[Path], bool]) -> Path:
         """The file of the moment, or any other. All kinds of names are equally likely, however many each has."""
         home = self.node.home
+        # A node makes its deleted directory anew, and opens it a moment later. While it is empty, nobody can tell
+        # whether the node would follow it to another place.
+        if not any(home.iterdir()):
+            raise Impossible
+
         names = [path.relative_to(home) for path in tree(home) if fits(path)]
         names = [name for name in names if not OPERATORS_NAMES.search(str(name))]
         if self.random.random() < 0.7 and self.moment.file and self.moment.file in names:

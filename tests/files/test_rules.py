@@ -7,6 +7,7 @@ from pathlib import Path
 from random import Random
 
 import pytest
+from acts import Impossible, Operator
 from advice import EXITS, Step, step_for
 from campaign import never_seen
 from caretaker import Caretaker
@@ -17,6 +18,7 @@ from foreign import Foreign
 from journal import Journal, Violation
 from ledger import Ledger, Write
 from machine import Machine
+from moments import Moment
 from recovery import named_loss
 
 MACHINE = Machine(Path("no-programs"), can_mount=False, can_change_user=False)
@@ -181,3 +183,16 @@ def test_a_drill_makes_room_before_it_copies(cluster: Cluster, monkeypatch: pyte
     monkeypatch.setattr("subprocess.run", stop_at_first_copy)
     with pytest.raises(InterruptedError):
         go_back_to_copies(cluster, node)
+
+
+def test_a_directory_is_moved_only_after_the_node_has_taken_it(cluster: Cluster) -> None:
+    node = cluster.nodes[0]
+    node.home.mkdir(exist_ok=True)
+    operator = Operator(cluster, node, Moment("at some time"), Random(1))
+    with pytest.raises(Impossible):
+        operator.rename_directory()
+
+    (node.home / "lock").touch()
+    operator.rename_directory()
+    assert node.home != node.data
+    assert (node.home / "lock").exists()
