@@ -124,7 +124,12 @@ fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_rest
     new.nodes.kill(1).unwrap();
     new.nodes.restart(1).unwrap();
     until(|| new.kv("status").out.contains("no key is served until backup"));
-    new.kv("status --wait 0").fails(6, "the cluster was still closed");
+    // The split may still be going on, and `status` first complains of a new shard without a leader.
+    until(|| {
+        let ran = new.kv("status --wait 0");
+        assert_eq!(ran.code, 6, "{ran:?}");
+        ran.err.contains("the cluster was still closed")
+    });
     assert!(new.kv("doctor").out.contains("is restored [restore]"));
     for line in ["get key-1", "get key-2 --consistency stale", "put key-3 early", "export"] {
         until(|| {
