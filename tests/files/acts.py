@@ -135,7 +135,9 @@ class Operator:
         return f"{share:.0%} of those below {name}"
 
     def delete_directory(self) -> str:
-        name = self.draw_name(Path.is_dir)
+        """Also hits a directory that the node has only just made, since no node can follow a deleted one."""
+        is_empty = not any(self.node.home.iterdir())
+        name = ROOT if is_empty else self.draw_name(Path.is_dir)
         self.remove(name)
         return str(name)
 

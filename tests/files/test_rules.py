@@ -196,3 +196,11 @@ def test_a_directory_is_moved_only_after_the_node_has_taken_it(cluster: Cluster)
     operator.rename_directory()
     assert node.home != node.data
     assert (node.home / "lock").exists()
+
+
+def test_a_directory_may_be_deleted_before_the_node_has_taken_it(cluster: Cluster) -> None:
+    node = cluster.nodes[0]
+    node.home.mkdir(exist_ok=True)
+
+    Operator(cluster, node, Moment("at some time"), Random(1)).delete_directory()
+    assert not node.home.exists()
