@@ -56,7 +56,7 @@ impl Watch {
         self
     }
 
-    /// Goes on behind the token of an earlier watch of the same keys.
+    /// Resumes after the token of an earlier watch of the same keys.
     pub fn after(mut self, token: WatchToken) -> Self {
         self.after = Some(token);
         self
@@ -148,8 +148,8 @@ impl From<watch::Event> for Event {
 
 /// A watch that has started, as a [`Stream`] of events. Dropping it ends the watch.
 ///
-/// It resumes by itself at any node. After about 30 seconds without success it gives an error, and tries on when it is read
-/// again; no event is lost by that. Only `Invalid` and `Denied` end the stream.
+/// It resumes by itself at any node. After about 30 seconds without success it gives an error. If you read it again, it
+/// keeps trying, and no event is lost. Only `Invalid` and `Denied` end the stream.
 ///
 /// A watch moves to another node after a failure, or after 15 s of silence. Up to 128 watches share a connection. A
 /// watch that has ended counts towards the node's limit for 5 s more.
