@@ -17,6 +17,7 @@ import { startSocketServer } from "./servers.js";
 
 const [FIRST_SEED = 0, END_SEED = FIRST_SEED + 1] = (process.env.KV_SEEDS ?? "0..24").split("..").map(Number);
 const SEEDS_AT_ONCE = 24;
+const MOST_EMPTY_RUNS = 2;
 const PATIENT_MS = 60_000;
 /** The client leaves a connection that stalls so long while a call with this timeout waits. */
 const LONG_STALL_MS = 3_000;
@@ -57,7 +58,8 @@ class Run {
     this.#keys = [key("a"), key("b")];
   }
 
-  async check(): Promise<void> {
+  /** Returns whether any write to the first key took effect. */
+  async check(): Promise<boolean> {
     const watch = await observer.watch({ prefix: `${this.#seed}/` });
     await this.#play();
 
@@ -71,13 +73,16 @@ class Run {
       if (open.size === 0) break;
     }
 
+    const hasWritten = this.#keys[0].changes.length > 0;
     try {
       assert.equal(this.#needlessFailures[0], undefined, `a patient write failed: ${this.#needlessFailures[0]}`);
       for (const { writes, changes } of this.#keys) judge(writes, changes);
-      assert.ok(this.#keys[0].changes.length > 0, "nothing was written");
+      // One cut can end all writes, if they have waited for a connection that it hits during the hello.
+      assert.ok(hasWritten || this.#hasBreaks, "nothing was written");
     } catch (error) {
       assert.fail(`KV_SEEDS=${this.#seed}: ${error}\n${inspect(this.#keys, { depth: 3, breakLength: 120 })}`);
     }
+    return hasWritten;
   }
 
   async #play(): Promise<void> {
@@ -183,5 +188,8 @@ for (let first = FIRST_SEED; first < END_SEED; first += SEEDS_AT_ONCE) {
     );
     const failures = runs.flatMap((run) => (run.status === "rejected" ? [run.reason] : []));
     assert.ok(failures.length === 0, failures.join("\n"));
+
+    const empty = runs.filter((run) => run.status === "fulfilled" && !run.value);
+    assert.ok(empty.length <= MOST_EMPTY_RUNS, `${empty.length} runs wrote nothing, so they have checked little`);
   });
 }
