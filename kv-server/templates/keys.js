@@ -1,14 +1,15 @@
-// The screen of keys, on `/v1/`. Keys and values enter the document only as text, and each write names its revision.
+// The key browser screen, built on the `/v1/` HTTP API. Keys and values are inserted into the document only as text,
+// and every write is conditional on the key's revision.
 
 /**
- * @typedef {(path: string, options?: RequestInit) => Promise<Response>} Ask  Fails unless the status is a success.
+ * @typedef {(path: string, options?: RequestInit) => Promise<Response>} Ask  Throws on a non-2xx status.
  * @typedef {{key?: string, key64?: string, value?: string, value64?: string, revision: string, ttl_ms?: number}} Entry
  */
 
 const PAGE_ENTRIES = 50;
 const SHOWN_CHARS = 200;
 
-/** Lists the present page anew. It does nothing at a node that serves no keys. */
+/** Reloads the current page of keys. Does nothing if the node does not serve keys. */
 export let listKeys = async () => {};
 
 /**
@@ -24,7 +25,7 @@ export function element(id, type) {
 }
 
 /**
- * Text with its invisible characters spelled out, or bytes in base64.
+ * Formats a key or value for display: text with invisible characters escaped, or binary data as base64.
  * @param {string | undefined} text
  * @param {string | undefined} base64
  */
@@ -58,7 +59,8 @@ export function startKeys(ask) {
     rows.className = "outdated";
     /** @type {{entries: Entry[], next?: string, failure?: string}} */
     const page = await ask(`v1/keys?${query}`)
-      // A number of JavaScript can't hold every revision. Inside a string these quotes would be escaped.
+      // Quote the revisions, because a JavaScript number can't represent all of them. The pattern can't match inside a
+      // JSON string, where its quotes would be escaped.
       .then(async (response) => JSON.parse((await response.text()).replace(/,"revision":(\d+)/g, ',"revision":"$1"')))
       .catch((error) => ({ entries: [], failure: reason(error) }));
     if (number !== newest) return;
@@ -89,7 +91,7 @@ export function startKeys(ask) {
 }
 
 /**
- * Returns the function that opens an entry, or a new one.
+ * Sets up the editor dialog. Returns a function that opens it for an entry, or for a new key if none is given.
  * @param {Ask} ask
  */
 function startEditor(ask) {
@@ -109,7 +111,8 @@ function startEditor(ask) {
       await ask(`v1/keys?${query}`, { method, headers, body: method === "PUT" ? form.value.value : null });
       dialog.close();
     } catch (error) {
-      // The browser may have sent the request twice, and a proxy may have answered in the node's place.
+      // The write may still have succeeded: the browser may have sent the request twice, or the error may have come
+      // from a proxy instead of the node.
       const isConflict = error instanceof Error && error.cause === 412;
       form.told.value = `${isConflict ? "The key has changed, or exists already." : reason(error)} Open it anew to see what it holds.`;
     }
@@ -117,7 +120,7 @@ function startEditor(ask) {
   }
 
   return (/** @type {Entry | undefined} */ entry = undefined) => {
-    // A text area would change carriage returns.
+    // A textarea would alter carriage returns, so values that contain them are read-only.
     const isText = !entry || (entry.value !== undefined && !entry.value.includes("\r"));
     form.key.value = entry ? shown(entry.key, entry.key64) : "";
     form.value.value = isText ? (entry?.value ?? "") : shown(entry.value, entry.value64);

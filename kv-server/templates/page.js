@@ -1,8 +1,8 @@
-// Follows the stream of the screen that the address names. The token stays in this module's memory.
+// Streams live updates for the screen named in the URL fragment. The login token is kept only in this module's memory.
 
 import { element, listKeys, startKeys } from "./keys.js";
 
-/** The node sends something every two seconds. */
+/** Time without data after which the stream counts as lost. The node sends data at least every two seconds. */
 const SILENCE_MS = 5000;
 const RETRY_MS = 1000;
 
@@ -37,7 +37,8 @@ function tell(text) {
 }
 
 /**
- * Gives a node the children of another. It changes only what differs, so that focus, selection and scrolling stay.
+ * Updates the children of `old` to match those of `fresh`. Only the differences are applied, which preserves focus,
+ * selection and scroll position.
  * @param {Node} old
  * @param {Node} fresh
  */
@@ -57,7 +58,7 @@ function update(old, fresh) {
 }
 
 /**
- * Shows the events of one stream until it ends or falls silent.
+ * Renders the events from one stream until it closes or times out.
  * @param {string} path
  * @param {AbortSignal} left
  */
@@ -112,7 +113,7 @@ function show() {
     document.title = "kv";
     return login.token.focus();
   }
-  // A hidden tab would keep the nodes busy, and one of the browser's six connections.
+  // Don't stream to a hidden tab. It would add load on the nodes and use one of the browser's six connections.
   if (document.hidden) {
     document.title = "kv";
     return live.classList.add("outdated");
@@ -124,7 +125,7 @@ function show() {
 document.addEventListener("submit", (event) => {
   event.preventDefault();
   if (event.target === login) {
-    // A pasted token may have spaces and invisible characters, which no header takes.
+    // A pasted token may contain spaces or invisible characters, which are not valid in the header.
     token = login.token.value.replace(/[^!-~]/g, "");
     login.reset();
     login.hidden = true;

@@ -1,12 +1,13 @@
-// A store for Keyv 5: `new Keyv({ store: new KvStore(kv) })`. The ticket must read and write the prefix.
+// A storage adapter for Keyv 5: `new Keyv({ store: new KvStore(kv) })`. The client's ticket needs read and write
+// permission for the prefix.
 
 import { EventEmitter } from "node:events";
 import type { Client } from "kv-client";
 
 export class KvStore extends EventEmitter {
-  /** Keyv offers `iterator()` only for the dialects that it knows. */
+  /** Names a dialect that Keyv recognizes, because Keyv provides `iterator()` only for those. */
   readonly opts = { dialect: "etcd" };
-  /** Keyv sets this. */
+  /** The namespace of the stored keys, set by Keyv. */
   namespace?: string;
   readonly #kv: Client;
   readonly #prefix: string;
@@ -39,7 +40,7 @@ export class KvStore extends EventEmitter {
     for await (const entry of this.#kv.scan({ prefix })) yield [entry.key.slice(prefix.length), entry.json()];
   }
 
-  /** No namespace's folder lies within another's, so `clear` spares the others. */
+  /** The namespace's key prefix. These prefixes never overlap, so `clear` does not affect other namespaces. */
   get #folder(): string {
     return `${this.#prefix}${encodeURIComponent(this.namespace ?? "")}/`;
   }

@@ -1,4 +1,4 @@
-// Runs a cluster with a socket server as a child process, for the chat and the tests.
+// Runs a playground cluster with a socket server in a child process, for the chat example and the tests.
 
 import { spawn } from "node:child_process";
 import { once } from "node:events";
@@ -6,22 +6,25 @@ import process from "node:process";
 import { createInterface } from "node:readline";
 import type { ConnectOptions } from "kv-client";
 
-/** Node.js 20 has no WebSocket of its own. */
+/** The global WebSocket class, or the one from `ws` on Node.js 20, which has no built-in class. */
 export const WebSocket: ConnectOptions["WebSocket"] = globalThis.WebSocket ?? (await import("ws")).WebSocket;
 
 export interface Playground {
-  /** The address of the nodes. */
+  /** The URL of the cluster's nodes. */
   url: string;
-  /** The address of the socket server. */
+  /** The URL of the socket server. */
   sockets: string;
-  /** A ticket with the right `all`. */
+  /** A ticket with the `all` permission. */
   ticket: string;
-  /** Runs a command of the playground's prompt. */
+  /** Runs a command at the playground's prompt. */
   run(command: string): Promise<{ status: number; output: string }>;
   stop(): Promise<void>;
 }
 
-/** Takes kv-server from the folder KV_PROGRAMS, or else lets cargo build it. It ends with this process. */
+/**
+ * Starts a playground, which exits when this process does. Uses the kv-server binary in the directory `KV_PROGRAMS` if
+ * that variable is set, and otherwise builds it with cargo.
+ */
 export async function startPlayground(...options: string[]): Promise<Playground> {
   const program = process.env.KV_PROGRAMS ? `${process.env.KV_PROGRAMS}/kv-server` : "cargo";
   const child = spawn(program, ["playground", "--json", "--sockets", ...options], {

@@ -1,11 +1,11 @@
-/** A key or a value. Text is stored as UTF-8. */
+/** A key or value, given as a string or as bytes. Strings are stored as UTF-8. */
 export type Bytes = string | Uint8Array;
 
 const encoder = new TextEncoder();
-// Despite its name, this option keeps a byte order mark in the text.
+// Despite its name, `ignoreBOM` keeps a leading byte order mark in the decoded text.
 const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
 const strictDecoder = new TextDecoder("utf-8", { ignoreBOM: true, fatal: true });
-/** Engines limit the number of a function's arguments. */
+/** Maximum number of bytes per `String.fromCharCode` call. JavaScript engines limit the number of arguments. */
 const CHUNK_BYTES = 8192;
 
 export function toBytes(data: Bytes): Uint8Array {
@@ -16,7 +16,7 @@ export function toText(data: Bytes): string {
   return typeof data === "string" ? data : decoder.decode(data);
 }
 
-/** The text of these bytes, or the bytes themselves if they are not UTF-8. */
+/** Decodes `bytes` as UTF-8, or returns them unchanged if they are not valid UTF-8. */
 export function preferText(bytes: Uint8Array): Bytes {
   try {
     return strictDecoder.decode(bytes);

@@ -1,4 +1,4 @@
-// The state of one call, from its start to its end.
+// The state that the client tracks for each unfinished call.
 
 import type { KvError } from "./errors.js";
 import type { Params } from "./params.js";
@@ -6,34 +6,34 @@ import type { Timer } from "./time.js";
 import { DEFAULT_TIMEOUT_MS, MARGIN } from "./time.js";
 import type * as wire from "./wire.js";
 
-/** This call is not sent. It ends as soon as it could be. */
+/** The pseudo-method behind `Client.ready`. The call is never sent: it resolves as soon as it could be sent. */
 export const READY = "ready";
 const READS = [READY, "get", "scan", "watch", "subscribe", "history", "describe_topic"];
 
-/** A stream, as the calls see it. */
+/** The interface through which `Calls` delivers events and connection changes to a subscription or watch. */
 export interface Receiver {
   opened(id: number, place: wire.Place): void;
   received(events: wire.Event[], size: number): void;
-  /** Opens the stream again, after the server has stopped sending it. */
+  /** Reopens the stream after the server stopped sending its events. */
   resume(): void;
   abort(reason: unknown): void;
 }
 
-/** The unfinished writes to a key or a topic, in the order of their calls. */
+/** The queue of unfinished writes to one key or topic, in call order. */
 export interface Lane {
   name: string;
   calls: Set<Call>;
 }
 
 export interface Manner {
-  /** The call has no timeout unless its options give one. */
+  /** Whether the call ignores the client's default timeout, and times out only if its options set a timeout. */
   patient?: boolean;
-  /** The call continues a stream or a scan, which a full queue must not end. */
+  /** Whether the call continues an existing stream or scan. Such calls are accepted even if the queue is full. */
   continues?: boolean;
   receiver?: Receiver;
-  /** The message can't be stored under the id of a batch. */
+  /** Whether the message must use its own deduplication id instead of sharing a batch's id. */
   keepsId?: boolean;
-  /** The message may go to any partition. */
+  /** Whether the message may be published to any partition. */
   spreads?: boolean;
 }
 
@@ -46,25 +46,25 @@ export interface Call extends Manner {
   elapsedMs(): number;
   resolve(result: unknown): void;
   reject(reason: unknown): void;
-  /** Removes the call's timer and its listener for an abort. */
+  /** Cancels the call's timeout timer and removes its abort listener. */
   disarm(): void;
   lanes: Lane[];
-  /** The user who made the call. It is unknown until the client's first connection. */
+  /** The user who made the call, or `undefined` if the client has not connected yet. */
   user: string | undefined;
-  /** The connections that have ended while the call was under way. */
+  /** Number of times the connection was lost while the call was in flight. */
   breaks: number;
   refusals: number;
   refusal?: KvError;
   pause?: Timer;
-  /** The call shares no request. */
+  /** Whether the call must be sent in its own request instead of being batched with other calls. */
   goesAlone?: boolean;
-  /** The request that the latest attempt followed in a chain. */
+  /** The id of the preceding request in the write chain, if the call's latest attempt was chained to one. */
   follows?: number;
   isSent?: boolean;
   isAbandoned?: boolean;
-  /** An earlier attempt of this write may have taken effect. */
+  /** Whether an earlier attempt of this write may have taken effect. */
   isUncertain?: boolean;
-  /** The id under which the message was last sent, and the messages of that id that may need a resend. */
+  /** The batch in which the message was last sent: its deduplication id and the publishes that may need a resend. */
   batch?: { id: string; calls: Set<Call> };
 }
 
@@ -72,7 +72,10 @@ export function isWrite(call: Call): boolean {
   return !READS.includes(call.method);
 }
 
-/** The server deduplicates no write but a publish. */
+/**
+ * Checks whether a call is safe to resend if its outcome is unknown. This holds for reads and for publishes, which are
+ * the only writes that the server deduplicates.
+ */
 export function mayResend(call: Call): boolean {
   return !isWrite(call) || call.method === "publish";
 }
@@ -85,9 +88,12 @@ export function timeLeftMs(call: Call): number {
   return call.timeoutMs < Infinity ? call.timeoutMs - call.elapsedMs() : DEFAULT_TIMEOUT_MS;
 }
 
-/** The call's timer is late if the machine has slept, and the topic may have forgotten a publish's id by then. */
+/**
+ * Checks whether a call has too little time left to be sent. The timeout timer is not enough: it fires late if the
+ * machine was asleep, and by then a publish's deduplication id may have expired.
+ */
 export function isTooLate(call: Call): boolean {
-  // A write that is sent at the last moment would turn a clean failure into an unknown outcome.
+  // Sending a write just before its timeout would turn a clean failure into an unknown outcome.
   const neededMs = isWrite(call) && !call.isUncertain ? call.timeoutMs * MARGIN : 0;
   return timeLeftMs(call) <= neededMs;
 }

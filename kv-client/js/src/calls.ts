@@ -1,13 +1,15 @@
-// Carries calls across connections: it queues, sends, repeats and ends them.
+// Queues, sends, retries and completes calls, across reconnects.
 //
-// A call is `ready` until one of the server's slots is free, and then holds that slot until it is answered. This is
-// also true if its caller has given up, because the server still counts the call.
+// The server limits the number of requests in flight. A call waits in the `ready` queue until one of those slots is
+// free, then holds the slot until the response arrives. It does so even if the caller has abandoned the call, because
+// the server still counts the request.
 //
-// A refused call is repeated. After a break only reads and publishes are, since the server deduplicates no other write.
-// lanes.ts keeps writes in order, and requests.ts lets several calls share a request and its slot.
+// A call that is rejected with a temporary error is retried. After a lost connection, only reads and publishes are
+// resent, because the server does not deduplicate other writes. lanes.ts keeps writes in order, and requests.ts batches
+// several calls into one request that takes one slot.
 //
-// The waiting writes of a key go out together as a chain, in which each request names the one that it follows. The
-// server runs them in turn, and refuses the rest of the chain after a write that the client may repeat.
+// Queued writes to a key are pipelined as a chain, in which each request names its predecessor. The server executes
+// them in order. If a write fails with an error that the client may retry, the server rejects the rest of the chain.
 
 import { toBytes } from "./bytes.js";
 import {
@@ -43,7 +45,7 @@ import {
 } from "./time.js";
 import type * as wire from "./wire.js";
 
-/** Beyond so many unfinished calls, or so much of their text, a new call fails with `Overloaded`. */
+/** Limits on the number of unfinished calls and their total JSON size. At either, new calls fail with `Overloaded`. */
 const MOST_CALLS = 10_000;
 const MOST_CHARACTERS = 64 << 20;
 
@@ -52,7 +54,10 @@ interface Sent extends Request {
   probe?: Timer;
 }
 
-/** In a backlog, all puts would wait until their last moment. Older ones give way, so that the newest lands. */
+/**
+ * Checks whether a backlogged put should time out early in favour of a newer put to the same key. Otherwise every put
+ * in the backlog would wait until just before its timeout, leaving no time to store the newest value.
+ */
 function yieldsToNewerPut(call: Call, hello: wire.Hello): boolean {
   const isBacklog = queueOf(call).size > (call.refusal ? 1 : chainLength(hello));
   const isLate = timeLeftMs(call) < call.timeoutMs / 4;
@@ -61,25 +66,25 @@ function yieldsToNewerPut(call: Call, hello: wire.Hello): boolean {
 
 export class Calls implements Listener {
   readonly connection: Connection;
-  /** All streams that count against the server's limit, including those that will resume. */
+  /** All streams that count against the server's stream limit, including streams that are waiting to resume. */
   readonly receivers = new Set<Receiver>();
 
   readonly #timeoutMs: number;
   readonly #unfinished = new Set<Call>();
   readonly #lanes = new Map<string, Lane>();
-  /** Refused calls keep their slots while they pause, so that a long queue does not storm a busy server. */
+  /** Rejected calls that are backing off. They keep their slots, so that a long queue does not flood a busy server. */
   readonly #pausing = new Set<Call>();
   readonly #streams = new Map<number, Receiver>();
-  /** For each socket with stranded writes, the function that reviews them. */
+  /** One callback per previous socket that still has requests in flight. Each decides whether to keep waiting. */
   readonly #reviews = new Set<() => void>();
-  /** The unanswered requests of the current socket. */
+  /** The requests in flight on the current socket, by request id. */
   #sent = new Map<number, Sent>();
   #ready = new Set<Call>();
   #characters = 0;
   #lastId = 0;
-  /** The user of the latest connection. */
+  /** The user that the most recent connection authenticated as. */
   #user: string | undefined;
-  /** Ends the connection once all requests are answered. No new ones are sent meanwhile. */
+  /** A callback that closes the connection once no requests are in flight. While it is set, no requests are sent. */
   #leave: (() => void) | undefined;
 
   constructor(urls: string[], options: ConnectOptions) {
@@ -141,9 +146,9 @@ export class Calls implements Listener {
     this.connection.cancel(stream);
   }
 
-  /** Moves to a new connection once the requests are answered. */
+  /** Reconnects as soon as all requests in flight have been answered. */
   renewConnection(): void {
-    // Before the first connection, nothing shows whether the next ticket is of the same user.
+    // Before the first connection, there is no way to check that the new ticket belongs to the same user.
     for (const call of this.#unfinished) {
       if (isWrite(call) && !call.user) this.#fail(call, new KvError("Denied", "the new ticket may name another user"));
     }
@@ -163,7 +168,7 @@ export class Calls implements Listener {
     if (frame.params?.events) this.#streams.get(frame.params.stream)?.received(frame.params.events, size);
     else if (frame.method === "leave") this.#leave ??= () => this.connection.giveUp("the server is draining");
     else if (typeof frame.id === "number") this.#answered(this.#sent, frame);
-    // An error without an id leaves some call unanswered for good.
+    // An error without a request id means that some call will never get a response.
     else if (frame.error) this.connection.reconnect(readError(frame.error));
 
     if (this.#sent.size === 0) this.#leave?.();
@@ -187,14 +192,15 @@ export class Calls implements Listener {
   }
 
   /**
-   * Moves the requests of a former socket to the next one. Writes that can't be resent wait where they are, since the
-   * socket may only be stalled. It is closed once none of them is worth the wait.
+   * Handles the requests that were in flight on a previous socket. Those that are safe to resend move to the next
+   * connection. Other writes keep waiting on the old socket, which may only be stalled. The old socket is closed once
+   * no write is worth waiting for.
    */
   #strand(requests: Map<number, Sent>, cause: KvError | undefined, socket: Socket | undefined, isClean: boolean): void {
     let isSilent = true;
     let timer: Timer | undefined;
 
-    // On a dead link, a write that used up its time would leave none to the writes behind it.
+    // On a dead link, a write that waited for its full timeout would leave no time for the writes queued behind it.
     const givesWay = (call: Call) =>
       isSilent && this.connection.isOpen && timeLeftMs(call) <= call.timeoutMs / 2 && holdsUp(call);
     const waits = (call: Call) => !mayResend(call) && !call.isAbandoned && !givesWay(call);
@@ -222,7 +228,7 @@ export class Calls implements Listener {
         timer = setTimeout(review, REVIEW_MS);
       } else {
         socket?.close();
-        // Otherwise `ws` keeps the process alive for 30 s, while it waits for a dead server's reply.
+        // Without this, `ws` keeps the process alive for 30 s while it waits for a dead server's close frame.
         socket?.terminate?.();
         this.#reviews.delete(review);
       }
@@ -234,14 +240,14 @@ export class Calls implements Listener {
         this.#answered(requests, JSON.parse(data));
         this.#pump();
       } catch {
-        // The next review fails the writes.
+        // With the socket closed, the next `review` fails the remaining writes.
         socket.close();
       }
     });
     this.#reviews.add(review);
   }
 
-  /** Sends these calls again, before all others. */
+  /** Requeues `calls` at the front of the ready queue, and sends them if possible. */
   #repeat(calls: Call[]): void {
     this.#ready = new Set([...calls, ...this.#ready]);
     this.#pump();
@@ -251,7 +257,7 @@ export class Calls implements Listener {
     if (!call.isSent && !this.#pausing.has(call) && isFirst(call)) this.#ready.add(call);
   }
 
-  /** Sends ready calls while the server has slots for them. */
+  /** Sends calls from the ready queue while the server has free request slots. */
   #pump(): void {
     const { hello, isOpen } = this.connection;
     if (!hello || !isOpen || this.#leave) return;
@@ -271,13 +277,13 @@ export class Calls implements Listener {
     let room = mayResend(first) ? 1 : Math.min(chainLength(hello), freeSlots);
 
     for (const call of chainFrom(first)) {
-      // The server may refuse most of a chain, so long values don't go ahead.
+      // The server may reject most of a chain, so limit the amount of data that is pipelined.
       if (previous && this.#sentCharacters() > hello.limits.request_bytes) return;
 
       try {
         previous = this.#send(call, hello, previous);
       } catch (error) {
-        // The calls behind this one may become ready now, and must not be sent here as well.
+        // Failing this call can move its successors to the ready queue. Stop here so that they are not sent twice.
         this.#fail(call, error);
         return;
       }
@@ -285,9 +291,9 @@ export class Calls implements Listener {
     }
   }
 
-  /** Returns the id of the request, which the calls behind this one may share. */
+  /** Sends `call`, possibly batched with calls queued behind it, and returns the request id. */
   #send(call: Call, hello: wire.Hello, follows?: number): number {
-    // Calls that share a signal hear of its abort one after the other.
+    // Abort listeners run one at a time, so a shared signal may be aborted before this call's listener has run.
     this.throwIfEnded(call.signal);
     if (isTooLate(call) || yieldsToNewerPut(call, hello)) throw this.#timedOut(call);
     if (isWrite(call) && call.user !== this.#user) {
@@ -295,7 +301,8 @@ export class Calls implements Listener {
     }
 
     const request = pack(call, hello);
-    // After a timeout a batch is resent for the calls that have time left. Other writes have only this attempt.
+    // A publish batch that times out is resent for the calls that still have time. Other writes get only this attempt,
+    // so they use the longest remaining timeout.
     const leftMs = mayResend(call) ? timeLeftMs(call) : Math.max(...request.calls.map(timeLeftMs));
 
     const { limits } = hello;
@@ -303,7 +310,8 @@ export class Calls implements Listener {
     const timeout = `${Math.max(1, Math.ceil(leftMs * (1 - MARGIN)))}ms`;
     const resend = call.isUncertain || undefined;
     const text = requestText(id, request.method, { ...request.params, timeout, resend, follows });
-    // The server would close the socket. A character has at most three bytes, so most requests need no count.
+    // An oversized request would make the server close the socket. A UTF-16 code unit takes at most three bytes in
+    // UTF-8, so most requests need not be encoded to check their size.
     if (3 * text.length > limits.request_bytes && toBytes(text).length > limits.request_bytes) {
       throw new KvError("Invalid", `the request is longer than the server's ${limits.request_bytes} bytes; send less`);
     }
@@ -317,13 +325,13 @@ export class Calls implements Listener {
 
     const sent = { ...request, characters: text.length };
     this.connection.send(text);
-    // This leaves a frozen server sooner than its missing heartbeats would.
+    // This deadline detects a frozen server sooner than the heartbeat timeout would.
     this.connection.giveUpAfter(leftMs + GRACE_MS * (1 + call.breaks), "the server's answer is overdue");
     this.#sent.set(id, sent);
     call.follows = follows;
     for (const member of request.calls) member.isSent = true;
 
-    // An older server's long answer would look like silence.
+    // Older servers don't announce large responses, so a probe could mistake a large read for a dead connection.
     if (isWrite(call) || limits.batch_messages) {
       this.#probeEvery(Math.min(Math.max(leftMs / 4, LEAST_PROBE_MS), MOST_PROBE_MS) * (1 + call.breaks), call, sent);
     }
@@ -332,7 +340,7 @@ export class Calls implements Listener {
 
   #probeEvery(ms: number, call: Call, sent: Sent): void {
     sent.probe = setTimeout(() => {
-      // Leaving early helps only a call that can be resent, or those that wait behind it.
+      // Reconnecting early helps only if the call can be resent or other calls are queued behind it.
       const helps = mayResend(call) || holdsUp(call);
       if (helps) this.connection.probe(ms + this.#sentCharacters() / CHARACTERS_PER_MS);
       this.#probeEvery(ms, call, sent);
@@ -351,10 +359,10 @@ export class Calls implements Listener {
     const first = request?.calls[0];
     if (!first) return;
 
-    // This throws if the answer is malformed. The request then still counts as under way.
+    // This throws if the response is malformed, in which case the request still counts as in flight.
     const answers = unpack(request, frame).map((answer) => (answer?.error ? readError(answer.error) : answer));
     if (first.receiver && !frame.error) {
-      // The stream's first events may be handled before any promise settles.
+      // Register the stream synchronously, because its first events may be handled before any promise settles.
       this.#streams.set(id, first.receiver);
       if (first.isAbandoned) this.cancel(id);
       else first.receiver.opened(id, frame.result as wire.Place);
@@ -373,7 +381,8 @@ export class Calls implements Listener {
   }
 
   #refused(call: Call, error: KvError): void {
-    // The first of a lane pauses for all. A write that the server has skipped behind a mistaken one needs no pause.
+    // Only the first call in a lane backs off, which delays the whole lane. A chained write that the server skipped
+    // because its predecessor was invalid needs no backoff.
     const wasSkipped = call.follows && error.kind === "Unavailable";
     const pauseMs = (error.retryAfterMs ?? 0) + (isFirst(call) && !wasSkipped ? backoffMs(call.refusals++) : 0);
     const hasTime = call.elapsedMs() + pauseMs < call.timeoutMs * (1 - MARGIN);
@@ -387,7 +396,7 @@ export class Calls implements Listener {
     call.refusal = error;
     if (!isFirst(call)) return;
 
-    // A patient call may be refused forever, so it must neither go unnoticed nor keep a slot.
+    // A `patient` call may be retried forever, so report the error and don't hold a slot during the backoff.
     if (call.patient) this.connection.report(error);
     else this.#pausing.add(call);
 
@@ -418,9 +427,9 @@ export class Calls implements Listener {
     else this.#finish(call);
   }
 
-  /** Frees all that the call holds, and lets the next calls of its lanes go. */
+  /** Releases the call's resources and unblocks the next calls in its lanes. */
   #finish(call: Call): void {
-    // A resent batch can have calls that have ended.
+    // A resent batch can include calls that already finished.
     if (!this.#unfinished.delete(call)) return;
 
     call.disarm();

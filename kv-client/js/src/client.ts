@@ -42,7 +42,7 @@ import { Topic } from "./topic.js";
 import type * as wire from "./wire.js";
 
 const PAGE_SIZE = 100;
-/** A backend issues tickets all day, so a client warns of only so many prefixes. */
+/** Maximum number of prefixes that a client logs a warning for. A backend issues tickets continuously. */
 const MOST_WARNINGS = 10;
 
 const ARGUMENTS = { key: bytes, value: bytes, by: integer, ttl: duration };
@@ -67,7 +67,10 @@ const CONNECT = record(
   { timeout, onStatus: callback, logger: callback, WebSocket: callback },
 );
 
-/** Returns a client at once. It connects to one of the socket servers, and reconnects until it is closed. */
+/**
+ * Creates a client and returns it immediately. The client connects to one of the given socket servers in the
+ * background, and reconnects automatically until it is closed.
+ */
 export function connect(urls: string | URL | readonly (string | URL)[], options: ConnectOptions): Client {
   CONNECT(options, "the options");
   const socketClass = options.WebSocket ?? globalThis.WebSocket;
@@ -78,7 +81,7 @@ export function connect(urls: string | URL | readonly (string | URL)[], options:
   return new Client(new Calls(addresses, { ...options }));
 }
 
-/** A page may name a path on its own server. */
+/** Converts an address to a WebSocket URL. In a browser, the address can be a path on the page's own server. */
 function socketUrl(address: string | URL): string {
   check(
     /^((ws|http)s?:\/)?\/[^#]*$/i.test(String(address)),
@@ -94,11 +97,11 @@ function watchSource(options: WatchOptions, rules?: Rules): Source<WatchEvent> {
     { ...RANGE, initial: flag, after: text, ...rules },
     { key: bytes, prefix: bytes },
   );
-  // A token also says how far the initial listing has come.
+  // The watch token also records the progress of the initial listing, so `initial` is omitted on resume.
   return { method: "watch", params, resume: (after) => ({ after, initial: undefined }), read: readWatchEvent };
 }
 
-/** The keys, topics and tickets of a cluster, over one socket. */
+/** A client for a cluster's keys, topics and tickets. All calls share one WebSocket. */
 export class Client {
   readonly #calls: Calls;
   readonly #warned = new Set<string>();
@@ -107,30 +110,30 @@ export class Client {
     this.#calls = calls;
   }
 
-  /** Keeps Vue from wrapping this object in a proxy, which could not read its private fields. */
+  /** Prevents Vue from wrapping the client in a reactive proxy, which could not access its private fields. */
   get [Symbol.toStringTag](): string {
     return "Client";
   }
 
-  /** The latest report to `onStatus`. */
+  /** The current connection status, as last reported to `onStatus`. */
   get status(): Status {
     return this.#calls.connection.status;
   }
 
-  /** Waits until a server has accepted the ticket. Other calls wait for that by themselves. */
+  /** Waits until a server has accepted the ticket. This is optional: other calls wait for the connection too. */
   async ready(options: CallOptions = {}): Promise<{ user: string }> {
     const { user } = await this.#run<wire.Hello>(READY, {}, options);
     return { user };
   }
 
-  /** Fetches a new ticket, and reconnects with it. Calls under way finish first, and streams resume. */
+  /** Fetches a new ticket and reconnects with it. Calls in flight finish first, and streams resume afterwards. */
   async refreshTicket(options: CallOptions = {}): Promise<{ user: string }> {
     this.#calls.throwIfEnded(options.signal);
     this.#calls.renewConnection();
     return this.ready(options);
   }
 
-  /** Ends the client at once. Unfinished calls and loops throw, so await your writes first. */
+  /** Closes the client immediately. Pending calls and `for await` loops throw, so await your writes first. */
   close(): void {
     this.#calls.connection.close(new KvError("Closed", "the client is closed"));
   }
@@ -139,34 +142,37 @@ export class Client {
     return new Topic(this.#calls, name);
   }
 
-  /** Returns `undefined` if the key is absent. */
+  /** Returns the entry for a key, or `undefined` if the key does not exist. */
   async get(key: Bytes, options: GetOptions = {}): Promise<Entry | undefined> {
     const entry = await this.#run<wire.Entry | null>("get", { key }, options, { consistency: text, withTtl: flag });
     return entry ? new Entry(entry) : undefined;
   }
 
-  /** Returns the key's new revision. A client's writes to a key take effect in the order of the calls. */
+  /** Sets a key's value and returns its new revision. A client's writes to the same key are applied in call order. */
   put(key: Bytes, value: Bytes, options: PutOptions = {}): Promise<bigint> {
     return this.#write("put", { key, value }, options, LIFETIME);
   }
 
-  /** Returns the revision of the delete, or `0n` if the key was absent. */
+  /** Deletes a key. Returns the revision of the deletion, or `0n` if the key did not exist. */
   delete(key: Bytes, options: WriteOptions = {}): Promise<bigint> {
     return this.#write("delete", { key }, options);
   }
 
-  /** Sets a new time to live, or `"none"`, and returns the key's revision. An absent key is a `Conflict`. */
+  /**
+   * Sets a key's time to live, or removes it if `ttl` is `"none"`, and returns the key's revision. Fails with
+   * `Conflict` if the key does not exist.
+   */
   renew(key: Bytes, ttl: Duration, options: WriteOptions = {}): Promise<bigint> {
     return this.#write("renew", { key, ttl }, options);
   }
 
-  /** Adds to a counter, and returns the sum. `ttl` applies only if the counter is new. */
+  /** Adds `by` to a counter and returns the new value. `ttl` applies only if the call creates the counter. */
   async increment(key: Bytes, by: bigint | number = 1n, options: TtlOptions = {}): Promise<bigint> {
     const { value } = await this.#run<{ value: string }>("increment", { key, by }, options, { ttl: duration });
     return BigInt(value);
   }
 
-  /** Lists entries in the order of their keys. `timeout` bounds each page, and has no default. */
+  /** Iterates over entries in key order. `timeout` applies to each page, and by default there is no timeout. */
   async *scan(options: ScanOptions = {}): AsyncGenerator<Entry, void> {
     const { page_size: _, ...range } = encodeOptions(options, SCAN, { prefix: bytes });
     let left = options.limit ?? Infinity;
@@ -185,18 +191,22 @@ export class Client {
     }
   }
 
-  /** Calls `onEvent` for each event, and returns at once. The returned function ends the watch. */
+  /** Watches a key or range, calling `onEvent` for each event. Immediately returns a function that stops the watch. */
   watch(onEvent: (event: WatchEvent) => unknown, options: WatchOptions & CallbackOptions): () => void;
-  /** Once this resolves, no later change is missed. `timeout` bounds only the opening, and has no default. */
+  /**
+   * Watches a key or range and returns a stream of events. No change made after the promise resolves is missed.
+   * `timeout` applies only to opening the stream, and by default there is no timeout.
+   */
   watch(options: WatchOptions): Promise<Stream<WatchEvent>>;
   watch(first: WatchOptions | ((event: WatchEvent) => unknown), second?: WatchOptions) {
     return startStream(this.#calls, watchSource, first, second);
   }
 
   /**
-   * Applies all parts or none. Needs the right `all`.
+   * Applies a transaction atomically. Requires the `all` permission.
    *
-   * Its messages follow this client's earlier publishes to their topic. Later messages may overtake them.
+   * The transaction's messages are ordered after this client's earlier publishes to the same topic, but later publishes
+   * may overtake them.
    */
   async transact(transaction: Transaction, options: CallOptions = {}): Promise<Committed> {
     const params = { ...encode(transaction, REQUIREMENTS, OPERATIONS, "the transaction"), ...encodeOptions(options) };
@@ -210,7 +220,10 @@ export class Client {
     };
   }
 
-  /** Issues a ticket. It must have a `ttl`, unless it grants `all`. Needs the right `all`. */
+  /**
+   * Issues a ticket with the given permissions. `ttl` is required unless the ticket grants `all`. The caller needs the
+   * `all` permission.
+   */
   async createTicket(rights: Rights, options: TtlOptions = {}): Promise<string> {
     const value = ticketValue(rights);
     const { ttl } = encodeOptions(options, { ttl: duration });
@@ -230,12 +243,15 @@ export class Client {
     return ticket;
   }
 
-  /** Sets a ticket's time to live, and leaves its sockets open. A ticket that is gone is a `Conflict`. */
+  /**
+   * Sets a ticket's time to live without closing the sockets that use it. Fails with `Conflict` if the ticket no longer
+   * exists.
+   */
   async renewTicket(ticket: string, ttl: Duration, options: CallOptions = {}): Promise<void> {
     await this.renew(await ticketKey(ticket), ttl, options);
   }
 
-  /** Deletes a ticket, which closes its sockets. Returns whether it existed. */
+  /** Revokes a ticket, which closes the sockets that use it. Returns whether the ticket existed. */
   async revokeTicket(ticket: string, options: CallOptions = {}): Promise<boolean> {
     return (await this.delete(await ticketKey(ticket), options)) !== 0n;
   }

@@ -1,8 +1,8 @@
-// Keeps one socket open and authenticated. An attempt fetches a ticket, opens a socket to the next server, and says
-// hello. The ticket comes first, because a server waits only briefly for it.
+// Maintains one open, authenticated socket. Each connection attempt fetches a ticket, opens a socket to the next
+// server, and sends `hello`. The ticket is fetched first because the server waits only briefly for it.
 //
-// The client sends no heartbeats, since browsers slow down the timers of hidden pages. It listens to the server's,
-// and probes a connection only while a call waits on it.
+// The client sends no heartbeats, because browsers throttle timers in hidden pages. It relies on the server's
+// heartbeats, and probes the connection only while a call is waiting for a response.
 
 import { KvError } from "./errors.js";
 import type { ConnectOptions, Status } from "./options.js";
@@ -27,7 +27,10 @@ export type Socket = WebSocket & { terminate?(): void };
 export interface Listener {
   connected(hello: wire.Hello): void;
   received(frame: wire.Frame, size: number): void;
-  /** Takes over the socket, which may still be open. After a clean end, no unanswered call has had an effect. */
+  /**
+   * Handles a disconnect and takes ownership of the socket, which may still be open. If `isClean` is true, the server
+   * guarantees that no unanswered call took effect.
+   */
   disconnected(cause: KvError | undefined, socket: Socket | undefined, isClean: boolean): void;
 }
 
@@ -37,17 +40,17 @@ export function requestText(id: number, method: string, params: object): string 
 
 export class Connection {
   status: Status;
-  /** The server's greeting, while there is a connection. */
+  /** The server's handshake response, or `undefined` while the client is not connected. */
   hello: wire.Hello | undefined;
-  /** The reason for the client's end, once it has ended. */
+  /** The error that permanently closed the client, or `undefined` if it is not closed. */
   ended: KvError | undefined;
-  /** The reason why the last connection or attempt ended, until there is a new connection. */
+  /** The error that ended the last connection or connection attempt. It is cleared when the client reconnects. */
   outage: KvError | undefined;
 
   readonly #urls: string[];
   readonly #options: ConnectOptions;
   readonly #listener: Listener;
-  /** For each reason to give up, the timer that does so. Any progress clears them all. */
+  /** Timers that abandon the connection or attempt, keyed by the reason they report. Any progress clears them all. */
   readonly #deadlines = new Map<string, Timer>();
   #turn: number;
   #failures = 0;
@@ -55,11 +58,11 @@ export class Connection {
   #socket: Socket | undefined;
   #pause: Timer | undefined;
   #trouble: Timer | undefined;
-  /** What the server's latest message has announced. */
+  /** What the server's latest message announced: that a large message follows, or that the socket will close. */
   #next: "long" | "close" | undefined;
   #connectedMs = stopwatch();
 
-  // A browser can be wrong about being offline, and a local server still works. So the attempts go on.
+  // Connection attempts continue while offline, because the browser may be wrong and a local server still works.
   readonly #onOffline = () => this.hello && this.giveUp("the device is offline");
   readonly #onOnline = () => this.hello || this.restart();
 
@@ -72,7 +75,7 @@ export class Connection {
     globalThis.addEventListener?.("offline", this.#onOffline);
     globalThis.addEventListener?.("online", this.#onOnline);
 
-    // The application's callbacks may refer to the client, so they must not run before `connect` returns.
+    // The application's callbacks may reference the client, so they must not run before `connect` returns.
     queueMicrotask(() => this.restart());
   }
 
@@ -80,7 +83,10 @@ export class Connection {
     return this.#urls[this.#turn % this.#urls.length] as string;
   }
 
-  /** A socket that is closing discards requests, whose outcome would then be unknown for no reason. */
+  /**
+   * Whether requests can be sent. This is false while the socket is closing, because it would discard requests and
+   * needlessly leave their outcome unknown.
+   */
   get isOpen(): boolean {
     return this.hello !== undefined && this.#socket?.readyState === 1;
   }
@@ -89,28 +95,34 @@ export class Connection {
     if (this.isOpen) this.#socket?.send(text);
   }
 
-  /** Every release answers this at once, beyond any limit. Nothing awaits the answer, so any id will do. */
+  /**
+   * Cancels a stream on the server. Every server version responds immediately, regardless of its limits. The response
+   * is ignored, so the request id does not matter.
+   */
   cancel(stream: number): void {
     this.send(requestText(HELLO_ID, "cancel", { stream }));
   }
 
-  /** Gives up unless there is progress in time. An earlier deadline with the same reason stays as it is. */
+  /** Reconnects unless there is progress within `ms`. An existing deadline with the same reason is left unchanged. */
   giveUpAfter(ms: number, reason: string): void {
     const timer = this.#deadlines.get(reason) ?? setTimeout(() => this.giveUp(reason), ms);
     this.#deadlines.set(reason, timer);
   }
 
-  /** Leaves the connection unless it shows a sign of life in time. That tells a dead link from a slow cluster. */
+  /**
+   * Sends a liveness probe, and reconnects if no message arrives within `withinMs`. This distinguishes a dead link from
+   * a slow cluster.
+   */
   probe(withinMs: number): void {
     const reason = "the connection has fallen silent";
     if (this.#deadlines.has(reason) || this.#next === "long") return;
 
-    // No stream has the id of the hello, so this has no effect.
+    // No stream uses the id of the `hello` request, so this only triggers a response.
     this.cancel(HELLO_ID);
     this.giveUpAfter(withinMs, reason);
   }
 
-  /** Begins a new attempt at once. No request may be under way, since there is no cause to fail it with. */
+  /** Starts a new connection attempt immediately. No request may be in flight: there is no error to fail it with. */
   restart(): void {
     this.#failures = 0;
     this.#disconnect();
@@ -121,7 +133,7 @@ export class Connection {
     this.reconnect(new KvError("Unavailable", reason));
   }
 
-  /** Gives up the socket or the attempt, and tries the next server after a pause. */
+  /** Abandons the current socket or connection attempt, and tries the next server after a backoff. */
   reconnect(cause: KvError): void {
     const isClean = this.#next === "close";
     if (this.hello && this.#connectedMs() >= (isClean ? STABLE_TICKET_MS : STABLE_MS)) this.#failures = 0;
@@ -153,7 +165,10 @@ export class Connection {
     logger(`kv: ${line}`);
   }
 
-  /** Tells the application. The callbacks run later, so that they neither see nor interrupt a half-done change. */
+  /**
+   * Updates the status and notifies the application. The callbacks run in a microtask, so that they can neither observe
+   * nor interrupt a partial state change.
+   */
   report(cause?: KvError, state = this.status.state): void {
     const { onStatus } = this.#options;
     const status = { state, url: this.#url, cause };
@@ -172,7 +187,7 @@ export class Connection {
     });
   }
 
-  /** Takes back the report of a temporary error, unless another report has followed. */
+  /** Clears a temporary error from the status, unless a later report has already replaced it. */
   recovered(cause: KvError | undefined): void {
     if (cause && cause === this.status.cause) this.report();
   }
@@ -212,7 +227,7 @@ export class Connection {
     on("open", () => socket.send(requestText(HELLO_ID, "hello", { ticket })));
     on("close", ({ code, reason }) => this.giveUp(`the connection closed with ${code} ${reason}`.trim()));
     on("error", (event) => {
-      // Browsers hide the reason from pages.
+      // Browsers don't expose the cause of a WebSocket error to scripts.
       const reason = (event as ErrorEvent).message || "check the address, the certificate and the server's --origins";
       this.giveUp(`the connection failed: ${reason}`);
     });
@@ -232,7 +247,7 @@ export class Connection {
   }
 
   #refused(error: KvError, ticketAgeMs: number): void {
-    // An older ticket may have expired while the machine slept.
+    // Only the rejection of a fresh ticket is fatal. An older ticket may have expired while the machine was asleep.
     const isFresh = ticketAgeMs <= 2 * ATTEMPT_MS;
     if (isFresh && (error.kind === "Denied" || error.kind === "Invalid")) this.close(error);
     else this.reconnect(error);

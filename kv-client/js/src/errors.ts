@@ -1,4 +1,4 @@
-/** The cause of a failure. `Aborted` and `Closed` arise only in this client. A newer server may add kinds. */
+/** The category of a `KvError`. `Aborted` and `Closed` originate only in this client. Newer servers may add kinds. */
 export type ErrorKind =
   | "Aborted"
   | "Closed"
@@ -18,17 +18,17 @@ export type ErrorKind =
   | "Unsupported"
   | "WrongCluster";
 
-/** The failure of a call, a stream or a connection. */
+/** An error from a call, a stream or the connection. */
 export class KvError extends Error {
   override name = "KvError";
   readonly kind: ErrorKind;
-  /** `NotApplied` means that the call took no effect, and never will. */
+  /** The outcome of the failed call. `NotApplied` means that the call had no effect and never will. */
   readonly outcome: "NotApplied" | "Unknown" = "NotApplied";
-  /** After a `Conflict`, the key's revision. It is 0 if the key is absent. */
+  /** For a `Conflict`, the key's current revision, or 0 if the key does not exist. */
   declare current?: bigint;
-  /** The key at which a transaction failed. */
+  /** The key that caused a transaction to fail. */
   declare key?: string;
-  /** The pause that the server asks for. */
+  /** How long the server asks the client to wait before retrying, in milliseconds. */
   declare retryAfterMs?: number;
 
   constructor(kind: ErrorKind, message: string, options?: { cause?: unknown }) {
@@ -37,23 +37,26 @@ export class KvError extends Error {
   }
 }
 
-/** The write may have taken effect, or may still do so. It happens at most once. */
+/** The error for a write that may have taken effect, or may still do so. The write is applied at most once. */
 export class OutcomeUnknown extends KvError {
   override name = "OutcomeUnknown";
   override readonly outcome = "Unknown";
 }
 
-/** Whether the cause usually passes without anybody's help. */
+/** Checks whether an error is transient, meaning that it usually clears without intervention. */
 export function isTemporary(error: KvError): boolean {
   return ["Overloaded", "Timeout", "Unavailable"].includes(error.kind);
 }
 
-/** Whether the cause may pass, if only with an operator's help. Streams and scans wait for that. */
+/** Checks whether an error can clear, possibly after an operator intervenes. Streams and scans retry these errors. */
 export function mayPass(error: KvError): boolean {
   return isTemporary(error) || ["Corrupt", "DiskFull", "SessionExpired"].includes(error.kind);
 }
 
-/** The error of a write that may have reached the cluster. Any cause but a `KvError` is the reason of an abort. */
+/**
+ * Builds the error for a write that may have reached the cluster. A `cause` that is not a `KvError` is treated as an
+ * abort reason.
+ */
 export function unknownOutcome(cause: unknown): OutcomeUnknown {
   if (cause instanceof OutcomeUnknown) return cause;
 

@@ -1,8 +1,8 @@
-// Keeps writes in the order of their calls. The unfinished writes to a key or a topic form a lane. Only a call that
-// is first in all its lanes starts a batch or a chain, so no write overtakes one that must be repeated.
+// Keeps writes in call order. The unfinished writes to one key or topic form a queue, called a lane. A call can start a
+// batch or a write chain only if it is first in all its lanes, so no write overtakes one that must be retried.
 //
-// A transaction stays in a topic's lane only until the publishes before it have ended. Transactions on different keys
-// would otherwise run one at a time.
+// A transaction stays in a topic's lane only until the publishes ahead of it finish. Otherwise, transactions that write
+// different keys but publish to the same topic would run one at a time.
 
 import { toBase64, toBytes } from "./bytes.js";
 import type { Call, Lane } from "./call.js";
@@ -12,12 +12,12 @@ import type * as wire from "./wire.js";
 const WRITES = ["put", "delete", "increment", "renew", "publish"];
 const TOPIC = "topic ";
 
-/** A key has one lane, whether it is given as text or as bytes. */
+/** Returns the lane name for a write. A key maps to the same lane whether it is given as a string or as bytes. */
 function laneName({ topic, key = "", key64 }: Params & wire.Pair): string {
   return topic === undefined ? (key64 ?? toBase64(toBytes(key))) : TOPIC + topic;
 }
 
-/** The parameters of each write that a call makes. */
+/** Returns the parameters of each write in a call. A transaction can contain several writes. */
 function writesOf({ method, params }: Call): Params[] {
   if (method === "transact") return WRITES.flatMap((list) => (params[list] ?? []) as Params[]);
   return WRITES.includes(method) ? [params] : [];
@@ -38,7 +38,7 @@ export function joinLanes(lanes: Map<string, Lane>, call: Call): void {
   }
 }
 
-/** Returns the calls that no longer wait in one of these lanes. */
+/** Removes `call` from its lanes, and returns the calls that reach the front of any of those lanes as a result. */
 export function leaveLanes(lanes: Map<string, Lane>, call: Call): Call[] {
   const fronts = [];
   for (const { name, calls } of call.lanes) {
@@ -59,22 +59,25 @@ export function isFirst(call: Call): boolean {
   return call.lanes.every(({ calls: [first] }) => first === call);
 }
 
-/** Whether an unsent call waits in a lane of this call. */
+/** Checks whether an unsent call is waiting in any of `call`'s lanes. */
 export function holdsUp(call: Call): boolean {
   return call.lanes.some((lane) => find(lane, (other) => !other.isSent));
 }
 
-/** Whether a put waits behind this call, which is the first of its lanes. */
+/** Checks whether a put is queued behind `call`, which must be first in its lanes. */
 export function hasNewerPut(call: Call): boolean {
   return call.lanes.some((lane) => find(lane, (other) => other !== call && other.method === "put"));
 }
 
-/** The calls of this call's first lane, in their order. */
+/** Returns all calls in `call`'s first lane, in call order. */
 export function queueOf(call: Call): ReadonlySet<Call> {
   return call.lanes[0]?.calls ?? new Set();
 }
 
-/** This call, and the unsent ones that wait only for it or for each other, in an order that suits all their lanes. */
+/**
+ * Yields the writes that can be pipelined as one chain: `first`, then the unsent calls that are blocked only by earlier
+ * calls in the chain. The order is consistent with all their lanes.
+ */
 export function* chainFrom(first: Call): Generator<Call> {
   const chain = new Set([first]);
   const nextIn = (lane: Lane) => find(lane, (call) => !chain.has(call));

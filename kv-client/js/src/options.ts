@@ -1,32 +1,32 @@
-// The arguments of the public calls.
+// Argument and option types of the public API.
 
 import type { Bytes } from "./bytes.js";
 import type { KvError } from "./errors.js";
 
-/** Milliseconds, or a text such as `"30s"` or `"1h"`. */
+/** A duration, given as a number of milliseconds or as a string such as `"30s"` or `"1h"`. */
 export type Duration = number | string;
 export type Consistency = "linearizable" | "stale" | `bounded=${string}`;
 
 export interface Status {
-  /** Only `closed` is final. */
+  /** The state of the connection. Only `closed` is final. */
   state: "connecting" | "connected" | "disconnected" | "closed";
   url: string;
-  /** The reason for this state. With `connected`, a temporary error that delays a stream or a scan. */
+  /** The error that caused the current state. While `connected`, a temporary error that delays a stream or scan. */
   cause?: KvError;
 }
 
 export interface ConnectOptions {
   /**
-   * A ticket, or a function that fetches one for each connection. If the function throws, the client tries again
-   * later, unless the error is a `KvError` of the kind `Denied`.
+   * The ticket to authenticate with, or a function that fetches a ticket for each connection. If the function throws,
+   * the client retries later, unless the error is a `KvError` of kind `Denied`, which closes the client.
    */
   ticket: string | ((signal: AbortSignal) => string | Promise<string>);
-  /** The default timeout of calls in milliseconds: 10,000 unless given, and at most 60,000. */
+  /** The default timeout for calls, in milliseconds. Defaults to 10,000, and can be at most 60,000. */
   timeout?: number;
   onStatus?: (status: Status) => void;
-  /** Gets a line for each failure of the connection or a stream. The default is `console.warn`. */
+  /** Receives a log line for each connection or stream failure. Defaults to `console.warn`. */
   logger?: (line: string) => void;
-  /** Replaces the global class. On Node.js 20, pass that of the package `ws`. */
+  /** The WebSocket class to use instead of the global one. On Node.js 20, pass the class from the `ws` package. */
   WebSocket?: new (
     url: string,
     protocol: string,
@@ -34,132 +34,147 @@ export interface ConnectOptions {
 }
 
 export interface CallOptions {
-  /** Milliseconds, at most 60,000. They include the wait for a connection, and all retries. */
+  /** The call's timeout in milliseconds, at most 60,000. It includes waiting for a connection and all retries. */
   timeout?: number;
   signal?: AbortSignal;
 }
 
 export interface CallbackOptions {
-  /** Gets the error that ends a subscription or a watch. Without this, the client's `logger` gets a line. */
+  /** Called with the error that ends the subscription or watch. By default, the error goes to the client's `logger`. */
   onError?: (error: KvError) => void;
 }
 
 export interface GetOptions extends CallOptions {
   consistency?: Consistency;
-  /** Fills in the entry's `ttlMs`. */
+  /** Whether to return the key's remaining time to live in the entry's `ttlMs`. */
   withTtl?: boolean;
 }
 
 export interface WriteOptions extends CallOptions {
-  /** Fails with `Conflict` unless the key has this revision. `0n` stands for an absent key, and `undefined` throws. */
+  /**
+   * Makes the write fail with `Conflict` unless the key has this revision. `0n` requires that the key does not exist.
+   * Passing an explicit `undefined` throws.
+   */
   ifRevision?: bigint;
 }
 
 export interface TtlOptions extends CallOptions {
-  /** The time to live. */
+  /** The time to live, after which the key or ticket expires. */
   ttl?: Duration;
 }
 
 export interface PutOptions extends WriteOptions, TtlOptions {
-  /** Keeps the key's time to live, which a put otherwise removes. */
+  /** Whether to keep the key's existing time to live. By default, a put removes it. */
   keepTtl?: boolean;
 }
 
 export interface RangeOptions extends CallOptions {
-  /** `undefined` throws, so that a slip does not select every key. */
+  /** Selects keys with this prefix. An explicit `undefined` throws, so that a mistake does not select every key. */
   prefix?: Bytes;
   from?: Bytes;
-  /** The range ends before this key. */
+  /** The exclusive end of the key range. */
   to?: Bytes;
   keysOnly?: boolean;
 }
 
 export interface ScanOptions extends RangeOptions {
-  /** Continues behind this key. */
+  /** Resumes the scan after this key. */
   after?: Bytes;
-  /** The most entries of the whole scan. */
+  /** Maximum number of entries that the whole scan returns. */
   limit?: number;
-  /** The most entries that one call fetches: 100 unless given, and at most 1,000. */
+  /** Maximum number of entries to fetch per request. Defaults to 100, and can be at most 1,000. */
   pageSize?: number;
   reverse?: boolean;
   consistency?: Consistency;
 }
 
 export interface WatchOptions extends RangeOptions {
-  /** Follows this key instead of a range. */
+  /** A single key to watch instead of a range. */
   key?: Bytes;
-  /** Begins with an event `exists` for each key, and then `synced`. */
+  /** Whether the watch starts with an `exists` event for each existing key, followed by a `synced` event. */
   initial?: boolean;
-  /** The `position` of an earlier watch. */
+  /** The `position` of an earlier watch stream, from which this watch resumes. */
   after?: string;
 }
 
 export interface Transaction {
-  /** Nothing is written unless these keys have these revisions. `0n` stands for an absent key. */
+  /** Preconditions: nothing is written unless each key has the given revision. `0n` means the key must not exist. */
   require?: readonly { key: Bytes; revision: bigint }[];
   get?: readonly { key: Bytes }[];
   put?: readonly { key: Bytes; value: Bytes; ttl?: Duration; keepTtl?: boolean }[];
   delete?: readonly { key: Bytes }[];
   increment?: readonly { key: Bytes; by: bigint | number }[];
-  /** Messages for one partition of one topic. */
+  /** Messages to publish. All must go to the same partition of the same topic. */
   publish?: readonly { topic: string; value: Bytes; key?: Bytes }[];
 }
 
-/** The rights of a ticket. An absent right allows nothing. */
+/** The permissions that a ticket grants. An omitted field grants nothing. */
 export interface Rights {
-  /** The holder's name, which becomes the key of the holder's messages. */
+  /** The name of the ticket holder. It becomes the key of the messages that the holder publishes. */
   user: string;
-  /** Names of topics. A final `*` matches any rest. */
+  /** Topics that the holder may subscribe to. A trailing `*` matches any suffix, here and in `publish`. */
   subscribe?: readonly string[];
   publish?: readonly string[];
-  /** Prefixes of keys: `profile/7` also covers `profile/71`. `write` does not include `read`. */
+  /**
+   * Key prefixes that the holder may read. Here and in `write`, `profile/7` also covers `profile/71`. `write` does not
+   * imply `read`.
+   */
   read?: readonly string[];
   write?: readonly string[];
-  /** Single keys. Socket servers of release 0.1.4 refuse a ticket that has any. */
+  /**
+   * Individual keys that the holder may read. Socket servers of release 0.1.4 reject a ticket that lists any key here
+   * or in `writeKeys`.
+   */
   readKeys?: readonly string[];
   writeKeys?: readonly string[];
-  /** Allows everything, and is refused in browsers. */
+  /** Whether the ticket grants every permission. The server rejects such tickets from browsers. */
   all?: boolean;
 }
 
-/** Limits apply to each partition, and `"none"` lifts a limit. */
+/** Options for creating a topic. Limits apply per partition, and `"none"` disables a limit. */
 export interface TopicOptions extends CallOptions {
   partitions?: number;
   maxMessages?: bigint | number | "none";
-  /** A number of bytes, or a text such as `"64MiB"`. */
+  /** Maximum total size of a partition's messages, as a number of bytes or a string such as `"64MiB"`. */
   maxBytes?: bigint | number | string;
   maxAge?: Duration;
   whenFull?: "refuse" | "drop-oldest";
-  /** Below two minutes, a publish whose connection breaks has an unknown outcome. */
+  /**
+   * How long the topic keeps deduplication ids. If this is less than two minutes, a publish that is interrupted by a
+   * lost connection has an unknown outcome.
+   */
   dedupWindow?: Duration;
   queue?: boolean;
   ordered?: boolean;
   groups?: readonly string[];
   maxAttempts?: number | "none";
-  /** The first and the longest pause before a consumer's retry, such as `"1s..1m"`. */
+  /** The initial and maximum delay before a message is redelivered to a consumer, such as `"1s..1m"`. */
   backoff?: string;
 }
 
 export interface PublishOptions extends CallOptions {
-  /** The deduplication id, random unless given. With your own, you can repeat a publish after `OutcomeUnknown`. */
+  /** The deduplication id, random by default. Set your own to be able to retry a publish after `OutcomeUnknown`. */
   id?: string;
-  /** Replaces the ticket's user as the message's key, and chooses the partition. Needs the right `all`. */
+  /** The message key, which selects the partition. Defaults to the ticket's user. Requires the `all` permission. */
   key?: Bytes;
-  /** Needs the right `all`. */
+  /** How long to delay the message's delivery. Requires the `all` permission. */
   delay?: Duration;
-  /** Chooses a random partition, unless the topic is ordered. Needs the right `all`, and excludes `id` and `key`. */
+  /**
+   * Whether to publish to a random partition, unless the topic is ordered. Requires the `all` permission, and can't be
+   * combined with `id` or `key`.
+   */
   spread?: boolean;
 }
 
 export interface SubscribeOptions extends CallOptions {
-  /** `"now"` unless given; or `"start"`, `"last:50"`, `"offset:7"`, `"ago:15m"`, or a position. */
+  /** Where to start: `"now"` (the default), `"start"`, `"last:50"`, `"offset:7"`, `"ago:15m"`, or a saved position. */
   from?: string;
 }
 
 export interface HistoryOptions extends CallOptions {
   partition?: number;
-  /** Returns only messages below this offset. */
+  /** Restricts the result to messages with an offset less than this one. */
   before?: bigint;
-  /** 50 unless given, and at most 128. */
+  /** Maximum number of messages to return. Defaults to 50, and can be at most 128. */
   limit?: number;
 }

@@ -1,11 +1,11 @@
-// Checks arguments, and turns them into the parameters of a call. Callers in plain JavaScript have no compiler, so a
+// Validates arguments and converts them to request parameters. Plain JavaScript callers have no type checker, so a
 // misspelt option or a missing condition must throw here.
 
 import { toBase64 } from "./bytes.js";
 import { LONGEST_TIMEOUT_MS } from "./time.js";
 
 export type Params = Record<string, unknown>;
-/** Checks an argument, and returns its form on the wire. */
+/** A function that validates an argument and returns its wire representation. */
 export type Rule = (value: unknown, name: string) => unknown;
 export type Rules = Record<string, Rule>;
 
@@ -13,12 +13,15 @@ export function check(holds: unknown, name: string, expected: string): asserts h
   if (!holds) throw new TypeError(`${name} must be ${expected}`);
 }
 
-/** Unlike `instanceof`, this recognizes the objects of other frames and of test sandboxes. */
+/** Checks a value's built-in type. Unlike `instanceof`, this works for objects from other frames or test sandboxes. */
 function isA(type: string, value: unknown): boolean {
   return Object.prototype.toString.call(value) === `[object ${type}]`;
 }
 
-/** Applies a rule to each property that is present. Only an optional one counts as absent if it is `undefined`. */
+/**
+ * Converts an object to request parameters by applying each property's rule. A property set to `undefined` is skipped
+ * if it is listed in `optional`, but is still validated if it is listed in `strict`.
+ */
 export function encode(given: unknown, strict: Rules, optional: Rules = {}, name = "the options"): Params {
   check(isA("Object", given), name, "a plain object");
 
@@ -70,7 +73,7 @@ export const integer: Rule = (value, name) => {
   return String(value);
 };
 
-/** A number, or a text such as `64MiB` or `none`. */
+/** Validates an integer, or a string such as `64MiB` or `none`. */
 export const quantity: Rule = (value, name) => (typeof value === "string" ? text(value, name) : integer(value, name));
 
 export const duration: Rule = (value, name) => {
@@ -91,7 +94,7 @@ export function listOf(rule: Rule): Rule {
   };
 }
 
-/** An object that has all of the required properties. */
+/** Returns a rule for an object that must have all the `required` properties. */
 export function record(required: Rules, optional?: Rules): Rule {
   return (value, name) => {
     const params = encode(value, required, optional, name);
@@ -111,7 +114,7 @@ const signal: Rule = (value, name) => {
   check(typeof (value as AbortSignal | null)?.aborted === "boolean", name, "an AbortSignal");
 };
 
-/** The parameters for a call's options. `timeout` and `signal` are checked, and left out. */
+/** Converts a call's options to request parameters. `timeout` and `signal` are validated but not included. */
 export function encodeOptions(options: unknown, optional?: Rules, conditions: Rules = {}): Params {
   return encode(options, conditions, { ...optional, timeout, signal });
 }

@@ -1,8 +1,9 @@
-// Packs the publishes that wait in a lane into a batch, so that they do not take a round trip each. The messages of a
-// batch share one deduplication id if they can, because a partition then stores them in one write.
+// Batches the publishes that are queued in a lane, so that they don't each take a round trip. Where possible, the
+// messages in a batch share one deduplication id, which lets a partition store them in a single write.
 //
-// A key's writes take a commit each. Only increments that have fallen behind are sent as one, since each can still get
-// its exact sum. Without that, a counter that is busier than the commits would fill the client's queue.
+// Each write to a key takes its own commit. The exception is backlogged increments, which are merged into one request
+// because each call's exact result can still be computed. Without merging, a counter that is incremented faster than
+// the commit rate would fill the client's queue.
 
 import { randomHex, toBytes } from "./bytes.js";
 import { type Call, isTooLate } from "./call.js";
@@ -12,10 +13,14 @@ import { BACKLOG_MS } from "./time.js";
 import type * as wire from "./wire.js";
 
 const MOST_BYTES = 1 << 20;
-/** Room for the fields that a request adds to those of its calls, and a message to those of its publish. */
+/** Space reserved for the fields that a request adds to its calls' parameters. */
 const ENVELOPE_BYTES = 300;
+/** Space reserved per message for the `spread` field, which is added when the message is sent. */
 const SPREAD_BYTES = 20;
-/** A sum of mixed signs can hide an overflow on the way. Such small addends allow that only near the limits. */
+/**
+ * Maximum magnitude of an increment that is merged into an earlier one. Summing positive and negative increments can
+ * hide an intermediate overflow. With this bound, that can happen only near the counter's limits.
+ */
 const MOST_ADDEND = 1e14;
 
 export interface Request {
@@ -24,14 +29,14 @@ export interface Request {
   params: Params;
 }
 
-/** The most writes in a chain. An older server would run them in any order. */
+/** Returns the maximum number of writes in a chain. This is 1 for older servers, which would run them in any order. */
 export function chainLength({ chains, limits }: wire.Hello): number {
   return (chains && limits.batch_messages) || 1;
 }
 
-/** The request for a call, and for those behind it in its queue that can go along. */
+/** Builds the request for `first`, including any calls queued behind it that can share the request. */
 export function pack(first: Call, hello: wire.Hello): Request {
-  // A resend has the same messages, even those whose callers have given up. Their offsets depend on that.
+  // A resend must contain the same messages, even abandoned ones, because the messages' offsets depend on it.
   if (first.isUncertain && first.batch) return batchOf(first, [...first.batch.calls]);
 
   const queue = queueOf(first);
@@ -59,14 +64,14 @@ export function pack(first: Call, hello: wire.Hello): Request {
   return isPublish ? batchOf(first, calls) : { calls, method, params: { ...params, by: String(sumOf(calls)) } };
 }
 
-/** Each call's part of an answer. `null` means that the call was not tried. */
+/** Splits a response into one answer per call. `null` means that the call was not attempted and must be resent. */
 export function unpack({ calls, method }: Request, answer: wire.Answer): (wire.Answer | null)[] {
   if (!answer.error) {
     if (method === "publish_batch") return splitBatch(calls, answer.result as wire.Batch);
     return calls.length > 1 ? splitSum(calls, answer.result as { value: string }) : [answer];
   }
 
-  // If one of several calls may be at fault, each is sent again by itself.
+  // If a single bad call may have caused the whole request to be rejected, resend each call separately.
   const { kind, outcome } = answer.error.data;
   const isMistake = outcome === "NotApplied" && (kind === "Invalid" || kind === "Denied");
   if (!isMistake || calls.length === 1 || calls[0]?.isUncertain) return calls.map(() => answer);
@@ -89,7 +94,7 @@ function mayJoin(first: Call, call: Call): boolean {
   return call.isUncertain ? !!first.isUncertain && !call.batch : !first.isUncertain && call.keepsId === first.keepsId;
 }
 
-/** Chooses the id and the partitions of messages that are surely not stored. A resend must keep both. */
+/** Assigns the batch id and partitions for messages that are definitely not stored yet. A resend must reuse both. */
 function address(first: Call, calls: Call[], hello: wire.Hello): void {
   const batch = calls.length > 1 && !first.keepsId ? { id: randomHex(16), calls: new Set(calls) } : undefined;
   for (const call of calls) {
@@ -110,7 +115,7 @@ function splitBatch(calls: Call[], { answers }: wire.Batch): (wire.Answer | null
 
     call.batch?.calls.delete(call);
     call.batch = undefined;
-    // The topic may have room for the messages one by one.
+    // The message was not stored, but the topic may have space for it if it is sent under its own id.
     if (!answer) call.keepsId = true;
   }
   return answers;

@@ -1,4 +1,4 @@
-// The results of the public calls, and how they are read from the wire.
+// Result types of the public API, and the functions that decode them from the wire format.
 
 import { type Bytes, fromBase64, preferText, toBase64, toBytes, toText } from "./bytes.js";
 import { KvError, OutcomeUnknown } from "./errors.js";
@@ -9,12 +9,15 @@ function field(pair: wire.Pair, name: "key" | "value"): Bytes | undefined {
   return base64 === undefined ? pair[name] : preferText(fromBase64(base64));
 }
 
-/** Lends a plain result the `toJSON` of entries. The method is hidden, since `structuredClone` would refuse it. */
+/**
+ * Adds `Pair`'s `toJSON` method to a plain result object. The method is non-enumerable, because `structuredClone` would
+ * otherwise reject the object.
+ */
 function withJson<const Result extends object>(result: Result): Result {
   return Object.defineProperty(result, "toJSON", { value: Pair.prototype.toJSON });
 }
 
-/** Spares a loop over `bytes` from encoding the value again and again. */
+/** Caches encoded values, so that reading `Pair.bytes` in a loop does not re-encode the value each time. */
 const encoded = new WeakMap<Pair, Uint8Array>();
 
 function presentValue({ value }: Pair): Bytes {
@@ -23,14 +26,14 @@ function presentValue({ value }: Pair): Bytes {
 }
 
 /**
- * A key and its value. As in a `Response`, text has U+FFFD in place of bytes that are not UTF-8.
+ * A key and its value. As with a fetch `Response`, decoding to text replaces invalid UTF-8 with U+FFFD.
  *
- * All data is in plain properties, because copies lose private fields, and proxies can't read them.
+ * All data is stored in plain properties, because copies lose private fields and proxies can't access them.
  */
 export class Pair {
-  /** The key as text. A message's key is its sender, or empty if the message has no key. */
+  /** The key as text. For a message, this is the sender's name, or empty if the message has no key. */
   readonly key: string;
-  /** The exact value: a string if it is UTF-8, and bytes otherwise. It is `undefined` with `keysOnly`. */
+  /** The exact value: a string if it is valid UTF-8, otherwise bytes. It is `undefined` if read with `keysOnly`. */
   readonly value: Bytes | undefined;
 
   constructor(pair: wire.Pair) {
@@ -41,12 +44,12 @@ export class Pair {
       Object.defineProperty(this, "keyBytes", { value: key, enumerable: true, configurable: true });
   }
 
-  /** The exact key. */
+  /** The key's exact bytes. */
   get keyBytes(): Uint8Array {
     return toBytes(this.key);
   }
 
-  /** The exact value. */
+  /** The value's exact bytes. */
   get bytes(): Uint8Array {
     const bytes = encoded.get(this) ?? toBytes(presentValue(this));
     encoded.set(this, bytes);
@@ -57,14 +60,18 @@ export class Pair {
     return toText(presentValue(this));
   }
 
-  /** Parses the value. Nothing checks that it is a `T`. */
+  /** Parses the value as JSON. The result is not checked against `T`. */
   json<T = unknown>(): T {
     return JSON.parse(this.text());
   }
 
-  /** Spread this to extend the JSON: `JSON.stringify({ ...message })` throws, since that copy has a `bigint`. */
+  /**
+   * Returns a JSON-serializable copy. To add fields, spread this copy instead of the original:
+   * `JSON.stringify({ ...message })` throws, because a plain copy contains a `bigint`.
+   */
   toJSON(): Record<string, unknown> {
-    // JSON has no `bigint` and no bytes. As on the wire, they become decimal strings, and Base64 under names with `64`.
+    // JSON can't represent a `bigint` or bytes. As on the wire, a `bigint` becomes a decimal string, and bytes become
+    // Base64 in a field whose name ends in `64`.
     const json: Record<string, unknown> = {};
     for (const [name, value] of Object.entries(this)) {
       if (value instanceof Uint8Array) json[`${name.replace("Bytes", "")}64`] = toBase64(value);
@@ -76,7 +83,7 @@ export class Pair {
 
 export class Entry extends Pair {
   readonly revision: bigint;
-  /** The time that the key has left, if it expires. A get needs `withTtl` for this. */
+  /** The key's remaining time to live in milliseconds, if it has one. `get` sets this only with `withTtl`. */
   readonly ttlMs: number | undefined;
 
   constructor(entry: wire.Entry) {
@@ -89,7 +96,7 @@ export class Entry extends Pair {
 export class Message extends Pair {
   readonly partition: number;
   readonly offset: bigint;
-  /** The time of the publish, if it is known. */
+  /** When the message was published, if known. */
   readonly time: Date | undefined;
 
   constructor(message: wire.Message) {
@@ -100,12 +107,15 @@ export class Message extends Pair {
   }
 }
 
-/** A message, or the number of messages that were deleted before they could be read. */
+/** A subscription event: either a message, or a count of messages that were deleted before they could be read. */
 export type TopicEvent =
   | (Message & { type: "message"; position: string })
   | { type: "dropped"; position: string; partition: number; count: bigint };
 
-/** After `history_lost`, discard what you know of the range. Its keys follow as `exists`, up to `synced`. */
+/**
+ * A watch event. After `history_lost`, discard any cached state for the range: its current keys follow as `exists`
+ * events, and then a `synced` event.
+ */
 export type WatchEvent =
   | (Entry & { type: "put" })
   | (Entry & { type: "exists" })
@@ -116,21 +126,24 @@ export type WatchEvent =
 export interface Published {
   partition: number;
   offset: bigint;
-  /** An earlier attempt with the same id had stored the message. */
+  /** Whether an earlier publish with the same deduplication id had already stored the message. */
   duplicate: boolean;
-  /** The message gets its offset only when it is due. */
+  /** Whether the message is delayed. A delayed message gets its final offset only when it becomes due. */
   delayed: boolean;
 }
 
 export interface Committed {
-  /** The revisions of the puts, the deletes and the increments, in this order. */
+  /** The revisions of the transaction's puts, deletes and increments, in that order. */
   revisions: bigint[];
-  /** An entry for each `get`. The whole list is missing if the cluster had forgotten it when it answered a retry. */
+  /**
+   * The result of each `get` in the transaction. The whole list is `undefined` if the response came from a retry and
+   * the cluster no longer had the results.
+   */
   reads: (Entry | undefined)[] | undefined;
   published: Published | undefined;
 }
 
-/** A topic's options and contents. `null` stands for no limit. */
+/** A topic's settings and message statistics. A limit of `null` means unlimited. */
 export interface TopicDescription {
   name: string;
   queue: boolean;
@@ -185,7 +198,9 @@ export function readWatchEvent(event: wire.Event): WatchEvent | undefined {
   if (event.event === "synced" || event.event === "history_lost") return { type: event.event };
 }
 
-/** Gives a topic's description names in camel case, and a `bigint` for each decimal string that is not a name. */
+/**
+ * Decodes a topic description. Converts property names to camel case, and decimal strings other than names to `bigint`.
+ */
 export function readDescription(value: unknown, name = ""): unknown {
   if (typeof value === "string") return name !== "name" && /^\d+$/.test(value) ? BigInt(value) : value;
   if (Array.isArray(value)) return value.map((item) => readDescription(item));

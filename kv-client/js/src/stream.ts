@@ -1,5 +1,5 @@
-// A subscription or a watch, which outlives connections. It knows two places: the server continues behind the last
-// event that was received, and the application sees the place of the last event that it has read.
+// Subscriptions and watches that resume across reconnects. A stream tracks two positions: the last event received,
+// after which the server resumes, and the last event that the application read, which is exposed as `position`.
 
 import type { Receiver } from "./call.js";
 import type { Calls } from "./calls.js";
@@ -10,13 +10,19 @@ import { readError } from "./results.js";
 import { backoffMs, type Timer } from "./time.js";
 import type * as wire from "./wire.js";
 
-/** A WebSocket can't be paused. With so much unread, the stream is cancelled, and resumes once all is read. */
+/**
+ * Limits on the number and total size of a stream's unread events. A WebSocket has no backpressure, so at either limit
+ * the stream is cancelled on the server, and resumes once all buffered events have been read.
+ */
 const MOST_EVENTS = 1024;
 const MOST_CHARACTERS = 4 << 20;
 
-/** Events for `for await`. The loop ends normally only by `break` or `close()`. Any other end throws. */
+/**
+ * A stream of events to read with `for await`. The loop exits normally only on `break` or `close()`. If the stream ends
+ * for any other reason, the loop throws.
+ */
 export interface Stream<Event> extends AsyncIterableIterator<Event> {
-  /** The place behind the last event that you have read. Pass it to `subscribe` as `from`, or to `watch` as `after`. */
+  /** The position after the last event read. To resume, pass it to `subscribe` as `from`, or to `watch` as `after`. */
   readonly position: string;
   close(): void;
 }
@@ -24,13 +30,13 @@ export interface Stream<Event> extends AsyncIterableIterator<Event> {
 export interface Source<Event> {
   method: "subscribe" | "watch";
   params: Params;
-  /** The parameters that change when the stream resumes. */
+  /** Returns the request parameters to override when the stream resumes from `position`. */
   resume(position: string): Params;
-  /** Returns nothing for an event that only moves the position. */
+  /** Decodes an event. Returns `undefined` if the event only advances the stream's position. */
   read(event: wire.Event): Event | undefined;
 }
 
-/** Serves both forms of `subscribe` and `watch`: options alone, or a callback and options. */
+/** Implements both overloads of `subscribe` and `watch`: options only, or a callback followed by options. */
 export function startStream<Event>(
   calls: Calls,
   sourceOf: (options: CallOptions, rules?: Rules) => Source<Event>,
@@ -47,7 +53,10 @@ export function startStream<Event>(
   return followStream(calls, sourceOf(second, { onError: callback }), first, second);
 }
 
-/** Passes a stream's events to a callback. The returned function ends that at once, even before the stream is open. */
+/**
+ * Opens a stream and passes its events to a callback. Returns a function that stops the stream immediately, even if it
+ * is not open yet.
+ */
 function followStream<Event>(
   calls: Calls,
   source: Source<Event>,
@@ -64,7 +73,7 @@ function followStream<Event>(
       try {
         if (isWanted()) await onEvent(event);
       } catch (error) {
-        // One sender's malformed message must not end the subscription.
+        // A malformed message from one sender must not end the subscription.
         connection.log(`the callback of ${source.method} threw ${error}`);
       }
     }
@@ -89,7 +98,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
   readonly #source: Source<Event>;
   readonly #signal: AbortSignal | undefined;
   readonly #onAbort = () => this.abort(this.#signal?.reason);
-  /** Aborted with the reason for the stream's end. */
+  /** Aborted when the stream ends. The abort reason is the error that readers receive. */
   readonly #life = new AbortController();
   readonly #readers: (() => void)[] = [];
   #unread: { event: Event; position: string; characters: number }[] = [];
@@ -110,12 +119,12 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     if (signal?.aborted) this.#onAbort();
   }
 
-  /** Keeps Vue from wrapping this object in a proxy, which could not read its private fields. */
+  /** Prevents Vue from wrapping the stream in a reactive proxy, which could not access its private fields. */
   get [Symbol.toStringTag](): string {
     return "Stream";
   }
 
-  /** Opens the stream at the server: at its beginning, or with the parameters of a later place. */
+  /** Opens the stream on the server. When resuming, `place` holds the parameters that select the resume position. */
   async open(timeout?: number, place?: Params): Promise<this> {
     const { method, params } = this.#source;
     const manner = { patient: true, continues: !!place, receiver: this };
@@ -169,7 +178,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
   }
 
   received(events: wire.Event[], size: number): void {
-    // Readers run only after this function, even if it throws halfway.
+    // Wake readers first, in case this method throws partway through. They only run after it exits.
     this.#wake();
 
     const characters = Math.ceil(size / events.length);
@@ -185,7 +194,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
   resume(): void {
     this.#id = undefined;
     this.#isPaused = false;
-    // A failure ends the stream, so its readers get the error.
+    // The rejection can be ignored here: a failure ends the stream, so readers receive the error.
     this.open(undefined, this.#source.resume(this.#received)).catch(() => {});
   }
 
@@ -204,7 +213,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     }
   }
 
-  /** The application reaches this place once it has read all that is unread now. */
+  /** Records a position received from the server. It becomes `position` once all buffered events have been read. */
   #advance(place: wire.Place): void {
     this.#calls.connection.recovered(this.#trouble);
     this.#received = place.position ?? place.token ?? this.#received;
@@ -233,7 +242,7 @@ class ResumingStream<Event> implements Stream<Event>, Receiver {
     this.#id = undefined;
   }
 
-  /** Readers get the unread events, and then the reason. */
+  /** Ends the stream. Readers receive any buffered events, and then `reason` is thrown. */
   #end(reason: unknown): void {
     this.#cancel();
     clearTimeout(this.#retry);

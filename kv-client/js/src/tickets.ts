@@ -1,4 +1,5 @@
-// A ticket's rights are an ordinary value, whose key is derived from the ticket.
+// Validates and encodes tickets. A ticket's permissions are stored as an ordinary value, under a key derived from the
+// ticket.
 
 import { sha256Hex, toBytes } from "./bytes.js";
 import type { Rights } from "./options.js";
@@ -30,7 +31,7 @@ const key: Rule = (value, name) => {
   return value;
 };
 
-/** An empty list is left out, so that release 0.1.4 still accepts the ticket. */
+/** Validates a list of keys. An empty list is omitted, so that release 0.1.4 still accepts the ticket. */
 const keys: Rule = (value, name) => {
   const list = listOf(key)(value, name) as string[];
   return list.length > 0 ? list : undefined;
@@ -41,7 +42,7 @@ const RIGHTS = record(
   { all: flag, subscribe: topics, publish: topics, read: prefixes, write: prefixes, readKeys: keys, writeKeys: keys },
 );
 
-/** Takes a ticket from the text of a file or a response. The error never quotes that text, which may be secret. */
+/** Trims and validates a ticket read from a file or a response. Errors never quote the input, which may be secret. */
 export function readTicket(value: unknown): string {
   const ticket = text(value, "the ticket").trim();
   check(/^[\w+/=-]{43,128}$/.test(ticket), "the ticket", "43 to 128 characters of hex or base64, not JSON or a page");
@@ -52,7 +53,10 @@ export async function ticketKey(ticket: string): Promise<string> {
   return `tickets/${await sha256Hex(readTicket(ticket))}`;
 }
 
-/** The server checks the rights too, but would tell the ticket's holder, who can't mend them. */
+/**
+ * Validates a ticket's permissions and encodes them as JSON. The server validates them too, but would report errors to
+ * the ticket holder, who can't fix them.
+ */
 export function ticketValue(rights: Rights): string {
   const params = RIGHTS(rights, "the rights") as Params;
   const value = JSON.stringify(params);
@@ -62,7 +66,7 @@ export function ticketValue(rights: Rights): string {
   return value;
 }
 
-/** The prefixes that end in a letter or a digit. Such a one is mostly meant as a single key. */
+/** Returns the read and write prefixes that end in a letter or digit. These were usually meant as single keys. */
 export function openPrefixes({ read = [], write = [] }: Rights): string[] {
   return [...read, ...write].filter((prefix) => /[\p{L}\p{N}]$/u.test(prefix));
 }

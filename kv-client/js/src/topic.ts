@@ -49,7 +49,7 @@ const TOPIC_OPTIONS = {
   backoff: text,
 };
 
-/** A topic's name, with its calls. The topic need not exist. */
+/** A handle for calls on a named topic. The topic does not have to exist. */
 export class Topic {
   readonly name: string;
   readonly #calls: Calls;
@@ -59,17 +59,17 @@ export class Topic {
     this.#calls = calls;
   }
 
-  /** Keeps Vue from wrapping this object in a proxy, which could not read its private fields. */
+  /** Prevents Vue from wrapping the topic in a reactive proxy, which could not access its private fields. */
   get [Symbol.toStringTag](): string {
     return "Topic";
   }
 
   /**
-   * Stores a message once, even if the connection breaks. A client's publishes to a topic keep their order, unless
-   * `key` or `spread` sends them to different partitions.
+   * Publishes a message. The message is stored only once, even if the connection is lost. A client's publishes to a
+   * topic stay in order, unless `key` or `spread` sends them to different partitions.
    *
-   * Waiting messages without an `id` travel as a batch. A batch that is larger than the topic's limits can be stored
-   * twice if somebody raises those limits while it is resent. An `id` rules that out.
+   * Queued messages without an `id` are sent as a batch. A batch that exceeds the topic's limits can be stored twice if
+   * those limits are raised while it is being resent. Setting an `id` prevents this.
    */
   async publish(value: Bytes, options: PublishOptions = {}): Promise<Published> {
     const params = {
@@ -77,7 +77,7 @@ export class Topic {
       ...encode({ value }, { value: bytes }),
       ...this.#params(options, { id: text, key: bytes, delay: duration, spread: flag }),
     };
-    // Only one partition knows an id, so a message that the application may repeat must not go to a random one.
+    // Deduplication is per partition, so a message that the application may retry must not go to a random partition.
     const hasId = options.id !== undefined;
     check(!options.spread || !(hasId || options.key?.length), "spread", "given without an id or a key");
 
@@ -85,9 +85,12 @@ export class Topic {
     return readPublished(await this.#calls.run("publish", params, options, manner));
   }
 
-  /** Calls `onEvent` for each event, and returns at once. The returned function unsubscribes. */
+  /** Subscribes to the topic, calling `onEvent` for each event. Immediately returns a function that unsubscribes. */
   subscribe(onEvent: (event: TopicEvent) => unknown, options?: SubscribeOptions & CallbackOptions): () => void;
-  /** Once this resolves, no later message is missed. `timeout` bounds only the opening, and has no default. */
+  /**
+   * Subscribes to the topic and returns a stream of events. No message published after the promise resolves is missed.
+   * `timeout` applies only to opening the stream, and by default there is no timeout.
+   */
   subscribe(options?: SubscribeOptions): Promise<Stream<TopicEvent>>;
   subscribe(first: SubscribeOptions | ((event: TopicEvent) => unknown) = {}, second = {}) {
     const sourceOf = (options: SubscribeOptions, rules?: Rules): Source<TopicEvent> => {
@@ -97,24 +100,27 @@ export class Topic {
     return startStream(this.#calls, sourceOf, first, second);
   }
 
-  /** The newest messages below `before`, oldest first. Only an empty list means that there are no more. */
+  /**
+   * Returns the newest messages with offsets below `before`, oldest first. Only an empty result means that there are no
+   * more messages.
+   */
   async history(options: HistoryOptions = {}): Promise<Message[]> {
     const rules = { partition: count, before: integer, limit: count };
     const { messages } = await this.#run<{ messages: wire.Message[] }>("history", options, rules);
     return messages.map((message) => new Message(message));
   }
 
-  /** Fails with `Conflict` if the topic exists. Needs the right `all`. */
+  /** Creates the topic. Fails with `Conflict` if it already exists. Requires the `all` permission. */
   async create(options: TopicOptions = {}): Promise<void> {
     await this.#run("create_topic", options, TOPIC_OPTIONS);
   }
 
-  /** Needs the right `all`. */
+  /** Returns the topic's settings, partitions and consumer groups. Requires the `all` permission. */
   async describe(options: CallOptions = {}): Promise<TopicDescription> {
     return readDescription(await this.#run("describe_topic", options)) as TopicDescription;
   }
 
-  /** Deletes the topic with its messages. Needs the right `all`. */
+  /** Deletes the topic and its messages. Requires the `all` permission. */
   async delete(options: CallOptions = {}): Promise<void> {
     await this.#run("delete_topic", options);
   }

@@ -1,4 +1,4 @@
-// The messages that a server sends in the protocol kv.v1.
+// Types of the messages that the server sends in the kv.v1 protocol.
 
 import type { ErrorKind } from "./errors.js";
 
@@ -10,14 +10,17 @@ export interface Answer {
 export interface Frame extends Answer {
   id?: number | null;
   method?: string;
-  /** Those of `events`, or `next` of a beat. */
+  /** The parameters of a notification: `stream` and `events` for `events`, or `next` for a heartbeat. */
   params?: { stream: number; events?: Event[]; next?: "long" | "close" };
 }
 
-/** Release 0.1.4 lacks the optional fields, and with them batches and the beats that have `next`. */
+/**
+ * The server's handshake response. Release 0.1.4 omits the optional fields, and supports neither batches nor heartbeats
+ * with `next`.
+ */
 export interface Hello {
   user: string;
-  /** Writes may have the parameter `follows`. Release 0.1.5 lacks this too. */
+  /** Whether the server accepts the `follows` parameter, which chains writes. Absent in release 0.1.5 and earlier. */
   chains?: boolean;
   limits: { request_bytes: number; open_calls: number; streams: number; batch_messages?: number };
 }
@@ -70,7 +73,7 @@ export interface Committed {
   published: Published | null;
 }
 
-/** The place from which a stream resumes: a position in a topic, or the token of a watch. */
+/** The point from which a stream resumes: a topic position or a watch token. */
 export interface Place {
   position?: string;
   token?: string;

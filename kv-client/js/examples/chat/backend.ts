@@ -1,4 +1,4 @@
-// The chat's backend serves the page, issues tickets, and looks up old messages. Live messages never pass through it.
+// The chat backend. It serves the page, issues tickets and looks up old messages. Live messages never pass through it.
 
 import { readdir, readFile } from "node:fs/promises";
 import type { RequestListener } from "node:http";
@@ -8,7 +8,10 @@ import { type Client, KvError } from "kv-client";
 const ROOM = "chat.lobby";
 const TYPES: Record<string, string> = { "": "text/html", ".css": "text/css", ".js": "text/javascript" };
 
-/** `kv` needs the right `all`. `sockets` is the address at which pages reach the socket servers. */
+/**
+ * Creates the backend's HTTP request handler. `kv` must have the `all` permission. `sockets` is the address that
+ * browsers use to reach the socket servers.
+ */
 export async function chatBackend(kv: Client, sockets: string): Promise<RequestListener> {
   const files = await readFiles();
   const room = kv.topic(ROOM);
@@ -19,7 +22,8 @@ export async function chatBackend(kv: Client, sockets: string): Promise<RequestL
   const routes: Record<string, (query: URLSearchParams) => unknown> = {
     "GET /settings": () => ({ sockets, topic: ROOM }),
 
-    // This example believes any name. A real backend takes the user from its login session, here and for the history.
+    // This example trusts any name. A real backend would take the user from its login session, both here and in the
+    // history route.
     "POST /ticket": (query) =>
       kv.createTicket({ user: query.get("name") ?? "", subscribe: [ROOM], publish: [ROOM] }, { ttl: "1h" }),
 
@@ -55,7 +59,7 @@ export async function chatBackend(kv: Client, sockets: string): Promise<RequestL
   };
 }
 
-/** The page and the client's modules, by their paths on this server. */
+/** Reads the page's files and the client's modules, keyed by the URL path at which they are served. */
 async function readFiles(): Promise<Map<string, string>> {
   const client = new URL(".", import.meta.resolve("kv-client"));
   const read = (path: string) => readFile(new URL(path, client), "utf8");

@@ -1,4 +1,4 @@
-// The chat's page. Names and messages reach the document only by `textContent`, so they never become markup.
+// The chat page's script. Names and messages are inserted only via `textContent`, so they are never parsed as HTML.
 
 import { connect, KvError, OutcomeUnknown, type Status, type Topic } from "kv-client";
 
@@ -9,7 +9,7 @@ interface Line {
   time?: Date | string;
 }
 
-/** Beyond this, each new message pushes the oldest off the page. */
+/** Maximum number of lines on the page. Beyond this, each new message removes the oldest line. */
 const MOST_LINES = 1000;
 const STATES = { connecting: "Connecting…", connected: "Live", disconnected: "Connecting…", closed: "Closed" };
 
@@ -33,7 +33,7 @@ async function chat(): Promise<void> {
   input.placeholder = `Write as ${name}`;
   input.focus();
 
-  // This loop outlasts every outage, and gets each message once.
+  // This loop keeps running through outages, and receives each message once.
   for await (const event of await room.subscribe({ from: "last:50" })) {
     if (event.type === "dropped") notice(`${event.count} messages were deleted while you were away.`);
     else
@@ -67,7 +67,7 @@ async function showEarlier(): Promise<void> {
   earlier.disabled = false;
 }
 
-/** Calls the backend. `Denied` tells the client that asking for another ticket is useless. */
+/** Sends a request to the backend. Throws `Denied` on status 400, so that the client stops requesting new tickets. */
 async function ask(path: string, request?: RequestInit) {
   const response = await fetch(path, request);
   if (!response.ok) throw new KvError(response.status === 400 ? "Denied" : "Unavailable", await response.text());

@@ -1,4 +1,4 @@
-// Starts the chat on a playground. PORT chooses another port than 3000.
+// Starts the chat example on a playground cluster. It listens on port 3000 unless `PORT` is set.
 
 import { once } from "node:events";
 import { createServer } from "node:http";
