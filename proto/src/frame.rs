@@ -1,8 +1,8 @@
-//! Decodes messages from the network, with a bound on the length of their lists.
+//! Decodes messages received from the network, with limits on the length of their repeated fields.
 //!
-//! An empty item of a list takes two bytes on the wire, and some hundred bytes once it is decoded: a message of a few
-//! MiB could take a GiB of memory. So the items are counted before anything is decoded, by walking over the encoded
-//! bytes. A message with more items than a correct sender ever puts into one is refused.
+//! An empty element of a repeated field takes two bytes on the wire but a few hundred bytes once decoded, so a message
+//! of a few MiB could allocate a GiB of memory. To prevent this, the elements are counted by scanning the encoded bytes
+//! before anything is decoded. A message with more elements than a correct sender would ever produce is rejected.
 
 use std::marker::PhantomData;
 
@@ -16,32 +16,36 @@ use tonic_prost::ProstEncoder;
 
 use crate::{limits::BACKUP_STEPS_MAX, v1};
 
-/// A message that is decoded from the network.
+/// A protobuf message that can be decoded from the network, with limits on the length of its repeated fields.
 pub trait Frame: Message + Default + Send + 'static {
-    /// The lists in it that could be long.
+    /// The message's repeated fields that could grow large, each with its length limit.
     const LISTS: &'static [List] = &[];
 }
 
-/// A list somewhere in a message.
+/// A length limit for a repeated field, which may be nested anywhere inside a message.
 #[derive(Clone, Copy, Debug)]
 pub struct List {
-    /// The numbers of the fields that lead to it, its own the last. All lists that the path leads to count together.
+    /// The field numbers that lead from the top-level message to the repeated field, ending with the field's own
+    /// number. All occurrences that match the path count towards the same limit.
     path: &'static [u32],
-    /// Most items. A message with more is refused.
+    /// Maximum number of elements in the repeated field. A message with more is rejected.
     items_max: usize,
 }
 
-/// Most operations in one message of a client. A stream may have 1,024 outstanding; a few more are answered as
-/// overloaded.
+/// Maximum number of operations in one client message. A stream may have only 1,024 operations in flight, but a
+/// moderate excess gets per-operation overloaded errors instead of failing the message.
 pub const OPERATIONS_MAX: usize = 16_384;
-/// Most requirements, reads or mutations of all transactions in one message. A client cuts its messages at 1 MiB, and
-/// counts at least 64 bytes for each.
+/// Maximum number of requirements, reads or mutations across all transactions in one message. A client splits its
+/// messages at 1 MiB, and counts at least 64 bytes per item.
 pub const STEPS_MAX: usize = 16_384 + 128;
-/// Most messages in one envelope of a node, which is cut at 1 MiB and counts at least 64 bytes for each.
+/// Maximum number of peer messages in one envelope. A node splits its envelopes at 1 MiB, and counts at least 64 bytes
+/// per message.
 pub const MESSAGES_MAX: usize = 16_384 + 1;
-/// Most entries in one envelope: the smallest that raft makes take about 6 bytes of the 1 MiB that it sends at a time.
+/// Maximum number of Raft entries in one envelope. Raft sends up to 1 MiB at a time, and its smallest entries take
+/// about 6 bytes.
 pub const ENTRIES_MAX: usize = 262_144;
-/// Most files, nodes and shards that one envelope describes: more than the largest map has.
+/// Maximum number of file, node or shard descriptions in one envelope. The limit exceeds what the largest possible
+/// shard map needs.
 pub const DESCRIPTIONS_MAX: usize = 2 * kv_core::level::Level::NEWEST.shards_max();
 
 impl Frame for v1::BatchRequestMessage {
@@ -146,7 +150,8 @@ macro_rules! without_long_lists {
     ($($message:ident),* $(,)?) => { $(impl Frame for v1::$message {})* };
 }
 
-// Requests without lists, and answers of a node that the caller has chosen itself.
+// These need no limits: they are either requests without repeated fields, or responses from a node that the caller
+// chose to contact.
 without_long_lists!(
     AcceptPlanRequest,
     AcceptPlanResponse,
@@ -218,15 +223,15 @@ without_long_lists!(
     AckResponse,
 );
 
-/// Decodes a message.
+/// Decodes a message, after checking the lengths of its repeated fields.
 ///
 /// # Errors
-/// If the bytes are not such a message, or one of its lists is too long.
+/// Fails if the bytes are not a valid message of type `F`, or if a repeated field exceeds its limit.
 pub fn decode<F: Frame>(bytes: Bytes) -> Result<F, Status> {
     let mut absent = None;
-    // An item takes at least two bytes, so most messages are too short to hold too many.
+    // An element takes at least two bytes, so most messages are too small to exceed a limit.
     for list in F::LISTS.iter().filter(|list| bytes.len() / 2 > list.items_max) {
-        // Each count walks over the whole message, so the lists in an item that it lacks are skipped.
+        // Each count scans the whole message, so skip the lists nested inside a field that was just found to be absent.
         if absent.is_some_and(|absent| list.path.starts_with(absent)) {
             continue;
         }
@@ -243,8 +248,8 @@ pub fn decode<F: Frame>(bytes: Bytes) -> Result<F, Status> {
         .map_err(|error| Status::invalid_argument(format!("these bytes are no message of kv's protocol: {error}")))
 }
 
-/// The number of items in all lists at the end of a path. The count ends at bytes that are not a valid message, as
-/// decoding does.
+/// Counts the elements of all repeated fields that match `path` in an encoded message. Like decoding, counting stops at
+/// the first invalid bytes.
 fn count(mut bytes: &[u8], path: &[u32]) -> usize {
     let mut items = 0;
     while let Some((field, content)) = next_field(&mut bytes) {
@@ -257,7 +262,8 @@ fn count(mut bytes: &[u8], path: &[u32]) -> usize {
     items
 }
 
-/// Takes the next field off the bytes: its number, and its content if it is length-delimited.
+/// Consumes the next protobuf field from `bytes`. Returns the field number and, for a length-delimited field, its
+/// contents. Returns `None` if the input is exhausted or malformed.
 fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Option<&'a [u8]>)> {
     let key = varint(bytes)?;
     let mut skip = |length: usize| {
@@ -279,7 +285,8 @@ fn next_field<'a>(bytes: &mut &'a [u8]) -> Option<(u64, Option<&'a [u8]>)> {
             Some(content)
         }
         5 => skip(4).map(|_| None)?,
-        // The ends of a group. The decoder skips a group and goes on, so the count goes on too, and includes its fields.
+        // The start and end markers of a protobuf group. The decoder skips the group and continues, so counting must
+        // continue too. Fields inside the group are included in the count.
         3 | 4 => None,
         _ => return None,
     };
@@ -299,7 +306,7 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
     None
 }
 
-/// The codec of all services: prost's, with the bound on lists.
+/// The gRPC codec for all services: prost's codec, plus limits on the length of repeated fields.
 #[derive(Clone, Debug)]
 pub struct FrameCodec<T, U> {
     messages: PhantomData<(T, U)>,
@@ -326,7 +333,7 @@ impl<T: Message + Send + 'static, U: Frame> Codec for FrameCodec<T, U> {
     }
 }
 
-/// Decodes messages of one type.
+/// A gRPC decoder for messages of type `U` that enforces their limits on repeated fields.
 #[derive(Clone, Debug)]
 pub struct FrameDecoder<U> {
     message: PhantomData<U>,
@@ -337,7 +344,7 @@ impl<U: Frame> Decoder for FrameDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        // This splits the buffer and copies nothing.
+        // This splits the buffer without copying.
         let bytes = buffer.copy_to_bytes(buffer.remaining());
         decode(bytes).map(Some)
     }
@@ -375,7 +382,7 @@ mod tests {
         assert!(decode::<v1::BatchRequestMessage>(behind_group(OPERATIONS_MAX + 1)).is_err());
     }
 
-    /// The paths are numbers of fields: each must lead to the list that it is meant for.
+    /// Checks that each path of field numbers in `Envelope::LISTS` leads to the intended repeated field.
     #[test]
     fn every_list_of_an_envelope_is_counted_wherever_it_stands() {
         let raft = |entries| v1::RaftMessage { entries: vec![v1::RaftEntry::default(); entries], ..Default::default() };

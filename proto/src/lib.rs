@@ -1,9 +1,12 @@
-//! The network protocol of kv: gRPC services and messages.
+//! The kv network protocol: gRPC services and messages.
 //!
-//! The protos are under `kv/v1/`. The code generated from them is committed, so that a build needs no protoc; a test
-//! fails if the two differ. Every `bytes` field is a [`bytes::Bytes`], so that a value is not copied between the socket
-//! and the store. [`frame`] bounds the length of lists before a message is decoded. [`convert`] checks all else, and turns
-//! messages into the types of kv-core, for client and server alike. [`methods`] is the table of all methods.
+//! The proto files are in `kv/v1/`. The generated code is committed so that building does not require protoc, and a
+//! test fails if it is out of date. Every `bytes` field is a [`bytes::Bytes`], so values are not copied between the
+//! socket and the store.
+//!
+//! [`frame`] limits the length of repeated fields before a message is decoded. [`convert`] does the remaining
+//! validation and converts messages to kv-core types, for both the client and the server. [`methods`] lists all methods
+//! and their properties.
 
 pub mod convert;
 pub mod frame;
@@ -11,26 +14,29 @@ pub mod limits;
 pub mod methods;
 pub mod status;
 
-/// Version 1 of the protocol.
+/// The generated messages and services for version 1 of the protocol.
 pub mod v1 {
     #![allow(clippy::all, clippy::pedantic)]
     include!("generated/kv.v1.rs");
 }
 
-/// The protos as a compiled descriptor set, which the server offers by gRPC reflection.
+/// The proto files as an encoded `FileDescriptorSet`, which the server exposes through gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!("generated/kv.v1.descriptors.bin");
 
-/// The protocol version in Hello and PeerHello.
+/// The protocol version sent in the `Hello` and `PeerHello` handshake messages.
 pub const PROTOCOL: u32 = 1;
 
-/// Metadata key of a unary call that the receiving node must answer itself and not forward. The value is ignored.
+/// The gRPC metadata key that requires the receiving node to handle a unary call itself instead of forwarding it. The
+/// value is ignored.
 pub const HERE_ONLY: &str = "kv-here-only";
 
-/// Metadata key with `Bearer` and the caller's token.
+/// The gRPC metadata key that carries the client's credentials, as `Bearer TOKEN`.
 pub const AUTHORIZATION: &str = "authorization";
 
-/// Optional metadata key with the name of the token's user. The token of another user is refused then.
+/// The optional gRPC metadata key that names the user that the token should belong to. If it is set, a token of any
+/// other user is rejected.
 pub const USER: &str = "kv-user";
 
-/// Metadata key of a unary call that names the cluster which the caller expects: 32 hexadecimal digits.
+/// The gRPC metadata key with which a unary call specifies the cluster id that the client expects, as 32 hexadecimal
+/// digits.
 pub const CLUSTER: &str = "kv-cluster";

@@ -1,42 +1,47 @@
-//! Limits that both ends of a connection keep to. Each is defined here only.
+//! Protocol limits that both ends of a connection observe. This module is the only place that defines them.
 //!
-//! Limits of the items in a message are in [`frame`](crate::frame).
+//! For limits on the number of elements in a message, see [`frame`](crate::frame).
 
 use std::time::Duration;
 
-/// Longest message between a client and a node, in bytes, in either direction. A longer one fails its call or stream.
+/// Maximum size of a message between a client and a node, in bytes, in either direction. A larger message fails its
+/// call or stream.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 
-/// Bytes of operations or results that a batch stream puts into one message. A single operation or result may be
-/// longer; it then has a message of its own.
+/// Maximum number of bytes of operations or results that a batch stream packs into one message. A single operation or
+/// result may be larger, in which case it is sent in a message of its own.
 pub const BATCH_BYTES_MAX: usize = 1024 * 1024;
 
-/// Operations of one batch stream that are sent and not yet answered. The node refuses more as overloaded; the client
-/// queues them.
+/// Maximum number of in-flight operations per batch stream. The node rejects additional operations as overloaded, so
+/// the client queues them.
 pub const OUTSTANDING_MAX: usize = 1_024;
 
-/// Deadline of a call that sets none.
+/// The default timeout for a call that does not set a deadline.
 pub const DEADLINE_DEFAULT: Duration = Duration::from_secs(5);
 
-/// Longest time that a node works on an operation, even if its deadline is later.
+/// Maximum time that a node spends on an operation, even if the client set a later deadline.
 pub const DEADLINE_MAX: Duration = Duration::from_secs(60);
 
-/// Longest message between two nodes, in bytes. A longer one ends the connection.
+/// Maximum size of a message between two nodes, in bytes. A larger message closes the connection.
 pub const PEER_MESSAGE_BYTES_MAX: usize = 8 * 1024 * 1024;
 
-/// Interval of keepalive pings on connections between nodes that carry short messages. After an interruption TCP
-/// retransmits ever more rarely, so the connection may stay silent for as long again as the interruption lasted. A new
-/// connection does not.
+/// The interval between keepalive pings on the peer connections that carry small messages.
+///
+/// TCP backs off its retransmissions during a network outage, so an existing connection can stay stalled after the
+/// outage for as long as the outage itself lasted. Reconnecting avoids that delay.
 pub const PEER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Such a connection is closed if a ping is not answered for this long.
+/// The keepalive timeout for the peer connections that carry small messages. The connection is closed if a ping gets no
+/// response within this time.
 pub const PEER_KEEPALIVE_WAIT: Duration = Duration::from_secs(2);
 
-/// How long a node waits for all members to confirm a change of users.
+/// Maximum time that a node waits for all members to confirm a change to the user table.
 pub const CONFIRM_WAIT: Duration = Duration::from_secs(10);
 
-/// Most steps of a backup in one call. The offers of so many shards fit into one message.
+/// Maximum number of backup steps in one call. It is low enough that the file listings of this many shards fit in one
+/// response.
 pub const BACKUP_STEPS_MAX: usize = 256;
 
-/// Most of them that read a piece of a file. A call with more of either is refused.
+/// Maximum number of backup steps in one call that read a file chunk. A call that exceeds this limit or
+/// [`BACKUP_STEPS_MAX`] is rejected.
 pub const BACKUP_READS_MAX: usize = 4;

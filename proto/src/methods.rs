@@ -1,30 +1,30 @@
-//! The table of all methods. Access control, the errors of failed calls and the metrics read it, and have no lists of their
-//! own. A test compares it with the protos.
+//! A table of all RPC methods and their properties. Access control, error handling for failed calls, and metrics all
+//! use this table instead of keeping their own lists. A test checks it against the proto files.
 
 use kv_core::users::Need;
 
 use crate::v1::{op::Operation, snapshot_request::Action};
 
-/// Makes [`Method`] and its table from one list, so that no method can lack its row.
+/// Generates the [`Method`] enum and its property table from a single list, so that every method has a table row.
 macro_rules! methods {
     ($($(#[$doc:meta])* $method:ident {
         $(path: $path:literal,)? label: $label:literal, effect: $effect:ident, need: $need:ident, peers: $peers:ident $(,)?
     })*) => {
-        /// A gRPC method, or an operation of a batch stream.
+        /// A gRPC method, or an operation type on a batch stream.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Method {
             $($(#[$doc])* $method,)*
         }
 
-        /// In the order of [`Method`].
+        /// The properties of each [`Method`], indexed by its discriminant.
         const TABLE: [Row; Method::ALL.len()] =
             [$(Row { label: $label, effect: Effect::$effect, need: Need::$need, peers: Peers::$peers },)*];
 
         impl Method {
-            /// All methods. `method as usize` is the index of each.
+            /// All methods, in declaration order, so that `method as usize` is a method's index in this array.
             pub const ALL: [Self; [$($label),*].len()] = [$(Self::$method),*];
 
-            /// The method of a gRPC call.
+            /// Returns the method with the given gRPC request path, or `None` if the path is unknown.
             #[must_use]
             pub fn of_path(path: &str) -> Option<Self> {
                 match path {
@@ -33,7 +33,7 @@ macro_rules! methods {
                 }
             }
 
-            /// Its gRPC path; `None` if it is no call of its own.
+            /// Returns the method's gRPC request path, or `None` if the method is not a standalone RPC.
             #[must_use]
             pub const fn path(self) -> Option<&'static str> {
                 match self {
@@ -46,113 +46,116 @@ macro_rules! methods {
 }
 
 methods! {
-    /// Carries many operations. Each is counted and checked as its own method.
+    /// Opens a batch stream, which carries many operations. Each operation is counted and authorized as its own method.
     Batch { path: "/kv.v1.Kv/Batch", label: "other", effect: Write, need: Any, peers: Members }
-    /// Reads a key.
+    /// Reads a key's value and revision.
     Get { path: "/kv.v1.Kv/Get", label: "get", effect: Read, need: Any, peers: Never }
-    /// Reads a key with its time to live.
+    /// Reads a key along with its remaining TTL.
     GetTtl { path: "/kv.v1.Kv/GetTtl", label: "get_ttl", effect: Read, need: Any, peers: Never }
-    /// Sets a key.
+    /// Writes a key's value.
     Put { path: "/kv.v1.Kv/Put", label: "put", effect: ConditionalWrite, need: Any, peers: Never }
-    /// Sets a key for a time.
+    /// Writes a key that expires after a TTL.
     PutWithTtl { path: "/kv.v1.Kv/PutWithTtl", label: "put_with_ttl", effect: ConditionalWrite, need: Any, peers: Never }
     /// Deletes a key.
     Delete { path: "/kv.v1.Kv/Delete", label: "delete", effect: ConditionalWrite, need: Any, peers: Never }
-    /// Gives a key a new time to live.
+    /// Sets a new TTL on an existing key.
     Renew { path: "/kv.v1.Kv/Renew", label: "renew", effect: ConditionalWrite, need: Any, peers: Never }
-    /// Adds to a number.
+    /// Atomically adds to the counter stored at a key.
     Increment { path: "/kv.v1.Kv/Increment", label: "increment", effect: Write, need: Any, peers: Never }
-    /// Runs a transaction. A requirement that does not hold is a result, not an error.
+    /// Runs a transaction. An unmet requirement is reported as a result, not as an error.
     Transact { path: "/kv.v1.Kv/Transact", label: "transact", effect: Write, need: Any, peers: Never }
-    /// Runs a transaction with increments, or with a command on a topic. A refusal is a result too.
+    /// Runs a transaction that includes increments or a topic command. A rejected increment or command is reported as a
+    /// result, not as an error.
     Execute { path: "/kv.v1.Kv/Execute", label: "execute", effect: Write, need: Any, peers: Never }
-    /// Opens a session.
+    /// Opens a client session for exactly-once writes.
     OpenSession { path: "/kv.v1.Kv/OpenSession", label: "open_session", effect: Write, need: Any, peers: Never }
-    /// Reads a range over all shards.
+    /// Scans a key range across all shards.
     Scan { path: "/kv.v1.Kv/Scan", label: "scan", effect: Read, need: Any, peers: Never }
-    /// Opens, renews or closes a snapshot. Its reads count as gets and pages.
+    /// Opens, renews or closes a snapshot. Reads from a snapshot count as `Get` and `Page` operations instead.
     Snapshot { path: "/kv.v1.Kv/Snapshot", label: "snapshot", effect: Read, need: Any, peers: Never }
-    /// Follows a range over all shards.
+    /// Streams the changes to a key range across all shards.
     Watch { path: "/kv.v1.Kv/Watch", label: "watch", effect: Read, need: Any, peers: Never }
 
-    /// Waits until a write is durable; only on a batch stream.
+    /// Waits until a write is durable. Only available on a batch stream.
     WaitDurable { label: "wait_durable", effect: Read, need: Any, peers: Never }
-    /// Reads a page of one shard; only on a batch stream.
+    /// Reads one scan page from a single shard. Only available on a batch stream.
     Page { label: "page", effect: Read, need: Any, peers: Never }
-    /// Waits for changes of one shard; only on a batch stream.
+    /// Long-polls a single shard for changes. Only available on a batch stream.
     Changes { label: "changes", effect: Read, need: Any, peers: Never }
-    /// Waits for messages of one partition; only on a batch stream.
+    /// Long-polls a topic partition for messages. Only available on a batch stream.
     AwaitMessages { label: "await_messages", effect: Read, need: Any, peers: Never }
 
-    /// Creates a topic. Each operation of a call on topics is counted and checked as its own method.
+    /// Creates a topic. As with all calls to the `Topics` service, each underlying operation is counted and authorized
+    /// as its own method.
     CreateTopic { path: "/kv.v1.Topics/CreateTopic", label: "other", effect: Write, need: Any, peers: Never }
-    /// Reads the state of a topic.
+    /// Returns a topic's settings and status.
     DescribeTopic { path: "/kv.v1.Topics/DescribeTopic", label: "other", effect: Read, need: Any, peers: Never }
-    /// Lists topics.
+    /// Lists topic names.
     ListTopics { path: "/kv.v1.Topics/ListTopics", label: "other", effect: Read, need: Any, peers: Never }
-    /// Deletes a topic.
+    /// Deletes a topic, including its messages and consumer groups.
     DeleteTopic { path: "/kv.v1.Topics/DeleteTopic", label: "other", effect: Write, need: Any, peers: Never }
-    /// Stores messages.
+    /// Publishes messages to a topic.
     Publish { path: "/kv.v1.Topics/Publish", label: "other", effect: Write, need: Any, peers: Never }
-    /// Stores messages with a delay or a deduplication id.
+    /// Publishes messages to a topic with a delay or a deduplication id.
     PublishWith { path: "/kv.v1.Topics/PublishWith", label: "other", effect: Write, need: Any, peers: Never }
-    /// Follows a topic.
+    /// Streams a topic's messages to a subscriber.
     Subscribe { path: "/kv.v1.Topics/Subscribe", label: "other", effect: Read, need: Any, peers: Never }
-    /// Takes messages for a group.
+    /// Claims a topic's messages for a consumer group.
     Claim { path: "/kv.v1.Topics/Claim", label: "other", effect: Write, need: Any, peers: Never }
-    /// Ends or extends deliveries.
+    /// Acknowledges, retries or extends message deliveries.
     Ack { path: "/kv.v1.Topics/Ack", label: "other", effect: Write, need: Any, peers: Never }
-    /// Ends deliveries as failed.
+    /// Marks message deliveries as failed.
     Fail { path: "/kv.v1.Topics/Fail", label: "other", effect: Write, need: Any, peers: Never }
 
-    /// Reads the shard map.
+    /// Returns the current shard map.
     Topology { path: "/kv.v1.Cluster/Topology", label: "other", effect: Read, need: Any, peers: Never }
-    /// Follows the shard map.
+    /// Streams updates to the shard map.
     WatchTopology { path: "/kv.v1.Cluster/WatchTopology", label: "other", effect: Read, need: Any, peers: Never }
-    /// Reads the state of a node.
+    /// Returns a node's status.
     Status { path: "/kv.v1.Cluster/Status", label: "other", effect: Read, need: Monitor, peers: Members }
-    /// Hands the leadership of a shard to another node.
+    /// Transfers a shard's leadership to another node.
     TransferLeader { path: "/kv.v1.Cluster/TransferLeader", label: "other", effect: Write, need: Admin, peers: Never }
-    /// Drains or removes a node.
+    /// Changes a member's state, for example to drain or remove the node.
     ChangeNode { path: "/kv.v1.Cluster/ChangeNode", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Moves the replicas of a shard.
+    /// Moves a shard's replicas to a given set of nodes.
     PlanReplicas { path: "/kv.v1.Cluster/PlanReplicas", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Splits a shard.
+    /// Splits a shard in two.
     SplitShard { path: "/kv.v1.Cluster/SplitShard", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Lets an upgraded cluster change by itself.
+    /// Allows a cluster that was upgraded from release 0.1.0 to replace nodes and split shards automatically.
     AcceptPlan { path: "/kv.v1.Cluster/AcceptPlan", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Holds the level, invites hosts for good, or changes a setting.
+    /// Reads or changes the cluster's policy: the upgrade hold on its feature level, its permanent host invitations, or
+    /// a cluster-wide setting.
     ChangePolicy { path: "/kv.v1.Cluster/ChangePolicy", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Lets a host join.
+    /// Temporarily allows new nodes on a given host to join the cluster.
     Invite { path: "/kv.v1.Cluster/Invite", label: "other", effect: Write, need: Admin, peers: Never }
 
-    /// Adds, changes or revokes a user.
+    /// Adds, modifies or revokes a user.
     ChangeUser { path: "/kv.v1.Access/ChangeUser", label: "other", effect: Write, need: Admin, peers: Never }
-    /// Lists the users.
+    /// Lists the cluster's users.
     ListUsers { path: "/kv.v1.Access/ListUsers", label: "other", effect: Read, need: Admin, peers: Never }
-    /// Lists the audit events.
+    /// Lists the recorded audit events.
     ListActs { path: "/kv.v1.Access/ListActs", label: "other", effect: Read, need: Admin, peers: Never }
 
-    /// Runs steps of a backup.
+    /// Runs backup steps on the receiving node's replicas.
     RunSteps { path: "/kv.v1.Backup/RunSteps", label: "other", effect: Read, need: Backup, peers: Never }
-    /// Notes the time of a backup.
+    /// Records the time of a completed backup.
     NoteBackup { path: "/kv.v1.Backup/NoteBackup", label: "other", effect: Write, need: Backup, peers: Never }
-    /// Notes how far a restore is.
+    /// Records the progress of a restore.
     NoteRestore { path: "/kv.v1.Backup/NoteRestore", label: "other", effect: Write, need: Admin, peers: Never }
-    /// Writes entries of a restore.
+    /// Writes entries from a backup during a restore.
     PutRestored { path: "/kv.v1.Backup/PutRestored", label: "other", effect: Write, need: Admin, peers: Never }
 
-    /// Carries the messages of a peer.
+    /// Opens a stream that carries messages from a peer.
     Exchange { path: "/kv.v1.Peer/Exchange", label: "other", effect: Write, need: Admin, peers: AnyNode }
-    /// Admits a new node.
+    /// Adds a new node to the cluster.
     Join { path: "/kv.v1.Peer/Join", label: "other", effect: Write, need: Admin, peers: AnyNode }
 
-    /// Passes a command on users to the leader of the meta shard.
+    /// Forwards a user store command to the leader of the meta shard.
     Apply { path: "/kv.v1.PeerAccess/Apply", label: "other", effect: Write, need: Admin, peers: Members }
-    /// Waits until a node has stored a version of the users.
+    /// Waits until a node has persisted a given version of the user table.
     Confirm { path: "/kv.v1.PeerAccess/Confirm", label: "other", effect: Write, need: Admin, peers: Members }
 
-    /// Anything else, such as a method that this version does not know. Only administrators may call it.
+    /// Any other method, such as one that this version does not recognize. Only administrators may call it.
     Other { label: "other", effect: Write, need: Admin, peers: Never }
 }
 
@@ -163,40 +166,41 @@ struct Row {
     peers: Peers,
 }
 
-/// Whether a method changes anything.
+/// Describes whether a method can modify state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
-    /// It changes nothing, so a failed call is never of unknown outcome.
+    /// The method is read-only, so a failed call never has an unknown outcome.
     Read,
-    /// It may change something.
+    /// The method may modify state.
     Write,
-    /// It may change something, and fails with `Conflict` if its condition does not hold.
+    /// The method may modify state, and fails with `Conflict` if its precondition does not hold.
     ConditionalWrite,
 }
 
-/// Which nodes may call a method at the port for peers.
+/// Specifies which nodes may call a method on the peer port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Peers {
-    /// None.
+    /// No node may call the method on the peer port.
     Never,
-    /// Members of the cluster.
+    /// Only cluster members may call the method on the peer port.
     Members,
-    /// Any node. The handler decides once it has decoded for which node the caller speaks.
+    /// Any node may call the method on the peer port. The handler authorizes the call after decoding which node the
+    /// caller claims to be.
     AnyNode,
 }
 
-/// The beginning of all paths of the service `Kv`, also of those that this version does not know.
+/// The gRPC path prefix of all methods of the `Kv` service, including methods that this version does not recognize.
 pub const KV_SERVICE: &str = "/kv.v1.Kv/";
 
-/// The same for the service `Topics`.
+/// The gRPC path prefix of all methods of the `Topics` service.
 pub const TOPICS_SERVICE: &str = "/kv.v1.Topics/";
 
-/// The same for all services that clients call.
+/// The gRPC path prefixes of all client-facing services.
 pub const CLIENT_SERVICES: [&str; 5] =
     [KV_SERVICE, TOPICS_SERVICE, "/kv.v1.Access/", "/kv.v1.Backup/", "/kv.v1.Cluster/"];
 
 impl Method {
-    /// The method of an operation as received, which may be missing.
+    /// Returns the method for an operation received on the wire, or `Other` if the operation is missing.
     #[must_use]
     pub fn of_wire(operation: Option<&Operation>) -> Self {
         match operation {
@@ -225,31 +229,33 @@ impl Method {
         }
     }
 
-    /// Whether it is a long poll, which waits for news.
+    /// Returns whether the method is a long poll, which waits for new changes or messages.
     #[must_use]
     pub const fn is_poll(self) -> bool {
         matches!(self, Self::Changes | Self::AwaitMessages)
     }
 
-    /// Its name in metrics, logs and audit events. Methods that are not counted apart share `other`.
+    /// Returns the method's name in metrics, logs and audit events. Methods that are not tracked individually share the
+    /// label `other`.
     #[must_use]
     pub const fn label(self) -> &'static str {
         TABLE[self as usize].label
     }
 
-    /// Whether it changes anything.
+    /// Returns the method's effect: read-only, write or conditional write.
     #[must_use]
     pub const fn effect(self) -> Effect {
         TABLE[self as usize].effect
     }
 
-    /// The right that a user needs before the body of the call is read. An operation on keys needs the right to those too.
+    /// Returns the permission that a user needs to call the method, which is checked before the request body is read.
+    /// Operations on keys also require permission for those keys.
     #[must_use]
     pub const fn need(self) -> Need<'static> {
         TABLE[self as usize].need
     }
 
-    /// Which nodes may call it at the port for peers.
+    /// Returns which nodes may call the method on the peer port.
     #[must_use]
     pub const fn peers(self) -> Peers {
         TABLE[self as usize].peers
@@ -296,7 +302,8 @@ mod tests {
                 let method = Method::of_path(&format!("/kv.v1.{}/{}", service.name(), declared.name())).unwrap();
                 let expected = match method {
                     Method::OpenSession => IdempotencyLevel::Idempotent,
-                    // They change no key, but open and close what a node holds for a reader.
+                    // These methods modify no keys, but they acquire and release resources that a node holds for a
+                    // reader.
                     Method::Snapshot | Method::RunSteps => IdempotencyLevel::IdempotencyUnknown,
                     _ if method.effect() == Effect::Read => IdempotencyLevel::NoSideEffects,
                     _ => IdempotencyLevel::IdempotencyUnknown,

@@ -1,4 +1,4 @@
-//! Converts the steps of backups, their results, and the notes of shards.
+//! Wire conversions for backup steps, their results, and each shard's record of the last backup and restore.
 
 use kv_core::{
     backup::{AppliedState, BackupAnswer, BackupNotes, BackupStep, FileDescription, OfferedFiles, Restore},
@@ -9,7 +9,7 @@ use kv_core::{
 use super::{arc_from_wire, arc_to_wire, error_from_wire, error_to_wire, id_from_wire, id_to_wire};
 use crate::v1::{self, BackupStepKind as Kind, backup_step_result::Result as Wire};
 
-/// Encodes a step.
+/// Encodes a backup step for the given shard.
 pub fn backup_step_to_wire(shard: ShardId, step: BackupStep) -> v1::BackupStep {
     let of = |kind: Kind| v1::BackupStep { shard: shard.0, kind: kind.into(), ..Default::default() };
     match step {
@@ -24,7 +24,7 @@ pub fn backup_step_to_wire(shard: ShardId, step: BackupStep) -> v1::BackupStep {
     }
 }
 
-/// Decodes a step.
+/// Decodes a backup step. Fails if this version does not recognize the step's kind.
 pub fn backup_step_from_wire(step: &v1::BackupStep) -> Result<BackupStep, Error> {
     Ok(match step.kind() {
         Kind::Unspecified => return Err(Error::invalid("this version does not know that step of a backup")),
@@ -39,7 +39,7 @@ pub fn backup_step_from_wire(step: &v1::BackupStep) -> Result<BackupStep, Error>
     })
 }
 
-/// Encodes the result of a step.
+/// Encodes the result of a backup step, which may be an error.
 pub fn backup_result_to_wire(result: Result<BackupAnswer, Error>) -> v1::BackupStepResult {
     let file = |FileDescription { name, bytes, hash }| v1::OfferedFile { name, bytes, hash: id_to_wire(hash) };
     let result = match result {
@@ -62,7 +62,7 @@ pub fn backup_result_to_wire(result: Result<BackupAnswer, Error>) -> v1::BackupS
     v1::BackupStepResult { result: Some(result) }
 }
 
-/// Decodes the result of a step.
+/// Decodes the result of a backup step. Returns an error if the step failed or the result is malformed.
 pub fn backup_result_from_wire(result: v1::BackupStepResult) -> Result<BackupAnswer, Error> {
     let file = |v1::OfferedFile { name, bytes, hash }| {
         Ok(FileDescription { name, bytes, hash: id_from_wire(&hash, "a hash")? })
@@ -91,18 +91,19 @@ pub fn backup_result_from_wire(result: v1::BackupStepResult) -> Result<BackupAns
     })
 }
 
-/// Encodes a restore.
+/// Encodes the identity and progress of a restore.
 pub fn restore_to_wire(Restore { number, backup, progress }: Restore) -> v1::RestoreProgress {
     v1::RestoreProgress { number, backup, progress }
 }
 
-/// Decodes a restore.
+/// Decodes the identity and progress of a restore. A missing message decodes to the default value, which means no
+/// restore.
 pub fn restore_from_wire(restore: Option<v1::RestoreProgress>) -> Restore {
     let v1::RestoreProgress { number, backup, progress } = restore.unwrap_or_default();
     Restore { number, backup, progress }
 }
 
-/// Encodes the notes of a shard.
+/// Encodes a shard's record of the last backup and the last restore.
 pub fn notes_to_wire(notes: BackupNotes) -> v1::BackupNotes {
     v1::BackupNotes { backup_seconds: notes.backup_seconds, restore: Some(restore_to_wire(notes.restore)) }
 }

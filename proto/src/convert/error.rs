@@ -1,4 +1,4 @@
-//! Converts errors. The gRPC status around the error of a single call is in [`status`](crate::status).
+//! Wire conversions for errors. See [`status`](crate::status) for the gRPC status that wraps the error of a unary call.
 
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
@@ -11,7 +11,7 @@ use super::{
 };
 use crate::v1;
 
-/// Encodes an error.
+/// Encodes an error, including its outcome and any routing, retry or conflict details.
 pub fn error_to_wire(error: &Error) -> v1::ErrorDetail {
     v1::ErrorDetail {
         kind: kind_to_wire(error.kind()).into(),
@@ -29,7 +29,8 @@ pub fn error_to_wire(error: &Error) -> v1::ErrorDetail {
     }
 }
 
-/// Decodes an error. A kind of a later version counts as `Internal`, and a missing outcome as unknown, the worst case.
+/// Decodes an error. An unrecognized kind from a later version decodes as `Internal`. A missing outcome decodes as
+/// `Unknown`, the conservative choice.
 pub fn error_from_wire(detail: v1::ErrorDetail) -> Error {
     let kind = ErrorKind::ALL.into_iter().find(|kind| kind_to_wire(*kind) == detail.kind());
     let kind = kind.unwrap_or(ErrorKind::Internal);
@@ -46,7 +47,7 @@ pub fn error_from_wire(detail: v1::ErrorDetail) -> Error {
     })
 }
 
-/// The error for an answer to a read that no correct node gives.
+/// Returns the error to report when the response to a read is malformed or does not match the request.
 pub fn unexpected_answer() -> Error {
     Error::not_applied(
         ErrorKind::Internal,
@@ -83,7 +84,7 @@ mod tests {
 
     #[test]
     fn every_kind_of_error_keeps_its_name_and_a_missing_outcome_is_unknown() {
-        // The protocol's numbers have no gap: the first unknown number ends the list.
+        // The protocol numbers its error kinds consecutively, so the first unknown number marks the end of the list.
         let kinds: Vec<_> = (0..).map_while(|number| v1::ErrorKind::try_from(number).ok()).collect();
         assert!(kinds.len() > 10, "{kinds:?}");
         for kind in kinds {
@@ -96,7 +97,7 @@ mod tests {
             assert_eq!(error_from_wire(detail(kind, v1::Outcome::Unspecified)).outcome(), Outcome::Unknown);
             assert_eq!(error_from_wire(detail(kind, v1::Outcome::Unknown)).outcome(), Outcome::Unknown);
         }
-        // An error of a later version.
+        // Simulate an error from a later version, with an unrecognized kind and outcome.
         let strange = v1::ErrorDetail { kind: 77, outcome: 9, ..v1::ErrorDetail::default() };
         assert_eq!(
             (error_from_wire(strange.clone()).kind(), error_from_wire(strange).outcome()),

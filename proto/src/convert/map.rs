@@ -1,7 +1,8 @@
-//! Converts the shard map. The core checks whether a map is consistent.
+//! Wire conversions for the shard map. Checking the map's consistency is left to kv-core.
 //!
-//! A node refuses a map that it does not fully understand, since it acts on all of it ([`checked_map_from_wire`]). A client
-//! only routes by it, and must go on working with a newer cluster ([`map_from_wire`]).
+//! A node acts on every part of the map, so it rejects a map that it does not fully understand
+//! ([`checked_map_from_wire`]). A client uses the map only for routing and must keep working with a newer cluster, so
+//! it decodes leniently ([`map_from_wire`]).
 
 use kv_core::{
     error::Error,
@@ -16,7 +17,7 @@ use kv_core::{
 use super::values::{id_from_wire, id_to_wire, level_from_wire};
 use crate::v1;
 
-/// Encodes a map.
+/// Encodes a complete shard map.
 pub fn map_to_wire(map: &ShardMap) -> v1::ShardMap {
     let standing = |(node, standing): (&NodeId, &Standing)| v1::NodeStanding {
         node: node.0,
@@ -38,18 +39,20 @@ pub fn map_to_wire(map: &ShardMap) -> v1::ShardMap {
     }
 }
 
-/// Encodes the changes of a map.
+/// Encodes an incremental shard map update, along with the base version that it applies to.
 pub fn map_changes_to_wire(changes: &MapChanges) -> v1::ShardMap {
     let base = v1::MapBase { since: changes.since.0, nodes_hash: changes.nodes_hash };
     v1::ShardMap { base: Some(base), ..map_to_wire(&changes.changed) }
 }
 
-/// Encodes the changes of a map since a version. If they are not known, or the version is 0, encodes the whole map.
+/// Encodes the changes to the shard map since version `since`. Falls back to the complete map if those changes are
+/// unavailable or `since` is 0.
 pub fn map_to_wire_since(map: &CheckedMap, since: MapVersion) -> v1::ShardMap {
     map.changes_since(since).map_or_else(|| map_to_wire(map.map()), |changes| map_changes_to_wire(&changes))
 }
 
-/// Decodes a map. A standing of a later version counts as active, and a malformed incarnation as 0.
+/// Decodes a shard map leniently, for use by clients. An unrecognized member state from a later version is treated as
+/// active, and a malformed incarnation as 0.
 pub fn map_from_wire(map: v1::ShardMap) -> ShardMap {
     let standing = |told: v1::NodeStanding| Some((NodeId(told.node), standing_from_wire(told.standing).ok()?));
     ShardMap {
@@ -68,7 +71,7 @@ pub fn map_from_wire(map: v1::ShardMap) -> ShardMap {
     }
 }
 
-/// Decodes a map, unless it has a part that is malformed or that this version does not know.
+/// Decodes a shard map strictly. Fails if any part of the map is malformed or unknown to this version.
 pub fn checked_map_from_wire(map: v1::ShardMap) -> Result<ShardMap, Error> {
     if map.ring_version != RING_VERSION {
         return Err(Error::invalid(format!(
@@ -84,7 +87,7 @@ pub fn checked_map_from_wire(map: v1::ShardMap) -> Result<ShardMap, Error> {
     Ok(map_from_wire(map))
 }
 
-/// Encodes the description of a node.
+/// Encodes a node's description: its id, incarnation, addresses, zone and weight.
 pub fn node_to_wire(node: &NodeDescription) -> v1::Node {
     v1::Node {
         node: node.node.0,
@@ -96,7 +99,7 @@ pub fn node_to_wire(node: &NodeDescription) -> v1::Node {
     }
 }
 
-/// Decodes the description of a node, unless it is malformed.
+/// Decodes a node's description. Fails if an address or the zone is too long, or the incarnation is malformed.
 pub fn checked_node_from_wire(node: v1::Node) -> Result<NodeDescription, Error> {
     check_node(&node).map(|()| node_from_wire(node))
 }
@@ -139,7 +142,7 @@ pub(super) fn row_from_wire(row: v1::ShardRow) -> ShardRow {
     }
 }
 
-/// Encodes a standing.
+/// Encodes a member's state, such as active or draining.
 pub fn standing_to_wire(standing: Standing) -> v1::Standing {
     match standing {
         Standing::Active => v1::Standing::Active,
@@ -151,7 +154,7 @@ pub fn standing_to_wire(standing: Standing) -> v1::Standing {
     }
 }
 
-/// Decodes a standing.
+/// Decodes a member's state, such as active or draining. Fails if this version does not recognize the value.
 pub fn standing_from_wire(standing: i32) -> Result<Standing, Error> {
     Ok(match v1::Standing::try_from(standing) {
         Ok(v1::Standing::Active) => Standing::Active,
@@ -200,12 +203,12 @@ fn split_from_wire(split: v1::ShardSplit) -> (ShardId, Split) {
     (ShardId(split.shard), Split { child, cut, epoch, replicas, ready })
 }
 
-/// Encodes an arc.
+/// Encodes an arc, an inclusive range of hash ring positions.
 pub fn arc_to_wire(arc: Arc) -> v1::Arc {
     v1::Arc { first: arc.first.0, last: arc.last.0 }
 }
 
-/// Decodes an arc, without a check of its ends.
+/// Decodes an arc (a hash ring range) without checking that its bounds are in order.
 pub fn arc_from_wire(arc: v1::Arc) -> Arc {
     Arc { first: Position(arc.first), last: Position(arc.last) }
 }
@@ -214,12 +217,12 @@ fn place(replica: ReplicaId, node: NodeId) -> v1::ReplicaPlace {
     place_to_wire(ReplicaPlace { replica, node })
 }
 
-/// Encodes the place of a replica.
+/// Encodes a replica's placement: its id and the node that hosts it.
 pub fn place_to_wire(place: ReplicaPlace) -> v1::ReplicaPlace {
     v1::ReplicaPlace { replica: place.replica.0, node: place.node.0 }
 }
 
-/// Decodes the place of a replica.
+/// Decodes a replica's placement: its id and the node that hosts it.
 pub fn place_from_wire(place: v1::ReplicaPlace) -> ReplicaPlace {
     ReplicaPlace { replica: ReplicaId(place.replica), node: NodeId(place.node) }
 }

@@ -1,8 +1,8 @@
-//! Converts between messages and the types of kv-core, where client and server need the same conversion or its two
-//! directions.
+//! Conversions between protobuf messages and kv-core types that the client and server share, either because both need
+//! the same conversion or because one encodes what the other decodes.
 //!
-//! Received data is checked here: a decoder gives a value, or an error with a message, and never panics. Encoding can't fail.
-//! Operations and messages between nodes have types that only a node has, so the server converts those itself.
+//! Received data is validated here: a decoder returns either a value or a descriptive error, and never panics. Encoding
+//! is infallible. Operations and peer messages use types that only nodes have, so the server converts those itself.
 
 mod backup;
 mod error;

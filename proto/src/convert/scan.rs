@@ -1,4 +1,4 @@
-//! Converts ranges of keys, and the pages of scans.
+//! Wire conversions for key ranges and scan pages.
 
 use bytes::Bytes;
 use kv_core::{
@@ -16,31 +16,32 @@ use super::{
 };
 use crate::v1;
 
-/// Encodes a range that is not empty. On the wire, an empty upper bound means none.
+/// Encodes a key range. The range must not be empty, because an empty upper bound means unbounded on the wire.
 pub fn range_to_wire(range: &KeyRange) -> v1::KeyRange {
     v1::KeyRange { prefix: Bytes::new(), from: range.from.clone(), to: range.to.clone().unwrap_or_default() }
 }
 
-/// Decodes a range. One that is not set has all keys.
+/// Decodes a key range. A missing range covers all keys.
 pub fn range_from_wire(range: Option<v1::KeyRange>) -> Result<KeyRange, Error> {
     let v1::KeyRange { prefix, from, to } = range.unwrap_or_default();
     let to = Some(bound_from_wire(to)?).filter(|to| !to.is_empty());
     Ok(KeyRange { from: bound_from_wire(from)?, to }.and(KeyRange::prefix(&bound_from_wire(prefix)?)))
 }
 
-/// Checks the length of a bound, which may be kept for long. The copy releases the buffer of its message.
+/// Validates the length of a key range bound and returns a copy of it. The bound may be long-lived, and the copy avoids
+/// keeping the message's whole buffer in memory.
 pub fn bound_from_wire(bound: Bytes) -> Result<Bytes, Error> {
     let range = KeyRange { from: bound, to: None };
     range.check().map(|()| Bytes::copy_from_slice(&range.from))
 }
 
-/// Decodes an arc that must be there.
+/// Decodes a required arc (a hash ring range). Fails if the arc is missing or its bounds are out of order.
 pub(super) fn positions_from_wire(arc: Option<v1::Arc>) -> Result<Arc, Error> {
     let arc = arc.map(arc_from_wire).filter(|arc| arc.first <= arc.last);
     arc.ok_or_else(|| Error::invalid("the arc is missing, or its last position is below its first"))
 }
 
-/// Encodes the request for a page of one shard. The caller adds the consistency.
+/// Encodes a request for one page of a shard scan. The caller must set the read consistency.
 pub fn page_request_to_wire(request: &PageRequest) -> v1::PageRequest {
     let narrow = |number| u32::try_from(number).unwrap_or(u32::MAX);
     v1::PageRequest {
@@ -59,7 +60,7 @@ pub fn page_request_to_wire(request: &PageRequest) -> v1::PageRequest {
     }
 }
 
-/// Decodes the request for a page of one shard, except for its consistency.
+/// Decodes and validates a request for one page of a shard scan. The read consistency is not decoded here.
 pub fn page_request_from_wire(page: v1::PageRequest) -> Result<PageRequest, Error> {
     let count_max = page.count_max as usize;
     let bytes_max = page.bytes_max as usize;
@@ -77,7 +78,7 @@ pub fn page_request_from_wire(page: v1::PageRequest) -> Result<PageRequest, Erro
     Ok(PageRequest { scan, arc: positions_from_wire(page.arc)?, count_max, bytes_max, entry_bytes_max, totals })
 }
 
-/// Encodes the page of one shard.
+/// Encodes one page of a shard scan.
 pub fn page_to_wire(page: Page) -> v1::PageResponse {
     v1::PageResponse {
         arc: Some(arc_to_wire(page.arc)),
@@ -105,7 +106,7 @@ fn group_from_wire(group: v1::PrefixTotals) -> Result<(Bytes, Totals), Error> {
     Ok((bound_from_wire(group.prefix)?, totals))
 }
 
-/// Encodes the entries of a page.
+/// Encodes the key-value entries of a scan page.
 pub fn found_to_wire(entries: Vec<Found>) -> Vec<v1::KeyEntry> {
     let one = |Found { key, entry, ttl_millis }| v1::KeyEntry {
         key: key.as_bytes().clone(),
@@ -116,7 +117,7 @@ pub fn found_to_wire(entries: Vec<Found>) -> Vec<v1::KeyEntry> {
     entries.into_iter().map(one).collect()
 }
 
-/// Decodes a page, unless it can't be the answer to this request.
+/// Decodes a scan page. Fails if the page is malformed or is not a valid response to the request `asked`.
 pub fn page_from_wire(page: v1::PageResponse, asked: &PageRequest) -> Result<Page, Error> {
     let one = |found: v1::KeyEntry| {
         let entry = Entry { revision: Revision(found.revision), value: Value::new(found.value)? };

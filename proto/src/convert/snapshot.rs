@@ -1,4 +1,4 @@
-//! Converts the requests about snapshots, and their answers.
+//! Wire conversions for snapshot requests and responses.
 
 use bytes::Bytes;
 use kv_core::{
@@ -16,32 +16,33 @@ use super::{
 };
 use crate::v1::{self, op::Operation, snapshot_request::Action, snapshot_result::State};
 
-/// Encodes the opening of a snapshot. The range may be empty.
+/// Encodes a request to open a snapshot of `range`, which may be empty.
 pub fn snapshot_open_to_wire(range: &KeyRange) -> Operation {
     operation(String::new(), Action::Open(any_range_to_wire(range)))
 }
 
-/// Encodes the renewal of a snapshot.
+/// Encodes a request to renew a snapshot, which keeps it from expiring.
 pub fn snapshot_renew_to_wire(id: SnapshotId) -> Operation {
     operation(id.to_string(), Action::Renew(true))
 }
 
-/// Encodes the request that a snapshot give way.
+/// Encodes a request to renew a snapshot and mark it as evictable: it may be closed early if it is idle while its user
+/// has no capacity for new snapshots.
 pub fn snapshot_give_way_to_wire(id: SnapshotId) -> Operation {
     operation(id.to_string(), Action::GiveWay(true))
 }
 
-/// Encodes the closing of a snapshot.
+/// Encodes a request to close a snapshot.
 pub fn snapshot_close_to_wire(id: SnapshotId) -> Operation {
     operation(id.to_string(), Action::Close(true))
 }
 
-/// Encodes a get from a snapshot.
+/// Encodes a request to read one key from a snapshot.
 pub fn snapshot_get_to_wire(id: SnapshotId, key: &Key) -> Operation {
     operation(id.to_string(), Action::Get(key.as_bytes().clone()))
 }
 
-/// Encodes the request for a page of a snapshot.
+/// Encodes a request to read one scan page from a snapshot.
 pub fn snapshot_page_to_wire(id: SnapshotId, request: &PageRequest) -> Operation {
     operation(id.to_string(), Action::Page(page_request_to_wire(request)))
 }
@@ -51,12 +52,13 @@ fn operation(id: String, action: Action) -> Operation {
 }
 
 fn any_range_to_wire(range: &KeyRange) -> v1::KeyRange {
-    // An empty upper bound would mean none. No key is below a single zero either.
+    // An empty upper bound would mean unbounded on the wire. Send a single zero byte instead, since no key sorts below
+    // that either.
     let to = range.to.clone().map(|to| to.max(Bytes::from_static(&[0])));
     range_to_wire(&KeyRange { from: range.from.clone(), to })
 }
 
-/// Encodes the state of a snapshot.
+/// Encodes the response to a snapshot request, which reports the snapshot's state.
 pub fn snapshot_answer_to_wire(answer: SnapshotAnswer) -> v1::SnapshotResult {
     let part = |part: &SnapshotPart| v1::SnapshotPart {
         shard: part.shard.0,
@@ -77,7 +79,8 @@ pub fn snapshot_answer_to_wire(answer: SnapshotAnswer) -> v1::SnapshotResult {
     v1::SnapshotResult { state: Some(state) }
 }
 
-/// Decodes the state of a snapshot. A later version's reason for a loss counts as unknown.
+/// Decodes the response to a snapshot request. If the snapshot was lost for a reason that only a later version knows,
+/// the reason decodes as `Loss::Unknown`.
 pub fn snapshot_answer_from_wire(result: v1::SnapshotResult) -> Result<SnapshotAnswer, Error> {
     Ok(match result.state.ok_or_else(unexpected_answer)? {
         State::Table(table) => SnapshotAnswer::Table(table_from_wire(table).ok_or_else(unexpected_answer)?),

@@ -1,4 +1,4 @@
-//! Converts commands on topics, their results, and waits for messages.
+//! Wire conversions for topic commands, their results, and long polls for messages.
 
 use bytes::Bytes;
 use kv_core::{
@@ -13,7 +13,7 @@ use prost::Message;
 
 use crate::v1::{self, topic_command::Action};
 
-/// The value that stores a message.
+/// Serializes a topic message into the value under which it is stored. Fails if the result exceeds 1 MiB.
 pub fn message_to_value(message: &v1::TopicMessage) -> Result<Value, Error> {
     Value::new(message.encode_to_vec()).map_err(|_| {
         let bytes = message.encoded_len();
@@ -21,7 +21,8 @@ pub fn message_to_value(message: &v1::TopicMessage) -> Result<Value, Error> {
     })
 }
 
-/// The message in a value. Other bytes, which a plain put has left there, are its content.
+/// Deserializes a topic message from a stored value. If the value is not an encoded message, for example because a
+/// plain put wrote it, the whole value becomes the message's payload.
 pub fn message_from_value(value: &Bytes) -> v1::TopicMessage {
     let message = v1::TopicMessage::decode(value.clone()).ok().filter(|message| message.encoded_len() == value.len());
     message.unwrap_or_else(|| v1::TopicMessage { value: value.clone(), ..v1::TopicMessage::default() })
@@ -32,7 +33,7 @@ fn partition_to_wire(partition: &Partition, topic_id: u64) -> Option<v1::TopicPa
     Some(v1::TopicPartition { topic: topic.into(), partition, topic_id })
 }
 
-/// Decodes a partition, and the id that its topic must have.
+/// Decodes a topic partition, and returns it along with the expected topic id.
 pub fn partition_from_wire(partition: Option<v1::TopicPartition>) -> Result<(Partition, u64), Error> {
     let v1::TopicPartition { topic, partition, topic_id } = partition.unwrap_or_default();
     Ok((Partition::new(&Name::new(topic)?, partition)?, topic_id))
@@ -210,7 +211,7 @@ pub(super) fn result_to_wire(result: TopicResult) -> v1::TopicResult {
     }
 }
 
-/// `None` if it can't be the result of this action.
+/// Decodes the result of a topic command. Returns `None` if it is not a valid result for the action `asked`.
 pub(super) fn result_from_wire(result: v1::TopicResult, asked: &TopicAction) -> Option<TopicResult> {
     let v1::TopicResult { offsets, attempts, token, revision, count, has_more, delayed, duplicate } = result;
     match asked {
@@ -227,7 +228,7 @@ pub(super) fn result_from_wire(result: v1::TopicResult, asked: &TopicAction) -> 
     }
 }
 
-/// Encodes a wait for messages.
+/// Encodes a long-poll request that waits for messages in a topic partition.
 pub fn wait_to_wire(wait: &Wait) -> v1::AwaitMessagesRequest {
     let (group, offset) = match &wait.awaited {
         Awaited::Claimable(group) => (group.clone().into(), 0),
@@ -244,7 +245,7 @@ pub fn wait_to_wire(wait: &Wait) -> v1::AwaitMessagesRequest {
     }
 }
 
-/// Decodes a wait for messages.
+/// Decodes a long-poll request that waits for messages in a topic partition.
 pub fn wait_from_wire(wait: v1::AwaitMessagesRequest) -> Result<Wait, Error> {
     let (partition, topic_id) = partition_from_wire(wait.partition)?;
     let awaited =

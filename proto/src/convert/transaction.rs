@@ -1,4 +1,4 @@
-//! Converts transactions and their outcomes.
+//! Wire conversions for transactions and their outcomes.
 
 use kv_core::{
     command::{Lifetime, Mutation, Transacted, Transaction},
@@ -13,7 +13,8 @@ use super::{
 };
 use crate::v1::{self, transact_response::Outcome};
 
-/// Encodes a transaction as the operation that it needs, with this stamp in place of its own.
+/// Encodes a transaction as a `Transact` operation, or as an `Execute` operation if it has increments or a topic
+/// command. Uses `session` in place of the transaction's own session stamp.
 pub fn transaction_to_operation(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::op::Operation {
     let plain = transaction_to_wire(transaction, session);
     if !transaction.computes() {
@@ -27,7 +28,7 @@ pub fn transaction_to_operation(transaction: &Transaction, session: Option<v1::S
     }))
 }
 
-/// Encodes the requirements, reads and mutations of a transaction, with this stamp.
+/// Encodes a transaction's requirements, reads and mutations, with `session` as its session stamp.
 pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::SessionStamp>) -> v1::TransactRequest {
     let requirement =
         |(key, revision): &(Key, Revision)| v1::Requirement { key: key.as_bytes().clone(), revision: revision.0 };
@@ -50,12 +51,13 @@ pub fn transaction_to_wire(transaction: &Transaction, session: Option<v1::Sessio
     }
 }
 
-/// Decodes a transaction, and checks all that does not depend on the state.
+/// Decodes a transaction, and runs all validation that does not depend on the shard's state.
 pub fn transaction_from_wire(request: v1::TransactRequest) -> Result<Transaction, Error> {
     execution_from_wire(v1::ExecuteRequest { transaction: Some(request), ..v1::ExecuteRequest::default() })
 }
 
-/// The same for one with increments, or with a command on a topic.
+/// Decodes a transaction that may include increments or a topic command, and runs all validation that does not depend
+/// on the shard's state.
 pub fn execution_from_wire(execution: v1::ExecuteRequest) -> Result<Transaction, Error> {
     let request = execution.transaction.unwrap_or_default();
     let increment = |addition: v1::Addition| Ok((Key::new(addition.key)?, addition.by));
@@ -89,7 +91,7 @@ fn mutation_from_wire(mutation: v1::Mutation) -> Result<Mutation, Error> {
     Ok(Mutation { key: Key::new(mutation.key)?, put })
 }
 
-/// Encodes the outcome of a transaction.
+/// Encodes a transaction's outcome: committed, rejected, aborted, or failed on an unmet requirement.
 pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
     let outcome = match transacted {
         Transacted::Committed { revisions, reads, topic } => Outcome::Committed(v1::Committed {
@@ -107,7 +109,7 @@ pub fn transacted_to_wire(transacted: Transacted) -> v1::TransactResponse {
     v1::TransactResponse { outcome: Some(outcome) }
 }
 
-/// Decodes the outcome of a transaction; `None` if it can't be the answer to this one.
+/// Decodes a transaction's outcome. Returns `None` if it is not a valid response to the transaction `asked`.
 pub fn transacted_from_wire(response: v1::TransactResponse, asked: &Transaction) -> Option<Transacted> {
     match response.outcome? {
         Outcome::Refused(number) => Refusal::of(number.try_into().ok()?).ok().map(Transacted::Refused),

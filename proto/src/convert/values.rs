@@ -1,4 +1,4 @@
-//! Converts the small values that many messages have.
+//! Wire conversions for small value types that appear in many messages.
 
 use bytes::Bytes;
 use kv_core::{
@@ -15,7 +15,8 @@ pub fn id_to_wire(id: u128) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
 
-/// Decodes a 128-bit id.
+/// Decodes a 128-bit id from 16 big-endian bytes. Fails on any other length, using `what` to name the id in the error
+/// message.
 pub fn id_from_wire(bytes: &[u8], what: &str) -> Result<u128, Error> {
     match <[u8; 16]>::try_from(bytes) {
         Ok(bytes) => Ok(u128::from_be_bytes(bytes)),
@@ -23,37 +24,38 @@ pub fn id_from_wire(bytes: &[u8], what: &str) -> Result<u128, Error> {
     }
 }
 
-/// Encodes the level of a build or of a cluster. The first one is left out, as by builds that know of no levels.
+/// Encodes the feature level of a build or cluster. The first level is encoded as 0 (unset), which matches what builds
+/// that predate levels send.
 pub fn level_to_wire(level: Level) -> u32 {
     if level == Level::FIRST { 0 } else { level.0 }
 }
 
-/// Decodes a level.
+/// Decodes a feature level. 0 (unset) decodes as the first level.
 pub fn level_from_wire(level: u32) -> Level {
     Level(level.max(Level::FIRST.0))
 }
 
-/// Encodes the entry of a key.
+/// Encodes a key's value and revision.
 pub fn entry_to_wire(entry: Entry) -> v1::Entry {
     v1::Entry { revision: entry.revision.0, value: entry.value.as_bytes().clone() }
 }
 
-/// Decodes the entry of a key.
+/// Decodes a key's value and revision. Fails if the value is too large.
 pub fn entry_from_wire(entry: v1::Entry) -> Result<Entry, Error> {
     Ok(Entry { revision: Revision(entry.revision), value: Value::new(entry.value)? })
 }
 
-/// Encodes the place of a write in its log.
+/// Encodes a write token, which identifies the write's position in its shard's Raft log.
 pub fn token_to_wire(token: Token) -> v1::Token {
     v1::Token { shard: token.shard.0, term: token.term.0, index: token.index.0 }
 }
 
-/// Decodes the place of a write in its log.
+/// Decodes a write token, which identifies the write's position in its shard's Raft log.
 pub fn token_from_wire(token: v1::Token) -> Token {
     Token { shard: ShardId(token.shard), term: Term(token.term), index: LogIndex(token.index) }
 }
 
-/// Encodes a durability.
+/// Encodes a write's durability mode, sync or async.
 pub fn durability_to_wire(durability: Durability) -> v1::Durability {
     match durability {
         Durability::Sync => v1::Durability::Sync,
@@ -61,7 +63,7 @@ pub fn durability_to_wire(durability: Durability) -> v1::Durability {
     }
 }
 
-/// Decodes a durability; `None` means the cluster's default.
+/// Decodes a write's durability mode. Returns `None` if it is unspecified, which selects the cluster's default.
 pub fn durability_from_wire(durability: i32) -> Result<Option<Durability>, Error> {
     match v1::Durability::try_from(durability) {
         Ok(v1::Durability::Unspecified) => Ok(None),
@@ -71,12 +73,13 @@ pub fn durability_from_wire(durability: i32) -> Result<Option<Durability>, Error
     }
 }
 
-/// Decodes a time to live for which 0 means: for ever.
+/// Decodes a TTL in milliseconds. Returns `None` for 0, which means that the key never expires.
 pub fn ttl_if_set(millis: u64) -> Result<Option<Ttl>, Error> {
     (millis != 0).then(|| Ttl::from_millis(millis)).transpose()
 }
 
-/// Decodes the stamp of a write. Its user is not known yet.
+/// Decodes and validates a write's session stamp (its idempotency key). The stamp's user is not known yet, and is set
+/// to `UserId::NOBODY`.
 pub fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<SessionStamp>, Error> {
     let Some(stamp) = session else { return Ok(None) };
     if stamp.session == 0 || stamp.sequence == 0 {
@@ -93,10 +96,12 @@ pub fn session_from_wire(session: Option<v1::SessionStamp>) -> Result<Option<Ses
     }))
 }
 
-/// Shorter byte strings are copied. Otherwise a small string would keep the whole receive buffer in memory.
+/// Maximum size, in bytes, of a byte string that `compact` copies. Without the copy, a small string would keep the
+/// whole receive buffer in memory.
 const COPIED_BYTES_MAX: usize = 4096;
 
-/// Releases the large buffer behind a small string that is kept for long.
+/// Copies a small byte string into its own allocation, so that keeping it does not keep a large receive buffer in
+/// memory. Larger strings are returned unchanged.
 pub fn compact(bytes: Bytes) -> Bytes {
     if bytes.len() <= COPIED_BYTES_MAX { Bytes::copy_from_slice(&bytes) } else { bytes }
 }

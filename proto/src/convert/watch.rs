@@ -1,4 +1,4 @@
-//! Converts watches, their news, and the changes of single shards.
+//! Wire conversions for watch requests, watch notifications, and per-shard change polls.
 
 use bytes::Bytes;
 use kv_core::{
@@ -16,7 +16,7 @@ use super::{
 };
 use crate::v1;
 
-/// Encodes a watch that is the only one of its call.
+/// Encodes a request to start a watch, for a stream that carries no other watches.
 pub fn watch_to_wire(range: &KeyRange, start: &Start, keys_only: bool) -> v1::WatchRequest {
     v1::WatchRequest {
         generations: true,
@@ -32,7 +32,7 @@ pub fn watch_to_wire(range: &KeyRange, start: &Start, keys_only: bool) -> v1::Wa
     }
 }
 
-/// Decodes the keys of a watch, and its beginning.
+/// Decodes a watch request into its key range and starting point.
 pub fn watch_from_wire(watch: v1::WatchRequest) -> Result<(KeyRange, Start), Error> {
     let start = match (watch.after.is_empty(), watch.initial) {
         (false, _) => Start::After(WatchToken::decode(&compact(watch.after))?),
@@ -42,7 +42,7 @@ pub fn watch_from_wire(watch: v1::WatchRequest) -> Result<(KeyRange, Start), Err
     Ok((range_from_wire(watch.range)?, start))
 }
 
-/// Encodes news of the watch with this id.
+/// Encodes a notification for the watch `id`, along with the token from which the watch can resume.
 pub fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::WatchResponse {
     let (news, events) = match news {
         News::Started => (v1::WatchNews::Started, Vec::new()),
@@ -53,15 +53,15 @@ pub fn news_to_wire(id: u64, news: News, token: &WatchToken) -> v1::WatchRespons
     v1::WatchResponse { id, news: news.into(), events, token: token.encode(), error: None, denied: false }
 }
 
-/// Encodes the end of the watch with this id.
+/// Encodes the response that terminates the watch `id` with an error.
 pub fn failure_to_wire(id: u64, error: &Error) -> v1::WatchResponse {
     let news = v1::WatchNews::Failed.into();
     let denied = error.is_denial();
     v1::WatchResponse { id, news, error: Some(error_to_wire(error)), denied, ..Default::default() }
 }
 
-/// Decodes news with the token behind it, or the reason for which the node has ended the watch. `None` if any part of the
-/// response can't be read.
+/// Decodes a watch response into a notification and its resume token, or into the error with which the node terminated
+/// the watch. Returns `None` if any part of the response is malformed.
 pub fn news_from_wire(response: v1::WatchResponse) -> Option<Result<(News, WatchToken), Error>> {
     let news = match response.news() {
         v1::WatchNews::Started => News::Started,
@@ -78,7 +78,7 @@ pub fn news_from_wire(response: v1::WatchResponse) -> Option<Result<(News, Watch
     Some(Ok((news, WatchToken::decode(&response.token).ok()?)))
 }
 
-/// Encodes the request for the changes of one shard.
+/// Encodes a long-poll request for one shard's changes.
 pub fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesRequest {
     v1::ChangesRequest {
         range: Some(range_to_wire(&request.range)),
@@ -90,7 +90,7 @@ pub fn changes_request_to_wire(request: ChangesRequest) -> v1::ChangesRequest {
     }
 }
 
-/// Decodes the request for the changes of one shard.
+/// Decodes a long-poll request for one shard's changes.
 pub fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesRequest, Error> {
     Ok(ChangesRequest {
         range: range_from_wire(request.range)?,
@@ -102,7 +102,8 @@ pub fn changes_request_from_wire(request: v1::ChangesRequest) -> Result<ChangesR
     })
 }
 
-/// Encodes the changes of one shard, or that the replica lacks them.
+/// Encodes one shard's changes. `None` means that the replica does not have the requested history, and is encoded as
+/// `lost`.
 pub fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesResponse {
     let Some(changes) = changes else { return v1::ChangesResponse { lost: true, ..Default::default() } };
     v1::ChangesResponse {
@@ -117,7 +118,8 @@ pub fn changes_to_wire(changes: Option<Box<Changes>>) -> v1::ChangesResponse {
     }
 }
 
-/// Decodes the changes of one shard, unless they can't be the answer for this range. `None` if the replica lacks them.
+/// Decodes one shard's changes. Returns `None` if the replica does not have the requested history, and fails if the
+/// response is not valid for `range`.
 pub fn changes_from_wire(response: v1::ChangesResponse, range: &KeyRange) -> Result<Option<Box<Changes>>, Error> {
     if response.lost {
         return Ok(None);
