@@ -1,4 +1,5 @@
-//! Tests of operations to a cluster of fake nodes: what is asked, how it is followed, and what a mistake is told.
+//! Tests admin operations against a cluster of fake nodes: the requests sent, progress tracking, and the errors for
+//! invalid input.
 
 use crate::fake;
 
@@ -13,7 +14,7 @@ use kv_proto::v1::{self, Standing as Wanted};
 
 const LONG: Duration = Duration::from_secs(60);
 
-/// Four nodes whose members can change. Node 4 holds no replica yet.
+/// Starts a fake four-node cluster at a level that supports membership changes. Node 4 has no replicas yet.
 fn four() -> Cluster {
     let mut cluster = Cluster::start(3);
     cluster.raise();
@@ -124,7 +125,7 @@ async fn each_operation_splits_a_shard_once() {
     let arc = |shard: u64| layout.shard(ShardId(shard)).unwrap().arc.clone().unwrap();
     assert_eq!(arc(4).start() - 1, *arc(1).end());
 
-    // The second operation finds the first under way.
+    // The second split finds the first still in progress.
     admin.split(ShardId(4)).await.unwrap();
     admin.split(ShardId(4)).await.unwrap();
     let first = AdminOperation::Split { shard: 1, epoch: 1 };
@@ -197,7 +198,7 @@ async fn nodes_of_an_older_version_are_named() {
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unsupported, Outcome::NotApplied));
     assert!(error.to_string().starts_with("nodes 2 and 3 run an older version"), "{error}");
 
-    // The map may be newer than a node that was started again with its old version.
+    // The map's level may be too new for a node that was restarted with its old version.
     cluster.store.lock().map.level = 2;
     cluster.store.lock().members.released = [1].into();
     let error = admin.drain(NodeId(2)).await.unwrap_err();
@@ -214,7 +215,7 @@ async fn an_operation_that_can_not_be_taken_yet_is_given_again_while_its_caller_
     let admin = cluster.client().await.admin();
     let operation = admin.drain(NodeId(2)).deadline(Duration::from_millis(200));
     let error = operation.clone().await.unwrap_err();
-    // The deadline may have cut the last attempt short.
+    // The deadline may have interrupted the last attempt.
     assert!(matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout), "{error}");
     assert!(error.to_string().contains("agreeing on what they all can do"), "{error}");
     let mut reasons = Vec::new();
@@ -255,7 +256,7 @@ async fn a_wait_ends_when_its_time_is_up_or_another_operation_comes() {
 async fn a_node_that_hangs_takes_no_time_from_the_operation_to_remove_it() {
     let mut cluster = Cluster::start(3);
     cluster.raise();
-    // It accepts connections and never answers.
+    // This listener accepts connections but never responds.
     let hanging = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     cluster.kill(3);
     cluster.store.lock().map.nodes[2].client_address = hanging.local_addr().unwrap().to_string();

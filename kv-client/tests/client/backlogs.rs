@@ -1,4 +1,5 @@
-//! Backlogs of retries and delayed messages, as readers, new groups, operators and imports meet them.
+//! Tests how backlogs of retried and delayed messages affect subscribers, new consumer groups, operator commands and
+//! imports.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -13,7 +14,7 @@ use kv_proto::{convert::message_to_value, v1::TopicMessage};
 use kv_server::testing::{TestCluster, until};
 
 const HOUR: Duration = Duration::from_secs(3_600);
-/// The limit of every wait. Only a test that fails comes near it.
+/// Timeout for every wait. Only a failing test should reach it.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 async fn create(client: &Client, name: &str, options: TopicOptions) -> Topic {
@@ -34,7 +35,8 @@ async fn message(subscriber: &mut Subscriber) -> Message {
     message
 }
 
-/// A queue whose group `old` has done every other message, and postponed the rest. Returns their offsets.
+/// Creates a queue with 1,000 messages, of which the group `old` has acknowledged every other message and postponed the
+/// rest for a later retry. Returns the queue and the offsets of the postponed messages.
 async fn scattered(client: &Client, name: &str) -> (Topic, Vec<u64>) {
     let topic = create(client, name, TopicOptions::queue()).await;
     for _ in 0..10 {
@@ -47,7 +49,7 @@ async fn scattered(client: &Client, name: &str) -> (Topic, Vec<u64>) {
     (topic, (0..1_000).step_by(2).collect())
 }
 
-/// Acknowledges all that a group can claim now, and returns the offsets.
+/// Claims and acknowledges all messages that are currently available to `group`, and returns their offsets.
 async fn drain(topic: &Topic, group: &str) -> Vec<u64> {
     let mut offsets = Vec::new();
     loop {
@@ -60,7 +62,8 @@ async fn drain(topic: &Topic, group: &str) -> Vec<u64> {
     }
 }
 
-/// The offsets that a subscriber gets of a scattered queue.
+/// Subscribes from the start of a queue with 1,000 offsets, and returns the offsets of the messages that are still
+/// delivered.
 async fn subscribed(topic: &Topic) -> Vec<u64> {
     let mut subscriber = topic.subscribe().from(Start::Oldest).await.unwrap();
     let mut offsets = Vec::new();
@@ -74,7 +77,8 @@ async fn subscribed(topic: &Topic) -> Vec<u64> {
     offsets
 }
 
-/// Checks that pages of history, and starts at the last messages, find exactly these offsets in partition 0.
+/// Checks that paging backwards through `history` and subscribing with `Start::Last` both find exactly the offsets
+/// `stored` in partition 0.
 async fn check_from_the_end(topic: &Topic, stored: &[u64]) {
     let mut before = None;
     for expected in stored.rchunks(128).chain([&stored[..0]]) {
@@ -125,7 +129,7 @@ async fn messages_that_level_4_has_parked_reach_everybody_after_the_upgrade() {
     assert_eq!(topic.group("old").rewind(Start::Now).await.unwrap(), 0, "a rewind waits for no level");
     client.admin().hold_upgrade().await.unwrap();
 
-    // Level 4 would lose the messages that the pages of level 5 list.
+    // The import must be rejected, because level 4 would lose the messages listed in level 5's pages.
     let newer = MemoryKv::new().client();
     scattered(&newer, "paged").await;
     let page = newer.scan_prefix("topics/paged/{paged/0}s/").await.unwrap().remove(0);
@@ -160,7 +164,7 @@ async fn a_start_by_time_misses_nothing_before_delayed_messages_that_came_late()
     tokio::time::sleep(2 * HOUR).await;
     assert_eq!(depth(&topic).await, 9);
 
-    // These are the dates after an outage from 15 to 30.
+    // Rewrite the timestamps as they would be after an outage from 15 ms to 30 ms.
     for (offset, time_ms) in [10, 30, 40, 20, 20, 20, 20, 20, 20].into_iter().enumerate() {
         let value = message_to_value(&TopicMessage { time_ms, ..TopicMessage::default() }).unwrap();
         client.put(format!("topics/log/{{log/0}}m/{offset:020}"), value.as_bytes().clone()).await.unwrap();
@@ -184,7 +188,7 @@ async fn a_slow_import_in_any_order_keeps_the_order_of_delayed_messages() {
 
         let import = Import::new(&client, ImportOptions { has_whole_partitions: is_backup, ..Default::default() });
         for (at, entry) in entries.into_iter().enumerate().rev() {
-            // An export reads its later keys later.
+            // An export reads later keys at a later time, so their remaining TTLs are shorter.
             let passed = Duration::from_millis(if is_backup { 0 } else { at as u64 });
             import.put(entry.key, entry.value, entry.ttl.map(|ttl| ttl - passed)).await.unwrap();
             tokio::time::sleep(Duration::from_secs(1)).await;

@@ -1,4 +1,5 @@
-//! Provokes the doctor's findings on real nodes. The tests of `kv` have those on backups and restores.
+//! Triggers the doctor's findings on real nodes. Findings about backups and restores are covered by the tests of the
+//! `kv` CLI.
 
 use std::{
     fs,
@@ -25,7 +26,8 @@ use crate::{
     tls::support::made,
 };
 
-/// The finding with this id and these words, or else all others.
+/// Runs the doctor once and returns the finding with the given `id` whose description contains `words`. If there is no
+/// match, returns all findings as the error.
 pub(crate) async fn look(client: &Client, id: &str, words: &str) -> Result<Finding, Vec<Finding>> {
     let findings = client.admin().checkup().await.unwrap().findings;
     assert!(findings.is_sorted_by(|one, next| one.severity >= next.severity), "{findings:?}");
@@ -36,7 +38,8 @@ pub(crate) async fn finds(client: &Client, id: &str, words: &str) -> Finding {
     until(async || look(client, id, words).await).await
 }
 
-/// Waits until there is no finding, but for those that may be true of the machine that runs the tests.
+/// Waits until the doctor reports no findings. Ignores `file-limit` if the test machine's open file limit can't be
+/// raised far enough.
 async fn until_healthy(client: &Client) {
     let limit = getrlimit(Resource::Nofile);
     let has_files = limit.maximum >= Some(16_384)
@@ -91,7 +94,7 @@ async fn two_zones_a_slow_disk_a_stalled_one_and_a_damaged_replica_are_found() {
     let cluster = start_cluster(3, 1, |config| config.zone = format!("z{}", config.node.0 % 2)).await;
     let client = cluster.client().await.unwrap();
     let after_a_write = async |id, words| {
-        // The fault may fail it.
+        // The injected fault may make this write fail.
         let _any = client.put("key", "value").await;
         look(&client, id, words).await
     };
@@ -145,7 +148,9 @@ async fn a_node_that_is_killed_again_and_again_is_found() {
     until(async || metric(&cluster, 1, r#"kv_recent_disruptions{cause="killed",kind="restart"}"#).await == 4.0).await;
 }
 
-/// A node with 2 MB in the files of one shard. It has just been upgraded, with 1 MB free beside the default reserve.
+/// Starts a single node that has too little disk space to compact its only shard. The shard has 2 MB of checkpoint
+/// files, and only 1 MB is free above the default reserve. The node's data directory looks as if it had just been
+/// upgraded from an older release.
 async fn short_of_merge_room(sets_disk_reserve: bool) -> (TestCluster, Client) {
     let mut cluster = start_cluster(1, 1, |config| {
         config.settings.checkpoint_ticks = 4;
@@ -158,7 +163,7 @@ async fn short_of_merge_room(sets_disk_reserve: bool) -> (TestCluster, Client) {
     }
     until(async || metric(&cluster, 1, "kv_disk_merge_bytes").await >= 2e6).await;
 
-    // Older releases leave no note of the room that they have kept.
+    // Simulate an upgrade: older releases didn't record in `limits` whether they kept compaction headroom.
     let limits = cluster.data(1).join("limits");
     until(async || limits.exists()).await;
     cluster.kill(1).unwrap();
@@ -174,7 +179,7 @@ fn leave_1_mb(cluster: &TestCluster) {
     cluster.faults(1).unwrap().limit_disk(Settings::default().disk_reserve_bytes + 1_000_000);
 }
 
-/// Lifts the limit of the disk until the node has noticed it, and then sets it again.
+/// Lifts node 1's disk limit until the `merge-room` finding clears, and then restores the limit.
 async fn have_room_for_a_while(cluster: &TestCluster, client: &Client) {
     cluster.faults(1).unwrap().limit_disk(0);
     until(async || look(client, "merge-room", "").await.is_err()).await;
@@ -244,7 +249,7 @@ async fn a_certificate_is_a_warning_two_weeks_before_its_end_and_then_critical()
 async fn a_low_limit_of_files_is_found() {
     let mut shell = Command::new("sh");
     shell.args(["-c", "ulimit -n 250 && exec \"$0\" playground --nodes 1", env!("CARGO_BIN_EXE_kv-server")]);
-    // The playground ends with its input.
+    // The playground exits when its stdin is closed.
     let mut playground = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut lines = BufReader::new(playground.stdout.take().unwrap()).lines().map(Result::unwrap);
     let address = lines.find_map(|line| Some(line.split_once("clients ")?.1.split(' ').next()?.to_owned())).unwrap();

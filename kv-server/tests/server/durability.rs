@@ -1,4 +1,4 @@
-//! Clusters that acknowledge writes before they are on disk by default.
+//! Tests clusters whose default durability is async, which acknowledge writes before they are on disk.
 
 use kv_client::{Durability, ErrorKind, Previous};
 use kv_proto::v1::{self, kv_client::KvClient};
@@ -13,7 +13,7 @@ async fn a_write_that_can_not_be_async_is_sync_unless_it_asks_for_the_other() {
     let receipt = client.put("plain", "1").await.unwrap();
     assert_eq!(receipt.revision, None, "a plain write is async here");
 
-    // With the client's session.
+    // These conditional writes use the client's session.
     let created = client.put("a", "1").if_absent().await.unwrap();
     let conflict = client.put("a", "2").if_absent().await.unwrap_err();
     assert_eq!(conflict.kind(), ErrorKind::Conflict);

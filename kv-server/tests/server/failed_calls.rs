@@ -1,5 +1,5 @@
-//! Tests the errors of calls without a client library that would change them. Each says whether the call may have taken
-//! effect.
+//! Tests the raw errors of failed calls, without a client library that could rewrite them. Every error must state
+//! whether the call may have taken effect.
 
 use std::{io::Write, time::Duration};
 
@@ -13,10 +13,10 @@ use tonic::{
     codegen::http::{HeaderMap, Request},
 };
 
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A message with gRPC's prefix.
+/// Prepends gRPC's 5-byte message prefix (compression flag and length) to `message`.
 fn framed(message: &[u8]) -> Bytes {
     let mut framed = BytesMut::with_capacity(5 + message.len());
     framed.put_u8(0);
@@ -31,7 +31,7 @@ fn put(value_bytes: usize) -> Bytes {
     )
 }
 
-/// The same message, compressed with gzip.
+/// Compresses the payload of a framed gRPC message with gzip, and frames it again with the compression flag set.
 fn compressed(message: &[u8]) -> Bytes {
     let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     encoder.write_all(&message[5..]).unwrap();
@@ -40,7 +40,8 @@ fn compressed(message: &[u8]) -> Bytes {
     compressed.into()
 }
 
-/// Calls a method with this header and body. Returns the status at the end.
+/// Calls a gRPC method on node 1 over raw HTTP/2, with one extra header and the given body. Returns the call's final
+/// status.
 async fn call(cluster: &TestCluster, method: &str, header: (&str, &str), mut body: Bytes) -> Status {
     let stream = TcpStream::connect(cluster.addresses(1).unwrap().client).await.unwrap();
     let (client, connection) = h2::client::handshake(stream).await.unwrap();
@@ -56,7 +57,7 @@ async fn call(cluster: &TestCluster, method: &str, header: (&str, &str), mut bod
     let ends = async {
         while !body.is_empty() {
             let piece = body.split_to(body.len().min(16 * 1024));
-            // The call was refused before everything was sent.
+            // The server rejected the call before the whole body was sent.
             if sender.send_data(piece, body.is_empty()).is_err() {
                 break;
             }
@@ -88,7 +89,7 @@ fn detail(status: &Status) -> ErrorDetail {
 #[tokio::test]
 async fn an_undecodable_request_is_reported_as_not_executed() {
     let cluster = TestCluster::start(1).await.unwrap();
-    // Contains a shard's number in the place of a key.
+    // This message has a shard number in the field where a put has its key.
     let wrong = framed(&v1::TransferLeaderRequest { shard: 1, to: 2 }.encode_to_vec());
     let cases = [
         ("too long", put(4 * 1024 * 1024), "identity", Code::OutOfRange),

@@ -1,5 +1,5 @@
-//! Honest callers that make very many calls at once on one connection. The node may slow them down, or refuse single
-//! calls, but keeps their connection.
+//! Tests well-behaved clients that make very many concurrent calls on one connection. The node may throttle them or
+//! reject individual calls, but must keep the connection open.
 
 use bytes::Bytes;
 use futures_util::future::join_all;
@@ -23,7 +23,8 @@ async fn channel(cluster: &TestCluster, node: u64) -> Channel {
     Endpoint::from_shared(format!("http://{address}")).unwrap().connect().await.unwrap()
 }
 
-/// Repeats a call that the node's inbox refuses. It does so by the time that requests wait, so on any busy machine.
+/// Runs `attempt`, and retries for as long as the node's inbox rejects it as overloaded. The inbox sheds load based on
+/// queueing delay, so this can happen on any busy machine.
 async fn call<T>(attempt: impl AsyncFn() -> Result<Response<T>, Status>) -> Result<T, Code> {
     loop {
         match attempt().await {

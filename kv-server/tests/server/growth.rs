@@ -1,4 +1,4 @@
-//! Changes that a cluster makes by itself, and the way in which clients hear of them.
+//! Tests the splits and replica moves that a cluster performs automatically, and how clients learn about them.
 
 use std::time::Duration;
 
@@ -14,12 +14,13 @@ use crate::support::{random_value, start_cluster, until_layout};
 
 const KEYS: u8 = 100;
 
-/// The rate of moves counts the bytes of files, so the values must not compress.
+/// Returns a 10 kB test value for `key`. The value is incompressible, because the rate limit for replica moves counts
+/// file bytes.
 fn value(key: u8) -> Vec<u8> {
     random_value([key], 10_000)
 }
 
-/// Three nodes with a megabyte in two shards.
+/// Starts a three-node cluster with two shards, and writes 1 MB of data to it.
 async fn cluster(mut change: impl FnMut(&mut Config)) -> (TestCluster, Client) {
     let cluster = start_cluster(3, 2, |config| {
         config.settings.raise_ticks = 20;

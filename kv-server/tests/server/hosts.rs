@@ -1,4 +1,4 @@
-//! Hosts with several members.
+//! Tests hosts: server processes that run several cluster members.
 
 use std::{fs, time::Duration};
 
@@ -17,7 +17,8 @@ use crate::support::{http_get_at, read_all, until_layout, write_all};
 const PATIENCE: Duration = Duration::from_secs(240);
 const HOST: NodeId = NodeId(3);
 
-/// Three nodes with TLS, users and some keys. The third has stopped, and is to go on as a host with this configuration.
+/// Starts a three-node cluster with TLS, users and some keys, and kills node 3. Also returns the configuration with
+/// which to restart node 3 as a multi-member host.
 async fn cluster() -> (TestCluster, Client, Config) {
     let mut last = None;
     let start = TestCluster::start_secure_with(3, None, |config| {
@@ -37,7 +38,8 @@ fn on_any_ports(config: Config) -> Config {
     Config { peer_listen: Some(any.clone()), client_listen: any, memory_bytes: None, ..config }
 }
 
-/// Waits until a host has so many members, each with its share of six shards.
+/// Waits until `host` has exactly `members` members, each of them active and holding its share of the six shards.
+/// Returns the layout.
 async fn until_filled(client: &Client, host: NodeId, members: usize) -> Layout {
     until_layout(&client.admin(), |layout| {
         let own = layout.nodes.iter().filter(|node| node.host == host);
@@ -57,7 +59,7 @@ async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
     let host = Host::start(config.clone(), 3).unwrap();
     let layout = until_filled(&client, HOST, 3).await;
     assert_eq!(Vec::from_iter(layout.hosts().iter().map(|host| host.replicas)), [7; 3]);
-    // A replica that is still leaving its member may take a snapshot with it.
+    // Retry, because a snapshot may be lost when one of its replicas is still moving to another member.
     let entries = until(async || client.snapshot(..).await?.scan(..).await).await;
     assert_eq!(entries.len(), 30);
     let further = layout.members_of(HOST)[1];
@@ -77,7 +79,7 @@ async fn a_node_becomes_a_host_and_loses_a_member_and_is_removed_whole() {
         } => {}
     }
     drop(host);
-    // The member that holds replicas starts unasked, and the removed one stays out.
+    // The member that holds replicas starts although only one member is requested. The removed member doesn't start.
     let host = Host::start(config, 1).unwrap();
     until(async || host.members().map(Server::unready).eq([None, None])).await;
 
@@ -123,7 +125,8 @@ async fn members_share_the_http_port_and_the_directory_and_end_together() {
     read_all(&connect(&host).await, 0..30).await;
     drop(host);
 
-    // Elsewhere the cluster would not know with which nodes the member fails.
+    // A member can't be started outside its host, because the cluster would no longer know which nodes fail together
+    // with it.
     let other = tempfile::tempdir().unwrap();
     let moved = other.path().join("member-2");
     fs::rename(directory.path().join("member-2"), &moved).unwrap();

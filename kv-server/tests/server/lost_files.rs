@@ -1,4 +1,4 @@
-//! Another program deletes, replaces or shortens the files of running nodes.
+//! Tests nodes whose files are deleted, replaced or truncated by another program while the nodes are running.
 
 use std::{
     collections::BTreeMap,
@@ -43,7 +43,8 @@ async fn crash_and_restart(cluster: &mut TestCluster) -> Client {
     cluster.client().await.unwrap()
 }
 
-/// Harms all segments of three nodes amid writes, and checks that every write survives a crash after the repair.
+/// Applies `harm` to every WAL segment of a three-node cluster between writes. Checks that the doctor's finding
+/// contains `words`, and that all writes survive a crash after the repair.
 async fn survives(harm: impl Fn(&Path), words: &str) {
     let mut cluster = start_cluster(3, 2, |_| {}).await;
     let client = cluster.client().await.unwrap();
@@ -134,7 +135,7 @@ async fn a_directory_that_is_moved_away_and_back_keeps_the_writes_in_between() {
     read_all(&crash_and_restart(&mut cluster).await, 0..10).await;
 }
 
-/// The checksum of each file below a directory.
+/// Returns the checksum of every file under `directory`, keyed by relative path.
 fn checksums(directory: &Path) -> BTreeMap<PathBuf, u64> {
     let checksum = |path: &Path| BuildHasherDefault::<DefaultHasher>::new().hash_one(fs::read(path).unwrap());
     files(directory).iter().map(|path| (path.strip_prefix(directory).unwrap().to_owned(), checksum(path))).collect()
@@ -145,7 +146,7 @@ async fn stop(cluster: &TestCluster) -> Ending {
     cluster.server(1).unwrap().ended().await
 }
 
-/// A running node with ten keys, and the stopped node of another cluster.
+/// Returns two single-node clusters: a running cluster with ten keys, and an unrelated cluster that is stopped.
 async fn beside_another_cluster() -> (TestCluster, TestCluster) {
     let (other, _) = with_a_checkpoint(1).await;
     stop(&other).await;
@@ -190,10 +191,11 @@ async fn a_directory_in_the_place_of_a_deleted_one_stays_as_it_is_until_it_is_mo
     read_all(&crash_and_restart(&mut cluster).await, 0..20).await;
 }
 
-/// The directories that may be on another disk.
+/// Subdirectories of the data directory that may be symlinks to another disk.
 const PARTS: [&str; 2] = ["log", "checkpoints"];
 
-/// Moves `log` and `checkpoints` of node 1 into the directory `disk`, links to them, and restarts the node.
+/// Moves node 1's `log` and `checkpoints` into a directory named `disk`, replaces them with symlinks, and restarts the
+/// node.
 async fn link_to_another_disk(cluster: &mut TestCluster) -> Client {
     stop(cluster).await;
     let disk = cluster.directory().join("disk");
@@ -247,7 +249,7 @@ async fn a_node_waits_for_the_disk_behind_dangling_links() {
     for part in PARTS {
         assert_eq!(fs::read_link(cluster.data(1).join(part)).unwrap(), disk.join(part));
     }
-    // The node could not remove a checkpoint that it abandoned meanwhile.
+    // The node may have abandoned a checkpoint while the disk was missing, and couldn't delete its file.
     for path in files(&cluster.data(1).join("set-aside")) {
         assert!(path.extension().is_some_and(|extension| extension == "new"), "{path:?}");
     }
@@ -271,7 +273,7 @@ async fn the_log_changes_no_name_through_a_link_to_a_copy_by_hard_links() {
         fs::rename(link.with_extension("link"), &link).unwrap();
     };
 
-    // The node acknowledges writes until it needs its next segment.
+    // The node keeps acknowledging writes until it needs a new WAL segment.
     point_at(&copy);
     let value = random_value("key", 1_000_000);
     let mut acknowledged = 0;
@@ -343,7 +345,7 @@ async fn no_write_is_acknowledged_until_the_repair_succeeds() {
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
 
-    // A directory takes the name under which the node would write the copy.
+    // Block the repair with a directory at the path where the node would write the segment's copy.
     let segment = cluster.data(1).join(FIRST_SEGMENT);
     let obstacle = segment.with_extension("back.new");
     fs::create_dir(&obstacle).unwrap();
@@ -382,7 +384,8 @@ async fn a_node_that_lacks_files_leaves_the_writes_to_others_and_must_not_stop()
     assert_eq!(failure.trouble, Trouble::Damaged, "{failure}");
 }
 
-/// A cluster that has a value in a checkpoint of each node, and makes no further checkpoints for now.
+/// Starts a cluster in which every node has a test value in a checkpoint, and then suspends periodic checkpoints.
+/// Returns the cluster and the value.
 async fn with_a_checkpoint(nodes: u64) -> (TestCluster, Vec<u8>) {
     let mut cluster = start_cluster(nodes, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let value = random_value("key", 20_000);
@@ -402,7 +405,7 @@ async fn a_whole_directory_is_written_back_and_locked_again() {
     let mut needed = data_files(&cluster, 1);
     needed.extend([FIRST_SEGMENT, "identity", "starts", "lock"].map(|name| data.join(name)));
 
-    // Twice, because the copies must be guarded too.
+    // Delete the directory twice, to check that the restored files are monitored too.
     for round in ["first", "second"] {
         let away = cluster.directory().join(round);
         fs::rename(&data, &away).unwrap();
@@ -427,7 +430,8 @@ async fn a_shortened_checkpoint_is_reported_and_its_replica_serves_again() {
     finds(&client, "files-lost", "on node 2: the data file checkpoints/").await;
     assert_eq!(until(async || client.get("key").await).await.unwrap().value, value);
 
-    // The replica has got the value from its log or a peer, and writes it anew when it has to give up its log.
+    // The replica recovered the value from its log or from a peer. Losing the WAL forces it to write the value to a new
+    // checkpoint.
     fs::write(cluster.data(2).join(FIRST_SEGMENT), "").unwrap();
     until(async || !data_files(&cluster, 2).is_empty()).await;
 }

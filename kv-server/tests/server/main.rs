@@ -1,4 +1,4 @@
-//! The tests of the server from outside. They are one program, because each program takes seconds to link.
+//! Black-box tests of the server. They share one test binary, because each binary takes seconds to link.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod attackers;

@@ -1,5 +1,4 @@
-//! Members that change: nodes that join, that are restarted, removed or wiped, and builds of different ages in one
-//! cluster.
+//! Tests membership changes: nodes that join, restart, are removed or are wiped, and clusters with mixed versions.
 
 use std::{fs, time::Duration};
 
@@ -20,10 +19,10 @@ use tonic::{Code, transport::Channel};
 
 use crate::support::{read_all, scrape, start_cluster, write_all};
 
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Starts a cluster in which a new build is trusted after a second.
+/// Starts a cluster with four shards that raises its feature level one second after all nodes support the new level.
 async fn cluster(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
     start_cluster(nodes, 4, |config| {
         config.settings.shards_per_node = 0;
@@ -43,7 +42,6 @@ async fn map(cluster: &TestCluster, node: u64) -> v1::ShardMap {
 }
 
 async fn until_level(cluster: &TestCluster, node: u64, level: u32) {
-    // Waits until the cluster has this level.
     until(|| async { (map(cluster, node).await.level == level).then_some(()) }).await;
 }
 
@@ -70,18 +68,18 @@ fn change(node: u64, standing: v1::Standing) -> v1::ChangeNodeRequest {
     v1::ChangeNodeRequest { node, standing: standing.into(), forwarded: false }
 }
 
-/// Has a shard's replicas moved to these nodes, and waits until they are there.
+/// Moves the replicas of `shard` to `nodes`, and waits until the move is complete.
 async fn move_to(cluster: &TestCluster, shard: u64, nodes: &[u64]) {
     let row = |map: v1::ShardMap| map.shards.into_iter().find(|row| row.shard == shard).unwrap();
-    // Waits until the plan is taken.
+    // Retry until the plan is accepted.
     until(|| async {
-        // The cluster may be moving replicas of the shard by itself.
+        // Reread the epoch, because the cluster may be rebalancing this shard at the same time.
         let epoch = row(map(cluster, nodes[0]).await).epoch;
         let plan = v1::PlanReplicasRequest { shard, epoch, nodes: nodes.to_vec(), forwarded: false };
         admin(cluster, nodes[0]).await.plan_replicas(plan).await.ok()
     })
     .await;
-    // Waits until the replicas are where they belong.
+    // Wait until the replicas are on the requested nodes.
     until(|| async {
         let map = map(cluster, nodes[0]).await;
         let is_planned = map.plans.iter().any(|plan| plan.shard == shard);
@@ -108,7 +106,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     assert!(refused.message().contains("nodes 3 are silent, or run an older version"), "{refused}");
     let unknown = admin(&cluster, 3).await.change_node(change(2, v1::Standing::Draining)).await.unwrap_err();
     assert_eq!(unknown.code(), Code::Unimplemented, "{unknown}");
-    // The new node waits, and says for whom.
+    // The joining node waits, and reports which node it is waiting for.
     let (reason, mut reasons) = tokio::sync::mpsc::unbounded_channel();
     tokio::select! {
         joined = cluster.join_with(|_| {}, |waits| drop(reason.send(waits.to_owned()))) => panic!("{joined:?}"),
@@ -128,7 +126,7 @@ async fn an_older_build_takes_part_until_all_are_upgraded_and_is_kept_out_afterw
     write_all(&client, 10..20).await;
     let joined = cluster.join_with(|config| config.settings.level = Level::MEMBERS, |_| {}).await;
     assert!(joined.unwrap_err().message.contains("upgrade it"));
-    // The older build can't read the directory any more, and leaves it as it is.
+    // The older build can no longer read the data directory, and leaves it unchanged.
     cluster.kill(3).unwrap();
     cluster.configure(3, older).unwrap();
     let refused = cluster.restart(3).unwrap_err();
@@ -151,7 +149,7 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
     let client = cluster.client().await.unwrap();
     write_all(&client, 0..10).await;
     cluster.kill(3).unwrap();
-    // Waits until the others go on without it.
+    // Retry until the other nodes agree to continue without node 3.
     until(|| async {
         let mut admin = admin(&cluster, 1).await;
         admin.change_node(change(3, v1::Standing::Leaving)).await.ok()
@@ -160,8 +158,7 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
     until_level(&cluster, 1, Level::NEWEST.0).await;
     until_level(&cluster, 2, Level::NEWEST.0).await;
     cluster.restart(3).unwrap();
-    // It takes that for passing, and waits.
-    // Waits until node 3 is refused.
+    // Wait until node 3 is rejected. It treats the rejection as temporary and keeps running.
     until(|| async {
         let page = scrape(&cluster, 1).await;
         let mut refused = page.lines().filter(|line| line.starts_with("kv_peers_refused_total"));
@@ -170,7 +167,7 @@ async fn a_silent_older_node_may_be_left_out_and_is_told_to_upgrade_when_it_retu
     .await;
     sleep(Duration::from_secs(1)).await;
 
-    // On a slow machine its removal is complete by now, which is the only reason for it to end.
+    // On a slow machine node 3 may already be fully removed. That is the only valid reason for it to exit.
     let server = cluster.server(3).unwrap();
     match server.ending() {
         None => assert!(server.unready().is_some()),
@@ -197,7 +194,7 @@ async fn a_new_node_joins_takes_replicas_and_is_the_same_after_a_restart() {
     cluster.restart(4).unwrap();
     ready(&cluster).await;
     assert_eq!(cluster.server(4).unwrap().node(), Some(NodeId(4)));
-    // The new node is needed for each majority now.
+    // From here on, every quorum needs the new node.
     cluster.kill(2).unwrap();
     write_all(&client, 40..50).await;
     read_all(&client, 0..50).await;
@@ -213,12 +210,12 @@ async fn one_node_grows_to_three_and_shrinks_to_the_newest_one() {
         let map = map(cluster, 3).await;
         (map.plans.is_empty() && map.shards.iter().all(|row| row.replicas.len() == count)).then_some(())
     };
-    // Waits until each shard has three replicas.
+    // Wait until every shard has three replicas.
     until(|| has_replicas(&cluster, 3)).await;
     for node in [1, 2] {
         timeout(PATIENCE, cluster.remove(node)).await.expect("the node is removed in time").unwrap();
     }
-    // Waits until each shard has one replica.
+    // Wait until every shard has a single replica.
     until(|| has_replicas(&cluster, 1)).await;
     let client = cluster.client().await.unwrap();
     write_all(&client, 20..30).await;
@@ -265,7 +262,7 @@ async fn a_removed_node_never_comes_back() {
     assert!(refused.message.contains("node 2 was removed from the cluster"), "{refused}");
     drop(removed);
 
-    // Its address is free for a new node, which gets an id of its own.
+    // The removed node's address is free for a new node, which gets a new id.
     fs::remove_dir_all(&config.data).unwrap();
     let peers = vec![cluster.addresses(1).unwrap().peer.to_string()];
     let anew =
@@ -273,7 +270,7 @@ async fn a_removed_node_never_comes_back() {
     timeout(PATIENCE, anew.ready()).await.unwrap();
     assert_eq!((anew.node(), anew.ending()), (Some(NodeId(5)), None));
 
-    // One that runs ends by itself.
+    // A running node exits when it is removed.
     admin(&cluster, 1).await.change_node(change(3, v1::Standing::Leaving)).await.unwrap();
     let refused = failure(&cluster, 3).await;
     assert!(refused.message.contains("node 3 was removed from the cluster"), "{refused}");
@@ -288,7 +285,8 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     write_all(&client, 0..10).await;
     assert_eq!(join(&mut cluster).await, 4);
 
-    // A founding member that is started alone knows the fourth node from its own disk, once it has stored the map.
+    // Wait until all nodes have stored the map. An initial member that restarts alone then knows about node 4 from its
+    // own disk.
     until(|| async {
         let has_stored = |node: u64| {
             let bytes = fs::read(cluster.data(node).join("map")).unwrap_or_default();
@@ -301,7 +299,7 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
 
     (1..=4).for_each(|node| cluster.kill(node).unwrap());
     cluster.restart(1).unwrap();
-    // Waits until node 1 serves its map.
+    // Wait until node 1 serves its stored map.
     until(|| async {
         let mut admin = admin(&cluster, 1).await;
         let map = admin.topology(v1::TopologyRequest::default()).await.ok()?.into_inner().map?;
@@ -310,7 +308,7 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     .await;
     cluster.kill(1).unwrap();
 
-    // A damaged map file counts as a missing one.
+    // A corrupt map file is treated as missing.
     fs::write(cluster.data(1).join("map"), "damaged").unwrap();
     fs::remove_file(cluster.data(2).join("map")).unwrap();
     fs::remove_file(cluster.data(4).join("map")).unwrap();
@@ -318,7 +316,7 @@ async fn nodes_begin_with_the_newest_map_and_can_do_without_it() {
     ready(&cluster).await;
     read_all(&client, 0..10).await;
     for node in 1..=4 {
-        // Waits until it has the map again.
+        // Wait until the node has the current map again.
         until(|| async { (map(&cluster, node).await.nodes.len() == 4).then_some(()) }).await;
     }
 }
@@ -337,7 +335,7 @@ async fn a_wiped_node_hears_what_to_do_and_does_not_come_back_as_another() {
     assert_eq!(refused.trouble, Trouble::DataDirectory, "{refused}");
     assert!(refused.message.contains("is its disk mounted?"), "{refused}");
     assert!(refused.message.contains("kv node remove 4"), "{refused}");
-    // A founding member that is started as before hears it too.
+    // A wiped initial member that restarts with its old configuration gets the same advice.
     cluster.kill(3).unwrap();
     fs::remove_dir_all(cluster.data(3)).unwrap();
     cluster.restart(3).unwrap();
@@ -366,9 +364,9 @@ async fn directories_and_ways_to_start_that_do_not_go_together_are_refused() {
     assert_eq!(code, 2, "{message}");
     assert!(message.contains("leave --node out"), "{message}");
 
-    // It asks at a port for clients, which does not know the call, and waits.
+    // This node tries to join through a client port, which doesn't implement the join RPC, so it keeps waiting.
     let waiting = kv_server::Server::start(to(cluster.addresses(1).unwrap().client.to_string(), "waiting")).unwrap();
-    // Waits until it says why it waits.
+    // Wait until the node reports why it can't join.
     let reason = until(|| async { waiting.unready().filter(|reason| reason.contains("another of its ports")) }).await;
     assert!(reason.contains("waiting to join the cluster"), "{reason}");
     drop(waiting);
@@ -382,7 +380,7 @@ async fn directories_and_ways_to_start_that_do_not_go_together_are_refused() {
     assert_eq!(code, 3, "{message}");
     assert!(message.contains("has asked to join"), "{message}");
 
-    // A member that joined may be started in either way.
+    // A member that has joined may be restarted with either a join configuration or a member list.
     let node = join(&mut cluster).await;
     cluster.kill(node).unwrap();
     let peers = [1, node].map(|node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string()));
@@ -405,7 +403,7 @@ async fn a_node_that_missed_the_answer_asks_again_and_gets_the_same_id() {
     cluster.kill(2).unwrap();
     let mut files = RealFiles::open(cluster.data(2)).unwrap();
     let Ok(Some(StoredIdentity::Joiner(joined))) = StoredIdentity::load(&mut files) else { panic!("it has joined") };
-    // As if it had been killed before it stored the answer.
+    // Simulate a crash before the node stored the join response.
     JoinerFile { admittance: None, ..joined.clone() }.store(&mut files).unwrap();
     cluster.restart(2).unwrap();
     ready(&cluster).await;
@@ -427,13 +425,14 @@ async fn a_node_finds_the_others_after_they_have_moved() {
     assert_eq!(join(&mut cluster).await, 4);
     drop(cluster);
 
-    // All ports are new now. The node that joined is started too.
+    // All nodes restart on new ports, including the node that joined.
     let mut cluster = timeout(PATIENCE, start()).await.unwrap().unwrap();
     assert_eq!(cluster.nodes().collect::<Vec<_>>(), [1, 2, 3, 4]);
     let client = cluster.client().await.unwrap();
     read_all(&client, 0..10).await;
 
-    // Now it begins with the map that admitted it, and a person tells it a single address.
+    // Without its map file, node 4 starts from the outdated map that it received when it joined. The operator gives it
+    // a single current address.
     cluster.kill(4).unwrap();
     fs::remove_file(cluster.data(4).join("map")).unwrap();
     let contact = cluster.addresses(1).unwrap().peer;
@@ -450,7 +449,7 @@ async fn a_node_finds_the_others_after_they_have_moved() {
     ready(&cluster).await;
 
     let own = cluster.addresses(2).unwrap().peer.to_string();
-    // Waits until it knows the new addresses.
+    // Wait until node 4 has learned the new addresses.
     until(|| async { map(&cluster, 4).await.nodes.iter().any(|node| node.peer_address == own).then_some(()) }).await;
 }
 
@@ -463,7 +462,7 @@ async fn shards_are_split_while_clients_write() {
     write_all(&client, 0..300).await;
     let admin = client.admin();
     let writes = async {
-        // Each write must succeed, and each read give the last write.
+        // Every write must succeed, and every read must return the latest write.
         for round in 0..u32::MAX {
             let key = format!("key-{}", round % 300);
             let value = format!("value-{}", round % 300);

@@ -1,4 +1,5 @@
-//! A node with little memory accepts all writes, and its memory returns below its limits.
+//! Tests that a node with a small memory budget accepts all writes, and that its memory use falls back below its
+//! limits.
 
 use std::time::Duration;
 
@@ -9,11 +10,12 @@ use tokio::{
 
 use crate::support::{scrape, start_cluster};
 
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const MIB: u64 = 1024 * 1024;
 
-/// The sum of a metric over all shards, or its value for the node.
+/// Returns the sum of all samples in `metrics` that start with `name`: the total of a per-shard metric, or the value of
+/// a node-wide metric.
 fn sum(metrics: &str, name: &str) -> u64 {
     let lines = metrics.lines().filter(|line| line.starts_with(name));
     let values: Vec<u64> = lines.map(|line| line.rsplit_once(' ').unwrap().1.parse().unwrap()).collect();
@@ -41,7 +43,7 @@ async fn bounds_follow_from_the_budget_and_hold_under_load() {
 
     let text = scrape(&cluster, 1).await;
     assert_eq!(sum(&text, "kv_memory_budget_bytes "), 128 * MIB);
-    // With the default limits each of the two shards keeps 16 MiB of log.
+    // With the default limits, each of the two shards would keep 16 MiB of Raft log.
     let log_max = sum(&text, "kv_memory_log_max_bytes ");
     assert!(log_max < 16 * MIB, "{log_max}");
     let shrinks = async {

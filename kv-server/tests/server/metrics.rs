@@ -1,4 +1,4 @@
-//! Tests how requests, leases and connections change the metrics of a cluster.
+//! Tests how requests, read leases and connections affect a cluster's metrics.
 
 use std::time::Duration;
 
@@ -16,10 +16,10 @@ use tonic::Code;
 
 use crate::support::scrape;
 
-/// Only a test that fails waits so long.
+/// Timeout for calls and waits. Only a failing test should reach it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The sum over all nodes of the samples with each prefix.
+/// Scrapes all nodes and returns, for each prefix in `samples`, the cluster-wide sum of the matching samples.
 async fn sums<const N: usize>(cluster: &TestCluster, samples: [&str; N]) -> [f64; N] {
     let mut texts = Vec::new();
     for node in cluster.nodes() {
@@ -69,23 +69,25 @@ async fn each_request_counts_once_whichever_node_is_asked() {
     assert_eq!(more, [12.0, 3.0, 6.0, 9.0, 3.0, 3.0, 3.0, 12.0], "of {samples:?}");
 }
 
-/// An election outlasts a lease here in any case. `sim --leases` makes the moments in which a lease could be too long.
+/// Checks that read leases serve reads both before and after a leader is partitioned. In this test an election always
+/// takes longer than a lease, so the timings in which a lease could be held too long are left to `sim --leases`.
 #[tokio::test]
 #[ignore = "slow"]
 async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
     let with_leases = |config: &mut Config| {
         config.settings.read_lease = true;
-        // A hand-over that meets a partition would leave its shard without leases until the next election.
+        // A leadership transfer interrupted by a partition would leave its shard without leases until the next
+        // election.
         config.settings.hand_over_ticks = 1_000_000;
     };
     let cluster = TestCluster::start_with(3, None, with_leases).await.unwrap();
     let client = cluster.client().await.unwrap();
-    // On a busy machine a node may count as slow, and would hand over too.
+    // On a busy machine a node may be classified as slow, which would also trigger leadership transfers.
     until(async || client.admin().set("slow-ms", "0").await).await;
 
     for node in cluster.nodes() {
         let [before] = sums(&cluster, ["kv_leased_reads_total "]).await;
-        // A stalled disk may begin a hand-over all the same, so this looks for a key whose shard has a lease.
+        // A disk stall can still start a leadership transfer, so search for a key whose shard has a lease.
         let leased = async {
             let mut key = "k".to_owned();
             while sums(&cluster, ["kv_leased_reads_total "]).await == [before] {
@@ -106,7 +108,7 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
             KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await.unwrap();
         let mut get = tonic::Request::new(v1::GetRequest { key: key.into(), ..Default::default() });
         get.set_timeout(Duration::from_millis(500));
-        // The node may pass the call on, which the partition does not prevent.
+        // The get may succeed, because the partition doesn't prevent the node from forwarding it.
         if let Ok(got) = cut_off.get(get).await {
             assert_eq!(got.into_inner().entry.unwrap().value, node.to_string());
         }
@@ -115,7 +117,7 @@ async fn leases_answer_reads_before_and_after_leaders_are_cut_off() {
     }
 }
 
-/// Passes on only the connections that speak HTTP/2.
+/// Runs a TCP proxy that forwards HTTP/2 connections to the address in `to`, and drops all other connections.
 async fn proxy_for_http2(port: TcpListener, to: watch::Receiver<String>) {
     loop {
         let mut caller = port.accept().await.unwrap().0;
@@ -190,7 +192,7 @@ async fn filters_answer_for_absent_keys_and_for_no_others_also_after_a_restart()
 
         let samples = ["kv_index_filter_skipped_total ", "kv_index_filter_bytes ", "kv_memory_index_filter_max_bytes "];
         let [before, ..] = sums(&cluster, samples).await;
-        // A scrape may repeat the one before it.
+        // A scrape may return the cached result of the previous scrape, so poll.
         let skipping = async {
             while sums(&cluster, samples).await[0] < before + 20.0 {
                 assert!(client.get("absent").await.unwrap().is_none());

@@ -1,4 +1,5 @@
-//! A cluster that lost a majority of its nodes for good goes on from the directory that is left.
+//! Tests `kv-server recover`, which restarts a cluster from the surviving data directories after a majority of its
+//! nodes is permanently lost.
 
 use std::{
     fs,
@@ -18,14 +19,14 @@ use tokio::time::{sleep, timeout};
 use crate::support::{copy, data_files, random_value, read_all, start_cluster, until_layout, write_all};
 
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 pub(crate) fn recover(directories: &[&Path], more: &[&str]) -> Output {
     Command::new(SERVER).arg("recover").args(directories).args(more).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Checks that it ends with this exit code, having said all of this.
+/// Asserts that a command exited with `code`, and that its stdout and stderr contain every string in `all`.
 #[track_caller]
 pub(crate) fn says(ran: &Output, code: i32, all: &[&str]) {
     let said = String::from_utf8_lossy(&[&ran.stdout[..], &ran.stderr].concat()).into_owned();
@@ -33,7 +34,8 @@ pub(crate) fn says(ran: &Output, code: i32, all: &[&str]) {
     all.iter().for_each(|part| assert!(said.contains(part), "`{part}` is not in: {said}"));
 }
 
-/// Copies a directory of the only node while it is stopped. The result stops the node, and puts the copy back.
+/// Stops the cluster's only node, copies `directory`, and restarts the node. Returns a closure that stops the node
+/// again and restores the copy.
 async fn set_aside(cluster: &mut TestCluster, directory: PathBuf) -> impl FnOnce(&mut TestCluster) + use<> {
     let aside = tempfile::tempdir().unwrap();
     cluster.kill(1).unwrap();
@@ -52,7 +54,7 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     client.put("with-all", "1").await.unwrap();
-    // From now on the majority needs node 2.
+    // From here on, every quorum includes node 2.
     cluster.partition(&[3], &[1, 2]).unwrap();
     for key in 0..20 {
         client.put(format!("key-{key}"), "2").await.unwrap();
@@ -80,14 +82,14 @@ async fn one_disk_of_three_is_enough_and_the_lost_nodes_stay_out() {
     }
     client.put("after", "3").await.unwrap();
 
-    // A lost node that comes back all the same hears that it was left behind.
+    // A lost node that returns anyway learns that the recovery excluded it, and exits.
     cluster.restart(1).unwrap();
     let ending = timeout(PATIENCE, cluster.server(1).unwrap().ended()).await.expect("it ends in time");
     let Ending::Failed(failure) = ending else { panic!("{ending:?}") };
     assert_eq!(failure.trouble, Trouble::DataDirectory, "{failure}");
     cluster.kill(1).unwrap();
 
-    // New machines take the places of the lost ones.
+    // Replace the lost nodes with new nodes.
     for _ in 0..2 {
         timeout(PATIENCE, cluster.join()).await.expect("it joins in time").unwrap();
     }
@@ -146,7 +148,7 @@ async fn a_log_that_ends_before_its_checkpoint_is_reported_as_a_loss() {
     let refused = recover(&[&left], &["--apply"]);
     says(&refused, 2, &["Nothing was changed", "--empty-shards"]);
 
-    // The meta shard may have a newer checkpoint too.
+    // The meta shard's checkpoint may also be ahead of the log, so take the shard count from the advice.
     let advice = String::from_utf8(refused.stderr).unwrap();
     let count = advice.split_whitespace().skip_while(|word| *word != "--empty-shards").nth(1).unwrap();
     says(&recover(&[&left], &["--apply", "--empty-shards", count]), 0, &["The cluster goes on with node 1"]);
@@ -187,7 +189,8 @@ async fn a_client_goes_on_after_a_recovery_has_undone_a_split() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer_counts() {
-    // Only a leader that has got the lost acknowledgements can expose the node, so no election may come between.
+    // Only a leader that received the lost acknowledgements can detect the rollback, so prevent elections during the
+    // test.
     let mut cluster = start_cluster(3, 3, |config| config.settings.election_ticks = 60).await;
     let client = cluster.client().await.unwrap();
     let log = cluster.data(3).join("log");
@@ -205,7 +208,7 @@ async fn a_node_whose_log_was_rolled_back_by_seconds_ends_for_good_and_no_longer
     })
     .await;
 
-    // The count of its starts stays, so the peers accept its greeting.
+    // Roll back only the WAL. The node's start counter is unchanged, so its peers accept the handshake.
     cluster.kill(3).unwrap();
     copy(image.path(), &log);
     cluster.restart(3).unwrap();

@@ -1,4 +1,5 @@
-//! A recovery names and keeps the files that it skips, and leaves a directory that its node can use.
+//! Tests that a recovery reports and preserves the files that it skips, and leaves a data directory that the node can
+//! use.
 
 use std::{
     fs::{self, File},
@@ -22,7 +23,8 @@ fn name(path: &Path) -> &str {
     path.file_name().unwrap().to_str().unwrap()
 }
 
-/// A stopped node, and the confirmed files that have its keys `0`, `1` and `2`.
+/// Writes the keys `0`, `1` and `2` to a single node, each into its own confirmed checkpoint file, and kills the node.
+/// Returns the cluster and the three files, oldest first.
 async fn node_with_chain() -> (TestCluster, [PathBuf; 3]) {
     let mut cluster = start_cluster(1, 1, |config| config.settings.checkpoint_ticks = 4).await;
     let client = cluster.client().await.unwrap();
@@ -47,7 +49,7 @@ async fn node_with_chain() -> (TestCluster, [PathBuf; 3]) {
     (cluster, chain.try_into().unwrap())
 }
 
-/// Runs the command with which a report ends.
+/// Runs the `recover` command that is suggested on the last line of a recovery report.
 fn follow(report: &Output) -> Output {
     let report = String::from_utf8_lossy(&report.stdout);
     recover(&[], &Vec::from_iter(report.lines().last().unwrap().split_whitespace().skip(2)))
@@ -111,7 +113,7 @@ async fn each_kind_of_damage_is_named_with_a_log_and_without() {
     fs::create_dir_all(data.join("checkpoints/r99/set-1")).unwrap();
     are_named(&["r99 is a replica that the"]);
 
-    // Without a base the replica is given up, so the start deletes its directory.
+    // Without a base file the replica is abandoned, so the next start deletes its directory.
     for base in files(first.parent().unwrap()).iter().filter(|file| name(file).starts_with("base-")) {
         fs::remove_file(base).unwrap();
     }
@@ -161,7 +163,7 @@ async fn a_checkpoint_that_cannot_be_read_is_not_skipped_as_corrupt() {
     assert_eq!(keys_after_a_start(&mut cluster).await, 3);
 }
 
-/// A path and all below it, as far as root owns them.
+/// Returns all paths owned by root among `path` and its descendants.
 fn owned_by_root(path: &Path) -> Vec<PathBuf> {
     let below = fs::read_dir(path).into_iter().flatten().flat_map(|entry| owned_by_root(&entry.unwrap().path()));
     below.chain((path.metadata().unwrap().uid() == 0).then(|| path.to_owned())).collect()
@@ -193,7 +195,7 @@ async fn root_leaves_its_new_files_to_the_user_of_the_node() {
     let report = recover(&[&data], FROM_CHECKPOINTS);
     assert_eq!(owned_by_root(&data), foreign);
 
-    // The recovery reads this file only after it has made others.
+    // Make the recovery fail midway: it reads this file only after it has created others.
     fs::create_dir(data.join("users")).unwrap();
     says(&follow(&report), 6, &["did not end"]);
     assert_eq!(owned_by_root(&data), foreign);

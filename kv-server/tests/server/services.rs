@@ -1,5 +1,5 @@
-//! Tests health checks, reflection, the watch of the map and transfers of leadership, and a start with the data of
-//! another cluster.
+//! Tests health checks, gRPC reflection, shard map watches, leadership transfers, and starting a node with another
+//! cluster's data.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -19,7 +19,7 @@ use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus,
 
 use crate::support::start_cluster;
 
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn channel(address: impl std::fmt::Display) -> Channel {
@@ -30,16 +30,16 @@ async fn admin(cluster: &TestCluster, node: u64) -> ClusterClient<Channel> {
     ClusterClient::new(channel(cluster.addresses(node).unwrap().client).await)
 }
 
-/// A configuration that replaces a node of a cluster by one with this data.
+/// Returns the configuration for a server that takes the id and peer address of `node` in `cluster`, but uses the data
+/// directory `data`.
 fn in_place_of(cluster: &TestCluster, node: u64, data: std::path::PathBuf) -> Config {
     let members: BTreeMap<_, _> =
         cluster.nodes().map(|id| (NodeId(id), cluster.addresses(id).unwrap().peer.to_string())).collect();
     Config { shards: 4, ..Config::new(NodeId(node), members, data) }
 }
 
-/// Starts a server on ports that have just been released.
+/// Starts a server, retrying until its recently released ports can be bound again.
 async fn start(config: Config) -> Server {
-    // Waits until the ports are free.
     until(|| async {
         match Server::start(config.clone()) {
             Err(failure) if failure.trouble == Trouble::Address => None,
@@ -55,8 +55,7 @@ async fn health_is_reported_for_each_service() {
     let mut health = HealthClient::new(channel(cluster.addresses(1).unwrap().client).await);
     let ask = |service: &str| HealthCheckRequest { service: service.to_owned() };
     for service in ["", "kv.v1.Kv", "kv.v1.Cluster", "kv.v1.Topics", "kv.v1.Access", "kv.v1.Backup"] {
-        // The health service learns of readiness a moment later than the test.
-        // Waits until it serves.
+        // The health service sees the node become ready slightly later than the test does, so poll.
         until(|| {
             let mut health = health.clone();
             async move {
@@ -80,7 +79,7 @@ async fn health_is_reported_for_each_service() {
     config.peer_listen = Some("127.0.0.1:0".to_owned());
     let alone = Server::start(config).unwrap();
     let mut health = HealthClient::new(channel(alone.addresses().client).await);
-    // Waits until a node whose cluster is not founded says that it does not serve.
+    // A node whose cluster isn't bootstrapped yet must report `NotServing`.
     until(|| {
         let mut health = health.clone();
         async move {
@@ -92,7 +91,8 @@ async fn health_is_reported_for_each_service() {
     assert_eq!(health.check(ask("kv.v1.Kv")).await.unwrap().into_inner().status(), ServingStatus::NotServing);
 }
 
-/// Most tools use the older of the two versions. Their messages are the same.
+/// Defines a test of gRPC reflection for one version of the protocol. Most tools use the older `v1alpha`, which has the
+/// same messages as `v1`.
 macro_rules! reflection {
     ($test:ident, $version:ident) => {
         #[tokio::test]
@@ -165,7 +165,8 @@ async fn requests_may_be_compressed_and_their_bound_is_that_of_the_decoded_messa
     assert_eq!(got.entry.unwrap().value.len(), 1024 * 1024);
 }
 
-/// gRPC clients enable compression for a whole channel, and treat `Unimplemented` from a health check as healthy.
+/// Checks that every service on the client port accepts gzip. gRPC clients enable compression for a whole channel, and
+/// treat `Unimplemented` from a health check as healthy.
 #[tokio::test]
 async fn every_service_of_the_client_port_accepts_gzip() {
     let cluster = start_cluster(1, 4, |_| {}).await;
@@ -213,7 +214,7 @@ async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
     let map = first.map.unwrap();
     assert_eq!((first.node, map.nodes.len(), map.shards.len()), (1, 3, 5));
 
-    // The node returns with another address for clients.
+    // Restart the node with a different client address.
     cluster.kill(3).unwrap();
     let moved = start(in_place_of(&cluster, 3, cluster.data(3))).await;
     let address = moved.addresses().client.to_string();
@@ -225,7 +226,7 @@ async fn a_watch_of_the_map_tells_what_is_and_then_what_changes() {
             break;
         }
     }
-    // A client that has the map gets only the next change.
+    // A client that already has the current map receives only the next change.
     let have = admin(&cluster, 1)
         .await
         .topology(v1::TopologyRequest::default())
@@ -263,7 +264,7 @@ async fn a_leadership_is_transferred_to_the_requested_node() {
     let refused = admin(&cluster, leader.0).await.transfer_leader(ask(9)).await;
     assert!(refused.is_err(), "there is no node 9: {refused:?}");
     admin(&cluster, leader.0).await.transfer_leader(ask(to.0)).await.unwrap();
-    // Waits until it leads.
+    // Wait until the target node is the leader.
     until(|| async {
         let status = client.status().await.unwrap();
         status.shards.iter().any(|shard| shard.shard.0 == 1 && shard.leader == Some(to)).then_some(())
@@ -314,7 +315,7 @@ async fn a_client_at_the_wrong_port_gets_an_explanation() {
     for address in [addresses.peer, addresses.http.unwrap()] {
         let client = kv_client::Client::builder().endpoints([address.to_string()]).deadline(Duration::from_millis(200));
 
-        // On a busy machine the deadline may pass before the node has answered.
+        // On a busy machine the deadline may expire before the node responds, so retry.
         let began = std::time::Instant::now();
         loop {
             let error = client.clone().connect().await.unwrap_err();

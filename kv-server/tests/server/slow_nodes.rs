@@ -1,4 +1,5 @@
-//! A node with a slow disk, as an operator sees it. The simulator judges how soon it gives its leaderships away.
+//! Tests how a node with a slow disk appears to an operator. The simulator checks how quickly such a node transfers its
+//! leaderships.
 
 use std::time::Duration;
 
@@ -8,14 +9,14 @@ use tokio::time::sleep;
 
 use crate::support::{metric, start_cluster, until_layout};
 
-/// Far longer than the other nodes' syncs, even on a busy machine.
+/// Delay added to each fsync of the slow node. It is far longer than the other nodes' fsyncs, even on a busy machine.
 const SYNC_DELAY: Duration = Duration::from_millis(300);
 const SLOW_FOR_DISK: &str = r#"kv_node_slow{reason="disk"}"#;
 
-/// Keeps all nodes syncing, since an idle disk is not measured.
+/// Writes in an endless loop to keep all nodes fsyncing, because the latency of an idle disk isn't measured.
 async fn write_for_ever(client: &Client) {
     loop {
-        // Only the syncs matter here.
+        // Ignore errors: only the fsyncs matter here.
         let _any = client.put("key", "value").await;
         sleep(Duration::from_millis(50)).await;
     }
@@ -29,7 +30,7 @@ async fn until_gauge(cluster: &TestCluster, node: u64, expected: f64) {
     .await;
 }
 
-/// The text of the finding `slow-node`; empty if there is none.
+/// Returns the description of the doctor's `slow-node` finding, or an empty string if there is no such finding.
 async fn slow_node_finding(admin: &Admin) -> String {
     let findings = until(async || admin.checkup().await).await.findings;
     findings.into_iter().find(|finding| finding.id == "slow-node").map(|finding| finding.what).unwrap_or_default()
@@ -45,7 +46,7 @@ async fn a_node_with_a_slow_disk_is_reported_and_leads_nothing_until_verdicts_ar
     let client = cluster.client().await.unwrap();
     let admin = client.admin();
 
-    // A busy machine delays nodes by more than the default margin.
+    // Raise the threshold, because a busy machine delays nodes by more than the default.
     until(async || admin.set("slow-ms", "150").await).await;
     until_layout(&admin, |layout| layout.nodes[1].leads > 0).await;
     until_gauge(&cluster, 2, 0.0).await;
@@ -63,7 +64,7 @@ async fn a_node_with_a_slow_disk_is_reported_and_leads_nothing_until_verdicts_ar
     };
     tokio::select! { () = write_for_ever(&client) => {}, () = is_reported => {} }
 
-    // The setting ends the slowness at once. Healing by itself would take 15 s of the real clock.
+    // Setting `slow-ms` to 0 clears the slow state immediately. Waiting for it to clear would take 15 s of real time.
     cluster.faults(2).unwrap().slow_log(Duration::ZERO);
     until(async || admin.set("slow-ms", "0").await).await;
     until_gauge(&cluster, 2, 0.0).await;

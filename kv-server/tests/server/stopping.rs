@@ -1,4 +1,4 @@
-//! Stops nodes while they are in use: one after the other, as in a rolling restart, and all at once.
+//! Tests stopping nodes that are in use, both one at a time, as in a rolling restart, and all together.
 
 use std::{
     cell::{Cell, RefCell},
@@ -13,7 +13,7 @@ use tonic::transport::Channel;
 
 use crate::support::start_cluster;
 
-/// Much longer than any step takes.
+/// Deadline for each call, far longer than any call should take.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 async fn status(cluster: &TestCluster, node: u64) -> Option<v1::StatusResponse> {
@@ -22,7 +22,7 @@ async fn status(cluster: &TestCluster, node: u64) -> Option<v1::StatusResponse> 
     Some(client.status(v1::StatusRequest {}).await.ok()?.into_inner())
 }
 
-/// The condition that `kv status --wait` waits for.
+/// Waits until every node is ready and caught up, which is the condition that `kv status --wait` uses.
 async fn all_have_caught_up(cluster: &TestCluster) {
     for node in cluster.nodes() {
         while !status(cluster, node).await.is_some_and(|status| status.ready && status.caught_up == Some(true)) {
@@ -31,7 +31,7 @@ async fn all_have_caught_up(cluster: &TestCluster) {
     }
 }
 
-/// The sum of all shards' terms, which shows the number of elections.
+/// Returns the sum of all shards' Raft terms, as a measure of the number of elections so far.
 async fn elections(cluster: &TestCluster) -> u64 {
     let mut terms = std::collections::BTreeMap::new();
     for node in cluster.nodes() {
@@ -82,7 +82,7 @@ async fn a_rolling_restart_causes_no_errors() {
             cluster.kill(node).unwrap();
             cluster.restart(node).unwrap();
             all_have_caught_up(&cluster).await;
-            // All its leaderships were transferred, so nobody had to wait for an election timeout.
+            // The node transferred all its leaderships, so no shard had to wait for an election timeout.
             let more = elections(&cluster).await - before;
             assert!(more <= 2 * 5, "{more} elections of 5 shards for one restart");
         }
@@ -139,7 +139,7 @@ async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
     let address = cluster.addresses(others[0]).unwrap();
     let mut caller: KvClient<Channel> = KvClient::connect(format!("http://{}", address.client)).await.unwrap();
 
-    // Nothing can be decided until the logs of a majority answer.
+    // Stall both followers' WALs, so that no write can reach a quorum.
     others.iter().for_each(|node| cluster.faults(*node).unwrap().stall_log());
     let put = v1::PutRequest { key: "key".into(), value: "2".into(), ..Default::default() };
 
@@ -149,12 +149,12 @@ async fn a_stopping_node_finishes_the_calls_that_it_has_forwarded() {
         }
         let server = cluster.server(others[0]).unwrap();
         server.shutdown();
-        // New connections are refused before the last call is answered.
+        // The node refuses new connections while its last call is still in flight.
         while tokio::net::TcpStream::connect(address.client).await.is_ok() {
             sleep(Duration::from_millis(1)).await;
         }
         assert_eq!(server.unready().as_deref(), Some("the node stops"));
-        // The open call is not aborted meanwhile.
+        // The in-flight call must not be aborted during this time.
         sleep(Duration::from_millis(500)).await;
         others.iter().for_each(|node| cluster.faults(*node).unwrap().resume_log());
         server.ended().await

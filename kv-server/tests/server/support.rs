@@ -1,4 +1,4 @@
-//! Helpers for all tests of the server: a cluster, its metrics and layout, and some keys.
+//! Helpers shared by all server tests: starting a cluster, reading its metrics and layout, and writing test keys.
 
 use std::{
     fs,
@@ -18,7 +18,8 @@ use tokio::{
     net::TcpStream,
 };
 
-/// A ready cluster of so many nodes and shards. `change` adapts the configuration of each node.
+/// Starts a cluster with the given numbers of nodes and shards, and waits until it is ready. `change` adjusts each
+/// node's configuration.
 pub(crate) async fn start_cluster(nodes: u64, shards: u32, mut change: impl FnMut(&mut Config)) -> TestCluster {
     let start = TestCluster::start_with(nodes, None, |config| {
         config.shards = shards;
@@ -27,12 +28,13 @@ pub(crate) async fn start_cluster(nodes: u64, shards: u32, mut change: impl FnMu
     start.await.unwrap()
 }
 
-/// The whole answer of a node's HTTP port, with its status line and headers.
+/// Sends a GET request to the HTTP port of `node`, and returns the raw response, including the status line and headers.
 pub(crate) async fn http_get(cluster: &TestCluster, node: u64, path: &str) -> String {
     http_get_at(cluster.addresses(node).unwrap(), path).await
 }
 
-/// The same for a node with these addresses.
+/// Sends a GET request to the HTTP port in `addresses`, and returns the raw response, including the status line and
+/// headers.
 pub(crate) async fn http_get_at(addresses: Addresses, path: &str) -> String {
     let mut stream = TcpStream::connect(addresses.http.unwrap()).await.unwrap();
     let request = format!("GET {path} HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n");
@@ -42,18 +44,20 @@ pub(crate) async fn http_get_at(addresses: Addresses, path: &str) -> String {
     answer
 }
 
-/// A node's metrics as text.
+/// Returns the raw response to `GET /metrics` from `node`.
 pub(crate) async fn scrape(cluster: &TestCluster, node: u64) -> String {
     http_get(cluster, node, "/metrics").await
 }
 
-/// The value of a node's sample. A node that is too busy to report has none, which gives NaN.
+/// Returns the value of the metric `sample` on `node`. Returns NaN if the sample is missing, as happens when the node
+/// is too busy to report.
 pub(crate) async fn metric(cluster: &TestCluster, node: u64, sample: &str) -> f64 {
     let text = scrape(cluster, node).await;
     text.lines().find_map(|line| line.strip_prefix(sample)?.strip_prefix(' ')?.parse().ok()).unwrap_or(f64::NAN)
 }
 
-/// Waits until a sample of node 1 has such a value. Every scrape must have the sample.
+/// Waits until the value of the metric `sample` on node 1 satisfies `holds`. Panics if any scrape is missing the
+/// sample.
 pub(crate) async fn until_metric(cluster: &TestCluster, sample: &str, holds: impl Fn(u64) -> bool) {
     until(async || {
         let text = scrape(cluster, 1).await;
@@ -63,7 +67,7 @@ pub(crate) async fn until_metric(cluster: &TestCluster, sample: &str, holds: imp
     .await;
 }
 
-/// The first layout for which a condition holds.
+/// Polls the cluster's layout until it satisfies `holds`, and returns that layout.
 pub(crate) async fn until_layout(admin: &Admin, holds: impl Fn(&Layout) -> bool) -> Layout {
     until(async || match admin.layout().await {
         Ok(layout) if holds(&layout) => Ok(layout),
@@ -85,20 +89,21 @@ pub(crate) async fn read_all(client: &Client, keys: std::ops::Range<u32>) {
     }
 }
 
-/// A value that does not compress, and that no other key has. It is the same each time.
+/// Returns an incompressible pseudo-random value of length `bytes`. The value is derived from `key`, so it is
+/// reproducible and differs between keys.
 pub(crate) fn random_value(key: impl AsRef<[u8]>, bytes: usize) -> Vec<u8> {
     let mut value = vec![0; bytes];
     fastrand::Rng::with_seed(kv_core::ring::position(key.as_ref()).0).fill(&mut value);
     value
 }
 
-/// All files below a directory.
+/// Recursively lists all files under `directory`.
 pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
     let paths = fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     paths.flat_map(|path| if path.is_dir() { files(&path) } else { vec![path] }).collect()
 }
 
-/// The complete checkpoint files of a node, those of the meta shard too.
+/// Returns the paths of a node's completed checkpoint files, including those of the meta shard.
 pub(crate) fn checkpoint_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
     let is_checkpoint = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -107,15 +112,15 @@ pub(crate) fn checkpoint_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf>
     files(&cluster.data(node).join("checkpoints")).into_iter().filter(is_checkpoint).collect()
 }
 
-/// The complete checkpoint files of a node that have more than the cluster's own records, such as a long
-/// [`random_value`].
+/// Returns the paths of a node's completed checkpoint files that are larger than 10,000 bytes. Such files hold more
+/// than the cluster's own records, for example a large [`random_value`].
 pub(crate) fn data_files(cluster: &TestCluster, node: u64) -> Vec<PathBuf> {
     let mut all = checkpoint_files(cluster, node);
     all.retain(|path| path.metadata().is_ok_and(|data| data.len() > 10_000));
     all
 }
 
-/// Copies a directory with all below it.
+/// Recursively copies the directory `from` to `to`.
 pub(crate) fn copy(from: &Path, to: &Path) {
     fs::create_dir_all(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {

@@ -1,5 +1,6 @@
-//! Clients that request much and read nothing. Tests what the node closes, that it spares other clients, and that the
-//! memory is freed. They ask by transactions, because the node puts the answers of gets off.
+//! Tests clients that request a lot of data and never read it: what the node closes, that other clients are unaffected,
+//! and that the memory is freed. The clients read through transactions, because the node defers responses to plain
+//! gets.
 
 use kv_client::Client;
 use kv_proto::v1::{
@@ -26,7 +27,7 @@ async fn cluster() -> (TestCluster, Client) {
     .await;
     let client = cluster.client().await.unwrap();
     client.put("large", vec![7; VALUE_BYTES]).await.unwrap();
-    // A new cluster takes transactions once it has raised its level.
+    // A new cluster accepts transactions only after it has raised its level.
     until(async || KvClient::new(channel(&cluster).await).transact(long_read()).await.is_ok()).await;
     (cluster, client)
 }
@@ -35,7 +36,7 @@ fn long_read() -> v1::TransactRequest {
     v1::TransactRequest { reads: vec!["large".into()], ..Default::default() }
 }
 
-/// A connection that grants windows of 64 KiB, and new ones only as responses are read.
+/// Connects to node 1 with 64 KiB flow control windows, which are replenished only as responses are read.
 async fn channel(cluster: &TestCluster) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
     let endpoint = endpoint.initial_stream_window_size(65_535).initial_connection_window_size(65_535);
@@ -63,13 +64,13 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
     let batch = v1::BatchRequest { ops: ops.collect() };
     let messages = [Message::Hello(hello), Message::Batch(batch)];
     let messages = messages.map(|message| v1::BatchRequestMessage { message: Some(message) });
-    // The stream stays open, so that only the node can end it.
+    // Keep the request stream open, so that only the node can close it.
     let outgoing = tokio_stream::StreamExt::chain(tokio_stream::iter(messages), tokio_stream::pending());
     let mut unread =
         KvClient::new(channel).max_decoding_message_size(usize::MAX).batch(outgoing).await.unwrap().into_inner();
 
     until_metric(&cluster, "kv_unread_closed_total{what=\"stream\"}", |closed| closed == 1).await;
-    // The remaining bytes had been handed to the connection before.
+    // The remaining bytes were handed to the connection before the stream was closed.
     until_metric(&cluster, "kv_unread_bytes", |bytes| bytes < 4 * VALUE_BYTES as u64).await;
     assert_eq!(client.get("large").await.unwrap().unwrap().value.len(), VALUE_BYTES);
 
@@ -81,7 +82,7 @@ async fn a_stream_that_is_not_read_is_closed_and_others_go_on() {
             Err(status) => break status,
         }
     };
-    // Nobody knows whether operations of this stream took effect.
+    // The outcome of this stream's operations is unknown.
     assert_eq!((end.code(), end.message()), (Code::Unknown, "the client does not read its answers"));
     assert!(answers < 8, "{answers} answers were kept");
     until_metric(&cluster, "kv_unread_bytes", |bytes| bytes == 0).await;
@@ -93,7 +94,7 @@ async fn a_connection_whose_responses_are_not_read_is_aborted_and_others_go_on()
     let channel = channel(&cluster).await;
     let path = PathAndQuery::from_static("/kv.v1.Kv/Transact");
 
-    // Each response is a stream, so that the test decides when it is read.
+    // Receive each response as a stream, so that the test controls when it is read.
     let mut unread = Vec::new();
     let mut refused: Option<Status> = None;
     for _ in 0..20 {

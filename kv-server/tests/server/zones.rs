@@ -1,4 +1,5 @@
-//! Clusters in several zones, and operations that wait or are taken back, as an operator and the audit see them.
+//! Tests multi-zone clusters, and admin operations that are blocked or cancelled, as they appear to an operator and in
+//! the audit log.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -18,7 +19,7 @@ use tonic::Request;
 
 use crate::support::until_layout;
 
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step, generous enough for a busy machine.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 fn small(config: &mut Config) {
@@ -34,7 +35,6 @@ fn in_zone(zones: &str, config: &mut Config) {
 
 async fn admin_at_level_3(cluster: &TestCluster) -> Admin {
     let admin = cluster.client().await.unwrap().admin();
-    // Waits until the level is 3.
     until_layout(&admin, |layout| layout.level >= Level::ZONE_PLACEMENT.0).await;
     admin
 }
@@ -54,7 +54,7 @@ async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
     let client = cluster.client().await.unwrap();
     let admin = admin_at_level_3(&cluster).await;
     assert_eq!(fs::read(cluster.data(1).join("identity")).unwrap()[8], 3, "release 0.1.1 refuses this format");
-    // Waits until all nodes answer.
+    // Wait until all nodes respond.
     let layout = until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 0).await;
     assert_eq!((layout.tolerance.node_failures, layout.tolerance.zone_failures), (1, 1));
 
@@ -65,14 +65,14 @@ async fn three_zones_survive_the_loss_of_one_and_a_drained_node_may_be_off() {
     timeout(PATIENCE, gate).await.expect("a rolling restart can go on");
     cluster.restart(5).unwrap();
     assert!(admin.cancel_drain(NodeId(5)).wait(PATIENCE).await.unwrap().is_done());
-    // Waits until a zone may fail again.
+    // Wait until the cluster tolerates a zone failure again.
     until_layout(&admin, |layout| is_at_rest(layout) && layout.tolerance.zone_failures == 1).await;
 
     [1, 2].into_iter().for_each(|node| cluster.kill(node).unwrap());
     for key in 0..20 {
         client.put(format!("key-{key}"), "v").deadline(PATIENCE).await.unwrap();
     }
-    // Waits until all shards miss a replica.
+    // Wait until every shard is missing a replica.
     until_layout(&admin, |layout| layout.tolerance.shards_missing_replicas == 5).await;
     assert!(!client.detailed_status().await.unwrap().is_caught_up());
 }
@@ -90,7 +90,7 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
     let admin = admin_at_level_3(&cluster).await;
 
     cluster.kill(3).unwrap();
-    // Waits until node 3 is silent.
+    // Wait until node 3 is reported as unresponsive.
     let before = until_layout(&admin, |layout| layout.nodes[2].is_silent()).await;
 
     let removal = admin.remove([NodeId(2)]).allow_fewer_replicas().deadline(PATIENCE);
@@ -100,7 +100,7 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
     admin.cancel_drain(NodeId(2)).deadline(PATIENCE).await.unwrap();
 
     cluster.restart(3).unwrap();
-    // Waits until node 2 is active.
+    // Wait until node 2 is active again.
     let after = until_layout(&admin, |layout| layout.nodes[1].standing == Standing::Active).await;
     for (shard, before) in after.shards.iter().zip(&before.shards) {
         assert!(before.replicas.iter().all(|replica| shard.replicas.contains(replica)), "{before:?} is {shard:?}");
@@ -108,7 +108,7 @@ async fn a_removal_is_audited_once_and_taken_back_whole() {
 
     drop(cluster);
     let mut acts: Vec<_> = (1..=3).flat_map(|node| audited(&path(node))).collect();
-    // An operation that meets an election is sent again, so it may be audited twice.
+    // An operation interrupted by an election is retried, so it may be audited twice.
     acts.sort();
     acts.dedup();
     assert_eq!(acts, ["make node 2 active", "make node 2 leaving"]);
@@ -122,7 +122,7 @@ async fn joins_deaths_and_recoveries_are_audited() {
     let with_audit = |config: &mut Config| {
         in_zone("a", config);
         config.audit_log = Some(AuditLog::new(Some(path.clone()), Audited::Acts));
-        // A minute of silence passes in a second.
+        // Shorten the failure detector's "minute" to one second.
         config.settings.silence_ticks = 20;
     };
     let mut cluster = TestCluster::start_secure_with(1, None, with_audit).await.unwrap();
@@ -167,7 +167,7 @@ async fn a_node_avoids_a_partitioned_replica_in_its_zone() {
     let client = cluster.client().await.unwrap();
     admin_at_level_3(&cluster).await;
 
-    // Finds a key whose shard has only one replica in zone b. The other node of that zone is the gateway.
+    // Find a key whose shard has only one replica in zone b. The zone's other node acts as the gateway.
     let stub = async |node| KvClient::connect(format!("http://{}", cluster.addresses(node).unwrap().client)).await;
     let get = |key: &str, consistency: v1::Consistency| {
         let key = key.to_owned().into();
@@ -184,7 +184,7 @@ async fn a_node_avoids_a_partitioned_replica_in_its_zone() {
     let neighbour = if gateway == 3 { 4 } else { 3 };
     let mut stub = stub(gateway).await.unwrap();
 
-    // Stale reads show which replica the gateway asks first, because only the neighbour misses the new value.
+    // Only the neighbour misses the new value, so stale reads reveal which replica the gateway tries first.
     cluster.partition(&[neighbour], &[1, 2]).unwrap();
     client.put(key.clone(), "new").deadline(PATIENCE).await.unwrap();
     let mut is_new =
@@ -196,6 +196,6 @@ async fn a_node_avoids_a_partitioned_replica_in_its_zone() {
     })
     .await;
 
-    // Without further failures, the gateway returns to its zone.
+    // Without further failures, the gateway goes back to the replica in its own zone.
     until(async || is_new(v1::Consistency::Stale).await == Some(false)).await;
 }

@@ -1,4 +1,5 @@
-//! The allocations of a call among many. Only the client's thread is counted, and the fake node has its own.
+//! Tests the number of allocations per call when many calls are in flight. Only the client's thread is counted; the
+//! fake node runs on its own thread.
 
 use std::sync::mpsc;
 
@@ -10,21 +11,22 @@ use crate::fake::Cluster;
 
 const CALLS: usize = 256;
 
-/// A call allocates its key, its future, and the state that it shares with the link. The rest is its share of a message.
+/// Maximum average number of allocations per call. A call allocates its key, its future, and the state that it shares
+/// with the link's task. The remaining fraction is its share of the batch message.
 const ALLOCATIONS_MAX: f64 = 3.5;
-/// The allocator of glibc is quick only up to this size.
+/// Maximum size in bytes of a call's future. glibc's allocator is fast only up to this size.
 const FUTURE_BYTES_MAX: usize = 1_024;
 
 fn assert_cheap<T: 'static>(call: fn(&Client) -> Call<kv_client::Result<T>>) {
     let cluster = Cluster::start(1);
     let runtime = Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
 
-    // A paused clock stands still while a blocking task runs. So no call is retried, however late the node answers.
+    // A paused clock doesn't advance while a blocking task runs, so no call is retried, however late the node responds.
     let (_running, ended) = mpsc::channel::<()>();
     runtime.spawn_blocking(move || ended.recv_timeout(PATIENCE));
     let client = runtime.block_on(patient(&cluster.url()).connect()).unwrap();
 
-    // All calls begin before the link's task runs, so they share one message.
+    // All calls start before the link's task runs, so they are batched into one message.
     let round = async || {
         let calls: Vec<_> = (0..CALLS).map(|_| park(call(&client))).collect();
         for call in calls {

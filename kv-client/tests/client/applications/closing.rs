@@ -1,4 +1,5 @@
-//! `Client::close`. The store in memory answers without yielding, so no release runs unless `close` waits for it.
+//! Tests `Client::close`. The in-memory store responds without yielding, so a background release runs only if `close`
+//! waits for it.
 
 use std::time::Duration;
 

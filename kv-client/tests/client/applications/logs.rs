@@ -1,4 +1,4 @@
-//! `{:?}` and spans bring no values or secrets into an application's logs.
+//! Tests that `Debug` output and tracing spans don't leak values or secrets into an application's logs.
 
 use std::{fmt::Debug, fs};
 
@@ -61,7 +61,7 @@ async fn handles_show_no_values() {
 
 #[tokio::test]
 async fn each_call_has_a_span_without_its_key_and_value() {
-    // While only one subscriber exists, tracing lets the thread of any other test decide that a span is off for all.
+    // Register a second subscriber. With only one, `tracing` lets another test's thread disable a span for all threads.
     let _second = Dispatch::new(NoSubscriber::new());
     let file = tempfile::NamedTempFile::new().unwrap();
     let log = tracing_subscriber::fmt().with_max_level(Level::DEBUG).with_span_events(FmtSpan::CLOSE).with_ansi(false);

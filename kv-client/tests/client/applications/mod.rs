@@ -1,4 +1,5 @@
-//! The client in ordinary async programs, which drop futures, leave them unpolled, end runtimes and write logs.
+//! Tests the client in ordinary async programs, which drop futures, stop polling them, shut down runtimes and write
+//! logs.
 
 mod allocations;
 mod closing;
@@ -13,21 +14,22 @@ use futures_util::{FutureExt, future::try_join_all};
 use kv_client::{Call, Client, ClientBuilder};
 use kv_core::router::WINDOW_MAX;
 
-/// Only a test that fails waits so long.
+/// Timeout for calls and waits. Only a failing test should reach it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 fn patient(url: &str) -> ClientBuilder {
     Client::builder().url(url).unwrap().deadline(PATIENCE)
 }
 
-/// Polls a call once.
+/// Starts a call by polling it once, asserts that it is still pending, and returns its future.
 fn park<T>(call: impl IntoFuture<IntoFuture = Call<T>>) -> Call<T> {
     let mut call = call.into_future();
     assert!((&mut call).now_or_never().is_none());
     call
 }
 
-/// Writes more often than a session allows while an earlier write keeps its stamp.
+/// Makes more concurrent writes to `key` than fit into a session's window of sequence numbers. This blocks if an
+/// earlier write in the session never releases its sequence number.
 async fn outrun_the_window(client: &Client, key: &str) {
     try_join_all((0..=WINDOW_MAX).map(|_| client.put(key, "v").into_future())).await.unwrap();
 }

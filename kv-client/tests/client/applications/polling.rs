@@ -1,4 +1,4 @@
-//! Calls that are dropped, or no longer polled.
+//! Tests calls whose futures are dropped or no longer polled.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::{outrun_the_window, park, patient};
 use crate::fake::{Cluster, Plan};
 
-/// A client that has a stream to node 1, and a session for the tag `{a}`.
+/// Returns a client that already has an open stream to node 1 and a session for the hash tag `{a}`.
 async fn warm(cluster: &Cluster) -> Client {
     let client = patient(&cluster.url()).connect().await.unwrap();
     client.put("{a}", "v").await.unwrap();
@@ -61,7 +61,7 @@ async fn calls_inside_a_short_timeout_leave_a_frozen_node() {
     cluster.store.lock().frozen.insert(1);
     cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
 
-    // The node still answers pings, so its connection never breaks.
+    // The frozen node still responds to pings, so its connection never breaks.
     for _ in 0..100 {
         if let Ok(result) = timeout(Duration::from_millis(100), client.put("{a}", "v")).await {
             result.unwrap();
@@ -78,7 +78,7 @@ async fn rare_calls_with_little_time_leave_a_frozen_node() {
     cluster.store.lock().frozen.insert(1);
     cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
 
-    // Each call comes after the longest time for which a failed node is skipped.
+    // Space the calls so that each starts after the maximum backoff for a failed node has expired.
     for _ in 0..20 {
         if client.get("{a}").deadline(Duration::from_millis(300)).await.is_ok() {
             return;
@@ -96,7 +96,7 @@ async fn a_dropped_write_frees_its_value_and_is_never_sent() {
     cluster.store.lock().frozen.insert(1);
     let _fills_the_stream = park(client.get("a"));
 
-    // The first is dropped in its first attempt, and the second in a retry.
+    // The first write is dropped during its first attempt, and the second during a retry.
     let value = Bytes::from(vec![7; 1_000]);
     for millis in [10, 1_300] {
         timeout(Duration::from_millis(millis), client.put("{a}dropped", value.clone())).await.unwrap_err();

@@ -1,5 +1,6 @@
-//! Drops and parks calls at random, while real nodes crash, freeze and are cut off. Each call increments a key of its
-//! own, so the key tells how often the call has run. A seed repeats the choices, but not their timing.
+//! Randomly drops calls or stops polling them, while real nodes crash, freeze and are partitioned. Each call increments
+//! its own key, so the key's value shows how often the call ran. A seed reproduces the random choices, but not the
+//! timing.
 
 use std::time::Duration;
 
@@ -34,10 +35,10 @@ async fn play(seed: u64, rounds: u64) {
     let client = patient(&cluster.url()).connect().await.unwrap();
     let key = |number: usize| format!("count/{number}");
 
-    // A call is `None` once it is dropped.
+    // A dropped call is replaced by `None`.
     let mut calls = Vec::new();
     for round in 0..rounds {
-        // The nodes take turns, so that the leader is among the victims.
+        // Rotate the victim, so that the leader is hit too.
         let victim = 1 + (seed + round) % 3;
         for step in 0..100 {
             let deadline = if random.bool() { PATIENCE } else { Duration::from_millis(random.u64(1..1_500)) };
@@ -83,7 +84,8 @@ fn strike(cluster: &mut TestCluster, victim: u64, random: &mut Rng) {
         0 => cluster.kill(victim).unwrap(),
         1 => cluster.faults(victim).unwrap().pause(),
         2 => cluster.partition(&[victim], &others).unwrap(),
-        // The others get a leader's entries, and it never hears so. These writes happen, and are then sent again.
+        // The other nodes receive the leader's entries, but their acknowledgements are lost. These writes commit, and
+        // are then retried.
         _ => others.iter().for_each(|other| cluster.cut_one_way(*other, victim).unwrap()),
     }
 }

@@ -1,4 +1,5 @@
-//! One client in several runtimes, as in a static that each `#[tokio::test]` uses.
+//! Tests one client used from several Tokio runtimes, for example through a static shared by `#[tokio::test]`
+//! functions.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Records that no client has written harm no other blob.
+//! Tests that forged records, which no real client would write, don't affect other blobs.
 
 use super::*;
 
@@ -7,7 +7,7 @@ async fn a_foreign_registration_is_reported_and_holds_up_no_other_garbage() {
     let registration = format!("blobs/b/u/{:032x}", 0);
     let piece = format!("blobs/b/c/{:032x}/0", 0);
 
-    // The second value is garbage of a blob without a name.
+    // The second value is a garbage registration with an empty blob name.
     for value in ["?", "\x01\x01"] {
         let (kv, bucket) = start();
         kv.client().put(&registration, value).await.unwrap();

@@ -1,4 +1,4 @@
-//! A disk that takes only deletes can be emptied of blobs.
+//! Tests that blobs can be removed from a full disk that accepts only deletes.
 
 use std::time::Duration;
 
@@ -24,7 +24,8 @@ fn two_pieces() -> Bytes {
     content(1, 2 * PIECE_BYTES)
 }
 
-/// A put that has stored two pieces, and goes on with the given last chunk when it is polled again.
+/// Starts a blob upload and suspends it after two pieces. When the returned future is polled, the upload continues with
+/// `last` as its final chunk.
 async fn paused_put(bucket: &Bucket, last: &'static str) -> impl Future<Output = kv_client::Result<()>> + use<> {
     let (end, ended) = oneshot::channel();
     let chunks = stream::iter([Ok(two_pieces())]).chain(ended.into_stream());

@@ -1,4 +1,4 @@
-//! A crash or a rival between any two steps of a writer or a collector.
+//! Tests a crash or a competing operation between any two steps of a blob writer or garbage collector.
 
 use std::{
     pin::pin,
@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 
 use super::{HOUR, assert_only, collect_all, content, read, start};
 
-/// More than any call here takes.
+/// Upper bound on the number of store operations that any call in these tests performs.
 pub(super) const STEPS: usize = 32;
 
 fn old() -> Bytes {
@@ -28,7 +28,7 @@ fn new() -> Bytes {
     content(2, 2 * PIECE_BYTES + 1)
 }
 
-/// A bucket with the old blob, and with garbage that is due.
+/// Returns a store and a bucket that holds the blob `old()`, plus garbage that is due for collection.
 async fn used() -> (MemoryKv, Bucket) {
     let (kv, bucket) = start();
     bucket.put("x", content(3, PIECE_BYTES + 1)).await.unwrap();
@@ -37,7 +37,8 @@ async fn used() -> (MemoryKv, Bucket) {
     (kv, bucket)
 }
 
-/// Runs `main`, and the whole `rival` after so many of its steps. The rival's result is `None` if `main` has fewer.
+/// Runs `main`, and interrupts it after `steps` store operations to run `rival` to completion. Returns both results.
+/// The rival's result is `None` if `main` finished before it could be interrupted.
 pub(super) async fn interrupted<M, R: Send + 'static>(
     kv: &MemoryKv,
     steps: usize,
@@ -46,7 +47,7 @@ pub(super) async fn interrupted<M, R: Send + 'static>(
 ) -> (M, Option<R>) {
     let (tell, told) = mpsc::channel();
     kv.interrupt_after(steps, move || {
-        // The store answers at once, so the rival only ever yields.
+        // The store responds immediately, so the rival never really waits and can be polled in a loop.
         let mut rival = pin!(tokio::task::unconstrained(rival));
         let result = (0..1_000).find_map(|_| match rival.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
             Poll::Ready(result) => Some(result),
@@ -60,7 +61,8 @@ pub(super) async fn interrupted<M, R: Send + 'static>(
     results
 }
 
-/// The step under way takes effect or not, and no later one does.
+/// Simulates a client crash. The next store operation fails with the fault `last`, which determines whether it takes
+/// effect, and all later operations fail without effect.
 pub(super) async fn kill(kv: MemoryKv, last: Fault) {
     kv.fail_next(last);
     kv.fail(Failure::new(ErrorKind::Unavailable).always());

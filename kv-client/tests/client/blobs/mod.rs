@@ -1,4 +1,4 @@
-//! Blobs on a store in memory, with a paused clock. `cli_data/blobs.rs` runs them on real nodes.
+//! Tests blobs on an in-memory store with a paused clock. `cli_data/blobs.rs` tests them on real nodes.
 
 mod forged;
 mod full_disk;
@@ -16,10 +16,10 @@ use kv_client::{
 };
 use tokio::time::sleep;
 
-/// Longer than a lease and a grace time.
+/// One hour, which is longer than both an upload's lease and the grace period for garbage.
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Bytes that differ with the seed, and from piece to piece.
+/// Returns `size` bytes of test data that differ between seeds, and between the pieces of a blob.
 fn content(seed: u8, size: usize) -> Bytes {
     let period: Vec<_> = (0..251).map(|byte| byte ^ seed).collect();
     Bytes::from(period.repeat(size.div_ceil(251))).slice(..size)
@@ -38,7 +38,7 @@ async fn keys(kv: &MemoryKv, prefix: &str) -> Vec<Bytes> {
     kv.client().scan_prefix(prefix).keys_only().await.unwrap().into_iter().map(|entry| entry.key).collect()
 }
 
-/// Lets leases end and collects; then the same for grace times.
+/// Advances the clock and collects garbage twice: first to expire upload leases, and then to expire grace periods.
 async fn collect_all(kv: MemoryKv) {
     for _ in 0..2 {
         kv.advance(HOUR);
@@ -46,7 +46,7 @@ async fn collect_all(kv: MemoryKv) {
     }
 }
 
-/// After a collection the store has this blob, and no other key.
+/// Collects all garbage, and then asserts that the store contains `blob` (if given) and no other keys.
 async fn assert_only(kv: &MemoryKv, blob: Option<&Bytes>) {
     collect_all(kv.clone()).await;
     assert!(read(&kv.client().blobs("b")).await.as_ref() == blob, "the blob has other bytes");

@@ -1,4 +1,4 @@
-//! The tests that the crate `object_store` has for every store.
+//! Runs the `object_store` crate's conformance tests against a bucket.
 
 use object_store::{ObjectStore, ObjectStoreExt, integration, path::Path};
 

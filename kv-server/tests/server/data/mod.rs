@@ -1,4 +1,5 @@
-//! Scans, watches, times to live, counters and transactions, as a gRPC client of another language uses them.
+//! Tests scans, watches, TTLs, counters and transactions through raw gRPC, as a client in another language would use
+//! them.
 
 mod calls;
 mod compression;

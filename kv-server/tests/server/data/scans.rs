@@ -1,4 +1,4 @@
-//! The call `Scan`.
+//! Tests the `Scan` RPC.
 
 use bytes::Bytes;
 use kv_proto::v1::{self, kv_client::KvClient};
@@ -34,7 +34,7 @@ async fn every_node_scans_all_shards_in_order_also_those_that_it_lacks() {
     let mut all = fill(&client, "k/", 1_300, 600).await;
     fill(&client, "l/", 3, 1).await;
 
-    // Some keys are in the key index by now, and later changes lie over them.
+    // Wait until some keys are in the key index, so that later changes in the memtable shadow them.
     until(async || {
         client.admin().layout().await.unwrap().shards[1..].iter().all(|shard| shard.data_bytes > Some(60_000))
     })

@@ -1,4 +1,4 @@
-//! The memory budget of a node limits the sessions that it keeps.
+//! Tests that a node's memory budget limits how many sessions it keeps.
 
 use futures_util::future::join_all;
 use kv_proto::{
@@ -9,7 +9,8 @@ use kv_server::testing::until;
 
 use super::support::{cluster, node, patient};
 
-/// Fills 48 sessions with 1 MB of previous values each, and returns how many of them expired meanwhile.
+/// Fills 48 sessions with 1 MB of previous values each on a node with the given memory budget. Returns the number of
+/// sessions that expired in the process.
 async fn sessions_expired_with(budget_mib: usize) -> usize {
     let (cluster, _) = cluster(1, 12, |config| config.memory_bytes = Some(budget_mib << 20)).await;
     let node = node(&cluster, 1).await;
@@ -26,7 +27,7 @@ async fn sessions_expired_with(budget_mib: usize) -> usize {
                 session: Some(v1::SessionStamp { session: opened.get_ref().session, sequence, floor: 1 }),
                 ..Default::default()
             };
-            // Other errors come from backpressure, and are retried.
+            // Errors other than an expired session are caused by backpressure, so retry them.
             let has_expired = until(async || match node.clone().put(patient(put.clone())).await {
                 Ok(_) => Some(false),
                 Err(status) => (from_details(status.details())?.kind() == ErrorKind::SessionExpired).then_some(true),

@@ -1,4 +1,4 @@
-//! The call `Snapshot`, and scans of snapshots.
+//! Tests the `Snapshot` RPC and snapshot scans.
 
 use std::time::Duration;
 
@@ -65,7 +65,8 @@ fn assert_invalid(status: Status, cause: &str) {
     assert!(status.message().contains(cause), "{status}");
 }
 
-/// Waits until all snapshots have ended, and checks that none has ended by lying idle.
+/// Waits until no node has an open snapshot or a pinned cut, and checks that no snapshot was released by the idle
+/// timeout.
 async fn until_closed(cluster: &TestCluster) {
     for node in cluster.nodes() {
         for sample in ["kv_snapshots_open", "kv_snapshot_cuts_pinned", "kv_snapshots_lost_total{reason=\"idle\"}"] {
@@ -136,7 +137,7 @@ async fn a_scan_keeps_its_snapshot_while_its_stream_has_no_room() {
     let _forgotten = slow.scan(scan_of("", "k/")).await.unwrap();
     let mut pages = slow.scan(scan_of("", "k/")).await.unwrap().into_inner();
 
-    // A later snapshot that nobody renews shows when the minute is over.
+    // Open a later snapshot and never renew it. Its expiry shows that the one-minute idle timeout has passed.
     open(&mut node(&cluster, 1).await, "k/").await.unwrap();
     tokio::time::sleep(Duration::from_micros(IDLE_MICROS_MAX)).await;
     until(async || metric(&cluster, 1, "kv_snapshots_lost_total{reason=\"idle\"}").await >= 1.0).await;
@@ -147,7 +148,7 @@ async fn a_scan_keeps_its_snapshot_while_its_stream_has_no_room() {
     }
     assert_eq!(found, all);
 
-    // The forgotten scan gives way at the limit.
+    // Once the snapshot limit is reached, the abandoned scan's snapshot is evicted.
     let kv = &mut node(&cluster, 1).await;
     for _ in 0..64 {
         until(async || open(kv, "{tag}").await).await;

@@ -1,4 +1,4 @@
-//! Clusters, and raw calls to their nodes.
+//! Helpers that start test clusters and make raw gRPC calls to their nodes.
 
 use std::time::Duration;
 
@@ -16,10 +16,11 @@ use tonic::{Request, Streaming, transport::Channel};
 
 use crate::support::start_cluster;
 
-/// Only a test that fails waits so long.
+/// Timeout for calls and waits. Only a failing test should reach it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A cluster that takes all operations.
+/// Starts a cluster and waits until it reaches the newest feature level, so that it supports every operation. Returns
+/// the cluster and a connected client.
 pub(crate) async fn cluster(nodes: u64, shards: u32, mut change: impl FnMut(&mut Config)) -> (TestCluster, Client) {
     let cluster = start_cluster(nodes, shards, |config| {
         config.settings.raise_ticks = 4;
@@ -45,7 +46,7 @@ pub(crate) fn prefix(prefix: &str) -> Option<v1::KeyRange> {
     Some(v1::KeyRange { prefix: prefix.to_owned().into(), ..Default::default() })
 }
 
-/// Puts the keys `PREFIX0000` and so on, and returns them.
+/// Writes `count` keys named `PREFIX0000`, `PREFIX0001` and so on, and returns the keys.
 pub(crate) async fn fill(client: &Client, prefix: &str, count: usize, value_bytes: usize) -> Vec<Bytes> {
     let keys: Vec<Bytes> = (0..count).map(|number| format!("{prefix}{number:04}").into()).collect();
     let puts = stream::iter(keys.clone()).map(|key| client.put(key, vec![7; value_bytes]).into_future());
@@ -53,7 +54,7 @@ pub(crate) async fn fill(client: &Client, prefix: &str, count: usize, value_byte
     keys
 }
 
-/// A stream of watches.
+/// The client side of a bidirectional `Watch` stream, which can carry many watches.
 pub(crate) struct Watches {
     requests: mpsc::UnboundedSender<v1::WatchRequest>,
     pub(crate) responses: Streaming<v1::WatchResponse>,
@@ -69,7 +70,8 @@ impl Watches {
         self.requests.send(request).unwrap();
     }
 
-    /// Begins a watch, and waits until it has started. No other watch of the stream may have news.
+    /// Creates a watch, waits for its `Started` response, and returns the initial watch token. No other watch on the
+    /// stream may have pending notifications.
     pub(crate) async fn start(&mut self, request: v1::WatchRequest) -> Bytes {
         let id = request.id;
         self.send(request);
@@ -78,7 +80,7 @@ impl Watches {
         first.token
     }
 
-    /// The next response that has more than a token.
+    /// Returns the next watch response, skipping progress responses that carry only a token.
     pub(crate) async fn next(&mut self) -> v1::WatchResponse {
         let read = async {
             loop {
@@ -91,7 +93,7 @@ impl Watches {
         timeout(PATIENCE, read).await.unwrap()
     }
 
-    /// At least so many events, and the token behind them.
+    /// Receives at least `count` events. Returns them with the watch token that resumes after the last event.
     pub(crate) async fn events(&mut self, count: usize) -> (Vec<v1::Event>, Bytes) {
         let mut events = Vec::new();
         let mut token = Bytes::new();

@@ -1,4 +1,4 @@
-//! The service `Topics`, and commands on topics through `Kv/Execute`.
+//! Tests the `Topics` gRPC service, and topic commands sent through `Kv/Execute`.
 
 use std::time::Duration;
 
@@ -141,7 +141,7 @@ async fn an_append_with_a_session_is_stored_once_whichever_node_gets_it() {
     client.topic("t").create(TopicOptions::default()).await.unwrap();
     let open = patient(v1::OpenSessionRequest { key: "topics/t/{t/0}head".into() });
     let session = node(&cluster, 1).await.open_session(open).await.unwrap().into_inner().session;
-    // One of the nodes does not lead. Each is the first to get one of the requests.
+    // One of the two nodes is not the leader. Alternate which node receives the first attempt.
     for (sequence, nodes) in [(1, [1, 2]), (2, [2, 1])] {
         let session = Some(v1::SessionStamp { session, sequence, floor: sequence });
         let messages = vec![v1::TopicMessage { value: "once".into(), ..Default::default() }];
@@ -199,7 +199,7 @@ async fn the_playground_publishes_subscribes_and_consumes() {
                   consume t --group g; topic show t; topic delete t --yes; publish t late";
     let mut playground = std::process::Command::new(env!("CARGO_BIN_EXE_kv-server"));
     playground.args(["playground", "--nodes", "1", "--shards", "1", "--execute", script]);
-    // On a busy machine the first command may give up before the new cluster has raised its level.
+    // On a busy machine the first command may time out before the new cluster has raised its level.
     let has_begun =
         |ran: &std::process::Output| !matches!(ran.status.code(), Some(5 | 6 | 8)) || !ran.stdout.is_empty();
     let ran = until(async || Some(playground.output().unwrap()).filter(has_begun)).await;
@@ -317,7 +317,8 @@ async fn a_forwarded_publish_with_an_id_waits_for_a_slow_leader() {
     let leader = until(async || client.admin().layout().await.unwrap().shards.last().unwrap().leader).await.0;
     let mut follower = topics(&cluster, leader % 3 + 1).await;
 
-    // Each commit now takes longer than the silence after which a node abandons a call that it may resend.
+    // Make each commit take longer than `SILENCE_MICROS`, after which a node abandons a forwarded call that is safe to
+    // retry.
     for node in cluster.nodes() {
         cluster.faults(node).unwrap().slow_log(Duration::from_micros(SILENCE_MICROS * 3 / 2));
     }
@@ -335,7 +336,7 @@ async fn only_a_publish_with_an_id_may_be_retried_after_an_unknown_outcome() {
     // This caches the topic's layout, so the publishes below need no read.
     with_id.publish_with(patient(publish_with_id("first"))).await.unwrap();
 
-    // The calls have no deadline, so the node's default ends them, and not the client's library.
+    // Set no deadline, so that the calls fail on the node's default timeout and not in the client library.
     cluster.faults(1).unwrap().stall_log();
     let (published, executed, anonymous) = tokio::join!(
         with_id.publish_with(publish_with_id("a")),
@@ -364,7 +365,7 @@ async fn a_rejected_retry_keeps_its_code_but_has_an_unknown_outcome() {
     assert_eq!((retry.code(), outcome_and_veto(&retry)), (Code::NotFound, (v1::Outcome::Unknown, false)));
 }
 
-/// The gets that three nodes have answered.
+/// Returns the total number of successful gets served by nodes 1 to 3.
 async fn gets(cluster: &TestCluster) -> u64 {
     let mut count = 0;
     for node in 1..=3 {

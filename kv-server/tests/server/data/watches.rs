@@ -1,4 +1,4 @@
-//! The call `Watch`.
+//! Tests the `Watch` RPC.
 
 use std::collections::BTreeMap;
 
@@ -121,7 +121,7 @@ async fn a_node_that_stops_ends_its_own_watches_and_others_go_on_elsewhere() {
     let (cluster, client) = cluster(4, 1, |_| {}).await;
     let holders = client.admin().layout().await.unwrap().shard(ShardId(1)).unwrap().nodes();
     let other = cluster.nodes().find(|node| holders.iter().all(|holder| holder.0 != *node)).unwrap();
-    // More than one stream between two nodes takes.
+    // More watches than fit into a single stream between two nodes.
     let count = 1_100;
     let stopped = holders[0].0;
     let mut remote = Watches::open(node(&cluster, other).await).await;
@@ -155,7 +155,7 @@ async fn a_watch_whose_history_is_gone_is_told_so_and_gets_what_exists() {
     let token = watches.start(watch(1, "k/")).await;
     drop(watches);
     let all = fill(&client, "k/", 100, 1_000).await;
-    // A node cuts its history down at ticks. Until then the changes still come.
+    // A node trims its watch history only on a tick. Until then the watch still receives the changes, so retry.
     let lost = async {
         loop {
             let mut watches = Watches::open(node(&cluster, 1).await).await;
@@ -217,7 +217,7 @@ async fn a_watch_past_the_limit_of_the_node_is_refused_until_another_ends() {
 #[tokio::test]
 #[ignore = "slow"]
 async fn many_watches_start_at_once_and_miss_nothing_beside_many_that_are_not_read() {
-    // Each shard is at one node, so most polls of the first node go to another one.
+    // Each shard has a single replica, so node 1 forwards most watch polls to other nodes.
     let (cluster, client) = cluster(3, 12, |config| config.replication = 1).await;
     let endpoint = Endpoint::try_from(format!("http://{}", cluster.addresses(1).unwrap().client)).unwrap();
     let mut narrow = KvClient::new(endpoint.initial_stream_window_size(1).connect().await.unwrap());
@@ -254,7 +254,8 @@ async fn a_stream_takes_compressed_requests_and_ends_well_when_no_watch_is_left(
     assert!(node.watch(foreign).await.unwrap_err().message().contains("belongs to cluster"));
 }
 
-/// Prints the memory of idle watches: `cargo test --release -p kv-server --test server ten_thousand_watches -- --ignored --nocapture`.
+/// Measures and prints the memory used by 10,000 idle watches. Run it with `cargo test --release -p kv-server --test
+/// server ten_thousand_watches -- --ignored --nocapture`.
 #[tokio::test]
 #[ignore = "a measurement"]
 async fn the_memory_of_ten_thousand_watches() {
@@ -263,7 +264,7 @@ async fn the_memory_of_ten_thousand_watches() {
     let before = metric(&cluster, 1, "process_resident_memory_bytes").await;
     let mut watches = Watches::open(node(&cluster, 1).await).await;
     (0..10_000).for_each(|id| watches.send(watch(id, &format!("k/{id}/"))));
-    // Each watch starts, and gets two newer tokens.
+    // Expect three responses per watch: `Started`, and two progress responses with newer tokens.
     for _ in 0..30_000 {
         let response = watches.responses.message().await.unwrap().unwrap();
         assert_eq!(response.error, None);

@@ -1,4 +1,4 @@
-//! Handwritten HTTP/2, for what no client library would send.
+//! Hand-written HTTP/2 frames, for sending input that no client library would produce.
 #![allow(dead_code, reason = "each test that takes it in uses a part")]
 
 use tokio::{io::AsyncReadExt, net::tcp::OwnedReadHalf};
@@ -8,7 +8,8 @@ pub(crate) const HEADERS: u8 = 1;
 pub(crate) const SETTINGS: u8 = 4;
 pub(crate) const WINDOW_UPDATE: u8 = 8;
 
-/// The first frames of a client: preface, empty settings, and the acknowledgement of the server's.
+/// Returns the bytes that open an HTTP/2 client connection: the preface, an empty SETTINGS frame, and an
+/// acknowledgement of the server's settings.
 pub(crate) fn greeting() -> Vec<u8> {
     [b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", &frame(SETTINGS, 0, 0, &[])[..], &frame(SETTINGS, 1, 0, &[])].concat()
 }
@@ -21,7 +22,8 @@ pub(crate) fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8>
     frame
 }
 
-/// A POST request with literal headers only.
+/// Returns the HPACK header block of a gRPC POST request to `path`. The method and scheme come from the static table,
+/// and all other headers are literals.
 pub(crate) fn headers(path: &str) -> Vec<u8> {
     let mut block = vec![0x83, 0x86];
     for (name, value) in
@@ -36,7 +38,7 @@ pub(crate) fn headers(path: &str) -> Vec<u8> {
     block
 }
 
-/// A received frame.
+/// An HTTP/2 frame received from the server.
 pub(crate) struct Frame {
     pub(crate) kind: u8,
     pub(crate) flags: u8,
@@ -44,7 +46,7 @@ pub(crate) struct Frame {
     pub(crate) payload: Vec<u8>,
 }
 
-/// Reads the next frame.
+/// Reads the next HTTP/2 frame from the socket.
 pub(crate) async fn read_frame(read: &mut OwnedReadHalf) -> std::io::Result<Frame> {
     let mut header = [0; 9];
     read.read_exact(&mut header).await?;

@@ -1,4 +1,4 @@
-//! The requests that browsers make for their own and for foreign pages.
+//! Tests same-origin and cross-origin requests, as browsers send them.
 
 use crate::http::support::{Reply, start_with};
 

@@ -1,7 +1,7 @@
-//! The fuzz target for the HTTP port of a real node. Each request gets a response, and none harms the node.
+//! Fuzz target for the HTTP port of a real node. Every request must get a response, and no request may harm the node.
 //!
-//! An input is a method and a path, a header in each further line, and after an empty line a body. All inputs go to
-//! one node, so the effect of an input may depend on earlier ones.
+//! An input consists of a method and a path on the first line, one header on each following line, and then an empty
+//! line and a body. All inputs are sent to the same node, so the effect of an input may depend on earlier inputs.
 
 use std::time::Duration;
 
@@ -51,13 +51,14 @@ fn a_request() {
             return runtime.block_on(asking);
         }
 
-        // The node sees a cancelled call. Whether it has answered before must not decide which inputs come next.
+        // The node sees a cancelled call. Ignore whether it responded in time, so that timing doesn't affect which
+        // inputs are generated next.
         let _status = runtime.block_on(async { timeout(Duration::from_millis(20), asking).await });
         "it may wait".to_owned()
     });
 }
 
-/// Whether the request may wait for a change, or for the rest of its body.
+/// Checks whether the request in `text` might block, either waiting for a change or for the rest of its body.
 fn may_wait(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     ["wait", "content-length", "transfer-encoding"].iter().any(|word| text.contains(word))
@@ -69,13 +70,13 @@ async fn ask(caller: &Caller, text: &str) -> String {
     let request = lines.next().unwrap_or_default();
     let sender = lines.fold(caller.clone(), |sender, header| sender.with(header));
 
-    // A handler that panics closes its connection, and `head` fails then.
+    // If a handler panics, its connection is closed and `head` fails.
     let status = sender.begin(request, body).await.head().await.status;
     assert_ne!(status, 500);
     if status > 500 {
         caller.put("still-serves", "").await;
     }
 
-    // A number keeps no input, since all numbers count as one kind.
+    // The fuzzer ignores digits when it decides whether an outcome is new, so spell the status in letters.
     status.to_string().bytes().map(|digit| char::from(digit - b'0' + b'a')).collect()
 }

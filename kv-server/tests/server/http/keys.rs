@@ -1,4 +1,4 @@
-//! Single keys, their conditions, and listings.
+//! Tests single-key operations, conditional requests and key listings over HTTP.
 
 use kv_core::types::Durability;
 use kv_server::testing::until;
@@ -55,7 +55,7 @@ async fn a_post_adds_to_a_counter_and_a_refused_one_changes_nothing() {
     caller.ask("POST /v1/keys/n?increment=-9223372036854775807&timeout=60").await.expect(400);
     caller.send("POST /v1/keys/n?increment=1", "5").await.refused(400, "no body");
     caller.with("if-none-match: *").ask("POST /v1/keys/n?increment=1").await.refused(400, "no condition");
-    // A form of any page can send a POST without a preflight.
+    // A form on any web page can send a POST without a CORS preflight.
     caller.with("origin: https://other.example.com").ask("POST /v1/keys/n?increment=1").await.expect(403);
     let read = caller.ask("GET /v1/keys/n").await.expect(200);
     assert_eq!((read.text().as_str(), read.header("etag")), ("-2", counted.header("etag")));
@@ -142,7 +142,7 @@ async fn if_match_with_a_star_needs_the_key_at_any_revision() {
     if_present.ask("PATCH /v1/keys/k?ttl=1h&timeout=60").await.expect(404);
     if_present.ask("GET /v1/keys/k?timeout=60").await.expect(404);
 
-    // These writers change the revision under each other, and the condition still holds for all.
+    // These concurrent writers keep changing the key's revision, but the condition must hold for all of them.
     caller.put("k", "1").await;
     let writes = (0..8).map(|_| if_present.send("PUT /v1/keys/k?ttl=1h&timeout=60", "2"));
     for reply in futures_util::future::join_all(writes).await {
@@ -214,7 +214,7 @@ async fn a_near_miss_is_refused_with_its_cause_and_changes_nothing() {
     assert_eq!(listed, json!({"entries": [{"key": "k", "value": "before", "revision": 1}], "next": null}));
 }
 
-/// Follows `next` to the end, and returns the entries of each page.
+/// Lists keys with `query`, following the `next` links to the last page. Returns the entries of each page.
 async fn pages(caller: &Caller, query: &str) -> Vec<Vec<Value>> {
     let mut pages = Vec::new();
     let mut next = Some(format!("/v1/keys?{query}"));

@@ -1,4 +1,4 @@
-//! Keys over HTTP, on real nodes: what curl, scripts and browsers send, and what they get.
+//! Tests the HTTP API on real nodes, with the requests that curl, scripts and browsers send.
 
 mod browsers;
 mod fuzz;

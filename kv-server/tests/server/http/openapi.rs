@@ -1,4 +1,4 @@
-//! The served description has exactly the node's paths, methods and parameters.
+//! Tests that the served OpenAPI description matches the node's actual paths, methods and parameters exactly.
 
 use std::{collections::BTreeSet, fs, path::Path};
 
@@ -9,7 +9,8 @@ use crate::http::support::{Caller, start_with};
 
 const METHODS: [&str; 5] = ["GET", "PUT", "POST", "PATCH", "DELETE"];
 
-/// A node with all routes, the key `t` and the topic `t`, and the description that it serves.
+/// Starts a node with all routes enabled, and creates the key `t` and the topic `t`. Also returns the OpenAPI
+/// description that the node serves.
 async fn start() -> (TestCluster, Caller, Value) {
     let (cluster, caller) = start_with(1, |config| config.ui = true).await;
     caller.put("t", "1").await;
@@ -23,7 +24,8 @@ fn paths(description: &Value) -> impl Iterator<Item = (String, &Value)> {
     items.map(|(path, item)| (path.replace("{key}", "t").replace("{topic}", "t"), item))
 }
 
-/// The names of an operation's parameters in the query, without their forms in base64.
+/// Returns the names of an OpenAPI operation's query parameters. A base64 variant such as `key64` counts as its plain
+/// name.
 fn parameters<'a>(description: &'a Value, operation: &'a Value) -> BTreeSet<&'a str> {
     let resolve = |parameter: &'a Value| match parameter["$ref"].as_str() {
         Some(reference) => description.pointer(&reference[1..]).unwrap(),
@@ -33,7 +35,7 @@ fn parameters<'a>(description: &'a Value, operation: &'a Value) -> BTreeSet<&'a 
     all.filter(|one| one["in"] == "query").map(|one| one["name"].as_str().unwrap().trim_end_matches("64")).collect()
 }
 
-/// Collects every quoted text in the sources that could be a path, or a part of one.
+/// Adds to `words` every string literal in the Rust sources under `path` that could be a URL path or a part of a path.
 fn collect_words(path: &Path, words: &mut BTreeSet<String>) {
     if path.is_dir() {
         for entry in fs::read_dir(path).unwrap() {
@@ -45,7 +47,8 @@ fn collect_words(path: &Path, words: &mut BTreeSet<String>) {
     }
 }
 
-/// A router can't list its routes. But its source has to name each of them, so this asks for all that the source names.
+/// Checks that the node serves exactly the paths in its OpenAPI description. The router can't list its routes, but each
+/// route has to appear in the source code, so the test requests every candidate string found there.
 #[tokio::test]
 async fn the_node_serves_the_described_paths_and_no_others() {
     let (_cluster, caller, description) = start().await;
@@ -79,7 +82,8 @@ async fn each_path_takes_the_described_methods_and_parameters_and_no_others() {
                 continue;
             };
 
-            // Two parameters choose the operation. The refusal of an unknown one lists all that the operation takes.
+            // The parameters `key` and `increment` select the operation. The error for an unknown parameter lists all
+            // parameters that the operation accepts.
             let mut described = parameters(&description, operation);
             let choosing = ["key", "increment"].into_iter().filter(|name| described.contains(name));
             let query = choosing.fold("zzz".to_owned(), |query, name| format!("{query}&{name}=1"));

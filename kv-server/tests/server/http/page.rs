@@ -1,4 +1,4 @@
-//! The page as a node sends it. `tests/observe` has what a browser makes of it.
+//! Tests the web UI as the node serves it. `tests/observe` tests how a browser renders it.
 
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ pub(super) async fn open(caller: &Caller, screen: &str) -> Connection {
     stream
 }
 
-/// Makes two prefixes busy on one shard.
+/// Reads two keys in an endless loop, so that the prefixes `secret/` and `own/` become hot on the same shard.
 async fn keep_reading(client: Client) {
     loop {
         client.get_many(["secret/{1}", "own/{1}"]).await;
@@ -24,7 +24,7 @@ async fn keep_reading(client: Client) {
     }
 }
 
-/// The first screen with these words.
+/// Reads the web UI's event stream until a screen contains `words`, and returns that screen's HTML.
 pub(super) async fn shows(stream: &mut Connection, words: &str) -> String {
     until(async || {
         let html = stream.event().await.data["html"].as_str().unwrap().to_owned();
@@ -54,7 +54,7 @@ async fn it_is_off_by_default_and_opens_neither_keys_nor_other_sites() {
     let client = cluster.client().await.unwrap();
     tokio::spawn(keep_reading(client));
     assert!(!shows(&mut hot, "<meter").await.contains("secret"));
-    // An open page does not hold the node's stop up.
+    // An open UI page must not delay the node's shutdown.
     cluster.server(1).unwrap().shutdown();
     assert!(hot.rest().await.ends_with(b"0\r\n\r\n"));
 }

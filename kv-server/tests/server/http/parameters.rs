@@ -1,4 +1,4 @@
-//! A value that has the right form and is still wrong gets a refusal that names its parameter.
+//! Tests that a well-formed but invalid parameter value is rejected with an error that names the parameter.
 
 use crate::http::support::start;
 

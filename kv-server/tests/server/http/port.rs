@@ -1,4 +1,4 @@
-//! The port: kept connections, long requests, limits, and a node that stops.
+//! Tests the HTTP port's connection handling: keep-alive, long-running requests, limits and shutdown.
 
 use kv_server::{Ending, testing::until};
 use tokio::net::TcpStream;
@@ -16,7 +16,7 @@ async fn an_idle_connection_is_closed_and_long_requests_stay() {
         kept.send(request, b"").await;
         kept.reply().await.expect(status);
     }
-    // The others are older, so the port's time limit has passed for them too.
+    // The other two connections are older, so once this one times out, the port's timeout has passed for them too.
     kept.write(b"GET /v1/keys/a HTTP/1.1\r\nhost: loc").await;
     assert!(kept.rest().await.is_empty());
     assert_eq!(watch.any_event().await.name, "progress");
@@ -44,7 +44,7 @@ async fn waits_leave_room_for_short_requests_and_probes_and_no_connection_is_cut
     assert_eq!((watches.len(), refusal.header("retry-after")), (port * 3 / 4, Some("1")));
     assert_eq!(caller.ask("GET /v1/keys/k").await.expect(404).header("connection"), Some("close"));
 
-    // A browser gives up for good at any other status.
+    // A browser's `EventSource` never reconnects after a status other than 200.
     let mut page = caller.with("accept: text/event-stream").begin("GET /v1/watch?key=k", "").await;
     assert_eq!(page.reply().await.expect(200).header("content-type"), Some("text/event-stream"));
     assert_eq!(page.event().await.data["kind"], "ERROR_KIND_OVERLOADED");
@@ -111,7 +111,7 @@ async fn a_body_that_is_too_long_or_cut_short_writes_nothing() {
 #[tokio::test]
 async fn answers_that_nobody_reads_count_and_cost_their_connection() {
     let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 * MIB).await;
-    // In JSON each of these bytes takes six.
+    // Each of these bytes takes six bytes when escaped in JSON.
     caller.put("k", vec![1; MIB]).await;
     let mut unread = Vec::new();
     until(async || {
@@ -141,7 +141,7 @@ async fn a_node_that_stops_answers_what_it_has_begun_and_ends_what_only_waits() 
     assert_eq!(page.event().await.name, "failed");
     caller.ask("PUT /v1/keys/late").await.refused(503, "stops");
     slow.write(b"v").await;
-    // The only node takes no more writes, but its caller learns that nothing happened.
+    // The only node no longer accepts writes, but the client still learns that its write was not applied.
     let reply = slow.reply().await;
     assert_eq!(reply.json()["outcome"], "OUTCOME_NOT_APPLIED");
     assert_eq!(reply.header("connection"), Some("close"));

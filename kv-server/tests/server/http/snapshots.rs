@@ -1,4 +1,4 @@
-//! Listings of one moment.
+//! Tests HTTP key listings that read from a snapshot.
 
 use kv_client::Keys;
 use kv_server::testing::until;

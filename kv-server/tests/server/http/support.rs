@@ -1,4 +1,4 @@
-//! A client of HTTP/1.1 that sends requests exactly as they are written, also malformed ones.
+//! A minimal HTTP/1.1 client that sends requests verbatim, including malformed requests.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -13,18 +13,19 @@ use tokio::{
 };
 use tokio_rustls::TlsConnector;
 
-/// Only a test that fails waits so long.
+/// Timeout for calls and waits. Only a failing test should reach it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 pub(crate) const MIB: usize = 1024 * 1024;
 
-/// Serves data, with few shards, and without elections on a busy machine.
+/// Configures a test node to serve data over HTTP, with few shards and an election timeout long enough to avoid
+/// spurious elections on a busy machine.
 pub(crate) fn with_data(config: &mut Config) {
     config.http_data = true;
     config.shards = 3;
     config.settings.election_ticks = 30;
 }
 
-/// A cluster that serves data, and a caller of its first node.
+/// Starts a cluster that serves data over HTTP, and returns it with an HTTP client for node 1.
 pub(crate) async fn start(nodes: u64) -> (TestCluster, Caller) {
     start_with(nodes, |_| {}).await
 }
@@ -43,7 +44,7 @@ trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A caller of one node, with the headers that it always sends.
+/// An HTTP test client for one node, with a set of headers that it adds to every request.
 #[derive(Clone)]
 pub(crate) struct Caller {
     pub(crate) address: SocketAddr,
@@ -52,7 +53,7 @@ pub(crate) struct Caller {
 }
 
 impl Caller {
-    /// It speaks TLS if the cluster does, and shows no certificate.
+    /// Creates an HTTP client for `node`. The client uses TLS if the cluster does, and presents no client certificate.
     pub(crate) fn of(cluster: &TestCluster, node: u64) -> Self {
         let tls = cluster.certificates().map(|directory| {
             let authorities = Pem::read(&directory.join("ca.pem")).unwrap().authorities().unwrap();
@@ -80,7 +81,8 @@ impl Caller {
         Connection { stream: BufReader::new(stream), caller: self.clone(), text: String::new() }
     }
 
-    /// Sends a request such as `GET /health` on a new connection, and does not wait for its response.
+    /// Sends a request such as `GET /health` on a new connection, and returns the connection without waiting for the
+    /// response.
     pub(crate) async fn begin(&self, request: &str, body: impl AsRef<[u8]>) -> Connection {
         let mut connection = self.connect().await;
         connection.send(request, body.as_ref()).await;
@@ -95,13 +97,13 @@ impl Caller {
         self.begin(request, body).await.reply().await
     }
 
-    /// Writes a key, and returns its revision.
+    /// Writes a key over HTTP, and returns its new revision.
     pub(crate) async fn put(&self, key: &str, value: impl AsRef<[u8]>) -> u64 {
         let reply = self.send(&format!("PUT /v1/keys?timeout=60s&key={key}"), value).await;
         reply.expect(200).json()["revision"].as_u64().unwrap()
     }
 
-    /// Opens a watch, and returns it with the id of its start.
+    /// Opens a watch with the given query string. Returns the connection and the id of the watch's `started` event.
     pub(crate) async fn watch(&self, query: &str) -> (Connection, String) {
         let mut watch = self.begin(&format!("GET /v1/watch?{query}"), "").await;
         assert_eq!(watch.reply().await.expect(200).header("content-type"), Some("text/event-stream"));
@@ -110,7 +112,7 @@ impl Caller {
         (watch, started.id.unwrap())
     }
 
-    /// The sum of the node's samples that begin with this text.
+    /// Scrapes the node's metrics, and returns the sum of all samples whose line starts with `name`.
     pub(crate) async fn metric(&self, name: &str) -> f64 {
         let text = self.ask("GET /metrics").await.expect(200).text();
         let values = text.lines().filter(|line| line.starts_with(name)).map(|line| line.rsplit(' ').next().unwrap());
@@ -121,7 +123,7 @@ impl Caller {
 pub(crate) struct Connection {
     stream: BufReader<Box<dyn Stream>>,
     caller: Caller,
-    /// Text of a stream of events that is read and not yet taken.
+    /// Event stream text that was read from the socket but not yet parsed into events.
     text: String,
 }
 
@@ -134,7 +136,8 @@ pub(crate) struct Event {
 }
 
 impl Connection {
-    /// It adds the headers `host` and `content-length`, unless the caller has its own.
+    /// Sends an HTTP request with the client's headers. Adds `host` and `content-length`, unless the client sets its
+    /// own host, length or transfer encoding.
     pub(crate) async fn send(&mut self, request: &str, body: &[u8]) {
         let mut headers = self.caller.headers.clone();
         let has = |name: &str| self.caller.headers.iter().any(|header| header.starts_with(name));
@@ -161,7 +164,7 @@ impl Connection {
         bytes
     }
 
-    /// The next response without its body.
+    /// Reads the status line and headers of the next response, leaving its body unread.
     pub(crate) async fn head(&mut self) -> Reply {
         let status = self.line().await[9..12].parse().unwrap();
         let mut headers = Vec::new();
@@ -171,14 +174,14 @@ impl Connection {
         Reply { status, headers, body: Vec::new() }
     }
 
-    /// The next response, with its body unless that is a stream.
+    /// Reads the next response, including its body if it has a `content-length`. A streamed body is left unread.
     pub(crate) async fn reply(&mut self) -> Reply {
         let head = self.head().await;
         let body = self.bytes(head.header("content-length").map_or(0, |count| count.parse().unwrap())).await;
         Reply { body, ..head }
     }
 
-    /// The next event that is more than progress.
+    /// Returns the next server-sent event, skipping `progress` events.
     pub(crate) async fn event(&mut self) -> Event {
         let next = async {
             loop {
@@ -197,7 +200,7 @@ impl Connection {
             assert!(count > 0, "the stream has ended");
             let chunk = self.bytes(count + 2).await;
             self.text += str::from_utf8(&chunk[..count]).unwrap();
-            // A comment is no event.
+            // Skip SSE comments.
             if self.text == ":\n\n" {
                 self.text.clear();
             }
@@ -208,7 +211,7 @@ impl Connection {
         Event { name: field("event: ").unwrap(), data, id: field("id: ") }
     }
 
-    /// Waits until the node closes the connection, and returns what came before.
+    /// Reads until the node closes the connection, and returns the remaining bytes.
     pub(crate) async fn rest(&mut self) -> Vec<u8> {
         let mut rest = Vec::new();
         let _may_be_reset = timeout(PATIENCE, self.stream.read_to_end(&mut rest)).await.unwrap();
@@ -229,7 +232,8 @@ impl Reply {
         self
     }
 
-    /// Checks that it is a problem with this status and these words, and that nothing happened.
+    /// Asserts that the response is a `problem+json` error with the given status, that its detail contains `says`, and
+    /// that it reports the request as not applied.
     #[track_caller]
     pub(crate) fn refused(self, status: u16, says: &str) -> Self {
         assert_eq!(

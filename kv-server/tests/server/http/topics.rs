@@ -1,4 +1,4 @@
-//! Topics over HTTP and on the page, with the rights and limits of their users.
+//! Tests topics in the HTTP API and the web UI, including user permissions and limits.
 
 use kv_client::{
     Client,
@@ -14,14 +14,14 @@ use crate::http::{
     users::added,
 };
 
-/// A client, once the cluster takes commands on topics.
+/// Connects a client, and waits until the cluster's feature level supports all topic commands.
 async fn client_of(cluster: &TestCluster) -> Client {
     let client = Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap();
     until(async || client.admin().layout().await.unwrap().level == kv_core::level::Level::NEWEST.0).await;
     client
 }
 
-/// A cluster with users, a page, and the topic `t`.
+/// Starts a cluster with authentication and the web UI enabled, and creates the topic `t`.
 async fn with_users(nodes: u64) -> (TestCluster, Client) {
     let cluster = TestCluster::start_secure_with(nodes, None, |config| {
         with_data(config);

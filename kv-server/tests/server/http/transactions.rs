@@ -1,4 +1,4 @@
-//! Transactions: their answers, their refusals, and the manual's way to count once.
+//! Tests HTTP transactions: their responses, their errors, and the manual's recipe for counting exactly once.
 
 use futures_util::future::join_all;
 use kv_client::admin::Rights;
@@ -188,13 +188,13 @@ async fn the_transaction_of_the_manual_counts_once_however_often_it_is_sent() {
     let callers = [1, 2, 3].map(|node| Caller::of(&cluster, node).with("idempotency-key: any"));
     let count = async || first.ask("GET /v1/keys/{visits}?timeout=60").await.text();
 
-    // The first attempt commits, and nobody reads its answer.
+    // The first attempt commits, but its response is never read.
     let unread = first.begin(TRANSACT, recipe).await;
     until(async || count().await == "1").await;
     drop(unread);
     callers[1].send(TRANSACT, recipe).await.expect(412);
 
-    // Attempts for another event race each other.
+    // Race several attempts for a different event against each other.
     let other = recipe.replace("ID", "other");
     let replies = join_all(callers.iter().map(|caller| caller.send(TRANSACT, &other))).await;
     let mut statuses: Vec<_> = replies.iter().map(|reply| reply.status).collect();

@@ -1,4 +1,4 @@
-//! A node with TLS and users: the same rights hold as for gRPC.
+//! Tests that a node with TLS and users enforces the same permissions over HTTP as over gRPC.
 
 use kv_client::admin::{Limits, Rights};
 use kv_server::testing::{TestCluster, until};
@@ -58,7 +58,7 @@ async fn each_caller_has_exactly_its_rights() {
     writer.without_tls().ask("PUT /v1/keys/a%2Fk").await.refused(401, "requires TLS");
     writer.with(&format!("origin: https://{}", writer.address)).ask("GET /v1/keys/a%2Fk").await.expect(404);
 
-    // A preflight has no token, and the page must be able to read why it is refused.
+    // A preflight carries no token, and the page must be able to read why its request was rejected.
     let page = nobody.with("origin: https://app.example.com");
     page.with("access-control-request-method: GET").ask("OPTIONS /v1/keys/a%2Fk").await.expect(204);
     assert!(page.ask("GET /v1/keys/a%2Fk").await.expect(401).header("access-control-allow-origin").is_some());
@@ -89,7 +89,7 @@ async fn the_ids_of_events_count_for_a_users_bytes() {
     let client = cluster.client().await.unwrap();
     let (_, begin) = reader.watch("key=a").await;
     futures_util::future::try_join_all((0..900).map(|_| client.put("a", "").into_future())).await.unwrap();
-    // The keys and values fit into the allowance, and their ids take most of a minute.
+    // The keys and values alone fit into the byte limit, but sending the event ids takes most of a minute.
     client.admin().limit_user("reader", Limits { bytes: Some(1_100), ..Limits::default() }).await.unwrap();
     let _watch = reader.watch(&format!("key=a&after={begin}")).await;
     until(async || reader.ask("GET /v1/keys/a").await.status == 429).await;

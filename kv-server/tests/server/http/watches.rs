@@ -1,4 +1,4 @@
-//! Waits for one change, and streams of events.
+//! Tests long polling for a single change, and watches that stream server-sent events.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,8 @@ async fn a_wait_misses_no_change_however_close_it_comes() {
     let (cluster, writer) = start(3).await;
     let reader = Caller::of(&cluster, 2);
     let mut revision = 0;
-    // Each write races with the beginning of a wait that is longer than the test's patience.
+    // Each write races with the start of a long poll. The poll outlives the test's timeout, so a missed change fails
+    // the test.
     for round in 0..30_u64 {
         let waits = async {
             tokio::time::sleep(std::time::Duration::from_millis(round % 6)).await;
@@ -42,7 +43,7 @@ async fn a_wait_ends_with_its_time_or_with_the_end_of_its_key() {
     until_absent.reply().await.expect(404);
 }
 
-/// The next events, without their ids, by key. Only the events of one key have an order.
+/// Reads the next `count` events, strips their ids, and groups them by key. Events are ordered only within a key.
 async fn by_key(watch: &mut Connection, count: usize) -> BTreeMap<String, Vec<Event>> {
     let mut events = Vec::new();
     for _ in 0..count {
@@ -91,7 +92,7 @@ async fn the_id_of_every_event_resumes_exactly_behind_it_at_another_node() {
     let (cluster, one) = start(3).await;
     let other = Caller::of(&cluster, 2);
     let (_, begin) = one.watch("prefix=a/").await;
-    // A watch that comes late gets many events in one response, and some of them in a second piece.
+    // A watch that starts late receives many events in one response, and some of them in a second chunk.
     for number in 0..12 {
         one.put(&format!("a/{}", number % 8), format!("{number}{}", " ".repeat(30_000))).await;
     }
@@ -135,7 +136,7 @@ async fn a_watch_behind_the_history_is_told_so_and_gets_what_exists() {
 #[tokio::test]
 async fn an_id_that_proxies_would_refuse_is_short_and_leads_to_a_new_listing() {
     let (_cluster, caller) = start(1).await;
-    // During a listing a token has the last keys of several shards.
+    // During the initial listing, a watch token contains the last listed key of several shards.
     for number in 0..30 {
         caller.put(&format!("{number:02}{}", "k".repeat(4_000)), "v".repeat(50_000)).await;
     }
@@ -160,7 +161,7 @@ async fn an_id_that_proxies_would_refuse_is_short_and_leads_to_a_new_listing() {
 #[ignore = "slow"]
 async fn long_values_that_grow_in_json_reach_a_watch_in_the_least_memory() {
     let (_cluster, caller) = start_with(1, |config| config.unread_bytes_max = 8 << 20).await;
-    // Pieces end in the middle of the character of three bytes too.
+    // Some chunk boundaries fall inside the three-byte character.
     let value = "\0\0\0\0\0\0\0€\"".repeat(95_000);
     for key in ["a", "b", "c", "%22value%22:%22"] {
         caller.put(key, &value).await;

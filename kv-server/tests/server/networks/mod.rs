@@ -1,4 +1,4 @@
-//! Networks that lose large packets, reset connections, or are slow.
+//! Tests networks that drop large packets, reset connections, or are slow.
 
 mod proxy;
 
@@ -17,10 +17,10 @@ use crate::{
     support::{metric, random_value, start_cluster, until_layout},
 };
 
-/// Only a test that fails waits so long.
+/// Timeout for calls and waits. Only a failing test should reach it.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Three nodes with one shard, whose ports for peers are behind this proxy.
+/// Starts a three-node cluster with one shard, whose peer traffic all passes through `proxy`.
 async fn behind(proxy: &Arc<Proxy>) -> (TestCluster, Client) {
     let mut proxied = BTreeMap::new();
     let starting = start_cluster(3, 1, |config| {
@@ -31,7 +31,7 @@ async fn behind(proxy: &Arc<Proxy>) -> (TestCluster, Client) {
     });
     let cluster = starting.await;
 
-    // A busy machine must not move leaders.
+    // Disable slow node detection, so that a busy machine doesn't cause leadership transfers.
     let client = cluster.client().await.unwrap();
     until(async || client.admin().set("slow-ms", "0").await).await;
     (cluster, client)
@@ -44,7 +44,7 @@ async fn leader(client: &Client) -> NodeId {
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_leader_whose_large_packets_are_lost_gives_way_and_the_doctor_names_the_mtu() {
-    // The map has proxied addresses for nodes 2 and 3. Only these two are configured with the direct ones.
+    // The map has proxied addresses for nodes 2 and 3. Those two nodes are configured to reach each other directly.
     let proxy = Arc::<Proxy>::default();
     let mut proxied = BTreeMap::new();
     let starting = start_cluster(3, 1, |config| {
@@ -82,7 +82,7 @@ async fn reset_connections_cost_no_leader_and_are_found() {
         client.put("key", "value").deadline(PATIENCE).await.unwrap();
     };
 
-    // A busy machine may answer a new connection too late, so the test repeats.
+    // On a busy machine a reconnect may take long enough to cause an election, so retry.
     until(async || {
         let before = term().await;
         for _ in 0..5 {
@@ -125,8 +125,8 @@ async fn a_long_value_crosses_a_slow_link_once_in_each_direction() {
     let client = Client::builder().endpoints([address.clone()]).deadline(PATIENCE).connect().await.unwrap();
     until_layout(&client.admin(), |layout| layout.nodes[0].client_address == address).await;
 
-    // Each transfer takes longer than a first attempt, and each frame longer than a node may be silent. A stall of a
-    // busy machine is real silence, so the test repeats.
+    // Each transfer now takes longer than the first attempt's timeout, and each frame takes longer than a node may stay
+    // unresponsive. A stall on a busy machine makes the node really unresponsive, so retry.
     proxy.pause_ms.store(40, SeqCst);
     until(async || {
         proxy.carried_bytes.store(0, SeqCst);

@@ -1,4 +1,4 @@
-//! A TCP proxy with the faults of real networks.
+//! A TCP proxy that injects realistic network faults.
 
 use std::{
     io,
@@ -19,23 +19,24 @@ use tokio::{
     time::sleep,
 };
 
-/// A read of more bytes stands for a large packet. Heartbeats that pile up on a busy machine stay below it.
+/// Maximum size in bytes of a socket read that counts as a small packet. Heartbeats that pile up on a busy machine stay
+/// below this size.
 const SMALL_BYTES_MAX: usize = 8_000;
 
-/// The faults of some proxied ports, and their traffic.
+/// A fault-injecting TCP proxy. All ports that it opens share its fault settings and its traffic counter.
 #[derive(Default)]
 pub(super) struct Proxy {
-    /// Blocks each connection at its first large packet.
+    /// While set, each proxied connection stalls at its first large packet.
     pub(super) loses_large_packets: AtomicBool,
-    /// The pause before each piece of up to 16 KiB.
+    /// Delay in milliseconds before the proxy forwards each chunk of up to 16 KiB.
     pub(super) pause_ms: AtomicU64,
-    /// Closes all open connections.
+    /// Notifying this closes all open proxied connections.
     pub(super) reset: Notify,
     pub(super) carried_bytes: AtomicUsize,
 }
 
 impl Proxy {
-    /// Opens a port that leads to this address, and returns its own.
+    /// Opens a local port that forwards connections to `target`, and returns the port's address.
     pub(super) fn before(self: &Arc<Self>, target: String) -> String {
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         port.set_nonblocking(true).unwrap();

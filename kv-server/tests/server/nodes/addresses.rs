@@ -1,4 +1,4 @@
-//! Nodes that move, and nodes that are given a wrong address.
+//! Tests nodes whose addresses change, and nodes that are configured with a wrong address.
 
 use std::net::TcpListener;
 
@@ -27,14 +27,14 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
     }
     let before = client(&cluster).await;
     before.put("key", "value").await.unwrap();
-    // Waits until each node has all replicas.
+    // Wait until the last node to join has its replicas.
     until(async || member(&before, 3).await.is_some_and(|node| node.replicas >= 2)).await;
 
-    // The ports of the first run stay taken, so that no node gets one of them again.
+    // Bind the new ports while the old ports are still in use, so that no node gets an old port again.
     let moved = [listeners(), listeners(), listeners()];
     (1..=3).for_each(|node| cluster.kill(node).unwrap());
 
-    // The founder names nobody else, and each other node only the one before it.
+    // The initial member is configured with no peers, and each other node only with its predecessor.
     let addresses = moved.each_ref().map(|(address, _)| address.clone());
     let servers = (1..).zip(moved).map(|(node, (own, listeners))| {
         let config = match node {
@@ -49,7 +49,7 @@ async fn a_founder_and_nodes_that_joined_find_each_other_after_all_have_moved() 
     let after = Client::builder().endpoints([endpoint]).deadline(PATIENCE).connect().await.unwrap();
     for (node, address) in (1..).zip(&addresses) {
         let is_there = |known: Node| known.peer_address == *address && known.report.is_ok_and(|report| report.ready);
-        // Waits until the map has the new address.
+        // Wait until the map has the node's new address.
         until(async || member(&after, node).await.is_some_and(is_there)).await;
     }
     assert_eq!(after.get("key").await.unwrap().unwrap().value, "value");
@@ -82,7 +82,7 @@ async fn a_node_that_has_just_moved_gives_a_new_node_its_new_address() {
 async fn a_new_node_that_no_peer_reaches_is_not_ready_and_names_its_address() {
     let cluster = start(1, |_| {}).await;
     let join = vec![cluster.addresses(1).unwrap().peer.to_string()];
-    // This port takes connections and never answers.
+    // This port accepts connections but never responds.
     let (wrong, _silent) = listeners();
     let config = Config::joining(join.clone(), &wrong, cluster.data(2));
     let unreached = Server::start_with(config, listeners().1).unwrap();
@@ -90,7 +90,6 @@ async fn a_new_node_that_no_peer_reaches_is_not_ready_and_names_its_address() {
     drop(unreached);
     let (right, listeners) = listeners();
     let reached = Server::start_with(Config::joining(join, right, cluster.data(2)), listeners).unwrap();
-    // Waits until it is ready.
     until(async || reached.unready().is_none()).await;
 }
 
@@ -111,7 +110,7 @@ async fn a_node_that_was_refused_on_an_empty_disk_can_join_as_it_is_advised() {
     let cluster = start(1, |_| {}).await;
     let founder = cluster.addresses(1).unwrap().peer.to_string();
     let data = cluster.data(2);
-    // Nor does the first id hinder a second attempt under another.
+    // The id used in the first attempt must not block a second attempt with a different id.
     for node in [NodeId(7), NodeId(8)] {
         let (own, listeners) = listeners();
         let config = Config::new(node, [(NodeId(1), founder.clone()), (node, own)].into(), &data);
@@ -123,7 +122,6 @@ async fn a_node_that_was_refused_on_an_empty_disk_can_join_as_it_is_advised() {
     }
     let (own, listeners) = listeners();
     let joined = Server::start_with(Config::joining(vec![founder], own, &data), listeners).unwrap();
-    // Waits until it is ready.
     until(async || joined.unready().is_none()).await;
     assert_eq!(joined.node(), Some(NodeId(2)));
 }

@@ -1,4 +1,4 @@
-//! Settings that change while the cluster runs.
+//! Tests cluster settings that are changed at runtime.
 
 use std::cell::Cell;
 
@@ -10,7 +10,7 @@ use kv_server::testing::until;
 use super::*;
 use crate::support::{read_all, until_layout, write_all};
 
-/// Whether all nodes go by this value.
+/// Checks whether the setting `name` is in effect with `value` on every node.
 fn all_have(layout: &Layout, name: &str, value: &str) -> bool {
     let nodes = layout.settings.iter().find(|setting| setting.name == name).and_then(|it| it.in_force.get(value));
     nodes.is_some_and(|nodes| nodes.len() == layout.nodes.len())
@@ -32,7 +32,7 @@ async fn three_replicas_become_five_and_three_again_under_load() {
     let changes = async {
         for replicas in [5, 3] {
             until(async || admin.set("replication", &replicas.to_string()).await).await;
-            // No reason is what `kv status --settled` waits for.
+            // Wait until no shard has a pending change, as `kv status --settled` does.
             let layout = until_layout(&admin, |layout| layout.shards.iter().all(|shard| shard.reason.is_none())).await;
             assert!(layout.shards[1..].iter().all(|shard| shard.replicas.len() == replicas), "{layout:?}");
             until_layout(&admin, |layout| layout.tolerance.node_failures == replicas / 2).await;

@@ -1,4 +1,4 @@
-//! The log names each change of members, and has no warning or error in ordinary work.
+//! Tests that every membership change is logged, and that normal operation logs no warnings or errors.
 
 use std::{
     fmt::{Debug, Write},
@@ -12,10 +12,10 @@ use tracing_subscriber::{Layer, filter::LevelFilter, layer::Context, prelude::*,
 
 use super::*;
 
-/// A busy machine causes these.
+/// Fragments of log warnings that a busy machine can cause, and that the test therefore ignores.
 const OF_SLOWNESS: [&str; 3] = ["was slow", "the log's disk does not answer", "in time"];
 
-/// The lines of all nodes that were started within the span of a test, by its name.
+/// Log lines captured from all nodes started inside a test's tracing span, as (span name, log level, text).
 static LINES: Mutex<Vec<(&str, Level, String)>> = Mutex::new(Vec::new());
 
 struct Recorder;
@@ -96,7 +96,7 @@ async fn a_node_that_is_declared_dead_is_a_warning() {
         assert!(client(&cluster).await.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
         cluster.kill(4).unwrap();
         let is_declared = |line: &String| line.contains("a node is declared dead") && line.contains("node=4");
-        // Waits until node 4 is declared dead.
+        // Wait until node 4 is declared dead.
         until(async || lines("dead", Level::WARN).iter().any(is_declared)).await;
     };
     work.instrument(tracing::info_span!("dead")).await;
@@ -108,7 +108,7 @@ async fn a_node_that_holds_the_level_is_never_taken_for_an_old_build() {
     record();
     let work = async {
         let mut cluster = start(3, |_| {}).await;
-        // A split shows that the level has risen.
+        // A successful split shows that the cluster's level was raised.
         assert!(client(&cluster).await.admin().split(ShardId(1)).wait(PATIENCE).await.unwrap().is_done());
         cluster.configure(1, |config| config.hold_level = true).unwrap();
         for _ in 0..10 {

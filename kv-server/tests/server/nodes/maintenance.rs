@@ -1,4 +1,4 @@
-//! Rolling restarts and upgrades: whether a node can stop, and the hold of the level.
+//! Tests rolling restarts and upgrades: whether a node can safely stop, and holding the cluster's feature level.
 
 use kv_client::{ErrorKind, NodeId};
 use kv_core::level::Level;
@@ -36,7 +36,8 @@ async fn one_node_holds_the_level_so_that_each_can_go_back_until_the_upgrade_is_
     until_layout(&admin, |layout| layout.level == 2).await;
     assert!(admin.hold_upgrade().await.unwrap_err().to_string().contains("--hold-level"));
     assert_eq!(admin.finish_upgrade().await.unwrap_err().kind(), ErrorKind::Unsupported);
-    // A restart moves the leadership of the meta shard, so the node with the flag both leads and follows.
+    // Each restart moves the meta shard's leadership, so the node with `hold_level` is tested both as leader and as
+    // follower.
     let (old, new) = (Level::MEMBERS, Level::NEWEST);
     for (node, level) in [(1, new), (2, new), (3, new), (1, new), (2, new), (3, old), (3, new)] {
         cluster

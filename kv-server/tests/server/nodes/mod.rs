@@ -1,4 +1,4 @@
-//! The life of a node as its operator sees it: addresses, settings at a restart, and the log.
+//! Tests a node's lifecycle from the operator's point of view: addresses, settings across restarts, and log output.
 
 mod addresses;
 mod cluster_settings;
@@ -14,7 +14,7 @@ use kv_client::{Client, admin::Node};
 use kv_server::{Config, testing::TestCluster};
 use tokio::time::timeout;
 
-/// Only a test that fails waits so long.
+/// Timeout for calls and waits. Only a failing test should reach it.
 const PATIENCE: Duration = Duration::from_secs(120);
 
 async fn start(nodes: u64, mut change: impl FnMut(&mut Config)) -> TestCluster {
@@ -31,12 +31,12 @@ async fn client(cluster: &TestCluster) -> Client {
     Client::builder().url(&cluster.url()).unwrap().deadline(PATIENCE).connect().await.unwrap()
 }
 
-/// A member as the cluster has recorded it.
+/// Returns the entry for `node` in the cluster's layout, or `None` if the node is unknown or the request fails.
 async fn member(client: &Client, node: u64) -> Option<Node> {
     client.admin().layout().await.ok()?.nodes.into_iter().find(|known| known.node.0 == node)
 }
 
-/// Stops a node in order.
+/// Shuts a node down gracefully, and waits until it has exited.
 async fn stop(cluster: &mut TestCluster, node: u64) {
     let server = cluster.server(node).unwrap();
     server.shutdown();

@@ -1,4 +1,4 @@
-//! Nodes that all have the same `--peers`.
+//! Tests nodes that are all started with the same `--peers` list.
 
 use std::{fs, net::TcpListener};
 
@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::support::{read_all, write_all};
 
-/// Four hosts, of which the first three are listed. Their ports stay bound while their nodes are down.
+/// Four test hosts, of which the first three appear in `--peers`. Their ports stay bound while their nodes are down.
 struct Hosts {
     directory: TempDir,
     ports: [[TcpListener; 2]; 4],
@@ -22,7 +22,7 @@ impl Hosts {
         let ports = [(); 4].map(|()| [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap()));
         let mut hosts =
             Self { directory: TempDir::new().unwrap(), ports, servers: Default::default(), cluster_id: None };
-        // A first start with an address that is not listed must not keep a node out of the founding.
+        // A first start with an unlisted address must not exclude the node from the later bootstrap.
         hosts.start_as(0, 3).unwrap();
         (0..count).for_each(|host| hosts.start(host).unwrap());
         hosts.ready().await;
@@ -35,7 +35,7 @@ impl Hosts {
         self.start_as(host, host)
     }
 
-    /// Starts a node with the `--peer` of a host.
+    /// Starts the node of `host`, with the address of the host `peer` as its `--peer`.
     fn start_as(&mut self, host: usize, peer: usize) -> Result<(), Failure> {
         self.servers[host] = None;
         let address = |host: usize| self.ports[host][0].local_addr().unwrap().to_string();
@@ -73,7 +73,7 @@ async fn each_emptied_node_replaces_the_member_at_its_address_even_when_no_found
     for (host, id) in [(0, 4), (1, 5), (2, 6), (0, 7)] {
         hosts.wipe(host);
         hosts.start(host).unwrap();
-        // Being ready must be enough for the next disk to go.
+        // Once the node is ready, it must be safe to wipe the next disk.
         hosts.ready().await;
         assert_eq!(hosts.servers[host].as_ref().unwrap().node(), Some(NodeId(id)));
         hosts.cluster_id = Some(client.status().await.unwrap().cluster);
@@ -91,7 +91,7 @@ async fn a_member_that_is_being_replaced_is_not_taken_for_the_node_at_its_addres
     let admin = client.admin();
     let old = hosts.servers[0].as_ref().unwrap().node().unwrap();
 
-    // The pause keeps the replacement at its first step.
+    // Pausing repairs holds the replacement at its first step.
     until(async || admin.set("repair-paused", "true").await.is_ok()).await;
     hosts.wipe(0);
     hosts.start(0).unwrap();
@@ -128,7 +128,7 @@ async fn a_node_with_a_copied_address_does_not_replace_a_member_that_restarts() 
     hosts.start_as(3, 2).unwrap();
     hosts.waits_with(3, "a member has this address").await;
     hosts.servers[2] = None;
-    // A claim would have succeeded by then.
+    // If the new node could take over the member's place, it would do so within this time.
     tokio::time::sleep(Duration::from_secs(10)).await;
     hosts.start(2).unwrap();
     let nodes = client.admin().nodes().await.unwrap();

@@ -1,4 +1,4 @@
-//! Restarts with less memory, on a full disk, and on an empty one.
+//! Tests restarts with a smaller memory budget, a full disk, or an empty disk.
 
 use std::fs;
 
@@ -19,7 +19,8 @@ async fn until_limits_have(cluster: &TestCluster, words: &str) {
     until(async || fs::read_to_string(cluster.data(1).join("limits")).is_ok_and(|line| line.contains(words))).await;
 }
 
-/// A killed node that has had 12 GiB, and 140 MB of entries in its log.
+/// Writes 140 MB to the WAL of a single node with a 12 GiB memory budget. Then kills the node and configures a budget
+/// of 128 MiB for its next start.
 async fn killed_with_a_long_log() -> TestCluster {
     let mut cluster = start(1, |config| {
         config.shards = 12;
@@ -50,7 +51,7 @@ async fn a_budget_below_the_log_is_refused_and_reached_by_the_advised_step() {
     let refusal = cluster.restart(1).unwrap_err();
     assert_eq!(refusal.trouble, Trouble::Configuration);
 
-    // Retried puts add to the log, so the advised budget varies.
+    // Retried puts make the log larger, so the recommended budget varies.
     let (_, advice) = refusal.message.split_once("--memory-bytes ").unwrap();
     let step_mib: usize = advice.split_once("MiB").unwrap().0.parse().unwrap();
     cluster.configure(1, |config| config.memory_bytes = Some(step_mib * MIB)).unwrap();
@@ -119,7 +120,7 @@ async fn an_emptied_founder_stops_while_a_member_calls_and_goes_on_with_its_old_
     cluster.configure(1, |config| config.data = empty).unwrap();
     cluster.configure(1, |config| config.listens_before_founding = true).unwrap();
 
-    // A supervisor starts it again, on the files that the refused start has left.
+    // Start the node twice, as a supervisor would. The second start sees the files left by the first, rejected start.
     for _ in 0..2 {
         cluster.kill(1).unwrap();
         cluster.restart(1).unwrap();
@@ -142,7 +143,7 @@ async fn a_new_cluster_starts_on_the_address_of_another_clusters_dead_node() {
     let empty = cluster.directory().join("empty");
     cluster.kill(dead).unwrap();
 
-    // Node 1 of the old cluster keeps calling node 2 at this address.
+    // Node 1 of the old cluster keeps trying to connect to node 2 at this address.
     let node = kv_client::NodeId(1);
     let new = Config { shards: 1, listens_before_founding: true, ..Config::new(node, [(node, address)].into(), empty) };
     cluster.configure(dead, |config| *config = new).unwrap();

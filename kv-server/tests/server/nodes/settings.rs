@@ -1,4 +1,4 @@
-//! Zone and weight at a restart.
+//! Tests how a restart changes a node's zone and weight.
 
 use kv_server::testing::until;
 
@@ -14,7 +14,8 @@ async fn a_restart_changes_the_zone_and_the_weight_only_if_they_are_given() {
     let client = client(&cluster).await;
     let steps = [(("", 1, false), ("a", 3)), (("b", 1, false), ("b", 3)), (("", 1, true), ("b", 1))];
     for (step, ((zone, weight, sets_weight), expected)) in steps.into_iter().enumerate() {
-        // The new address shows when the node's description is recorded.
+        // Change the client address too, so that the test can tell when the cluster has recorded the node's new
+        // description.
         let port = cluster.addresses(1).unwrap().client.port();
         let address = format!("{}:{port}", ["localhost", "127.0.0.1"][step % 2]);
         let change = |config: &mut Config| {
@@ -25,7 +26,6 @@ async fn a_restart_changes_the_zone_and_the_weight_only_if_they_are_given() {
         };
         cluster.configure(1, change).unwrap();
         restart(&mut cluster, 1).await;
-        // Waits until it is recorded.
         until(async || member(&client, 1).await.is_some_and(|node| node.client_address == address)).await;
         let node = member(&client, 1).await.unwrap();
         assert_eq!((node.zone.as_str(), node.weight), expected);

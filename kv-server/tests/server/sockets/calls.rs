@@ -1,4 +1,4 @@
-//! Each call on keys and topics, its parameters, and its errors.
+//! Tests every WebSocket call on keys and topics, with its parameters and errors.
 
 use kv_client::{
     ErrorKind,
@@ -13,7 +13,7 @@ use super::{
 
 #[test]
 fn keys_are_read_and_written() {
-    // The ticket has taken revision 1.
+    // Storing the ticket used revision 1.
     const SCRIPT: &str = r#"
         get {"key":"a"} -> null
         put {"key":"a","value":"ä \"1\"\n","if_revision":"0"} -> {"revision":"2"}

@@ -1,4 +1,4 @@
-//! Writes that follow each other. The first call after `hello` has the id 2.
+//! Tests chained writes, in which each write names its predecessor in `follows`. The first call after `hello` has id 2.
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use super::{
 
 const KEY: &str = "profile/ada/a";
 
-/// Takes two seconds to refuse a write for good.
+/// A fake cluster with a full disk, which rejects each increment with `DiskFull` after two seconds. Other calls, and
+/// increments with a shorter timeout, go to the wrapped `SlowCluster`.
 #[derive(Debug)]
 struct FullCluster(SlowCluster);
 
@@ -45,7 +46,8 @@ async fn full_server() -> TestServer {
     TestServer::on(&kv, Client::relayed(FullCluster(SlowCluster(kv.client())), 5 * SECOND), |_| {}).await
 }
 
-/// Sends a chain of increments with these timeouts. Returns the verdict of each, with the second of its answer.
+/// Sends a chain of increments with the given timeouts. Returns a string for each increment, with its result and the
+/// number of seconds until its response arrived, for example `DiskFull 2`.
 async fn increments(socket: &mut Socket, timeouts_secs: &[u64]) -> Vec<String> {
     let began = Instant::now();
     for (index, timeout) in timeouts_secs.iter().enumerate() {

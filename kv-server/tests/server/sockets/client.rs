@@ -1,4 +1,5 @@
-//! A WebSocket client that shares no code with the server. It reads only when a test asks, so a test can stall it.
+//! A WebSocket test client that shares no code with the server. It reads from the socket only on demand, so a test can
+//! simulate a stalled client.
 
 use std::{collections::VecDeque, ops::Range, time::Duration};
 
@@ -10,7 +11,7 @@ use tokio::{
 
 use crate::tls::support::{PATIENCE, Stream};
 
-// The first bytes of final frames.
+// The first byte of each frame type: the FIN bit and the opcode.
 pub(super) const TEXT: u8 = 0x81;
 pub(super) const BINARY: u8 = 0x82;
 pub(super) const CLOSE: u8 = 0x88;
@@ -18,11 +19,12 @@ pub(super) const PING: u8 = 0x89;
 pub(super) const PONG: u8 = 0x8a;
 const FINAL: u8 = 0x80;
 
-/// The code that browsers report for a connection that ended without a close frame.
+/// The WebSocket close code that browsers report when a connection ends without a close frame.
 pub(super) const DROPPED: u16 = 1006;
 
 pub(super) const ORIGIN: &str = "https://app.example";
-/// An upgrade with the key from the example in RFC 6455. The empty line at its end is left out.
+/// A WebSocket upgrade request with the example key from RFC 6455. The final empty line is omitted, so that tests can
+/// append headers.
 pub(super) const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: kv\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: kv.v1\r\n";
 
@@ -30,12 +32,13 @@ pub(super) struct Socket {
     io: Box<dyn Stream>,
     unparsed: Vec<u8>,
     fragments: Vec<u8>,
-    /// The id of the last call, which also names the stream that it opened.
+    /// The id of the most recent call. If that call opened a stream, this is also the stream's id.
     pub(super) last_id: u64,
     pub(super) answers: VecDeque<Value>,
-    /// The events of all streams. Each has gained the field `stream`.
+    /// Unconsumed events from all streams, except `progress` events. Each event has an added `stream` field with its
+    /// stream's id.
     pub(super) events: VecDeque<Value>,
-    /// The methods of all notifications so far.
+    /// The method names of all JSON-RPC notifications received so far.
     pub(super) notifications: Vec<String>,
     pub(super) pongs: Vec<Vec<u8>>,
     pub(super) longest_message_bytes: usize,
@@ -43,7 +46,7 @@ pub(super) struct Socket {
 }
 
 impl Socket {
-    /// Takes a connection before its upgrade.
+    /// Wraps a connection that has not been upgraded to a WebSocket yet.
     pub(super) fn new(io: Box<dyn Stream>) -> Self {
         Self {
             io,
@@ -59,14 +62,15 @@ impl Socket {
         }
     }
 
-    /// Upgrades the connection, with these further lines in the request.
+    /// Performs the WebSocket upgrade, appending `headers` to the request. Panics unless the server accepts it.
     pub(super) async fn upgrade(mut self, headers: &str) -> Self {
         let response = self.http(&format!("{UPGRADE}{headers}\r\n")).await;
         assert!(response.starts_with("HTTP/1.1 101"), "{response}");
         self
     }
 
-    /// Sends a request, and returns the head of the response.
+    /// Sends a raw HTTP request and returns the response's status line and headers, or `no response` if the connection
+    /// closes or times out first.
     pub(super) async fn http(&mut self, request: &str) -> String {
         self.write(request.as_bytes()).await;
         loop {
@@ -79,18 +83,18 @@ impl Socket {
     }
 
     pub(super) async fn write(&mut self, bytes: &[u8]) {
-        // The next read shows whether the server has closed the connection, and why.
+        // Ignore write errors: the next read shows whether the server closed the connection, and why.
         let _ = timeout(PATIENCE, self.io.write_all(bytes)).await.expect("the server reads");
         let _ = self.io.flush().await;
     }
 
-    /// Sends a call such as `get {"key":"a"}`.
+    /// Sends a call such as `get {"key":"a"}` with the next request id, without waiting for the response.
     pub(super) async fn send(&mut self, call: &str) {
         self.last_id += 1;
         self.write(&frame(TEXT, request(self.last_id, call).as_bytes())).await;
     }
 
-    /// Sends a call, and returns its whole answer.
+    /// Sends a call and returns the whole JSON-RPC response, whether it is a result or an error.
     pub(super) async fn ask(&mut self, call: &str) -> Value {
         self.send(call).await;
         let answer = self.answer().await;
@@ -98,14 +102,15 @@ impl Socket {
         answer
     }
 
-    /// Returns the result of a call that must succeed.
+    /// Sends a call, asserts that it succeeded, and returns its result.
     pub(super) async fn call(&mut self, call: &str) -> Value {
         let mut answer = self.ask(call).await;
         assert_eq!(verdict(&answer), "ok", "{call:.200}: {answer}");
         answer["result"].take()
     }
 
-    /// Runs lines of the form `CALL -> EXPECTED`, where that is a [`verdict`], or a pattern of the result.
+    /// Runs a test script with one `CALL -> EXPECTED` per line. `EXPECTED` is either a JSON pattern for the call's
+    /// result, or a summary of the response as returned by [`verdict`].
     pub(super) async fn script(&mut self, script: &str) {
         for line in lines(script) {
             let (call, expected) = line.split_once(" -> ").unwrap();
@@ -124,7 +129,7 @@ impl Socket {
         verdict(&self.ask(&format!(r#"hello {{"ticket":"{ticket}"}}"#)).await)
     }
 
-    /// Returns the position at which the subscription starts.
+    /// Subscribes to `topic`, and returns the position at which the subscription starts.
     pub(super) async fn subscribe(&mut self, topic: &str, from: &str) -> String {
         let result = self.call(&format!(r#"subscribe {{"topic":"{topic}","from":"{from}"}}"#)).await;
         text(&result["position"]).to_owned()
@@ -140,7 +145,8 @@ impl Socket {
         self.events.pop_front().unwrap_or_else(|| panic!("no event; close code {:?}", self.close_code))
     }
 
-    /// Checks that the next events have the fields of these patterns, one in each line. Returns the last event.
+    /// Asserts that the next events match `patterns`, which has one JSON object per line. Only the fields in a pattern
+    /// are compared. Returns the last event.
     pub(super) async fn expect(&mut self, patterns: &str) -> Value {
         let mut event = Value::Null;
         for line in lines(patterns) {
@@ -153,7 +159,8 @@ impl Socket {
         event
     }
 
-    /// Checks that the next events are these messages, each with its offset as its value. Returns the last position.
+    /// Asserts that the next events are the topic messages at `offsets`, and that each message's value starts with its
+    /// offset. Returns the position of the last event.
     pub(super) async fn expect_messages(&mut self, offsets: Range<u64>) -> String {
         let mut event = Value::Null;
         for offset in offsets {
@@ -164,7 +171,8 @@ impl Socket {
         text(&event["position"]).to_owned()
     }
 
-    /// Reads for this long, and checks that nothing but beats came.
+    /// Reads for the given number of seconds, and asserts that the socket stayed open and received no responses or
+    /// events. Heartbeats and other notifications are allowed.
     pub(super) async fn expect_quiet(&mut self, seconds: u64) {
         self.listen(Duration::from_secs(seconds)).await;
         assert_eq!(self.close_code, None);
@@ -172,13 +180,13 @@ impl Socket {
         assert_eq!(self.events.front(), None);
     }
 
-    /// Reads to the end, and returns the close code.
+    /// Reads until the server closes the socket, and returns the close code.
     pub(super) async fn closed(&mut self) -> u16 {
         self.listen(PATIENCE).await;
         self.close_code.expect("the server closes the socket")
     }
 
-    /// Reads for this long, or until the socket closes.
+    /// Reads and buffers incoming messages until `time` has passed or the socket closes.
     pub(super) async fn listen(&mut self, time: Duration) {
         self.read_until(time, |_| false).await;
     }
@@ -225,7 +233,7 @@ impl Socket {
         let Value::Array(events) = message["params"]["events"].take() else { return };
         for mut event in events {
             event["stream"] = message["params"]["stream"].clone();
-            // A watch may report its progress at any time.
+            // Drop progress events, because a watch may send them at any time.
             if event["event"] != "progress" {
                 self.events.push_back(event);
             }
@@ -233,13 +241,13 @@ impl Socket {
     }
 }
 
-/// The message for a call such as `get {"key":"a"}`.
+/// Builds the JSON-RPC request for a call such as `get {"key":"a"}`.
 pub(super) fn request(id: u64, call: &str) -> String {
     let (method, params) = call.split_once(' ').unwrap();
     format!(r#"{{"jsonrpc":"2.0","id":{id},"method":"{method}","params":{params}}}"#)
 }
 
-/// A client's frame. Its mask is zero, which leaves the payload as it is.
+/// Encodes a client-to-server WebSocket frame. The masking key is zero, so the payload is unchanged.
 pub(super) fn frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
     let length = (payload.len() as u64).to_be_bytes();
     let (marker, extended) = match payload.len() {
@@ -250,7 +258,8 @@ pub(super) fn frame(first_byte: u8, payload: &[u8]) -> Vec<u8> {
     [&[first_byte, 0x80 | marker], extended, &[0; 4], payload].concat()
 }
 
-/// Removes a server's frame if it is complete, and returns its first byte and its payload.
+/// Removes the first server frame from `bytes`, and returns its first byte and its payload. Returns `None` if the frame
+/// is incomplete.
 fn take_frame(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     let length = match bytes.get(1)? {
         0..126 => 1..2,
@@ -266,7 +275,8 @@ fn take_frame(bytes: &mut Vec<u8>) -> Option<(u8, Vec<u8>)> {
     Some(frame)
 }
 
-/// `ok`, or the kind of the error in an answer or event. The outcome follows, unless it is `NotApplied`.
+/// Summarizes a response or event as `ok`, or as its error kind. The error's outcome is appended unless it is
+/// `NotApplied`, for example `Timeout Unknown`.
 pub(super) fn verdict(answer: &Value) -> String {
     let Some(error) = answer.get("error") else { return "ok".to_owned() };
     assert_ne!(text(&error["message"]), "");
@@ -277,7 +287,7 @@ pub(super) fn verdict(answer: &Value) -> String {
     }
 }
 
-/// Whether a value equals a pattern, in which `"*"` stands for any string and `"N"` for any number.
+/// Checks whether a JSON value matches `pattern`, in which `"*"` matches any string and `"N"` matches any number.
 fn matches(value: &Value, pattern: &Value) -> bool {
     match (value, pattern) {
         (Value::Object(fields), Value::Object(patterns)) => {
@@ -297,7 +307,7 @@ pub(super) fn text(value: &Value) -> &str {
     value.as_str().expect("the value is a string")
 }
 
-/// The rows of a table.
+/// Returns the trimmed, non-empty lines of `table`.
 pub(super) fn lines(table: &str) -> Vec<&str> {
     table.lines().map(str::trim).filter(|line| !line.is_empty()).collect()
 }

@@ -1,4 +1,4 @@
-//! A drain moves the sockets away one by one, and answers all their calls.
+//! Tests that a draining socket server moves its clients away gradually, and responds to all their calls.
 
 use std::time::Duration;
 
@@ -82,7 +82,7 @@ fn a_drain_ends_in_spite_of_blocked_silent_and_late_sockets() {
 
         let drain = drain(&server, SECOND).await;
         assert_eq!(late.hello(&issue(&server.client, ADA).await).await, "ok");
-        // A blocked socket has 10 s to leave, and 5 s more to take its last frames.
+        // A blocked socket gets 10 s to disconnect, and another 5 s to receive its last frames.
         sleep(17 * SECOND).await;
         assert!(drain.is_finished());
         assert_eq!(late.closed().await, 1012);

@@ -1,12 +1,13 @@
-//! The fuzz targets of the socket server. Nothing may panic, and the server must free all that a connection took.
+//! Fuzz targets for the socket server. Nothing may panic, and the server must free all resources that a connection
+//! used.
 //!
-//! Each message gets one answer, and reaches nothing beyond the ticket's rights. The first byte of such an input says
-//! what the rest is:
+//! Every message must get exactly one response, and must not access anything beyond the ticket's permissions. In the
+//! target for tickets and messages, an input's first byte selects how the rest is interpreted:
 //!
-//! * `t`: the rights of a ticket, which then tries to reach every key and topic.
-//! * `m`: a whole message.
-//! * Any other byte: a call as words, such as `get key a`. Most changes to JSON would only break its syntax. After `a`
-//!   the call's ticket has all rights.
+//! * `t`: the permissions of a ticket, which is then used to try to access every key and topic.
+//! * `m`: a complete JSON-RPC message.
+//! * Any other byte: a call written as words, such as `get key a`, because most mutations of JSON would only break its
+//!   syntax. If the byte is `a`, the call's ticket has all permissions.
 
 use std::{collections::BTreeSet, panic::catch_unwind};
 
@@ -22,7 +23,8 @@ use super::{
 const KEYS: [&str; 5] = ["profile", "profile/ada/a", "profile/b", "profile0", "tickets/0"];
 const TOPICS: [&str; 3] = ["room.7", "room.70", "room"];
 
-/// A value after `=` is JSON.
+/// Seed calls for the fuzzer, one per line: a method followed by parameter names and values. A value that starts with
+/// `=` is parsed as JSON, and any other value is a string.
 const CALLS: &str = r#"
     get key profile/b with_ttl =true consistency bounded=1s
     get key64 cHJvZmlsZS9i timeout 1s
@@ -73,7 +75,8 @@ fn a_ticket_or_a_message() {
     });
 }
 
-/// An input is all that a client sends on its connection. After the first byte `h` it has said hello before.
+/// Fuzzes the raw bytes that a client sends on a connection. If the input's first byte is `h`, the client has already
+/// completed the upgrade and `hello`.
 #[test]
 fn the_bytes_of_a_connection() {
     let get = request(2, r#"get {"key":"profile/b"}"#);
@@ -141,12 +144,14 @@ fn probes() -> Vec<String> {
     calls.iter().map(|call| message_of(call)).collect()
 }
 
-/// The value of a key, or the first message of a topic.
+/// Returns the recognizable secret that the test stores as the value of the key `name`, or as the first message of the
+/// topic `name`.
 fn secret_of(name: &str) -> String {
     format!("<secret of {name}>")
 }
 
-/// Sends the messages to a new server, and describes the answers. The ticket stores `issued`, and is held to `rights`.
+/// Sends `messages` to a new server, and returns a summary of the responses for the fuzzer. The ticket is issued with
+/// the permissions `issued`, and the test fails if the messages access anything beyond `rights`.
 async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
     let server = TestServer::start().await;
     for key in KEYS {
@@ -170,7 +175,7 @@ async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
         socket.write(&frame(TEXT, message.as_bytes())).await;
         let answer = socket.answer().await;
         received += &answer.to_string();
-        // Only calls that reach their method are worth further changes.
+        // Only calls that pass validation are worth mutating further.
         if verdict(&answer) != "Invalid" {
             said += &format!("{} {} ", message.parse::<Value>().unwrap()["method"], verdict(&answer));
         }
@@ -187,7 +192,7 @@ async fn run(issued: &str, rights: &str, messages: &[String]) -> String {
     said
 }
 
-/// Each key, with its revision and whether it expires.
+/// The state of the store, as a set of (key, revision, whether the key has a TTL).
 type Contents = BTreeSet<(Bytes, u64, bool)>;
 
 async fn contents(server: &TestServer) -> Contents {
@@ -217,7 +222,8 @@ async fn check_writes(rights: &Value, server: &TestServer, before: &Contents) {
     }
 }
 
-/// The rules of rights, written apart from the server's.
+/// Checks whether `rights` grants the permission `right` on the key or topic `name`. This reimplements the rules
+/// independently of the server.
 fn allows(rights: &Value, right: &str, name: &str) -> bool {
     let mut granted = rights[right].as_array().into_iter().flatten().map(text);
     match right {

@@ -1,4 +1,5 @@
-//! The limits of counts, sizes, rates and times: each refuses clearly, spares other users, and comes free again.
+//! Tests the socket server's limits on counts, sizes, rates and durations. Each limit must produce a clear error, leave
+//! other users unaffected, and free its capacity again.
 
 use kv_client::topics::TopicOptions;
 use tokio::time::{Instant, sleep};
@@ -86,7 +87,8 @@ fn the_longest_request_depends_on_the_ticket() {
 fn a_users_sockets_share_its_rates() {
     let put = format!(r#"put {{"key":"profile/ada/a","value":"{}"}}"#, "x".repeat(5_000));
     paused(async {
-        // A burst has 100 calls including two hellos, or 20,000 sent bytes, or 16 times as many read bytes.
+        // The burst allowance is 100 calls (including the two hellos), 20,000 sent bytes, or 16 times as many read
+        // bytes.
         for (call, burst) in [(GET, 98), (&put, 4), (r#"get {"key":"profile/large"}"#, 8)] {
             let server = TestServer::limited(|limits| limits.user_bytes_per_sec = 10_000).await;
             server.client.put("profile/large", "x".repeat(40_000)).await.unwrap();
@@ -98,7 +100,8 @@ fn a_users_sockets_share_its_rates() {
                 backend.call(call).await;
             }
 
-            // The cancel's answer counts as read bytes, so it comes before the refusal that names the pause.
+            // The response to the cancel counts as read bytes, so send it before the call whose rejection states the
+            // retry delay.
             sockets[0].call(r#"cancel {"stream":1}"#).await;
             let refusal = sockets[0].ask(call).await;
             assert_eq!(verdict(&refusal), "Overloaded", "{call:.40}");

@@ -1,4 +1,4 @@
-//! Slow readers, large messages, and the memory budget.
+//! Tests the socket server with slow readers, large messages and a limited memory budget.
 
 use kv_client::topics::TopicOptions;
 use tokio::time::{Instant, sleep};

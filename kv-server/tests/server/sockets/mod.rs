@@ -1,4 +1,5 @@
-//! The socket server. Only `program` uses real ports. The other tests use pipes, a store in memory and a paused clock.
+//! Tests of the WebSocket server. Only `program` uses real ports. The other tests use in-memory pipes, an in-memory
+//! store and a paused clock.
 
 mod calls;
 mod chains;

@@ -1,4 +1,5 @@
-//! `kv-server sockets` as a process: its settings, TLS, signals and log, on a real cluster with users.
+//! Tests `kv-server sockets` as a separate process against a real cluster with users: its settings, TLS, signal
+//! handling and log output.
 
 use std::{
     fs,
@@ -39,7 +40,8 @@ struct Program {
 }
 
 impl Program {
-    /// Starts a server with this certificate and key, and waits until it is ready.
+    /// Starts a socket server process, and waits until it is ready. `certificate` is a PEM text with both the server's
+    /// certificate and its key.
     async fn start(cluster: &TestCluster, token: &str, certificate: &str) -> Self {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("site.pem"), certificate).unwrap();
@@ -66,7 +68,8 @@ impl Program {
         until(async || Caller::PLAIN.get(self.http, path).await.contains(text)).await;
     }
 
-    /// Trusts only this certificate. It tries until it succeeds, since a busy machine can miss the time for `hello`.
+    /// Connects over TLS, trusting only `certificate`, and authenticates with `ticket`. Retries until it succeeds,
+    /// because a busy machine can miss the deadline for `hello`.
     async fn login(&self, certificate: &str, ticket: &str) -> Socket {
         let mut config = client_config(Pem::new("site", certificate.into()).authorities().unwrap(), None);
         Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".into(), b"http/1.1".into()];
@@ -87,7 +90,8 @@ impl Program {
     }
 }
 
-/// A cluster with the room, and the token of a user who may use tickets and topics, but only read profiles.
+/// Starts a cluster with the topic `room.7`. Also returns the token of a user who may read `tickets/` and `profile/`,
+/// and write `topics/`.
 async fn start_cluster() -> (TestCluster, String) {
     let cluster = TestCluster::start_secure(1).await.unwrap();
     let client = client(&cluster, "");

@@ -1,4 +1,4 @@
-//! Publishes: their sender, their order, and resends.
+//! Tests publishing over WebSockets: sender attribution, ordering and retries.
 
 use kv_client::{ErrorKind, Outcome, testing::Failure, topics::TopicOptions};
 use serde_json::{Value, json};
@@ -44,7 +44,7 @@ fn no_id_suppresses_the_message_of_another_user() {
         let server = TestServer::with_room().await;
         server.room.publish("1").key("ada").id("mx").await.unwrap();
 
-        // Some of these pairs would be equal if user and id were merely joined.
+        // Some of these pairs would collide if the user and the id were simply concatenated.
         for (user, id) in [("ada", "mx"), ("bob", "mx"), ("adam", "x"), ("ada", "m:x"), ("ada:m", "x")] {
             let mut socket = server.login(&ADA.replace("ada", user)).await;
             for is_duplicate in [false, true] {
@@ -87,7 +87,8 @@ fn a_resend_is_unknown_if_the_topic_may_have_forgotten_its_id() {
     });
 }
 
-/// Sends a batch to the room. Returns each message's place as `PARTITION/OFFSET`, its error, or `untried`.
+/// Publishes a batch to the topic `room.7`. Returns a string for each message: its location as `PARTITION/OFFSET`, its
+/// error, or `untried`.
 async fn send_batch(socket: &mut Socket, mut params: Value) -> Vec<String> {
     params["topic"] = "room.7".into();
     let describe = |answer: &Value| match answer.get("result") {

@@ -1,11 +1,11 @@
-//! A ticket allows exactly the calls that its rights name.
+//! Tests that a ticket allows exactly the calls that its permissions cover.
 
 use super::{
     client::{lines, text, verdict},
     support::{ADA, ALL, TestServer, paused},
 };
 
-/// Each call, after the right that it needs.
+/// Test calls, one per line, each preceded by the permission that it requires.
 const CALLS: &str = r#"
     read get {"key":"room.7"}
     read get {"key":"room.7","with_ttl":true}
@@ -44,13 +44,13 @@ const CALLS: &str = r#"
 fn each_call_needs_its_right() {
     paused(async {
         for granted in ["", "read", "write", "subscribe", "publish", "read write subscribe publish", "all"] {
-            // The key is named like the topic, so that a right for one could be mistaken for the other.
+            // The key has the same name as the topic, to catch any confusion between key and topic permissions.
             let fields: String = granted.split_whitespace().map(|right| format!(r#","{right}":["room.7"]"#)).collect();
             let rights = if granted == "all" { ALL.to_owned() } else { format!(r#"{{"user":"ada"{fields}}}"#) };
             let server = TestServer::with_room().await;
             let mut socket = server.login(&rights).await;
 
-            // A feed that another socket has opened must not let this one in.
+            // A feed opened by another socket must not give this socket access to the topic.
             let mut other = server.login(ALL).await;
             other.subscribe("room.7", "now").await;
 

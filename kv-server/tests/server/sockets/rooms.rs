@@ -1,4 +1,5 @@
-//! Subscriptions to topics with one partition, whose sockets share a feed.
+//! Tests subscriptions to single-partition topics (rooms), where all sockets share one reader of the topic, called a
+//! feed.
 
 use kv_client::{
     ErrorKind,
@@ -13,7 +14,7 @@ use super::{
     support::{ADA, SECOND, TestServer, paused},
 };
 
-/// Makes all reads of one message of the room fail.
+/// Makes every read of the message at `offset` in the test topic fail with `Unavailable`.
 fn hide_message(server: &TestServer, offset: u64) {
     let key = Partition::new(&Name::new("room.7").unwrap(), 0).unwrap().message(offset);
     server.kv.fail(Failure::new(ErrorKind::Unavailable).key(key.as_bytes()).always());
@@ -152,7 +153,8 @@ fn a_reader_learns_how_many_messages_it_has_missed() {
             server.publish(offset..offset + 1).await;
         }
 
-        // The first reader starts the feed. The others resume before, within and at the feed's own gap.
+        // The first reader starts the feed. The other readers resume before, inside and at the start of the gap that
+        // the feed itself skipped.
         for next in [3, 1, 5, 3] {
             let mut socket = server.follow(&positions[next]).await;
             socket
@@ -192,7 +194,7 @@ fn a_position_with_a_wrong_hash_is_refused_or_holds_up_nobody() {
         let wrong = Position::new(end_of_room(&server).await.topic_id(), vec![Cursor { next: 1, last_hash: 7 }]);
         sockets[0].script(&format!(r#"subscribe {{"topic":"room.7","from":"{wrong}"}} -> HistoryLost"#)).await;
 
-        // Without the message, the cluster accepts any hash, but the feed still knows the right one.
+        // Once the message is purged, the cluster accepts any hash, but the feed still has the correct hash.
         server.room.purge().await.unwrap();
         for _ in 0..64 {
             sockets.push(server.follow(&wrong.to_string()).await);

@@ -1,4 +1,5 @@
-//! Calls that stay open, and tickets without a watch. `MemoryKv` answers at once, so a relay stands in for the cluster.
+//! Tests calls that stay in flight, and ticket handling without a watch. `MemoryKv` responds immediately, so a slow
+//! `Relay` stands in for the cluster.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use super::{
 
 pub(super) const SLOW_PUT: &str = r#"put {"key":"profile/ada/a","value":"1","timeout":"30s"}"#;
 
-/// Reads tickets in a second. Other reads fail after two seconds, and writes at their deadline. No watch starts.
+/// A fake cluster that responds slowly. Ticket reads (`GetTtl`) succeed after one second, and plain gets fail after at
+/// most two seconds. All other calls time out at their deadline, so no watch ever starts.
 #[derive(Debug)]
 pub(super) struct SlowCluster(pub(super) Client);
 
@@ -134,7 +136,7 @@ fn tickets_expire_and_are_revoked_without_a_watch() {
         revoked.listen(35 * SECOND).await;
         assert_eq!(revoked.close_code, Some(1008));
 
-        // The call comes after the expiry, while the server looks for a renewal.
+        // Send the call after the ticket expired, while the server is checking whether it was renewed.
         let (mut expired, _) = login_for(&server, 10).await;
         expired.expect_quiet(9).await;
         sleep(MOMENT).await;

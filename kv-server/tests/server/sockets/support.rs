@@ -1,4 +1,4 @@
-//! A socket server on a store in memory, and the paused runtime for its tests.
+//! Test helpers: a socket server backed by an in-memory store, and a runtime with a paused clock.
 
 use std::{
     cell::{Cell, RefCell},
@@ -26,9 +26,10 @@ pub(super) const ADA: &str =
 pub(super) const ALL: &str = r#"{"user":"backend","all":true}"#;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
-/// The paused clock moves only when all tasks wait. So after a sleep of this length, the server has done all it can.
+/// A minimal sleep that lets the server finish all pending work. This works because the paused clock advances only when
+/// all tasks are idle.
 pub(super) const MOMENT: Duration = Duration::from_millis(1);
-/// A connection holds so many bytes in each direction.
+/// Buffer size in bytes of an in-memory test connection, per direction.
 pub(super) const PIPE_BYTES: usize = 32 * 1024;
 
 thread_local! {
@@ -36,13 +37,14 @@ thread_local! {
     static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs a test on a paused clock. Then checks that no task has panicked, and that each server has freed everything.
+/// Runs `test` with a paused clock. Afterwards checks that no task panicked, and that every server released all its
+/// resources.
 pub(super) fn paused(test: impl Future<Output = ()>) {
     run_and_check(Box::pin(test));
 }
 
 fn run_and_check(test: LocalBoxFuture<'_, ()>) {
-    // Tokio catches the panic of a task, and the test would see only a closed socket.
+    // Record panics with a hook. Tokio catches a task's panic, so the test would otherwise see only a closed socket.
     static HOOK: Once = Once::new();
     HOOK.call_once(|| {
         let earlier = panic::take_hook();
@@ -53,7 +55,7 @@ fn run_and_check(test: LocalBoxFuture<'_, ()>) {
     });
     HAS_PANICKED.set(false);
     SERVICES.take();
-    // The server's random pauses come from this thread's generator.
+    // Seed this thread's RNG, which the server uses for its random delays.
     fastrand::seed(1);
 
     let runtime = runtime::Builder::new_current_thread().enable_time().start_paused(true).build().unwrap();
@@ -67,7 +69,7 @@ fn run_and_check(test: LocalBoxFuture<'_, ()>) {
 }
 
 async fn expect_freed(service: &Service) {
-    // A feed outlives its sockets.
+    // A feed lingers after its last socket has closed, so check again later.
     for pause in [MOMENT, 35 * SECOND] {
         sleep(pause).await;
         let now = service.statistics();
@@ -82,7 +84,7 @@ async fn expect_freed(service: &Service) {
 pub(super) struct TestServer {
     pub(super) kv: MemoryKv,
     pub(super) client: Client,
-    /// The topic `room.7`, which need not exist.
+    /// Handle to the test topic `room.7`, which may not have been created.
     pub(super) room: Topic,
     pub(super) service: Service,
 }
@@ -97,7 +99,7 @@ impl TestServer {
         Self::limited(|_| {}).await
     }
 
-    /// A server with a room, and with other limits.
+    /// Starts a test server with its limits adjusted by `change`, and creates the topic `room.7`.
     pub(super) async fn limited(change: fn(&mut Limits)) -> Self {
         let kv = MemoryKv::new();
         let server = Self::on(&kv, kv.client(), change).await;
@@ -105,12 +107,12 @@ impl TestServer {
         server
     }
 
-    /// Another server on the same store.
+    /// Starts another test server on the same store, with its limits adjusted by `change`.
     pub(super) async fn beside(&self, change: fn(&mut Limits)) -> Self {
         Self::on(&self.kv, self.kv.client(), change).await
     }
 
-    /// A server that reaches the store through this client.
+    /// Starts a test server that accesses the store `kv` through `client`, with its limits adjusted by `change`.
     pub(super) async fn on(kv: &MemoryKv, client: Client, change: fn(&mut Limits)) -> Self {
         let mut limits = Limits::default();
         change(&mut limits);
@@ -120,7 +122,7 @@ impl TestServer {
         Self { kv: kv.clone(), client: kv.client(), room: kv.client().topic("room.7"), service }
     }
 
-    /// A connection without an upgrade.
+    /// Opens a connection to the server without performing the WebSocket upgrade.
     pub(super) async fn dial(&self) -> Socket {
         let (near, far) = duplex(PIPE_BYTES);
         self.service.accept(far, (Ipv4Addr::LOCALHOST, 0).into()).await;
@@ -135,26 +137,26 @@ impl TestServer {
         self.dial().await.upgrade(&format!("Origin: {ORIGIN}\r\n")).await
     }
 
-    /// A socket that has shown a new ticket with these rights.
+    /// Opens a WebSocket and authenticates it with a new ticket that grants `rights`.
     pub(super) async fn login(&self, rights: &str) -> Socket {
         let mut socket = self.connect().await;
         assert_eq!(socket.hello(&issue(&self.client, rights).await).await, "ok");
         socket
     }
 
-    /// A new user's socket that has subscribed to the room.
+    /// Logs in as a new user, and subscribes to the topic `room.7` starting at `from`.
     pub(super) async fn follow(&self, from: &str) -> Socket {
         let mut socket = self.login(&ADA.replace("ada", &fastrand::u64(..).to_string())).await;
         socket.subscribe("room.7", from).await;
         socket
     }
 
-    /// Publishes numbers to the room.
+    /// Publishes each of `numbers` as a message to the topic `room.7`.
     pub(super) async fn publish(&self, numbers: Range<u64>) {
         self.publish_padded(numbers, 0).await;
     }
 
-    /// The same, with so many spaces after each number.
+    /// Publishes each of `numbers` as a message to the topic `room.7`, padded with `spaces` trailing spaces.
     pub(super) async fn publish_padded(&self, numbers: Range<u64>, spaces: usize) {
         for number in numbers {
             self.room.publish(number.to_string() + &" ".repeat(spaces)).await.unwrap();
@@ -165,14 +167,14 @@ impl TestServer {
         self.client.scan(..).await.unwrap()
     }
 
-    /// The server's figures, once it has done all it can.
+    /// Lets the server finish all pending work, and then returns its statistics.
     pub(super) async fn statistics(&self) -> Statistics {
         sleep(MOMENT).await;
         self.service.statistics()
     }
 }
 
-/// Issues a ticket for a day, as an application's backend would.
+/// Issues a ticket that grants `rights` for one day, as an application's backend would.
 pub(super) async fn issue(client: &Client, rights: &str) -> String {
     let ticket = format!("{:064x}", fastrand::u128(..));
     client.put(key_of(&ticket), rights.to_owned()).ttl(86_400 * SECOND).await.unwrap();

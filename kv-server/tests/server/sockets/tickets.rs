@@ -1,4 +1,4 @@
-//! The life of a ticket: its check at `hello`, expiry, renewal and revocation, also during outages.
+//! Tests the ticket lifecycle: validation at `hello`, expiry, renewal and revocation, including during outages.
 
 use kv_client::{ErrorKind, testing::Failure};
 use tokio::time::{Instant, sleep};
@@ -42,7 +42,8 @@ async fn expect_refusal(mut socket: Socket, ticket: &str, why: &str) {
     assert_eq!(socket.closed().await, 1008, "{why}");
 }
 
-/// A socket whose ticket has so many seconds to live, and the key of that ticket.
+/// Logs in with a new ticket that expires after `seconds`. Returns the socket and the key under which the ticket is
+/// stored.
 pub(super) async fn login_for(server: &TestServer, seconds: u32) -> (Socket, String) {
     let ticket = issue(&server.client, ADA).await;
     server.client.renew(key_of(&ticket), seconds * SECOND).await.unwrap();
@@ -146,7 +147,8 @@ fn a_change_of_a_ticket_closes_only_its_sockets_even_if_the_watch_lost_it() {
                 socket.subscribe("room.7", "now").await;
             }
 
-            // The store answers without yielding, so the server can't read the change before it is forgotten.
+            // The store responds without yielding, so the server can't see the change before the watch history is
+            // discarded.
             if case.starts_with("delete") {
                 server.client.delete(key_of(&ticket)).await.unwrap();
             } else {
@@ -170,14 +172,15 @@ fn a_change_of_a_ticket_closes_only_its_sockets_even_if_the_watch_lost_it() {
 #[test]
 fn an_outage_neither_blames_nor_extends_a_ticket() {
     paused(async {
-        // The cluster answers `Denied` if the server's own user has lost its rights.
+        // The cluster returns `Denied` if the server's own user has lost its permissions.
         for kind in [ErrorKind::Unavailable, ErrorKind::Timeout, ErrorKind::Denied] {
             let server = TestServer::start().await;
             let ticket = issue(&server.client, ADA).await;
             let (mut open, key) = login_for(&server, 30).await;
             let began = Instant::now();
 
-            // After this renewal no watch reports an expiry, and only a read could tell the server why.
+            // After this renewal no watch reports an expiry, and the server could discover the renewal only by reading
+            // the ticket.
             server.client.renew(key, 3600 * SECOND).await.unwrap();
             server.kv.fail(Failure::new(kind).always());
             let mut new = server.connect().await;
@@ -202,7 +205,7 @@ fn without_its_watch_a_server_serves_as_long_as_it_can_read_tickets() {
         socket.expect_quiet(100).await;
         assert!(server.service.is_ready());
 
-        // The ticket has a day to live, but may be revoked unseen.
+        // The ticket is valid for a day, but the server can no longer detect a revocation.
         server.kv.fail(Failure::new(ErrorKind::Unavailable).always());
         socket.expect_quiet(59).await;
         assert!(!server.service.is_ready());
@@ -226,7 +229,7 @@ fn a_denial_of_the_servers_own_user_is_an_outage_to_pages() {
         page.script(r#"get {"key":"profile/a"} -> Unavailable"#).await;
         assert_eq!(verdict(&page.expect(r#"{"event":"failed"}"#).await), "Unavailable");
 
-        // A gap in the watch makes the server read all tickets again.
+        // Lost watch history makes the server reread all tickets.
         server.client.put("a", "1").await.unwrap();
         server.kv.forget_history();
         page.listen(SECOND).await;

@@ -1,7 +1,8 @@
-//! Clients chat through three servers, while they stall and reconnect, the store fails, and memory is short.
+//! A randomized test in which clients chat through three servers, while the clients stall and reconnect, the store
+//! fails, and memory is scarce.
 //!
-//! Each client's transcript must equal the topic, and the topic must have each publish once, at the offset that its
-//! answer named. `KV_SOCKET_SEEDS` sets the number of runs.
+//! Every client's transcript must equal the topic, and the topic must contain each published message exactly once, at
+//! the acknowledged offset. `KV_SOCKET_SEEDS` sets the number of runs.
 
 use std::collections::BTreeMap;
 
@@ -20,21 +21,21 @@ use super::{
 
 const STEPS: usize = 600;
 
-/// A client that follows the protocol's rules for resuming and resending.
+/// A simulated chat client that follows the protocol's rules for resuming subscriptions and retrying publishes.
 #[derive(Default)]
 struct Member {
     ticket: String,
     socket: Option<Socket>,
     position: String,
     transcript: Vec<String>,
-    /// The step before which the member does nothing.
+    /// The test step until which this client stalls and does nothing.
     stalled_until: usize,
-    /// The number of the publish that has no acknowledgement yet.
+    /// The number of this client's unacknowledged publish, if there is one.
     unconfirmed: Option<usize>,
-    /// The offsets of the other publishes, by their numbers.
+    /// The offsets of this client's acknowledged publishes, keyed by publish number.
     confirmed: BTreeMap<usize, usize>,
     duplicates: usize,
-    /// A planted bug: a resend has another id than the first attempt.
+    /// Whether to inject a deliberate bug: retrying a publish with a different id than the first attempt.
     changes_ids: bool,
 }
 
@@ -59,7 +60,8 @@ impl Member {
         socket.send(&call).await;
     }
 
-    /// Handles up to so many events and all answers. Any error ends the socket.
+    /// Processes up to `events` received events and all received responses. Drops the socket if any response is an
+    /// error.
     async fn read(&mut self, events: usize) {
         let Some(mut socket) = self.socket.take() else { return };
         socket.listen(100 * MOMENT).await;
@@ -87,7 +89,8 @@ impl Member {
     }
 }
 
-/// Some values exceed a notification, and a few of those fill a connection.
+/// Returns the message value for publish `number`. Some values are larger than a notification batch, and a few of those
+/// fill a connection's buffer.
 fn value_of(number: usize) -> String {
     number.to_string() + &" ".repeat([0, 0, 0, 100, 100, 3_000, 17_000][number % 7])
 }
@@ -171,7 +174,7 @@ fn every_transcript_equals_the_topic() {
         });
     }
 
-    // The runs prove little unless they reach the hard paths.
+    // The runs prove little unless they exercise the difficult code paths.
     println!("{duplicates} duplicates, {catch_ups} catch-ups, {refusals} refusals");
     assert!(duplicates > 0);
     assert!(catch_ups > 0);

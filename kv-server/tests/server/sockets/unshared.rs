@@ -1,4 +1,5 @@
-//! Watches and topics with several partitions, which each socket reads by itself.
+//! Tests unshared streams, which each socket reads from the cluster separately: watches, and subscriptions to
+//! multi-partition topics.
 
 use kv_client::{WatchToken, topics::TopicOptions};
 use tokio::time::Instant;
@@ -107,7 +108,8 @@ fn a_token_with_far_more_arcs_than_shards_is_refused() {
         let genuine = server.client.watch_prefix("profile/").await.unwrap().token();
         let mut socket = server.login(ADA).await;
         for (arcs, expected) in [(18, "ok"), (19, "Invalid")] {
-            // After its header a token has the number of its arcs, their ends with shard and flags, and a checksum.
+            // A token's header is followed by the number of arcs, then each arc's end, shard and flags, and finally a
+            // checksum.
             let mut bytes = [&genuine.as_bytes()[..11], &[arcs]].concat();
             for following in (0..arcs).rev() {
                 bytes.extend((u64::MAX - u64::from(following)).to_le_bytes());

@@ -1,4 +1,4 @@
-//! Upgrades, frames and the envelopes of JSON-RPC, well and badly formed.
+//! Tests well-formed and malformed WebSocket upgrades, frames and JSON-RPC envelopes.
 
 use serde_json::Value;
 
@@ -97,7 +97,7 @@ fn a_bad_frame_closes_its_socket_with_the_reason() {
 
 #[test]
 fn a_bad_envelope_gets_an_error_and_its_socket_goes_on() {
-    // The code and the id of the answer, and the message.
+    // Each line has the expected error code, the expected response id, and the message to send.
     const CASES: &str = r#"
         -32700 null {"jsonrpc":"2.0","id":1,PUT
         -32700 null NESTED

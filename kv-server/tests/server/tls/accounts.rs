@@ -1,4 +1,4 @@
-//! The audit, and the limits of users.
+//! Tests the audit log and per-user limits.
 
 use std::fs;
 
@@ -27,7 +27,7 @@ async fn the_audit_names_callers_and_keys_and_no_secret() {
     app.get("a/unaudited").await.unwrap();
     app.get("b/hidden").await.unwrap_err();
     assert!(!Caller::with_token(&cluster, &format!("{}0", token.reveal())).is_known(&cluster, 1).await);
-    // A client that claims to pass an operation on is recorded like any other.
+    // A client that marks its request as forwarded is audited like any other client.
     let mut cluster_client = ClusterClient::new(caller.channel(cluster.addresses(1).unwrap().client).await);
     cluster_client.accept_plan(caller.request(v1::AcceptPlanRequest { forwarded: true })).await.unwrap();
 

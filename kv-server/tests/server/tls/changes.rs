@@ -1,4 +1,4 @@
-//! Certificates, modes and members change while the cluster serves.
+//! Tests changing certificates, TLS modes and members while the cluster is serving requests.
 
 use std::{
     fs,
@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::tls::support::{Caller, PATIENCE, made, text_of};
 
-/// Writes keys and reads each back. No call may fail.
+/// A background workload that continuously writes keys and reads them back. Any failed call fails the test.
 struct Load {
     rounds: Arc<AtomicU64>,
     stop: CancellationToken,
@@ -39,7 +39,7 @@ impl Load {
         let task = tokio::spawn(async move {
             while !stopped.is_cancelled() {
                 let round = counted.fetch_add(1, Ordering::Relaxed);
-                // Some values take many records of TLS.
+                // Some values span many TLS records.
                 let key = format!("key-{}", round % 50);
                 let value = round.to_le_bytes().repeat(if round.is_multiple_of(50) { 20_000 } else { 1 });
                 client.put(&key, value.clone()).await.unwrap();
@@ -49,7 +49,7 @@ impl Load {
         Self { rounds, stop, task }
     }
 
-    /// Waits until each key was written again.
+    /// Waits until the workload has rewritten each of its 50 keys, or has failed.
     async fn goes_on(&self) {
         let before = self.rounds.load(Ordering::Relaxed);
         until(async || self.task.is_finished() || self.rounds.load(Ordering::Relaxed) > before + 50).await;
@@ -70,7 +70,7 @@ async fn restart(cluster: &mut TestCluster, node: u64) {
     cluster.ready().await.unwrap();
 }
 
-/// Each node gets single calls for many shards, of which it has to pass most on.
+/// Sends unary gets for keys in many shards to every node, so that each node has to forward most of them.
 async fn single_calls(cluster: &TestCluster, caller: &Caller) {
     for node in cluster.nodes() {
         let mut client = KvClient::new(caller.channel(cluster.addresses(node).unwrap().client).await);
@@ -126,7 +126,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
     let load = Load::begin(&cluster.url()).await;
     let watcher = Caller::named(&used, &[]);
     let old_user = text_of(&Authority::open(&used).unwrap().user("old").unwrap());
-    // This channel can't connect again.
+    // This channel uses the old CA, so it couldn't reconnect after the rotation.
     let mut kept = ClusterClient::new(watcher.channel(cluster.addresses(1).unwrap().client).await);
     kept.topology(v1::TopologyRequest::default()).await.unwrap();
     let authority = Authority::open(new.path()).unwrap();
@@ -145,7 +145,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
     for name in ["node-localhost.pem", "user-admin.key", "user-admin.pem"] {
         take(name);
     }
-    // Nodes find new files by themselves.
+    // Nodes detect the new files automatically.
     for node in 1..=3 {
         let tls = Tls::new(new.path().join("ca.pem")).certificate_pem(&old_user[..], &old_user[..]);
         let builder = Client::builder().endpoints([cluster.addresses(node).unwrap().client.to_string()]).tls(tls);
@@ -157,7 +157,7 @@ async fn certificates_and_their_authority_are_replaced_under_load() {
     let old = Tls::new(used.join("ca.pem")).certificate_pem(&old_user[..], &old_user[..]);
     let refused = Client::builder().url(&cluster.url()).unwrap().tls(old).deadline(PATIENCE).connect().await;
     assert_eq!(refused.unwrap_err().kind(), ErrorKind::Denied);
-    // Peers and the client have to connect anew, with the new files.
+    // Restart the nodes, so that peers and the client have to reconnect with the new files.
     for node in 1..=3 {
         restart(&mut cluster, node).await;
         load.goes_on().await;
@@ -185,7 +185,7 @@ async fn a_new_node_waits_for_its_invitation() {
     until(async || admin.invite("127.0.0.1").await.unwrap().missed.is_empty()).await;
     until(async || server.unready().is_none()).await;
     assert_eq!(cluster.join().await.unwrap(), 5);
-    // Admin operations are passed on to the leader of the meta shard.
+    // Admin operations are forwarded to the meta shard's leader.
     let caller = Caller::named(cluster.certificates().unwrap(), &[]);
     for node in cluster.nodes() {
         let mut client = ClusterClient::new(caller.channel(cluster.addresses(node).unwrap().client).await);

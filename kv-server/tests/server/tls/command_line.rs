@@ -1,8 +1,8 @@
-//! `kv-server certificates`, and the playground with TLS.
+//! Tests `kv-server certificates`, and the playground with TLS.
 
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 
-/// The exit code and all output.
+/// Runs `kv-server` in `directory`, and returns its exit code and its combined stdout and stderr.
 fn run(directory: &Path, arguments: &[&str]) -> (i32, String) {
     let ran = Command::new(env!("CARGO_BIN_EXE_kv-server")).current_dir(directory).args(arguments).output().unwrap();
     (ran.status.code().unwrap(), String::from_utf8([ran.stdout, ran.stderr].concat()).unwrap())

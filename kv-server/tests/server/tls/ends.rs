@@ -1,4 +1,4 @@
-//! Certificates and authorities that come to their end, and authorities that others have made.
+//! Tests expiring certificates and CAs, and CAs that were created by other tools.
 
 use std::{
     fs,
@@ -56,9 +56,11 @@ async fn a_node_whose_certificate_has_expired_is_not_ready_and_leads_nothing_unt
     until(async || server.unready().is_none()).await;
 }
 
-/// Writes an authority with the name `DC=example, DC=com`, which lasts for so many days. Signatures of the key must all have one length.
+/// Writes a CA named `DC=example, DC=com` to `directory`, valid for `days` days. The certificate's signature is
+/// replaced in place, so `key` must produce fixed-length signatures.
 fn write_authority(directory: &Path, days: u32, key: &KeyPair) {
-    // rcgen can't write a type twice. So the second part has the next number, which is then corrected.
+    // rcgen can't repeat an attribute type in a name. Give the second attribute the next OID, and patch it in the DER
+    // afterwards.
     let types = [25, 26].map(|last| DnType::CustomDnType(vec![0, 9, 2342, 19_200_300, 100, 1, last]));
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
@@ -101,7 +103,7 @@ async fn an_authority_with_a_repeated_part_in_its_name_signs_and_the_ends_of_all
     let days = async |name| caller.metric(&cluster, 1, name).await.round();
     assert_eq!((days("kv_certificate_days_left").await, days("kv_authority_days_left").await), (30.0, 5.0));
 
-    // The node's own authority is issued again with an earlier end than the node's certificate has.
+    // Reissue the node's own CA so that it expires before the node's certificate.
     let key = KeyPair::from_pem(&fs::read_to_string(own.path().join("ca.key")).unwrap()).unwrap();
     write_authority(other.path(), 3, &key);
     fs::copy(other.path().join("ca.pem"), &trusted).unwrap();

@@ -1,4 +1,4 @@
-//! Clusters with TLS and users: who is served, wrong certificates, and changes while the cluster serves.
+//! Tests clusters with TLS and users: access control, invalid certificates, and changes at runtime.
 
 mod accounts;
 mod changes;

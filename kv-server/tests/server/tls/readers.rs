@@ -1,4 +1,4 @@
-//! Open scans and watches: their rights, their limits and their audit.
+//! Tests permissions, rate limits and auditing for open scans and watches.
 
 use std::fs;
 
@@ -18,7 +18,8 @@ fn prefix(prefix: &'static str) -> Option<v1::KeyRange> {
     Some(v1::KeyRange { prefix: prefix.into(), ..Default::default() })
 }
 
-/// Watches these prefixes on one stream, with their positions as ids.
+/// Opens one stream with a watch for each of `prefixes`, and waits until all have started. Each watch's id is its index
+/// in `prefixes`.
 async fn watch(
     caller: &Caller,
     cluster: &TestCluster,
@@ -37,7 +38,7 @@ async fn watch(
     news
 }
 
-/// The next response that has more than a token.
+/// Returns the next watch response, skipping progress responses that carry only a token.
 async fn next(news: &mut Streaming<v1::WatchResponse>) -> Result<v1::WatchResponse, Status> {
     loop {
         let response = timeout(PATIENCE, news.message()).await.unwrap()?.unwrap();

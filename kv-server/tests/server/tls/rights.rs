@@ -1,4 +1,4 @@
-//! Every method at every port, for every kind of caller.
+//! Tests access to every gRPC method, on every port, for every kind of client.
 
 use std::collections::BTreeSet;
 
@@ -18,9 +18,14 @@ use tonic::Code;
 
 use crate::tls::support::{Caller, admin, certified, made};
 
-/// For each method: the answers at the port for clients and at that for peers, with one letter for each of [`callers`].
-/// Then those at the port for clients with authentication on, for each of [`users`].
-/// `+` served, `u` unauthenticated, `d` permission denied, `-` no such method.
+/// The expected access to each gRPC method. After the method's path, each row has three strings with one letter per
+/// client:
+///
+/// 1. On the client port, for each of [`callers`].
+/// 2. On the peer port, for each of [`callers`].
+/// 3. On the client port with authentication enabled, for each of [`users`].
+///
+/// The letters are `+` (served), `u` (unauthenticated), `d` (permission denied) and `-` (no such method).
 const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/kv.v1.Kv/Batch", "uuu+dd", "uuudd+", "uuu++++"),
     ("/kv.v1.Cluster/ChangePolicy", "uuu+dd", "uuudd+", "uuuddd+"),
@@ -73,7 +78,8 @@ const TABLE: &[(&str, &str, &str, &str)] = &[
     ("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo", "uuu+dd", "uuud--", "uuuddd+"),
 ];
 
-/// Without TLS; without a certificate; a self-made node; a client; a node on another host; a member.
+/// Returns test clients with different TLS credentials, in this order: no TLS, no certificate, a self-signed node
+/// certificate, a client certificate, the certificate of a node on another host, and a member's certificate.
 fn callers(cluster: &TestCluster) -> [Caller; 6] {
     let directory = cluster.certificates().unwrap();
     [
@@ -86,8 +92,9 @@ fn callers(cluster: &TestCluster) -> [Caller; 6] {
     ]
 }
 
-/// Nobody; a token with one character changed; a certificate of no user; a reader and a writer of `a/` and the
-/// topic `t`; a monitor; an administrator who writes `b/`.
+/// Returns test clients with different identities, in this order: anonymous, a token with one character changed, a
+/// certificate that belongs to no user, a reader of `a/` and the topic `t`, a writer of the same, a monitor, and an
+/// administrator who may write `b/`.
 async fn users(cluster: &TestCluster) -> [Caller; 7] {
     let directory = cluster.certificates().unwrap();
     let none = Rights::default;
@@ -204,7 +211,7 @@ async fn a_node_speaks_only_for_its_own_host() {
         matches!(greet(&stranger).await, Content::Refusal(refusal) if refusal.message.contains("does not name the host"))
     );
 
-    // The weight is 0, so a request that is let through is then refused as invalid, and admits nobody.
+    // The weight is 0, so a request that passes authorization is still rejected as invalid, and no node joins.
     let own = v1::JoinRequest { peer_address: "127.0.0.2:1".to_owned(), ..Default::default() };
     let join = async |request: v1::JoinRequest| {
         PeerClient::new(stranger.channel(ports.peer).await).join(request).await.unwrap_err()
@@ -280,13 +287,14 @@ fn execute(topic: Option<(&'static str, v1::topic_command::Action)>, counter: Op
     Operation::Execute(Box::new(v1::ExecuteRequest { transaction: None, increments, topic }))
 }
 
-/// An opening, or a request about a snapshot that does not exist.
+/// Builds a snapshot operation for `action`. Every action other than `Open` refers to a snapshot that doesn't exist.
 fn snapshot(action: Action) -> Operation {
     let id = if matches!(action, Action::Open(_)) { String::new() } else { format!("{:016}{:032}", 1, 1) };
     Operation::Snapshot(Box::new(v1::SnapshotRequest { id, action: Some(action) }))
 }
 
-/// Each operation on the key `a/1` or on keys around it, with the answers to the last four of [`users`].
+/// Returns test operations of every kind on the key `a/1` and nearby keys. Each comes with its name and the expected
+/// result (`+` served, `d` denied) for each of the last four [`users`].
 fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
     let key = || "a/1".into();
     let token = Some(v1::Token { shard: 1, term: 1, index: 1 });
@@ -362,7 +370,8 @@ fn operations() -> [(&'static str, Operation, &'static str); OPERATIONS] {
     ]
 }
 
-/// Sends all operations in one batch, in the name of the user with this id. Returns for each whether it is denied.
+/// Sends all test operations in one batch, on behalf of the user with the id `user`. Returns whether each operation was
+/// denied.
 async fn denials(caller: &Caller, address: std::net::SocketAddr, user: u64) -> [bool; OPERATIONS] {
     let ops = (0..).zip(operations()).map(|(id, (_, operation, _))| v1::Op {
         id,

@@ -1,4 +1,4 @@
-//! Snapshots: their rights, their limits and their audit.
+//! Tests permissions, rate limits and auditing for snapshots.
 
 use std::fs;
 

@@ -1,4 +1,4 @@
-//! Callers with certificates of all kinds, and raw calls.
+//! Helpers for TLS tests: clients with all kinds of certificates, and raw calls.
 
 use std::{fs, net::SocketAddr, path::Path, sync::Arc, time::Duration};
 
@@ -20,10 +20,11 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tonic::{Status, codegen::http::Request, transport::Channel};
 
-/// Only a test that fails waits so long.
+/// Timeout for calls and waits. Only a failing test should reach it.
 pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
 
-/// A client with this token, and with the administrator's certificate, which counts only without a token.
+/// Creates a client with `token` and the administrator's certificate. The certificate identifies the user only if
+/// `token` is empty.
 pub(crate) fn client(cluster: &TestCluster, token: &str) -> Client {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(PATIENCE).connect_lazy().unwrap()
 }
@@ -32,7 +33,8 @@ pub(crate) fn admin(cluster: &TestCluster) -> Admin {
     client(cluster, "").admin()
 }
 
-/// A certificate with its key in one text, signed by the authority in a directory or else by itself.
+/// Generates a certificate for `names`, and returns it with its key as one PEM text. The certificate is signed by the
+/// CA in `directory`, or self-signed if that is `None`.
 pub(crate) fn made(directory: Option<&Path>, names: &[&str], change: impl FnOnce(&mut CertificateParams)) -> String {
     let mut params = CertificateParams::new(names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>()).unwrap();
     change(&mut params);
@@ -61,14 +63,14 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
-/// A caller, with TLS or without, and its header `authorization`.
+/// A low-level test client, consisting of an optional TLS configuration and an optional `authorization` header.
 #[derive(Clone)]
 pub(crate) struct Caller(Option<Arc<ClientConfig>>, Option<String>);
 
 impl Caller {
     pub(crate) const PLAIN: Self = Self(None, None);
 
-    /// It trusts the authority in a directory.
+    /// Creates a TLS client that trusts the CA in `directory`, and presents the certificate `own` if given.
     pub(crate) fn new(directory: &Path, own: Option<Arc<CertifiedKey>>) -> Self {
         Self(
             Some(transport::client_config(Pem::read(&directory.join("ca.pem")).unwrap().authorities().unwrap(), own)),
@@ -76,17 +78,18 @@ impl Caller {
         )
     }
 
-    /// It also has a valid certificate with these names.
+    /// Creates a TLS client that trusts the CA in `directory`, and presents a certificate for `names` signed by that
+    /// CA.
     pub(crate) fn named(directory: &Path, names: &[&str]) -> Self {
         Self::new(directory, Some(certified(&made(Some(directory), names, |_| {}))))
     }
 
-    /// It has a token, and no certificate.
+    /// Creates a TLS client that authenticates with a bearer token and has no certificate.
     pub(crate) fn with_token(cluster: &TestCluster, token: &str) -> Self {
         Self(Self::new(cluster.certificates().unwrap(), None).0, Some(format!("Bearer {token}")))
     }
 
-    /// It is a new user.
+    /// Adds a user to the cluster, and returns a client that authenticates with the new user's token.
     pub(crate) async fn added(cluster: &TestCluster, name: &str, rights: Rights) -> Self {
         Self::with_token(cluster, admin(cluster).add_user(name, rights).await.unwrap().token.reveal())
     }
@@ -104,7 +107,7 @@ impl Caller {
         KvClient::new(self.channel(cluster.addresses(node).unwrap().client).await)
     }
 
-    /// Whether a node takes it for a user.
+    /// Checks whether `node` authenticates this client as a user.
     pub(crate) async fn is_known(&self, cluster: &TestCluster, node: u64) -> bool {
         let refusal = self.call(cluster.addresses(node).unwrap().client, "/kv.v1.Kv/Get").await;
         refusal.is_none_or(|status| status.code() != tonic::Code::Unauthenticated)
@@ -125,7 +128,8 @@ impl Caller {
         Box::new(TlsConnector::from(config).connect(address.ip().into(), socket).await.unwrap())
     }
 
-    /// Calls a gRPC method without a message, so that it changes nothing. Returns the status of a call that ends at once.
+    /// Calls a gRPC method without sending a message, so that the call has no effect. Returns the status if the call
+    /// ends immediately, and `None` otherwise.
     pub(crate) async fn call(&self, address: SocketAddr, path: &str) -> Option<Status> {
         let handshake = h2::client::Builder::new().handshake::<_, Bytes>(self.stream(address, "h2").await);
         let (mut sender, connection) = handshake.await.unwrap();
@@ -136,7 +140,8 @@ impl Caller {
         Status::from_header_map(response.await.unwrap().headers())
     }
 
-    /// All that comes back for a greeting in a frame.
+    /// Sends a peer handshake using the framed peer protocol, and returns all bytes received until the connection
+    /// closes.
     pub(crate) async fn greet_by_frames(&self, address: SocketAddr, hello: v1::PeerHello) -> Vec<u8> {
         let hello = v1::Envelope { content: Some(v1::envelope::Content::Hello(hello)) }.encode_to_vec();
         let mut stream = self.stream(address, "h2").await;
@@ -148,7 +153,7 @@ impl Caller {
         response
     }
 
-    /// All that comes back for an HTTP request.
+    /// Sends an HTTP GET request, and returns everything received until the connection closes.
     pub(crate) async fn get(&self, address: SocketAddr, path: &str) -> String {
         let mut stream = self.stream(address, "http/1.1").await;
         let mut response = Vec::new();
@@ -159,7 +164,7 @@ impl Caller {
         String::from_utf8(response).unwrap()
     }
 
-    /// The sum of a node's samples that begin with this text.
+    /// Scrapes the metrics of `node`, and returns the sum of all samples whose line starts with `name`.
     pub(crate) async fn metric(&self, cluster: &TestCluster, node: u64, name: &str) -> f64 {
         let text = self.get(cluster.addresses(node).unwrap().http.unwrap(), "/metrics").await;
         let values = text.lines().filter(|line| line.starts_with(name)).map(|line| line.rsplit(' ').next().unwrap());

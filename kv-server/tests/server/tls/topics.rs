@@ -1,4 +1,5 @@
-//! Rights, limits and audit where publishes and subscribers save their gets.
+//! Tests that permissions, rate limits and auditing still apply on the fast paths where publishers and subscribers skip
+//! their gets.
 
 use std::fs;
 
@@ -17,7 +18,7 @@ use crate::tls::support::{Caller, admin, client};
 
 async fn create(cluster: &TestCluster) -> Topic {
     let topic = client(cluster, "").topic("t");
-    // A new cluster has yet to raise its level.
+    // Retry until the new cluster has raised its level.
     until(async || topic.create_if_absent(TopicOptions::default()).await).await;
     topic
 }

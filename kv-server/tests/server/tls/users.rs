@@ -1,4 +1,4 @@
-//! Users come and go while nodes run, stop and join.
+//! Tests adding and revoking users while nodes run, stop and join.
 
 use std::{fs, os::unix::fs::PermissionsExt, time::Duration};
 
@@ -111,7 +111,7 @@ async fn a_node_that_misses_a_revocation_is_named_and_goes_by_its_stored_users_u
 #[tokio::test]
 async fn a_damaged_file_of_users_opens_nothing_and_a_new_administrator_comes_through_the_directory() {
     let directory = tempfile::tempdir().unwrap();
-    // Too long for the address of a socket.
+    // This path is too long for a Unix socket address.
     let data = directory.path().join("d".repeat(120));
     let start = || TestCluster::start_secure_with(1, Some(data.clone()), |_| {});
     let token = admin(&start().await.unwrap()).add_user("app", writes("a/")).await.unwrap().token;

@@ -1,4 +1,5 @@
-//! Wrong certificates, and TLS on one side only: each is refused with its cause.
+//! Tests that invalid certificates, and connections where only one side uses TLS, are rejected with an error that
+//! states the cause.
 
 use std::{collections::BTreeMap, fs, path::Path, sync::Arc};
 
@@ -18,7 +19,8 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::tls::support::{Caller, PATIENCE, certified, made};
 
-/// Certificates with these names that the authority in a directory does not vouch for, each with the cause.
+/// Returns certificates for `names` that fail verification against the CA in `directory`, each with a fragment of the
+/// expected error message.
 fn invalid(directory: &Path, names: &[&str]) -> Vec<(String, &'static str)> {
     let foreign = tempfile::tempdir().unwrap();
     let own = Some(directory);
@@ -43,7 +45,8 @@ async fn assert_denied(address: impl ToString, tls: Option<Tls>, cause: &str) {
     assert!(error.to_string().contains(cause), "{cause}: {error}");
 }
 
-/// A port that completes handshakes with this certificate.
+/// Starts a fake server that only performs TLS handshakes, with the PEM certificate and key in `text`. Returns its
+/// address.
 async fn impostor(text: &str) -> String {
     let config =
         ServerConfig::builder_with_provider(transport::provider()).with_safe_default_protocol_versions().unwrap();
@@ -83,7 +86,8 @@ async fn a_certificate_is_worth_nothing_without_its_key() {
     let directory = cluster.certificates().unwrap();
     let http = cluster.addresses(1).unwrap().http.unwrap();
     let [valid, own] = [Some(directory), None].map(|signer| certified(&made(signer, &[], |_| {})));
-    // A copy of a valid certificate with another key, and a self-made one with the valid one behind it.
+    // Try a valid certificate with the wrong key, and a self-signed certificate followed by a valid certificate in the
+    // chain.
     for (chain, begins) in [(valid.cert.clone(), ""), ([own.cert.clone(), valid.cert.clone()].concat(), "HTTP/1.1 403")]
     {
         let caller = Caller::new(directory, Some(Arc::new(CertifiedKey::new(chain, Arc::clone(&own.key)))));
