@@ -1,5 +1,5 @@
-//! Tells the compiler which commit is built: `KV_COMMIT` if whoever builds says so, else what git says of this
-//! checkout, else nothing. A build needs neither git nor a checkout.
+//! Embeds the git commit in the build. It comes from the `KV_COMMIT` environment variable if set, otherwise from git,
+//! and is omitted if neither is available. Building requires neither git nor a checkout.
 
 use std::{env, path::Path, process::Command};
 
@@ -13,16 +13,16 @@ fn main() {
     }
 }
 
-/// The commit that is checked out; `None` without git, outside a checkout, or where this is a copy within somebody
-/// else's.
+/// Returns the abbreviated hash of the checked-out commit. Returns `None` if git is unavailable, the sources are not in
+/// a git checkout, or they are vendored inside another project's repository.
 fn commit_of_checkout() -> Option<String> {
     let workspace = Path::new(&env::var_os("CARGO_MANIFEST_DIR")?).parent()?.canonicalize().ok()?;
     let top = Path::new(&git(&["rev-parse", "--show-toplevel"])?).canonicalize().ok()?;
     if top != workspace {
         return None;
     }
-    // The log of HEAD grows with each commit and checkout; HEAD alone names a branch and stays. A path that is not
-    // there would mean a rebuild every time.
+    // Watch the reflog as well as HEAD: the reflog grows with every commit and checkout, whereas HEAD only names a
+    // branch and doesn't change on commit. Skip missing paths, which would trigger a rebuild every time.
     for path in ["HEAD", "logs/HEAD"].into_iter().filter_map(|name| git(&["rev-parse", "--git-path", name])) {
         if Path::new(&path).exists() {
             println!("cargo::rerun-if-changed={path}");

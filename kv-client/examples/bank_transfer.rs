@@ -1,5 +1,5 @@
-//! Concurrent transfers between accounts. Each is a transaction, so the sum stays the same and no account is overdrawn.
-//! Meanwhile an auditor adds up all accounts in a snapshot.
+//! Runs concurrent transfers between bank accounts. Each transfer is a transaction, so the total never changes and no
+//! account is overdrawn. Meanwhile, an auditor sums all accounts from a snapshot.
 //!
 //! `cargo run -p kv-client --example bank_transfer [URL]`
 
@@ -8,7 +8,7 @@ mod common;
 use common::Failed;
 use kv_client::{Client, Keys, Transaction, Txn};
 
-// The accounts may lie in different shards.
+// The accounts may be stored in different shards.
 const ADA: &str = "example/bank/ada";
 const BOB: &str = "example/bank/bob";
 
@@ -26,7 +26,8 @@ async fn transfer(client: &Client, from: &str, to: &str, amount: u64) -> Result<
     transfer.await
 }
 
-/// A plain count could see money that has left one account and not yet reached the other.
+/// Prints the total of all accounts, read from a snapshot. Without a snapshot, the count could run mid-transfer, when
+/// money has left one account but not yet reached the other.
 async fn audit(client: &Client) -> Result<(), Failed> {
     let accounts = Keys::prefix("example/bank/");
     let snapshot = client.snapshot(accounts.clone()).await?;

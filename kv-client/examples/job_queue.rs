@@ -1,5 +1,6 @@
-//! A job queue on a topic. If a worker dies, another one gets its job after the visibility time. So a job may be begun
-//! twice, but its result is written once: in one transaction with the acknowledgement.
+//! A job queue built on a topic. If a worker dies, its job is redelivered to another worker after the visibility
+//! timeout. A job may therefore be started twice, but its result is written exactly once, in the same transaction as
+//! the acknowledgement.
 //!
 //! `cargo run -p kv-client --example job_queue [URL]`
 
@@ -13,7 +14,8 @@ use kv_client::{
     topics::{Topic, TopicOptions},
 };
 
-/// Works until the queue is empty. A service would await `consume`, and read that stream for ever.
+/// Processes jobs until the queue is empty. A long-running service would instead await `consume` and read the resulting
+/// stream indefinitely.
 async fn work(client: &Client, jobs: &Topic, worker: &str) -> Result<(), Failed> {
     while let Some(job) = jobs.consume("workers").claim(Duration::ZERO).await?.pop() {
         let result = job.text()?.to_uppercase();

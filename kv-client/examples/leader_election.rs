@@ -1,4 +1,5 @@
-//! Three candidates lead in turn, and an observer sees each of them. A fence keeps a former leader from writing.
+//! Leader election: three candidates take turns as leader while an observer reports each one. Fencing prevents a former
+//! leader from writing.
 //!
 //! `cargo run -p kv-client --example leader_election [URL]`
 
@@ -9,7 +10,8 @@ use std::time::Duration;
 use common::Failed;
 use kv_client::{Client, Leaders, LockGuard, Transaction};
 
-/// It has the hash tag of the keys that the leader writes, so that a fenced write costs no more than a put.
+/// The election key. It shares a hash tag with the keys that the leader writes, so a fenced write costs no more than a
+/// plain put.
 const ELECTION: &str = "example/{scheduler}/leader";
 
 async fn run(client: &Client, name: &'static str) -> Result<(), Failed> {

@@ -1,4 +1,4 @@
-//! Counts the words of many texts, in all shards at once.
+//! Counts the words in a set of texts, scanning all shards in parallel.
 //!
 //! `cargo run -p kv-client --example map_reduce [URL]`
 
@@ -28,7 +28,7 @@ fn add(mut all: Words, more: Words) -> Words {
     all
 }
 
-// On a runtime with several threads, the partitions also use several cores.
+// On a multi-threaded runtime, the scan partitions would also run on multiple cores.
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Failed> {
     let client = common::client().await?;
@@ -36,7 +36,7 @@ async fn main() -> Result<(), Failed> {
         client.put(format!("{TEXTS}{number}"), text).await?;
     }
 
-    // The shards compute these totals themselves, and send no text.
+    // The shards compute these totals server-side, so no values are transferred.
     let totals = client.count(Keys::prefix(TEXTS)).await?;
     println!("{} texts of {} bytes", totals.keys, totals.value_bytes);
 

@@ -1,4 +1,5 @@
-//! The outbox pattern: one transaction stores an order and publishes the news of it. No crash leaves one without the other.
+//! The outbox pattern: a single transaction stores an order and publishes a message about it, so a crash can never
+//! leave one without the other.
 //!
 //! `cargo run -p kv-client --example outbox [URL]`
 
@@ -18,7 +19,7 @@ async fn main() -> Result<(), Failed> {
     let mut news = orders.subscribe().await?;
 
     let order = Transaction::new().put("example/order/17", "2 lamps").increment("example/lamps-sold", 2);
-    // With the customer as their key, the messages about one customer keep their order.
+    // Using the customer as the message key keeps each customer's messages in order.
     client.transact(order.publish_with_key(&orders, "ada", "example/order/17")).await?;
 
     if let Some(Received::Message(message)) = news.next().await.transpose()? {

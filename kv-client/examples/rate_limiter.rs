@@ -1,4 +1,4 @@
-//! A rate limiter with fixed windows: one counter for each user, which expires at the end of its window.
+//! A fixed-window rate limiter. Each user has a counter that expires at the end of the window.
 //!
 //! `cargo run -p kv-client --example rate_limiter [URL]`
 
@@ -12,10 +12,11 @@ use kv_client::Client;
 const REQUESTS_MAX: i64 = 3;
 const WINDOW: Duration = Duration::from_secs(60);
 
-/// `None` if the request may pass; otherwise the time until the next one may.
+/// Counts a request against the user's rate limit. Returns `None` if the request is allowed, or otherwise how long the
+/// user must wait before retrying.
 async fn must_wait(client: &Client, user: &str) -> Result<Option<Duration>, Failed> {
     let key = format!("example/rate/{user}");
-    // Only the first request of a window sets the time to live.
+    // Only the first request in a window sets the TTL.
     if client.increment(&key, 1).ttl(WINDOW).await? <= REQUESTS_MAX {
         return Ok(None);
     }

@@ -1,4 +1,4 @@
-//! A copy of all keys with a prefix, which a watch keeps up to date, also over a loss of history.
+//! Keeps a local copy of all keys under a prefix. A watch keeps the copy up to date, even if watch history is lost.
 //!
 //! `cargo run -p kv-client --example watched_configuration [URL]`
 

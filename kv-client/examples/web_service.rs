@@ -1,6 +1,6 @@
-//! A web service with axum. All handlers share one client, and its errors become status codes.
+//! A web service built with axum. All handlers share one client, and client errors are mapped to HTTP status codes.
 //!
-//! `cargo run -p kv-client --example web_service [URL]` prints its address, and serves until Ctrl-C.
+//! `cargo run -p kv-client --example web_service [URL]` prints the service's address and serves until Ctrl-C.
 
 mod common;
 
@@ -20,7 +20,8 @@ async fn read(State(client): State<Client>, Path(name): Path<String>) -> Result<
     Ok(entry.map(|entry| entry.value).ok_or(StatusCode::NOT_FOUND).into_response())
 }
 
-/// axum drops this future if the browser leaves. The note is then written once or not at all.
+/// Handles a request to store a note. If the browser disconnects, axum drops this future, and the note is written
+/// either once or not at all.
 async fn write(State(client): State<Client>, Path(name): Path<String>, note: Bytes) -> Result<StatusCode, Refusal> {
     client.put(format!("example/notes/{name}"), note).await?;
     Ok(StatusCode::NO_CONTENT)
@@ -36,7 +37,7 @@ impl From<kv_client::Error> for Refusal {
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        // The message may name the cluster's addresses, so it goes only to the log.
+        // The error message may contain the cluster's addresses, so log it rather than returning it.
         eprintln!("{}", self.0);
         let response = match (self.0.kind(), self.0.outcome()) {
             (_, Outcome::Unknown) => (StatusCode::GATEWAY_TIMEOUT, "the note may have been saved"),

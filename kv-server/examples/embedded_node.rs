@@ -1,4 +1,4 @@
-//! A program with a node inside, which counts its own runs in a data directory.
+//! An application with an embedded kv node, which it uses to count its own runs in a data directory.
 //!
 //! `cargo run -p kv-server --example embedded_node DIRECTORY`
 
@@ -19,12 +19,12 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let data = PathBuf::from(std::env::args_os().nth(1).ok_or("name a directory for the data")?);
     let members = [(NodeId(1), "127.0.0.1:7201".to_owned())];
     let mut config = Config::new(NodeId(1), members.into(), data);
-    // No peer will call, so any free port will do.
+    // No peer will ever connect, so any free port will do.
     config.peer_listen = Some("127.0.0.1:0".to_owned());
     config.memory_bytes = Some(256 << 20);
     let server = Server::start(config)?;
 
-    // A node that fails does not restart itself, so its end also ends the work.
+    // A failed node doesn't restart itself, so cancel the work if the node stops.
     let worked = tokio::select! {
         worked = work(&server) => worked,
         _ = server.ended() => Ok(()),

@@ -1,10 +1,11 @@
-//! The client of the examples.
+//! Client setup shared by the examples.
 
 use kv_client::{Client, testing::MemoryKv};
 
 pub(crate) type Failed = Box<dyn std::error::Error + Send + Sync>;
 
-/// A client of the cluster whose URL is the first argument, or else of a store in memory.
+/// Connects to the cluster whose URL is the first command-line argument, or to an in-memory store if there is no
+/// argument.
 pub(crate) async fn client() -> Result<Client, Failed> {
     match std::env::args().nth(1) {
         Some(url) => Ok(Client::connect(url).await?),

@@ -1,4 +1,4 @@
-//! Tests of the client against a cluster of fake nodes: routing, retries, sessions, batches and errors.
+//! Tests the client against a fake cluster: routing, retries, sessions, batching and errors.
 
 use crate::fake;
 
@@ -12,12 +12,15 @@ fn refusal(kind: v1::ErrorKind, outcome: v1::Outcome) -> v1::ErrorDetail {
     v1::ErrorDetail { kind: kind.into(), outcome: outcome.into(), message: "planned".into(), ..Default::default() }
 }
 
-/// The longest real time for which a clock stands still, so that a broken client fails its test instead of hanging.
+/// Maximum wall-clock time for which a `StoppedClock` stays frozen, so that a broken client fails the test instead of
+/// hanging.
 const STOPPED_MAX: Duration = Duration::from_secs(60);
 
-/// Stops the client's clock until it is dropped, except for calls of `tokio::time::advance`.
+/// A guard that freezes the client's tokio clock until it is dropped. Only `tokio::time::advance` moves the clock in
+/// the meantime.
 ///
-/// A paused runtime jumps to its next timer whenever it waits for a socket, but not while a blocking task runs.
+/// A paused runtime normally auto-advances to its next timer whenever it waits for a socket. It doesn't do that while a
+/// blocking task is running, so the guard keeps one alive.
 struct StoppedClock {
     _ends_blocking_task: std::sync::mpsc::Sender<()>,
 }
@@ -126,7 +129,7 @@ async fn a_write_without_an_answer_at_its_deadline_may_have_happened() {
     tokio::task::yield_now().await;
     assert!(!put.is_finished(), "the client waits until the deadline");
 
-    // Timers are rounded up to milliseconds.
+    // Timers are rounded up to the next millisecond.
     tokio::time::advance(Duration::from_millis(3)).await;
     let error = put.await.unwrap().unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
@@ -140,8 +143,8 @@ async fn a_write_that_is_refused_until_its_deadline_has_not_happened() {
     let refused = Plan::Refuse(refusal(v1::ErrorKind::NoQuorum, v1::Outcome::NotApplied));
     cluster.store.lock().plans.extend(vec![refused; 1_000]);
 
-    // On a running clock the deadline could pass while an attempt is under way, whose outcome is then unknown. This
-    // deadline is shorter than any pause between attempts, so the client gives up after the refusal.
+    // With a running clock, the deadline could expire while an attempt is in flight, making its outcome unknown. This
+    // deadline is shorter than any retry backoff, so the client gives up right after the rejection.
     let _clock = StoppedClock::new();
     let error = client.put("a", "2").deadline(Duration::from_millis(2)).await.unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied), "{error}");
@@ -158,7 +161,7 @@ async fn a_deadline_too_short_for_any_answer_does_not_affect_other_calls() {
         let _in_vain = client.get("a").deadline(Duration::from_micros(50)).await;
         client.get("a").await.unwrap();
     }
-    // If the client had taken node 1 for down, it would have asked the other nodes.
+    // If the client had marked node 1 as down, it would have sent requests to the other nodes.
     assert!(cluster.store.lock().seen.iter().all(|seen| seen.node == 1));
 }
 
@@ -283,7 +286,8 @@ async fn an_async_write_can_be_asked_about() {
     assert_eq!(cluster.store.lock().seen[0].op.shard, 2);
 }
 
-/// A token names one attempt. That of the second would say nothing about the effect of the first.
+/// Checks that an async write is retried as a sync write after its response was lost. An async write's token identifies
+/// a single attempt, so the retry's token would say nothing about whether the first attempt took effect.
 #[tokio::test]
 async fn an_async_write_whose_answer_was_lost_is_sent_again_as_sync() {
     let cluster = Cluster::start(1);
@@ -341,7 +345,7 @@ async fn addresses_that_lead_nowhere_or_apart_are_told() {
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Unavailable, Outcome::NotApplied));
     assert!(error.to_string().contains(&unused), "{error}");
 
-    // A dead address beside a live one does no harm.
+    // An unreachable endpoint is harmless as long as another one is reachable.
     let cluster = Cluster::start(1);
     let both = format!("kv://{unused},{}", cluster.nodes[0].address);
     Client::connect(both).await.unwrap().put("a", "1").await.unwrap();
@@ -361,7 +365,7 @@ async fn nodes_with_unreachable_announced_addresses_are_asked_where_they_answere
     client.put("a", "1").await.unwrap();
     assert!(client.status().await.unwrap().is_whole());
 
-    // This client knows the other node only by the address that the node announces.
+    // This client only knows the second node by its advertised address.
     let client = Client::builder().endpoints([&cluster.nodes[0].address]).deadline(Duration::from_millis(300));
     let client = client.connect_deadline(Duration::from_secs(60)).connect().await.unwrap();
     let error = client.put("a", "2").await.unwrap_err();

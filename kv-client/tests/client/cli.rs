@@ -1,4 +1,4 @@
-//! Tests of the command line against a cluster of fake nodes: output, exit codes and error messages.
+//! Tests the `kv` CLI against a fake cluster: output, exit codes and error messages.
 
 use crate::fake;
 
@@ -14,12 +14,12 @@ use kv_proto::v1;
 use kv_server::testing::until;
 use serde_json::Value;
 
-/// Runs `kv` with these arguments and this standard input.
+/// Runs `kv` against `cluster` with the given arguments, passing `input` on stdin.
 fn kv_with(cluster: &Cluster, args: &[&str], input: &[u8]) -> Output {
     run(&[("KV_ENDPOINTS", &cluster.url())], args, input)
 }
 
-/// Runs `kv` with only these variables.
+/// Runs `kv` with only the given environment variables set, passing `input` on stdin.
 pub(crate) fn run(variables: &[(&str, &str)], args: &[&str], input: &[u8]) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_kv"))
         .env_clear()
@@ -30,7 +30,7 @@ pub(crate) fn run(variables: &[(&str, &str)], args: &[&str], input: &[u8]) -> Ou
         .stderr(Stdio::piped())
         .spawn()
         .expect("the binary runs");
-    // The process may have ended without reading its input.
+    // The process may have exited without reading its stdin.
     let _unread = child.stdin.take().expect("piped").write_all(input);
     child.wait_with_output().expect("it ends")
 }
@@ -167,7 +167,8 @@ fn refusal() -> Plan {
     Plan::Refuse(detail)
 }
 
-/// Runs a benchmark of puts against a new node with these faults. Returns also the stamps that have reached the node.
+/// Runs a put benchmark against a new fake node with the given faults injected. Returns the command's output and the
+/// session stamps (idempotency keys) of the writes that reached the node.
 fn bench_with(faults: Vec<Plan>, options: &str) -> (Output, Vec<(u64, u64, u64)>) {
     let cluster = Cluster::start(1);
     cluster.store.lock().plans.extend(faults);
@@ -181,7 +182,8 @@ async fn a_counted_benchmark_fails_with_its_operations() {
     for (fault, timeout, exit, name) in
         [(refusal(), "60s", 1, "Invalid, not applied"), (Plan::Silence, "1s", 8, "Timeout, outcome unknown")]
     {
-        // A stall of a busy machine fails further calls, or has the faulty put sent again. Then the run is repeated.
+        // A stall on a busy machine can fail additional requests or cause the faulty put to be retried. If so, rerun
+        // the benchmark.
         let bench = until(async || {
             let (bench, _) = bench_with(vec![fault.clone()], &format!("--timeout {timeout} --count 5"));
             if !bench.stdout.is_empty() && json(&bench)["operations"] == 4 { Ok(bench) } else { Err(bench) }
@@ -198,17 +200,17 @@ async fn a_counted_benchmark_fails_with_its_operations() {
 async fn a_timed_benchmark_reports_failures_outside_its_window_and_fails_without_any_success() {
     let timed = "--out 1 --warm-up 200ms --duration 500ms";
 
-    // If the refusal comes late, the put is sent again and succeeds. Then the run is repeated.
+    // If the rejection arrives late, the put is retried and succeeds. If so, rerun the benchmark.
     let refused_early = until(async || {
         let (bench, stamps) = bench_with(vec![refusal()], &format!("{timed} --timeout 60s"));
         if stamps.first() == stamps.get(1) { Err(bench) } else { Ok(bench) }
     })
     .await;
-    // On a busy machine, the window can pass without an answer.
+    // On a busy machine, the measurement window can elapse without a single response.
     assert_eq!(code(&refused_early) == 0, json(&refused_early)["operations"] != 0, "{refused_early:?}");
     assert!(text(&refused_early.stderr).contains("1  Invalid, not applied"), "{refused_early:?}");
 
-    // The timeout must leave time to send a put, and to read the node's status for the report.
+    // The timeout must be long enough to send a put and to fetch the node's status for the report.
     let mut timeout_secs = 0;
     let timed_out_late = until(async || {
         timeout_secs += 1;
@@ -226,7 +228,8 @@ fn a_shell_gets_its_completion_without_a_cluster() {
     assert!(text(&output.stdout).contains("_kv()"));
 }
 
-/// The output with an address like host1:7101 for each fake node, and with two spaces between columns.
+/// Normalizes command output for comparison: replaces each fake node's address with one like `host1:7101`, and
+/// separates columns by exactly two spaces.
 fn told(cluster: &Cluster, output: &[u8]) -> String {
     let nodes = cluster.store.lock().map.nodes.clone();
     let named = nodes
@@ -235,14 +238,14 @@ fn told(cluster: &Cluster, output: &[u8]) -> String {
     narrow(&named)
 }
 
-/// The text with two spaces between columns, however wide they are.
+/// Collapses the padding between table columns to exactly two spaces.
 fn narrow(text: &str) -> String {
     let lines =
         text.lines().map(|line| line.split("  ").filter(|cell| !cell.is_empty()).map(str::trim).collect::<Vec<_>>());
     lines.map(|cells| cells.join("  ") + "\n").collect()
 }
 
-/// Runs a command. The page on the command line must show it with this output.
+/// Runs a `kv` command and asserts that `docs/command-line.md` shows it with the same output.
 fn documented(cluster: &Cluster, args: &[&str]) -> Output {
     let output = kv(cluster, args);
     let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command-line.md");
@@ -253,7 +256,7 @@ fn documented(cluster: &Cluster, args: &[&str]) -> Output {
     output
 }
 
-/// Four nodes whose members can change, in three zones. Node 4 has just joined.
+/// Starts a fake cluster of four nodes in three zones, with membership changes enabled. Node 4 has just joined.
 fn four() -> Cluster {
     let mut cluster = Cluster::start(3);
     cluster.raise();
@@ -362,7 +365,7 @@ fn a_single_host_settles_once_its_member_has_joined_even_if_that_is_drained() {
     let mut cluster = Cluster::start(1);
     cluster.raise();
     cluster.store.lock().members.on_each_host = 2;
-    // A hold of the newest level keeps no member out.
+    // An upgrade hold at the newest level doesn't prevent members from joining.
     for holds_level in [true, false] {
         cluster.store.lock().members.holds_level = holds_level;
         let vain = kv(&cluster, &["status", "--wait", "300ms", "--settled"]);
@@ -425,7 +428,7 @@ fn status_waits_for_a_node_that_is_off_only_while_it_is_needed_and_settles_with_
 #[test]
 fn a_removal_is_taken_back_with_its_plans() {
     let cluster = Cluster::start(3);
-    // From level 3 on the cluster withdraws the plans itself.
+    // Use level 2, because from level 3 on the cluster withdraws the plans automatically.
     cluster.store.lock().map.level = 2;
     cluster.store.lock().members.stage_max = Some(Stage::Planned);
     assert_eq!(code(&kv(&cluster, &["node", "remove", "2", "--yes"])), 0);

@@ -1,4 +1,5 @@
-//! The variables of `kv` accept what a file of variables or a copy from a page adds to a value.
+//! Tests that the environment variables of `kv` tolerate the whitespace, quotes and invisible characters introduced by
+//! env files or by copy and paste.
 
 use crate::{cli::run, fake::Cluster};
 

@@ -1,4 +1,4 @@
-//! Checks the dependencies that the client brings to an application: no consensus and no storage.
+//! Checks the dependencies that kv-client pulls into an application. They must not include consensus or storage crates.
 
 use std::process::Command;
 
@@ -18,7 +18,8 @@ fn the_client_links_no_consensus_and_no_store() {
     }
 }
 
-/// An application's `count == numbers.sum()` is ambiguous once any crate that it links uses `serde_json`.
+/// Checks that the default features don't enable the `backup` module. Once any linked crate uses `serde_json`, type
+/// inference fails for application code such as `count == numbers.sum()`.
 #[test]
 fn the_default_features_leave_the_module_backup_out_of_the_library() {
     let output = Command::new(env!("CARGO"))

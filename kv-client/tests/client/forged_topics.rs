@@ -1,4 +1,4 @@
-//! An operator's calls end, whatever a publisher has put below `topics/`.
+//! Tests that admin calls on a topic terminate, no matter what records a publisher has written under `topics/`.
 
 use kv_client::{
     Client, ErrorKind,
@@ -12,7 +12,8 @@ use kv_core::{
 };
 
 const HEAD: &str = "topics/t/{t/0}head";
-/// Enough to pass the bound of a call, and few enough that a call without a bound ends too.
+/// An item count that exceeds the work limit of a single call, but is small enough that an unbounded call would still
+/// terminate.
 const MANY: u64 = 70_000;
 
 async fn start() -> (Client, Topic, Head) {
@@ -41,7 +42,7 @@ async fn a_change_ends_although_the_extra_record_lists_endless_retries() {
 async fn a_purge_ends_although_the_head_lists_endless_messages_and_the_next_one_goes_on() {
     let (client, topic, head) = start().await;
 
-    // The record ends with its ranges of offsets and its groups, which are both empty.
+    // The encoded record ends with its offset ranges and its groups, both of which are empty.
     let mut record = Head { next: MANY, ..head }.encode();
     record.truncate(record.len() - 2);
     [1, 0, MANY - 1, 0].into_iter().for_each(|number| put_varint(&mut record, number));

@@ -1,7 +1,8 @@
-//! Crowds of idle subscribers. A message is on time only if its subscriber's wait has reached the node.
+//! Tests large numbers of idle subscribers. A message is only delivered promptly if its subscriber's long-poll request
+//! (a "wait") has reached the node.
 //!
-//! The fake node ends no wait, and the client's clock stands still while waits are counted. So no wait is counted
-//! twice, or takes the place of an earlier one.
+//! The fake node never completes a wait, and the client's clock is frozen while waits are counted. This ensures that no
+//! wait is counted twice or replaces an earlier one.
 
 use std::time::{Duration, Instant};
 
@@ -16,10 +17,11 @@ use tokio::{task::JoinSet, time};
 
 use crate::fake::Cluster;
 
-/// Only a test that fails comes near this time.
+/// A generous timeout that only a failing test should hit.
 const PATIENCE: Duration = Duration::from_secs(180);
 
-/// An empty topic. The fake node can't create one, so it gets a copy of the keys.
+/// Creates an empty topic named `room`. The fake node can't create topics, so the topic's keys are copied from an
+/// in-memory store.
 async fn room(cluster: &Cluster) -> Topic {
     let memory = MemoryKv::new().client();
     memory.topic("room").create(TopicOptions::default()).await.unwrap();
@@ -31,7 +33,7 @@ async fn room(cluster: &Cluster) -> Topic {
     client.topic("room")
 }
 
-/// Starts subscribers, each of which ends when it hears of an overload.
+/// Spawns `count` subscribers, each of which runs until it receives an `Overloaded` error and returns that error.
 fn subscribe(room: &Topic, count: usize) -> JoinSet<Error> {
     let follow = |room: Topic| async move {
         let mut subscriber = room.subscribe().await.unwrap();
@@ -45,7 +47,8 @@ fn subscribe(room: &Topic, count: usize) -> JoinSet<Error> {
     (0..count).map(|_| follow(room.clone())).collect()
 }
 
-/// Waits until the node has got this many waits. The blocking task keeps a paused clock from advancing.
+/// Waits until the node has received `expected` long-poll (`AwaitMessages`) requests, and asserts that there are no
+/// more. Polling from a blocking task keeps a paused tokio clock from auto-advancing.
 async fn expect_waits(cluster: &Cluster, expected: usize) {
     let store = cluster.store.clone();
     let counting = tokio::task::spawn_blocking(move || {
@@ -84,7 +87,7 @@ async fn abandoned_waits_delay_nobody_and_a_subscriber_beyond_the_limit_is_told(
     let room = room(&cluster).await;
     cluster.store.lock().outstanding_max = 1;
 
-    // The node keeps the wait of a subscriber that has ended, so its stream stays full.
+    // The node still holds the wait of a dropped subscriber, so that stream stays at its limit.
     time::pause();
     let abandoned = subscribe(&room, 1);
     expect_waits(&cluster, 1).await;

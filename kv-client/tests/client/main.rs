@@ -1,4 +1,5 @@
-//! The tests of the client and of `kv` from outside. They are one program, because each program takes seconds to link.
+//! Integration tests for the client library and the `kv` CLI. They are built as a single binary because each test
+//! binary takes seconds to link.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod admin;

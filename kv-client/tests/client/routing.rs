@@ -1,4 +1,4 @@
-//! Tests of the client while the members of the cluster change: replicas move, nodes join and leave, addresses go to
+//! Tests client routing during membership changes: replicas move, nodes join and leave, and addresses are reused by
 //! other clusters.
 
 use crate::fake;
@@ -9,12 +9,12 @@ use fake::Cluster;
 use kv_client::{Client, ClientBuilder, ErrorKind};
 use kv_proto::v1;
 
-/// A client that knows only the first node's address.
+/// Returns a client builder whose only endpoint is the cluster's first node.
 fn of_first(cluster: &Cluster) -> ClientBuilder {
     Client::builder().endpoints([&cluster.nodes[0].address]).deadline(Duration::from_secs(20))
 }
 
-/// Moves all replicas to these nodes. The first leads.
+/// Moves every shard's replicas to `nodes`, making the first of them the leader.
 fn move_to(cluster: &Cluster, nodes: &[u64]) {
     let mut store = cluster.store.lock();
     store.leaders = (0..=3).map(|shard| (shard, nodes[0])).collect();
@@ -32,7 +32,8 @@ async fn a_refusal_that_names_a_node_which_is_new_is_followed() {
     let client = of_first(&cluster).connect().await.unwrap();
     client.put("a", "1").await.unwrap();
     cluster.join(3);
-    // The client hears of node 3 by refusals only. These name it as leader, with the shard's new row.
+    // The client only learns about node 3 from rejections, which name it as the leader and include the shard's new map
+    // entry.
     cluster.store.lock().pushes_map = false;
     move_to(&cluster, &[3, 1]);
     client.put("a", "2").await.unwrap();
@@ -80,17 +81,17 @@ async fn the_connection_to_a_node_that_has_left_is_closed() {
 #[tokio::test]
 async fn a_node_that_is_silent_does_not_delay_news_of_others() {
     let mut cluster = Cluster::start(2);
-    // It accepts connections and never answers, as a machine that hangs does.
+    // This listener accepts connections but never responds, like a hung machine.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let node = v1::Node { node: 9, client_address: address, weight: 1, ..Default::default() };
     cluster.store.lock().map.nodes.push(node);
-    // Less than the 15 s after which a connection that hangs is given up.
+    // The deadline is shorter than the 15 s after which the client abandons a hung connection.
     let patient = of_first(&cluster).connect_timeout(Duration::from_secs(60)).deadline(Duration::from_secs(8));
     let client = patient.connect().await.unwrap();
     client.put("a", "0").await.unwrap();
     cluster.store.lock().pushes_map = false;
-    // Each of these moves can only be found with another map.
+    // The client can only discover each of these moves by fetching a new shard map.
     for id in 3..=5 {
         cluster.join(id);
         cluster.store.lock().map.nodes.sort_by_key(|node| node.node);
@@ -100,7 +101,7 @@ async fn a_node_that_is_silent_does_not_delay_news_of_others() {
     }
 }
 
-/// An address that passes connections on to this one, each after a while.
+/// Starts a TCP proxy to `address` that delays each new connection by 700 ms, and returns the proxy's address.
 async fn slow_way_to(address: String) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let slow = listener.local_addr().unwrap().to_string();
@@ -140,7 +141,7 @@ async fn a_node_of_another_cluster_at_a_members_address_gets_no_admin_operation_
     let node = v1::Node { node: 2, client_address: other.nodes[0].address.clone(), weight: 1, ..Default::default() };
     ours.store.lock().map.nodes.push(node);
     let client = of_first(&ours).connect().await.unwrap();
-    // Admin operations connect as the status does.
+    // Admin operations connect to nodes the same way as status requests, so this covers both.
     let report = client.status().await.unwrap().nodes.remove(1).report;
     assert!(report.unwrap_err().contains("another cluster"));
     client.watch(..).deadline(Duration::from_millis(300)).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! A client that names its zone.
+//! Tests zone-aware routing for clients that specify their zone.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use kv_client::{Client, Consistency};
 
 use crate::fake::Cluster;
 
-/// Three nodes, in the zones a, b and c.
+/// Starts a fake cluster with three nodes, in zones `a`, `b` and `c`.
 fn cluster() -> Cluster {
     let cluster = Cluster::start(3);
     for (node, zone) in cluster.store.lock().map.nodes.iter_mut().zip(["a", "b", "c"]) {
@@ -23,7 +23,7 @@ async fn in_zone(cluster: &Cluster, zone: &str) -> Client {
 #[tokio::test]
 async fn stale_and_bounded_reads_stay_in_the_zone_while_it_answers() {
     let mut cluster = cluster();
-    // A fake node answers only as a leader, and sees the other attempts too.
+    // A fake node only serves requests as the leader, but attempts sent to the other nodes are recorded too.
     cluster.store.lock().leaders = (0..=3).map(|shard| (shard, 2)).collect();
     let client = in_zone(&cluster, "b").await;
     for consistency in [Consistency::Stale, Consistency::Bounded(Duration::from_secs(1))].repeat(10) {

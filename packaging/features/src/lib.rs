@@ -1,1 +1,2 @@
-//! Has no code. Its manifest gives the crates that kv's programs share the same features in every build.
+//! This crate contains no code. Its manifest unifies the features of the dependencies that kv's binaries share, so that
+//! they are the same in every build.

@@ -1,7 +1,7 @@
-//! An application with a common mistake, which `kv-test chaos` finds. docs/testing.md walks through it.
+//! An application with a common bug that `kv-test chaos` finds. See `docs/testing.md` for a walkthrough.
 //!
-//! Shops save orders and count them. `orders careless` repeats an increment whose outcome is unknown, `orders careful`
-//! does it right, and `orders verify` compares the counts with the orders.
+//! Several shops save orders and count them. `orders careless` blindly retries an increment whose outcome is unknown,
+//! `orders careful` retries safely, and `orders verify` compares the counts with the stored orders.
 
 use std::{
     env,
@@ -37,11 +37,12 @@ async fn sell(kv: &Client, shop: u32, is_careful: bool) {
         let order = format!("{{shop{shop}}}/order/{number}");
         let mut save = Transaction::new().put(&order, "paid").increment(&count, 1);
         if is_careful {
-            // An attempt that timed out may have committed. This makes the next attempt a conflict.
+            // An attempt that timed out may still have committed. If it did, this condition makes the retry fail with a
+            // conflict.
             save = save.require_absent(&order);
         }
 
-        // Each attempt gets more time, so that a slow cluster still makes progress.
+        // Increase the deadline with each attempt, so that a slow cluster still makes progress.
         for attempt in 1.. {
             tokio::time::sleep(PAUSE).await;
             match kv.transact(save.clone()).deadline(DEADLINE * attempt).await {

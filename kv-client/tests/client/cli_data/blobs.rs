@@ -1,4 +1,4 @@
-//! `kv blob`.
+//! Tests `kv blob`.
 
 use std::{
     fs,
@@ -16,7 +16,7 @@ use nix::{
 use super::{Cluster, json, until, words};
 use crate::fake;
 
-/// The mode, the owner and the group of a file.
+/// Returns a file's mode, uid and gid.
 fn rights(path: &Path) -> [u32; 3] {
     let metadata = fs::metadata(path).unwrap();
     [metadata.mode(), metadata.uid(), metadata.gid()]
@@ -72,7 +72,7 @@ fn a_killed_put_leaves_the_old_blob() {
     drop(put);
     assert_eq!(cluster.ok("blob get b/x"), "old");
     until(|| {
-        // This ends the lease without a wait.
+        // Expire the upload's lease immediately instead of waiting for it.
         cluster.ok("del --prefix blobs/b/t/ --yes");
         cluster.ok("blob gc b --grace 0") == "1\n"
     });
@@ -86,7 +86,7 @@ fn a_blob_that_a_restore_brings_back_from_the_garbage_survives_the_collector() {
     let before = cluster.ok("scan blobs/ --keys-only");
     let manifest = cluster.kv("get blobs/b/o/x").bytes;
     cluster.run(&words("blob put b/x -"), b"new").ok();
-    // The restore of release 0.1.2 writes key by key.
+    // Simulate a restore by release 0.1.2, which writes keys individually.
     cluster.run(&words("put blobs/b/o/x -"), &manifest).ok();
     cluster.ok("del --prefix blobs/b/t/ --yes");
     assert_eq!([cluster.ok("blob gc b"), cluster.ok("blob gc b --deep --grace 0")], ["0\n", "1\n"]);
@@ -112,7 +112,7 @@ fn a_replaced_file_keeps_its_mode_and_owner() {
 
 #[test]
 fn a_signal_leaves_no_temporary_file() {
-    // The manifest names one piece of 3 bytes, whose read is never answered.
+    // The manifest references a single 3-byte piece, and the fake node never responds to reads of that piece.
     let nodes = fake::Cluster::start(1);
     let manifest = format!("\x01\x07{}\x03{}", "\0".repeat(15), "\0".repeat(7 + 8 + 32));
     nodes.store.lock().write("blobs/b/o/x", manifest.leak());

@@ -1,4 +1,4 @@
-//! `import` with dumps of etcd.
+//! Tests `kv import` with etcd dumps.
 
 use std::fs;
 
@@ -7,9 +7,9 @@ use serde_json::{Value, json};
 
 use crate::cli_data::{Cluster, Ran, json, words};
 
-/// The output of etcdctl 3.4. Its last key has a lease.
+/// A JSON dump produced by etcdctl 3.4. The last key in the dump has a lease.
 const DUMP: &str = include_str!("etcd.json");
-/// The other keys, as `kv export` writes them.
+/// The keys in `DUMP` that have no lease, in the output format of `kv export`.
 const UNLEASED: &str = r#"{"key":"/app/name","value":"shop"}
 {"key":"a{b}c","value":"{\"kvs\":[1]}"}
 {"key64":"Ymlu/w==","value64":"AP4K"}
@@ -26,7 +26,7 @@ fn from_file(cluster: &Cluster, dump: &str, options: &str) -> Ran {
     cluster.kv(format!("import {} {options}", file.path().display()).trim_end())
 }
 
-/// The dump with each of its keys changed.
+/// Returns a copy of `DUMP` with `change` applied to each key-value pair.
 fn changed(change: impl Fn(&mut serde_json::Map<String, Value>)) -> String {
     let mut dump = json(DUMP);
     dump["kvs"].as_array_mut().unwrap().iter_mut().for_each(|pair| change(pair.as_object_mut().unwrap()));

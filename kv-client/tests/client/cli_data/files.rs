@@ -1,4 +1,4 @@
-//! `export` and `import`.
+//! Tests `kv export` and `kv import`.
 
 use std::{fs, io::Write, os::unix::ffi::OsStrExt};
 
@@ -102,7 +102,7 @@ fn an_import_that_is_stopped_names_its_next_line() {
     let mut import = begin(&cluster, "b");
     cluster.nodes.kill(1).unwrap();
     import.child.stdin.as_mut().unwrap().write_all(line("c", 1).as_bytes()).unwrap();
-    // The answer to line 3 may have been lost with the node.
+    // The response for line 3 may have been lost when the node was killed.
     let (code, err) = import.end();
     assert!([5, 6, 8].contains(&code), "{code} {err}");
     assert!(["line 3\n", "line 4\n"].iter().any(|end| err.ends_with(end)), "{code} {err}");

@@ -1,4 +1,4 @@
-//! `scan`, `count`, `del --prefix`, `ttl`, `incr` and `txn`.
+//! Tests the `kv` commands `scan`, `count`, `del --prefix`, `ttl`, `incr` and `txn`.
 
 use crate::cli_data::{Cluster, json, until, words};
 

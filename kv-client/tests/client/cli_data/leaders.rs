@@ -1,10 +1,11 @@
-//! The settings `leaders` and `leader-zone`, and how `kv status` shows their effect.
+//! Tests the `leaders` and `leader-zone` settings, and how `kv status` reports their effect.
 
 use serde_json::Value;
 
 use super::*;
 
-/// Three nodes, each in a zone of its own, with three shards whose leaders hand over within a second.
+/// Starts a cluster with three shards on three nodes, each node in its own zone. Leadership transfers happen within a
+/// second.
 fn three_zones() -> Cluster {
     let cluster = Cluster::of(TestCluster::start_with(3, None, |config| {
         config.shards = 3;
@@ -13,18 +14,19 @@ fn three_zones() -> Cluster {
         config.settings.hand_over_pause_ticks = 10;
     }));
 
-    // On a busy machine a node may be found slow, and would then lead nothing.
+    // Disable slow-node detection. On a busy machine a node could be flagged as slow, and would then lead no shards.
     set(&cluster, "slow-ms 0");
     cluster
 }
 
-/// Sets a value, as soon as the cluster has the level for it.
+/// Runs `kv config set`, retrying until the cluster has reached a level that supports the setting.
 #[track_caller]
 fn set(cluster: &Cluster, name_and_value: &str) {
     until(|| cluster.kv(&format!("config set {name_and_value}")).code == 0);
 }
 
-/// The leaders of the shards with keys, ascending. The meta shard does not follow the settings.
+/// Returns the sorted node ids of the data shards' leaders. The meta shard is excluded because the leader settings
+/// don't apply to it.
 fn leaders_of(status: &Value) -> Vec<u64> {
     let with_keys = status["shards"].as_array().unwrap().iter().filter(|shard| shard["shard"].as_u64() != Some(0));
     let mut leaders: Vec<u64> = with_keys.map(|shard| shard["leader"].as_u64().unwrap()).collect();
@@ -32,7 +34,8 @@ fn leaders_of(status: &Value) -> Vec<u64> {
     leaders
 }
 
-/// Waits until the cluster has settled in this mode, with leaders for which a condition holds.
+/// Waits until the cluster has settled with its leaders gathered or spread, according to `is_gathered`, and the
+/// leaders' node ids satisfy `holds`.
 #[track_caller]
 fn until_settled(cluster: &Cluster, is_gathered: bool, holds: impl Fn(&[u64]) -> bool) {
     until(|| {
@@ -77,7 +80,7 @@ fn an_unknown_leader_zone_is_refused_with_the_nearest_and_a_known_one_gets_all_l
 #[test]
 fn a_cluster_without_zones_refuses_a_leader_zone_and_says_how_to_get_zones() {
     let cluster = Cluster::start();
-    // The cluster takes settings now, so the zone is the only reason to refuse.
+    // The cluster now accepts settings, so the next command can only be rejected because of the zone.
     set(&cluster, "leaders spread");
     cluster.kv("config set leader-zone east").fails(2, "start the nodes with `--zone` first");
 }

@@ -1,6 +1,8 @@
-//! The commands on ranges, expiry, counters, transactions, watches, locks, backups and settings: `kv` against real nodes.
+//! Runs the `kv` CLI against real nodes to test ranges, expiry, counters, transactions, watches, locks, backups and
+//! settings.
 //!
-//! No test sleeps for a fixed time. Each waits for a line or a state, with a limit that only a broken build reaches.
+//! No test sleeps for a fixed time. Each waits for an output line or a condition, with a timeout that only a broken
+//! build should hit.
 
 mod backups;
 mod blobs;
@@ -34,15 +36,15 @@ use nix::{
 
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One node with three shards.
+/// A test cluster to run `kv` commands against. By default, it has one node and three shards.
 struct Cluster {
     nodes: TestCluster,
-    /// Further variables for `kv`.
+    /// Additional environment variables to pass to `kv`.
     variables: Vec<(&'static str, String)>,
     _runtime: tokio::runtime::Runtime,
 }
 
-/// A `kv` that has ended.
+/// The exit code and captured output of a finished `kv` process.
 #[derive(Debug)]
 struct Ran {
     code: i32,
@@ -51,7 +53,7 @@ struct Ran {
     err: String,
 }
 
-/// A `kv` that runs. It is killed if the test fails.
+/// A running `kv` process. It is killed on drop, for example when the test fails.
 struct Running {
     child: Child,
     lines: mpsc::Receiver<String>,
@@ -62,14 +64,14 @@ impl Cluster {
         Self::of(TestCluster::start_with(1, None, |config| config.shards = 3))
     }
 
-    /// Other nodes than that one.
+    /// Starts a cluster with a custom configuration by running the `starting` future to completion.
     fn of(starting: impl Future<Output = Result<TestCluster, kv_server::Failure>>) -> Self {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let nodes = runtime.block_on(starting).unwrap();
         Self { nodes, variables: Vec::new(), _runtime: runtime }
     }
 
-    /// `kv` with these arguments, and with pipes.
+    /// Builds a `kv` command for this cluster with the given arguments, and with stdin, stdout and stderr piped.
     fn command(&self, arguments: &[&[u8]]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_kv"));
         command.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
@@ -81,7 +83,7 @@ impl Cluster {
 
     fn run(&self, arguments: &[&[u8]], input: &[u8]) -> Ran {
         let mut child = self.command(arguments).spawn().unwrap();
-        // The process may have ended without reading its input.
+        // The process may have exited without reading its stdin.
         let _unread = child.stdin.take().unwrap().write_all(input);
         let output = child.wait_with_output().unwrap();
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -93,18 +95,19 @@ impl Cluster {
         }
     }
 
-    /// Runs a line whose arguments have no spaces.
+    /// Runs `kv` with the arguments in `line`, which is split on spaces without any quoting.
     fn kv(&self, line: &str) -> Ran {
         self.run(&words(line), b"")
     }
 
-    /// The output of a line that must succeed.
+    /// Runs `kv` with the arguments in `line`, asserts that it succeeds, and returns its stdout.
     #[track_caller]
     fn ok(&self, line: &str) -> String {
         self.kv(line).ok()
     }
 
-    /// Starts a line, with a shell script as its last argument if there is one.
+    /// Spawns `kv` in the background with the arguments in `line`. If given, the shell script `script` is appended as a
+    /// single final argument.
     fn spawn(&self, line: &str, script: Option<&str>) -> Running {
         let mut child = self.command(&words(line)).args(script).spawn().unwrap();
         let out = BufReader::new(child.stdout.take().unwrap());
@@ -138,7 +141,7 @@ impl Running {
         kill(Pid::from_raw(self.child.id().try_into().unwrap()), signal).unwrap();
     }
 
-    /// The exit code and standard error, once all processes that share its output have ended.
+    /// Waits until every process that shares the command's stdout has exited, then returns the exit code and stderr.
     #[track_caller]
     fn end(mut self) -> (i32, String) {
         loop {

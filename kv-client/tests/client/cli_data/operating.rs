@@ -1,4 +1,4 @@
-//! `kv config` and `kv doctor`.
+//! Tests `kv config` and `kv doctor`.
 
 use super::*;
 

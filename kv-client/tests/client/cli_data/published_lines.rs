@@ -1,4 +1,4 @@
-//! The lines of `publish`, however they were saved.
+//! Tests how `kv publish` splits its input into lines, with various encodings and line endings.
 
 use std::io::Write;
 
@@ -8,7 +8,8 @@ fn utf16(text: &str, bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
     text.encode_utf16().flat_map(bytes).collect()
 }
 
-/// Publishes an input, and returns its messages with a LF behind each.
+/// Publishes `input` with `kv publish`, then consumes the resulting messages and returns them, each followed by a
+/// newline.
 #[track_caller]
 fn published(cluster: &Cluster, options: &str, input: &[u8]) -> Vec<u8> {
     let count = cluster.run(&words(format!("publish t {options}").trim_end()), input).ok();
@@ -22,7 +23,7 @@ fn published(cluster: &Cluster, options: &str, input: &[u8]) -> Vec<u8> {
 fn all_ways_to_save_a_text_give_the_same_messages() {
     let cluster = with_topic("--queue --group g");
 
-    // The unit of U+010A holds the byte of a LF.
+    // The UTF-16 code unit for U+010A contains the byte 0x0A (LF).
     let text = "one \u{10a}\n\nZürich 🏔\n";
     let joined = "\u{feff}one \u{10a}\r\n\r\n\u{feff}Zürich 🏔\r\n\u{feff}";
     for saved in [&text.replace('\n', "\r"), joined, text.trim_end()] {

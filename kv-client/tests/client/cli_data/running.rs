@@ -1,4 +1,4 @@
-//! `watch` and `lock`, which run until something ends them.
+//! Tests the long-running commands `kv watch` and `kv lock`.
 
 use nix::sys::signal::Signal;
 
@@ -67,7 +67,7 @@ fn a_lock_keeps_others_out_and_passes_on_signals_and_the_status() {
 #[cfg(target_os = "linux")]
 fn a_lost_lock_ends_the_command_and_its_children() {
     let cluster = Cluster::start();
-    // The child holds the output open, and ignores SIGTERM.
+    // The child process keeps stdout open and ignores SIGTERM.
     let holder = cluster.spawn("lock job --ttl 3s -- sh -c", Some("(trap '' TERM; echo held; sleep 100); echo late"));
     assert_eq!(holder.line(), "held");
     cluster.ok("put job another");
@@ -81,7 +81,7 @@ fn a_lost_lock_ends_the_command_and_its_children() {
 #[cfg(target_os = "linux")]
 fn a_command_that_is_stopped_keeps_the_lock_until_its_children_have_ended() {
     let cluster = Cluster::start();
-    // The child's parent ends at once. When the child is told to stop, it looks at the lock.
+    // The child's parent exits immediately, orphaning it. On SIGTERM, the child reads the lock key.
     let child = format!("trap 'sleep 0.5; {} get job; echo; exit' TERM; echo begun", env!("CARGO_BIN_EXE_kv"));
     let script = format!("( ({child}; for turn in $(seq 900); do sleep 0.1; done) & ); sleep 90; echo late");
     let holder = cluster.spawn("lock job -- sh -c", Some(&script));

@@ -1,4 +1,4 @@
-//! `--snapshot` of `scan`, `count` and `export`.
+//! Tests the `--snapshot` option of `kv scan`, `kv count` and `kv export`.
 
 use std::{
     io::{Read, Write, read_to_string},
@@ -12,7 +12,7 @@ use nix::sys::signal::Signal;
 
 use crate::cli_data::{Cluster, Running, json, until, words};
 
-/// A node with more bytes than a scan reads ahead.
+/// Starts a single-node cluster with more data than a scan's read-ahead can hold.
 fn filled() -> Cluster {
     let cluster = Cluster::start();
     for number in 0..8 {
@@ -21,7 +21,8 @@ fn filled() -> Cluster {
     cluster
 }
 
-/// An export that has begun, and waits for its reader.
+/// Starts `kv export --snapshot` and reads only its first byte, so that it blocks on its stdout. Returns the process
+/// and the pipe.
 fn stalled_export(cluster: &Cluster) -> (Running, ChildStdout) {
     let mut child = cluster.command(&words("export --snapshot")).spawn().unwrap();
     let mut out = child.stdout.take().unwrap();

@@ -1,4 +1,4 @@
-//! `kv ticket`.
+//! Tests `kv ticket`.
 
 use kv_client::ticket::{Rights, key_of};
 

@@ -1,4 +1,4 @@
-//! `topic`, `publish`, `subscribe` and `consume`, and increments in `txn`.
+//! Tests the `kv` commands `topic`, `publish`, `subscribe` and `consume`, and increments in `kv txn`.
 
 use std::io::Write;
 
@@ -8,7 +8,7 @@ use nix::sys::signal::Signal;
 
 use crate::cli_data::{Cluster, json, until, words};
 
-/// A cluster with the topic `t`.
+/// Starts a cluster and creates a topic named `t` with the given command-line options.
 pub(super) fn with_topic(options: &str) -> Cluster {
     let cluster = Cluster::of(async {
         let nodes = TestCluster::start_with(1, None, |config| {
@@ -24,7 +24,7 @@ pub(super) fn with_topic(options: &str) -> Cluster {
     cluster
 }
 
-/// The waiting, pending and dead messages of the first group.
+/// Returns the number of waiting, pending and dead messages for the first consumer group of topic `t`.
 fn progress(cluster: &Cluster) -> [u64; 3] {
     let status = json(&cluster.ok("topic show t -o json"));
     ["waiting", "pending", "dead"].map(|name| status["groups"][0][name].as_u64().unwrap())
@@ -155,7 +155,7 @@ fn a_failing_command_gets_its_attempts_and_its_message_stays_as_dead() {
     cluster.kv("consume t --group g --retry-after 0 --limit 2 -- false").fails(1, "2 attempts failed");
     assert_eq!((cluster.ok("topic discard t --yes").as_str(), progress(&cluster)), ("1\n", [0, 0, 0]));
 
-    // The command does not read its input, which is more than a pipe holds.
+    // The message is larger than the pipe buffer, and the command never reads it.
     cluster.run(&words("publish t -"), &vec![7; 1_000_000]).ok();
     cluster.kv("consume t --group g --retry-after 1h --wait 0 -- false").fails(1, "1 attempt failed");
     assert_eq!(progress(&cluster), [0, 1, 0]);
@@ -166,7 +166,7 @@ fn a_failing_command_gets_its_attempts_and_its_message_stays_as_dead() {
 fn a_hanging_command_ends_with_its_children() {
     let cluster = with_topic("--queue");
     cluster.ok("publish t job");
-    // The child holds the output open, and ignores SIGTERM.
+    // The child process keeps stdout open and ignores SIGTERM.
     let line = "consume t --group g --command-timeout 300ms --retry-after 0 --limit 1 -- sh -c";
     let (code, err) = cluster.spawn(line, Some("(trap '' TERM; exec sleep 100); echo late")).end();
     assert_eq!(code, 1, "{code} {err}");
@@ -186,7 +186,7 @@ fn a_consumer_that_stops_gives_its_message_back_and_costs_it_no_attempt() {
     stopped.signal(Signal::SIGTERM);
     assert_eq!(stopped.end(), (0, String::new()));
 
-    // The reader leaves in the middle of the second line.
+    // The reader closes the pipe in the middle of the second line.
     let mut piped = cluster.command(&words(consume)).spawn().unwrap();
     let mut read = [0; 3];
     std::io::Read::read_exact(&mut piped.stdout.take().unwrap(), &mut read).unwrap();
@@ -333,7 +333,7 @@ fn jobs_run_side_by_side_and_a_failed_one_takes_only_its_own_processes_along() {
     let folder = tempfile::tempdir().unwrap();
     cluster.run(&words("publish t"), b"good\nbad\n").ok();
 
-    // Each job leaves an orphan. The good one goes on until the orphan of the bad one has been ended.
+    // Each job leaves an orphan process behind. The good job keeps running until the bad job's orphan has been killed.
     let script = format!(
         "cd {}; job=$(cat); (sleep 100 >/dev/null 2>&1 & echo $! >$job.new; mv $job.new $job)
          until [ -e good ] && [ -e bad ]; do sleep 0.05; done

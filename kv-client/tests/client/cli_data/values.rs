@@ -1,4 +1,4 @@
-//! Numbers, times and ranges as people type and paste them.
+//! Tests parsing of numbers, times and ranges in the forms that users actually type or paste.
 
 use super::{Cluster, json};
 

@@ -1,4 +1,4 @@
-//! Counts, map and reduce, and the deletion of a prefix, on a store in memory that fails.
+//! Tests `count`, `map_reduce` and `delete_prefix` against the in-memory store with injected failures.
 
 use kv_client::{
     Client, ErrorKind, KeyEntry, Outcome,

@@ -1,4 +1,4 @@
-//! On the store in memory, with its failures, its clock and its history.
+//! Failure tests against the in-memory store, using its fault injection and its control over time and watch history.
 
 use std::{
     sync::atomic::{AtomicU32, Ordering},
@@ -56,7 +56,7 @@ async fn a_scan_fetches_a_page_when_it_is_needed_and_ends_with_its_error() {
         client.put(format!("{number:04}"), "v").await.unwrap();
     }
     let mut entries = client.scan(..).stream();
-    // The first page is short.
+    // The first page is smaller than the rest.
     for _ in 0..=160 {
         entries.next().await.unwrap().unwrap();
     }
@@ -151,12 +151,12 @@ async fn a_contender_recognizes_its_own_put_or_waits_it_out() {
     let guard = client.lock("a").ttl(HOUR).wait(Duration::ZERO).await.unwrap();
     assert_eq!(client.get("a").await.unwrap().unwrap().revision, guard.token());
 
-    // The read that would tell fails too.
+    // The follow-up read that would reveal the put's outcome fails too.
     kv.fail_next(Fault::LoseAnswer);
     kv.fail_next(Fault::LoseRequest);
     drop(soon(client.lock("b").ttl(HOUR)).await.unwrap());
 
-    // Another's lock is never mistaken for one's own, even with the same value.
+    // A contender never mistakes someone else's lock for its own, even if the values are equal.
     let _held = client.lock("c").value("same").await.unwrap();
     for contender in [client.lock("c"), client.lock("c").value("same")] {
         kv.fail_next(Fault::LoseAnswer);
@@ -194,7 +194,8 @@ async fn a_waiter_does_not_poll_and_one_that_gives_up_leaves_no_lock() {
     let client = kv.client();
     let guard = client.lock("a").ttl(HOUR).await.unwrap();
     let waiter = tokio::spawn(client.lock("a").ttl(HOUR).into_future());
-    // The waiter needs no timer to settle on its watch. From then on, a put would end it.
+    // Yielding is enough for the waiter to block on its watch, as no timer is involved. After that, any put it
+    // attempted would hit the injected failure and abort it.
     for _ in 0..100 {
         tokio::task::yield_now().await;
     }

@@ -1,4 +1,5 @@
-//! Scans, transactions, watches and locks under planned failures. kv-server's tests run them on a real cluster.
+//! Tests scans, transactions, watches and locks under injected failures. kv-server's tests cover them on a real
+//! cluster.
 
 use crate::fake;
 mod bulk;
@@ -9,7 +10,7 @@ use std::time::Duration;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// Only a test that fails comes near this limit.
+/// Awaits `future` with a generous timeout that only a failing test should hit.
 async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
     tokio::time::timeout(Duration::from_secs(90), future).await.expect("it happens in time")
 }

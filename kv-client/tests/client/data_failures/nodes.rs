@@ -1,4 +1,4 @@
-//! On fake nodes: those of an older version, and those whose watches break.
+//! Failure tests against fake nodes that run an older version or whose watch streams break.
 
 use bytes::Bytes;
 use kv_client::{ClusterId, ErrorKind, Event, Outcome, Revision, Transaction};

@@ -1,4 +1,4 @@
-//! Admin operations to the fake cluster, and how it carries them out: one stage for each look that a client takes at it.
+//! Admin operations on the fake cluster. Changes advance by one stage each time a client polls the cluster's status.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -6,7 +6,7 @@ use kv_proto::v1;
 
 use super::store::{Store, refusal};
 
-/// An operation that reached a node.
+/// An admin operation received by a fake node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminOperation {
     Stand { node: u64, standing: v1::Standing },
@@ -15,7 +15,7 @@ pub enum AdminOperation {
     Lead { shard: u64, to: u64 },
 }
 
-/// How far the plan of a shard is carried out.
+/// The progress of a shard's planned replica change in the fake cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Stage {
     #[default]
@@ -23,43 +23,45 @@ pub enum Stage {
     Snapshot,
     Entries,
     CaughtUp,
-    /// The row has the new replicas. Former ones are still there.
+    /// The shard map lists the new replicas, but the old replicas have not been removed yet.
     Moved,
 }
 
-/// The members of the fake cluster.
+/// The fake cluster's membership state, including the admin operations it received and the faults to simulate.
 #[derive(Default)]
 pub struct Members {
-    /// All operations that were taken or refused, with the node that got them.
+    /// Every admin operation received, whether accepted or rejected, with the id of the receiving node.
     pub operations: Vec<(u64, AdminOperation)>,
-    /// Refusals of the next operations.
+    /// Errors to return for upcoming admin operations, in order.
     pub refusals: VecDeque<v1::ErrorDetail>,
-    /// Nodes that run release 0.1.0, which knows neither levels nor operations to nodes.
+    /// Nodes that simulate release 0.1.0, which supports neither cluster levels nor admin operations on nodes.
     pub released: BTreeSet<u64>,
-    /// Nodes that were killed.
+    /// Ids of the nodes that the test has killed.
     pub silent: BTreeSet<u64>,
-    /// Nodes that answer clients, and that no other node reaches.
+    /// Nodes that respond to clients but are unreachable from all their peers.
     pub unreached: Vec<v1::UnreachedPeer>,
-    /// The last stage to which plans get.
+    /// If set, planned replica changes stall at this stage.
     pub stage_max: Option<Stage>,
-    /// The number of members that each process says it runs.
+    /// Number of members (nodes) that each server process reports running.
     pub on_each_host: u32,
-    /// Whether an operator holds the level.
+    /// Whether the nodes report an upgrade hold, which keeps the cluster level from rising.
     pub holds_level: bool,
-    /// The changes that the cluster says it will make.
+    /// The upcoming changes that the cluster reports in its status.
     pub outlook: Option<v1::Outlook>,
     stages: BTreeMap<u64, Stage>,
     last_replica: u64,
 }
 
-/// The last index of a log that is sent to a new replica.
+/// The commit index reported while a shard's replicas are changing, which a new replica has to catch up to.
 const COMMIT: u64 = 100_000;
 
 impl Store {
-    /// Takes an operation. Those to the cluster are passed on to its leader.
+    /// Handles an admin operation received by `node`. Any node accepts cluster-wide operations, as if it had forwarded
+    /// them to the leader.
     ///
     /// # Errors
-    /// The refusal that was planned; that of another node than the leader; that of a plan for another epoch.
+    /// Fails if the test queued a rejection, if a leadership transfer is sent to a node other than the shard's leader,
+    /// or if a plan or split has the wrong epoch.
     pub fn take_operation(&mut self, node: u64, operation: AdminOperation) -> Result<(), Box<v1::ErrorDetail>> {
         self.members.operations.push((node, operation.clone()));
 
@@ -145,7 +147,8 @@ impl Store {
         self.members.stages.insert(shard, Stage::default());
     }
 
-    /// Goes on with all splits by one stage: the new shard gets its row, and then the split is done.
+    /// Advances every split by one stage. The first stage adds the new shard to the shard map, and the second completes
+    /// the split.
     fn divide(&mut self) {
         for split in std::mem::take(&mut self.map.splits) {
             let rows = &mut self.map.shards;
@@ -167,7 +170,7 @@ impl Store {
         }
     }
 
-    /// Goes on with all changes by one stage. Node 1 does that when it is asked for its status.
+    /// Advances every pending change by one stage. Node 1 calls this on each status request.
     pub fn advance(&mut self) {
         if self.map.level < 2 {
             return;
@@ -219,7 +222,8 @@ impl Store {
         }
     }
 
-    /// Plans replicas in the place of those on nodes that are to give them up, where another node has room.
+    /// Plans replacements for the replicas on draining or leaving nodes, wherever an active node has no replica of the
+    /// shard yet.
     fn plan_moves(&mut self) {
         let going =
             [v1::Standing::Draining, v1::Standing::Leaving].map(|standing| self.with_standing(standing)).concat();
@@ -244,13 +248,13 @@ impl Store {
         standings.map(|known| known.node).collect()
     }
 
-    /// The map as a node tells it: release 0.1.0 has no level in it.
+    /// Returns the shard map as reported by `node`. Nodes that simulate release 0.1.0 omit the cluster level.
     pub fn map_as_told_by(&self, node: u64) -> v1::ShardMap {
         let level = if self.members.released.contains(&node) { 0 } else { self.map.level };
         v1::ShardMap { level, ..self.map.clone() }
     }
 
-    /// The status of a shard's replica on a node, if it has one.
+    /// Returns the status of the shard's replica on `node`, or `None` if the node has no such replica.
     pub fn replica(&self, row: &v1::ShardRow, node: u64) -> Option<v1::ShardStatus> {
         let plan = self.map.plans.iter().find(|plan| plan.shard == row.shard);
         let stage = self.members.stages.get(&row.shard).copied().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! A fake cluster with a real gRPC interface: real sockets and messages, one store behind all nodes, and faults planned
-//! by the test. It records all operations, so that tests can look at stamps, batches and targets.
+//! A fake cluster that serves the real gRPC API over real sockets. All nodes share a single store, and tests can inject
+//! faults. Every operation is recorded, so tests can inspect session stamps, batching and routing.
 
 #![allow(dead_code, unreachable_pub, unused_imports, reason = "a module of tests: each test file uses a part of it")]
 
@@ -15,13 +15,13 @@ pub use members::{AdminOperation, Stage};
 pub use node::Node;
 pub use store::{Plan, Store};
 
-/// A few nodes, each with a replica of every shard.
+/// A fake cluster of a few nodes, each of which initially holds a replica of every shard.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     pub store: Shared,
 }
 
-/// The store, shared by all nodes.
+/// A handle to the store that all fake nodes share.
 #[derive(Clone)]
 pub struct Shared(Arc<Mutex<Store>>);
 
@@ -32,12 +32,12 @@ impl Shared {
 }
 
 impl Cluster {
-    /// `count` nodes with ids from 1, and 3 shards, all led by node 1.
+    /// Starts a fake cluster with nodes 1 to `count` and three data shards, all led by node 1.
     pub fn start(count: u64) -> Self {
         Self::with_id(count, 7)
     }
 
-    /// The same, with this cluster id.
+    /// Like `start`, but with a cluster id derived from `id`.
     pub fn with_id(count: u64, id: u8) -> Self {
         let store = Shared(Arc::new(Mutex::new(Store::new(id))));
         let nodes: Vec<_> = (1..=count).map(|id| Node::start(id, store.clone())).collect();
@@ -54,7 +54,7 @@ impl Cluster {
         kv_client::Client::connect(self.url()).await.expect("the cluster is there")
     }
 
-    /// Starts a killed node again, at another address, which all nodes then know.
+    /// Restarts a killed node on a new address and updates the shard map on all nodes.
     pub fn start_elsewhere(&mut self, id: u64) {
         self.nodes.push(Node::start(id, self.store.clone()));
         self.nodes.sort_by_key(|node| node.id);
@@ -62,20 +62,20 @@ impl Cluster {
         self.store.lock().map = map(version, &self.nodes);
     }
 
-    /// Stops a node as a kill would: its sockets are closed.
+    /// Stops a node as if its process had been killed, closing its sockets.
     pub fn kill(&mut self, id: u64) {
         self.store.lock().members.silent.insert(id);
         self.nodes.retain(|node| node.id != id);
     }
 
-    /// Raises the cluster to the newest level.
+    /// Raises the cluster level (its set of enabled formats and features) to the newest one.
     pub fn raise(&self) {
         let mut store = self.store.lock();
         store.map.level = kv_core::level::Level::NEWEST.0;
         store.map.version += 1;
     }
 
-    /// A new node joins. It holds no replica yet.
+    /// Starts a new node and adds it to the cluster, without any replicas.
     pub fn join(&mut self, id: u64) {
         let node = Node::start(id, self.store.clone());
         let mut store = self.store.lock();
@@ -86,7 +86,7 @@ impl Cluster {
     }
 }
 
-/// An address on which every connection is refused while the returned socket exists.
+/// Reserves an address that refuses all connections for as long as the returned socket is kept alive.
 pub fn refusing() -> (tokio::net::TcpSocket, String) {
     let socket = tokio::net::TcpSocket::new_v4().expect("a socket");
     socket.bind("127.0.0.1:0".parse().expect("an address")).expect("a free port");
@@ -94,7 +94,7 @@ pub fn refusing() -> (tokio::net::TcpSocket, String) {
     (socket, address)
 }
 
-/// A map in which all nodes hold all shards, and node 1 is the preferred leader of each.
+/// Builds a shard map in which every node holds a replica of every shard, with the first node as the preferred leader.
 pub fn map(version: u64, nodes: &[Node]) -> v1::ShardMap {
     let third = u64::MAX / 3;
     let row = |shard: u64, arc| v1::ShardRow {

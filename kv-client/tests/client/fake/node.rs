@@ -1,5 +1,5 @@
-//! A node of the fake cluster. It runs the generated services in a thread and a runtime of its own, so that dropping it
-//! closes its sockets as the death of a process would.
+//! A node of the fake cluster. It runs the generated gRPC services on a dedicated thread and runtime, so dropping the
+//! node closes its sockets just as a process crash would.
 
 use std::{net::TcpListener, pin::Pin, thread::JoinHandle, time::Duration};
 
@@ -29,7 +29,8 @@ impl Node {
         Self::start_on(TcpListener::bind("127.0.0.1:0").expect("a free port"), id, store)
     }
 
-    /// Starts a node on a socket that is already listening. Clients that have connected meanwhile are served now.
+    /// Starts a fake node on a socket that is already listening. Clients that connected earlier are served from this
+    /// point on.
     pub fn start_on(listener: TcpListener, id: u64, store: Shared) -> Self {
         listener.set_nonblocking(true).expect("a socket");
         let address = listener.local_addr().expect("bound").to_string();

@@ -1,4 +1,5 @@
-//! The store behind all nodes of the fake cluster: entries, sessions, planned faults, and a record of all operations.
+//! The store shared by all nodes of the fake cluster. It holds entries, sessions, injected faults and a record of all
+//! operations.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -11,22 +12,22 @@ use kv_proto::v1::{self, op::Operation, result::Result as Answer};
 
 use super::members::Members;
 
-/// A fault of the next write.
+/// A fault to inject into the next write.
 #[derive(Clone, Debug)]
 pub enum Plan {
-    /// The write is refused with this error.
+    /// Rejects the write with the given error.
     Refuse(v1::ErrorDetail),
-    /// The write is applied, and the stream breaks before the answer.
+    /// Applies the write, then closes the stream without responding.
     ApplyThenBreak,
-    /// The stream breaks before the write is applied.
+    /// Closes the stream without applying the write.
     Break,
-    /// The write is never answered, nor applied.
+    /// Drops the write without applying it or responding.
     Silence,
-    /// All sessions are forgotten before the write is handled.
+    /// Expires all sessions before handling the write.
     ExpireSessions,
 }
 
-/// An operation that reached a node.
+/// A client operation received by a fake node, recorded for later assertions.
 #[derive(Clone, Debug)]
 pub struct Seen {
     pub node: u64,
@@ -34,7 +35,8 @@ pub struct Seen {
 }
 
 impl Seen {
-    /// The session, sequence and floor of a write.
+    /// Returns the write's session stamp (its idempotency key) as `(session, sequence, floor)`, or `None` if the
+    /// operation is not a put or delete with a session.
     pub fn stamp(&self) -> Option<(u64, u64, u64)> {
         let session = match &self.op.operation {
             Some(Operation::Put(put)) => put.session,
@@ -45,7 +47,7 @@ impl Seen {
     }
 }
 
-/// The reaction of a node to an operation.
+/// How a fake node reacts to an operation: it responds, stays silent or closes the stream.
 pub enum Verdict {
     Answer(Answer),
     Silence,
@@ -57,36 +59,37 @@ type SnapshotAnswers = Box<dyn FnMut(ShardId, &v1::snapshot_request::Action) -> 
 pub struct Store {
     pub id: u8,
     pub map: v1::ShardMap,
-    /// Whether nodes send a newer map with their answers.
+    /// Whether nodes attach the shard map to their responses when the client's copy is outdated.
     pub pushes_map: bool,
-    /// Number of streams that are open to each node.
+    /// Number of open batch streams, by node id.
     pub streams: BTreeMap<u64, usize>,
-    /// The addresses from which streams were opened.
+    /// Client socket addresses from which batch streams were opened.
     pub connections: BTreeSet<SocketAddr>,
-    /// The limit that new streams are told.
+    /// Maximum number of outstanding operations, as advertised to new streams in the handshake.
     pub outstanding_max: u32,
-    /// Admin operations, and how they are carried out.
+    /// Membership state: the admin operations received and the progress of the resulting changes.
     pub members: Members,
-    /// The field `caught_up` in the nodes' status.
+    /// The value that nodes report in the `caught_up` field of their status.
     pub caught_up: Option<bool>,
-    /// The leader of each shard. A missing entry stands for node 1.
+    /// The leader's node id for each shard. Shards without an entry are led by node 1.
     pub leaders: BTreeMap<u64, u64>,
-    /// The nodes that read nothing from their streams.
+    /// Ids of the nodes that have stopped processing messages from their batch streams.
     pub frozen: BTreeSet<u64>,
     pub plans: VecDeque<Plan>,
-    /// A key whose reads are never answered.
+    /// If set, gets of this key never receive a response.
     pub silent_key: Option<Bytes>,
-    /// All operations in order of arrival.
+    /// Every client operation received, in arrival order.
     pub seen: Vec<Seen>,
-    /// The number of operations in each message.
+    /// Number of operations in each batch message received.
     pub messages: Vec<usize>,
-    /// The responses of the next watches. Without any, a node has no watches, like one of release 0.1.0.
+    /// Scripted responses for upcoming watch streams, one list per stream. When the queue is empty, nodes report
+    /// watches as unimplemented, like release 0.1.0.
     pub watches: VecDeque<Vec<v1::WatchResponse>>,
-    /// Whether a watch is silent after its responses. Otherwise it is closed.
+    /// Whether a watch stream stays open and idle after its scripted responses, instead of being closed.
     pub keeps_watches_open: bool,
-    /// The requests for watches, with their nodes.
+    /// The watch requests received, each with the id of the receiving node.
     pub watched: Vec<(u64, v1::WatchRequest)>,
-    /// Answers the requests about snapshots, at any node. Without it, the nodes know no snapshots.
+    /// Handler for snapshot requests on any node. If `None`, the nodes don't support snapshots.
     pub snapshots: Option<SnapshotAnswers>,
     entries: BTreeMap<Bytes, (u64, Bytes)>,
     revision: u64,
@@ -126,12 +129,12 @@ impl Store {
         vec![self.id; 16].into()
     }
 
-    /// The stamps of all writes seen.
+    /// Returns the session stamps of all writes received, as `(session, sequence, floor)`.
     pub fn stamps(&self) -> Vec<(u64, u64, u64)> {
         self.seen.iter().filter_map(Seen::stamp).collect()
     }
 
-    /// The durability of each put seen.
+    /// Returns the durability requested by each put received, in arrival order.
     pub fn durabilities(&self) -> Vec<v1::Durability> {
         let puts = self.seen.iter().filter_map(|seen| match &seen.op.operation {
             Some(Operation::Put(put)) => Some(put.durability()),
@@ -140,28 +143,28 @@ impl Store {
         puts.collect()
     }
 
-    /// Writes on behalf of another client.
+    /// Writes a key directly to the store, simulating a write by another client.
     pub fn write(&mut self, key: &'static str, value: &'static str) {
         let revision = self.next_revision();
         self.entries.insert(key.into(), (revision, value.into()));
     }
 
-    /// Number of keys.
+    /// Returns the number of keys in the store.
     pub fn keys(&self) -> usize {
         self.entries.len()
     }
 
-    /// Number of operations seen that match.
+    /// Returns the number of received operations that match the predicate.
     pub fn count(&self, is_it: fn(&Operation) -> bool) -> usize {
         self.seen.iter().filter(|seen| seen.op.operation.as_ref().is_some_and(is_it)).count()
     }
 
-    /// Number of changes of the store.
+    /// Returns the store's current revision, which is the number of changes applied so far.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Handles an operation that has reached a node.
+    /// Records and handles a client operation received by `node`, applying any injected fault.
     pub fn take(&mut self, node: u64, op: v1::Op) -> Verdict {
         self.seen.push(Seen { node, op: op.clone() });
         if matches!(&op.operation, Some(Operation::Get(get)) if Some(&get.key) == self.silent_key.as_ref()) {
@@ -220,7 +223,7 @@ impl Store {
             Operation::WaitDurable(_) => {
                 Answer::WaitDurable(v1::WaitDurableResponse { fate: v1::Fate::Durable.into() })
             }
-            // The answer of release 0.1.0.
+            // Respond as release 0.1.0 would.
             _ => Answer::Error(refusal(v1::ErrorKind::Invalid, "an unknown operation; this version knows get, put")),
         }
     }
@@ -270,7 +273,7 @@ impl Store {
     }
 }
 
-/// The answer to an async write that is not decided yet.
+/// Builds the response to an async write that was accepted but is not yet committed.
 fn accepted() -> Answer {
     Answer::Write(v1::WriteResponse {
         token: Some(v1::Token { shard: 1, term: 2, index: 3 }),
@@ -279,7 +282,7 @@ fn accepted() -> Answer {
     })
 }
 
-/// An error with the outcome `NotApplied`.
+/// Builds an error of the given kind with the outcome `NotApplied`.
 pub fn refusal(kind: v1::ErrorKind, message: &str) -> v1::ErrorDetail {
     v1::ErrorDetail {
         kind: kind.into(),

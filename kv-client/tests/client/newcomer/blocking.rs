@@ -1,4 +1,4 @@
-//! The blocking client, on threads without a runtime.
+//! Tests the blocking client on threads that have no async runtime.
 
 use std::{sync::mpsc, thread, time::Duration};
 

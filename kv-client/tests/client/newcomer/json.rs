@@ -1,4 +1,4 @@
-//! Values as JSON.
+//! Tests storing and reading values as JSON.
 
 use std::{collections::BTreeMap, time::Duration};
 

@@ -1,4 +1,5 @@
-//! The lines that a newcomer types first: each works, or the compiler names the way.
+//! Tests the code that a new user is likely to write first. Each snippet must either work or produce a compiler error
+//! that points to the fix.
 
 #[cfg(feature = "blocking")]
 mod blocking;
@@ -12,14 +13,15 @@ use kv_client::{Bytes, Client, ErrorKind, Event, Keys, Transaction, testing::Mem
 
 type Failed = Box<dyn std::error::Error + Send + Sync>;
 
-/// The compiler's errors for a source that uses the library.
+/// Compiles `source` against kv-client with rustc and returns the compiler errors.
 fn errors_of(source: &str) -> Vec<String> {
     let program = std::env::current_exe().unwrap();
     let directory = tempfile::tempdir().unwrap();
     let built = program.parent().unwrap();
     let is_library = |name: &str| name.starts_with("libkv_client-") && name.ends_with(".rlib");
     let files = fs::read_dir(built).unwrap().map(Result::unwrap);
-    // Builds with other features lie beside this one. The newest is of the present sources.
+    // The directory also contains builds with other features. The newest library is the one built from the current
+    // sources.
     let libraries = files.filter(|file| is_library(&file.file_name().to_string_lossy()));
     let library = libraries.max_by_key(|file| file.metadata().unwrap().modified().unwrap()).unwrap().path();
     fs::write(directory.path().join("typed.rs"), source).unwrap();

@@ -1,4 +1,5 @@
-//! The local copy of a prefix. `data_failures/nodes.rs` breaks its watch during a listing.
+//! Tests `WatchedMap`, a local copy of the keys under a prefix. See `data_failures/nodes.rs` for a watch that fails in
+//! the middle of a listing.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! The renewal, the close and the loss of a snapshot, on fake nodes whose answers each test plans.
+//! Tests renewing, closing and losing a snapshot, using fake nodes with scripted responses.
 
 use std::time::Duration;
 
@@ -22,7 +22,8 @@ fn answer(answer: SnapshotAnswer) -> Answer {
     Answer::Snapshot(snapshot_answer_to_wire(answer))
 }
 
-/// Node 1 coordinates, and node 2 has the only pin.
+/// Returns the default response to a snapshot request. Node 1 is the coordinator, and node 2 holds the only pin (a
+/// shard state retained for the snapshot).
 fn usual(action: &Action) -> Answer {
     let id = SnapshotId { cut: CutName { coordinator: NodeId(1), number: 1 }, number: 1 };
     let parts = vec![SnapshotPart { shard: ShardId(1), node: NodeId(2), arc: Arc::RING, index: LogIndex(1) }];

@@ -1,4 +1,4 @@
-//! Snapshots, in memory and on real nodes.
+//! Tests snapshots against the in-memory store and against real nodes.
 
 mod failures;
 

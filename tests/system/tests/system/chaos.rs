@@ -1,4 +1,4 @@
-//! Short runs of `chaos`: real processes under faults, with every answer judged.
+//! Short `chaos` runs, which inject faults into real server processes and check every response.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -8,7 +8,8 @@ use rustix::process::Signal;
 
 use crate::programs;
 
-/// The run ends after this many faults, so that a busy machine tests as much as an idle one.
+/// Number of faults after which the run stops. Counting faults rather than time gives a busy machine the same coverage
+/// as an idle one.
 const FAULTS: u64 = 4;
 
 #[test]
@@ -23,7 +24,7 @@ fn real_processes_give_no_wrong_answer_under_kills_pauses_and_partitions() {
     run.arg("--directory").arg(directory.path().join("run")).arg("--campaign").arg(&record);
     let ran = run.output().unwrap();
 
-    // The report of a failed run names the directory, which has its history and logs.
+    // Keep the directory if the run failed. It contains the history and logs, and the report refers to it.
     directory.disable_cleanup(!ran.status.success());
     let report = format!("{}{}", String::from_utf8_lossy(&ran.stdout), String::from_utf8_lossy(&ran.stderr));
     assert!(ran.status.success(), "{report}");
@@ -32,7 +33,7 @@ fn real_processes_give_no_wrong_answer_under_kills_pauses_and_partitions() {
     assert!(runs[0].faults.values().sum::<u64>() >= FAULTS, "{report}");
 }
 
-/// Starts a small run in this directory, with its output in `log` there.
+/// Starts a small `kv-test chaos` run in `directory`, redirecting its output to the file `log` there.
 fn start(directory: &Path, arguments: &[&str]) -> Process {
     let mut run = Command::new(env!("CARGO_BIN_EXE_kv-test"));
     run.args(["chaos", "--loopback", "--shards", "3", "--tasks", "3", "--directory", "run"]);
@@ -47,8 +48,8 @@ fn an_application_reaches_a_secure_cluster_and_either_command_fails_the_run() {
     let outlives_a_node = r#"nodes=$(grep -ls kv-server $(grep -ls "^$(grep PPid /proc/$PPID/status)$" /proc/*/status))
         [ "$nodes" ] && "$KV" put a b && while ls $nodes > /dev/null; do sleep 1; done"#;
     let needs_its_token = r#""$KV" put a b && ! env -u KV_TOKEN "$KV" get a"#;
-    // A run ends with its command, and fails if no write of the workload was acknowledged by then. One write may lose
-    // its answer, so this waits for more keys than a transaction has.
+    // A run stops when its command exits, and fails if none of the workload's writes was acknowledged by then. One
+    // write's response may be lost, so wait for more keys than a single transaction writes.
     let awaits_writes = r#"until [ "$("$KV" scan transactions/ -o json | wc -l)" -gt 4 ]; do sleep 1; done"#;
 
     for (command, every_ms, status, said) in [
@@ -114,7 +115,8 @@ fn a_short_command_is_repeated_until_it_has_met_faults() {
 #[test]
 #[ignore = "slow"]
 fn each_fault_of_an_application_reaches_its_copies() {
-    // A copy ends once the history has every fault, and it has seen those of its processes itself.
+    // Each copy of the script exits once the history contains every fault and the script has itself observed the
+    // process faults (pause and restart).
     let script = r#"trap 'touch resumed' CONT
         [ -e "started-$KV_TEST_COPY" ] && touch restarted
         touch "started-$KV_TEST_COPY"
@@ -139,7 +141,7 @@ fn each_fault_of_an_application_reaches_its_copies() {
 async fn even_the_daemons_of_an_application_end_with_a_run_that_is_interrupted_or_killed() {
     for signal in [Signal::INT, Signal::KILL] {
         let directory = tempfile::tempdir().unwrap();
-        // The keeper gets a signal too, as when CI signals all processes of a job.
+        // Also signal the keeper (the command's supervisor process), as happens when CI signals every process in a job.
         let script = "kill $PPID; (setsid sleep 600 & echo $! $$ > new; mv new ids); sleep 600";
         let mut run = start(directory.path(), &["--", "sh", "-c", script]);
         let read_ids = async || fs::read_to_string(directory.path().join("ids"));

@@ -1,4 +1,4 @@
-//! `kv-test check` as its users run it: on a file, and on their own cluster.
+//! Tests `kv-test check` as users run it: on a history file, and against their own cluster.
 
 use std::{
     fs,
@@ -17,7 +17,7 @@ use crate::programs;
 
 const WAIT: Duration = Duration::from_secs(300);
 
-/// Starts a check of the file `history` in this directory. Its output goes to `log` there.
+/// Starts `kv-test check` on the file `history` in `directory`, redirecting its output to the file `log` there.
 fn start(directory: &Path, arguments: &[&str]) -> Process {
     let mut check = Command::new(env!("CARGO_BIN_EXE_kv-test"));
     check.current_dir(directory).env("KV_CONTEXTS", "contexts").args(["check", "history"]).args(arguments);

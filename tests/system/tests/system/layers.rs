@@ -1,7 +1,7 @@
-//! The layers of core, server and client, as the folder trees in ARCHITECTURE.md list them: a folder imports only the
-//! folders above it.
+//! Enforces the layering of kv-core, kv-server and kv-client defined by the directory trees in ARCHITECTURE.md: a
+//! directory may only import from those listed above it.
 //!
-//! The test reads every path that begins with `crate` or `super`, outside of comments and unit tests.
+//! The test examines every path that starts with `crate` or `super`, excluding comments and unit tests.
 
 use std::{
     collections::BTreeSet,
@@ -13,7 +13,7 @@ fn root() -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// The entries of a crate's tree in ARCHITECTURE.md, from the top.
+/// Returns the top-level entries of a crate's directory tree in ARCHITECTURE.md, in the order listed.
 fn layers(name: &str) -> Vec<String> {
     let text = fs::read_to_string(root().join("ARCHITECTURE.md")).unwrap();
     let lines = text.lines().skip_while(|line| !line.starts_with(&format!("{name}/src/"))).skip(1);
@@ -21,7 +21,7 @@ fn layers(name: &str) -> Vec<String> {
     entries.map(|line| line.trim_start().split(['/', '.']).next().unwrap().to_owned()).collect()
 }
 
-/// All sources below a directory but for unit tests.
+/// Recursively collects the source files under `directory`, excluding unit tests.
 fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -33,7 +33,8 @@ fn sources(directory: &Path, into: &mut Vec<PathBuf>) {
     }
 }
 
-/// The items of the crate's root that a source names. `depth` is the number of `super`s that lead from it to the root.
+/// Returns the crate-root items that the source `text` refers to. `depth` is the number of `super` segments that lead
+/// from the file to the crate root.
 fn imports(text: &str, depth: usize) -> BTreeSet<String> {
     let code = text.split("\n#[cfg(test)]\nmod tests {").next().unwrap();
     let code: String = code.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n");
@@ -65,7 +66,7 @@ fn imports(text: &str, depth: usize) -> BTreeSet<String> {
     found
 }
 
-/// The name that a path begins with, unless it is that of a macro.
+/// Returns the first segment of a Rust path, or `None` if it is a macro invocation.
 fn first_name(path: &str) -> Option<String> {
     let end = path.find(|character: char| !character.is_alphanumeric() && character != '_').unwrap_or(path.len());
     (!path[end..].starts_with('!')).then(|| path[..end].to_owned())
@@ -81,7 +82,7 @@ fn assert_layers(name: &str) {
     for file in files {
         let inside = file.strip_prefix(&directory).unwrap();
         let own = inside.iter().next().unwrap().to_str().unwrap().trim_end_matches(".rs").to_owned();
-        // lib.rs only names the others, and a program is a crate of its own.
+        // lib.rs only declares the other modules, and each binary is a separate crate.
         if own != "lib" && own != "bin" {
             let allowed = &layers[..layers.iter().position(|layer| *layer == own).map_or(0, |at| at + 1)];
             let depth = inside.iter().count() - usize::from(inside.ends_with("mod.rs"));

@@ -1,4 +1,5 @@
-//! The tests on real clusters, and those of the repository itself. They are one program, because each takes seconds to link.
+//! Tests against real clusters, and checks of the repository itself. They are built as a single binary because each
+//! test binary takes seconds to link.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
 mod chaos;

@@ -1,4 +1,4 @@
-//! The programs `kv` and `kv-server`, for tests that run them as processes.
+//! Builds and locates the `kv` and `kv-server` binaries for tests that run them as subprocesses.
 
 use std::{
     env,
@@ -7,13 +7,13 @@ use std::{
     sync::OnceLock,
 };
 
-/// The tutorial's command that builds them.
+/// The command that the tutorial uses to build `kv` and `kv-server`.
 pub(crate) const BUILD: &str = "cargo build --bin kv-server --bin kv";
 
-/// The directory of the programs.
+/// Returns the directory containing the `kv` and `kv-server` binaries, building them first if necessary.
 ///
-/// `cargo test --workspace` has built them already, and then nothing is compiled here. But `--test system` builds no
-/// program of another package, and a test must never run an old one.
+/// Under `cargo test --workspace` they are already built, so nothing is compiled here. However, `--test system` doesn't
+/// build other packages' binaries, and a test must never run a stale one.
 pub(crate) fn directory() -> &'static Path {
     static BUILT: OnceLock<PathBuf> = OnceLock::new();
     BUILT.get_or_init(build)
@@ -23,7 +23,7 @@ fn build() -> PathBuf {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(BUILD.split(' ').skip(1)).current_dir(&root);
-    // Some build scripts watch the variables that cargo sets for a test, and would run again.
+    // Remove the variables that cargo sets for tests. Some build scripts track them and would otherwise rerun.
     for (name, _) in env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|prefix| name.to_string_lossy().starts_with(prefix)) {
             cargo.env_remove(name);

@@ -1,21 +1,24 @@
-//! Commands that people run one after the other compile no dependency twice. `packaging/features` sees to that.
+//! Checks that commands commonly run in sequence don't compile any dependency twice. The `packaging/features` crate
+//! ensures this by unifying features.
 
 use std::collections::BTreeSet;
 
 use crate::supply_chain::compiled;
 
-/// The packages and features of `cargo playground`.
+/// The package and feature arguments of the `cargo playground` alias.
 const PLAYGROUND: [&str; 4] =
     ["--package", "kv-server", "--features", "kv-features/tests,kv-core/serde,kv-core/testing"];
 
-/// The dependencies of a build along these kinds of edges, each with its version and features.
+/// Returns a build's third-party dependencies, each with its version and features. `edges` selects the dependency
+/// kinds, as in `cargo tree -e`.
 fn dependencies(build: &[&str], edges: &str) -> BTreeSet<String> {
     let mut packages = compiled(&[build, &["-e", edges]].concat());
     packages.retain(|package| !package.is_empty() && !package.starts_with("kv-"));
     packages
 }
 
-/// Otherwise the tests would compile again what the tutorial's build has compiled, and one of them runs that build.
+/// Checks that dev-dependencies enable no extra features in the binaries' dependencies. Otherwise the tests would
+/// recompile what the tutorial's build already compiled, and one of the tests runs that build.
 #[test]
 fn tests_turn_no_feature_on_that_the_programs_of_the_workspace_lack() {
     let programs = compiled(&["--workspace", "-e", "normal,build"]);

@@ -1,8 +1,9 @@
-//! kv links only crates from crates.io, under the licences of our list, and has only one version of some of them.
+//! Checks that kv only links crates from crates.io, that their licences are on our allowlist, and that certain crates
+//! appear in only one version.
 //!
-//! The lists are those of `deny.toml`. Sources and versions are checked in the lock file, which has the packages of
-//! every platform. Licences are checked in cargo's metadata for this platform, which needs no network. *Caveat*: `cargo
-//! deny` checks the licences of packages that only other platforms use.
+//! The lists come from `deny.toml`. Sources and versions are checked in the lock file, which covers every platform.
+//! Licences are checked using cargo's metadata for the current platform, which works offline. *Caveat*: the licences of
+//! packages used only on other platforms are left to `cargo deny`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -77,7 +78,7 @@ fn metadata() -> Metadata {
         .expect("cargo metadata runs without network: what this test was built from is there")
 }
 
-/// The quoted words of a list in `deny.toml`.
+/// Returns the strings in the array `list` in the given section of `deny.toml`.
 fn listed(section: &str, list: &str) -> BTreeSet<String> {
     let text = read("deny.toml");
     let section = text.split(&format!("[{section}]\n")).nth(1).expect("the section is there");
@@ -87,7 +88,7 @@ fn listed(section: &str, list: &str) -> BTreeSet<String> {
     list.split('"').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
-/// Whether these licences satisfy an SPDX expression. A slash is an old form of OR.
+/// Checks whether the `allowed` licences satisfy an SPDX expression. A slash is accepted as the legacy syntax for `OR`.
 fn is_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let spaced = expression.replace('/', " OR ").replace('(', " ( ").replace(')', " ) ");
     let words: Vec<_> = spaced.split_whitespace().collect();
@@ -124,7 +125,7 @@ fn one<'a, 'b>(words: &'a [&'b str], allowed: &BTreeSet<String>) -> (bool, &'a [
                 _ => (false, rest),
             }
         }
-        // An exception only adds rights, but the list would have to name it.
+        // A licence exception only grants additional rights, but the allowlist must still name it explicitly.
         [license, "WITH", exception, rest @ ..] => (allowed.contains(&format!("{license} WITH {exception}")), rest),
         [license, rest @ ..] => (allowed.contains(*license), rest),
         [] => (false, words),
@@ -183,7 +184,7 @@ fn h2_is_new_enough() {
     assert!(parts.as_slice() >= [0, 4, 19].as_slice(), "h2 {version} closes connections that carry many small frames");
 }
 
-/// The names of all packages that are linked into the client.
+/// Returns the names of all packages linked into kv-client when it is built with the given feature flags.
 fn client_links(features: &[&str]) -> BTreeSet<String> {
     let kinds = ["-e", "normal", "--prefix", "none", "--format", "{p}"];
     let output = cargo().args(["tree", "--locked", "--offline", "-p", "kv-client"]).args(kinds).args(features).output();
@@ -247,7 +248,8 @@ fn an_application_that_embeds_the_client_compiles_nothing_of_the_command_line() 
     }
 }
 
-/// The packages that a build compiles, each with its features. One that is compiled in two ways is there twice.
+/// Returns the packages that a build compiles, each with its features. A package compiled with two different feature
+/// sets appears twice.
 pub(crate) fn compiled(arguments: &[&str]) -> BTreeSet<String> {
     let format = ["--prefix", "none", "--format", "{p} {f}"];
     let output = cargo().args(["tree", "--locked", "--offline"]).args(arguments).args(format).output();

@@ -1,4 +1,5 @@
-//! Damaged backups, stores that fail, and wrong commands. None may lose data or leave what looks like a backup.
+//! Tests corrupt backups, failing backup stores and invalid commands. None of these may lose data or leave behind
+//! anything that looks like a valid backup.
 
 use std::{fs, path::Path, process::Command};
 
@@ -64,7 +65,8 @@ fn wrong_places_and_times_are_refused() {
     cluster.ok(&format!("backup verify file://{url} --at 2999-01-01T00:00:00Z"));
 }
 
-/// A limit on the size of files stands in for the full disk, which would need root.
+/// Checks that a backup that runs out of disk space leaves the previous backup intact. A file size limit simulates the
+/// full disk, since a real one would require root.
 #[test]
 fn a_full_disk_leaves_the_earlier_backup_whole() {
     let (cluster, url) = backed_up();

@@ -1,4 +1,5 @@
-//! Backups with damaged files: what is said of them, what later backups do, and what can still be restored.
+//! Tests backups with corrupt files: how the corruption is reported, how later backups handle it, and what can still be
+//! restored.
 
 use std::fs;
 
@@ -71,7 +72,7 @@ fn the_whole_shards_of_a_damaged_backup_are_restored_and_read_and_the_rest_is_na
     assert_eq!(get(&kept[0]).ok().len(), 1000);
     get(&lost[0]).fails(1, "is altered");
 
-    // Once the file is whole again, the rest follows.
+    // Once the file is repaired, the remaining keys can be restored.
     flip_a_bit(&file);
     new.ok(&format!("restore {url} --only-missing --yes"));
     assert_eq!(new.content(), cluster.content());

@@ -1,4 +1,5 @@
-//! Directories as stores: who can read and write them, and words that are no directories.
+//! Tests local directories as backup stores: permissions, ownership, and mistyped subcommands that must not be taken
+//! for directory names.
 
 use std::{
     fs::{self, Permissions},
@@ -43,7 +44,7 @@ fn others_can_not_read_the_backups_in_a_directory_that_they_can_enter() {
     cluster.ok(&format!("backup {url}"));
     assert_eq!(folder.metadata().unwrap().mode() & 0o777, 0o700);
 
-    // As release 0.1.2 has left it.
+    // Release 0.1.2 left the directory with these permissions.
     fs::set_permissions(&folder, Permissions::from_mode(0o755)).unwrap();
     cluster.kv(&format!("backup {url}")).fails(0, "now only its owner can");
     assert_eq!(folder.metadata().unwrap().mode() & 0o777, 0o700);
@@ -55,7 +56,7 @@ fn all_that_a_backup_writes_belongs_to_the_owner_of_the_directory() {
     let cluster = Cluster::start();
     let url = cluster.path("store");
     fs::create_dir(&url).unwrap();
-    // Only root can give it away, and only root could write there then.
+    // Only root can change the owner, and only root could still write to the directory afterwards.
     let _or_stays_ours = chown(&url, Some(TIMER), Some(TIMER));
     let owner = fs::metadata(&url).unwrap().uid();
 

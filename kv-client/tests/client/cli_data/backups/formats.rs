@@ -1,4 +1,4 @@
-//! The format of a manifest tells an older `kv` whether it can read the backup's files.
+//! Tests the manifest's format version, which an older `kv` uses to decide whether it can read the backup's files.
 
 use std::fs;
 
@@ -14,10 +14,11 @@ use super::{
     until,
 };
 
-/// The place of the format in the head of a checkpoint file.
+/// Byte offset of the format version in a checkpoint file's header.
 const FILE_FORMAT_AT: usize = 6;
 
-/// A node of this build with 100 keys, whose cluster is held at level 3.
+/// Starts a single-node cluster with 100 keys that runs the current build, but is kept at cluster level 3 by an upgrade
+/// hold.
 fn held_at_level_3(s3: &S3) -> Cluster {
     let mut cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| {
         config.shards = 3;
@@ -48,7 +49,7 @@ fn newest_manifest(s3: &S3) -> serde_json::Value {
     json(&String::from_utf8(s3.read(&name)).unwrap())
 }
 
-/// The highest format among the files of each shard, in the newest backup.
+/// Returns, for each shard in the newest backup, the highest format version among the shard's files.
 fn formats_of_shards(s3: &S3) -> Vec<u64> {
     let format_of = |file: &serde_json::Value| {
         let bytes = s3.read(&format!("files/{}", file["name"].as_str().unwrap()));
@@ -59,13 +60,14 @@ fn formats_of_shards(s3: &S3) -> Vec<u64> {
     shards.map(|shard| shard["files"].as_array().unwrap().iter().map(format_of).max().unwrap()).collect()
 }
 
-/// The format of the newest manifest, and the highest format among its files.
+/// Returns the format version of the newest backup's manifest, and the highest format version among that backup's
+/// files.
 fn formats(s3: &S3) -> (u64, u64) {
     let highest = formats_of_shards(s3).into_iter().max().unwrap();
     (newest_manifest(s3)["format"].as_u64().unwrap(), highest)
 }
 
-/// Writes the only manifest of a store anew, with another format.
+/// Rewrites the only manifest in the backup store at `url` with the given format version.
 fn relabel(url: &str, format: u32) {
     let old = files(url, "backups").pop().unwrap();
     let mut manifest = json(&fs::read_to_string(&old).unwrap());
@@ -100,7 +102,7 @@ fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
     let cluster = held_at_level_3(&s3);
     cluster.ok(&format!("backup {URL}"));
 
-    // This backup has its map already, and waits for the store's lock.
+    // This backup has already fetched the shard map and is blocked on acquiring the store's lock.
     let backup = hanging(&s3, &cluster, "backup", "PUT running/", 0);
     cluster.ok("upgrade finish");
     until(|| has_level(&cluster, Level::NEWEST));
@@ -110,7 +112,7 @@ fn a_manifest_has_the_format_of_its_files_if_the_level_rises_before_the_cut() {
     assert_eq!(of_files, 2);
     assert_eq!(of_manifest, of_files);
 
-    // Without a write in between, this one reuses all files that it can.
+    // With no writes in between, this backup reuses every file it can.
     cluster.ok(&format!("backup {URL}"));
     assert_eq!(formats(&s3), (of_files, of_files));
     assert_eq!(cluster.ok(&format!("backup verify {URL}")).lines().count(), 3);
@@ -122,7 +124,7 @@ fn compressed_files_stay_small_in_a_backup_and_are_verified_read_and_restored() 
     let s3 = S3::start();
     let cluster = s3.serve(Cluster::start());
 
-    // A shard's level follows the cluster's a little later, and only its files show that.
+    // Each shard's level is raised shortly after the cluster's, which is only visible in the format of its files.
     until(|| {
         cluster.ok(&format!("backup {URL} --keep 1"));
         formats_of_shards(&s3).iter().all(|format| *format == 2)

@@ -1,4 +1,4 @@
-//! `kv backup --every`.
+//! Tests periodic backups with `kv backup --every`.
 
 use std::{
     fs::File,
@@ -20,7 +20,8 @@ use super::{
 };
 use crate::cli_data::{PATIENCE, Running, words};
 
-/// Takes a command's standard error, and returns a function that waits for a line with one of the given texts.
+/// Takes over a running command's stderr, and returns a closure that blocks until a line contains one of the given
+/// strings.
 fn log_of(running: &mut Running) -> impl Fn(&[&str]) + use<> {
     let log = BufReader::new(running.child.stderr.take().unwrap());
     let (sender, lines) = mpsc::channel();
@@ -169,7 +170,7 @@ fn a_series_ends_once_the_cluster_was_recovered_without_its_nodes() {
     let series = cluster.spawn(&format!("backup {url} --every 100ms -o json"), None);
     let first = json(&series.line());
 
-    // The date keeps this backup the newest one, whatever the series adds meanwhile.
+    // The future date keeps this backup the newest, regardless of what the running command adds in the meantime.
     let leap = |manifest: &mut serde_json::Value| manifest["shards"][1]["revision"] = kv_core::leap::LEAP_MIN.into();
     rewrite(&url, first["id"].as_str().unwrap(), "2999-01-30T10:00", leap);
     ends(series, 2, "recovered without them");
@@ -210,7 +211,7 @@ fn retries_wait_for_a_quorum_without_the_lock() {
     series.line();
 }
 
-/// Measures the figure in docs/backups.md.
+/// Measures the number of object store requests per backup of an idle cluster, which `docs/backups.md` quotes.
 #[test]
 #[ignore = "slow"]
 fn a_backup_of_an_idle_cluster_takes_a_bounded_number_of_requests() {
@@ -219,7 +220,8 @@ fn a_backup_of_an_idle_cluster_takes_a_bounded_number_of_requests() {
     let cluster = s3.serve(Cluster::of(TestCluster::start_with(1, None, |config| config.shards = 12)));
     cluster.fill(1_000, 100);
 
-    // Counts one cycle of runs, the last of which prunes, once the store has all the backups of `--keep`.
+    // Wait until the store holds as many backups as `--keep` allows, then count the requests of one full cycle of runs.
+    // The last run in the cycle prunes.
     let series = cluster.spawn(&format!("backup {URL} --every 1ms --keep {RUNS}"), None);
     let methods = ["", "PUT", "GET", "HEAD", "DELETE"];
     let [before, after] = [RUNS + 1, RUNS].map(|runs| {

@@ -1,7 +1,8 @@
-//! Follows the hints that `kv undo`, `kv restore` and `kv backup` print, and checks the resulting data.
+//! Follows the hints printed by `kv undo`, `kv restore` and `kv backup`, and checks the resulting data.
 //!
-//! Commands and options are taken from the output, not written here. Where it matters, another backup is taken before the
-//! hint is followed, as `kv backup --every` would do. Hints about clocks, credentials and networks are not covered.
+//! Commands and options are parsed from the output rather than hard-coded. Where it matters, another backup is taken
+//! before following the hint, as `kv backup --every` would. Hints about clocks, credentials and networking are not
+//! covered.
 
 use std::{fs, time::SystemTime};
 
@@ -17,14 +18,15 @@ use super::{
 use crate::cli_data::Ran;
 
 impl Ran {
-    /// Returns the command in backticks that contains `part`, without its `kv`.
+    /// Finds the backtick-quoted command in stderr that contains `part`, and returns it without the leading `kv`.
     #[track_caller]
     fn command(&self, part: &str) -> &str {
         let found = self.err.split('`').skip(1).step_by(2).find(|command| command.contains(part));
         found.and_then(|command| command.strip_prefix("kv ")).unwrap_or_else(|| panic!("no `{part}`: {self:?}"))
     }
 
-    /// Returns the options that follow `phrase` on its line, with the backup ids that they name.
+    /// Returns the command-line options that follow `phrase` on the same line of stderr, including any backup ids given
+    /// as their values.
     #[track_caller]
     fn options(&self, phrase: &str) -> String {
         let (_, rest) = self.err.split_once(phrase).unwrap_or_else(|| panic!("no {phrase:?}: {self:?}"));
@@ -39,7 +41,7 @@ fn options_in(text: &str) -> String {
 }
 
 impl Cluster {
-    /// Runs these lines, takes a backup into the directory `store`, and returns its id.
+    /// Runs the given `kv` commands, then takes a backup into the `store` directory and returns the backup's id.
     fn back_up_after(&self, lines: &[&str]) -> String {
         lines.iter().for_each(|line| drop(self.ok(line)));
         self.back_up(&self.path("store"))
@@ -237,7 +239,7 @@ fn an_interrupted_restore_is_finished_from_the_same_backup() {
     cluster.back_up(URL);
     cluster.ok("del --all-keys --yes");
 
-    // A dry run shows how many reads precede the first write.
+    // Use a dry run to count the reads that happen before the first write.
     let restore = "restore --prefix key- --yes";
     let reads_before = s3.requests("GET files/");
     cluster.ok(&format!("{restore} --dry-run {URL}"));

@@ -1,4 +1,5 @@
-//! Backups and restores that stand still in the middle, because the store hangs, while something else happens.
+//! Tests what happens when other events occur in the middle of a backup or restore. The command is stalled by making
+//! the object store hang.
 
 use std::time::Duration;
 
@@ -96,13 +97,15 @@ async fn the_steps_of_a_backup_never_reach_a_new_cluster_at_the_same_address() {
     assert!(error.message().contains("another cluster"), "{error}");
 }
 
-/// The request with which a restore begins to read a shard of the only backup: once to verify it, and once to write it.
+/// Returns the first S3 request that a restore makes when it reads `shard` from the store's only backup. The request is
+/// made twice: once to verify the shard, and once to restore it.
 fn lookup_of_shard(s3: &S3, shard: usize) -> String {
     let manifest = json(&String::from_utf8(s3.read(&s3.names("backups/")[0])).unwrap());
     format!("HEAD files/{}", manifest["shards"][shard]["files"][0]["name"].as_str().unwrap())
 }
 
-/// The content of a backup, and a cluster whose restore of it was interrupted before the last shard.
+/// Backs up a cluster and restores it into a new one, interrupting the restore before the last shard. Returns the
+/// backup's contents and the partially restored cluster.
 fn half_restored(s3: &S3) -> (Vec<String>, Cluster) {
     let old = s3.serve(Cluster::start());
     let new = s3.serve(Cluster::start());
@@ -124,7 +127,7 @@ fn an_interrupted_restore_keeps_clients_out_and_goes_on_after_a_split_and_a_rest
     new.nodes.kill(1).unwrap();
     new.nodes.restart(1).unwrap();
     until(|| new.kv("status").out.contains("no key is served until backup"));
-    // The split may still be going on, and `status` first complains of a new shard without a leader.
+    // The split may still be in progress, in which case `status` first reports that the new shard has no leader.
     until(|| {
         let ran = new.kv("status --wait 0");
         assert_eq!(ran.code, 6, "{ran:?}");
@@ -151,7 +154,7 @@ fn a_restore_goes_on_with_a_shard_that_later_ones_have_overtaken() {
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
 
-    // The first shard with keys hangs, and the last one is read meanwhile.
+    // The first data shard hangs while the last one is being read.
     let restore = hanging(&s3, &new, "restore", &lookup_of_shard(&s3, 1), 1);
     until(|| s3.requests(&lookup_of_shard(&s3, 3)) == 2);
     restore.signal(Signal::SIGTERM);
@@ -174,7 +177,8 @@ fn a_backup_sends_again_what_the_store_has_lost_before_its_manifest() {
     assert!(cluster.ok(&format!("backup verify {URL}")).ends_with(": 100 keys\n"));
 }
 
-/// It takes root, or a system that lets users make namespaces.
+/// Checks that SIGTERM stops a restore before its first write even when it runs as PID 1, as in a container. Requires
+/// root or unprivileged user namespaces, and is skipped otherwise.
 #[test]
 #[cfg(target_os = "linux")]
 fn a_restore_that_is_the_first_process_of_a_container_stops_before_it_writes() {
@@ -234,7 +238,7 @@ fn a_write_between_the_first_look_and_the_closing_is_kept_and_ends_the_restore()
     old.fill(100, 10);
     old.ok(&format!("backup {URL}"));
     let id = json(&old.ok(&format!("backup list {URL} -o json")))["backups"][0]["id"].as_str().unwrap().to_owned();
-    // A restore that found the cluster empty, and was killed before it closed a shard.
+    // Simulate a restore that found the cluster empty and was killed before it closed any shard to clients.
     note_restore(&new, 0, RestoreProgress { number: 1, backup: u64::from_str_radix(&id, 16).unwrap(), progress: 0 });
     new.ok("put key-1 acknowledged");
     new.kv(&format!("restore {URL}")).fails(2, "is not empty");
@@ -253,7 +257,7 @@ fn a_shard_is_opened_although_the_meta_shard_knows_of_no_restore() {
     cluster.fill(100, 10);
 }
 
-/// Gives one shard of a single node a note, and no other.
+/// Records restore progress in just one shard of a single-node cluster, leaving the other shards untouched.
 fn note_restore(cluster: &Cluster, shard: u64, restore: RestoreProgress) {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let address = cluster.nodes.url().replace("kv://", "http://");
@@ -292,7 +296,7 @@ fn a_backup_that_is_removed_while_all_are_verified_is_not_called_damaged() {
     cluster.fill(100, 10);
     cluster.ok(&format!("backup {URL}"));
     let verify = hanging(&s3, &cluster, "backup verify", "HEAD files/", 0);
-    // Encrypted files are others, so that no old one is needed.
+    // An encrypted backup can't reuse unencrypted files, so all the old files are pruned.
     cluster.ok(&format!("backup {URL} --keep 1 --encrypt-to {}", cluster.identity("identity").1));
     s3.heal();
     ends(verify, 0, "was removed meanwhile");

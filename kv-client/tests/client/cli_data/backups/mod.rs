@@ -1,4 +1,4 @@
-//! `kv backup` and `kv restore`.
+//! Tests `kv backup` and `kv restore`.
 
 mod bad_input;
 mod damage;
@@ -26,31 +26,32 @@ use kv_server::testing::TestCluster;
 
 use super::{Cluster, json, until};
 
-/// Characters that need no escape. Random letters and digits alone would compress by just the quarter at which a node
-/// keeps a block compressed.
+/// Alphabet for random values, made of characters that need no escaping. Random alphanumerics alone would compress by
+/// about 25%, which is just the threshold at which a node stores a block compressed.
 const CHARACTERS: &[u8] = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789!#$%&()*+,.:;<=>?[]^_{|}";
 
 impl Cluster {
-    /// Writes the keys from `key-0` on, with values of so many random characters. Long ones keep their size in a file.
+    /// Writes `keys` keys starting at `key-0`, each with a value of `bytes` random characters. Large values don't
+    /// compress enough to shrink in a checkpoint file.
     fn fill(&self, keys: usize, bytes: usize) {
         let character = || char::from(CHARACTERS[fastrand::usize(..CHARACTERS.len())]);
         self.fill_with(keys, || (0..bytes).map(|_| character()).collect());
     }
 
-    /// Writes the keys from `key-0` on, with these values.
+    /// Writes `keys` keys starting at `key-0`, calling `value` to generate each value.
     fn fill_with(&self, keys: usize, value: impl Fn() -> String) {
         let lines = (0..keys).map(|key| serde_json::json!({ "key": format!("key-{key}"), "value": value() }));
         let lines: Vec<_> = lines.map(|line| line.to_string()).collect();
         self.run(&[b"import", b"-"], lines.join("\n").as_bytes()).ok();
     }
 
-    /// All keys, each with its value and whether it expires.
+    /// Exports the cluster's data as one string per key, containing the key, its value and whether it has a TTL.
     fn content(&self) -> Vec<String> {
         let entry = |line: &str| format!("{} {} {}", json(line)["key"], json(line)["value"], line.contains("\"ttl"));
         self.ok("export").lines().map(entry).collect()
     }
 
-    /// A path that goes with the cluster.
+    /// Returns the path of `name` in the cluster's temporary directory, which is removed along with the cluster.
     pub(super) fn path(&self, name: &str) -> String {
         self.nodes.directory().join(name).to_str().unwrap().to_owned()
     }
@@ -59,18 +60,18 @@ impl Cluster {
         self.ids(url).len()
     }
 
-    /// Takes a backup with these further arguments, and returns its id.
+    /// Runs `kv backup` with the given arguments and returns the new backup's id.
     fn back_up(&self, arguments: &str) -> String {
         json(&self.ok(&format!("backup {arguments} -o json")))["id"].as_str().unwrap().to_owned()
     }
 
-    /// The ids of the backups, the oldest first.
+    /// Returns the ids of the backups in the store at `url`, oldest first.
     fn ids(&self, url: &str) -> Vec<String> {
         let listed = json(&self.ok(&format!("backup list {url} -o json")));
         listed["backups"].as_array().unwrap().iter().map(|backup| backup["id"].as_str().unwrap().to_owned()).collect()
     }
 
-    /// Writes an identity file. Returns its path and its public key.
+    /// Generates an age identity and writes it to a file. Returns the file's path and the public key.
     fn identity(&self, name: &str) -> (String, String) {
         let identity = age::pq::Identity::generate();
         fs::write(self.path(name), identity.to_string().expose_secret()).unwrap();
@@ -78,7 +79,7 @@ impl Cluster {
     }
 }
 
-/// A cluster with 100 keys, and a directory with its backup.
+/// Starts a cluster with 100 keys and backs it up. Returns the cluster and the backup directory.
 fn backed_up() -> (Cluster, String) {
     let cluster = Cluster::start();
     let url = cluster.path("store");
@@ -87,7 +88,7 @@ fn backed_up() -> (Cluster, String) {
     (cluster, url)
 }
 
-/// The files in a folder of a store, the largest last.
+/// Lists the files in a subdirectory of a backup store, sorted by ascending size.
 fn files(url: &str, folder: &str) -> Vec<PathBuf> {
     let mut files: Vec<_> = Path::new(url).join(folder).read_dir().unwrap().map(|file| file.unwrap().path()).collect();
     files.sort_by_key(|file| file.metadata().unwrap().len());
@@ -150,7 +151,7 @@ fn a_second_backup_sends_the_changes_and_keep_removes_only_what_no_backup_needs(
     let second = json(&cluster.ok(&format!("backup {url} -o json")));
     assert!(20 * second["sent_bytes"].as_u64().unwrap() < second["stored_bytes"].as_u64().unwrap(), "{second}");
 
-    // Encrypted files are others, so that no old one is needed.
+    // An encrypted backup can't reuse unencrypted files, so it won't reference any of these.
     let old = files(&url, "files");
     let foreign = Path::new(&url).join("files/notes.txt");
     fs::write(&foreign, "").unwrap();

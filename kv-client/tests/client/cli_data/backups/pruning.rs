@@ -1,4 +1,4 @@
-//! Which backups stay, in which order they stand, and how a full store gets room.
+//! Tests backup retention and ordering, and how space is freed in a full backup store.
 
 use std::{fs, path::Path};
 
@@ -7,12 +7,13 @@ use super::{
     s3::{Bucket, S3, Trouble, URL},
 };
 
-/// Writes a backup's manifest anew, as a machine with this clock would have. Returns its new id.
+/// Rewrites a backup's manifest as if the backup had been taken at `time`. Returns the backup's new id.
 pub(super) fn redate(url: &str, id: &str, time: &str) -> String {
     rewrite(url, id, time, |_| {})
 }
 
-/// The same with a further change.
+/// Rewrites a backup's manifest as if the backup had been taken at `time`, and also applies `change` to it. Returns the
+/// backup's new id.
 pub(super) fn rewrite(url: &str, id: &str, time: &str, change: impl FnOnce(&mut serde_json::Value)) -> String {
     let old = files(url, "backups").into_iter().find(|file| file.to_str().unwrap().contains(id)).unwrap();
     let mut manifest = json(&fs::read_to_string(&old).unwrap());
@@ -186,7 +187,8 @@ fn a_time_never_chooses_a_later_backup_that_a_wrong_clock_has_dated_back() {
         cluster.ok(&format!("put taken {day}"));
         redate(&url, &cluster.back_up(&url), &format!("{day}T03:00"))
     });
-    // The third and the fourth have found the backup of the 22nd, and ranked themselves above it.
+    // Simulate that the third and fourth backups found the one dated the 22nd, and recorded a rank that orders them
+    // after it.
     fs::create_dir_all(format!("{url}/order")).unwrap();
     fs::write(format!("{url}/order/{}-1584846000001", ids[2]), "").unwrap();
     fs::write(format!("{url}/order/{}-1584846000002", ids[3]), "").unwrap();
@@ -333,6 +335,6 @@ fn nodes_that_a_recovery_has_left_behind_add_and_remove_nothing() {
     assert_eq!(cluster.ids(&url), [recovered]);
     assert_eq!(files(&url, "files").len(), files_before);
 
-    // The revisions of another cluster say nothing.
+    // Revisions aren't comparable across clusters, so another cluster can still use the store.
     Cluster::start().back_up(&url);
 }

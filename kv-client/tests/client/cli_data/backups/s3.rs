@@ -1,6 +1,7 @@
-//! Enough of S3 for small backups, on loopback and in memory. It refuses, hangs or hangs up when it is told to.
+//! An in-memory S3 mock on loopback that is just complete enough for small backups. Tests can make it reject requests,
+//! hang or drop connections.
 //!
-//! It checks no signature; [`seaweedfs`](super::seaweedfs) does.
+//! It doesn't verify request signatures. The [`seaweedfs`](super::seaweedfs) test covers those.
 
 use std::{
     collections::BTreeMap,
@@ -18,28 +19,28 @@ pub(super) const URL: &str = "s3://bucket/kv";
 pub(super) enum Trouble {
     Refuses,
     Hangs,
-    /// Answers with this status and this code.
+    /// Responds with the given HTTP status and S3 error code.
     Answers(&'static str, &'static str),
-    /// The same, so many times.
+    /// Responds to the first N matching requests with the given HTTP status and S3 error code.
     AnswersAtFirst(usize, &'static str, &'static str),
-    /// Does the work and hangs up, so many times.
+    /// Executes the first N matching requests, but closes the connection without responding.
     LosesAnswer(usize),
-    /// Answers 503 so many times.
+    /// Responds to the first N matching requests with 503 Service Unavailable.
     IsBusy(usize),
-    /// Never answers, so many times.
+    /// Ignores the first N matching requests, leaving the connection open without ever responding.
     Swallows(usize),
-    /// Breaks its answer off, so many times.
+    /// Truncates the responses to the first N matching requests by closing the connection after the headers.
     BreaksOff(usize),
 }
 
-/// The settings of the bucket.
+/// Configuration of the mock S3 bucket.
 #[derive(Default)]
 pub(super) struct Bucket {
-    /// It has Object Lock, and so versions, and takes no upload without a checksum.
+    /// Whether Object Lock is enabled, which implies versioning and rejects uploads without a checksum.
     pub(super) is_locked: bool,
-    /// It takes no upload while its objects have so many bytes.
+    /// Storage quota in bytes. Uploads are rejected while the total size of the objects is at or above the quota.
     pub(super) quota_bytes: Option<usize>,
-    /// These objects are listed, but can't be read.
+    /// Names of archived objects, which appear in listings but can't be read.
     pub(super) archived: Vec<String>,
 }
 
@@ -51,19 +52,21 @@ pub(super) struct S3 {
 
 #[derive(Default)]
 struct State {
-    /// By their names below the URL, each with the minute in which it was written.
+    /// Stored objects, keyed by name relative to `URL`. Each value holds the simulated minute of the write and the
+    /// contents.
     objects: BTreeMap<String, (u32, Vec<u8>)>,
-    /// The parts of unfinished uploads, by their numbers.
+    /// Parts of incomplete multipart uploads, keyed by object name and then by part number.
     parts: BTreeMap<String, BTreeMap<u32, Vec<u8>>>,
     minute: u32,
-    /// The first line of each request so far.
+    /// The HTTP request line of every request received so far.
     requests: Vec<String>,
     bucket: Bucket,
     trouble: Option<(String, usize, Trouble)>,
     is_troubled: bool,
 }
 
-/// The variables for a store on loopback. With them `kv` asks no other address, and needs no roots of the system.
+/// Returns the environment variables that point `kv` at an S3 server on a loopback port. With these set, `kv` contacts
+/// no other address and doesn't need the system's root certificates.
 pub(super) fn variables(port: u16) -> Vec<(&'static str, String)> {
     let variables = [
         ("AWS_ENDPOINT", &*format!("http://127.0.0.1:{port}")),
@@ -90,24 +93,25 @@ impl S3 {
         s3
     }
 
-    /// Lets the cluster's `kv` find this store.
+    /// Configures the cluster's `kv` commands to use this mock S3 server.
     pub(super) fn serve(&self, cluster: Cluster) -> Cluster {
         Cluster { variables: variables(self.port), ..cluster }
     }
 
-    /// Troubles the requests that begin like `PUT files/`, after so many of them.
+    /// Injects a fault into requests that start with `request` (for example `PUT files/`), after letting the first
+    /// `after` of them through.
     pub(super) fn trouble(&self, request: &str, after: usize, trouble: Trouble) {
         let mut state = self.state.lock().unwrap();
         state.trouble = Some((request.to_owned(), after, trouble));
         state.is_troubled = false;
     }
 
-    /// Whether a request has met the trouble.
+    /// Returns whether any request has triggered the injected fault.
     pub(super) fn is_troubled(&self) -> bool {
         self.state.lock().unwrap().is_troubled
     }
 
-    /// The number of the requests so far that begin so.
+    /// Returns the number of received requests whose request line starts with `request`.
     pub(super) fn requests(&self, request: &str) -> usize {
         self.state.lock().unwrap().requests.iter().filter(|line| line.starts_with(request)).count()
     }
@@ -133,7 +137,7 @@ impl S3 {
         self.state.lock().unwrap().objects[name].1.clone()
     }
 
-    /// Changes an object behind the back of `kv`. `None` deletes it.
+    /// Overwrites an existing object directly, bypassing `kv`, or deletes it if `bytes` is `None`.
     pub(super) fn write(&self, name: &str, bytes: Option<Vec<u8>>) {
         let objects = &mut self.state.lock().unwrap().objects;
         let (minute, _) = objects.remove(name).unwrap();
@@ -218,7 +222,8 @@ impl State {
         (format!("200 OK{version}"), Vec::new())
     }
 
-    /// Begins, continues, completes or aborts an upload in parts. As MinIO, it forgets one that is complete.
+    /// Handles a request to start, continue, complete or abort a multipart upload. Like MinIO, the mock discards an
+    /// upload's state once it is complete.
     fn upload(&mut self, name: &str, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
         if head.contains("?uploads") {
             self.parts.insert(name.to_owned(), BTreeMap::new());
@@ -235,7 +240,7 @@ impl State {
         ("200 OK".to_owned(), "<Result><ETag>1</ETag></Result>".into())
     }
 
-    /// Returns the status with any further fields, and the body.
+    /// Executes an S3 request. Returns the HTTP status, followed by any extra headers, and the response body.
     fn apply(&mut self, head: &str, body: Vec<u8>) -> (String, Vec<u8>) {
         let name = between(head, " ", ' ').unwrap_or_default();
         if let Some((name, query)) = name.split_once('?')
@@ -250,7 +255,7 @@ impl State {
             self.objects.remove(name);
             String::new()
         } else if head.starts_with("POST") {
-            // As some vendors, it deletes no objects in bulk.
+            // Like some S3 vendors, the mock doesn't support bulk deletes.
             return error("501 Not Implemented", "NotImplemented");
         } else if head.starts_with("GET") && self.bucket.archived.iter().any(|archived| archived == name) {
             return error("403 Forbidden", "InvalidObjectState");

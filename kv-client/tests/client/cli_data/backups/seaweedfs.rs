@@ -1,4 +1,4 @@
-//! A backup in a real S3-compatible store, on loopback.
+//! Tests backups against SeaweedFS, a real S3-compatible object store, running on loopback.
 
 use std::{
     fs,
@@ -34,7 +34,8 @@ fn a_backup_goes_to_seaweedfs_in_parts_and_comes_back() {
             "-s3.localSocket=s3.sock",
         ])
         .args(flags.concat().iter().zip(ports).map(|(flag, port)| format!("{flag}={port}")));
-    // It takes its administrator from the same variables, and makes the bucket with the first write.
+    // SeaweedFS reads its admin credentials from the same environment variables, and creates the bucket on the first
+    // write.
     let child = weed.envs(variables(ports[0])).current_dir(directory).stderr(Stdio::null()).spawn().unwrap();
     let _weed = Running { child, lines: mpsc::channel().1 };
     old.variables = variables(ports[0]);

@@ -1,4 +1,5 @@
-//! Some keys of a backup: read without a cluster, and restored beside newer ones.
+//! Tests working with a subset of a backup's keys: reading them without a cluster, and restoring them alongside newer
+//! data.
 
 use std::path::Path;
 

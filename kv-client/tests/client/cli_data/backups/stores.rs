@@ -1,4 +1,5 @@
-//! Object stores that are busy, locked or archived, and slips in their variables.
+//! Tests object stores that are overloaded, use Object Lock or archive objects, and mistakes in their environment
+//! variables.
 
 use std::fs;
 
@@ -20,7 +21,8 @@ fn filled(s3: &S3) -> Cluster {
 fn a_request_is_repeated_for_as_long_as_the_store_timeout_allows() {
     let s3 = S3::start();
     let cluster = filled(&s3);
-    // The library alone gives up after 10 retries. With this timeout no pause is longer than a second.
+    // The object store library on its own gives up after 10 retries. With this timeout, the backoff never exceeds one
+    // second.
     s3.trouble("PUT backups/", 0, Trouble::IsBusy(11));
     cluster.ok(&format!("backup {URL} --store-timeout 30s"));
 
@@ -71,7 +73,7 @@ fn an_upload_in_parts_is_begun_again_only_if_the_store_has_lost_it() {
     fastrand::fill(&mut noise);
     cluster.run(&[b"blob", b"put", b"files/noise", b"-"], &noise).ok();
 
-    // The first POST begins the upload, and the second completes it.
+    // The first POST starts the multipart upload and the second completes it.
     for (trouble, copies) in [
         (Trouble::LosesAnswer(1), 1),
         (Trouble::BreaksOff(1), 1),
@@ -224,7 +226,7 @@ fn a_store_whose_last_backup_is_encrypted_gets_no_plain_one_by_mistake() {
     Cluster::start().kv(&format!("backup {url}")).fails(2, "--no-encryption");
     assert_eq!(cluster.backups(&url), 1);
 
-    // Each cluster goes by its own last backup.
+    // Each cluster only considers its own latest backup.
     cluster.ok(&format!("backup {url} --no-encryption"));
     Cluster::start().ok(&format!("backup {url} --encrypt-to {}", cluster.identity("other").1));
     cluster.ok(&format!("backup {url} --bytes-per-second 512MiB"));

@@ -1,4 +1,4 @@
-//! A restore or an import writes a topic, and a blob, whole or not at all.
+//! Tests that a restore or import writes each topic and each blob either completely or not at all.
 
 use std::{collections::BTreeSet, fs, io::Write};
 
@@ -10,7 +10,7 @@ use crate::cli_data::Ran;
 
 const PIECE_BYTES: usize = kv_client::blobs::PIECE_BYTES;
 
-/// A cluster with a key, the queue `jobs` with three messages, and the blob `films/one` of three pieces.
+/// Starts a cluster that contains a plain key, a queue `jobs` with three messages, and a three-piece blob `films/one`.
 fn with_all_kinds() -> Cluster {
     let cluster = Cluster::start();
     until(|| cluster.kv("topic create jobs --queue --partitions 16 --group workers").code == 0);
@@ -25,7 +25,7 @@ impl Cluster {
         self.run(&[b"publish", b"jobs"], lines.as_bytes()).ok();
     }
 
-    /// Takes all waiting messages.
+    /// Consumes all waiting messages from the `jobs` queue and returns them sorted.
     fn consume(&self) -> Vec<String> {
         let mut messages: Vec<_> =
             self.ok("consume jobs --group workers --wait 1s").lines().map(str::to_owned).collect();
@@ -33,7 +33,8 @@ impl Cluster {
         messages
     }
 
-    /// Puts a blob that begins with this byte. The rest is random, so that its pieces make the largest files.
+    /// Uploads a blob whose first byte is `byte`. The rest is random, so the files holding its pieces are the largest
+    /// in a backup.
     fn put_blob(&self, name: &str, byte: u8) {
         let mut content = vec![byte; 2 * PIECE_BYTES + 1];
         fastrand::fill(&mut content[1..]);
@@ -48,7 +49,7 @@ impl Cluster {
         thirds.len() > 1
     }
 
-    /// The first byte of a blob, if it is there. It must be whole.
+    /// Returns the first byte of a blob, or `None` if the blob doesn't exist. Panics if the blob is incomplete.
     fn blob(&self, name: &str) -> Option<u8> {
         let ran = self.kv(&format!("blob get films/{name} -"));
         if ran.code == 3 {
@@ -106,7 +107,7 @@ fn the_key_of_a_blob_restores_its_pieces_too_and_no_garbage_takes_them() {
     cluster.kv(&restore).fails(2, "other values of 1 key\n  blobs/films/o/one\n");
     cluster.ok(&format!("{restore} --yes"));
 
-    // Without their timers, all three uploads that were replaced or deleted are due.
+    // Deleting the timer keys makes all three replaced or deleted uploads eligible for garbage collection.
     cluster.ok("del --prefix blobs/films/t/ --yes");
     cluster.ok("blob gc films");
     assert_eq!([cluster.blob("one"), cluster.blob("two")], [Some(1), Some(2)]);
@@ -134,7 +135,8 @@ fn an_import_leaves_out_a_topic_that_exists_and_all_that_comes_in_part() {
     new.import(export.lines().filter(lacks_a_piece)).fails(4, "the blob films/one is left out");
     assert_eq!(new.blob("one"), None);
 
-    // An import that stops shows nothing of either, and goes on from the first line of one.
+    // An aborted import exposes neither the topic nor the blob, and suggests resuming from the first line that belongs
+    // to one of them.
     new.import(["{\"key\":\"a\",\"value\":\"1\"}"].into_iter().chain(export.lines()).chain(["{"]))
         .fails(2, "--from-line 2");
     assert_eq!(new.ok("topic list").trim(), "probe");
@@ -188,13 +190,14 @@ fn keys_of_an_application_below_the_same_prefixes_are_ordinary() {
 #[test]
 #[ignore = "slow"]
 fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
-    // Pieces have random keys. If one shard had the whole blob, no key would be left by which the restore could name it.
+    // Pieces have random keys, so retry until the blob spans several shards. If the lost shard held the entire blob, no
+    // key would remain from which the restore could name it.
     let cluster = (0..20).map(|_| with_all_kinds()).find(Cluster::has_blobs_in_several_shards).unwrap();
     let new = Cluster::start();
     let url = cluster.path("store");
     cluster.fill(100, 10);
     cluster.back_up(&url);
-    // It has a piece of the blob, and each of the three shards has a partition of the topic.
+    // The largest file holds a piece of the blob, and each of the three shards holds a partition of the topic.
     flip_a_bit(&files(&url, "files").pop().unwrap());
 
     for rest in [" --dry-run", ""] {
@@ -207,7 +210,7 @@ fn a_topic_or_a_blob_that_has_lost_a_shard_is_left_out_of_a_restore() {
     assert!(!new.content().is_empty());
 }
 
-/// A cluster whose queue `jobs` has a delayed message, with an id that is no text.
+/// Starts a cluster whose `jobs` queue contains a delayed message with a non-UTF-8 deduplication id.
 fn with_a_timer() -> Cluster {
     let cluster = Cluster::start();
     until(|| cluster.kv("topic create jobs --queue --group workers --dedup-window 1h").code == 0);
@@ -216,7 +219,7 @@ fn with_a_timer() -> Cluster {
 }
 
 impl Cluster {
-    /// Returns whether the publish was a duplicate.
+    /// Publishes a delayed message with a fixed deduplication id, and returns whether it was reported as a duplicate.
     fn publish_late(&self) -> bool {
         let arguments: [&[u8]; 9] =
             [b"publish", b"jobs", b"late", b"--delay", b"1h", b"--id", b"\xff/id", b"-o", b"json"];

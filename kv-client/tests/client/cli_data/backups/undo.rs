@@ -1,16 +1,16 @@
-//! `kv undo`, case by case. [`super::undo_model`] draws its cases.
+//! Tests `kv undo` with fixed scenarios. See [`super::undo_model`] for the randomized tests.
 
 use std::time::SystemTime;
 
 use super::{Cluster, files, flip_a_bit, json, pruning::redate};
 
-/// A cluster in which a mistake has deleted `key-1`, overwritten `key-2` and created `key-x`.
+/// A scenario for `kv undo`: between two backups, a mistake deleted `key-1`, overwrote `key-2` and created `key-x`.
 pub(super) struct Mistake {
-    /// The keys from before it.
+    /// The cluster's contents before the mistake.
     pub(super) content: Vec<String>,
-    /// The ids of the backups around it.
+    /// Ids of the backups taken before and after the mistake.
     ids: [String; 2],
-    /// The command that undoes it.
+    /// The `kv undo` command that reverts the mistake.
     pub(super) undo: String,
 }
 

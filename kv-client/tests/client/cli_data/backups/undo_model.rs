@@ -1,10 +1,11 @@
-//! The judge of `kv undo`: seeded histories on a real node, against a model.
+//! Model-based test of `kv undo`: runs seeded random histories on a real node and compares the result with a model.
 //!
-//! One writer makes drawn puts, deletes, transactions and expiries, and notes the state after each. Two backups and two
-//! splits happen meanwhile, so each backup has one of several states. Then `kv undo` runs and is killed, several times,
-//! while another writer overwrites some of the keys. The result must be the model's for some two of those states.
+//! A single writer performs random puts, deletes, transactions and expirations, and records the state after each one.
+//! Two backups and up to two shard splits run concurrently, so each backup could have captured any of several states.
+//! `kv undo` is then started and killed repeatedly while another writer overwrites some of the keys. The final result
+//! must match the model's for some pair of those candidate states.
 //!
-//! `KV_SEEDS=100..200` chooses other seeds for the slow test.
+//! Set `KV_SEEDS=100..200` to run the slow test with other seeds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,25 +30,25 @@ const HOUR: Duration = Duration::from_secs(3600);
 struct Stored {
     value: String,
     has_ttl: bool,
-    /// The step that wrote the value. It stands for the revision.
+    /// The writer step that wrote the value. The model uses this in place of the revision.
     step: usize,
 }
 
 type State = BTreeMap<String, Stored>;
 
-/// The keys as `kv export` shows them: each with its value, and whether it expires.
+/// The cluster's contents as reported by `kv export`: maps each key to its value and whether it has a TTL.
 type Seen = BTreeMap<String, (String, bool)>;
 
-/// Every eighth key is outside the prefix.
+/// Returns the key with the given number. Every eighth key lies outside the prefix being undone.
 fn key(number: usize) -> String {
     format!("{}{number}", if number.is_multiple_of(8) { "out/" } else { PREFIX })
 }
 
-/// A writer that has one call under way at a time.
+/// A sequential writer that performs random operations, with one request in flight at a time.
 struct Writer<'a> {
     client: &'a Client,
     rng: Rng,
-    /// The state after each step, beginning with the empty one.
+    /// The model state after each step, starting with the initial empty state.
     states: Vec<State>,
 }
 
@@ -56,7 +57,7 @@ impl Writer<'_> {
         let step = self.states.len();
         let mut state = self.states[step - 1].clone();
         let name = key(self.rng.usize(..KEYS));
-        // Some values recur, so that a key can return to its earlier value with a new revision.
+        // Some values repeat, so a key can return to an earlier value with a new revision.
         let value = if self.rng.u32(..4) == 0 { "common".to_owned() } else { format!("value {step}") };
         let stored = |has_ttl| Stored { value: value.clone(), has_ttl, step };
 
@@ -111,14 +112,14 @@ impl Writer<'_> {
     }
 }
 
-/// The writer's states, and the two backups among them.
+/// The sequence of states that the writer produced, and the two backups taken while it ran.
 struct History {
     states: Vec<State>,
-    /// The id of each backup, and the states that it may have.
+    /// Each backup's id, and the range of indexes into `states` that it may have captured.
     backups: [(String, RangeInclusive<usize>); 2],
 }
 
-/// Takes the backups and splits shards while the writer runs.
+/// Generates a history by running the writer while concurrently taking two backups and randomly splitting shards.
 fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut Rng) -> History {
     let steps = AtomicUsize::new(0);
     let stops = AtomicBool::new(false);
@@ -132,7 +133,7 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
                 until(|| done() >= wanted);
                 let first = done();
                 let id = cluster.back_up(&cluster.path("store"));
-                // A call may be under way, and an expiry is two steps.
+                // Allow for one in-flight request, which counts as two steps if it is an expiration.
                 (id, first..=done() + 2)
             };
 
@@ -161,8 +162,8 @@ fn make_history(cluster: &Cluster, runtime: &Runtime, client: &Client, rng: &mut
     History { states: writer.states, backups }
 }
 
-/// The promise: the keys that differ between the backups get their earlier state, unless they have changed since, or the
-/// first backup that has them gives them a time to live.
+/// Computes the expected result of `kv undo`. Keys under the prefix that differ between the two backups revert to their
+/// earlier state, unless they changed again afterwards or have a TTL in the first backup that contains them.
 fn undone(earlier: &State, later: &State, present: &State) -> Seen {
     let seen = |stored: &Stored| (stored.value.clone(), stored.has_ttl);
     let result = (0..KEYS).map(key).filter_map(|name| {
@@ -175,8 +176,8 @@ fn undone(earlier: &State, later: &State, present: &State) -> Seen {
     result.collect()
 }
 
-/// Runs the undo, and kills it after some of its writes. As it begins to write, a sixth of the keys are overwritten.
-/// Returns those keys.
+/// Runs `kv undo` and kills it after a random number of writes. As soon as it starts writing, about a sixth of the keys
+/// are overwritten concurrently. Returns the overwritten keys.
 async fn undo_beside_a_writer(cluster: &Cluster, client: &Client, undo: &str, rng: &mut Rng) -> Vec<String> {
     let mut changes = client.watch_prefix(PREFIX).await.unwrap();
     let mut running = cluster.spawn(undo, None);

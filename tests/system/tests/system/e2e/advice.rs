@@ -1,4 +1,5 @@
-//! Follows the advice of `kv-server`, `kv` and the doctor as an operator would: with real processes, and the quoted commands.
+//! Follows the advice printed by `kv-server`, `kv` and `kv doctor` as an operator would, running the suggested commands
+//! as real processes.
 
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
@@ -9,7 +10,8 @@ use crate::programs;
 
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Three machines, from 0. As founders they are the nodes 1 to 3.
+/// Three simulated machines, indexed from 0, each running at most one server process. When they bootstrap a cluster
+/// together, they become nodes 1 to 3.
 struct Machines {
     processes: [Option<Process>; 3],
     ports: [u16; 6],
@@ -18,14 +20,14 @@ struct Machines {
 
 impl Machines {
     fn new() -> Self {
-        // The ports would not stay free during a build.
+        // Build the binaries first, since the ports might not stay free for the duration of a build.
         programs::directory();
         let mut ports = free_ports().unwrap();
         ports.sort_unstable();
         Self { processes: Default::default(), ports, directory: TempDir::new().unwrap() }
     }
 
-    /// A cluster with one key. `line` gives the command of each machine.
+    /// Bootstraps a three-node cluster and writes one key to it. `line` returns the server command for each machine.
     async fn founded(line: fn(&Self, usize) -> String) -> Self {
         let mut machines = Self::new();
         (0..3).for_each(|machine| machines.start(machine, &line(&machines, machine)));
@@ -67,7 +69,8 @@ impl Machines {
         command
     }
 
-    /// Fills in the placeholders of a command, and starts it in place of the machine's process.
+    /// Substitutes the placeholders in a command line and starts it on `machine`, replacing any process already running
+    /// there.
     fn start(&mut self, machine: usize, line: &str) {
         let line = line
             .replace("--peer HOST:PORT", &format!("--peer {}", self.peer(machine)))
@@ -86,7 +89,8 @@ impl Machines {
         fs::remove_dir_all(self.data(machine)).unwrap();
     }
 
-    /// Waits until a node exits with these words, and returns its message.
+    /// Waits for the server on `machine` to exit, asserts that its last log line contains `words`, and returns that
+    /// line.
     async fn exits_with(&mut self, machine: usize, words: &str) -> String {
         let process = self.processes[machine].as_mut().unwrap();
         until(PATIENCE, async || process.ended().ok_or("it still runs")).await.unwrap();
@@ -95,7 +99,7 @@ impl Machines {
         message
     }
 
-    /// Repeats a command until it prints these words, and returns all that it has printed.
+    /// Reruns a command until its output contains `words`, and returns the stdout and stderr of that run.
     async fn says(&self, line: &str, words: &str) -> String {
         let look = async || {
             let ran = self.command(line).output().unwrap();
@@ -103,7 +107,7 @@ impl Machines {
             if said.contains(words) {
                 return Ok(said);
             }
-            // Each look starts a process.
+            // Poll slowly, because each attempt spawns a process.
             tokio::time::sleep(Duration::from_millis(300)).await;
             Err(said)
         };
@@ -113,7 +117,7 @@ impl Machines {
         })
     }
 
-    /// Waits until each machine serves the key, and one may fail.
+    /// Waits until every machine serves the test key and the cluster can tolerate one node failure.
     async fn is_whole(&self) {
         for machine in 0..3 {
             self.says(&format!("kv get key --endpoints {}", self.client(machine)), "kept").await;
@@ -122,7 +126,8 @@ impl Machines {
     }
 }
 
-/// The command with this beginning, which a message has in backticks or in a line of its own.
+/// Extracts the command that starts with `beginning` from a message, where it appears either in backticks or on its own
+/// line.
 #[track_caller]
 fn quoted<'a>(message: &'a str, beginning: &str) -> &'a str {
     let mut parts = message.split(['`', '\n']).map(str::trim);
@@ -188,7 +193,7 @@ async fn lost_nodes_with_ids_are_replaced_as_the_node_and_the_status_say() {
     machines.start(2, &format!("kv-server serve {}", quoted(&advice, "--join")));
     machines.is_whole().await;
 
-    // The next one gets a machine with other addresses.
+    // The next lost node is replaced by a machine with different addresses.
     machines.wipe(1);
     let advice = machines.says("kv status -o table", "node 2 is silent").await;
     [machines.ports[1], machines.ports[4]] = free_ports().unwrap();
@@ -221,7 +226,8 @@ async fn a_recovered_cluster_gets_a_new_node_and_one_that_was_left_behind() {
 #[cfg(target_os = "linux")]
 #[ignore = "slow"]
 async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_helps() {
-    // To kv this is a name. The resolver turns it into 127.0.1.1, without /etc/hosts or DNS. The peers call 127.0.0.1.
+    // kv treats `127.0.257` as a hostname, and the resolver turns it into 127.0.1.1 without using /etc/hosts or DNS.
+    // The peers connect to 127.0.0.1.
     let mut machines = Machines::new();
     let line = format!("{} --peer 127.0.257:{}", machines.with_ids(0), machines.ports[0]);
     machines.start(0, &line);
@@ -231,7 +237,7 @@ async fn a_name_that_leads_to_loopback_is_told_to_clients_with_the_flag_that_hel
     machines.says("kv doctor --timeout 500ms", cause).await;
     let advice = machines.says("kv status --timeout 500ms", cause).await;
 
-    // A test opens no port to other machines.
+    // Tests must not expose ports to other machines.
     let flag = quoted(&advice, "--peer-listen").replace("0.0.0.0", "127.0.0.1");
     machines.start(0, &format!("{line} {flag}"));
     machines.says("kv put key kept -o table", "OK").await;

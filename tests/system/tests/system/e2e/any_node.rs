@@ -1,4 +1,4 @@
-//! A client may ask any node: unary calls are forwarded to the leader.
+//! Tests that clients can send requests to any node, because unary calls are forwarded to the leader.
 
 use kv_proto::v1::{DeleteRequest, ErrorKind, Outcome, put_request::Condition};
 use tonic::Code;
@@ -29,7 +29,7 @@ async fn every_node_writes_reads_and_deletes_keys_of_every_shard() {
             }
         }
 
-        // Single calls and kv-client see each other's writes.
+        // Unary calls and kv-client see each other's writes.
         for key in keys(24) {
             assert_eq!(client.get(&key).await.unwrap().unwrap().value, format!("{key} by {writer}"));
             client.put(&key, "by the client").await.unwrap();

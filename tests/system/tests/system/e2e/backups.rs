@@ -1,4 +1,5 @@
-//! The drill, through the library: a cluster is lost with all its disks, and comes back from its backup.
+//! Disaster recovery tests using the backup library: a cluster is lost along with all its disks, and is restored from a
+//! backup.
 
 use std::time::Duration;
 
@@ -24,7 +25,8 @@ async fn store() -> (tempfile::TempDir, Store) {
     (directory, store)
 }
 
-/// An address that outlives the node behind it.
+/// Starts a TCP proxy that forwards each connection to the node currently at index `at` of `behind`. Returns the
+/// proxy's address, which stays the same when the node is replaced.
 async fn host(at: usize, behind: watch::Receiver<Vec<String>>) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -71,7 +73,7 @@ async fn a_lost_cluster_comes_back_on_five_nodes_and_its_clients_are_told() {
     assert_eq!(new.put("key", "late").if_revision(last).await.unwrap_err().kind(), ErrorKind::Conflict);
     let token = new.put("key", "new").durability(Durability::Async).await.unwrap().token.unwrap();
     assert_eq!(new.wait_durable(token).await.unwrap(), Fate::Durable);
-    // The lost cluster may have given a token for the same place in its log.
+    // The lost cluster may have issued a token for the same Raft log position.
     let twin = Token { term: lost_token.term, ..token };
     assert_eq!(new.wait_durable(twin).await.unwrap(), Fate::Unknown);
     let cause = format!("belongs to cluster {}, not {}", new.cluster_id().await.unwrap(), drill.backup.cluster);
@@ -139,7 +141,7 @@ async fn revisions_rise_over_restores_that_follow_each_other_at_once() {
     original.put("key", "value").await.unwrap();
     let first = store.back_up(&original, &BackupOptions::default()).await.unwrap().backup;
 
-    // Returns a new revision of the restored cluster, and a backup of that cluster.
+    // Restores `backup` into a new cluster. Returns the key's new revision and a backup of the restored cluster.
     let restore = async |backup: &Backup, from: &Store, into: &Store| {
         let nodes = cluster(1).await;
         let client = client(&nodes).await;

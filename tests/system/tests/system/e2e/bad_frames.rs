@@ -1,4 +1,5 @@
-//! Invalid bytes may end the connection that carries them. The node and all other connections go on.
+//! Tests that malformed input at worst closes the connection it arrived on. The node and all other connections keep
+//! working.
 
 use std::{
     io::{Read, Write},
@@ -13,14 +14,15 @@ use crate::e2e::{
     support::{PATIENCE, address, client, cluster, whole},
 };
 
-/// The preface of every HTTP/2 connection of a client.
+/// The connection preface that every HTTP/2 client sends first.
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
-/// Sends bytes and reads until the other side ends the connection, which it has to do.
+/// Sends `bytes` on a new connection and reads until the server closes it. Panics if the server leaves the connection
+/// open.
 fn send_garbage(address: SocketAddr, bytes: &[u8]) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
-    // The other side may close the connection while this side still sends, or reset it. Both count as an end.
+    // The server may close or reset the connection while we are still sending. Both are acceptable.
     let _sent = stream.write_all(bytes);
     let _closed = stream.shutdown(Shutdown::Write);
     let mut answer = Vec::new();
@@ -30,7 +32,7 @@ fn send_garbage(address: SocketAddr, bytes: &[u8]) {
     }
 }
 
-/// An HTTP/2 frame.
+/// Encodes an HTTP/2 frame. `length` doesn't have to match the payload.
 fn frame(length: u32, kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
     let mut frame = length.to_be_bytes()[1..].to_vec();
     frame.extend([kind, flags]);
@@ -50,18 +52,19 @@ fn garbage() -> Vec<Vec<u8>> {
         noise.clone(),
         PREFACE[..10].to_vec(),
         after_preface(&noise),
-        // A frame over the maximum length, a frame of unknown type, invalid headers, data on an unopened stream.
+        // An oversized frame, an unknown frame type, invalid headers, and data on an unopened stream.
         after_preface(&frame(0x00ff_ffff, 0, 0, 1, &[0; 100])),
         after_preface(&[frame(0, 4, 0, 0, &[]), frame(8, 0xee, 0xff, 1, &[1; 8])].concat()),
         after_preface(&[frame(0, 4, 0, 0, &[]), frame(16, 1, 4, 1, &[0xff; 16])].concat()),
         after_preface(&[frame(0, 4, 0, 0, &[]), frame(4, 0, 1, 77, &[1; 4])].concat()),
-        // The frames of peers: nothing, noise, empty frames, a frame without an end, and one that is no message.
+        // The peer framing protocol: no frames, random bytes, empty frames, a truncated frame, and a frame that isn't a
+        // valid message.
         raw::FRAMES_PREFACE.to_vec(),
         [raw::FRAMES_PREFACE, &noise].concat(),
         [raw::FRAMES_PREFACE, &[0; 1_000]].concat(),
         [raw::FRAMES_PREFACE, &raw::peer_frame(&noise)[..100]].concat(),
         [raw::FRAMES_PREFACE, &raw::peer_frame(&noise)].concat(),
-        // Invalid settings.
+        // An invalid SETTINGS frame.
         after_preface(&frame(6, 4, 0, 0, &[0, 5, 0, 0, 0, 1])),
     ]
 }
@@ -97,7 +100,7 @@ async fn frames_that_hold_no_message_of_ours() {
 
     let mut random = fastrand::Rng::with_seed(2);
     let noise: Vec<u8> = (0..1_000).map(|_| random.u8(..)).collect();
-    // A field with an invalid wire type, a length beyond the end, an unterminated varint, random bytes.
+    // An invalid wire type, a length that runs past the end, an unterminated varint, and random bytes.
     let messages: [&[u8]; 4] =
         [&[0x0f], &[0x0a, 0x7f, 1], &[0x08, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff], &noise];
     for (at, path) in [
@@ -115,7 +118,7 @@ async fn frames_that_hold_no_message_of_ours() {
         }
     }
 
-    // An unknown path, and the services of one port at the other.
+    // An unknown method, a peer method on the client port, and a client method on the peer port.
     for (at, path) in
         [(&clients, "/kv.v1.Kv/Frobnicate"), (&clients, "/kv.v1.Peer/Exchange"), (&peers, "/kv.v1.Kv/Put")]
     {

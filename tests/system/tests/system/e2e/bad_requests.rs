@@ -1,4 +1,4 @@
-//! Each invalid request is refused with a sentence that gives the reason, and changes nothing.
+//! Tests that invalid requests are rejected with a message that explains why, and have no effect.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::e2e::{
     support::{address, client, cluster, until, whole},
 };
 
-/// A cluster with a key that must still be there at the end.
+/// Starts a three-node cluster with a canary key, `witness`, that must be unchanged at the end of the test.
 async fn with_a_witness() -> (TestCluster, Client) {
     give_a_witness(cluster(3).await).await
 }
@@ -33,7 +33,7 @@ async fn is_unharmed(cluster: &TestCluster, client: &Client) {
     }
 }
 
-/// The row of a shard with its leader's address.
+/// Returns the shard map entry of the shard that owns `key`, and the client address of its leader.
 async fn led(cluster: &TestCluster, client: &Client, key: &str) -> (v1::ShardRow, String) {
     let map = raw::topology(&address(cluster, 1)).await.map.unwrap();
     let position = kv_core::ring::position(key.as_bytes()).0;
@@ -50,7 +50,7 @@ async fn keys_and_values_out_of_bounds() {
     let long_key = vec![b'k'; kv_client::KEY_BYTES_MAX + 1];
     let long_value = vec![b'v'; kv_client::VALUE_BYTES_MAX + 1];
 
-    // Our client refuses it before it sends anything.
+    // kv-client rejects these requests before sending anything.
     for error in [
         client.put("", "x").await.unwrap_err(),
         client.get("").await.unwrap_err(),
@@ -60,7 +60,7 @@ async fn keys_and_values_out_of_bounds() {
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::Invalid, Outcome::NotApplied), "{error}");
     }
 
-    // Every node refuses it, for all other clients.
+    // Every node rejects them too, since other clients may not validate them.
     for node in cluster.nodes() {
         let mut unary = raw::unary(&address(&cluster, node)).await;
         for (request, says) in [
@@ -77,11 +77,11 @@ async fn keys_and_values_out_of_bounds() {
         let status = unary.get(raw::get("")).await.unwrap_err();
         assert_eq!(status.code(), Code::InvalidArgument);
 
-        // The refusals have not cost the connection.
+        // The connection is still usable after the rejections.
         unary.put(raw::put("valid", node.to_string())).await.unwrap();
         assert_eq!(unary.get(raw::get("valid")).await.unwrap().into_inner().entry.unwrap().value, node.to_string());
 
-        // A message over the limit is not even read.
+        // A message that exceeds the size limit is rejected without being read.
         let status = unary.put(raw::put("x", vec![0; 5 * 1024 * 1024])).await.unwrap_err();
         assert!(matches!(status.code(), Code::OutOfRange | Code::ResourceExhausted), "{status:?}");
     }
@@ -92,7 +92,7 @@ async fn keys_and_values_out_of_bounds() {
 
 #[tokio::test]
 async fn shards_epochs_and_options_that_can_not_be() {
-    // Above the first level only the key decides, and no epoch is stale.
+    // Use the first cluster level. At later levels, only the key determines the shard, so an epoch is never stale.
     let cluster = TestCluster::start_with(3, None, |config| config.settings.level = Level::FIRST);
     let (cluster, client) = give_a_witness(cluster.await.unwrap()).await;
     let (row, leader) = led(&cluster, &client, "witness").await;
@@ -171,11 +171,11 @@ async fn a_client_with_addresses_of_two_clusters() {
 
 #[tokio::test]
 async fn a_full_disk_refuses_writes_and_serves_reads() {
-    // No disk has this much free space.
+    // Require more free space than any disk has.
     let full = |config: &mut kv_server::Config| config.settings.disk_reserve_bytes = u64::MAX;
     let cluster = TestCluster::start_with(3, None, full).await.unwrap();
     let client = client(&cluster).await;
-    // A node checks its disk every second, so the first writes may still succeed.
+    // Nodes check their free space once per second, so the first writes may still succeed.
     let error = until("a write is refused", || async {
         client.put("hello", "world").deadline(Duration::from_secs(2)).await.err()
     })

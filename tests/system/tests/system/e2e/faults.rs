@@ -1,4 +1,5 @@
-//! Nodes and links fail and recover. No acknowledged write is lost, and callers only see latency.
+//! Tests node and network failures and recovery. No acknowledged write may be lost, and clients should only notice
+//! increased latency.
 
 use std::time::Duration;
 
@@ -6,14 +7,15 @@ use kv_client::{Client, ErrorKind, NodeId, Outcome, ShardStatus};
 
 use crate::e2e::support::{address, assert_keys, client, client_of, cluster, keys, put_keys, until, whole};
 
-/// Checks that all these keys have this value.
+/// Asserts that every one of `keys` has the given value.
 async fn assert_values(client: &Client, keys: impl Iterator<Item = String>, value: &str) {
     for entry in client.get_many(keys).await {
         assert_eq!(entry.unwrap().unwrap().value, value);
     }
 }
 
-/// Waits until the leader of each shard reports the node as active, or as silent. The node may also lead the shard.
+/// Waits until every shard's leader reports `node` as active or unresponsive, according to `is_active`. Shards that
+/// `node` itself leads always count as matching.
 async fn until_reported(client: &Client, node: NodeId, is_active: bool) {
     let is_reported = |shard: &ShardStatus| {
         let replica = shard.replicas.iter().find(|replica| replica.node == node).unwrap();
@@ -39,7 +41,7 @@ async fn each_node_may_be_killed_and_started_again_while_writes_go_on() {
         }
         cluster.kill(round).unwrap();
         assert_values(&client, keys(20), &format!("before {round}")).await;
-        // The majority now includes the node that missed these writes.
+        // The quorum now includes the node that missed these writes.
         for earlier in 1..round {
             assert_values(&client, keys(20).map(|key| format!("{key} without {earlier}")), "missed").await;
         }
@@ -80,7 +82,7 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
     }
 
     cluster.partition(&[1], &[2, 3]).unwrap();
-    // The client reaches all nodes and must find the side that serves.
+    // The client can reach all nodes, and has to find the majority side of the partition.
     for key in keys(20) {
         client.put(&key, "during").await.unwrap();
     }
@@ -89,7 +91,7 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
     let mut alone = crate::e2e::raw::unary(&address(&cluster, 1)).await;
     for key in keys(20) {
         let mut request = tonic::Request::new(crate::e2e::raw::get(key.clone()));
-        // Without this the node may forward the request.
+        // Without this header, the node may forward the request.
         request.metadata_mut().insert(kv_proto::HERE_ONLY, 1.into());
         request.set_timeout(Duration::from_millis(300));
         let answer = alone.get(request).await;
@@ -101,7 +103,7 @@ async fn the_majority_serves_through_a_partition_and_the_minority_does_not() {
     assert_values(&client, keys(20), "during").await;
     assert_values(&client, keys(30).skip(20), "before").await;
 
-    // The node that was cut off catches up.
+    // The previously isolated node catches up.
     until_reported(&client, NodeId(1), true).await;
     until("no replica lags", || async {
         let status = client.status().await.unwrap();

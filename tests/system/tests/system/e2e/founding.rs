@@ -1,4 +1,4 @@
-//! The founding of clusters.
+//! Tests cluster bootstrap.
 
 use kv_client::Client;
 use kv_server::{Config, Server, testing::TestCluster};
@@ -18,7 +18,7 @@ async fn three_nodes_found_one_cluster_with_a_leader_for_every_shard() {
     })
     .await;
     assert_eq!(status.nodes.len(), 3);
-    // Twelve shards by default, and the one that describes the cluster.
+    // There are twelve data shards by default, plus the meta shard.
     assert_eq!(status.shards.len(), 13);
     assert!(status.shards.iter().all(|shard| shard.replicas.len() == 3));
     let mut clusters = Vec::new();
@@ -65,7 +65,7 @@ async fn a_member_that_waits_for_the_others_says_so() {
         server.unready().filter(|reason| reason.contains("waiting for") && reason.contains('2'))
     })
     .await;
-    // Requests that it can't serve are refused with this reason.
+    // Requests that the node can't serve yet are rejected with the same reason.
     let status = raw::unary(&server.addresses().client.to_string()).await.get(raw::get("a")).await.unwrap_err();
     assert!(status.message().contains("waiting for"), "{status:?}");
     let client = Client::builder().endpoints([server.addresses().client.to_string()]);

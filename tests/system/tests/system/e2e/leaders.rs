@@ -1,4 +1,5 @@
-//! Leaders hand over or freeze while clients write, and no call fails. The simulator judges how long the calls wait.
+//! Tests that no request fails when a leader transfers leadership or freezes while clients are writing. The simulator
+//! checks how long such requests are delayed.
 
 use std::{cell::Cell, time::Duration};
 
@@ -16,13 +17,13 @@ use crate::e2e::{
     support::{PATIENCE, address, client, keys},
 };
 
-/// The only shard with keys.
+/// The test cluster's only data shard.
 const SHARD: ShardId = ShardId(1);
 const HAND_OVERS: u64 = 30;
-/// Two for each node, so that the leader has both its own calls and forwarded ones.
+/// Number of concurrent writers. There are two per node, so the leader handles both direct and forwarded requests.
 const WRITERS: u64 = 6;
 
-/// Three nodes with one shard.
+/// Starts a three-node cluster with a single data shard, applying `change` to each node's configuration.
 async fn one_shard(change: impl Fn(&mut Config)) -> TestCluster {
     let starting = TestCluster::start_with(3, None, |config| {
         config.shards = 1;
@@ -30,7 +31,7 @@ async fn one_shard(change: impl Fn(&mut Config)) -> TestCluster {
     });
     let cluster = timeout(PATIENCE, starting).await.expect("the cluster becomes ready").unwrap();
 
-    // A node that is found slow would pass each leadership on.
+    // Disable slow-node detection, because a node flagged as slow would give up every leadership it receives.
     let admin = client(&cluster).await.admin();
     until(async || admin.set("slow-ms", "0").await).await;
     cluster
@@ -40,7 +41,8 @@ async fn leader(admin: &Admin) -> NodeId {
     until(async || admin.layout().await.ok().and_then(|layout| layout.shard(SHARD)?.leader)).await
 }
 
-/// Requests a hand-over until the node leads. A request that meets an election may come to nothing.
+/// Requests a leadership transfer repeatedly until node `to` is the leader. A request that races with an election may
+/// have no effect.
 async fn hand_over(admin: &Admin, to: NodeId) {
     until(async || {
         let requested = admin.transfer_leadership(SHARD, to).await;
@@ -50,7 +52,8 @@ async fn hand_over(admin: &Admin, to: NodeId) {
     .await;
 }
 
-/// Puts rising numbers by single calls without a session, until `is_done`. Returns the key and its last number.
+/// Writes increasing numbers to one key, using unary puts without a session, until `is_done` is set. Returns the key
+/// and the last number written.
 async fn write_until(cluster: &TestCluster, writer: u64, puts: &Cell<u64>, is_done: &Cell<bool>) -> (String, u64) {
     let mut calls = raw::unary(&address(cluster, 1 + writer % 3)).await;
     let key = format!("writer-{writer}");
@@ -74,13 +77,13 @@ async fn write_until(cluster: &TestCluster, writer: u64, puts: &Cell<u64>, is_do
 #[tokio::test]
 #[ignore = "slow"]
 async fn hand_overs_fail_no_put_that_has_no_session() {
-    // A leader waits for its writes for half an election timeout, and an election may leave outcomes unknown. With a
-    // long timeout, a busy machine causes neither.
+    // Before a transfer, the leader waits up to half an election timeout for its pending writes, and an election can
+    // leave outcomes unknown. A long timeout keeps a busy machine from triggering either problem.
     let cluster = one_shard(|config| config.settings.election_ticks = 100).await;
     let client = client(&cluster).await;
     let admin = client.admin();
 
-    // Syncs that take a while keep writes pending at each hand-over, and the load light.
+    // Slow fsyncs ensure that writes are pending during each leadership transfer, and keep the load light.
     for node in cluster.nodes() {
         cluster.faults(node).unwrap().slow_log(Duration::from_millis(5 * node));
     }
@@ -109,7 +112,7 @@ async fn hand_overs_fail_no_put_that_has_no_session() {
 async fn a_paused_leader_stops_no_put_of_a_client() {
     let cluster = one_shard(|_| {}).await;
     let client = client(&cluster).await;
-    // From here on the client has a connection to the leader, and sends its puts there.
+    // After this write, the client is connected to the leader and sends its puts there.
     client.put("first", "before").await.unwrap();
 
     let paused = leader(&client.admin()).await;
@@ -119,7 +122,8 @@ async fn a_paused_leader_stops_no_put_of_a_client() {
         put.unwrap();
     }
 
-    // The node wakes up with puts that were sent again to its successor. They must not undo later ones.
+    // When the paused node resumes, it still holds puts that were already retried on the new leader. They must not
+    // overwrite these later writes.
     for key in keys(20) {
         client.put(&key, "later").await.unwrap();
     }

@@ -1,6 +1,6 @@
-//! Whole clusters as users have them: real servers on loopback sockets and real files, in this process.
+//! End-to-end tests of complete clusters: real servers running in this process, with loopback sockets and real files.
 //!
-//! No test sleeps for a fixed time. Each waits for a condition, with a deadline that only a broken build reaches.
+//! No test sleeps for a fixed time. Each waits for a condition, with a timeout that only a broken build should hit.
 
 mod advice;
 mod any_node;

@@ -1,4 +1,4 @@
-//! The operations of an application, through kv-client.
+//! Tests the basic key-value operations through kv-client.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A connection that is not from a peer is refused with the reason, and false messages of a peer do no harm.
+//! Tests that connections from non-peers are rejected with a reason, and that bogus messages from a peer are harmless.
 
 use kv_proto::v1::{
     self, ConnectionKind, Envelope, PeerBatch, PeerHello, PeerMessage, RaftMessage, RaftMessageType, RefusalReason,
@@ -22,7 +22,7 @@ use crate::e2e::{
     support::{PATIENCE, address, client, cluster, keys, until, whole},
 };
 
-/// A greeting of node 2 to node 1, as the real node would send it.
+/// Builds the handshake message that node 2 would send to node 1.
 async fn hello(cluster: &TestCluster) -> PeerHello {
     let topology = raw::topology(&address(cluster, 1)).await;
     let nodes = topology.map.unwrap().nodes;
@@ -38,14 +38,15 @@ async fn hello(cluster: &TestCluster) -> PeerHello {
     }
 }
 
-/// The two ways in which peers send envelopes.
+/// The transport that a peer uses to send envelopes: gRPC, or length-prefixed frames directly over TCP.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum By {
     Grpc,
     Frames,
 }
 
-/// Sends envelopes as frames, and returns the first that comes back.
+/// Connects to a peer port, sends `envelopes` as length-prefixed frames, and returns the first envelope received in
+/// response.
 async fn exchange_frames(address: SocketAddr, mut envelopes: mpsc::Receiver<Envelope>) -> Envelope {
     let (mut read, mut write) = TcpStream::connect(address).await.unwrap().into_split();
     tokio::spawn(async move {
@@ -63,7 +64,7 @@ async fn exchange_frames(address: SocketAddr, mut envelopes: mpsc::Receiver<Enve
     Envelope::decode(&answer[..]).unwrap()
 }
 
-/// Greets node 1 and returns its answer, with a sender for further messages.
+/// Performs the peer handshake with node 1. Returns the node's response and a sender for subsequent messages.
 async fn greet(cluster: &TestCluster, by: By, hello: PeerHello) -> (Content, mpsc::Sender<Envelope>) {
     let (outgoing, requests) = mpsc::channel(16);
     outgoing.send(Envelope { content: Some(Content::Hello(hello)) }).await.unwrap();
@@ -75,7 +76,7 @@ async fn greet(cluster: &TestCluster, by: By, hello: PeerHello) -> (Content, mps
     let mut client = PeerClient::new(channel);
     let mut answers = client.exchange(ReceiverStream::new(requests)).await.unwrap().into_inner();
     let answer = timeout(PATIENCE, answers.message()).await.unwrap().unwrap().unwrap();
-    // The connection lives as long as this task reads from it.
+    // The connection stays open for as long as this task reads from it.
     tokio::spawn(async move { while let Ok(Some(_)) = answers.message().await {} });
     (answer.content.unwrap(), outgoing)
 }
@@ -99,7 +100,7 @@ async fn are_told_why(by: By) {
         (PeerHello { node: 77, ..right.clone() }, RefusalReason::NotAMember),
         (PeerHello { incarnation: vec![9; 5].into(), ..right.clone() }, RefusalReason::Protocol),
         (PeerHello { start: 1, run: 9, ..right.clone() }, RefusalReason::OlderCopy),
-        // Of a recovery that this node has not heard of: it is refused for the time being.
+        // A peer from a disaster recovery that this node doesn't know about is rejected temporarily.
         (PeerHello { life: 1, life_run: 9, ..right.clone() }, RefusalReason::Protocol),
     ] {
         let (answer, _) = greet(&cluster, by, hello.clone()).await;
@@ -129,7 +130,7 @@ async fn is_not_believed(by: By) {
         let is_raised = map.level == kv_core::level::Level::NEWEST.0;
         let has_addresses = map.nodes.iter().all(|node| !node.client_address.is_empty());
 
-        // Until the preferred leaders are even, the planner changes the map.
+        // The planner keeps changing the shard map until the preferred leaders are evenly distributed.
         let leads = |node| map.shards.iter().filter(|row| row.shard != 0 && row.replicas[0].node == node).count();
         let mut shares = [1, 2, 3].map(leads);
         shares.sort_unstable();
@@ -171,7 +172,7 @@ async fn is_not_believed(by: By) {
         let batch = Content::Batch(PeerBatch { messages, start: 0 });
         outgoing.send(Envelope { content: Some(batch) }).await.unwrap();
     }
-    // A second greeting ends the connection. Invalid bytes end the connection of their sender.
+    // A second handshake closes the connection. Malformed bytes likewise close the connection they arrive on.
     outgoing.send(Envelope { content: Some(Content::Hello(hello(&cluster).await)) }).await.unwrap();
     let peer = cluster.addresses(1).unwrap().peer.to_string();
     raw::call_with_bytes(&peer, "/kv.v1.Peer/Exchange", &[0xff; 50]).await;
@@ -207,7 +208,7 @@ fn said(shard: u64, body: Body) -> PeerMessage {
     PeerMessage { shard, body: Some(body), ..PeerMessage::default() }
 }
 
-/// Copies a directory with its contents to a new path.
+/// Recursively copies the directory `from` to the new path `to`.
 fn copy(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {
@@ -220,7 +221,7 @@ fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Waits until a node ends by itself, and returns the reason.
+/// Waits for a server to stop on its own with a failure, and returns that failure.
 async fn failure(server: &Server) -> Failure {
     match timeout(PATIENCE, server.ended()).await.expect("the node ends") {
         Ending::Failed(failure) => failure,
@@ -242,7 +243,8 @@ async fn an_older_copy_of_a_data_directory_loses_no_acknowledged_write() {
     cluster.restart(3).unwrap();
     whole(&cluster, &client).await;
 
-    // With node 1 down, only nodes 2 and 3 get the new value. Node 1 and the older copy are then a majority without it.
+    // With node 1 down, only nodes 2 and 3 store the new value. Node 1 and the older copy of node 3 would then form a
+    // quorum that doesn't have it.
     cluster.kill(1).unwrap();
     client.put("key", "new").await.unwrap();
     cluster.kill(3).unwrap();
@@ -279,7 +281,7 @@ async fn of_two_processes_with_one_directory_the_second_ends() {
     copy(&cluster.data(3), &second);
     cluster.restart(3).unwrap();
     whole(&cluster, &client).await;
-    // The directory now looks as if it had just been copied as a whole.
+    // Make the second directory look like a complete copy that was taken just now.
     fs::copy(cluster.data(3).join(STARTS_PATH), second.join(STARTS_PATH)).unwrap();
     let peers = |node| (NodeId(node), cluster.addresses(node).unwrap().peer.to_string());
     let mut config = Config::new(NodeId(3), cluster.nodes().map(peers).collect(), &second);

@@ -1,5 +1,6 @@
-//! The examples for Python, run against a cluster, as `.ci/run` does after `.ci/python` has made the environment:
-//! `KV_PYTHON=$PWD/target/python/bin/python cargo test --workspace --test system e2e::python -- --ignored`.
+//! Runs the Python examples against a cluster. `.ci/run` does this after `.ci/python` has created the virtual
+//! environment: `KV_PYTHON=$PWD/target/python/bin/python cargo test --workspace --test system e2e::python --
+//! --ignored`.
 
 use std::{path::Path, process::Command};
 

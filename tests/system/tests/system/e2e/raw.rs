@@ -1,4 +1,5 @@
-//! Calls without kv-client, as other languages make them, and calls that our client would never make.
+//! Helpers for raw gRPC calls that bypass kv-client, both to act like clients in other languages and to send requests
+//! that kv-client never would.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -23,24 +24,25 @@ use tonic::{
 
 use crate::e2e::support::PATIENCE;
 
-/// A connection to an address.
+/// Opens a gRPC channel to `address`.
 pub(crate) async fn channel(address: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{address}")).unwrap();
     endpoint.timeout(PATIENCE).connect().await.unwrap()
 }
 
-/// A client for the unary calls of a node.
+/// Connects a raw gRPC client for making unary calls to the node at `address`.
 pub(crate) async fn unary(address: &str) -> KvClient<Channel> {
     KvClient::new(channel(address).await).max_encoding_message_size(16 * 1024 * 1024)
 }
 
-/// A node's map, with the cluster's id.
+/// Fetches a node's view of the topology, which includes the shard map and the cluster id.
 pub(crate) async fn topology(address: &str) -> v1::TopologyResponse {
     let mut client = ClusterClient::new(channel(address).await);
     client.topology(v1::TopologyRequest::default()).await.unwrap().into_inner()
 }
 
-/// A node's counter with this name and this reason.
+/// Scrapes a node's metrics and returns the value of the counter `name` with the given `reason` label, or 0 if it is
+/// absent.
 pub(crate) async fn counted(http: SocketAddr, name: &str, reason: &str) -> u64 {
     let mut connection = TcpStream::connect(http).await.unwrap();
     connection.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").await.unwrap();
@@ -50,22 +52,22 @@ pub(crate) async fn counted(http: SocketAddr, name: &str, reason: &str) -> u64 {
     page.lines().find_map(|line| line.strip_prefix(&start)).map_or(0, |count| count.trim().parse().unwrap())
 }
 
-/// The detail in the status of a failed call.
+/// Decodes the `ErrorDetail` attached to a gRPC error status. Panics if there is none.
 pub(crate) fn detail(status: &Status) -> ErrorDetail {
     kv_proto::status::from_details(status.details()).unwrap_or_else(|| panic!("no detail in {status:?}"))
 }
 
-/// A put, unconditional.
+/// Builds an unconditional put request.
 pub(crate) fn put(key: impl Into<Bytes>, value: impl Into<Bytes>) -> PutRequest {
     PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() }
 }
 
-/// A linearizable get.
+/// Builds a linearizable get request.
 pub(crate) fn get(key: impl Into<Bytes>) -> GetRequest {
     GetRequest { key: key.into(), ..GetRequest::default() }
 }
 
-/// A batch stream after its greeting.
+/// A raw gRPC batch stream that has completed its handshake.
 pub(crate) struct Stream {
     outgoing: mpsc::Sender<BatchRequestMessage>,
     incoming: Streaming<BatchResponseMessage>,
@@ -73,7 +75,7 @@ pub(crate) struct Stream {
 }
 
 impl Stream {
-    /// Opens a stream with this greeting.
+    /// Opens a batch stream and performs the handshake using `hello`.
     pub(crate) async fn open(address: &str, hello: Hello) -> Result<Self, Status> {
         let (outgoing, requests) = mpsc::channel(16);
         let first = BatchRequestMessage { message: Some(batch_request_message::Message::Hello(hello)) };
@@ -86,12 +88,12 @@ impl Stream {
         }
     }
 
-    /// Opens a stream to a node of an unknown cluster.
+    /// Opens a batch stream to `address` without specifying an expected cluster id.
     pub(crate) async fn to(address: &str) -> Self {
         Self::open(address, Hello { protocol: kv_proto::PROTOCOL, ..Hello::default() }).await.unwrap()
     }
 
-    /// Sends one operation and waits for its result.
+    /// Sends a single operation on the stream and waits for its result.
     pub(crate) async fn ask(&mut self, shard: u64, epoch: u64, operation: op::Operation) -> result::Result {
         let deadline_ms = PATIENCE.as_millis() as u32;
         let op = Op { id: 7, user: 0, shard, epoch, deadline_ms, operation: Some(operation) };
@@ -110,7 +112,7 @@ impl Stream {
         }
     }
 
-    /// Sends one operation, which must be refused, and returns the refusal.
+    /// Sends a single operation and returns the error it was rejected with. Panics if it succeeds.
     pub(crate) async fn refused(&mut self, shard: u64, epoch: u64, operation: op::Operation) -> ErrorDetail {
         match self.ask(shard, epoch, operation).await {
             result::Result::Error(error) => error,
@@ -124,7 +126,8 @@ async fn next(incoming: &mut Streaming<BatchResponseMessage>) -> Result<batch_re
     message.and_then(|message| message.message).ok_or_else(|| Status::internal("the stream ended"))
 }
 
-/// A unary call with arbitrary bytes as its message.
+/// Calls the gRPC method at `path` with arbitrary bytes as the request message, and returns the error status. Panics if
+/// the call succeeds.
 pub(crate) async fn call_with_bytes(address: &str, path: &'static str, message: &[u8]) -> Status {
     let mut client = tonic::client::Grpc::new(channel(address).await);
     client.ready().await.unwrap();
@@ -141,7 +144,7 @@ pub(crate) async fn call_with_bytes(address: &str, path: &'static str, message: 
     }
 }
 
-/// A codec that leaves messages as bytes.
+/// A gRPC codec that passes messages through as raw bytes.
 struct BytesCodec;
 
 impl Codec for BytesCodec {
@@ -179,10 +182,10 @@ impl Decoder for BytesCodec {
     }
 }
 
-/// The first bytes of a connection on which a peer sends frames without HTTP/2.
+/// The preface of a peer connection that uses length-prefixed frames instead of HTTP/2.
 pub(crate) const FRAMES_PREFACE: &[u8] = b"kv frames 1\n";
 
-/// Such a frame.
+/// Encodes `message` as a length-prefixed frame of the peer protocol.
 pub(crate) fn peer_frame(message: &[u8]) -> Vec<u8> {
     [&(message.len() as u32).to_be_bytes(), message].concat()
 }

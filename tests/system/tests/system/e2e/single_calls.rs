@@ -1,4 +1,5 @@
-//! Single calls under faults, as a client in any language sees them: which may be repeated, and with which effect.
+//! Tests unary calls under faults, as a client in any language would see them: which calls are safe to retry, and what
+//! a retry does.
 
 use futures_util::future::join_all;
 use kv_proto::{
@@ -25,7 +26,8 @@ fn patiently<T>(message: T) -> Request<T> {
     request
 }
 
-/// A node that does not lead the key's shard, and the leader.
+/// Returns the node ids `(follower, leader)` for the shard that owns `key`, where `follower` is any running node other
+/// than the leader.
 async fn follower_and_leader(cluster: &kv_server::testing::TestCluster, key: &str) -> (u64, u64) {
     let position = kv_core::ring::position(key.as_bytes()).0;
     let topology = raw::topology(&address(cluster, 1)).await;
@@ -106,12 +108,12 @@ async fn a_write_in_a_session_runs_once_however_often_and_wherever_it_is_sent() 
         assert!(revisions[0] > Some(0), "{revisions:?}");
         assert!(revisions.iter().all(|revision| *revision == revisions[0]), "{revisions:?}");
 
-        // With the next number it is another write.
+        // With the next sequence number, the same request counts as a new write.
         let put = PutRequest { session: stamp(2), ..put };
         let status = client.put(patiently(put.clone())).await.unwrap_err();
         assert_eq!(raw::detail(&status).kind(), ErrorKind::Conflict);
 
-        // The first write is below the floor by now, and its answer is forgotten.
+        // The first write is now below the session's floor, so its cached response has been discarded.
         let old = PutRequest { session: stamp(1), ..put };
         assert_eq!(client.put(patiently(old)).await.unwrap_err().code(), Code::InvalidArgument);
 
@@ -147,14 +149,14 @@ async fn a_conflict_brings_what_the_key_holds_to_who_asked_for_it() {
             let unasked = PutRequest { return_previous: false, ..put.clone() };
             assert_eq!(raw::detail(&client.put(patiently(unasked)).await.unwrap_err()).current_entry, None);
 
-            // An answer on a stream has room for an entry of any size.
+            // A response on a batch stream can carry an entry of any size.
             let (_, leader) = follower_and_leader(&cluster, &key).await;
             let mut stream = Stream::to(&address(&cluster, leader)).await;
             let shard = shard_of(&stream, &key);
             let told = stream.refused(shard, 0, Operation::Put(put)).await;
             assert_eq!(told.current_entry.unwrap().value, value);
         }
-        // An absent key has no entry.
+        // A conflict on an absent key includes no entry.
         let condition = Some(kv_proto::v1::delete_request::Condition::IfRevision(7));
         let delete = DeleteRequest { key: "nothing".into(), condition, return_previous: true, ..Default::default() };
         let told = raw::detail(&client.delete(patiently(delete)).await.unwrap_err());
@@ -198,7 +200,7 @@ async fn what_was_handed_to_a_node_that_hangs_is_asked_of_the_next_leader() {
     client.put(patiently(raw::put("hello", "world"))).await.unwrap();
     let faults = cluster.faults(leader).unwrap();
     faults.pause();
-    // The old leader stays paused until the read is answered.
+    // The old leader stays paused until the read completes.
     let read = client.get(patiently(raw::get("hello"))).await.unwrap().into_inner();
     assert_eq!(read.entry.unwrap().value, "world");
     faults.resume();

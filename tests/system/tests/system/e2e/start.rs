@@ -1,5 +1,5 @@
-//! Invalid starts are refused with a sentence that says what to do, and data survives the faults that it has to
-//! survive.
+//! Tests server startup. An invalid start must be rejected with a message that says what to do, and data must survive
+//! the faults that kv is designed to tolerate.
 
 use std::{fs, net::TcpListener};
 
@@ -53,7 +53,7 @@ async fn a_key_index_that_is_gone_or_damaged_is_rebuilt() {
         cluster.restart(node).unwrap();
     }
     whole(&cluster, &client).await;
-    // Without the unharmed node, both others are needed for everything.
+    // With the undamaged node down, every quorum needs both of the nodes that rebuilt their index.
     cluster.kill(1).unwrap();
     assert_keys(&client, 60).await;
 }
@@ -73,10 +73,11 @@ async fn a_log_that_is_damaged_or_gone_is_refused_and_nothing_changed() {
         .max_by_key(|path| fs::read(path).unwrap().iter().filter(|byte| **byte != 0).count());
     let segment = largest.unwrap();
     let whole_log = fs::read(&segment).unwrap();
-    // The flip must not be in a sector's stamp: a damaged stamp in an otherwise valid log is no damage.
+    // Avoid flipping a bit in a sector's stamp (its header), because a bad stamp in an otherwise valid WAL is not
+    // treated as corruption.
     let used: Vec<_> = (0..whole_log.len()).filter(|at| whole_log[*at] != 0 && at % 512 >= 64).collect();
 
-    // One flip is in the first sector, and one amid the entries.
+    // Flip one bit in the first sector, then one in the middle of the entries.
     for (at, bit) in [(100, 0x01), (used[used.len() / 2], 0x10)] {
         let mut damaged = whole_log.clone();
         damaged[at] ^= bit;
@@ -145,7 +146,7 @@ async fn a_format_from_the_future_is_refused() {
     cluster.kill(1).unwrap();
     let identity = cluster.data(1).join("identity");
     let mut bytes = fs::read(&identity).unwrap();
-    // Eight bytes of magic, then the format.
+    // The format version follows the eight magic bytes.
     bytes[8] = 99;
     fs::write(&identity, bytes).unwrap();
     let failure = cluster.restart(1).unwrap_err();

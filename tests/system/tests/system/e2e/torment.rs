@@ -1,4 +1,5 @@
-//! The answers of a cluster under faults can be explained, and the cluster is whole afterwards.
+//! Runs workloads against a cluster while injecting faults, and checks that the recorded history is consistent and that
+//! the cluster fully recovers.
 
 use std::{fs::File, io::BufReader, time::Duration};
 
@@ -15,12 +16,13 @@ use kv_tests::workloads::{Load, Shape, Workload};
 
 use crate::e2e::support::{client_of, cluster, whole};
 
-/// Maximum duration of a fault. Some are shorter than an election and some are longer. Nothing waits until nodes notice
-/// them.
+/// Maximum duration of an injected fault, chosen so that some faults are shorter than an election and some are longer.
+/// The test doesn't wait for nodes to detect a fault.
 const LASTS_MAX: Duration = Duration::from_millis(900);
 const DEADLINE: Duration = Duration::from_secs(2);
 
-/// Makes these faults. Afterwards the cluster must be whole, and every answer must have been right.
+/// Injects one fault of each of the given kinds under load, then asserts that the cluster recovers and that every
+/// response was correct.
 async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
     let directory = tempfile::tempdir().unwrap();
     let recorder = Recorder::start(&directory.path().join("run.jsonl"), &About::default()).unwrap();

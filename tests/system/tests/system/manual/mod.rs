@@ -1,7 +1,7 @@
-//! The manual tells the truth: its links, commands and generated figures.
+//! Checks that the manual's links, commands and generated figures are accurate.
 //!
-//! The Rust code of its pages is compiled as doctests of this crate. The tests of kv-server and kv-client compare its
-//! samples of output, options and metrics with the real programs.
+//! Rust code in the manual is compiled as doctests of this crate. The tests in kv-server and kv-client compare the
+//! manual's sample output, options and metrics with the real binaries.
 
 mod pages;
 mod reliability;
@@ -12,12 +12,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The root of the repository.
+/// Returns the path of the repository root.
 fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
 }
 
-/// The text of the file with this path from the root.
+/// Reads a text file, given its path relative to the repository root.
 fn read(path: &str) -> String {
     fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }

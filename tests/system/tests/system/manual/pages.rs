@@ -1,4 +1,4 @@
-//! The commands of all pages exist, their links lead somewhere, and the README lists every page.
+//! Checks that the commands shown in the manual exist, that its links resolve, and that the README lists every page.
 
 use std::{
     fs,
@@ -8,14 +8,15 @@ use std::{
 
 use super::{read, root};
 
-/// A page of the manual.
+/// A Markdown page of the manual, loaded from disk.
 struct Page {
-    /// Its path from the root of the repository.
+    /// The page's path, relative to the repository root.
     path: PathBuf,
     text: String,
 }
 
-/// The README and the pages beside it, those of docs/, and the guides to the tests and the benchmarks.
+/// Loads every page of the manual: the Markdown files in the repository root and in `docs/`, and the testing and
+/// benchmark guides.
 fn pages() -> Vec<Page> {
     let markdown = |folder: &str| {
         let entries = fs::read_dir(root().join(folder)).unwrap().map(|entry| entry.unwrap().file_name());
@@ -27,7 +28,7 @@ fn pages() -> Vec<Page> {
 }
 
 impl Page {
-    /// The lines of all blocks of one language.
+    /// Returns the lines of all fenced code blocks on the page that are tagged with `language`.
     fn blocks(&self, language: &str) -> Vec<String> {
         let mut lines = Vec::new();
         let mut inside = None;
@@ -43,7 +44,7 @@ impl Page {
         lines
     }
 
-    /// The targets of its links as paths from the root, each with the heading that the link names.
+    /// Returns the page's local links, each as a path relative to the repository root and an optional heading anchor.
     fn links(&self) -> Vec<(PathBuf, Option<String>)> {
         let targets = self.text.split("](").skip(1).filter_map(|rest| rest.split_once(')')).map(|(link, _)| link);
         let folder = self.path.parent().unwrap();
@@ -56,7 +57,7 @@ impl Page {
     }
 }
 
-/// The anchor of a heading in links.
+/// Converts a Markdown heading to the anchor that links use to refer to it.
 fn anchor(heading: &str) -> String {
     let text = heading.trim_start_matches('#').trim().to_lowercase();
     let kept = text.chars().filter(|character| character.is_alphanumeric() || [' ', '-', '_'].contains(character));
@@ -86,7 +87,7 @@ fn the_readme_lists_every_page() {
     let readme = read("README.md");
     let guide = read("tests/bench/README.md");
     for page in pages().iter().filter(|page| page.path != Path::new("README.md")) {
-        // The guide to the benchmarks lists the pages beside it.
+        // Pages under tests/bench are listed in the benchmark guide instead.
         let (list, link) = match page.path.strip_prefix("tests/bench") {
             Ok(name) if name != Path::new("README.md") => (&guide, name),
             _ => (&readme, page.path.as_path()),
@@ -122,15 +123,15 @@ fn every_command_is_one_that_exists() {
         targets.any(|target| target.name == name && (target.is_test() || target.is_bench()))
     };
     let mut checked = 0;
-    // The tutorial's own test runs its commands.
+    // The tutorial's commands are run by a separate test.
     let is_checked = |page: &&Page| !page.path.ends_with("benchmarks.md") && !page.path.ends_with("tutorial.md");
     for line in pages().iter().filter(is_checked).flat_map(|page| page.blocks("sh")) {
-        // A variable before the command is not part of it.
+        // Skip environment variable assignments that precede the command.
         let words: Vec<_> = line.split_whitespace().skip_while(|word| is_variable(word)).collect();
         let after = |flag: &str| words.iter().position(|word| *word == flag).map(|at| words[at + 1]);
         match words.as_slice() {
             ["cargo", "test" | "bench", ..] if after("--test").or(after("--bench")).is_some_and(is_target) => {}
-            // CI has to run the commands with which the README begins.
+            // CI must run the same commands that the README opens with.
             ["cargo", "test", ..] => assert!(ci.contains(&line), "{line}"),
             ["cargo", "playground", "--execute", "\"put", "hello", "world;", "get", "hello;", "status\""] => {
                 assert!(ci.contains(&line), "{line}");
@@ -149,7 +150,7 @@ fn every_command_is_one_that_exists() {
                 assert!(binaries(package).iter().any(|binary| binary == name), "{line}");
             }
             ["kv-test", ..] => {
-                // The shell splits the words, and `--help` ends the program once it has accepted them.
+                // Let the shell split the arguments. `--help` makes the binary exit as soon as it has parsed them.
                 let arguments = line.split(" -- ").next().unwrap().replacen("kv-test", "\"$0\"", 1);
                 let script = format!("{arguments} --help");
                 let ran = Command::new("sh").args(["-c", &script, env!("CARGO_BIN_EXE_kv-test")]).output().unwrap();
@@ -166,7 +167,7 @@ fn every_command_is_one_that_exists() {
     assert!(checked > 20, "{checked}");
 }
 
-/// The commands of the manual that run a program of this package, each with its arguments.
+/// Returns the arguments of every command in the manual that runs the binary `program` through cargo.
 fn commands_of(program: &str) -> Vec<String> {
     let lines = pages().iter().flat_map(|page| page.blocks("sh")).collect::<Vec<_>>();
     let of = lines.iter().filter(|line| line.contains(&format!("--bin {program} ")));
@@ -187,7 +188,8 @@ fn chaos_takes_the_arguments_that_are_written() {
     }
 }
 
-/// Each takes seconds to link, for every contributor and in every run of CI.
+/// Checks that each crate has at most one integration test binary. Each one takes seconds to link, for every
+/// contributor and on every CI run.
 #[test]
 fn integration_tests_are_one_program_for_each_crate() {
     let metadata = cargo_metadata::MetadataCommand::new().manifest_path(root().join("Cargo.toml")).no_deps().exec();

@@ -1,4 +1,5 @@
-//! The fault matrix of docs/reliability.md agrees with the records. `just reliability` writes it anew.
+//! Checks that the fault matrix in `docs/reliability.md` matches the recorded test runs. Run `just reliability` to
+//! regenerate it.
 
 use std::{env, fs};
 

@@ -1,7 +1,8 @@
-//! Runs the commands of docs/tutorial.md in one shell, on free ports, and compares their output with the page.
+//! Runs the commands from `docs/tutorial.md` in a single shell, using free ports, and compares their output with what
+//! the page shows.
 //!
-//! The page's Rust program is compiled as a doctest. The commands that make a project for it are skipped, because they
-//! would build every dependency again.
+//! The page's Rust program is compiled as a doctest. The commands that create a Cargo project for it are skipped,
+//! because they would rebuild every dependency.
 
 use std::{env, process::Command};
 
@@ -10,12 +11,12 @@ use kv_tests::harness::free_ports;
 use super::read;
 use crate::programs;
 
-/// The ports that the page uses.
+/// The ports used in the tutorial, which the test replaces with free ones.
 const PORTS: [u16; 8] = [7101, 7102, 7103, 7104, 7201, 7202, 7203, 7204];
-/// The line that the script prints after each step.
+/// Delimiter line that the test script prints after each tutorial step.
 const STEP_END: &str = "-- end of step --";
 
-/// A block of commands, and the output that the page shows for it.
+/// One step of the tutorial: a block of shell commands and the output that the page shows for it.
 struct Step {
     commands: String,
     shown: String,
@@ -33,7 +34,8 @@ fn steps(page: &str) -> Vec<Step> {
     steps
 }
 
-/// Whether the line is the one shown, in which `...` stands for any text. The width of columns does not count.
+/// Checks whether an output `line` matches the expected line `shown`, in which `...` matches any text. Differences in
+/// column padding are ignored.
 fn is_shown_as(line: &str, shown: &str) -> bool {
     let narrow = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let (line, shown) = (narrow(line), narrow(shown));
@@ -46,7 +48,8 @@ fn is_shown_as(line: &str, shown: &str) -> bool {
 #[test]
 fn the_commands_print_what_the_page_shows() {
     let mut page = read("docs/tutorial.md");
-    // The founders get their ids in the order of their addresses, so the free ports need the order of the page's.
+    // Initial members are assigned ids in address order, so the free ports must be in the same order as the tutorial's
+    // ports.
     let mut ports = free_ports::<8>().unwrap();
     ports.sort_unstable();
     for (shown, free) in PORTS.into_iter().zip(ports) {
@@ -56,7 +59,7 @@ fn the_commands_print_what_the_page_shows() {
     assert_eq!(steps.remove(0).commands.lines().next(), Some(programs::BUILD));
     steps.retain(|step| !step.commands.starts_with("cargo "));
     assert!(steps.iter().filter(|step| !step.shown.is_empty()).count() >= 6);
-    // On a busy machine a node is rightly shown as slow, where the page shows it as ready.
+    // On a busy machine, a node could legitimately be reported as slow where the tutorial shows it as ready.
     steps[0].commands.push_str("kv config set slow-ms 0\n");
 
     let mut script = "exec 2>&1; set -e; trap 'kill -9 $(jobs -p) 2>/dev/null || true' EXIT\n".to_owned();
@@ -65,7 +68,7 @@ fn the_commands_print_what_the_page_shows() {
     let mut shell = Command::new("bash");
     shell.args(["-c", &script]).current_dir(directory.path()).env_clear().env("HOME", directory.path());
     shell.env("PATH", format!("{}:{}", programs::directory().display(), env::var("PATH").unwrap()));
-    // Tables as on a terminal, and a deadline that holds on a busy machine.
+    // Print tables as on a terminal, and use a timeout that is long enough for a busy machine.
     let ran = shell.env("KV_OUTPUT", "table").env("KV_TIMEOUT", "60s").output().unwrap();
     let output = String::from_utf8_lossy(&ran.stdout);
     assert!(ran.status.success(), "{output}");

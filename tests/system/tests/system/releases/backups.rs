@@ -1,4 +1,4 @@
-//! Backups that releases from 0.1.2 on wrote (`tests/system/releases/make-backup`).
+//! Compatibility tests for backups written by release 0.1.2 and later (see `tests/system/releases/make-backup`).
 
 use std::{fs, path::Path};
 
@@ -17,12 +17,13 @@ use super::{
     topics_and_blobs::{check_blob, check_queue},
 };
 
-/// The keys that every archive has outside its topics: 81 plain ones, and those of the blobs.
+/// Number of non-topic keys that every archived backup contains: 81 plain keys plus the keys that store blobs.
 const OTHER_KEYS: usize = 81 + 6;
-/// The tickets that were not revoked, in the archives from 0.1.4 on.
+/// Number of unrevoked WebSocket tickets in the backups from release 0.1.4 and later.
 const TICKETS: usize = 2;
 
-/// The store of an archive, with its plain and its encrypted backup.
+/// Opens the backup store in an unpacked archive. Returns the store and its two backups, the unencrypted one first and
+/// the encrypted one second.
 async fn open(folder: &Path) -> (Store, [Backup; 2]) {
     let mut options = StoreOptions::default();
     options.identities = fs::read_to_string(folder.join("identity")).unwrap();
@@ -46,7 +47,7 @@ async fn connect(cluster: &TestCluster, token: &str) -> Client {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT).connect().await.unwrap()
 }
 
-/// Restores a backup into an empty cluster, and checks what all releases have written.
+/// Restores a backup into a new, empty cluster and checks the data that is common to all releases. Returns the cluster.
 async fn restore_whole(folder: &Path, verified: &Verified, further_keys: usize) -> TestCluster {
     let cluster = empty_cluster().await;
     let admin = connect(&cluster, "").await;
@@ -72,7 +73,8 @@ async fn backups_of_0_1_2_are_restored_with_their_deadlines_users_queue_and_blob
     }
 }
 
-/// Their manifests have format 2. The restores run side by side, since each waits for its timers.
+/// Checks that backups from release 0.1.3, which use manifest format 2, are restored with their queue state. The two
+/// restores run concurrently, since each has to wait for its timers.
 #[tokio::test]
 #[ignore = "slow"]
 async fn backups_of_0_1_3_are_restored_with_their_retries_delays_and_ids() {
@@ -90,7 +92,8 @@ async fn backups_of_0_1_3_are_restored_with_their_retries_delays_and_ids() {
     tokio::join!(into_empty_cluster(&plain), into_empty_cluster(&encrypted));
 }
 
-/// Such a restore writes topics by other code than one into an empty cluster.
+/// Checks restoring topics from release 0.1.3 into a live cluster, which uses a different code path than restoring into
+/// an empty one.
 #[tokio::test]
 async fn the_retries_delays_and_ids_of_0_1_3_are_restored_into_a_serving_cluster() {
     let folder = unpack("0.1.3/backups");
@@ -126,7 +129,7 @@ async fn a_protected_backup_of_0_1_4_outlasts_a_prune_and_is_restored_with_its_p
     check_tickets(&client, folder.path()).await;
     check_timers(&client, Origin::Backup).await;
 
-    // Nothing but its protection has kept it.
+    // Confirm that the backup was only retained because it was protected.
     fs::remove_dir_all(folder.path().join("store/protected")).unwrap();
     assert_eq!(store.prune(&retention).await.unwrap().removed, [protected.id]);
 }
@@ -152,7 +155,7 @@ async fn the_pages_of_an_encrypted_backup_of_0_1_4_are_restored_into_a_serving_c
 async fn the_orphans_that_0_1_4_has_listed_stay_until_they_are_given_up() {
     let folder = unpack("0.1.4/backups");
     let place = folder.path().join("orphaned");
-    // A list holds for 30 days from its file's date, so it is written anew.
+    // An orphan list expires 30 days after its file's modification time, so rewrite the file to refresh it.
     let list = fs::read_dir(place.join("orphans")).unwrap().next().expect("the store has a list").unwrap().path();
     fs::write(&list, fs::read(&list).unwrap()).unwrap();
 

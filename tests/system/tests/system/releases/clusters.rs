@@ -1,6 +1,6 @@
-//! Clusters that the servers of releases from 0.1.1 on wrote (`tests/system/releases/make-cluster`), one for each engine. All their
-//! content must be there when they are opened, when the cluster has risen to this build's level and taken writes, and
-//! after a further kill on another engine.
+//! Compatibility tests for clusters written by release 0.1.1 and later (see `tests/system/releases/make-cluster`), one
+//! per storage engine. All data must be intact when the cluster is opened, after it has upgraded to this build's level
+//! and accepted writes, and after it is killed again and restarted on another engine.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use super::data::{WAIT, check, unpack, until_newest_level};
 
-/// The hash tags of the three shards that the two transactions have written to.
+/// Returns the hash tags of the three shards written by the archive's two transactions (one committed, one undecided).
 fn tags(folder: &Path) -> Vec<String> {
     let keys = listed(folder).into_keys().filter_map(|key| key.strip_suffix("undecided").map(str::to_owned));
     keys.collect()
@@ -24,7 +24,7 @@ fn text(folder: &Path, name: &str) -> String {
     fs::read_to_string(folder.join(name)).unwrap().trim().to_owned()
 }
 
-/// The release's own scan before its last writes, by key.
+/// Returns the entries that the old release itself scanned before its final writes, indexed by key.
 fn listed(folder: &Path) -> BTreeMap<String, Value> {
     let lines = text(folder, "keys.jsonl");
     let entries = lines.lines().map(|line| serde_json::from_str::<Value>(line).unwrap());
@@ -35,7 +35,8 @@ fn builder(cluster: &TestCluster, token: &str) -> ClientBuilder {
     Client::builder().url(&cluster.url()).unwrap().token(token).deadline(WAIT)
 }
 
-/// Values, revisions and deadlines are as the release listed them, and the committed transaction is whole.
+/// Checks that values, revisions and TTLs match what the old release listed, and that the committed transaction was
+/// fully applied.
 async fn check_keys(client: &Client, folder: &Path) {
     check(client, "the cluster").await;
     let scan = client.scan(..).await.unwrap().into_iter();
@@ -44,7 +45,7 @@ async fn check_keys(client: &Client, folder: &Path) {
         let entry = found.remove(&key).unwrap_or_else(|| panic!("{key} is gone"));
         assert_eq!(entry.value, listed["value"].as_str().unwrap(), "{key}");
         assert_eq!(entry.revision.0, listed["revision"].as_u64().unwrap(), "{key}");
-        // The time of a shard stands still while all its replicas are down.
+        // A shard's clock doesn't advance while all its replicas are down.
         let hours = |millis: u64| (millis as f64 / 3_600_000.0).round();
         let left = entry.ttl.map(|ttl| hours(u64::try_from(ttl.as_millis()).unwrap()));
         assert_eq!(left, listed["ttl_ms"].as_u64().map(hours), "{key}");
@@ -58,7 +59,7 @@ async fn check_keys(client: &Client, folder: &Path) {
     assert!(found.is_empty(), "{found:?}");
 }
 
-/// The joined node and the split shard are there.
+/// Checks that the node that joined and the shard that was split under the old release are still present.
 async fn check_members(client: &Client, folder: &Path) {
     let layout = client.admin().layout().await.unwrap();
     let nodes: Vec<_> = layout.nodes.iter().map(|node| (node.node.0, node.zone.as_str(), node.weight)).collect();
@@ -75,7 +76,8 @@ async fn check_members(client: &Client, folder: &Path) {
     assert_eq!((arcs.len(), &arcs), (5, &listed));
 }
 
-/// Users have their rights and limits, a token opens what it did, and the record of acts is kept.
+/// Checks that users kept their permissions and limits, that tokens grant the same access as before, and that the audit
+/// log was preserved.
 async fn check_users(cluster: &TestCluster, client: &Client, folder: &Path) {
     let users = client.admin().users().await.unwrap().users;
     assert_eq!(users.iter().map(|user| user.name.as_str()).collect::<Vec<_>>(), ["admin", "app"]);
@@ -93,7 +95,8 @@ async fn check_users(cluster: &TestCluster, client: &Client, folder: &Path) {
     }
 }
 
-/// A watch of the release skips nothing: it gets the committed transaction as changes, or after `HistoryLost`.
+/// Checks that resuming from the old release's watch token misses nothing. The committed transaction must arrive either
+/// as change events or in the listing that follows `HistoryLost`.
 async fn check_watch(client: &Client, folder: &Path) {
     let mut unseen: Vec<_> = tags(folder).iter().map(|tag| format!("{tag}committed")).collect();
     let mut watching = client.watch(..).after(text(folder, "watch.token").parse().unwrap()).await.unwrap();
@@ -113,7 +116,8 @@ async fn check_all(cluster: &TestCluster, folder: &Path) -> Client {
     client
 }
 
-/// Writes to every shard. The undecided transaction's keys are required too, so its locks must be gone.
+/// Commits a transaction that writes to every shard. It also has preconditions on the undecided transaction's keys, so
+/// it only succeeds once that transaction's locks are released.
 async fn write(client: &Client, folder: &Path) {
     let listed = listed(folder);
     let mut transaction = Transaction::new();
@@ -131,7 +135,7 @@ async fn start(folder: &Path, engine: &str) -> TestCluster {
         config.weight = weight;
         config.engine = if engine == "redb" { Engine::Redb } else { Engine::Sled };
         config.index_on_files = engine == "files";
-        // Checkpoints of the new level are written during the test, and no shard is split.
+        // Ensure that checkpoints are written at the new level during the test, and that no shard is split.
         config.settings.checkpoint_ticks = 20;
         config.settings.raise_ticks = 20;
         config.settings.shards_per_node = 0;

@@ -1,15 +1,17 @@
-//! Shows that the archives of releases from 0.1.3 on have compressed checkpoint files. The other tests open them.
+//! Verifies that the archives from release 0.1.3 and later contain compressed checkpoint files, so the other tests that
+//! open them cover decompression.
 
 use std::{fs, path::Path};
 
 use super::data::unpack;
 
-/// The beginning of a checkpoint file of format 2.
+/// The magic bytes and version that start a format 2 checkpoint file.
 const HEAD: &[u8] = b"kvckpt\x02";
-/// The bytes behind a file's footer.
+/// Number of bytes that follow the footer in a checkpoint file.
 const TAIL_BYTES: usize = 32;
 
-/// The footer ends with a varint of the bytes that compression has saved. Its last byte is 0 only if that number is.
+/// Checks whether a checkpoint file contains compressed data. The footer ends with a varint holding the number of bytes
+/// saved by compression, whose last byte is 0 only if that number is 0.
 fn is_compressed(file: &[u8]) -> bool {
     file.starts_with(HEAD) && file[file.len() - TAIL_BYTES - 1] != 0
 }

@@ -1,5 +1,6 @@
-//! Data directories that the server of release 0.1.0 wrote (`tests/system/releases/make`). They hold small and long values,
-//! overwritten and deleted keys, on both engines, from stopped and from killed servers.
+//! Compatibility tests for data directories written by release 0.1.0 (see `tests/system/releases/make`). They cover
+//! small and large values, overwritten and deleted keys, both storage engines, and both cleanly stopped and killed
+//! servers.
 
 use std::{
     fs::{self, File},
@@ -14,10 +15,10 @@ use kv_server::{disk::Engine, testing::TestCluster};
 use kv_tests::harness::until;
 use tempfile::TempDir;
 
-/// Far more than any step takes on a busy machine.
+/// Timeout for each test step. It is far longer than any step takes, even on a busy machine.
 pub(super) const WAIT: Duration = Duration::from_secs(120);
 
-/// Unpacks an archive of `tests/system/releases`.
+/// Unpacks the named archive from `tests/system/releases` into a temporary directory.
 pub(super) fn unpack(name: &str) -> TempDir {
     let archive = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("releases/{name}.tar.gz"));
     let folder = tempfile::tempdir().unwrap();
@@ -31,7 +32,8 @@ pub(super) async fn until_newest_level(client: &Client) {
     until(WAIT, is_newest).await.expect("the cluster rises to the level of this build");
 }
 
-/// The value of a key from `tests/system/releases/make`.
+/// Returns the value that `tests/system/releases/make` left in the key with the given number, or `None` if it deleted
+/// the key.
 fn value(number: u32) -> Option<String> {
     let text = format!("new value {number};");
     match number {

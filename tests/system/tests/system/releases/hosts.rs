@@ -1,4 +1,5 @@
-//! Clusters with a host that releases from 0.1.2 on wrote (`tests/system/releases/make-hosts`).
+//! Compatibility tests for clusters that include a multi-node host process, written by release 0.1.2 and later (see
+//! `tests/system/releases/make-hosts`).
 
 use std::{fs, path::Path};
 
@@ -16,7 +17,8 @@ use super::{
 
 const HOST: u64 = 3;
 
-/// Checks what all releases have written, and returns the cluster for further checks.
+/// Starts the archived cluster in `folder` and checks the data that is common to all releases. Returns the cluster, its
+/// multi-node host and a client for further checks.
 async fn open_whole(folder: &Path) -> (TestCluster, Host, Client) {
     let mut config_of_host = None;
     let start = TestCluster::start_with(3, Some(folder.to_owned()), |config| {
@@ -26,7 +28,7 @@ async fn open_whole(folder: &Path) -> (TestCluster, Host, Client) {
     });
     let mut cluster = start.await.unwrap();
 
-    // A test cluster starts only the first member of a host.
+    // `TestCluster` only starts a host's first member, so replace that node with a full `Host`.
     cluster.kill(HOST).unwrap();
     let any_port = "127.0.0.1:0".to_owned();
     let config = Config {
@@ -53,7 +55,7 @@ async fn open_whole(folder: &Path) -> (TestCluster, Host, Client) {
     assert!(members.iter().all(|member| layout.node(*member).unwrap().replicas > 0));
     assert_eq!(layout.setting("move-bytes-per-second"), Some("8MiB"));
 
-    // From here on each shard needs its replica on the host.
+    // Once node 1 is down, every shard needs its replica on the host to form a quorum.
     until_newest_level(&client).await;
     cluster.kill(1).unwrap();
     check(&client, "the cluster with a host").await;
@@ -96,7 +98,7 @@ async fn a_cluster_of_0_1_4_with_a_host_opens_whole_with_its_pages_tickets_and_r
     check_tickets(&client, folder.path()).await;
     check_timers(&client, Origin::Directories).await;
 
-    // A node drops the lines that it can't read.
+    // A node drops lines that it can't parse, so the old line must have survived.
     let runs = read("2/runs");
     assert_eq!(runs.strip_prefix(&released_run).map(|since| since.lines().count()), Some(1), "{runs}");
 }

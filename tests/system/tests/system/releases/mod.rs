@@ -1,5 +1,5 @@
-//! Everything made with a release still works: its data directories and backups open completely, and a program that
-//! uses its whole client API compiles and runs.
+//! Backward compatibility tests. Each release's data directories and backups must still open with all their data, and a
+//! program that uses the release's entire client API must still compile and run.
 
 mod backups;
 mod client_admin;

@@ -1,7 +1,9 @@
-//! The paged retries and the skipped backlog that releases from 0.1.4 on wrote (`tests/system/releases/pages`).
+//! Checks the paged retries and the skipped backlog written by release 0.1.4 and later (see
+//! `tests/system/releases/pages`).
 //!
-//! In the queue `paged`, the group `workers` has acknowledged the jobs with even offsets. The others are too scattered
-//! for the partition's head, so two pages list many of them. Their retries are alternately due, and postponed by 300 days.
+//! In the `paged` queue, the `workers` group has acknowledged the jobs with even offsets. The remaining offsets are too
+//! fragmented to fit in the partition's head record, so many of them spill into two pages. Their retries alternate
+//! between being due and being postponed by 300 days.
 
 use std::ops::Range;
 
@@ -11,14 +13,15 @@ use super::timers::{job, take};
 
 const JOBS: Range<u64> = 7_900..8_500;
 
-/// Shows by the release's own keys that the archive has pages. A later build may store them otherwise.
+/// Asserts that the keys written by the old release include the `paged` queue's offset pages. It checks the original
+/// keys because a later build may store the pages differently.
 pub(super) fn check_stored_pages(keys: &[String]) {
     for record in ["index", "s/00000000000000000000", "s/00000000000000000001"] {
         assert!(keys.contains(&format!("topics/paged/{{paged/0}}{record}")), "the archive lacks {record}");
     }
 }
 
-/// Checks both queues, and empties them.
+/// Checks the contents of the `paged` and `skipped` queues, draining both.
 pub(super) async fn check_pages_and_skip(client: &Client) {
     check_pages(client).await;
 
@@ -32,7 +35,7 @@ async fn check_pages(client: &Client) {
     let failed = Vec::from_iter(JOBS.filter(|offset| offset % 2 == 1).map(|offset| (offset, job("paged", offset))));
     assert_eq!(queue.describe().await.unwrap().messages(), failed.len() as u64);
 
-    // A new group goes by the stored offsets, so it would miss the messages of a page that is not read.
+    // A new group starts from the stored offsets, so it would miss messages if a page were not read.
     assert_eq!(take(&queue, "successors", failed.len(), 1).await, failed);
 
     let (due, postponed): (Vec<_>, Vec<_>) = failed.into_iter().partition(|(offset, _)| offset % 4 == 1);

@@ -1,5 +1,5 @@
-//! The tickets that releases from 0.1.4 on issued (`tests/system/releases/tickets`). This build's socket server must
-//! grant their rights, and no others.
+//! Checks the WebSocket tickets issued by release 0.1.4 and later (see `tests/system/releases/tickets`). The current
+//! WebSocket server must grant exactly the permissions they were issued with.
 
 use std::{fs, net::Ipv4Addr, path::Path};
 
@@ -17,7 +17,7 @@ use super::data::WAIT;
 const UPGRADE: &str = "GET / HTTP/1.1\r\nHost: kv\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n\
     Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\nSec-WebSocket-Protocol: kv.v1\r\n\r\n";
 
-// In the first two bytes of a frame.
+// Values for the first two bytes of a WebSocket frame header.
 const FINAL_TEXT: u8 = 0x81;
 const MASKED: u8 = 0x80;
 const LENGTH_FOLLOWS: u8 = 126;
@@ -55,7 +55,7 @@ async fn check_rights(client: &Client, folder: &Path) {
     check_verdicts(&mut ada, calls).await;
 }
 
-/// From 0.1.5 on, Ada's ticket also names single keys.
+/// Checks the single-key permissions that the ticket of user `ada` has in archives from release 0.1.5 and later.
 pub(super) async fn check_single_keys(client: &Client, folder: &Path) {
     let calls = [
         ("get", json!({"key": "score/7"}), "ok"),
@@ -81,7 +81,8 @@ async fn check_verdicts(socket: &mut Socket, calls: impl IntoIterator<Item = (&s
     }
 }
 
-/// Shows the ticket in this file. It tries again if the server's short time for a greeting was not enough.
+/// Opens a WebSocket and authenticates with the ticket in `file`, retrying if the server's short handshake timeout
+/// expires. Returns the socket and the server's response.
 async fn greet(service: &Service, file: &Path) -> (Socket, Value) {
     let ticket = fs::read_to_string(file).unwrap();
     let attempt = async || {
@@ -92,12 +93,13 @@ async fn greet(service: &Service, file: &Path) -> (Socket, Value) {
     until(WAIT, attempt).await.expect("the server judges the ticket")
 }
 
-/// `ok`, or the kind of an answer's error.
+/// Returns the error kind of a JSON-RPC response, or `ok` if it succeeded.
 fn verdict(answer: &Value) -> &str {
     answer.get("error").map_or("ok", |error| error["data"]["kind"].as_str().unwrap())
 }
 
-/// A WebSocket for short messages. Its methods return `None` once the server has closed it.
+/// A minimal WebSocket client that only supports small messages. Its methods return `None` once the server has closed
+/// the connection.
 struct Socket(DuplexStream);
 
 impl Socket {
@@ -116,7 +118,8 @@ impl Socket {
     async fn call(&mut self, method: &str, params: Value) -> Option<Value> {
         let request = json!({"jsonrpc": "2.0", "id": 1, "method": method, "params": params}).to_string();
 
-        // With padding, all requests have the same form of length. A mask of zeros changes no byte.
+        // Pad the request so that it always uses the 16-bit length encoding. An all-zero mask leaves the payload
+        // unchanged.
         let request = format!("{request:255}");
         let [high, low] = u16::try_from(request.len()).unwrap().to_be_bytes();
         self.0.write_all(&[FINAL_TEXT, MASKED | LENGTH_FOLLOWS, high, low, 0, 0, 0, 0]).await.ok()?;

@@ -1,17 +1,17 @@
-//! The waiting retries, delayed messages and deduplication ids that releases from 0.1.3 on wrote
-//! (`tests/system/releases/timers`).
+//! Checks the pending retries, delayed messages and deduplication ids written by release 0.1.3 and later (see
+//! `tests/system/releases/timers`).
 //!
-//! A shard's time stands still in an archive, so the age of an archive does not matter. The short timers fire some
-//! seconds after it is opened, and no check depends on whether they have.
+//! A shard's clock doesn't advance while it is archived, so the archive's age is irrelevant. The short timers fire a
+//! few seconds after the archive is opened, and no check depends on whether they already have.
 //!
-//! | queue | its retries beyond the first 128 | their messages, in 0.1.3 |
+//! | queue | retries beyond the first 128 | their messages in 0.1.3 |
 //! |---|---|---|
-//! | `due` | are due, and wait in the group's return queue | are parked |
-//! | `shared` | the same | are only pinned, since the group `audit` has yet to get them |
-//! | `soon` | wait in short timers | are parked |
-//! | `postponed` | wait in timers of 300 days | are parked |
+//! | `due` | due, in the group's return queue | parked (stored but unlisted) |
+//! | `shared` | due, in the group's return queue | only pinned, since the `audit` group has yet to receive them |
+//! | `soon` | waiting on short timers | parked |
+//! | `postponed` | waiting on 300-day timers | parked |
 //!
-//! Later releases park no message, and only pin these.
+//! Later releases only pin these messages and never park them.
 
 use std::time::Duration;
 
@@ -22,22 +22,24 @@ use kv_client::{
 
 use super::data::{WAIT, until_newest_level};
 
-/// The messages of each of these queues. Each has failed once for the group `workers`.
+/// Number of messages in each archived retry queue. Each message has failed once in the `workers` group.
 const RETRIES: usize = 140;
-/// The retries that wait in the group's record. They have the lowest offsets.
+/// Number of retries stored inline in the consumer group's record. These are the retries with the lowest offsets.
 const IN_RECORD: usize = 128;
-/// The retries for which the group's record had no place.
+/// Number of retries that didn't fit in the consumer group's record and are stored separately.
 const SET_ASIDE: usize = RETRIES - IN_RECORD;
 
-/// The way by which the queues have come into a cluster.
+/// How the archived queues were loaded into the cluster under test: from data directories or from a backup.
 #[derive(Clone, Copy)]
 pub(super) enum Origin {
     Directories,
-    /// A restore may end the pauses of the retries in a group's record.
+    /// The queues were restored from a backup, which may cancel the backoff of the retries stored in a consumer group's
+    /// record.
     Backup,
 }
 
-/// Shows by the release's own keys that the archive has each state. A later build may store them otherwise.
+/// Asserts that the keys written by the old release cover every retry, delay and deduplication state. It checks the
+/// original keys because a later build may store these states differently.
 pub(super) fn check_stored_keys(keys: &[String]) {
     let count = |queue: &str, kind: &str| {
         let prefix = format!("topics/{queue}/{{{queue}/0}}{kind}/");
@@ -53,7 +55,7 @@ pub(super) fn check_stored_keys(keys: &[String]) {
     assert_eq!(count("mails", "i"), 2, "the deduplication ids");
 }
 
-/// Checks all these queues, and takes the messages that come due.
+/// Checks all archived queues with retries or delayed messages, and consumes the messages that become due.
 pub(super) async fn check_timers(client: &Client, origin: Origin) {
     for queue in ["due", "shared", "soon", "postponed"] {
         check_counts(&client.topic(queue)).await;
@@ -80,7 +82,8 @@ async fn check_counts(queue: &Topic) {
     assert_eq!(workers.pending, RETRIES as u64, "the retries of {}", queue.name());
 }
 
-/// A repeated publish gets the result of the first one. `check_delays` shows that it stores nothing.
+/// Checks that republishing with an archived deduplication id returns the original publish's result. `check_delays`
+/// then confirms that nothing new was stored.
 async fn check_ids(mails: &Topic) {
     let welcome = mails.publish("welcome again").id("welcome-ada").await.unwrap();
     assert!(welcome.is_duplicate);
@@ -91,7 +94,7 @@ async fn check_ids(mails: &Topic) {
     assert!(reminder.is_delayed);
 }
 
-/// Each message of the queue comes once, in this attempt.
+/// Consumes every job in the queue, asserting that each is delivered exactly once and with the given attempt number.
 async fn take_jobs(queue: &Topic, group: &str, attempt: u32) {
     let mut jobs = take(queue, group, RETRIES, attempt).await;
     jobs.sort();
@@ -104,7 +107,8 @@ pub(super) fn job(queue: &str, offset: u64) -> String {
     format!("{queue} job {offset}.")
 }
 
-/// Waits for messages and acknowledges them. Returns their offsets and texts, in the order of their deliveries.
+/// Consumes and acknowledges at least `count` messages, asserting that each has the given attempt number. Returns their
+/// offsets and contents in delivery order.
 pub(super) async fn take(queue: &Topic, group: &str, count: usize, attempt: u32) -> Vec<(u64, String)> {
     let mut claims = queue.consume(group).visibility(WAIT).claims().await.unwrap();
     let mut taken = Vec::new();
@@ -122,7 +126,7 @@ pub(super) async fn take(queue: &Topic, group: &str, count: usize, attempt: u32)
     taken
 }
 
-/// The short delays end, and the long one goes on.
+/// Checks that the messages with short delays are delivered, while the message with the long delay is still waiting.
 async fn check_delays(client: &Client) {
     let mails = client.topic("mails");
     let texts = Vec::from_iter(take(&mails, "workers", 3, 1).await.into_iter().map(|(_, text)| text));
@@ -137,7 +141,8 @@ async fn check_delays(client: &Client) {
     assert_eq!((timer.ttl.unwrap().as_secs_f64() / 86_400.0).round() as u64, 300);
 }
 
-/// No test can wait for these retries, so this one looks for their messages among the queue's keys.
+/// Checks the retries that are postponed by 300 days. A test can't wait that long, so this searches the queue's raw
+/// keys for their messages.
 async fn check_postponed(client: &Client, origin: Origin) {
     let postponed = client.topic("postponed");
     let entries = client.scan_prefix("topics/postponed/").await.unwrap();
@@ -146,7 +151,7 @@ async fn check_postponed(client: &Client, origin: Origin) {
         assert!(entries.iter().any(|entry| holds(entry, &job)), "{job} is gone");
     }
 
-    // A group that is added now gets the parked messages too.
+    // A newly added group also receives the parked (stored but unlisted) messages.
     until_newest_level(client).await;
     take_jobs(&postponed, "successors", 1).await;
 
@@ -154,7 +159,7 @@ async fn check_postponed(client: &Client, origin: Origin) {
         Origin::Directories => 0,
         Origin::Backup => IN_RECORD as u64,
     };
-    // The second claim would get those that a first full one has left.
+    // Claim twice, in case the first batch was full and left messages behind.
     for _ in 0..2 {
         for early in postponed.consume("workers").batch(BATCH_MAX).visibility(WAIT).claim(Duration::ZERO).await.unwrap()
         {
@@ -164,7 +169,7 @@ async fn check_postponed(client: &Client, origin: Origin) {
     assert_eq!(postponed.purge().await.unwrap(), RETRIES as u64);
 }
 
-/// Whether a record has this text of a message, wherever its format puts that.
+/// Checks whether a record's value contains the message text anywhere, regardless of the record's format.
 fn holds(entry: &KeyEntry, text: &str) -> bool {
     String::from_utf8_lossy(&entry.value).contains(text)
 }

@@ -1,4 +1,4 @@
-//! The queue and the blob that releases from 0.1.2 on wrote (`tests/system/releases/topics-and-blobs`).
+//! Checks the queue and the blob written by release 0.1.2 and later (see `tests/system/releases/topics-and-blobs`).
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ pub(super) async fn check_blob(client: &Client) {
     assert_eq!(client.scan_prefix("blobs/films/u/").await.unwrap().len(), 1, "the replaced blob is still garbage");
 }
 
-/// Takes and acknowledges the messages that are due.
+/// Checks the state of the archived `jobs` queue, then claims and acknowledges its due messages, which must match
+/// `due`.
 pub(super) async fn check_queue(client: &Client, due: &[&str]) {
     let jobs = client.topic("jobs");
     let group = jobs.describe().await.unwrap().groups().remove(0);
