@@ -2,7 +2,7 @@
 //! `tests/system/releases/pages`).
 //!
 //! In the `paged` queue, the `workers` group has acknowledged the jobs with even offsets. The remaining offsets are too
-//! fragmented to fit in the partition's head record, so many of them spill into two pages. Their retries alternate
+//! fragmented to fit in the partition's head record, and many of them spill into two pages. Their retries alternate
 //! between being due and being postponed by 300 days.
 
 use std::ops::Range;
