@@ -1,7 +1,7 @@
-//! Clients that hold resources without using them. Tests what the node closes, and that it serves other clients all the
-//! time.
+//! Tests how a node handles clients that hold resources without using them: which connections it closes, and that it
+//! keeps serving other clients.
 //!
-//! *Not included*: latencies and floods, which the program `attack` of kv-tests measures on real processes.
+//! Latencies and floods are not covered here. The `attack` binary in kv-tests measures those against real processes.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -21,11 +21,11 @@ use crate::{
     support::{start_cluster, until_metric},
 };
 
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step. It is much longer than any step needs, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 20;
 const UNREAD_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// The limit of the HTTP port.
+/// The server's limit on concurrent connections to its HTTP port.
 const HTTP_CONNECTIONS_MAX: usize = 256;
 
 async fn cluster() -> TestCluster {
@@ -59,7 +59,8 @@ async fn idle_connections_make_room_for_clients_that_call() {
     let early = cluster.client().await.unwrap();
     early.put("early", "1").await.unwrap();
     let _silent = silent(address, 2 * CONNECTIONS_MAX).await;
-    // A client that connects to the full port, and one that was connected before, are both served.
+    // Both a client that connects while the port is at its connection limit and a client that connected earlier are
+    // served.
     let late = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
     late.put("late", "2").await.unwrap();
     assert_eq!(late.get("early").await.unwrap().unwrap().value, "1");
@@ -92,7 +93,8 @@ async fn endless_headers_at_the_http_port_count_and_cost_their_connection() {
 const PIECE: usize = 16 * 1024;
 const MIB: usize = 1024 * 1024;
 
-/// Reads frames until the connection ends, and adds up the granted connection window.
+/// Reads HTTP/2 frames until the connection closes, and adds each connection-level window update to `window` as
+/// permits.
 async fn read_grants(mut read: OwnedReadHalf, window: &Semaphore) -> std::io::Result<()> {
     loop {
         let frame = read_frame(&mut read).await?;
@@ -102,8 +104,9 @@ async fn read_grants(mut read: OwnedReadHalf, window: &Semaphore) -> std::io::Re
     }
 }
 
-/// Connects and sends these messages, each on its own stream: the announced length, and how many bytes really follow.
-/// It obeys the rules of HTTP/2, since a violation would close the connection. Returns when nothing more can be sent.
+/// Connects to `address` and sends each gRPC message on its own stream. A message is given as its declared length and
+/// the number of bytes actually sent. The client obeys HTTP/2 flow control, because a protocol violation would close
+/// the connection. Returns only when the connection is closed or fails.
 async fn say(address: SocketAddr, messages: &[(usize, usize)]) {
     let (read, mut write) = TcpStream::connect(address).await.unwrap().into_split();
     let window = Semaphore::new(65_535);
@@ -120,7 +123,7 @@ async fn say(address: SocketAddr, messages: &[(usize, usize)]) {
         std::future::pending::<std::io::Result<()>>().await
     };
     tokio::select! {
-        // Being unable to send is an end, like a reset.
+        // A failed write means that the connection is gone, just as a reset does.
         _sent = sends => {}
         _read = read_grants(read, &window) => {}
     }
@@ -131,7 +134,8 @@ async fn endless_messages_cost_their_connection() {
     let cluster = cluster().await;
     let client = cluster.client().await.unwrap();
     client.put("witness", "unharmed").await.unwrap();
-    // Each connection has only one message, so none can be refused in favour of another. The third exceeds the limit.
+    // Each connection has only one message, so the node cannot reject one message in favour of another. The third
+    // connection exceeds the memory limit.
     let address = cluster.addresses(1).unwrap().client;
     let speakers = [(); 3].map(|()| Box::pin(say(address, &[(4 * MIB, 3 * MIB)])));
     drop(timeout(PATIENCE, futures_util::future::select_all(speakers)).await.expect("a connection is ended"));
@@ -145,7 +149,7 @@ async fn unfinished_frames_at_the_port_for_peers_are_slowed_down() {
     let cluster = cluster().await;
     let address = cluster.addresses(1).unwrap().peer;
     let frame = Arc::new([&b"kv frames 1\n"[..], &(8 * MIB as u32).to_be_bytes(), &vec![1; 8 * MIB - 1]].concat());
-    // Together they are more than the port may hold. Each comes back when it was closed.
+    // Together, these frames exceed the port's memory limit. Each sender reconnects when its connection is closed.
     let mut speakers = JoinSet::new();
     for frame in std::iter::repeat_n(frame, 40) {
         speakers.spawn(async move {
@@ -164,7 +168,7 @@ async fn only_connections_that_send_useless_bytes_are_slowed_down() {
     let cluster = cluster().await;
     let client = cluster.client().await.unwrap();
     let address = cluster.addresses(1).unwrap().client;
-    // Each message is refused for its length at the beginning, so the rest of it belongs to no message.
+    // Each message is rejected as oversized as soon as its length is read, so its remaining bytes belong to no message.
     let oversized = vec![(5 * MIB, 5 * MIB); 20];
     let speaker = tokio::spawn(async move { say(address, &oversized).await });
     until_metric(&cluster, "kv_connections_slowed_total{port=\"clients\"}", |waits| waits > 0).await;

@@ -1,5 +1,5 @@
-//! Bursts of calls on one gRPC channel. Calls beyond a limit of the node wait, instead of being rejected or losing their
-//! connection.
+//! Tests bursts of calls on one gRPC channel. Calls that exceed one of the node's limits must wait, instead of being
+//! rejected or losing their connection.
 
 use std::{
     collections::BTreeMap,
@@ -30,10 +30,11 @@ use crate::{
 };
 
 const MIB: usize = 1024 * 1024;
-/// The smallest memory for clients. A connection then has 320 streams, and 256 permits for streaming calls.
+/// The smallest allowed memory budget for clients. With this budget, a connection has 320 streams and 256 permits for
+/// streaming calls.
 const SMALL_MEMORY_BYTES: usize = 8 * MIB;
 const LARGE_VALUE_BYTES: usize = 150_000;
-/// A node rejects waiting calls once no call has finished for this long.
+/// A node rejects queued calls once no call has finished for this duration.
 const STALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Starts one node, and stores a value of the given size under the key `k`.
@@ -62,8 +63,9 @@ async fn slow_channel(cluster: &TestCluster) -> Channel {
     endpoint(cluster).initial_connection_window_size(65_535).connect().await.unwrap()
 }
 
-/// Makes `count` concurrent calls, and asserts that all succeed. Two rejections depend on the speed of the machine, so
-/// those calls are retried: that of a full inbox, and that of a stalled queue, which can't come early in the burst.
+/// Makes `count` concurrent calls, and asserts that all succeed. Two kinds of rejection depend on the machine's speed,
+/// so they are retried: a full inbox, and a stalled queue. The latter is only tolerated once `STALL_TIMEOUT` has
+/// elapsed.
 async fn assert_all_succeed(count: usize, call: impl AsyncFn() -> Result<(), Status>) {
     let began = Instant::now();
     let retried = async || loop {
@@ -88,7 +90,7 @@ async fn open_scan(channel: &Channel, request: v1::ScanRequest) -> Result<Stream
     Ok(KvClient::new(channel.clone()).scan(patient(request)).await?.into_inner())
 }
 
-/// Reads a scan to its end, which must return the only key.
+/// Runs a scan to completion, and asserts that it returns exactly one entry.
 async fn scan(channel: &Channel, request: v1::ScanRequest) -> Result<(), Status> {
     let mut pages = open_scan(channel, request).await?;
     let mut entries = 0;
@@ -104,7 +106,8 @@ async fn put(channel: &Channel, value_bytes: usize) -> Result<(), Status> {
     KvClient::new(channel.clone()).put(patient(put)).await.map(drop)
 }
 
-/// Publishes `count` messages of the given size, and claims each with a call of its own.
+/// Publishes `count` messages of the given size, and asserts that `count` concurrent claim calls each receive one
+/// message.
 async fn assert_all_claimed(cluster: &TestCluster, channel: Channel, count: usize, message_bytes: usize) {
     let topic = cluster.client().await.unwrap().topic("t");
     until(async || topic.create(TopicOptions::queue()).await).await;
@@ -194,7 +197,7 @@ async fn claims_beyond_the_nodes_limit_of_readers_wait() {
     let topic = cluster.client().await.unwrap().topic("t");
     until(async || topic.create(TopicOptions::default()).await).await;
 
-    // Subscriptions take all but 24 of the node's permits.
+    // Use up all but 24 of the node's topic reader permits with subscriptions.
     let stub = TopicsClient::new(channel(&cluster).await);
     let subscribe = v1::SubscribeRequest { topic: "t".into(), position: String::new() };
     let open = |_| until(async || stub.clone().subscribe(subscribe.clone()).await);
@@ -211,7 +214,7 @@ async fn paused_scans_do_not_block_writes() {
     let endpoint = endpoint(&cluster).initial_stream_window_size(1_024).initial_connection_window_size(1 << 30);
     let channel = endpoint.connect().await.unwrap();
 
-    // There are more scans than streams, and none is read.
+    // Open more scans than the connection has streams, and read none of them.
     let scans: FuturesUnordered<_> = (0..500).map(|_| open_scan(&channel, v1::ScanRequest::default())).collect();
     let paused: Vec<_> = scans.filter_map(async |opened| opened.ok()).collect().await;
     assert_eq!(paused.len(), 256);

@@ -1,4 +1,4 @@
-//! A cluster that a restore keeps closed, as monitors and probes see it.
+//! Tests what monitoring and readiness probes report while a restore keeps a cluster's shards closed.
 
 use kv_proto::v1::{NoteRestoreRequest, RestoreProgress, backup_client::BackupClient};
 use kv_server::testing::{TestCluster, until};
@@ -15,7 +15,8 @@ async fn each_closed_shard_shows_in_metrics_and_findings_and_the_node_stays_read
     let channel = tonic::transport::Endpoint::from_shared(format!("http://{}", addresses.client)).unwrap();
     let channel = channel.connect().await.unwrap();
 
-    // Shard 0 is the meta shard. After a recovery it may know of no restore, while another shard is still closed.
+    // Shard 0 is the meta shard. After a recovery, it may have no record of a restore while another shard is still
+    // closed.
     for (shard, progress, closed) in [(0, 0, 1), (1, 0, 2), (0, ENDED, 1), (1, ENDED, 0)] {
         let restore = Some(RestoreProgress { number: 1, backup: 7, progress });
         let note = NoteRestoreRequest { shard, restore, floor: 0 };

@@ -1,6 +1,8 @@
-//! Tests real servers under faults inside a node, such as panics and failed syncs, and their streams and probes.
+//! Tests real servers under faults inside a node, such as panics and failed fsyncs. Also covers their batch streams and
+//! health probes.
 //!
-//! Founding, kills, partitions and damaged directories are tested in `tests/system/tests/system/e2e/`.
+//! Bootstrap, killed nodes, network partitions and corrupt data directories are tested in
+//! `tests/system/tests/system/e2e/`.
 
 use std::{
     cell::{Cell, RefCell},
@@ -21,7 +23,8 @@ async fn unary(cluster: &TestCluster, node: u64) -> KvClient<Channel> {
 
 #[tokio::test]
 async fn a_stream_answers_every_operation_and_requires_a_greeting() {
-    // Above the first level only the key decides, and no epoch is stale.
+    // Stay at the first feature level. At higher levels, requests are routed by key alone and never fail with a stale
+    // epoch.
     let first_level = |config: &mut kv_server::Config| config.settings.level = kv_core::level::Level::FIRST;
     let cluster = TestCluster::start_with(1, None, first_level).await.unwrap();
     let mut unary = unary(&cluster, 1).await;
@@ -58,7 +61,8 @@ async fn a_stream_answers_every_operation_and_requires_a_greeting() {
     assert_eq!((kinds[&3], kinds[&4]), (v1::ErrorKind::Invalid, v1::ErrorKind::Invalid));
 }
 
-/// Waits until the leader of each shard sees such a follower on the node, or the node leads the shard itself.
+/// Waits until, for every shard, either the leader's view of the follower on `node` satisfies `is_so`, or `node` is the
+/// leader itself.
 async fn until_seen(client: &Client, node: NodeId, is_so: fn(&Followed) -> bool) {
     loop {
         let status = client.status().await.unwrap();
@@ -79,7 +83,8 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
     let mut cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
 
-    // These writes are acknowledged before any disk or follower has them, so some are undecided at any moment.
+    // Async writes are acknowledged before they reach any disk or follower, so at any moment some are not yet
+    // committed.
     let acknowledged = RefCell::new(Vec::new());
     let is_over = Cell::new(false);
     let write = |task: u64| {
@@ -90,7 +95,7 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
                     break;
                 }
                 let key = format!("{task}-{number}");
-                // Much longer than a put takes, so each retry must succeed in the end.
+                // The deadline is much longer than a put takes, so every put must eventually succeed through retries.
                 let put = client.put(&key, "v").durability(Durability::Async).deadline(Duration::from_secs(60));
                 put.await.unwrap_or_else(|error| panic!("{key}: {error}"));
                 acknowledged.borrow_mut().push(key);
@@ -111,8 +116,8 @@ async fn leaders_that_shut_down_under_async_load_lose_nothing_and_cause_no_error
     let stops = async {
         for node in 1..=3 {
             more(300).await;
-            // At first each shard is led by its preferred leader. Later, elections decide who leads the shards of
-            // stopped nodes.
+            // Initially, every shard is led by its preferred leader. Later, elections decide who takes over the shards
+            // of stopped nodes.
             if node == 1 {
                 until_leads(&client, NodeId(node), |leads| leads > 0).await;
             }
@@ -159,7 +164,7 @@ async fn a_call_at_a_node_whose_replica_is_out_of_service_is_served_by_another()
     let cluster = start_cluster(3, 4, |_| {}).await;
     let client = cluster.client().await.unwrap();
     cluster.faults(2).unwrap().panic_in_lookup();
-    // Every replica of the shard looks up whether the key is absent.
+    // A conditional put makes every replica of the shard look up the key, which triggers the panic.
     client.put("key", "1").if_absent().await.unwrap();
     let address = format!("http://{}", cluster.addresses(2).unwrap().client);
     let mut admin = v1::cluster_client::ClusterClient::connect(address).await.unwrap();
@@ -190,13 +195,13 @@ async fn a_node_whose_log_is_silent_hands_its_leaderships_over() {
     write_all(&client, 0..20).await;
     until_leads(&client, NodeId(1), |leads| leads > 0).await;
     cluster.faults(1).unwrap().stall_log();
-    // The leaders notice the silence only when something is written.
+    // The leaders detect the stalled WAL only when something is written.
     write_all(&client, 20..40).await;
     until_leads(&client, NodeId(1), |leads| leads == 0).await;
     write_all(&client, 40..60).await;
     read_all(&client, 0..60).await;
     cluster.faults(1).unwrap().resume_log();
-    // From here on the others need its acknowledgements again.
+    // Once node 2 is killed, the quorum needs node 1's acknowledgements again.
     until_seen(&client, NodeId(1), |followed| followed.active).await;
     cluster.kill(2).unwrap();
     write_all(&client, 60..80).await;
@@ -221,7 +226,7 @@ async fn a_failed_sync_stops_the_node_and_nothing_acknowledged_is_lost() {
     read_all(&client, 0..60).await;
 }
 
-/// Waits until a node leads the required number of shards.
+/// Waits until every shard has a leader, and the number of shards that `node` leads satisfies `is_so`.
 async fn until_leads(client: &Client, node: NodeId, is_so: fn(usize) -> bool) {
     loop {
         let status = client.status().await.unwrap();

@@ -1,4 +1,4 @@
-//! Tests which connections are closed, and how many calls a client may reset.
+//! Tests which client connections the server closes, and how many calls a client may reset.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -21,7 +21,7 @@ use crate::{
     support::{start_cluster, until_metric},
 };
 
-/// Much longer than any step takes, even on a busy machine.
+/// Timeout for each test step. It is much longer than any step needs, even on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 const CONNECTIONS_MAX: usize = 8;
 const RST_STREAM: u8 = 3;
@@ -40,14 +40,15 @@ async fn cluster() -> (TestCluster, SocketAddr) {
     (cluster, address)
 }
 
-/// A get on this stream.
+/// Encodes the HTTP/2 frames of a `Get` call on the given stream.
 fn get(stream: u32) -> Vec<u8> {
     let message = v1::GetRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
     let body = [&[0][..], &(message.len() as u32).to_be_bytes(), &message].concat();
     [frame(HEADERS, END_HEADERS, stream, &headers("/kv.v1.Kv/Get")), frame(DATA, END_STREAM, stream, &body)].concat()
 }
 
-/// Calls that are reset at once, on `count` streams from `stream` on.
+/// Encodes the HTTP/2 frames of `count` calls that are reset immediately after they are opened, with stream ids
+/// starting at `stream`.
 fn given_up(stream: u32, count: u32) -> Vec<u8> {
     let block = headers("/kv.v1.Kv/Get");
     let each = (0..count).map(|number| stream + 2 * number).flat_map(|stream| {
@@ -56,7 +57,7 @@ fn given_up(stream: u32, count: u32) -> Vec<u8> {
     each.collect()
 }
 
-/// A client that answers pings like any other.
+/// A minimal, well-behaved HTTP/2 client that acknowledges pings as any real client would.
 struct Honest {
     read: OwnedReadHalf,
     write: OwnedWriteHalf,
@@ -74,7 +75,8 @@ impl Honest {
         self.write.write_all(bytes).await.unwrap();
     }
 
-    /// Reads up to the next such frame. Fails if the connection ends.
+    /// Reads frames until one matches `is_it` and returns it, acknowledging any pings on the way. Fails if the
+    /// connection closes.
     async fn next(&mut self, is_it: impl Fn(&Frame) -> bool) -> std::io::Result<Frame> {
         let read = async {
             loop {
@@ -90,7 +92,7 @@ impl Honest {
         timeout(PATIENCE, read).await.expect("something comes, or the connection ends")
     }
 
-    /// Waits until the call on this stream has ended. Fails if the connection ends.
+    /// Waits until the call on the given stream completes. Fails if the server sends GOAWAY or closes the connection.
     async fn answered(&mut self, stream: u32) -> Result<(), String> {
         let last =
             self.next(|came| came.kind == GOAWAY || (came.stream, came.flags & END_STREAM) == (stream, END_STREAM));
@@ -114,7 +116,8 @@ async fn an_idle_connection_gets_a_goaway_before_it_is_closed() {
     }
     let client = Client::builder().endpoints([address.to_string()]).deadline(PATIENCE).connect().await.unwrap();
     client.put("k", "v").await.unwrap();
-    // This connection was idle for the longest time. It does not know yet that it is closing, and its call is answered.
+    // This connection has been idle the longest, so the server is closing it. The client has not read the GOAWAY yet,
+    // and its call still gets a response.
     let leaving = &mut idle[0];
     leaving.say(&get(3)).await;
     let goaway = leaving.next(|came| came.kind == GOAWAY).await.unwrap();

@@ -1,12 +1,12 @@
-//! Micro-benchmarks of the stages of an operation: the codec of entries, the log's append, apply, and the ring's
-//! lookup; and of the linearizability checker, whose speed limits the length of a history. They measure time, so no
-//! test depends on them. Use them to compare a change with the state before, on one quiet machine. CI compares counted
-//! instructions instead (`.ci/instructions`).
+//! Micro-benchmarks for the stages of an operation (entry encoding and decoding, WAL append, apply, and hash ring
+//! lookup) and for the linearizability checker, whose speed limits how long a history can be. They measure wall-clock
+//! time, so no test depends on them. Use them for before-and-after comparisons on a single quiet machine. CI compares
+//! instruction counts instead (`.ci/instructions`).
 //!
-//! `just micro` runs all, `just micro apply` one group. *Left out*: threads, disks and sockets (`kv bench` and `just
-//! peers` include them).
+//! `just micro` runs all benchmarks, and `just micro apply` runs one group. Threads, disks and sockets are not covered
+//! here: use `kv bench` or `just peers` for those.
 
-// The macros of criterion make functions without documentation.
+// Criterion's macros generate undocumented functions.
 #![allow(missing_docs)]
 
 use std::{hint::black_box, time::Duration};
@@ -35,7 +35,7 @@ use kv_judge::{
 };
 use kv_sim::disk::MemoryStore;
 
-/// Commands of an entry, as a shard of a busy cluster has them.
+/// Number of commands per Raft entry, typical of a shard in a busy cluster.
 const COMMANDS: usize = 16;
 const VALUE_BYTES: usize = 128;
 
@@ -45,7 +45,7 @@ fn write(key: u64, sequence: u64) -> Command {
         action: Action::Put(Value::new(vec![b'v'; VALUE_BYTES]).expect("it is short")),
         condition: Condition::Always,
         return_previous: false,
-        // From a caller that has one operation open at a time.
+        // Models a client with only one operation in flight at a time.
         session: Some(SessionStamp {
             session: SessionId(1),
             sequence: Sequence(sequence),
@@ -76,8 +76,8 @@ fn codec(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Applies entries whose commands set random keys. All keys exist already. Small sets fit into the processor's caches,
-/// large ones do not.
+/// Benchmarks applying Raft entries that overwrite random existing keys. The small key sets fit in the CPU caches,
+/// while the large ones do not.
 fn apply(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("apply");
     group.throughput(Throughput::Elements(COMMANDS as u64));
@@ -130,7 +130,7 @@ fn state() -> ShardState {
         .with_session_bounds(SessionBounds::default())
 }
 
-/// A disk that accepts all writes and keeps nothing, so that only the log's own work is measured.
+/// A WAL disk that discards all writes, so that the benchmark measures only the WAL's own overhead.
 #[derive(Debug)]
 struct Nowhere;
 
@@ -191,14 +191,14 @@ fn log(criterion: &mut Criterion) {
             number += 1;
             index += 1;
 
-            // A typical block of a node: entries of a third of its shards.
+            // A typical WAL block holds entries from a third of the node's shards.
             let records = shards.clone().take(4).flat_map(|shard| {
                 let kind = EntryKind::Commands;
                 let context = Bytes::new();
                 let entry = LogEntry { index: LogIndex(index), term: Term(1), kind, context, data: data.clone() };
                 let commit = LogIndex(index - 1);
                 let hard_state = HardState { term: Term(1), vote: ReplicaId(0), commit };
-                // Checkpoints do this from time to time. Without it the log would grow.
+                // Advance the truncation point, as checkpoints periodically do. Otherwise the WAL would keep growing.
                 let boundary = kv_core::log::record::Boundary { index: commit, term: Term(1), ..Default::default() };
                 [
                     Record::Entry { shard, entry },
@@ -247,7 +247,8 @@ fn lookup(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Eight callers take turns at writing and reading one key, and always overlap.
+/// Builds a linearizable history in which eight clients alternately write and read a single key. Their operations
+/// always overlap.
 fn history(operations: u64) -> History {
     let at = |event| Moment { event, micros: event };
     let mut history = History::default();

@@ -1,39 +1,41 @@
-//! The faults of a leader through which `peers` sends puts, and the names of their figures.
+//! The leader faults that the `peers` failover benchmark injects while sending puts, and the names of the resulting
+//! metrics.
 
 use std::time::Duration;
 
-/// The puts begin so long before the fault.
+/// How long puts run against the healthy cluster before the fault is injected.
 pub const HEALTHY: Duration = Duration::from_secs(2);
-/// A cluster has so long to react to a slow disk. The percentile counts from then on.
+/// Time that a cluster is given to react to a slow disk. The post-fault latency percentile covers only puts that start
+/// after this time.
 pub const REACTION: Duration = Duration::from_secs(5);
-/// A timeline has the longest put that began in each interval of this length.
+/// Bucket width of a latency timeline. Each bucket holds the highest latency among the puts that started in it.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 
-/// The figure of a timeline. Its workload is the name of the fault.
+/// Metric name of a failover latency timeline. Such a series uses the fault's name as its workload name.
 pub const TIMELINE: &str = "longest put of each 100 ms, ms";
-/// The longest put from the fault on.
+/// Metric name for the highest put latency after the fault is injected.
 pub const LONGEST: &str = "longest put, ms";
-/// The 99th percentile before the fault.
+/// Metric name for the p99 put latency before the fault is injected.
 pub const P99_BEFORE: &str = "p99 before, ms";
-/// The 99th percentile from [`REACTION`] after the fault on.
+/// Metric name for the p99 latency of puts that start at least [`REACTION`] after the fault is injected.
 pub const P99_AFTER: &str = "p99 from 5 s on, ms";
 
-/// A fault of the node that leads. It lasts until the end of the run.
+/// A fault that is injected at the leader's node and persists until the end of the benchmark run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fault {
-    /// SIGKILL, while further callers saturate the cluster.
+    /// Kills the leader with SIGKILL while additional clients saturate the cluster.
     Kill,
-    /// SIGSTOP.
+    /// Freezes the leader with SIGSTOP.
     Freeze,
-    /// Each sync takes 100 ms more.
+    /// Delays each of the leader's fsyncs by 100 ms.
     SlowDisk,
 }
 
 impl Fault {
-    /// All of them.
+    /// All faults, in the order in which they are benchmarked.
     pub const ALL: [Self; 3] = [Self::Kill, Self::Freeze, Self::SlowDisk];
 
-    /// Its name.
+    /// Returns the fault's name, as shown in results and plots.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill under load",
@@ -42,7 +44,7 @@ impl Fault {
         }
     }
 
-    /// The time for which puts go on after it has begun.
+    /// Returns how long the benchmark keeps sending puts after the fault is injected.
     pub fn lasts(self) -> Duration {
         match self {
             Self::Kill | Self::Freeze => Duration::from_secs(3),
@@ -50,8 +52,8 @@ impl Fault {
         }
     }
 
-    /// The number of its runs. A pause depends on random election timeouts, while the percentiles of a slow disk come
-    /// from thousands of puts.
+    /// Returns how many times to benchmark this fault. The outage after a kill or freeze depends on random election
+    /// timeouts and needs several runs, whereas one slow-disk run already yields percentiles over thousands of puts.
     pub fn rounds(self) -> usize {
         match self {
             Self::Kill => 5,
@@ -60,7 +62,7 @@ impl Fault {
         }
     }
 
-    /// The name of one of its figures in the results.
+    /// Returns the name under which the metric `name` is saved for this fault.
     pub fn figure(self, name: &str) -> String {
         format!("{}: {name}", self.name())
     }

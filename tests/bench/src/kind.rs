@@ -1,34 +1,36 @@
-//! The systems that are compared.
+//! The systems that the benchmarks compare.
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 
-/// A system with its settings. Each acknowledges a put once it is on the disks of a majority.
+/// A benchmarked system and its configuration. Every system acknowledges a put only after a majority of nodes has
+/// written it to disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// kv with its defaults, called through kv-client.
+    /// kv with default settings, accessed through kv-client.
     Kv,
-    /// The same cluster by single calls to any node, as gRPC clients in any language make them.
+    /// The default kv cluster, accessed through unary gRPC calls to any node, as a plain gRPC client in any language
+    /// would.
     KvUnary,
-    /// Another build of kv's server, called through kv-client.
+    /// A different kv-server build for comparison, accessed through kv-client.
     KvBaseline,
-    /// kv with a memory budget of 2 GiB for each node.
+    /// kv with a memory budget of 2 GiB per node.
     #[value(name = "kv-2gib")]
     #[serde(rename = "kv-2gib")]
     Kv2Gib,
-    /// kv with all leaders on one node.
+    /// kv with all shard leaders placed on one node.
     KvGathered,
-    /// kv with read leases.
+    /// kv with read leases enabled.
     KvLease,
-    /// etcd, by single calls to any member.
+    /// etcd, accessed through unary gRPC calls to any member.
     Etcd,
-    /// Valkey with `appendfsync always` on all three nodes, and `WAITAOF` for one replica.
+    /// Valkey with `appendfsync always` on all three nodes. Each put waits for one replica with `WAITAOF`.
     Valkey,
 }
 
 impl Kind {
-    /// All of them, in the order of their runs.
+    /// All systems, in the order in which they are benchmarked.
     pub const ALL: [Self; 8] = [
         Self::Kv,
         Self::KvUnary,
@@ -40,7 +42,7 @@ impl Kind {
         Self::Valkey,
     ];
 
-    /// Its name.
+    /// Returns the system's display name, as used in tables and plots.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kv => "kv",
@@ -54,12 +56,13 @@ impl Kind {
         }
     }
 
-    /// Whether it is a cluster of kv.
+    /// Checks whether this system is a configuration of kv, as opposed to etcd or Valkey.
     pub fn is_kv(self) -> bool {
         !matches!(self, Self::Etcd | Self::Valkey)
     }
 
-    /// The system whose cluster it uses.
+    /// Returns the system whose cluster this system is benchmarked on. `KvUnary` shares the cluster of `Kv`, and every
+    /// other system has its own.
     pub fn cluster(self) -> Self {
         if self == Self::KvUnary { Self::Kv } else { self }
     }

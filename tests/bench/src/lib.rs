@@ -1,7 +1,8 @@
-//! The systems and loads of the program `peers`, its results, and the tables and plots that are made of them.
+//! Defines the systems, workloads and result format of the `peers` benchmark, and renders the results as tables and
+//! plots.
 //!
-//! Nothing here starts a process or needs a client of another store. So every `cargo test` can check that
-//! docs/benchmarks.md shows the saved results.
+//! This library starts no processes and needs no client for another store, so every `cargo test` run can check that
+//! docs/benchmarks.md matches the saved results.
 
 pub mod fault;
 pub mod kind;

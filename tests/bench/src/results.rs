@@ -1,77 +1,80 @@
-//! The raw results of measurements, and the file that keeps them.
+//! Raw benchmark results, and the format of the file that stores them.
 //!
-//! The file has one JSON object on each line: the [`Setup`] of a measurement, and then its [`Series`]. Another
-//! measurement can be appended. It replaces the earlier results of the loads and systems that it has repeated.
+//! The file has one JSON object per line: the [`Setup`] of a benchmark session, followed by its [`Series`]. Another
+//! session can be appended, and supersedes the earlier results for each workload and system that it reran.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{fault::TIMELINE, kind::Kind};
 
-/// Operations that succeeded, per second.
+/// Metric name for throughput, in successful operations per second.
 pub const PER_SECOND: &str = "PER SECOND";
-/// The median latency.
+/// Metric name for the median latency, in milliseconds.
 pub const P50: &str = "P50 ms";
-/// The 99th percentile of the latency.
+/// Metric name for the 99th percentile latency, in milliseconds.
 pub const P99: &str = "P99 ms";
-/// The 99.9th percentile of the latency.
+/// Metric name for the 99.9th percentile latency, in milliseconds.
 pub const P999: &str = "P99.9 ms";
-/// The highest latency.
+/// Metric name for the maximum latency, in milliseconds.
 pub const LONGEST: &str = "longest ms";
-/// The servers' CPU time for an operation.
+/// Metric name for the servers' CPU time per operation in each round, in microseconds.
 pub const CPU: &str = "CPU us/op";
-/// The same over all rounds together. Unlike a median, it includes compactions that only some rounds have.
+/// Metric name for the servers' CPU time per operation, averaged over all rounds. Unlike the median, it includes
+/// compactions that occur in only some rounds.
 pub const MEAN_CPU: &str = "mean CPU us/op";
-/// The CPU time of the client library and the load generator for an operation.
+/// Metric name for the CPU time per operation of the client library and the load generator, in microseconds.
 pub const CLIENT_CPU: &str = "client's CPU us/op";
-/// Operations that failed.
+/// Metric name for the number of failed operations.
 pub const ERRORS: &str = "ERRORS";
 
-/// The throughput over time.
+/// Metric name for the throughput timeline, which has one value per second.
 pub const RATE_TIMELINE: &str = "operations of each second";
-/// The 99th percentile over time.
+/// Metric name for the p99 latency timeline, which has one value per second.
 pub const P99_TIMELINE: &str = "p99 of each second, ms";
 
-/// The number of keys in the cluster.
+/// Metric name for the number of keys stored in the cluster.
 pub const KEYS: &str = "keys";
-/// The operations of all rounds.
+/// Metric name for the total number of operations across all rounds.
 pub const OPERATIONS: &str = "operations";
-/// The length of a measured window.
+/// Metric name for the length of a measurement window, in seconds.
 pub const SECONDS: &str = "window s";
-/// The time for which the servers stayed busy after a load.
+/// Metric name for how long the servers stayed busy after a workload stopped, in seconds.
 pub const BUSY_AFTER: &str = "busy afterwards s";
-/// One node's merges that rewrote a shard, or the rewrites of Valkey's append-only file, in all rounds.
+/// Metric name for the number of major compactions on one node across all rounds. For Valkey, it counts rewrites of the
+/// append-only file.
 pub const BASE_MERGES: &str = "base merges";
 
-/// The syncs of all nodes' logs for an operation.
+/// Metric name for the number of WAL fsyncs per operation, summed over all nodes.
 pub const SYNCS: &str = "log syncs/op";
-/// The reads from checkpoint files for an operation, whether or not the page cache had the bytes.
+/// Metric name for the number of checkpoint file reads per operation, including reads served by the page cache.
 pub const FILE_READS: &str = "file reads/op";
-/// The bytes that one node's checkpoints and merges write for a put.
+/// Metric name for the bytes that one node's checkpoints and compactions write per put.
 pub const CHECKPOINT_BYTES: &str = "checkpoint B/put";
-/// The bytes that all nodes read from the device for an operation.
+/// Metric name for the bytes read from the storage device per operation, summed over all nodes.
 pub const DEVICE_BYTES: &str = "B from the device/op";
 
-/// The bytes that system calls read for each byte that a replica stores.
+/// Metric name for the bytes read through system calls per byte of data that a replica stores.
 pub const READ: &str = "rchar per byte";
-/// The bytes that they write for it.
+/// Metric name for write amplification: the bytes written through system calls per byte of data that a replica stores.
 pub const WRITTEN: &str = "wchar per byte";
-/// The peak of the nodes' mean resident memory.
+/// Metric name for the mean resident memory per node in MiB, taking the highest value of any round.
 pub const MEMORY: &str = "memory MiB";
-/// The peak size of one node's files.
+/// Metric name for the size of one node's files in MiB, taking the highest value of any round.
 pub const DISK: &str = "disk MiB";
 
-/// The processes of a cluster of kv.
+/// The topology of a kv benchmark cluster: how many server processes it has, how they become part of it, and how many
+/// members each one runs.
 #[derive(Clone, Copy, Debug)]
 pub struct Shape {
-    /// Those that found it.
+    /// Number of server processes that bootstrap the cluster.
     pub founders: usize,
-    /// Those that join it then, all at once.
+    /// Number of server processes that join the cluster concurrently after bootstrap.
     pub joiners: usize,
-    /// The members of each.
+    /// Number of cluster members (nodes) that each server process runs.
     pub members: usize,
 }
 
-/// The clusters of `--layouts`.
+/// The cluster topologies that `peers --layouts` compares, with their labels.
 pub const LAYOUTS: [(&str, Shape); 4] = [
     ("3 founders", Shape { founders: 3, joiners: 0, members: 1 }),
     ("12 founders", Shape { founders: 12, joiners: 0, members: 1 }),
@@ -79,75 +82,77 @@ pub const LAYOUTS: [(&str, Shape); 4] = [
     ("3 founders, 9 joined", Shape { founders: 3, joiners: 9, members: 1 }),
 ];
 
-/// The machine and the servers of a measurement. Servers that took no part are `None`.
+/// The machine and server versions used in a benchmark session. The version is `None` for a server that was not
+/// benchmarked.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Setup {
-    /// CPUs, memory and file system.
+    /// A description of the machine's CPUs, memory and file system.
     pub machine: String,
-    /// The speed of the disk alone.
+    /// A description of the disk's raw fdatasync rate and latency.
     pub disk: String,
-    /// The output of `kv-server --version`, which names the commit, and any further flags.
+    /// The output of `kv-server --version`, which includes the commit, followed by any extra server flags.
     pub kv: Option<String>,
-    /// The same of the baseline.
+    /// The `--version` output of the baseline kv-server, followed by any extra server flags.
     pub baseline: Option<String>,
-    /// The version of etcd.
+    /// The first line of `etcd --version`.
     pub etcd: Option<String>,
-    /// The version of Valkey.
+    /// The first line of `valkey-server --version`.
     pub redis: Option<String>,
 }
 
-/// One figure of one system, with its value in each run.
+/// The values of one metric for one system and workload.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Series {
-    /// The name of the workload.
+    /// The name of the workload that was measured.
     pub workload: String,
-    /// The system.
+    /// The system that was measured.
     pub system: Kind,
-    /// The name of the figure, with its unit.
+    /// The name of the metric, including its unit.
     pub figure: String,
-    /// The values.
+    /// The measured values: one per run, one for all runs together, or one per interval for a timeline.
     pub runs: Vec<f64>,
 }
 
 impl Series {
-    /// The workload of the figures of failover, whose own names say what was done.
+    /// The placeholder workload name under which failover metrics are saved. Their metric names already identify the
+    /// scenario.
     pub const OPERATIONS: &str = "operations";
 
-    /// A series. It keeps four digits behind the point.
+    /// Creates a series, rounding the values to four decimal places.
     pub fn new(workload: &str, system: Kind, figure: &str, runs: impl IntoIterator<Item = f64>) -> Self {
         let runs = runs.into_iter().map(|value| (value * 1e4).round() / 1e4).collect();
         Self { workload: workload.to_owned(), system, figure: figure.to_owned(), runs }
     }
 
-    /// Whether its values follow one another in time, within a single run.
+    /// Checks whether the values are consecutive samples over time, as opposed to one result per run.
     pub fn is_timeline(&self) -> bool {
         [TIMELINE, RATE_TIMELINE, P99_TIMELINE].contains(&self.figure.as_str())
     }
 }
 
-/// A line of the file.
+/// One line of the JSON results file.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum Line {
-    /// The beginning of a measurement.
+    /// Starts a new benchmark session, and describes its environment.
     Setup(Setup),
-    /// A result.
+    /// One result of the current benchmark session.
     Series(Series),
 }
 
-/// The contents of the file.
+/// The parsed contents of the results file, without superseded results.
 #[derive(Debug)]
 pub(crate) struct Results {
-    /// The measurements of which results are left.
+    /// The setups of the benchmark sessions that still have results which were not superseded.
     pub(crate) setups: Vec<Setup>,
     pub(crate) series: Vec<Series>,
 }
 
 impl Results {
-    /// Parses the file.
+    /// Parses the results file. Later sessions supersede earlier results for the same workload and system.
     ///
     /// # Errors
-    /// If a line is invalid, or a result has no setup before it.
+    /// Fails if a line is invalid, or if a result appears before the first setup.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
         let mut measurements: Vec<(Setup, Vec<Series>)> = Vec::new();
         for (number, line) in (1..).zip(text.lines()) {
@@ -168,27 +173,27 @@ impl Results {
         Ok(Self { setups, series: series.concat() })
     }
 
-    /// The value of a figure in each run, if it was measured.
+    /// Returns the per-run values of a metric, or `None` if it was not measured.
     pub(crate) fn runs(&self, workload: &str, system: Kind, figure: &str) -> Option<&[f64]> {
         let is_it =
             |series: &&Series| series.workload == workload && series.system == system && series.figure == figure;
         Some(self.series.iter().find(is_it)?.runs.as_slice())
     }
 
-    /// The median of a figure's runs, if it was measured.
+    /// Returns the median of a metric across its runs, or `None` if it was not measured.
     pub(crate) fn median(&self, workload: &str, system: Kind, figure: &str) -> Option<f64> {
         quantile(self.runs(workload, system, figure)?, 0.5)
     }
 }
 
-/// The least value that this share of all values does not exceed; `None` if there are none.
+/// Returns the nearest-rank quantile of `values` for a `share` between 0 and 1, or `None` if `values` is empty.
 pub fn quantile(values: &[f64], share: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     sorted.get(((sorted.len() as f64 * share).ceil() as usize).saturating_sub(1)).copied()
 }
 
-/// A number with commas between the thousands.
+/// Formats a number with `digits` decimal places, and commas as thousands separators.
 pub fn number(value: f64, digits: usize) -> String {
     let mut text = format!("{value:.digits$}");
     let mut at = text.find('.').unwrap_or(text.len());

@@ -1,42 +1,43 @@
-//! The loads of the steady-state benchmark, and the data on which they run.
+//! The workloads of the steady-state benchmark, and the data sets that they run on.
 
 use crate::kind::Kind::{self, Etcd, Kv, Kv2Gib, KvBaseline, KvGathered, KvLease, KvUnary, Valkey};
 
-/// Keys that are written once into a new cluster, which then serves several loads.
+/// A set of keys that is loaded once into a new cluster, and the workloads that then run on it.
 #[derive(Debug)]
 pub struct DataSet {
-    /// The number of keys.
+    /// Number of keys in the data set.
     pub keys: u64,
-    /// The size of each value.
+    /// Size of each value, in bytes.
     pub value_bytes: usize,
-    /// The loads in their order.
+    /// The workloads to run on this data set, in order.
     pub workloads: &'static [Workload],
 }
 
-/// A load with a name.
+/// A named benchmark workload: its mix of operations, concurrency, rate and duration.
 #[derive(Debug)]
 pub struct Workload {
-    /// The name on the command line and in the results.
+    /// The workload's identifier on the command line and in the results file.
     pub name: &'static str,
-    /// The name in the manual.
+    /// The workload's display name in the manual.
     pub label: &'static str,
-    /// The share of puts. The other operations are gets.
+    /// Percentage of operations that are puts. The rest are gets.
     pub put_percent: u8,
-    /// Whether keys are chosen as YCSB does, or else uniformly.
+    /// Whether keys follow YCSB's Zipf distribution instead of a uniform distribution.
     pub is_zipf: bool,
-    /// The most operations that are outstanding.
+    /// Maximum number of operations in flight.
     pub callers: u32,
-    /// The rate at which operations are due, for every system; `None` if each caller sends as fast as it can.
+    /// Target rate in operations per second, the same for every system. `None` means closed-loop load, in which each
+    /// client sends as fast as it can.
     pub per_second: Option<f64>,
-    /// The length of a round's measured window.
+    /// Length of each round's measurement window, in seconds.
     pub secs: u32,
-    /// The rounds before the measured ones, in which files pile up or caches fill.
+    /// Number of unmeasured warm-up rounds, during which files accumulate or caches fill.
     pub warm_up_rounds: usize,
-    /// The systems that get this load.
+    /// The systems that this workload runs against.
     pub systems: &'static [Kind],
 }
 
-/// All data sets.
+/// All data sets of the steady-state benchmark, in the order in which they run.
 pub const DATA_SETS: [DataSet; 3] = [
     DataSet {
         keys: 500_000,
@@ -47,7 +48,7 @@ pub const DATA_SETS: [DataSet; 3] = [
     DataSet { keys: 100_000, value_bytes: 128, workloads: &[SHORT_PUT, SHORT_GET] },
 ];
 
-/// Uniform overwrites, as fast as the system takes them.
+/// Overwrites uniformly chosen keys as fast as the system accepts them.
 pub const OVERWRITE: Workload = Workload {
     name: "overwrite",
     label: "overwrites",
@@ -60,7 +61,7 @@ pub const OVERWRITE: Workload = Workload {
     systems: &[Kv, KvUnary, KvBaseline, Kv2Gib, Etcd, Valkey],
 };
 
-/// A rate that every system sustains on two cores.
+/// Overwrites keys at a fixed rate that every system can sustain on two cores.
 pub(crate) const LOW_RATE: Workload = Workload {
     name: "rate-2000",
     label: "2,000 overwrites a second",
@@ -70,7 +71,8 @@ pub(crate) const LOW_RATE: Workload = Workload {
     systems: &[Kv, KvUnary, KvBaseline, Etcd, Valkey],
     ..OVERWRITE
 };
-/// On two cores, single calls to kv or etcd would only show a growing backlog at this rate.
+/// Overwrites keys at a higher fixed rate. Unary calls to kv and etcd are excluded, because on two cores they would
+/// only build up a growing backlog.
 pub(crate) const HIGH_RATE: Workload = Workload {
     name: "rate-5000",
     label: "5,000 overwrites a second",
@@ -123,7 +125,7 @@ pub(crate) const SHORT_PUT: Workload = Workload {
 pub(crate) const SHORT_GET: Workload =
     Workload { name: "get-128", label: "gets of 128 B", put_percent: 0, secs: 1, ..SHORT_PUT };
 
-/// The loads of all data sets.
+/// Returns the workloads of all data sets.
 pub fn all() -> impl Iterator<Item = &'static Workload> {
     DATA_SETS.iter().flat_map(|set| set.workloads)
 }

@@ -1,11 +1,12 @@
-//! Counts, partitions, map and reduce, and the deletion of a prefix.
+//! Tests bulk operations: counts, scan partitions, map-reduce and prefix deletion.
 
 use kv_client::{Client, ErrorKind, Keys, Outcome, Partition, Totals, admin::Rights, testing::MemoryKv};
 use kv_server::testing::TestCluster;
 
 use crate::client_data::{PATIENCE, cluster, connect, keys, put_all, text};
 
-/// Writes keys below `k/`, more than a page of a count for each of three shards, and returns them in order.
+/// Writes keys under `k/`, enough that a count needs more than one page on each of three shards. Returns the keys in
+/// sorted order.
 async fn fill(client: &Client) -> Vec<String> {
     let names = |level: &str, count| (0..count).map(|number| format!("k/{level}{number:03}")).collect::<Vec<_>>();
     put_all(client, &names("long/", 300), vec![b'7'; 8_000]).await;

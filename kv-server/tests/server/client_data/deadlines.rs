@@ -1,4 +1,4 @@
-//! Writes that keep or remove a deadline, on the store in memory and on a cluster.
+//! Tests writes that keep or remove a key's TTL, against both the in-memory store and a real cluster.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use super::{cluster, event};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
-/// A key's value, and the hours that it has left.
+/// Returns a key's value, and its remaining TTL in hours, rounded up.
 async fn held(client: &Client, key: &str) -> (String, Option<u64>) {
     let entry = client.ttl(key).await.unwrap().unwrap();
     (super::text(&entry.value), entry.ttl.map(|left| left.as_secs().div_ceil(3_600)))
@@ -64,7 +64,7 @@ async fn transactions(client: &Client) {
 async fn a_kept_deadline_comes(client: &Client) {
     let mut watching = client.watch(Keys::key("short")).await.unwrap();
     let revision = client.put("short", "a").ttl(Duration::from_millis(500)).await.unwrap().revision.unwrap();
-    // On a slow machine the key may be gone already.
+    // On a slow machine, the key may already have expired.
     let kept = client.put("short", "b").keep_ttl().if_revision(revision).await;
     assert!(kept.err().is_none_or(|error| error.kind() == ErrorKind::Conflict));
     while !matches!(event(&mut watching).await, Event::Expired { .. }) {}

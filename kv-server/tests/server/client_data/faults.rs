@@ -1,4 +1,4 @@
-//! Watches, locks and scans while nodes stop, shards are split, readers stall, and rights are taken away.
+//! Tests watches, locks and scans while nodes stop, shards split, readers stall, and permissions are revoked.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -7,7 +7,8 @@ use kv_server::testing::TestCluster;
 
 use crate::client_data::{PATIENCE, cluster, event, keys, put, put_all, soon, text};
 
-/// The watch's node is not known, so each node is stopped in turn.
+/// Checks that a watch and a lock survive a node failure. The test does not know which node serves the watch, so it
+/// kills and restarts each node, one after another.
 #[tokio::test]
 #[ignore = "slow"]
 async fn a_watch_and_a_lock_outlive_the_stop_of_each_node() {
@@ -67,7 +68,7 @@ async fn a_holder_without_a_majority_knows_of_the_loss_and_the_lock_goes_to_the_
 #[ignore = "slow"]
 async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
     let (_cluster, client) = cluster().await;
-    // Each shard has more than one page, so its part of the scan is open during the split.
+    // Each shard holds more than one page of entries, so its part of the scan is still open during the split.
     let stable: Vec<_> = (0..600).map(|number| format!("key/{number:03}")).collect();
     put_all(&client, &stable, vec![1; 5_000]).await;
     let mut scans = [client.scan_prefix("key/").stream(), client.scan_prefix("key/").reverse().stream()];
@@ -100,7 +101,7 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
     }
 
     writer.abort();
-    // The watch must deliver each put up to the last one that the scan finds, and none of them twice.
+    // The watch must deliver every put up to the latest one that a scan finds, without duplicates.
     let written = client.scan_prefix("key/").await.unwrap().into_iter().filter(|entry| entry.key.ends_with(b"+"));
     let last: usize = written.map(|entry| text(&entry.value).parse().unwrap()).max().unwrap();
     let mut seen = BTreeMap::new();
@@ -110,7 +111,8 @@ async fn a_scan_and_a_watch_go_on_beside_a_writer_and_a_split() {
     }
 }
 
-/// There are more watches than one connection has streams, and more unread bytes than a batch link's window.
+/// Checks that unread watches do not stall other watches. The test opens more watches than one connection has streams,
+/// and leaves more bytes unread than fit in the flow-control window of a batch connection.
 #[tokio::test]
 #[ignore = "slow"]
 async fn watches_that_are_not_read_stall_no_other() {
@@ -152,7 +154,7 @@ async fn a_watch_whose_history_is_gone_lists_the_keys_that_are_left() {
     put_all(&client, &all, vec![0; 50_000]).await;
     client.delete(&all[0]).await.unwrap();
 
-    // A node cuts its history down at ticks. Until then the changes still come.
+    // A node trims its watch history only on ticks. Until then, the watch still receives the changes.
     let lost = async {
         loop {
             let mut watching = client.watch_prefix("key/").after(token.clone()).await.unwrap();

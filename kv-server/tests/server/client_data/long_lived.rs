@@ -1,4 +1,4 @@
-//! Clients that live longer than the nodes that they began with.
+//! Tests clients that outlive all the nodes that they originally connected to.
 
 use kv_client::Client;
 
@@ -11,7 +11,7 @@ async fn clients_that_only_watch_or_are_idle_outlive_all_their_nodes() {
     let idle = connect(&cluster).await;
     let mut watching = watcher.watch_prefix("config/").await.unwrap();
     let new = cluster.join().await.unwrap();
-    // A client shows its nodes when it prints itself, and asks nobody for that.
+    // A client's `Debug` output lists the nodes that it knows, and formatting it sends no request.
     let address = cluster.addresses(new).unwrap().client.to_string();
     let began = std::time::Instant::now();
     while ![&watcher, &idle].iter().all(|client: &&Client| format!("{client:?}").contains(&address)) {

@@ -1,7 +1,7 @@
-//! Scans, expiry, counters, transactions, watches and locks, as an application uses them through kv-client.
+//! Tests scans, expiry, counters, transactions, watches and locks the way an application uses them, through kv-client.
 //!
-//! The same [`scenarios`] run on the store in memory and on a real cluster. The other modules have
-//! what only a cluster can show.
+//! The same [`scenarios`] run against the in-memory store and a real cluster. The other modules cover individual
+//! features, and behaviour that only a cluster can show.
 
 mod bulk;
 mod deadlines;
@@ -23,10 +23,10 @@ use kv_server::testing::TestCluster;
 
 use crate::support::start_cluster;
 
-/// The limit of every call and every wait. Only a test that fails comes near it.
+/// Timeout for every request and wait. Only a failing test comes close to it.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// Three nodes with three shards.
+/// Starts a cluster with three nodes and three shards, and connects a client to it.
 async fn cluster() -> (TestCluster, Client) {
     let cluster = start_cluster(3, 3, |config| {
         config.settings.raise_ticks = 20;
@@ -37,7 +37,7 @@ async fn cluster() -> (TestCluster, Client) {
     (cluster, client)
 }
 
-/// One node with one shard.
+/// Starts a single-node cluster with one shard, and connects a client to it.
 async fn one_node() -> (TestCluster, Client) {
     let start = TestCluster::start_with(1, None, |config| {
         config.shards = 1;
@@ -56,7 +56,7 @@ async fn soon<T>(future: impl IntoFuture<Output = T>) -> T {
     tokio::time::timeout(PATIENCE, future).await.expect("it happens in time")
 }
 
-/// The next event that is more than progress.
+/// Waits for the next watch event, skipping progress notifications.
 async fn event(watching: &mut Watching) -> Event {
     soon(async {
         loop {
@@ -69,7 +69,7 @@ async fn event(watching: &mut Watching) -> Event {
     .await
 }
 
-/// The next event, which must be a put.
+/// Waits for the next watch event and returns its entry. Panics if the event is not a put.
 async fn put(watching: &mut Watching) -> KeyEntry {
     match event(watching).await {
         Event::Put(entry) => entry,

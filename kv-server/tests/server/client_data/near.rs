@@ -1,6 +1,7 @@
-//! The near-cache of a client, on real nodes.
+//! Tests the client's near-cache against real nodes.
 //!
-//! No test expects a hit by a certain time. They wait for hits, and judge each answer by the time at which its get began.
+//! No test expects a cache hit by a particular time. Instead, the tests wait for hits, and check each response against
+//! the time at which its get started.
 
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,7 @@ fn cached(cluster: &TestCluster) -> ClientBuilder {
     builder.consistency(Consistency::Bounded(BOUND)).near_cache("near/", 1 << 20)
 }
 
-/// Reads a key until the cache answers with this value.
+/// Reads `key` repeatedly until a near-cache hit returns `value`, and returns that read.
 async fn hit(client: &Client, key: &str, value: Option<&str>) -> Read {
     soon(async {
         loop {
@@ -35,7 +36,8 @@ async fn hit(client: &Client, key: &str, value: Option<&str>) -> Read {
     .await
 }
 
-/// Reads keys that were all changed before the call, until the bound has passed. Then they must have the value.
+/// Keeps reading `keys` until the staleness bound has elapsed, and then asserts that they all have `value`. The keys
+/// must have been changed before this call.
 async fn all_become(client: &Client, keys: &[String], value: Option<&str>) {
     let changed = Instant::now();
     while changed.elapsed() <= BOUND {
@@ -61,7 +63,8 @@ async fn only_bounded_gets_under_the_prefix_hit_and_they_do_so_while_other_keys_
     });
 
     hit(&client, "near/absent", None).await;
-    // A hit needs a proof within the bound, so the second one has a newer proof for the same entry.
+    // A cache hit requires a freshness confirmation within the staleness bound, so the second hit relies on a newer
+    // confirmation of the same entry.
     let first = hit(&client, "near/{a}", Some("1")).await;
     sleep(2 * BOUND).await;
     assert_eq!(hit(&client, "near/{a}", Some("1")).await.entry, first.entry);
@@ -146,7 +149,7 @@ async fn nodes_that_are_cut_off_or_killed_give_no_hit_past_the_bound() {
     let falls_silent = async || {
         let since = Instant::now();
         let get = || client.get("near/a").deadline(Duration::from_millis(100));
-        // The second bound is for messages that were under way.
+        // Wait for twice the staleness bound, to allow for messages that were still in flight.
         while since.elapsed() <= 2 * BOUND {
             let _either_way = get().await;
             sleep(PAUSE).await;

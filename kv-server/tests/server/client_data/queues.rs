@@ -1,4 +1,5 @@
-//! Delays, deduplication, retries and the tending of topics, in memory and on a cluster.
+//! Tests delayed messages, deduplication, retries and topic administration, against both the in-memory store and a real
+//! cluster.
 
 use std::time::SystemTime;
 
@@ -14,7 +15,7 @@ use super::{
     *,
 };
 
-/// Publishes so many full batches, and postpones each message.
+/// Publishes and claims `batches` maximum-size batches, and schedules every message for a retry after `pause`.
 async fn postpone(topic: &Topic, batches: usize, pause: Duration) {
     let mut claimed = Vec::new();
     for _ in 0..batches {
@@ -71,7 +72,7 @@ async fn postponed_messages_stop_nothing_and_a_purge_finds_them_all(client: &Cli
     let status = topic.describe().await.unwrap();
     assert_eq!(status.partitions[0].next, 1_536);
 
-    // The timers of the short pauses have fired once their retries fill the return queue.
+    // Wait for the timers of the short retry delays to fire, which fills the return queue with their messages.
     until(async || client.scan_prefix("topics/hooks/{hooks/0}q/").await.unwrap().len() == 256).await;
     let status = topic.describe().await.unwrap();
     assert_eq!((status.messages(), status.groups()[0].pending), (1_536, 1_536));
@@ -100,7 +101,8 @@ async fn dead_messages_have_reasons_and_are_tended_one_by_one(client: &Client) {
         delivery(&mut consumer).await.extend(MOMENT).await.unwrap();
     }
 
-    // No consumer claims any more, and the listing still finds the message whose last attempt has run out.
+    // Even though no consumer claims any more, the dead-letter listing must include the message whose last attempt
+    // timed out.
     let group = topic.group("g");
     let reasons = until(async || {
         let mut dead = group.dead().await.unwrap();

@@ -1,4 +1,4 @@
-//! Clients that live on while all directories of their cluster are put back.
+//! Tests clients that keep running while all of their cluster's data directories are restored from copies.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -46,7 +46,7 @@ async fn a_client_with_a_newer_map_writes_again() {
     client.admin().split(shards().await.last().unwrap().shard).wait(PATIENCE).await.unwrap();
     put_all(&client, &keys, "lost").await;
     restore(&mut cluster, &backup).await;
-    // The first of them may have left on a connection that was dead already.
+    // Start with gets, because the first request may be sent on a connection that is already dead.
     for key in &keys {
         assert_eq!(client.get(key).await.unwrap(), None);
     }
@@ -59,7 +59,7 @@ async fn a_client_with_a_newer_map_writes_again() {
 #[tokio::test]
 async fn of_two_holders_with_one_token_only_the_present_one_commits() {
     let (mut cluster, client) = one_node().await;
-    // The copy has this lock, and the client's session.
+    // Take this lock first, so that the copy includes both the lock and the client's session.
     let kept = client.lock("{a}kept").ttl(HOUR).await.unwrap();
     let backup = back_up(&mut cluster).await;
     let mut former = Vec::new();

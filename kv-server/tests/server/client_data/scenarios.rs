@@ -1,4 +1,4 @@
-//! Scenarios for any client. Each has keys of its own, so that all can run at once.
+//! Test scenarios that work with any client. Each scenario uses its own keys, so that they can all run concurrently.
 
 use std::{
     collections::BTreeMap,
@@ -181,7 +181,7 @@ async fn watches(client: &Client) {
     assert_eq!((text(&first.key), text(&first.value), first.revision), ("watch/{w}a".into(), "1".into(), revisions[0]));
     assert_eq!(put(&mut without_values).await.value, "");
 
-    // This token lies in the middle of a response.
+    // This token points into the middle of a multi-event response.
     let saved: WatchToken = format!("{}\n", watching.token()).parse().unwrap();
     let resumed = client.watch_prefix("watch/").after(saved).await.unwrap();
     for mut watching in [watching, resumed] {
@@ -190,7 +190,8 @@ async fn watches(client: &Client) {
     }
 }
 
-/// A new watch takes over after each event, while the keys change. Each must go on exactly where the last one ended.
+/// Checks that a watch with an initial listing can be resumed after any event. While the keys change, the watch is
+/// replaced after every event, and each new watch must continue exactly where the previous one stopped.
 async fn a_listing_resumes_behind_every_event(client: &Client) {
     let all: Vec<_> = (0..10).map(|number| format!("list/{number}")).collect();
     put_all(client, &all, "old").await;
@@ -233,7 +234,7 @@ async fn locks(client: &Client) {
     }
     write(&first).await.unwrap();
 
-    // An operator breaks the lock. The former holder can neither write nor release the next holder's lock.
+    // An operator breaks the lock. The former holder can then neither write nor release the next holder's lock.
     let (second, _) = tokio::join!(soon(lock()), async { client.delete("{lock}.lock").await.unwrap() });
     let second = second.unwrap();
     assert!(second.token() > first.token());
@@ -289,7 +290,8 @@ async fn elections(client: &Client) {
     assert_eq!(late.unwrap().revision, second.token());
 }
 
-/// The messages of calls that must be refused. Each is checked for its kind and its cause.
+/// Makes a series of requests that must be rejected, checks the kind and cause of each error, and returns the error
+/// messages.
 pub(crate) async fn refusals(client: &Client) -> Vec<String> {
     use ErrorKind::{Conflict, Invalid};
     client.put("no/text", "1.0").await.unwrap();

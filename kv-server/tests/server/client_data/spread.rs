@@ -1,4 +1,5 @@
-//! Transactions over shards on a real cluster. Twelve keys without a hash tag lie in all three shards.
+//! Tests cross-shard transactions on a real cluster. They use twelve keys without a hash tag, which are spread over all
+//! three shards.
 
 use kv_client::{ErrorKind, Transaction, VALUE_BYTES_MAX};
 use kv_proto::v1::{self, kv_client::KvClient, transact_response::Outcome};
@@ -21,7 +22,7 @@ async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
     client.transact(putting(0)).await.unwrap();
     let rivals: Vec<_> = (1..6).map(|first| tokio::spawn(client.transact(putting(first)).into_future())).collect();
 
-    // A caller without a session never hears of an abort: the node begins again by itself.
+    // A client without a session never sees an abort, because the node retries the transaction automatically.
     let mut unary = KvClient::connect(format!("http://{}", cluster.addresses(2).unwrap().client)).await.unwrap();
     let put = |key: String| v1::Mutation { key: key.into(), value: "bare".into(), ..Default::default() };
     let mut request = tonic::Request::new(v1::TransactRequest {
@@ -42,7 +43,7 @@ async fn rivals_on_the_same_keys_all_commit_and_readers_see_no_half() {
     }
     match bare.await.unwrap() {
         Ok(response) => assert!(matches!(response.get_ref().outcome, Some(Outcome::Committed(_))), "{response:?}"),
-        // On a busy machine the leader may change while the commit is under way.
+        // On a busy machine, the leader may change while the commit is in progress.
         Err(status) => {
             assert!(matches!(status.code(), Code::Unknown | Code::Unavailable | Code::DeadlineExceeded), "{status:?}")
         }
@@ -62,7 +63,8 @@ async fn gets_scans_and_watches_show_the_revisions_of_the_commit() {
     assert!(scanned.iter().all(|entry| entry.ttl > Some(PATIENCE)), "{scanned:?}");
     assert_eq!(scanned.into_iter().map(seen).collect::<Vec<_>>(), written);
 
-    // The token behind each event leads to the next one, also among the keys that one entry has finished.
+    // Resuming from each event's token must yield the next event, even among keys that were committed by the same Raft
+    // entry.
     let mut told = Vec::new();
     for _ in 0..12 {
         told.push(seen(put(&mut watching).await));

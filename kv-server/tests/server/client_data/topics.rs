@@ -1,4 +1,5 @@
-//! Topics, and increments in transactions. Each scenario runs in memory and on a cluster.
+//! Tests topics, and increments in transactions. Each scenario runs against both the in-memory store and a real
+//! cluster.
 
 use std::{
     collections::BTreeSet,
@@ -179,7 +180,8 @@ async fn increments_commit_with_their_transaction(client: &Client) {
     try_join_all((1..=20).map(|order| add(order).into_future())).await.unwrap();
     assert_eq!((value(client, "total/0").await.as_str(), runs.load(Ordering::Relaxed)), ("210", 20));
 
-    // In one entry, the renewal has the revision of the increment. It is no change.
+    // If both land in the same Raft entry, the renewal has the same revision as the increment. It must not count as a
+    // change.
     tokio::try_join!(client.transact(Transaction::new().increment("total/0", 0)), client.renew("total/0", HOUR))
         .unwrap();
 

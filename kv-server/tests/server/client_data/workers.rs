@@ -1,4 +1,4 @@
-//! The worker. It runs on the store in memory, with a clock that only moves while all tasks wait.
+//! Tests the queue worker against the in-memory store, with a paused clock that advances only when all tasks are idle.
 
 use std::{
     future::pending,
@@ -29,7 +29,7 @@ async fn queue(kv: &MemoryKv, jobs: &[&'static str]) -> Topic {
     topic
 }
 
-/// The deliveries that are done, failed, released and lost.
+/// Returns a worker's delivery counts by outcome: done, failed, released and lost.
 fn ends(worked: Worked) -> [u64; 4] {
     [worked.done, worked.failed, worked.released, worked.lost]
 }
@@ -148,7 +148,8 @@ async fn a_worker_with_a_free_slot_does_not_take_its_own_job_again() {
     let topic = create(&kv.client(), "jobs", TopicOptions::queue()).await;
     topic.publish("job").await.unwrap();
 
-    // Claims and acknowledgements fail alike, far beyond the visibility time. Each length ends the outage at another call.
+    // Both claims and acknowledgements fail for much longer than the visibility timeout. Each failure count makes the
+    // outage stop at a different call.
     for failures in 40..44 {
         let failing = kv.clone();
         let work = topic.consume("g").visibility(SECOND).work(move |job| {

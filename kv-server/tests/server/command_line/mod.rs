@@ -1,4 +1,5 @@
-//! Tests the program itself: errors and their messages, signals and exit codes, and that the manual lists its options.
+//! Tests the kv-server binary: its error messages, signal handling and exit codes, and that the manual lists its
+//! options.
 
 mod playground;
 
@@ -16,12 +17,12 @@ use kv_server::Trouble;
 
 pub(crate) const SERVER: &str = env!("CARGO_BIN_EXE_kv-server");
 
-/// Runs the program with these arguments to its end.
+/// Runs kv-server with the given arguments, waits for it to exit, and returns its output.
 fn run(arguments: &[&str]) -> Output {
     Command::new(SERVER).args(arguments).stdin(Stdio::null()).output().unwrap()
 }
 
-/// Checks that it ends with this exit code and this message on standard error.
+/// Runs kv-server with the given arguments, and asserts that it exits with `code` and that its stderr contains `says`.
 pub(crate) fn refused(arguments: &[&str], code: i32, says: &str) {
     let ran = run(arguments);
     let said = String::from_utf8_lossy(&ran.stderr);
@@ -125,7 +126,7 @@ fn the_version_names_commit_and_data_format() {
     let said = String::from_utf8(ran.stdout).unwrap();
     assert!(ran.status.success());
     assert!(said.starts_with(concat!("kv-server ", env!("CARGO_PKG_VERSION"))), "{said}");
-    // When built in a checkout, the program knows its commit.
+    // The binary includes its commit hash only if it was built in a git checkout.
     let commit = option_env!("KV_COMMIT").unwrap_or("unknown");
     assert!(said.contains(&format!("(commit {commit}, data format 5)")), "{said}");
 }
@@ -146,35 +147,37 @@ fn the_help_lists_the_exit_codes() {
     }
 }
 
-/// A process that is killed at the end of its test.
+/// A child process that is killed when this handle is dropped.
 pub(crate) struct Running(pub(crate) Child);
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended already.
+        // The process may already have exited.
         let _ended = self.0.kill();
         let _status = self.0.wait();
     }
 }
 
 impl Running {
-    /// Starts a node and waits until it listens. Returns its address for clients, and the rest of its stderr.
+    /// Starts a node and waits until it is listening. Returns the process, its client address, and an iterator over its
+    /// stderr lines.
     fn serve(arguments: &[&str]) -> (Self, String, impl Iterator<Item = String> + use<>) {
         let (mut running, addresses) = Self::serve_into(arguments, Stdio::piped());
         let errors = BufReader::new(running.0.stderr.take().unwrap()).lines().map(Result::unwrap);
         (running, addresses[0].clone(), errors)
     }
 
-    /// The same, with the log in a pipe of the test. Returns the addresses for clients, peers and HTTP.
+    /// Starts a node with its stderr redirected to `log`, and waits until it is listening. Returns the process and its
+    /// client, peer and HTTP addresses.
     fn serve_into(arguments: &[&str], log: impl Into<Stdio>) -> (Self, Vec<String>) {
         let mut command = Command::new(SERVER);
         command.arg("serve").args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(log);
         let mut running = Self(command.spawn().unwrap());
-        // The command would keep the pipe open.
+        // `command` holds a copy of the pipe's write end, which would keep the pipe open.
         drop(command);
         let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
         let addresses = lines.find(|line| line.starts_with("clients ")).expect("it says where it listens");
-        // Stdout is closed here. Were the last line still to come, it would count as lost.
+        // Stdout is closed when this function returns. Read the last line first, or the server would count it as lost.
         lines.next().expect("it says how it is protected");
         (running, addresses.split_whitespace().skip(1).step_by(2).map(str::to_owned).collect())
     }
@@ -188,7 +191,7 @@ impl Running {
         assert!(told.success());
     }
 
-    /// Waits for its exit code, while other tasks go on.
+    /// Waits for the process to exit without blocking other tasks, and returns its exit code.
     pub(crate) async fn ended(&mut self) -> Option<i32> {
         loop {
             if let Some(status) = self.0.try_wait().unwrap() {
@@ -218,7 +221,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
     let (mut running, address, _errors) = serve("127.0.0.1:0");
     let client = connect(&address).await;
 
-    // These writes are acknowledged before any disk has them, so some are undecided at any moment.
+    // Async writes are acknowledged before they reach the disk, so at any moment some are not yet committed.
     let acknowledged = RefCell::new(Vec::new());
     let write = |task: u64| {
         let client = client.clone();
@@ -254,7 +257,7 @@ async fn a_shutdown_under_load_answers_all_accepted_requests_and_loses_none() {
     }
 }
 
-/// Arguments of a single node with its data in this directory.
+/// Returns the `serve` arguments for a single-node cluster that stores its data in `data` and logs at trace level.
 fn alone(data: &Path) -> Vec<&str> {
     let words =
         "--node 1 --cluster 1=127.0.0.1:1 --peer-listen 127.0.0.1:0 --client 127.0.0.1:0 --http 127.0.0.1:0 --shards 1";
@@ -266,7 +269,7 @@ async fn a_node_runs_on_when_nobody_reads_its_log_any_more_and_when_its_terminal
     let directory = tempfile::tempdir().unwrap();
     let (reader, writer) = io::pipe().unwrap();
     let (mut running, addresses) = Running::serve_into(&alone(directory.path()), writer);
-    // The reader of stdout is gone.
+    // Stdout is already closed. Close the reading end of stderr too.
     drop(reader);
     running.signal("-HUP");
     let client = connect(&addresses[0]).await;
@@ -285,7 +288,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     let (mut running, addresses) = Running::serve_into(&alone(directory.path()), writer);
     let client = connect(&addresses[0]).await;
 
-    // Everything is logged, and nobody reads it.
+    // The node logs at trace level and nothing reads the pipe, so it eventually drops log lines.
     while lines_lost(&addresses[2]) == 0 {
         client.put("hello", "v".repeat(1_000)).await.unwrap();
     }
@@ -310,7 +313,7 @@ async fn a_stalled_reader_of_the_log_delays_nobody_and_lost_lines_are_reported()
     assert_eq!(tokio::time::timeout(PATIENCE, running.ended()).await.unwrap(), Some(0));
 }
 
-/// Reads the metric from the HTTP port of a node.
+/// Returns the value of the `kv_log_lines_lost_total` metric from the node at the given HTTP address.
 fn lines_lost(http: &str) -> u64 {
     let mut stream = TcpStream::connect(http).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\nhost: kv\r\nconnection: close\r\n\r\n").unwrap();
@@ -334,7 +337,7 @@ async fn a_node_without_a_founded_cluster_stops_at_once() {
     assert!(!said.iter().any(|line| line.contains("in time")), "it has waited: {said:?}");
 }
 
-/// Two addresses that were free a moment ago.
+/// Returns two loopback addresses whose ports were free at the time of the call.
 fn two_addresses() -> [String; 2] {
     let ports = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
     ports.map(|port| port.local_addr().unwrap().to_string())
@@ -355,7 +358,7 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
     let data = path("two");
     for value in ["a", "b"] {
         let (mut joined, addresses) = Running::serve_into(&[&joins[..], &[&data]].concat(), Stdio::null());
-        // Until it has joined, it refuses clients with the reason.
+        // Until the node has joined, it rejects client requests and reports why.
         let client = connect(&addresses[0]).await;
         client.put("key", value).await.unwrap();
         let status = client.status().await.unwrap();
@@ -363,7 +366,7 @@ async fn a_node_joins_and_the_same_command_starts_it_again() {
         joined.terminate();
         assert_eq!(tokio::time::timeout(PATIENCE, joined.ended()).await.unwrap(), Some(0));
     }
-    // The same machine without its disk.
+    // Restart at the same address with an empty data directory, as if the machine had lost its disk.
     let (mut wiped, _, mut errors) = Running::serve(&[&joins[..], &[&lost]].concat());
     assert_eq!(tokio::time::timeout(PATIENCE, wiped.ended()).await.unwrap(), Some(3));
     assert!(errors.any(|line| line.contains("is its disk mounted?")), "it says why");
@@ -377,7 +380,8 @@ async fn a_second_signal_ends_it_at_once() {
     let serve = |node: &str| {
         let data = directory.path().join(node);
         let fixed = ["--node", node, "--cluster", &cluster, "--client", "127.0.0.1:0", "--shards", "2"];
-        // A leader that loses its peer goes on leading for this long, and has nobody to transfer its leadership to.
+        // With this long election timeout, a leader that loses its peer stays leader, but has no target for a
+        // leadership transfer.
         let rest = ["--election-ticks", "10000", "--data", data.to_str().unwrap()];
         Running::serve(&[&fixed[..], &rest].concat())
     };
@@ -418,7 +422,7 @@ fn the_manual_lists_exactly_the_options_of_serve() {
         .filter(|line| line.starts_with("      --"))
         .filter_map(|it| it.split_whitespace().next())
         .collect();
-    // The help hides these two, which have no effect.
+    // These two options have no effect, and are hidden from `--help`.
     options.extend(["--engine", "--loops"]);
 
     listed.sort_unstable();

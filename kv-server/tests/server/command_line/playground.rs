@@ -1,4 +1,4 @@
-//! Tests the playground: its scripts, its prompt, and that the manual shows its real output.
+//! Tests the playground: its scripts, its interactive prompt, and that the manual matches its real output.
 
 use std::{
     fs,
@@ -102,7 +102,7 @@ fn a_signal_ends_the_playground_and_its_data_goes_with_it() {
     command.args(["playground", "--nodes", "1", "--shards", "1"]).env("TMPDIR", directory.path());
     let child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
     let mut running = Running(child);
-    // Keeps the input open, since its end would end the prompt.
+    // Keep stdin open, because the prompt would exit on EOF.
     let _input = running.0.stdin.take();
     let mut lines = BufReader::new(running.0.stdout.take().unwrap()).lines().map(Result::unwrap);
     assert!(lines.any(|line| line.starts_with("try ")), "it greets");
@@ -127,7 +127,7 @@ fn the_playground_prints_what_the_manual_shows() {
 
 #[test]
 fn the_prompt_greets_as_the_manual_shows() {
-    // Without input the prompt ends at once, after its greeting.
+    // With empty input, the prompt prints its banner and exits immediately.
     let ran = run(&["playground"]);
     let greeting = String::from_utf8(ran.stdout).unwrap();
     assert!(ran.status.success(), "{greeting}");
@@ -136,7 +136,7 @@ fn the_prompt_greets_as_the_manual_shows() {
     assert_eq!(shape(greeting.trim_end_matches("kv> ").trim_end()), shown);
 }
 
-/// The block of the playground's output in the manual that begins with this text.
+/// Returns the block of sample output in the manual's playground section that starts with `beginning`.
 fn sample(beginning: &str) -> String {
     let page = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/command-line.md")).unwrap();
     let (_, section) = page.split_once("## The playground").expect("there is such a section");
@@ -144,16 +144,16 @@ fn sample(beginning: &str) -> String {
     block.split("```").next().unwrap().to_owned()
 }
 
-/// The lines that the README shows as the output of its first command.
+/// Returns the sample output that the README shows for its first command.
 fn readme_sample() -> String {
     let readme = fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../README.md")).unwrap();
     let (_, block) = readme.split_once("```text\n").expect("the README shows output");
     block.split("```").next().unwrap().to_owned()
 }
 
-/// Lines without numbers, ids and paths, which differ between runs.
+/// Splits `text` into lines, and replaces numbers, ids and paths with placeholders because they differ between runs.
 fn shape(text: &str) -> Vec<String> {
-    // A commit may be unknown. Commits and clusters are hexadecimal.
+    // Commit hashes and cluster ids are hexadecimal, but the commit may also be "unknown".
     let word = |word: &str| {
         if word == "unknown,"
             || word.len() >= 8 && word.trim_end_matches(',').bytes().all(|byte| byte.is_ascii_hexdigit())

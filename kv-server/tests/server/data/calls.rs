@@ -1,4 +1,4 @@
-//! Single calls with times to live, counters and transactions, through every node.
+//! Tests unary gRPC calls for TTLs, counters and transactions, sent through every node.
 
 use bytes::Bytes;
 use kv_proto::v1::{self, transact_response::Outcome};
@@ -94,7 +94,7 @@ async fn a_write_in_a_session_takes_effect_once_through_any_node() {
 #[tokio::test]
 async fn a_node_that_is_cut_off_from_the_leader_passes_calls_on_through_a_third() {
     let (cluster, _) = cluster(3, 1, |_| {}).await;
-    // Whichever node leads, it is cut off from another one in one of these.
+    // Whichever node is the leader, at least one of these partitions separates it from a follower.
     for (one, other) in [(1, 2), (2, 3)] {
         cluster.partition(&[one], &[other]).unwrap();
         for id in cluster.nodes() {

@@ -1,4 +1,4 @@
-//! Checkpoint files with and without compression, and across the raise of the level.
+//! Tests checkpoint files with and without compression, and across a raise of the cluster's feature level.
 
 use std::{fs, path::Path};
 
@@ -15,22 +15,23 @@ use crate::{
     support::{checkpoint_files, data_files, metric, random_value, start_cluster, until_layout},
 };
 
-/// A batch of keys has 400 kB of values. A much larger delta would stay raw until the node is at rest.
+/// Number of keys per batch, for a total of 400 kB of values. A much larger delta file would stay uncompressed until
+/// the node's write load subsides.
 const BATCH_KEYS: usize = 20;
 const VALUE_BYTES: usize = 20_000;
 const BATCH_BYTES: f64 = (BATCH_KEYS * VALUE_BYTES) as f64;
-/// The place of the format in the head of a checkpoint file.
+/// Byte offset of the format version in a checkpoint file's header.
 const FORMAT_AT: usize = 6;
 
-/// One node with one shard, which writes checkpoints often.
+/// A single-node, single-shard test cluster that writes checkpoints frequently.
 struct Node {
     cluster: TestCluster,
     client: Client,
-    /// The keys of the batches so far.
+    /// The keys of all batches written so far.
     keys: Vec<String>,
 }
 
-/// A value that compresses to almost nothing.
+/// Returns a highly compressible value derived from `key`.
 fn value(key: &str) -> Vec<u8> {
     key.bytes().cycle().take(VALUE_BYTES).collect()
 }
@@ -40,7 +41,7 @@ fn format_of(path: &Path) -> Option<u8> {
 }
 
 impl Node {
-    /// Starts a node whose build has this level.
+    /// Starts a node that supports feature levels up to `level`, and waits until the cluster reaches that level.
     async fn start(level: Level) -> Self {
         let cluster = start_cluster(1, 1, |config| {
             config.settings.level = level;
@@ -61,7 +62,8 @@ impl Node {
         self.cluster.ready().await.unwrap();
     }
 
-    /// Writes one key until the shard has a file of format 2. A shard's level follows the cluster's a little later.
+    /// Overwrites one key until the shard has a checkpoint file in format 2. This can take a moment, because a shard's
+    /// feature level lags behind the cluster's.
     async fn until_format_2(&self) {
         until(async || {
             self.client.put("probe", random_value("probe", 12_000)).await.unwrap();
@@ -77,7 +79,8 @@ impl Node {
         let puts = self.keys[first..].iter().map(|key| self.client.put(key.as_str(), value(key)).into_future());
         try_join_all(puts).await.unwrap();
 
-        // All keys and the probe together are smaller than one value.
+        // The keys and the probe entry together are smaller than one value, so the gauge reaches this size only when
+        // every value is checkpointed.
         let bytes = (self.keys.len() * VALUE_BYTES) as f64;
         until(async || self.metric("kv_shard_data_bytes{shard=\"1\"}").await >= bytes).await;
     }
@@ -93,7 +96,7 @@ impl Node {
         metric(&self.cluster, 1, sample).await
     }
 
-    /// Waits until the gauges of the stored and the logical bytes have such values.
+    /// Waits until the gauges for the stored and logical checkpoint sizes satisfy `holds`.
     async fn until_sizes(&self, holds: impl Fn(f64, f64) -> bool) {
         until(async || {
             let stored = self.metric("kv_checkpoint_stored_bytes").await;
@@ -103,7 +106,7 @@ impl Node {
         .await;
     }
 
-    /// The size of all checkpoint files.
+    /// Returns the total size of the node's checkpoint files, in bytes.
     fn disk_bytes(&self) -> f64 {
         let files = checkpoint_files(&self.cluster, 1);
         let bytes: u64 = files.iter().flat_map(|path| path.metadata()).map(|data| data.len()).sum();
@@ -156,7 +159,7 @@ async fn a_cluster_held_at_level_3_writes_format_1_until_the_hold_ends() {
     node.write_batch().await;
     node.until_sizes(|stored, logical| stored >= BATCH_BYTES && stored == logical).await;
     for path in checkpoint_files(&node.cluster, 1) {
-        // A merge may have removed the file since.
+        // A compaction may have deleted the file since it was listed.
         assert_eq!(format_of(&path).unwrap_or(1), 1, "{path:?}");
     }
 

@@ -1,4 +1,4 @@
-//! Reads from checkpoint files, after starts and beside rot.
+//! Tests reads from checkpoint files, after restarts and when files are corrupt.
 
 use std::{
     fs::{self, File},
@@ -16,7 +16,7 @@ use crate::{
     support::{data_files, metric, random_value},
 };
 
-/// Puts the keys `PREFIX0000` and so on with values that keep their size in a file, and returns the keys.
+/// Writes `count` keys named `PREFIX0000`, `PREFIX0001` and so on, with incompressible values, and returns the keys.
 async fn fill(client: &Client, prefix: &str, count: usize, value_bytes: usize) -> Vec<Bytes> {
     let keys: Vec<Bytes> = (0..count).map(|number| format!("{prefix}{number:04}").into()).collect();
     let puts = keys.iter().map(|key| client.put(key.clone(), random_value(key, value_bytes)).into_future());
@@ -72,7 +72,7 @@ async fn files_that_rot_under_a_running_node_give_no_wrong_answer() {
     let stored = || data_files(&cluster, 1).iter().flat_map(|path| path.metadata()).map(|data| data.len()).sum::<u64>();
     until(async || stored() >= 30 * 12_000).await;
     for file in data_files(&cluster, 1).iter().flat_map(|path| File::options().write(true).open(path)) {
-        // Within the first long value.
+        // This offset is inside the file's first large value.
         file.write_all_at(b"rot", 5_000).unwrap();
     }
     read_all(&client, &keys, 12_000).await;

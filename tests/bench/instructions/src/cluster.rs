@@ -1,7 +1,8 @@
-//! Nodes that exchange messages in rounds. In each, every node takes its messages, then every log writes its block.
+//! An in-memory cluster whose nodes exchange messages in rounds. In each round, every node processes its incoming
+//! messages and appends a block to its WAL.
 //!
-//! The rounds are not those of [`kv_core::testing::LockStep`]: their instructions are counted too, so they must stay as
-//! they were in the releases that this tree is compared with.
+//! This deliberately does not use [`kv_core::testing::LockStep`]. The instructions that drive the rounds are counted
+//! too, so this code must stay the same as in the releases that the current tree is compared with.
 
 use std::collections::BTreeMap;
 
@@ -20,9 +21,10 @@ use kv_core::{
 
 use crate::{disk::MemoryLog, store::Empty};
 
-/// Bytes of every value.
+/// Size of each value, in bytes.
 const VALUE_BYTES: usize = 128;
-/// An operation without an answer after this many rounds is lost.
+/// Maximum number of rounds to wait for the cluster to become idle. An operation that has no response by then is
+/// considered lost.
 const ROUNDS_MAX: usize = 1_000;
 
 struct Host {
@@ -32,7 +34,7 @@ struct Host {
     outputs: Vec<Output>,
 }
 
-/// The session of the client in a shard, with the number of the next write.
+/// The client's session in one shard, and the sequence number of its next write.
 struct Session {
     id: SessionId,
     next: Sequence,
@@ -50,7 +52,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster with its preferred leaders, and a session in each of its shards.
+    /// Starts a cluster, lets each shard elect its preferred leader, and opens a client session in every data shard.
     pub(crate) fn start(nodes: u64, shards: u32) -> Self {
         let record = founding_record(nodes, shards, 3);
         let mut hosts = BTreeMap::new();
@@ -89,9 +91,10 @@ impl Cluster {
         }
     }
 
-    /// Puts these keys, all at once, and waits for all answers.
+    /// Puts all the given keys concurrently, and runs the cluster until every put has a response.
     pub(crate) fn put(&mut self, keys: impl Iterator<Item = Key>) {
-        // All writes of the batch before were answered, so no number below the first of this one is open.
+        // All writes of the previous batch have completed, so no sequence number below this batch's first is still in
+        // flight.
         let floors: BTreeMap<ShardId, Sequence> =
             self.sessions.iter().map(|(shard, session)| (*shard, session.next)).collect();
         for key in keys {
@@ -116,7 +119,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// Gets these keys, all at once, and waits for all answers.
+    /// Gets all the given keys concurrently, and runs the cluster until every get has a response.
     pub(crate) fn get(&mut self, keys: impl Iterator<Item = Key>) {
         for key in keys {
             let shard = self.shard_of(&key);
@@ -143,7 +146,7 @@ impl Cluster {
         id
     }
 
-    /// Runs rounds until nothing is left to do.
+    /// Runs rounds of message exchange until all nodes are idle.
     fn settle(&mut self) {
         for _ in 0..ROUNDS_MAX {
             if !self.round() {
@@ -172,7 +175,7 @@ impl Cluster {
                         let report = host.log.append(&batch).expect("memory does not fail");
                         host.inputs.push(Input::Synced(report));
                     }
-                    // A new node has no data that could be damaged.
+                    // Skip scrubs: a new node has no data that could be corrupt.
                     Output::Checkpoint(job) if matches!(*job, CheckpointJob::Scrub { .. }) => {}
                     Output::Checkpoint(job) => host.inputs.push(Input::Checkpoint(Box::new(load(*job)))),
                     Output::Reply { request, result } => {
@@ -184,13 +187,13 @@ impl Cluster {
                         }
                     }
                     Output::MapChanged(map) => self.map = map,
-                    // Releases differ in the other outputs.
+                    // The remaining outputs vary between releases.
                     _ => {}
                 }
             }
         }
 
-        // Messages arrive only after all nodes have had their turn, so each takes one round.
+        // Deliver messages only after every node has run, so that each message takes exactly one round.
         for (to, input) in sent {
             self.hosts.get_mut(&to).expect("nodes know each other").inputs.push(input);
         }
@@ -198,7 +201,7 @@ impl Cluster {
     }
 }
 
-/// The report of the checkpoint thread of a new node.
+/// Returns the event that a new node's checkpoint thread would send in response to a load job. Panics on any other job.
 fn load(job: CheckpointJob) -> CheckpointEvent {
     let CheckpointJob::Load { shard, replica, initial: Some(header), .. } = job else {
         panic!("the load is too small for a checkpoint: {job:?}")

@@ -1,4 +1,4 @@
-//! A log's disk in memory, so that only the log's own work is counted.
+//! An in-memory disk for the WAL, so that only the WAL's own instructions are counted.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,11 @@
-//! `instructions`: a fixed load on three nodes of the core in one thread, for callgrind.
+//! The `instructions` binary: runs a fixed workload against three kv-core nodes on a single thread, for profiling with
+//! callgrind.
 //!
-//! Instructions are counted, not time, since their number hardly depends on how busy the machine is. `.ci/instructions`
-//! runs this program under valgrind and compares the counts with those of the last release.
+//! It is measured in instructions instead of time, because the count barely depends on how busy the machine is.
+//! `.ci/instructions` runs the binary under valgrind and compares the counts with those of the last release.
 //!
-//! *Left out*: network, disks and threads (`kv bench` includes them). The number of operations per turn is fixed here.
+//! The network, disks and threads are not covered (use `kv bench` for those), and the number of operations per event
+//! loop turn is fixed.
 
 mod cluster;
 mod disk;
@@ -15,12 +17,13 @@ use kv_core::types::Key;
 
 use cluster::Cluster;
 
-/// Keys that are written before the count begins, and then written or read in another order.
+/// Number of keys that are preloaded before counting starts. The measured workload overwrites or reads them in a
+/// different order.
 const KEYS: u64 = 20_000;
-/// Number of shards beside the meta shard, the default of a cluster.
+/// Number of data shards, excluding the meta shard. Matches a cluster's default.
 const SHARDS: u32 = 12;
 
-/// A load: the number of concurrent operations, and how often they are made.
+/// A benchmark workload that issues `at_a_time` concurrent puts or gets, and repeats this `times` times.
 struct Load {
     name: &'static str,
     at_a_time: u64,
@@ -51,7 +54,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// The function whose instructions callgrind counts, by its name.
+/// Runs the workload. Callgrind selects this function by name and counts only the instructions executed inside it.
 #[inline(never)]
 fn measured(cluster: &mut Cluster, load: &Load) {
     for time in 0..load.times {
@@ -65,7 +68,8 @@ fn measured(cluster: &mut Cluster, load: &Load) {
     black_box(cluster);
 }
 
-/// Another order of the keys. The step is prime, so every key is used once before any is used again.
+/// Maps a sequence number to a key number, in a scattered order. The stride is prime, so every key is visited once
+/// before any key repeats.
 fn scattered(number: u64) -> u64 {
     number * 7_919 % KEYS
 }

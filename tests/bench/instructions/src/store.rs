@@ -1,4 +1,4 @@
-//! A key index without records, since all writes of the load are still in the tables.
+//! An empty key index. That is sufficient because all of the workload's writes stay in the memtables.
 
 use bytes::Bytes;
 use kv_core::{

@@ -1,13 +1,14 @@
-//! The parts that all tables share: their setup, the rounding of figures, and Markdown.
+//! Helpers shared by all benchmark tables: describing the setup, rounding numbers, and formatting Markdown.
 
 use std::collections::BTreeSet;
 
 use crate::results::{ERRORS, PER_SECOND, Results, Setup, number, quantile};
 
-/// Stands for a figure that was not measured.
+/// Placeholder for a value that was not measured.
 const MISSING: &str = "–";
 
-/// The machines and servers from which the results come.
+/// Renders a Markdown list of the machines and server versions that produced the results, and the number of failed
+/// operations.
 pub(super) fn setup(results: &Results) -> String {
     let item = |label: &str, of: fn(&Setup) -> Option<String>| {
         let distinct: BTreeSet<_> = results.setups.iter().filter_map(of).collect();
@@ -31,7 +32,7 @@ pub(super) fn setup(results: &Results) -> String {
     .concat()
 }
 
-/// The names of kv, etcd and Valkey with their measured versions.
+/// Returns the names of kv, etcd and Valkey, each followed by the versions that were benchmarked.
 pub(super) fn versioned_names(results: &Results) -> [String; 3] {
     let name = |name: &str, of: fn(&Setup) -> Option<&str>| {
         let versions: BTreeSet<_> = results.setups.iter().filter_map(of).filter_map(version).collect();
@@ -44,27 +45,30 @@ pub(super) fn versioned_names(results: &Results) -> [String; 3] {
     ]
 }
 
-/// A version number, from the line that the server prints.
+/// Extracts the version number from a server's `--version` output.
 fn version(line: &str) -> Option<String> {
     let mut words = line.split(' ').map(|word| word.trim_start_matches("v="));
     words.find(|word| word.starts_with(|first: char| first.is_ascii_digit())).map(str::to_owned)
 }
 
-/// kv's figure and the peer's, if the peer's is better and the manual shows them as different.
+/// Formats a metric as "kv / peer" if the competing system beats kv on it. Returns `None` if kv wins, or if both values
+/// are equal after rounding.
 pub(super) fn loss(figure: &str, kv: f64, peer: f64) -> Option<String> {
     let is_more_better = figure == PER_SECOND;
     let is_lost = (peer > kv) == is_more_better && rounded(peer) != rounded(kv);
     is_lost.then(|| format!("{} / {}", rounded(kv), rounded(peer)))
 }
 
-/// The median of some rounds, with the lowest and the highest.
+/// Formats the values from several rounds as their median, followed by their range unless the minimum and maximum round
+/// to the same number.
 pub fn ranged(runs: &[f64]) -> String {
     let [lowest, middle, highest] =
         [0.0, 0.5, 1.0].map(|share| quantile(runs, share).map_or(MISSING.to_owned(), rounded));
     if lowest == highest { middle } else { format!("{middle} ({lowest} to {highest})") }
 }
 
-/// A figure with two significant digits below 100, and three from there on. Runs differ by more than that.
+/// Formats a value with two significant digits if it is below 100, and three otherwise. Further digits would be lost in
+/// the variance between runs.
 pub(super) fn rounded(value: f64) -> String {
     if value == 0.0 {
         return "0".to_owned();

@@ -1,7 +1,7 @@
-//! Writes the tables and plots of the manual from the saved results.
+//! Generates the manual's benchmark tables and plots from the saved results.
 //!
-//! `just benchmarks` measures and saves [`RESULTS`]. This module reads nothing else, so `peers --render` can change the
-//! look of a table without a new measurement.
+//! `just benchmarks` runs the benchmarks and saves their output to [`RESULTS`]. That file is this module's only source
+//! of data, so `peers --render` can reformat a table without rerunning the benchmarks.
 
 mod markdown;
 mod steady;
@@ -13,15 +13,17 @@ use kv_judge::records::page::with_parts;
 use crate::{plots, results::Results};
 pub use markdown::ranged;
 
-/// The raw results of puts, gets and failover. Like all paths here, it starts at the root of the repository.
+/// Path of the raw results of the put, get and failover benchmarks. Like all paths in this module, it is relative to
+/// the repository root.
 pub const RESULTS: &str = "docs/benchmarks/results.jsonl";
-/// The pages that have tables. A table stands between `<!-- measured: NAME -->` and `<!-- end -->`.
+/// The Markdown pages that contain generated tables. Each table sits between the markers `<!-- measured: NAME -->` and
+/// `<!-- end -->`.
 const PAGES: [&str; 3] = ["README.md", "docs/benchmarks.md", "tests/bench/steady-state.md"];
 
-/// Rewrites the tables and plots from the saved results.
+/// Regenerates the manual's benchmark tables and plots from the saved results.
 ///
 /// # Errors
-/// If a file can't be read or written, or a page asks for an unknown table.
+/// Fails if a file cannot be read or written, or if a page refers to an unknown table.
 pub fn render() -> Result<(), String> {
     for (path, text) in rendered(Path::new("."))? {
         fs::write(&path, text).map_err(|error| format!("{path}: {error}"))?;
@@ -29,7 +31,7 @@ pub fn render() -> Result<(), String> {
     Ok(())
 }
 
-/// The path of each page and plot, and the text that it should have.
+/// Renders every page and plot from the saved results, and returns each file's path and expected contents.
 fn rendered(root: &Path) -> Result<Vec<(String, String)>, String> {
     let read = |path: &str| fs::read_to_string(root.join(path)).map_err(|error| format!("{path}: {error}"));
     let results = Results::parse(&read(RESULTS)?).map_err(|error| format!("{RESULTS}: {error}"))?;

@@ -1,4 +1,5 @@
-//! The tables of the steady state and of failover. A figure that the results lack is shown as a dash.
+//! Renders the tables for the steady-state and failover benchmarks. A value that is missing from the results is shown
+//! as a dash.
 
 use super::markdown::{head, line, loss, ranged, setup, versioned_names};
 use crate::{
@@ -15,7 +16,7 @@ use crate::{
     },
 };
 
-/// The heading of a figure in the manual, and its name in the results.
+/// A table column: its heading in the manual, and the name of its metric in the results.
 type Column = (&'static str, &'static str);
 
 const COMPARED: [Kind; 5] = [Kind::Kv, Kind::Kv2Gib, Kind::KvUnary, Kind::Etcd, Kind::Valkey];
@@ -40,10 +41,10 @@ const WINDOWS: [Column; 5] = [
     ("base merges", BASE_MERGES),
 ];
 
-/// The part of a page with this name.
+/// Renders the generated section with the given name as Markdown.
 ///
 /// # Errors
-/// If there is no such part.
+/// Fails if the name is unknown.
 pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
     Ok(match name {
         "setup" => setup(results),
@@ -63,7 +64,8 @@ pub(super) fn named(name: &str, results: &Results) -> Result<String, String> {
     })
 }
 
-/// The figures of the README. etcd's calls are not batched, so some rows show kv called in the same way.
+/// Renders the headline table for the README. etcd's requests are not batched, so some rows also show kv with unbatched
+/// calls for a fair comparison.
 fn headline(results: &Results) -> String {
     let single = "the same, kv by single calls";
     let [kv, etcd, valkey] = versioned_names(results);
@@ -80,7 +82,7 @@ fn headline(results: &Results) -> String {
         (single, YCSB_C, Kind::KvUnary, PER_SECOND),
     ] {
         let of = |kind| cell(results, &workload, kind, figure);
-        // The row above has the other stores' figures.
+        // The previous row already shows the other stores' values.
         let [etcd, valkey] =
             if kv == Kind::KvUnary { [String::new(), String::new()] } else { [Kind::Etcd, Kind::Valkey].map(of) };
         text += &line(&[label, &of(kv), &etcd, &valkey]);
@@ -96,7 +98,7 @@ fn headline(results: &Results) -> String {
     text
 }
 
-/// A table with a row for each of these systems that ran each load.
+/// Renders a table with one row for each combination of the given workloads and systems that has results.
 fn table(results: &Results, workloads: &[Workload], kinds: &[Kind], columns: &[Column]) -> String {
     let headings = ["load", "system"].into_iter().chain(columns.iter().map(|(heading, _)| *heading));
     let mut text = head(&headings.collect::<Vec<_>>());
@@ -125,7 +127,7 @@ fn failover(results: &Results) -> String {
     text
 }
 
-/// The figures in which a peer beats kv with its default settings and kv-client.
+/// Renders a table of the metrics on which etcd or Valkey beats kv, when kv runs with default settings and kv-client.
 fn losses(results: &Results) -> String {
     let mut text =
         head(&["load", "peer", "per second", "p50 ms", "p99 ms", "p99.9 ms", "mean CPU µs", "client's CPU µs"]);

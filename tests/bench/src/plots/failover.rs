@@ -1,4 +1,4 @@
-//! Latency over time through a fault of the leader: a panel for each fault, a line for each system.
+//! Plots put latency over time during a leader fault, with one panel per fault and one line per system.
 
 use kv_judge::report::svg::{Scale, along, dot, line, short, text};
 
@@ -15,10 +15,10 @@ const LEFT: f64 = 56.0;
 const RIGHT: f64 = 24.0;
 const TOP: f64 = 72.0;
 const BOTTOM: f64 = HEIGHT - 48.0;
-/// Room between two panels.
+/// Horizontal gap between adjacent panels, in pixels.
 const GAP: f64 = 28.0;
 
-/// The plot.
+/// Draws the failover plot from the latency timelines in `series`.
 pub(super) fn plot(series: &[Series]) -> Plot {
     let timelines = Fault::ALL.map(|fault| Kind::ALL.into_iter().filter_map(move |kind| median(series, fault, kind)));
     let latencies: Vec<_> = timelines.iter().cloned().flatten().flat_map(|timeline| timeline.runs.clone()).collect();
@@ -41,12 +41,12 @@ pub(super) fn plot(series: &[Series]) -> Plot {
     Plot { width: WIDTH, height: HEIGHT, shapes: svg }
 }
 
-/// The length of a fault's timeline.
+/// Returns the duration of a fault's timeline in seconds, including the healthy period before the fault.
 fn seconds(fault: Fault) -> f64 {
     (HEALTHY + fault.lasts()).as_secs_f64()
 }
 
-/// Of all runs, the one whose longest put is the median.
+/// Returns the timeline of the median run for a fault and system, ranking the runs by their highest put latency.
 fn median(series: &[Series], fault: Fault, kind: Kind) -> Option<&Series> {
     let is_it =
         |series: &&Series| series.figure == TIMELINE && series.workload == fault.name() && series.system == kind;
@@ -55,12 +55,13 @@ fn median(series: &[Series], fault: Fault, kind: Kind) -> Option<&Series> {
     runs.get(runs.len().saturating_sub(1) / 2).copied()
 }
 
-/// The interval with the longest put, and its latency.
+/// Returns the index of the timeline bucket with the highest latency, and that latency in milliseconds.
 fn peak(timeline: &Series) -> (usize, f64) {
     timeline.runs.iter().copied().enumerate().max_by(|one, other| one.1.total_cmp(&other.1)).unwrap_or_default()
 }
 
-/// The name of a panel, and a line for each second. `second` is the width of one.
+/// Draws a panel's title, and a labelled grid line for each second since the fault. `second` is the width of one second
+/// in pixels.
 fn axis(fault: Fault, left: f64, second: f64) -> String {
     let onset = left + HEALTHY.as_secs_f64() * second;
     let mut svg = text(onset, TOP - 12.0, "middle", "name", fault.name());
@@ -72,7 +73,7 @@ fn axis(fault: Fault, left: f64, second: f64) -> String {
     svg
 }
 
-/// The line of a system, with a dot at its longest put.
+/// Draws one system's latency line, with a dot at its peak.
 fn curve(timeline: &Series, left: f64, second: f64, y: &Scale) -> String {
     let x = |interval: usize| left + (interval as f64 + 0.5) * INTERVAL.as_secs_f64() * second;
     let points = timeline.runs.iter().enumerate().map(|(interval, ms)| (x(interval), y.at(*ms)));

@@ -1,4 +1,4 @@
-//! The plots of the manual, as SVG files.
+//! Renders the manual's benchmark plots as SVG files.
 
 mod failover;
 mod steady;
@@ -7,11 +7,11 @@ use kv_judge::report::svg::{dot, text};
 
 use crate::{kind::Kind, results::Results};
 
-/// The height of the legend, and the width of a system's name in it.
+/// Height of the legend in pixels. `NAME` is the width of each legend entry.
 const LEGEND: f64 = 28.0;
 const NAME: f64 = 170.0;
 
-/// Colours that people with colour blindness can tell apart (Okabe and Ito's), for light and dark pages.
+/// The plots' CSS, with light and dark themes. It uses Okabe and Ito's colour-blind-safe palette.
 const STYLE: &str = "
 :root{--ink:#1c2733;--faint:#68778a;--grid:#e6eaef;--card:#fafbfc}
 .kv{--c:#0072b2}.kv-unary{--c:#009e73}.kv-baseline{--c:#8a97a6}.kv-2gib{--c:#d55e00}.etcd{--c:#e69f00}.valkey{--c:#cc79a7}
@@ -22,12 +22,12 @@ text{font:12px system-ui,sans-serif;fill:var(--faint)}.title{font-size:14px;font
 circle{fill:var(--c);stroke:var(--card);stroke-width:1.5}.curve{fill:none;stroke:var(--c);stroke-width:2}
 ";
 
-/// The names and contents of the files.
+/// Renders all plots, and returns the file name and SVG source of each.
 pub(crate) fn files(results: &Results) -> [(&'static str, String); 2] {
     [("overwrites.svg", steady::plot(results).file()), ("failover.svg", failover::plot(&results.series).file())]
 }
 
-/// The shapes of a plot, and its size.
+/// The SVG elements of a plot, and its size in pixels.
 struct Plot {
     width: f64,
     height: f64,
@@ -35,7 +35,7 @@ struct Plot {
 }
 
 impl Plot {
-    /// The plot as a complete file, with a legend of the systems that have a line in it.
+    /// Renders the plot as a complete SVG document, with a legend of the systems that appear in it.
     fn file(&self) -> String {
         let Self { width, height, shapes } = self;
         let has_line = |kind: &Kind| shapes.contains(&format!("\"{} curve\"", class(*kind)));
@@ -54,13 +54,13 @@ impl Plot {
     }
 }
 
-/// The line of a system through these points.
+/// Draws an SVG polyline through `points`, in the colour of the given system.
 fn polyline(kind: Kind, points: impl Iterator<Item = (f64, f64)>) -> String {
     let points: Vec<_> = points.map(|(x, y)| format!("{x:.1},{y:.1}")).collect();
     format!(r#"<polyline class="{} curve" points="{}"/>"#, class(kind), points.join(" "))
 }
 
-/// The name of a system in the style.
+/// Returns the CSS class that sets a system's colour.
 fn class(kind: Kind) -> &'static str {
     match kind {
         Kind::Kv => "kv",

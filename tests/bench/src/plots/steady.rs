@@ -1,5 +1,5 @@
-//! Throughput and p99 of overwrites over time: a panel for each figure, a line for each system. A line joins
-//! the windows of all rounds.
+//! Plots the throughput and p99 latency of overwrites over time, with one panel per metric and one line per system.
+//! Each line concatenates the measurement windows of all rounds.
 
 use kv_judge::report::svg::{Scale, along, line, text};
 
@@ -12,7 +12,7 @@ use crate::{
 const WIDTH: f64 = 1_056.0;
 const LEFT: f64 = 56.0;
 const RIGHT: f64 = WIDTH - 24.0;
-/// The height of a panel, and of its title and its axis within that.
+/// Height of a panel in pixels, including its title (`TITLE`) and its time axis (`AXIS`).
 const PANEL: f64 = 240.0;
 const TITLE: f64 = 40.0;
 const AXIS: f64 = 28.0;
@@ -23,7 +23,7 @@ const PANELS: [(&str, &Workload, &str); 3] = [
     ("The p99 at 2,000 overwrites a second, in ms", &LOW_RATE, P99_TIMELINE),
 ];
 
-/// The plot.
+/// Draws the plot of overwrite throughput and p99 latency over time.
 pub(super) fn plot(results: &Results) -> Plot {
     let mut shapes = String::new();
     let mut top = 0.0;

@@ -1,4 +1,5 @@
-//! The clients of each system: its own protocol, and the client library that its users have.
+//! Client drivers for the benchmarked systems. Each uses the system's native protocol and the client library that its
+//! users would use.
 
 use bytes::Bytes;
 use kv_client::load::{Kv, Target};
@@ -7,20 +8,20 @@ use tonic::transport::Channel;
 
 use crate::etcd::wire::{PutRequest, RangeRequest, kv_client::KvClient};
 
-/// A connection to a system, which several callers may share.
+/// A client connection to one of the benchmarked systems. It can be shared by concurrent tasks.
 #[derive(Clone)]
 pub(crate) enum Driver {
-    /// kv-client, with one connection to each node.
+    /// A kv-client instance, which has one connection to each node.
     Kv(Kv),
-    /// Single gRPC calls on a connection to one node.
+    /// Unary gRPC calls over a connection to a single kv node.
     KvUnary(kv_proto::v1::kv_client::KvClient<Channel>),
-    /// gRPC on a connection to one member.
+    /// Unary gRPC calls over a connection to a single etcd member.
     Etcd(KvClient<Channel>),
-    /// The redis crate on connections to the master.
+    /// Connections to the Valkey master, made with the `redis` crate.
     Redis {
-        /// The caller's own connection for puts, since `WAITAOF` blocks a connection.
+        /// A dedicated connection for this task's puts, because `WAITAOF` blocks the whole connection.
         writer: MultiplexedConnection,
-        /// A shared connection for gets. The crate pipelines concurrent requests.
+        /// A shared connection for gets, on which the `redis` crate pipelines concurrent requests.
         reader: MultiplexedConnection,
         is_alone: bool,
     },
@@ -72,9 +73,10 @@ impl Target for Driver {
     }
 }
 
-/// The replicas that must have synced a put. With the master they are a majority.
+/// Number of Valkey replicas that must fsync a put before it counts as complete. Together with the master, they form a
+/// majority.
 const REPLICAS: u32 = 1;
-/// Milliseconds that a put waits for replicas.
+/// Timeout for Valkey's replicas to acknowledge a put, in milliseconds.
 const WAIT_MS: u32 = 5_000;
 
 async fn redis_put(
@@ -86,7 +88,8 @@ async fn redis_put(
     let mut pipe = redis::pipe();
     pipe.cmd("SET").arg(key).arg(value.as_ref()).ignore();
     if is_alone {
-        // A replica answers before it syncs, and then once a second. Without other callers, only a second question finds the sync.
+        // A replica reports its progress before it fsyncs, and after that only once per second. With no other clients,
+        // it takes a second request to learn of the fsync promptly.
         pipe.cmd("WAIT").arg(REPLICAS).arg(WAIT_MS).ignore();
     }
     pipe.cmd("WAITAOF").arg(1).arg(REPLICAS).arg(WAIT_MS);

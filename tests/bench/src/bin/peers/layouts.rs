@@ -1,4 +1,5 @@
-//! `peers --layouts`: the cost of a put on three members and on twelve, by how these have come together.
+//! `peers --layouts`: compares the cost of a put in clusters of three and twelve members, depending on how the cluster
+//! was formed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,13 +22,13 @@ use crate::{
     systems::{self, System},
 };
 
-/// The load runs for so long before each measured window.
+/// How long the workload runs before each measurement window.
 const WARM_UP: Duration = Duration::from_millis(500);
 
-/// Loads the clusters in turn, and prints a table in Markdown.
+/// Runs a put workload on each cluster layout in rotation, and prints the results as a Markdown table.
 ///
 /// # Errors
-/// If a cluster does not start or settle.
+/// Fails if a cluster does not start or does not finish rebalancing.
 pub(crate) async fn run(args: &Args) -> Result<(), String> {
     let mut plan = Plan { put_percent: 100, out: 4_096, value_bytes: 128, ..Plan::default() };
     plan.keys.count = args.keys;
@@ -59,7 +60,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
     Ok(())
 }
 
-/// The figures of one run, by name.
+/// Runs the workload once, and returns its throughput, CPU time per operation and error count, keyed by metric name.
 async fn measure(
     system: &System,
     drivers: Vec<Driver>,
@@ -77,7 +78,7 @@ async fn measure(
     Ok([(PER_SECOND, window.per_second()), (CPU, cpu_micros), (ERRORS, window.record.failures() as f64)].into())
 }
 
-/// The mean number of members with which one shares a shard of keys.
+/// Returns the average number of other members with which a member shares at least one data shard.
 fn partners(layout: &Layout) -> f64 {
     let mut pairs = BTreeSet::new();
     for nodes in layout.shards.iter().filter(|shard| shard.arc.is_some()).map(Shard::nodes) {

@@ -1,10 +1,10 @@
-//! `peers`: the same load on a cluster of kv, of etcd and of Valkey, in turn, on this machine.
+//! The `peers` benchmark: runs the same workloads against local kv, etcd and Valkey clusters, one at a time.
 //!
-//! By default it measures puts and gets in the steady state, and failover: see [`steady`]. Options select the other
-//! measurements: [`bounds`], [`members`], [`layouts`] and [`topics`].
+//! By default it measures steady-state puts and gets, and failover (see [`steady`]). Command-line options select the
+//! other benchmarks: [`bounds`], [`members`], [`layouts`] and [`topics`].
 //!
-//! *Caveats*: the load and the servers share the machine. Valkey can lose acknowledged writes, as its manual says, and
-//! is linearizable in none of its settings.
+//! *Caveats*: the load generator and the servers share one machine. Valkey can lose acknowledged writes, as its
+//! documentation states, and is not linearizable in any configuration.
 
 mod bounds;
 mod drivers;
@@ -38,7 +38,8 @@ fn main() -> ExitCode {
     }
 }
 
-/// A suspended server does not act on a signal. Dropping the run kills the servers and removes their data.
+/// Runs the benchmark until it finishes or SIGINT or SIGTERM arrives. Suspended servers would not react to the signal
+/// themselves, so this drops the run, which kills the servers and removes their data.
 async fn run_until_signal(args: &Args) -> Result<(), String> {
     let mut interrupt = signal(SignalKind::interrupt()).map_err(|error| error.to_string())?;
     let mut terminate = signal(SignalKind::terminate()).map_err(|error| error.to_string())?;

@@ -1,4 +1,4 @@
-//! Measures the resources of processes, and the speed of the disk alone.
+//! Measures the resource usage of processes, and the raw fsync performance of the disk.
 
 use std::{
     fs::File,
@@ -12,25 +12,26 @@ use procfs::{CpuInfo, Current, Meminfo, process::Process};
 
 use crate::{options::Args, systems};
 
-/// The resources that some processes have used since they started, together.
+/// The combined resource usage of a set of processes since they started.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage {
-    /// CPU time, precise to 10 ms per process. It includes children that have ended, such as Valkey's rewrites.
+    /// CPU time used, with a resolution of 10 ms per process. Includes child processes that have exited, such as
+    /// Valkey's append-only file rewrites.
     pub(crate) cpu: Duration,
-    /// The bytes that their system calls have read and written: `rchar` and `wchar`.
+    /// Bytes read through system calls (`rchar` in `/proc`). `written_bytes` is the corresponding `wchar`.
     pub(crate) read_bytes: u64,
     pub(crate) written_bytes: u64,
-    /// The bytes that the kernel has read from storage for them.
+    /// Bytes that the kernel read from the storage device on behalf of the processes.
     pub(crate) device_bytes: u64,
-    /// Their current memory.
+    /// Current resident memory of the processes, in bytes.
     pub(crate) resident_bytes: u64,
 }
 
 impl Usage {
-    /// Reads the resources.
+    /// Reads and sums the resource usage of the processes with the given ids.
     ///
     /// # Errors
-    /// If one of them has ended.
+    /// Fails if any of the processes has exited.
     pub(crate) fn of(processes: &[u32]) -> Result<Self, String> {
         let mut sum = Self::default();
         for process in processes {
@@ -44,7 +45,8 @@ impl Usage {
         Ok(sum)
     }
 
-    /// The difference between two measurements, with the current memory.
+    /// Returns the usage accumulated since the measurement `before`. Resident memory is the current value, not a
+    /// difference.
     pub(crate) fn since(&self, before: &Self) -> Self {
         Self {
             cpu: self.cpu.saturating_sub(before.cpu),
@@ -56,11 +58,11 @@ impl Usage {
     }
 }
 
-/// The CPU time of the current threads of some processes, precise enough for a single scan. It lacks the time of threads
-/// that have ended, so it is only for short work that starts none.
+/// Returns the total CPU time of the live threads of the given processes, precise enough to measure a single scan.
+/// Threads that have exited are not counted, so use this only for short tasks that spawn no threads.
 ///
 /// # Errors
-/// If one of the processes has ended.
+/// Fails if any of the processes has exited.
 pub(crate) fn cpu_of_threads(processes: &[u32]) -> Result<Duration, String> {
     let mut nanos = 0;
     for process in processes {
@@ -71,7 +73,8 @@ pub(crate) fn cpu_of_threads(processes: &[u32]) -> Result<Duration, String> {
     Ok(Duration::from_nanos(nanos))
 }
 
-/// Whether one of these processes has a child, as Valkey has during a rewrite.
+/// Checks whether any of the given processes has a child process, as Valkey does while it rewrites its append-only
+/// file.
 pub(crate) fn has_child(processes: &[u32]) -> bool {
     let all = procfs::process::all_processes().into_iter().flatten();
     all.filter_map(|process| process.ok()?.stat().ok()).any(|stat| processes.contains(&stat.ppid.unsigned_abs()))
@@ -95,10 +98,11 @@ fn read(process: u32) -> procfs::ProcResult<Usage> {
     })
 }
 
-/// Describes this machine, the disk of a directory, and the servers of these systems.
+/// Describes the benchmark environment: this machine, the disk that holds `directory`, and the server versions of the
+/// given systems.
 ///
 /// # Errors
-/// If a server is missing, or the directory can't be written.
+/// Fails if a server binary is missing, or if the directory is not writable.
 pub(crate) fn setup(args: &Args, kinds: &[Kind], directory: &Path) -> Result<Setup, String> {
     let version = |is_it: fn(Kind) -> bool| {
         kinds.iter().find(|kind| is_it(**kind)).map(|kind| systems::version_of(*kind, args)).transpose()
@@ -113,10 +117,11 @@ pub(crate) fn setup(args: &Args, kinds: &[Kind], directory: &Path) -> Result<Set
     })
 }
 
-/// The CPUs and the memory of this machine, and the file system of a directory, in words.
+/// Returns a human-readable description of this machine's CPUs and memory, and of the file system that holds
+/// `directory`.
 ///
 /// # Errors
-/// If `/proc` does not tell them.
+/// Fails if the information cannot be read from `/proc`.
 fn machine(directory: &Path) -> Result<String, String> {
     let directory = directory.canonicalize().map_err(|error| format!("{}: {error}", directory.display()))?;
     let read = || {
@@ -137,20 +142,21 @@ fn machine(directory: &Path) -> Result<String, String> {
     read().map_err(|error| format!("this machine can't be described: {error}"))
 }
 
-/// The disk alone: one thread repeatedly writes a block over zeros and syncs it.
+/// Block size for the raw disk benchmark, in which one thread repeatedly overwrites a block of a zero-filled file and
+/// syncs it.
 const SYNC_BLOCK_BYTES: usize = 8_192;
 const SYNC_FILE_BLOCKS: u64 = 1_024;
 const SYNC_SECS: u64 = 1;
 
-/// The number of fdatasyncs a second and their duration, in words.
+/// Benchmarks the disk that holds `directory`, and returns a human-readable summary of its fdatasync rate and latency.
 ///
 /// # Errors
-/// If the file can't be written.
+/// Fails if the test file cannot be written.
 fn disk_syncs(directory: &Path) -> Result<String, String> {
     let path = directory.join("syncs");
     let mut file = File::create(&path).map_err(|error| format!("{}: {error}", path.display()))?;
     let said = sync_loop(&mut file).map_err(|error| format!("{}: {error}", path.display()));
-    // The file is in the run's directory, which is removed as a whole if it is temporary.
+    // Remove the file explicitly, because the run's directory is only cleaned up if it is temporary.
     std::fs::remove_file(&path).map_err(|error| error.to_string())?;
     said
 }

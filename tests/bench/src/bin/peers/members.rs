@@ -1,10 +1,11 @@
-//! `peers --members`: the rate of one host with replication 1, for each number of members.
+//! `peers --members`: measures the throughput of a single host with replication factor 1, for different numbers of
+//! members (nodes in one process).
 //!
-//! kv-client takes more CPU for an operation than a node does, so it can't fill a loop on a small machine. This generator
-//! sends messages that it has encoded before, and of the answers it only counts the results and looks for errors. Its CPU time
-//! is shown apart.
+//! kv-client uses more CPU per operation than a node does, so it cannot saturate an event loop on a small machine. This
+//! load generator instead sends pre-encoded messages, and decodes responses only far enough to count results and detect
+//! errors. Its own CPU time is reported separately.
 //!
-//! *Caveat*: its puts have no session, so they cost the node less than those of kv-client.
+//! *Caveat*: these puts have no session, so they are cheaper for the node than kv-client's puts.
 
 use std::{
     path::Path,
@@ -33,17 +34,19 @@ use crate::{
     systems::{self, System},
 };
 
-/// Together they have more operations outstanding than one turn takes.
+/// Minimum number of client connections. Together they keep more operations in flight than a node handles in one event
+/// loop turn.
 const CONNECTIONS: usize = 8;
-/// Operations in a message, and most that a connection has outstanding.
+/// Number of operations per batch message. `OUTSTANDING` is the maximum number in flight per connection.
 const BATCH_OPERATIONS: usize = 128;
 const OUTSTANDING: usize = 1_024;
 const VALUE_BYTES: usize = 128;
-/// As the windows of kv-client.
+/// HTTP/2 flow-control window size, the same as in kv-client.
 const WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 const WARM_UP: Duration = Duration::from_millis(500);
 
-/// A `BatchRequestMessage` with one part, which is encoded already.
+/// A wire-compatible version of `BatchRequestMessage` that carries one pre-encoded part: either the handshake or a
+/// batch.
 #[derive(Message)]
 struct Prepared {
     #[prost(bytes = "bytes", optional, tag = "1")]
@@ -52,7 +55,7 @@ struct Prepared {
     batch: Option<Bytes>,
 }
 
-/// A `BatchResponseMessage` without the contents of its results.
+/// A wire-compatible version of `BatchResponseMessage` that skips decoding the results, except for errors.
 #[derive(Message)]
 struct Response {
     #[prost(message, optional, tag = "1")]
@@ -73,24 +76,25 @@ struct Outcome {
     error: Option<Box<v1::ErrorDetail>>,
 }
 
-/// One measured window.
+/// The throughput and CPU usage during one measurement window.
 struct Run {
     per_second: f64,
-    /// The cores that the node and the generator kept busy.
+    /// Average number of CPU cores used by the server and by the load generator, in that order.
     cores: [f64; 2],
 }
 
 impl Run {
-    /// The node's CPU time for an operation.
+    /// Returns the server's CPU time per operation, in microseconds.
     fn cpu_micros(&self) -> f64 {
         1e6 * self.cores[0] / self.per_second
     }
 }
 
-/// Runs gets and puts on a host for each number of members, in turn, and prints a table in Markdown.
+/// Starts one host for each member count, benchmarks gets and puts on the hosts in rotation, and prints the results as
+/// a Markdown table.
 ///
 /// # Errors
-/// If a node does not start, or an operation fails.
+/// Fails if a node does not start or an operation fails.
 pub(crate) async fn run(args: &Args) -> Result<(), String> {
     if args.keys < BATCH_OPERATIONS as u64 {
         return Err(format!("--keys must be at least {BATCH_OPERATIONS}"));
@@ -130,7 +134,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
     Ok(())
 }
 
-/// Starts a host and writes all keys.
+/// Starts a host with the given number of members, and preloads the keys that the benchmark accesses. Returns the host
+/// and its shard map.
 async fn start(args: &Args, members: usize, place: &Path) -> Result<(System, v1::ShardMap), String> {
     let shape = Shape { founders: 1, joiners: 0, members };
     let (host, _) = System::start_shaped(args.server.clone(), shape, &["--replication", "1"], place).await?;
@@ -148,14 +153,15 @@ async fn start(args: &Args, members: usize, place: &Path) -> Result<(System, v1:
     Ok((host, map))
 }
 
-/// Full messages with one operation for each key of a member, in a shuffled order.
+/// Returns encoded batches with one get or put for each key that `member` owns, in shuffled order. All batches are
+/// full: leftover keys are dropped.
 fn messages(map: &v1::ShardMap, member: u64, keys: u64, is_put: bool) -> Vec<Bytes> {
     let operation = |id: u64| {
         let key = Bytes::from(format!("{id:016}"));
         let position = ring::position(&key).0;
         let row = map.shards.iter().find(|row| row.arc.is_some_and(|arc| (arc.first..=arc.last).contains(&position)));
         let operation = if is_put {
-            // Random bytes, so that no layer can compress them.
+            // Use random bytes, so that no layer can compress the value.
             let mut value = vec![0; VALUE_BYTES];
             fastrand::Rng::with_seed(id).fill(&mut value);
             Operation::Put(v1::PutRequest { key, value: value.into(), ..Default::default() })
@@ -215,7 +221,7 @@ async fn measure(node: &System, map: &v1::ShardMap, is_put: bool, args: &Args) -
     Ok(Run { per_second: (count_now - count) as f64 / seconds, cores })
 }
 
-/// Opens a stream on a connection of its own. Returns both its directions, and the node's map.
+/// Opens a batch stream on a new connection. Returns the request sender, the response stream and the node's shard map.
 async fn connect(
     address: &str,
 ) -> Result<(mpsc::UnboundedSender<Prepared>, Streaming<Response>, v1::ShardMap), String> {
@@ -239,7 +245,7 @@ fn send(requests: &mpsc::UnboundedSender<Prepared>, batch: Bytes) -> Result<(), 
     requests.send(Prepared { hello: None, batch: Some(batch) }).map_err(|_| "the stream has ended".to_owned())
 }
 
-/// Waits for a message, and returns the number of its results.
+/// Waits for the next response message, and returns the number of results in it. Fails if any result is an error.
 async fn receive(answers: &mut Streaming<Response>) -> Result<usize, String> {
     let response = answers.message().await.map_err(|status| status.to_string())?.ok_or("the stream has ended")?;
     let results = response.batch.unwrap_or_default().results;

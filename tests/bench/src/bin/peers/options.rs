@@ -1,47 +1,47 @@
-//! The command line.
+//! Command-line options of the `peers` benchmark.
 
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Parser, ValueEnum, builder::PossibleValuesParser, value_parser};
 use kv_bench::{kind::Kind, workload};
 
-/// The name by which `--loads` selects the faults of a leader.
+/// The `--loads` value that selects the leader failover benchmarks.
 pub(crate) const FAILOVER: &str = "failover";
-/// The systems whose failover is measured.
+/// The systems that the failover benchmarks run against.
 pub(crate) const FAILOVER_SYSTEMS: [Kind; 2] = [Kind::Kv, Kind::Etcd];
 
-/// Runs the same loads on kv, etcd and Valkey. By default it measures the steady state and failover.
+/// Runs the same workloads against kv, etcd and Valkey. By default, measures steady-state performance and failover.
 #[derive(Debug, Parser)]
 #[command(name = "peers", version, args_override_self = true)]
 #[command(group = ArgGroup::new("other").args(["bounds", "members", "layouts", "topics"]))]
 pub(crate) struct Args {
-    /// The server of kv; by default the one in this program's directory
+    /// Path to the kv-server binary. Defaults to the kv-server in the same directory as this executable
     #[arg(long)]
     pub(crate) server: Option<PathBuf>,
-    /// The directory for data, which must not exist; a temporary one if not given
+    /// Directory for the clusters' data, which must not exist yet. Defaults to a temporary directory
     #[arg(long)]
     pub(crate) data: Option<PathBuf>,
-    /// Rewrites the manual's tables and plots from the saved results, without measuring
+    /// Regenerates the manual's tables and plots from the saved results, without running any benchmark
     #[arg(long, exclusive = true)]
     pub(crate) render: bool,
 
-    /// Measures one host with each of these numbers of members, joined by commas. Prints a table in Markdown
+    /// Benchmarks a single host with each of these member counts (comma-separated), and prints a Markdown table
     #[arg(long, value_name = "COUNTS", value_delimiter = ',')]
     pub(crate) members: Vec<usize>,
-    /// Measures puts on three members and on twelve. Prints a table in Markdown
+    /// Benchmarks puts on clusters of three and twelve members, and prints a Markdown table
     #[arg(long)]
     pub(crate) layouts: bool,
-    /// Measures a queue beside a stream of Valkey, with backlogs of --keys messages and of ten times as many
+    /// Compares a kv queue with a Valkey stream, using backlogs of --keys messages and of ten times that
     #[arg(long)]
     pub(crate) topics: bool,
 
-    /// With --members, --layouts, --topics or --bounds: the number of runs of each system
+    /// Number of runs per system, for --members, --layouts, --topics and --bounds
     #[arg(long, default_value_t = 5, requires = "other", value_parser = value_parser!(u32).range(1..))]
     pub(crate) repeat: u32,
-    /// With the same: measured seconds of each run
+    /// Measured duration of each run in seconds, for --members, --layouts and --bounds
     #[arg(long, default_value_t = 10, requires = "other", value_parser = value_parser!(u64).range(1..))]
     pub(crate) secs: u64,
-    /// With the same: different keys
+    /// Number of distinct keys, for --members, --layouts, --topics and --bounds
     #[arg(long, default_value_t = 100_000, requires = "other", value_parser = value_parser!(u64).range(1..))]
     pub(crate) keys: u64,
 
@@ -51,48 +51,49 @@ pub(crate) struct Args {
     pub(crate) bounds: Bounds,
 }
 
-/// The options of the default measurement.
+/// Options for the default benchmark, which measures steady-state performance and failover.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "The steady state and failover")]
 #[group(conflicts_with_all = ["other", "repeat", "secs", "keys"])]
 pub(crate) struct Steady {
-    /// Systems, joined by commas; all if not given
+    /// Comma-separated list of systems to benchmark. Defaults to all systems
     #[arg(long, value_delimiter = ',', value_enum)]
     systems: Vec<Kind>,
-    /// Loads, joined by commas; all if not given
+    /// Comma-separated list of workloads to run. Defaults to all workloads
     #[arg(long, value_delimiter = ',')]
     #[arg(value_parser = PossibleValuesParser::new(workload::all().map(|workload| workload.name).chain([FAILOVER])))]
     loads: Vec<String>,
-    /// Another kv-server to measure, as the system kv-baseline
+    /// Path to a second kv-server binary to compare against, reported as the system kv-baseline
     #[arg(long, value_name = "SERVER")]
     pub(crate) baseline: Option<PathBuf>,
-    /// Further flags for every kv-server, such as "--memory-bytes 268435456"
+    /// Extra flags to pass to every kv-server, for example "--memory-bytes 268435456"
     #[arg(long, allow_hyphen_values = true)]
     flags: Option<String>,
-    /// The measured rounds of each load, and the most runs of each fault
+    /// Number of measured rounds per workload, and maximum number of runs per failover fault
     #[arg(long, default_value_t = 5, value_parser = value_parser!(u8).range(1..))]
     pub(crate) rounds: u8,
-    /// Multiplies the number of keys of each data set
+    /// Scales the number of keys in each data set by this factor
     #[arg(long, default_value_t = 1.0, value_parser = factor)]
     pub(crate) key_factor: f64,
-    /// Multiplies the length of each window, except in failover
+    /// Scales the length of each measurement window by this factor. Does not apply to failover
     #[arg(long, default_value_t = 1.0, value_parser = factor)]
     pub(crate) time_factor: f64,
-    /// Appends the results of each load to this file, as lines of JSON
+    /// Appends each workload's results to this file, in JSON Lines format
     #[arg(long, value_name = "FILE")]
     pub(crate) results: Option<PathBuf>,
 }
 
 impl Steady {
-    /// Whether the load with this name is to run.
+    /// Checks whether the workload with the given name was selected to run.
     pub(crate) fn has(&self, load: &str) -> bool {
         self.loads.is_empty() || self.loads.iter().any(|name| name == load)
     }
 
-    /// The systems that are to run.
+    /// Returns the systems to benchmark.
     ///
     /// # Errors
-    /// If a named system or the baseline would not be measured.
+    /// Fails if none of the selected workloads applies to a system named in `--systems`, or if `--baseline` is given
+    /// without the system kv-baseline running, or vice versa.
     pub(crate) fn kinds(&self) -> Result<Vec<Kind>, String> {
         let has_load = |kind: &Kind| {
             let fails_over = self.has(FAILOVER) && FAILOVER_SYSTEMS.contains(kind);
@@ -107,7 +108,7 @@ impl Steady {
             let has_server = |kind: &Kind| *kind != Kind::KvBaseline || self.baseline.is_some();
             kinds.extend(Kind::ALL.into_iter().filter(has_load).filter(has_server));
 
-            // A server refuses a flag that it gets twice.
+            // The server rejects duplicate flags, so skip any variant whose own flag is already in `--flags`.
             for (variant, own_flag) in [(Kind::Kv2Gib, "--memory-bytes"), (Kind::KvLease, "--read-lease")] {
                 let is_given = self.flags.as_ref().is_some_and(|flags| flags.contains(own_flag));
                 kinds.retain(|kind| *kind != variant || !is_given);
@@ -119,7 +120,7 @@ impl Steady {
         Ok(kinds)
     }
 
-    /// The words of `--flags`.
+    /// Splits the value of `--flags` at whitespace into kv-server arguments.
     pub(crate) fn server_flags(&self) -> Vec<&str> {
         self.flags.iter().flat_map(|flags| flags.split_whitespace()).collect()
     }
@@ -129,39 +130,42 @@ fn factor(text: &str) -> Result<f64, &'static str> {
     text.parse().ok().filter(|factor| (0.001..=1_000.0).contains(factor)).ok_or("give a number from 0.001 to 1000")
 }
 
-/// The options of `--bounds`.
+/// Options for the `--bounds` benchmarks.
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Scans, watches, transactions and expiry")]
 pub(crate) struct Bounds {
-    /// Measures these parts on kv and etcd, joined by commas, or all if none is named. Prints a table in Markdown
+    /// Runs these benchmarks (comma-separated) against kv and etcd, or all of them if none is named, and prints a
+    /// Markdown table
     #[arg(id = "bounds", long = "bounds", value_name = "PARTS", value_delimiter = ',', value_enum, num_args = 0..)]
     pub(crate) parts: Option<Vec<Part>>,
-    /// Keys with deadlines that kv gets
+    /// Number of keys with a TTL that the expiry benchmark writes to kv
     #[arg(long, default_value_t = 1_000_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
     pub(crate) deadlines: u64,
-    /// Seconds within which they are written, and then seconds within which they are due
+    /// Seconds over which the expiry benchmark writes its keys to kv. This is also their TTL, so they expire over an
+    /// equally long period
     #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(2..=3_600))]
     pub(crate) deadline_secs: u64,
-    /// Keys with a lease each that etcd gets. It revokes at most 1,000 leases a second
+    /// Number of keys that the expiry benchmark writes to etcd, each with its own lease. etcd revokes at most 1,000
+    /// leases per second
     #[arg(long, default_value_t = 48_000, requires = "bounds", value_parser = value_parser!(u64).range(1..=100_000_000))]
     pub(crate) leases: u64,
-    /// The same as --deadline-secs, for etcd
+    /// Seconds over which the expiry benchmark writes its keys to etcd, and the TTL of their leases
     #[arg(long, default_value_t = 60, requires = "bounds", value_parser = value_parser!(u64).range(2..=3_600))]
     pub(crate) lease_secs: u64,
 }
 
-/// A group of workloads.
+/// A group of benchmarks that `--bounds` can select.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Part {
-    /// Scans of --keys entries
+    /// Full scans over --keys entries
     Scan,
-    /// The time from a put to its event
+    /// Latency from a put to its watch event
     Watch,
-    /// The memory of 10,000 watchers
+    /// Memory use of 10,000 watchers
     Watchers,
-    /// Transactions beside puts, for --secs each
+    /// Transactions compared with plain puts, each running for --secs
     Transactions,
-    /// Many keys with deadlines; one run, whatever --repeat says
+    /// Expiry of many keys with a TTL. Runs once, regardless of --repeat
     Expiry,
 }
 

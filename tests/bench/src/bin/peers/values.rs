@@ -1,10 +1,11 @@
-//! The values of puts.
+//! Generates the values for benchmark puts.
 
 use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-/// Values are cut from so many random bytes. That is far more than any of the stores compresses at once.
+/// Size of the pool of random bytes that values are sliced from. It is far larger than the unit of compression in any
+/// of the stores.
 const POOL_BYTES: usize = 64 << 20;
 
 static POOL: LazyLock<Bytes> = LazyLock::new(|| {
@@ -13,7 +14,8 @@ static POOL: LazyLock<Bytes> = LazyLock::new(|| {
     bytes.into()
 });
 
-/// Random bytes, which cost the generator no copy.
+/// Returns a random value of the given size. The value is a slice of a shared pool, so the load generator does not copy
+/// any bytes.
 pub(crate) fn new_value(bytes: usize) -> Bytes {
     let start = fastrand::usize(..POOL_BYTES - bytes);
     POOL.slice(start..start + bytes)

@@ -1,5 +1,6 @@
-//! Fills a new host. The meta shard's own state takes the planner's commands, and every group follows its plan at once. After
-//! each round a node takes the map, and tells its changes to a client.
+//! Simulates rebalancing replicas onto a newly joined host. The planner's commands are applied to a real meta shard
+//! state machine, and every Raft group completes its planned move immediately. After each round, a node adopts the new
+//! shard map and sends the changes to a client.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +16,15 @@ use kv_sim::disk::MemoryStore;
 
 use crate::{MEMBERS, REPLICATION, host_of, zone_of};
 
-/// Most bytes that changes may take for each row that is new or planned, and once more for the rest.
+/// Size budget for an incremental shard map update, in bytes per new or planned row. The same amount is allowed once
+/// more for fixed overhead.
 const BYTES_PER_ROW_MAX: usize = 64;
 
-/// The state of the meta shard.
+/// The meta shard's state machine and its in-memory store.
 struct Meta(ShardState, MemoryStore);
 
 impl Meta {
-    /// Applies one entry, and gives the map after it.
+    /// Applies `commands` as a single Raft entry, and returns the resulting shard map.
     fn apply(&mut self, commands: Vec<ClusterCommand>) -> Result<ShardMap, String> {
         let Self(state, store) = self;
         let commands: Vec<_> = commands.into_iter().map(|command| Command::Cluster(Box::new(command))).collect();
@@ -32,7 +34,7 @@ impl Meta {
         state.map().ok_or_else(|| "the meta shard has no map".to_owned())
     }
 
-    /// Carries out all plans of a map.
+    /// Reports all replica moves that `map` plans as completed, and returns the resulting shard map.
     fn follow(&mut self, map: &ShardMap) -> Result<ShardMap, String> {
         let mut commands = Vec::new();
         for (&shard, plan) in &map.members.plans {
@@ -51,7 +53,7 @@ fn text(error: impl ToString) -> String {
     error.to_string()
 }
 
-/// Has one more host join, and prints what its filling took.
+/// Adds one host to the cluster described by `map`, rebalances replicas onto it, and prints what that cost.
 pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     let state = ShardState::from_header(StateHeader::default(), Vec::new(), Vec::new()).map_err(text)?;
     let mut meta = Meta(state, MemoryStore::default());
@@ -66,7 +68,8 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
         })
     };
 
-    // Only joins make hosts. So the first node is the founder, with the rows of the whole cluster.
+    // Members can only be grouped into hosts by joining. So bootstrap with just the first node, but with the shard rows
+    // of the whole cluster.
     let new = NodeId(map.nodes.len() as u64 + 1);
     let old = (1..=map.nodes.len() as u64).map(NodeId);
     let founded = ShardMap { nodes: map.nodes[..1].to_vec(), ..map };
@@ -139,8 +142,8 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     }
 }
 
-/// The replicas that the host that has joined should get. Each zone has one replica of each shard, so the hosts of a
-/// larger zone get less than an even share.
+/// Returns the number of replicas that the newly joined host should receive. Each zone holds one replica of every
+/// shard, so hosts in a larger zone get less than an even share.
 fn share_of_last_host(map: &ShardMap) -> f64 {
     let shards = (map.shards.len() - 1) as f64;
     let zone = zone_of(NodeId(map.nodes.len() as u64));
@@ -151,7 +154,8 @@ fn share_of_last_host(map: &ShardMap) -> f64 {
     in_cluster.min(in_zone) * MEMBERS as f64
 }
 
-/// Checks that each shard has one vote on a host, and a minority in a zone.
+/// Checks that no shard has more than one voter on any host, and that every zone holds only a minority of each shard's
+/// voters.
 fn check_spread(map: &ShardMap) -> Result<(), String> {
     let is_crowded = |row: &&ShardRow| {
         let nodes = row.nodes();
@@ -163,7 +167,7 @@ fn check_spread(map: &ShardMap) -> Result<(), String> {
     map.shards.iter().find(is_crowded).map_or(Ok(()), |row| Err(format!("too close together: {row:?}")))
 }
 
-/// The number of new replicas that the map plans. All must be on this host.
+/// Returns the number of new replicas that `map` plans. Fails if any of them is not on `host`.
 fn moves_to(host: NodeId, map: &ShardMap) -> Result<usize, String> {
     let planned =
         map.members.plans.iter().flat_map(|(shard, plan)| plan.replicas.iter().map(move |place| (*shard, place)));

@@ -1,7 +1,9 @@
-//! The planner and the maps of a very large cluster, without data, disks or a network.
+//! Exercises the rebalancing planner and the shard map at the scale of a very large cluster, without data, disks or a
+//! network.
 //!
-//! A host joins ([`join`]). The run fails if that moves too much, gives a host or a zone too many votes, or if a change of
-//! the map costs too many bytes. Routing is timed ([`routing`]); no verdict depends on a time.
+//! The [`join`] module adds a host. The run fails if that moves too many replicas, gives a host or zone too many of a
+//! shard's voters, or produces oversized shard map updates. The [`routing`] module times request routing, but timings
+//! never affect whether the run passes.
 
 mod join;
 mod routing;
@@ -20,13 +22,13 @@ const REPLICATION: usize = 3;
 const MEMBERS: u64 = 4;
 const ZONES: u64 = 3;
 
-/// Simulates a join in a very large cluster without data, and times routing.
+/// Simulates a host joining a very large cluster that holds no data, and benchmarks request routing.
 #[derive(Debug, Parser)]
 struct Arguments {
-    /// Number of hosts, with the one that joins. Each has four members.
+    /// Number of hosts, including the joining host. Each host runs four members.
     #[arg(long, default_value_t = 256, value_parser = clap::value_parser!(u64).range(7..=256))]
     hosts: u64,
-    /// Number of shards.
+    /// Number of data shards in the simulated cluster.
     #[arg(long, default_value_t = 16_384, value_parser = clap::value_parser!(u32).range(1..))]
     shards: u32,
 }
@@ -42,7 +44,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// The first member of a node's host.
+/// Returns the id of the host that runs `node`, which is the id of that host's first member.
 fn host_of(node: NodeId) -> NodeId {
     NodeId(node.0 - (node.0 - 1) % MEMBERS)
 }
@@ -51,7 +53,7 @@ fn zone_of(node: NodeId) -> u64 {
     (node.0 - 1) / MEMBERS % ZONES
 }
 
-/// A cluster whose replicas stand at random within each zone.
+/// Builds the shard map of a cluster whose replicas are placed randomly within each zone.
 fn map(hosts: u64, shards: u32) -> ShardMap {
     let nodes = hosts * MEMBERS;
     let node = |id: u64| NodeDescription {

@@ -1,7 +1,7 @@
-//! Times a client's choice of shard, node and address for a key.
+//! Benchmarks how long a client takes to route a key to its shard, node and address.
 //!
-//! The steps are the same with any number of shards. With keys all over a large map they wait for memory, so both few keys
-//! and many are timed.
+//! Routing takes the same steps for any number of shards, but it becomes memory-bound when the keys are spread over a
+//! large shard map. Both a small and a large key set are therefore timed.
 
 use std::{hint::black_box, time::Instant};
 
@@ -10,7 +10,7 @@ use kv_core::{router::Router, shard_map::ShardMap, types::Key};
 const ROUTES: usize = 1_000_000;
 const RUNS: usize = 5;
 
-/// Prints the time of routing with each map: the median of the runs.
+/// Benchmarks routing with each shard map, and prints the median time per key over several runs.
 pub(crate) fn run(maps: &[ShardMap]) {
     let keys: Vec<Key> = (0..ROUTES).filter_map(|number| Key::new(format!("key-{number}")).ok()).collect();
     for map in maps {

@@ -1,4 +1,5 @@
-//! A cluster for one run, and connections to it. Its processes and its directory go when it is dropped.
+//! Starts and connects to the cluster for a single benchmark run. Dropping the cluster kills its processes and removes
+//! its directory.
 
 use std::{
     path::{Path, PathBuf},
@@ -17,18 +18,18 @@ use crate::{
     systems::{NODES, System, UNARY_CONNECTIONS},
 };
 
-/// Pause between two looks at a cluster that is not ready.
+/// Polling interval while waiting for a cluster to become ready.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Three nodes. They are named by their position, from 0.
+/// A running three-node cluster. Nodes are identified by their zero-based index.
 pub(super) struct Cluster {
-    /// The processes. They end before the directory is removed.
+    /// The server processes. Declared before `directory`, so that they are killed before it is removed.
     pub(super) system: System,
     directory: TempDir,
 }
 
 impl Cluster {
-    /// Starts a cluster in a new directory below `data`, and waits until it has settled.
+    /// Starts a cluster in a new subdirectory of `data`, and waits until it is ready to be measured.
     pub(super) async fn start(
         kind: Kind,
         server: Option<PathBuf>,
@@ -43,7 +44,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Waits until each shard of kv has its preferred leader, and the cluster's level allows transactions.
+    /// Waits until every kv shard is led by its preferred leader and the cluster's feature level allows transactions.
     async fn settled(&self) -> Result<(), String> {
         let client = self.client().await?;
         loop {
@@ -58,17 +59,17 @@ impl Cluster {
         }
     }
 
-    /// A path for a file that goes with the cluster.
+    /// Returns the path for a scratch file that is deleted along with the cluster.
     pub(super) fn file(&self, name: &str) -> PathBuf {
         self.directory.path().join(name)
     }
 
-    /// A new client of kv.
+    /// Connects a new kv client to the cluster.
     pub(super) async fn client(&self) -> Result<Client, String> {
         Client::builder().endpoints(self.system.addresses.clone()).deadline(PATIENCE).connect().await.map_err(text)
     }
 
-    /// A new connection to a node.
+    /// Opens a new gRPC channel to the given node.
     pub(super) async fn channel(&self, node: usize) -> Result<Channel, String> {
         let address = self.system.addresses[node].trim_start_matches("http://");
         Endpoint::from_shared(format!("http://{address}"))
@@ -79,7 +80,7 @@ impl Cluster {
             .map_err(text)
     }
 
-    /// New connections to the leaders.
+    /// Opens a new `Store` that sends its requests to the cluster's leaders.
     pub(super) async fn store(&self) -> Result<Store, String> {
         match self.system.kind {
             Kind::Etcd => Ok(Store::Etcd(self.channel(self.etcd_leader().await?).await?)),
@@ -87,7 +88,8 @@ impl Cluster {
         }
     }
 
-    /// A store for each of so many callers. They share one client of kv, or a few connections to etcd.
+    /// Returns one `Store` handle for each of `callers` concurrent tasks. The handles share a single kv client, or a
+    /// few etcd connections.
     pub(super) async fn stores(&self, callers: usize) -> Result<Vec<Store>, String> {
         let mut stores = Vec::new();
         for _ in 0..if self.system.kind == Kind::Etcd { UNARY_CONNECTIONS } else { 1 } {
@@ -96,7 +98,7 @@ impl Cluster {
         Ok(stores.into_iter().cycle().take(callers).collect())
     }
 
-    /// The node that leads the shard of a key.
+    /// Returns the index of the node that leads the shard containing `key`, or of the leader for etcd.
     pub(super) async fn leader(&self, key: &str) -> Result<usize, String> {
         if self.system.kind == Kind::Etcd {
             return self.etcd_leader().await;

@@ -1,12 +1,15 @@
-//! Many keys with deadlines: how long other calls stall, and how late the keys go.
+//! Benchmarks the expiry of many keys with a TTL: how long it stalls other requests, and how late the keys expire.
 //!
-//! The keys are written at an even rate for a minute, and each lives for a minute. So all exist when the writes end, and their
-//! deadlines are spread evenly over the next minute. Options set another time than a minute.
+//! The keys are written at a constant rate for one minute, each with a TTL of one minute. All of them therefore exist
+//! when the writes finish, and their deadlines are spread evenly over the following minute. The duration is
+//! configurable on the command line.
 //!
-//! A watch sees a tenth of the keys go. A key's time counts from the call that wrote it until its event, so the lateness
-//! includes the write's way to the leader and the event's way back. At the end a scan must find no key at all.
+//! A watch observes the expiry of a tenth of the keys. A key is timed from the call that wrote it until its expiry
+//! event arrives, so the reported lateness includes the write's trip to the leader and the event's trip back. A final
+//! scan verifies that no keys remain.
 //!
-//! Meanwhile a probe with connections of its own writes a key, reads it, and pauses for a millisecond.
+//! Throughout the run, a latency probe with its own connections repeatedly writes a key, reads it back, and sleeps for
+//! a millisecond.
 
 use std::{
     cell::Cell,
@@ -31,32 +34,32 @@ use super::{
 };
 
 const PREFIX: &str = "ttl/";
-/// The keys that are watched: those whose number ends in 0.
+/// Prefix of the watched keys, which are the keys whose number ends in 0.
 const WATCHED: &str = "ttl/0/";
-/// Most writes that are outstanding.
+/// Maximum number of concurrent writes.
 const WRITERS: usize = 256;
-/// Keys of the probe: enough to have some in every shard.
+/// Number of keys that the latency probe cycles through, enough to cover every shard.
 const PROBED_KEYS: u64 = 64;
 const PROBE_PAUSE: Duration = Duration::from_millis(1);
 
-/// The times of the keys.
+/// Determines when each key of the expiry benchmark is written, and its TTL.
 #[derive(Clone, Copy)]
 struct Schedule {
     began: Instant,
     keys: u64,
-    /// The length of the writes, and the time to live.
+    /// Duration of the write phase in seconds, which is also each key's TTL.
     secs: u64,
 }
 
 impl Schedule {
-    /// A key, and the time at which it is to be written.
+    /// Returns the key with the given number, and the time at which it should be written.
     fn key(&self, number: u64) -> (String, Instant) {
         let at = self.began + Duration::from_secs(self.secs).mul_f64(number as f64 / self.keys as f64);
         (format!("{PREFIX}{}/{number:010}", number % 10), at)
     }
 }
 
-/// The watched keys that were written and have not gone, each with the earliest time at which it may go.
+/// Maps each watched key that was written but has not expired yet to the earliest time at which it may expire.
 #[derive(Clone, Default)]
 struct Deadlines(Arc<Mutex<HashMap<Bytes, Instant>>>);
 
@@ -65,7 +68,8 @@ impl Deadlines {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that a key has gone, and returns how late. A key that goes early or twice is an error.
+    /// Records that `key` expired at `now`, and returns how long after its deadline that was. Fails if the key expired
+    /// early or twice.
     fn gone(&self, key: &[u8], now: Instant) -> Result<Duration, String> {
         let name = key.escape_ascii();
         let due = self.lock().remove(key).ok_or_else(|| format!("{name} went twice, or was never written"))?;
@@ -73,7 +77,7 @@ impl Deadlines {
     }
 }
 
-/// One run.
+/// Runs the expiry benchmark once on a new cluster, and adds the results to `table`.
 pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
     let cluster = run.cluster(&[]).await?;
     let options = &run.args.bounds;
@@ -105,7 +109,7 @@ pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), Stri
         async { Ok([probe(&prober, &is_written).await?, probe(&prober, &is_over).await?]) },
     )?;
 
-    // Keys that nobody watches may be due a moment after the last watched one.
+    // Unwatched keys may expire slightly after the last watched key.
     sleep(Duration::from_secs(2)).await;
     in_time("end of the scan", prober.scan(PREFIX, &mut NoKey)).await?;
 
@@ -122,7 +126,7 @@ pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), Stri
     Ok(())
 }
 
-/// Writes each key at its time, or as soon afterwards as the cluster takes it.
+/// Writes each key at its scheduled time, or as soon afterwards as the cluster accepts it.
 async fn write(stores: Vec<Store>, schedule: Schedule, deadlines: &Deadlines) -> Result<(), String> {
     let mut writers = JoinSet::new();
     for (writer, store) in (0..).zip(stores) {
@@ -144,7 +148,7 @@ async fn write(stores: Vec<Store>, schedule: Schedule, deadlines: &Deadlines) ->
     joined(writers).await.map(drop)
 }
 
-/// Waits until all watched keys have gone, and returns the milliseconds by which each was late.
+/// Waits until all watched keys have expired, and returns how late each one expired, in milliseconds.
 async fn lateness(mut watches: Watches, schedule: Schedule, deadlines: &Deadlines) -> Result<Vec<f64>, String> {
     let watched = schedule.keys.div_ceil(10) as usize;
     let mut late = Vec::new();
@@ -159,7 +163,7 @@ async fn lateness(mut watches: Watches, schedule: Schedule, deadlines: &Deadline
     Ok(late)
 }
 
-/// Writes and reads keys until the flag is set, and returns the milliseconds of each call.
+/// Writes and reads back keys until `is_done` is set. Returns the latency of each request, in milliseconds.
 async fn probe(store: &Store, is_done: &Cell<bool>) -> Result<Vec<f64>, String> {
     let mut calls = Vec::new();
     for number in (0..).take_while(|_| !is_done.get()) {
@@ -176,7 +180,7 @@ async fn probe(store: &Store, is_done: &Cell<bool>) -> Result<Vec<f64>, String> 
     Ok(calls)
 }
 
-/// Refuses every entry of a scan.
+/// A scan visitor that fails on any entry, to verify that all keys have expired.
 struct NoKey;
 
 impl Visit for NoKey {

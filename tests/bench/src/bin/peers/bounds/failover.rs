@@ -1,10 +1,10 @@
-//! Failover: the latency of puts while a leader is killed, frozen, or has a slow disk.
+//! Benchmarks failover: put latency while a leader is killed, frozen, or has a slow disk.
 //!
-//! Puts begin at an even pace, also while earlier ones wait, and a latency includes all attempts. kv-client
-//! repeats a put by itself. The puts for etcd go to a follower, and this module repeats them.
+//! Puts start at a constant rate, even while earlier puts are still in flight, and a put's latency includes all its
+//! retries. kv-client retries automatically. For etcd, puts are sent to a follower and this module retries them.
 //!
-//! Around a kill, further callers saturate the cluster, so that the survivors' logs differ and their queues are full.
-//! These callers' puts count too.
+//! In the kill scenario, additional clients saturate the cluster, so that the surviving nodes have diverging Raft logs
+//! and full queues. Their puts are included in the results.
 
 use std::time::{Duration, Instant};
 
@@ -32,29 +32,31 @@ use super::{
 };
 use crate::{systems::NODES, values::new_value};
 
-/// Time between the beginnings of two puts.
+/// Interval between the starts of consecutive puts.
 const PACE: Duration = Duration::from_millis(1);
-/// The same on a saturated cluster. More puts would pile up until etcd's attempts time out in its queues.
+/// Interval between the starts of consecutive puts on a saturated cluster. At a higher rate, puts would pile up in
+/// etcd's queues until their attempts time out.
 const SATURATED_PACE: Duration = Duration::from_millis(20);
-/// Puts that begin within this time end before the fault, even on a saturated cluster.
+/// Length of the period at the start of a run that provides the baseline latency. Puts that start within it complete
+/// before the fault is injected, even on a saturated cluster.
 const UNTOUCHED: Duration = Duration::from_millis(1_500);
-/// Different keys.
+/// Number of distinct keys that the failover benchmark writes.
 const KEYS: u64 = 100_000;
-/// etcd has so long for an attempt. kv-client leaves a silent node after the same time.
+/// Timeout for each attempt of an etcd put. It matches the time after which kv-client abandons an unresponsive node.
 const ETCD_ATTEMPT: Duration = Duration::from_millis(500);
-/// Pause after an attempt that etcd has refused.
+/// Delay before retrying a put that etcd rejected.
 const ETCD_PAUSE: Duration = Duration::from_millis(10);
-/// The argument of strace that adds 100 ms to a system call.
+/// The strace fault injection argument that delays a system call by 100 ms.
 const SLOW_SYNC: &str = "delay_enter=100000";
 
-/// An acknowledged put.
+/// The start time and latency of an acknowledged put.
 struct Put {
-    /// Its beginning, counted from that of the first put.
+    /// When the put started, relative to the start of the first put.
     began: Duration,
     took: Duration,
 }
 
-/// Runs a fault once, on a new cluster.
+/// Runs the failover benchmark once for `fault` on a new cluster, and adds the results to `table`.
 pub(super) async fn measure(run: &Run<'_>, fault: Fault, table: &mut Table) -> Result<(), String> {
     let mut cluster = run.cluster(&run.args.steady.server_flags()).await?;
     let puts = put_through(fault, &mut cluster).await?;
@@ -62,14 +64,14 @@ pub(super) async fn measure(run: &Run<'_>, fault: Fault, table: &mut Table) -> R
     Ok(())
 }
 
-/// Sends puts, and makes the fault meanwhile.
+/// Sends a stream of puts and injects `fault` at the leader partway through. Returns the timing of every put.
 async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, String> {
     let leader = cluster.leader(&key(0)).await?;
     let store = match cluster.system.kind {
         Kind::Etcd => Store::Etcd(cluster.channel((leader + 1) % NODES).await?),
         _ => cluster.store().await?,
     };
-    // The first puts open the connections and the sessions.
+    // Warm up, so that the connections and sessions are already open.
     for number in 0..100 {
         store.put(&key(number), new_value(DATA_SETS[0].value_bytes)).await?;
     }
@@ -88,7 +90,7 @@ async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, St
     Ok(paced?.into_iter().chain(load?).collect())
 }
 
-/// Makes a fault. A disk is slow until the result is dropped.
+/// Injects `fault` at the given node. For a slow disk, returns a guard that keeps the disk slow until it is dropped.
 fn begin(fault: Fault, cluster: &mut Cluster, node: usize) -> Result<Option<Tampered>, String> {
     match fault {
         Fault::Kill => cluster.system.signal(node, Signal::KILL),
@@ -101,7 +103,7 @@ fn begin(fault: Fault, cluster: &mut Cluster, node: usize) -> Result<Option<Tamp
     Ok(None)
 }
 
-/// Begins puts for so long, and waits for all of them.
+/// Starts one put every `pace` for the duration `time`, and then waits for all puts to complete.
 async fn put_steadily(store: &Store, pace: Duration, time: Duration) -> Result<Vec<Put>, String> {
     let start = Instant::now();
     let mut pace = interval(pace);
@@ -121,7 +123,8 @@ async fn put_steadily(store: &Store, pace: Duration, time: Duration) -> Result<V
     joined(puts).await
 }
 
-/// For so long, each caller begins its next put as soon as its last is answered.
+/// Saturates the cluster for the duration `time` with `callers` tasks, each of which starts its next put as soon as the
+/// previous one completes.
 async fn saturate(store: &Store, callers: u32, time: Duration) -> Result<Vec<Put>, String> {
     let start = Instant::now();
     let mut running = JoinSet::new();
@@ -159,7 +162,7 @@ fn key(number: u64) -> String {
     format!("failover/{:07}", number % KEYS)
 }
 
-/// Adds the figures and the timeline of a run to the table.
+/// Adds a failover run's latency statistics and latency timeline to `table`.
 fn report(fault: Fault, kind: Kind, puts: &[Put], table: &mut Table) {
     let latency = |from: Duration, until: Duration, share: f64| {
         let chosen = puts.iter().filter(|put| (from..until).contains(&put.began));
@@ -173,7 +176,7 @@ fn report(fault: Fault, kind: Kind, puts: &[Put], table: &mut Table) {
     if fault == Fault::SlowDisk {
         add(P99_AFTER, latency(HEALTHY + REACTION, end, 0.99));
     } else {
-        // The fault also meets the puts that began before it.
+        // The fault also affects puts that were already in flight when it was injected.
         let met = puts.iter().filter(|put| put.began + put.took >= HEALTHY);
         add(LONGEST, millis(met.map(|put| put.took).max().unwrap_or_default()));
     }

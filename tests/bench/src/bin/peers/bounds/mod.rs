@@ -1,14 +1,14 @@
-//! `peers --bounds`: the cost of scans, watches, transactions and expiry beside etcd's, and whether each bound is met.
-//! The benchmark of the steady state measures [`failover`] on the same clusters.
+//! `peers --bounds`: compares the cost of scans, watches, transactions and expiry in kv and etcd, and reports whether
+//! kv meets each performance bound. The steady-state benchmark uses the same cluster setup to measure [`failover`].
 //!
-//! Each run has a new cluster of three nodes, and only one cluster runs at a time: kv, etcd, kv, etcd. Both get the same
-//! keys of 16 bytes and values of 100 bytes. All writes are on the disks of a majority, and all reads are linearizable.
-//! kv-client sends its requests to the leaders, so those for etcd go to its leader too.
+//! Each run starts a new three-node cluster, and only one cluster runs at a time, alternating between kv and etcd. Both
+//! get the same 16-byte keys and 100-byte values. All writes are durable on a quorum, and all reads are linearizable.
+//! kv-client sends its requests to the leaders, so etcd requests go to its leader too.
 //!
-//! Each workload checks its answers. A wrong answer or a failed call ends the program with an error. A missed bound
-//! does not: the table says so.
+//! Each workload verifies its responses. A wrong response or a failed request makes the benchmark exit with an error. A
+//! missed bound is only reported in the table.
 //!
-//! *Caveat*: the load and the servers share the machine, so other work on it shows in every latency.
+//! *Caveat*: the load generator and the servers share one machine, so any other work on it affects all latencies.
 
 mod cluster;
 mod expiry;
@@ -34,22 +34,22 @@ use crate::{
 use cluster::Cluster;
 use table::Table;
 
-/// Bytes of each value.
+/// Size of each value, in bytes.
 const VALUE_BYTES: usize = 100;
-/// The longest wait for an answer, an event or a cluster. After it the run fails.
+/// Timeout for a response, a watch event or cluster startup. The run fails if it expires.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One run of one system.
+/// The context for one benchmark run against one system.
 struct Run<'a> {
     kind: Kind,
     args: &'a Args,
     data: &'a Path,
-    /// The versions of the systems that have run.
+    /// Collects the version strings of all systems that were started, for printing with the results.
     versions: &'a RefCell<BTreeSet<String>>,
 }
 
 impl Run<'_> {
-    /// A new cluster. Only servers of kv get the settings.
+    /// Starts a new cluster of this run's system. `settings` are extra kv-server flags, and are ignored for etcd.
     async fn cluster(&self, settings: &[&str]) -> Result<Cluster, String> {
         let cluster = Cluster::start(self.kind, self.args.server.clone(), settings, self.data).await?;
         self.versions.borrow_mut().insert(cluster.system.describe());
@@ -57,10 +57,10 @@ impl Run<'_> {
     }
 }
 
-/// Runs the parts that the command line names, and prints the table.
+/// Runs the benchmarks selected with `--bounds`, and prints the results table.
 ///
 /// # Errors
-/// If a cluster does not start, a call fails, or an answer is wrong.
+/// Fails if a cluster does not start, a request fails, or a response is wrong.
 pub(crate) async fn run(args: &Args) -> Result<(), String> {
     let named = args.bounds.parts.as_deref().filter(|parts| !parts.is_empty());
     let data = systems::data(args.data.clone())?;
@@ -91,7 +91,8 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
     Ok(())
 }
 
-/// Measures a fault on these systems in turn. Returns the results of the runs that succeeded, and the others' failures.
+/// Runs the failover benchmark for `fault`, alternating between the given systems. Returns the results of the
+/// successful runs, and the error messages of the failed runs.
 pub(crate) async fn run_failover(args: &Args, fault: Fault, kinds: &[Kind], data: &Path) -> (Vec<Series>, Vec<String>) {
     let mut table = Table::default();
     let mut failures = Vec::new();
@@ -106,7 +107,8 @@ pub(crate) async fn run_failover(args: &Args, fault: Fault, kinds: &[Kind], data
     (table.series(), failures)
 }
 
-/// The value with this number: random bytes, so that no layer can compress them.
+/// Generates a deterministic value from the seed `number`. The bytes are pseudo-random, so that no layer can compress
+/// them.
 fn value(number: u64) -> Bytes {
     let mut bytes = vec![0; VALUE_BYTES];
     fastrand::Rng::with_seed(number).fill(&mut bytes);
@@ -121,12 +123,12 @@ fn millis(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// Fails if the work takes longer than [`PATIENCE`].
+/// Awaits `work` with a timeout of [`PATIENCE`]. `what` names the awaited result in the timeout error.
 async fn in_time<T>(what: &str, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::time::timeout(PATIENCE, work).await.map_err(|_| format!("no {what} within {PATIENCE:?}"))?
 }
 
-/// The results of all callers, or the first failure.
+/// Waits for all tasks in the set and returns their results, or the first error.
 async fn joined<T: 'static>(mut callers: JoinSet<Result<T, String>>) -> Result<Vec<T>, String> {
     let mut results = Vec::new();
     while let Some(ended) = callers.join_next().await {

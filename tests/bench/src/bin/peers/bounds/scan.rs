@@ -1,7 +1,9 @@
-//! Scans of all entries of a new cluster: entries for each CPU-second of the servers, and the time to the first entry.
+//! Benchmarks a full scan of a newly loaded cluster: entries returned per CPU-second of the servers, and the time to
+//! the first entry.
 //!
-//! A scan of kv costs more or less by where the entries are, and by who merges the shards' pages, so kv has four cases.
-//! etcd has one way to read in pages. Its figure of a later scan stands beside the last three.
+//! The cost of a kv scan depends on where the entries are stored and on whether the client or a node merges the shards'
+//! pages, so kv is measured in four cases. etcd has only one way to do a paginated read, so its result for a repeated
+//! scan is compared with kv's last three cases.
 
 use std::time::{Duration, Instant};
 
@@ -22,13 +24,13 @@ use super::{
 use crate::measure::cpu_of_threads;
 
 const PREFIX: &str = "scan/";
-/// While the keys are written: the number of outstanding writes, and the keys of each, for kv and for etcd. etcd gets
-/// transactions only because they fill it many times faster.
+/// Number of concurrent writes, and keys per write, for loading the data into kv. `ETCD_WRITES` is the equivalent for
+/// etcd, which is loaded with transactions only because that is many times faster.
 const KV_WRITES: (usize, usize) = (256, 1);
 const ETCD_WRITES: (usize, usize) = (4, 100);
-/// Pause before each scan, in which the servers finish earlier work.
+/// Delay before each scan, which lets the servers finish background work.
 const REST: Duration = Duration::from_millis(500);
-/// Settings with which kv makes a checkpoint a second after a write, not a minute.
+/// Server flags that make kv take a checkpoint one second after a write instead of one minute.
 const EARLY_CHECKPOINTS: [&str; 2] = ["--checkpoint-ticks", "20"];
 
 const FIRST: &str = "first scan after the writes";
@@ -36,14 +38,14 @@ const LATER: &str = "later scan";
 const MERGED: &str = "later scan, merged by a node";
 const INDEXED: &str = "first scan after a checkpoint";
 
-/// The result of one scan.
+/// The CPU efficiency of a scan, and its time to the first entry.
 #[derive(Clone, Copy)]
 struct Scanned {
     per_cpu_second: f64,
     first: Duration,
 }
 
-/// One run.
+/// Runs the scan benchmark once on a new cluster, and adds the results to `table`.
 pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
     let entries: Vec<_> = (0..run.args.keys).map(|number| (format!("{PREFIX}{number:011}"), value(number))).collect();
     let cluster = run.cluster(&[]).await?;
@@ -72,7 +74,7 @@ fn add(table: &mut Table, kind: Kind, name: &str, scanned: Scanned) {
     table.row(&format!("{name}: first entry, ms"), 1, Bound::AtMost(5.0)).add(kind, millis(scanned.first));
 }
 
-/// Writes the entries, and returns a store whose connections are open.
+/// Loads `entries` into the cluster, and returns a `Store` whose connections are already open.
 async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, String> {
     let (outstanding, keys) = if cluster.system.kind == Kind::Etcd { ETCD_WRITES } else { KV_WRITES };
     let stores = cluster.stores(outstanding).await?;
@@ -90,7 +92,8 @@ async fn fill(cluster: &Cluster, entries: &[(String, Bytes)]) -> Result<Store, S
     Ok(stores[0].clone())
 }
 
-/// Scans a new cluster of kv whose checkpoints have moved all entries from the memtables to the key index.
+/// Loads a new kv cluster, waits until checkpoints have flushed all entries from the memtables to disk, and measures a
+/// scan.
 async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Scanned, String> {
     let cluster = run.cluster(&EARLY_CHECKPOINTS).await?;
     let store = fill(&cluster, entries).await?;
@@ -109,7 +112,7 @@ async fn scan_key_index(run: &Run<'_>, entries: &[(String, Bytes)]) -> Result<Sc
     scan(&cluster, entries, async |checker| store.scan(PREFIX, checker).await).await
 }
 
-/// Scans by kv's gRPC call, for which the node merges the pages of the shards.
+/// Scans through kv's gRPC `Scan` call, in which the node instead of the client merges the shards' pages.
 async fn scan_at_node(channel: &Channel, checker: &mut ScanChecker<'_>) -> Result<(), String> {
     let range = Some(v1::KeyRange { prefix: bytes(PREFIX), ..Default::default() });
     let pages =
@@ -121,7 +124,7 @@ async fn scan_at_node(channel: &Channel, checker: &mut ScanChecker<'_>) -> Resul
     Ok(())
 }
 
-/// Measures one scan, which must bring exactly these entries.
+/// Measures the scan performed by `read`, and verifies that it returns exactly `entries`.
 async fn scan(
     cluster: &Cluster,
     entries: &[(String, Bytes)],
@@ -140,10 +143,10 @@ async fn scan(
     Ok(Scanned { per_cpu_second: entries.len() as f64 / cpu.as_secs_f64(), first: checker.end()? - began })
 }
 
-/// Compares a scan with the entries that were written.
+/// A scan visitor that verifies the returned entries against those that were written.
 struct ScanChecker<'a> {
     left: &'a [(String, Bytes)],
-    /// The time of the first entry.
+    /// When the first entry arrived.
     first: Option<Instant>,
 }
 
@@ -158,7 +161,7 @@ impl Visit for ScanChecker<'_> {
 }
 
 impl ScanChecker<'_> {
-    /// The time of the first entry, if all have come.
+    /// Returns the time at which the first entry arrived. Fails if the scan did not return all expected entries.
     fn end(self) -> Result<Instant, String> {
         self.first.filter(|_| self.left.is_empty()).ok_or_else(|| format!("the scan lacks {} entries", self.left.len()))
     }

@@ -1,4 +1,4 @@
-//! The same operations on kv and on etcd.
+//! A common interface to the kv and etcd operations that the benchmarks use.
 
 use std::time::Duration;
 
@@ -12,20 +12,20 @@ use crate::etcd::wire::{
     kv_client::KvClient, lease_client::LeaseClient,
 };
 
-/// Entries of a page of kv, and so of etcd.
+/// Maximum number of entries in a kv scan page. etcd is read with the same page size.
 const PAGE_ENTRIES: i64 = kv_core::scan::PAGE_ENTRIES_MAX as i64;
 
-/// A connection to the leaders of a cluster.
+/// A client for either a kv or an etcd cluster. Requests normally go directly to the leaders.
 #[derive(Clone)]
 pub(super) enum Store {
-    /// kv-client.
+    /// A kv cluster, accessed through kv-client.
     Kv(Client),
-    /// gRPC to etcd's leader.
+    /// A gRPC channel to an etcd member. This is the leader, except in the failover benchmark.
     Etcd(Channel),
 }
 
 impl Store {
-    /// Writes a key, and returns its revision.
+    /// Durably writes a key, and returns its new revision.
     pub(super) async fn put(&self, key: &str, value: Bytes) -> Result<u64, String> {
         match self {
             Self::Kv(client) => {
@@ -39,7 +39,7 @@ impl Store {
         }
     }
 
-    /// Writes some keys: kv one after the other, etcd in one transaction.
+    /// Writes several keys: sequentially for kv, and in a single transaction for etcd.
     pub(super) async fn put_all(&self, entries: Vec<(String, Bytes)>) -> Result<(), String> {
         if let Self::Etcd(channel) = self {
             let puts = entries.into_iter().map(|(key, value)| PutRequest { key: key.into(), value, lease: 0 });
@@ -53,7 +53,7 @@ impl Store {
         Ok(())
     }
 
-    /// Writes a key that lives for whole seconds. etcd needs two calls: one for a lease, and the put.
+    /// Writes a key with a TTL of `secs` seconds. For etcd this takes two requests: a lease grant and the put.
     pub(super) async fn put_with_ttl(&self, key: &str, value: Bytes, secs: u64) -> Result<(), String> {
         match self {
             Self::Kv(client) => {
@@ -72,7 +72,7 @@ impl Store {
         }
     }
 
-    /// The revision and the value of a key.
+    /// Reads a key, and returns its revision and value, or `None` if it does not exist.
     pub(super) async fn get(&self, key: &str) -> Result<Option<(u64, Bytes)>, String> {
         match self {
             Self::Kv(client) => Ok(client.get(key).await.map_err(text)?.map(|entry| (entry.revision.0, entry.value))),
@@ -84,7 +84,8 @@ impl Store {
         }
     }
 
-    /// Gives all keys the value if each is at its revision. Returns the new revisions, or `None` if one was not.
+    /// Atomically sets all `keys` to `value`, provided that each key is still at its given revision. Returns the new
+    /// revisions, or `None` on a conflict.
     pub(super) async fn transact(&self, keys: &[(String, u64)], value: &Bytes) -> Result<Option<Vec<u64>>, String> {
         match self {
             Self::Kv(client) => {
@@ -113,7 +114,7 @@ impl Store {
         }
     }
 
-    /// Shows each key that begins with a prefix, and its value, in pages of [`PAGE_ENTRIES`].
+    /// Calls `visit` for each entry whose key starts with `prefix`, fetching pages of [`PAGE_ENTRIES`] entries.
     pub(super) async fn scan(&self, prefix: &str, visit: &mut impl Visit) -> Result<(), String> {
         match self {
             Self::Kv(client) => {
@@ -129,13 +130,14 @@ impl Store {
     }
 }
 
-/// A reader of a scan.
+/// A visitor for the entries that a scan returns.
 pub(super) trait Visit {
-    /// Takes the next entry. An error ends the scan.
+    /// Handles the next entry of a scan. Returning an error aborts the scan.
     fn visit(&mut self, key: &[u8], value: &[u8]) -> Result<(), String>;
 }
 
-/// Reads a prefix from etcd in pages of `limit` entries, or in one answer if that is 0.
+/// Reads all keys with the given prefix from etcd, in pages of `limit` entries. A `limit` of 0 fetches everything in a
+/// single response.
 pub(super) async fn ranges(channel: &Channel, prefix: &str, limit: i64, visit: &mut impl Visit) -> Result<(), String> {
     let mut client = KvClient::new(channel.clone()).max_decoding_message_size(usize::MAX);
     let mut key = bytes(prefix);
@@ -150,7 +152,8 @@ pub(super) async fn ranges(channel: &Channel, prefix: &str, limit: i64, visit: &
     }
 }
 
-/// The first key behind all that begin with a prefix. Text has no byte 255, so the last byte can grow.
+/// Returns the exclusive upper bound of the keys that start with `prefix`. UTF-8 never contains the byte 255, so
+/// incrementing the last byte cannot overflow.
 pub(super) fn end_of(prefix: &str) -> Bytes {
     let mut end = prefix.as_bytes().to_vec();
     if let Some(last) = end.last_mut() {
@@ -159,7 +162,7 @@ pub(super) fn end_of(prefix: &str) -> Bytes {
     end.into()
 }
 
-/// A key as messages hold it.
+/// Copies a key into the `Bytes` type that protobuf messages use.
 pub(super) fn bytes(key: &str) -> Bytes {
     Bytes::copy_from_slice(key.as_bytes())
 }

@@ -1,4 +1,5 @@
-//! The table of figures and bounds, in Markdown. A bound is judged by the median of the rounds.
+//! The Markdown table of benchmark results and performance bounds. Each bound is checked against the median of the
+//! rounds.
 
 use std::fmt;
 
@@ -7,30 +8,30 @@ use kv_bench::{
     results::{Series, number, quantile},
 };
 
-/// The demand on kv's figure.
+/// A performance target that kv's result must meet.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Bound {
-    /// The figure only informs.
+    /// The result is informational and has no target.
     None,
-    /// It is at most this.
+    /// kv's result must not exceed this value.
     AtMost(f64),
-    /// It is at least so many times etcd's.
+    /// kv's result must be at least this multiple of etcd's.
     TimesEtcd(f64),
 }
 
-/// Rows in the order in which they were first named.
+/// A table of benchmark results, with one row per metric in insertion order.
 #[derive(Debug, Default)]
 pub(super) struct Table {
     rows: Vec<Row>,
-    /// Latencies over time. They are saved for a plot, and not printed.
+    /// Latency time series, which are saved for plotting but not printed.
     pub(super) timelines: Vec<Series>,
 }
 
-/// One figure, with its value in each round.
+/// One metric in the results table, with the values that kv and etcd achieved in each round.
 #[derive(Debug)]
 pub(super) struct Row {
     name: String,
-    /// Digits behind the point.
+    /// Number of decimal places to print.
     digits: usize,
     bound: Bound,
     kv: Vec<f64>,
@@ -38,7 +39,7 @@ pub(super) struct Row {
 }
 
 impl Table {
-    /// The row with this name. It is added if it is new.
+    /// Returns the row with the given name, inserting it if it does not exist yet.
     pub(super) fn row(&mut self, name: &str, digits: usize, bound: Bound) -> &mut Row {
         let at = self.rows.iter().position(|row| row.name == name).unwrap_or_else(|| {
             self.rows.push(Row { name: name.to_owned(), digits, bound, kv: Vec::new(), etcd: Vec::new() });
@@ -47,7 +48,7 @@ impl Table {
         &mut self.rows[at]
     }
 
-    /// All values.
+    /// Returns all measured values, including the timelines, in the form used by the results file.
     pub(super) fn series(&self) -> Vec<Series> {
         let sides = self.rows.iter().flat_map(|row| [(row, Kind::Kv, &row.kv), (row, Kind::Etcd, &row.etcd)]);
         let measured = sides.filter(|(.., values)| !values.is_empty());
@@ -58,18 +59,18 @@ impl Table {
 }
 
 impl Row {
-    /// Adds the value of a round.
+    /// Records the value that the system `kind` achieved in one round.
     pub(super) fn add(&mut self, kind: Kind, value: f64) {
         if kind == Kind::Etcd { &mut self.etcd } else { &mut self.kv }.push(value);
     }
 
-    /// The median, and the range if there are several rounds.
+    /// Formats `values` as their median, followed by their range if there are several.
     fn cell(&self, values: &[f64]) -> String {
         let at = |share| quantile(values, share).map(|value| number(value, self.digits)).unwrap_or_default();
         if values.len() > 1 { format!("{} ({} to {})", at(0.5), at(0.0), at(1.0)) } else { at(0.5) }
     }
 
-    /// The bound in words, and whether it is met.
+    /// Returns two table cells: a description of the row's bound, and whether kv met it.
     fn verdict(&self) -> (String, String) {
         let kv = quantile(&self.kv, 0.5);
         let etcd = quantile(&self.etcd, 0.5);

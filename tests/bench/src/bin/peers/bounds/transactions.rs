@@ -1,9 +1,9 @@
-//! Transactions in one shard beside plain puts of the same keys: the servers' CPU for each key that is written.
+//! Compares single-shard transactions with plain puts of the same keys, in server CPU time per written key.
 //!
-//! All keys have one hash tag. Each caller has keys of its own, so every transaction must commit. A transaction requires
-//! the revision of each of its keys, and writes each.
+//! All keys share one hash tag. Each client task has its own keys, so every transaction must commit. A transaction
+//! checks the revision of each of its keys and overwrites them all.
 //!
-//! Afterwards one caller times puts, and transactions of two keys in different shards.
+//! Afterwards, a single client measures the latency of puts and of two-key transactions that span two shards.
 
 use std::time::{Duration, Instant};
 
@@ -18,20 +18,20 @@ use super::{
 };
 use crate::measure::Usage;
 
-/// Operations that are outstanding.
+/// Number of concurrent client tasks, each with one operation in flight.
 const CALLERS: usize = 64;
-/// Keys of each caller. The size of each transaction divides it.
+/// Number of keys per client task. Must be a multiple of every transaction size.
 const KEYS: usize = 32;
 
-/// The operation of a load.
+/// The kind of write that a workload issues.
 #[derive(Clone, Copy)]
 enum Write {
     Put,
-    /// A transaction of so many keys.
+    /// A transaction that writes the given number of keys.
     Transaction(usize),
 }
 
-/// One run.
+/// Runs the transaction benchmark once on a new cluster, and adds the results to `table`.
 pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
     let cluster = run.cluster(&[]).await?;
     let mut callers: Vec<_> = cluster.stores(CALLERS).await?.into_iter().enumerate().map(Caller::new).collect();
@@ -60,8 +60,8 @@ pub(super) async fn measure(run: &Run<'_>, table: &mut Table) -> Result<(), Stri
     joined(checks).await.map(drop)
 }
 
-/// The medians of the latencies of puts, and of transactions over two shards, in milliseconds. Each follows the one before
-/// at once. The keys of a transaction lie in different halves of the ring, which no shard spans.
+/// Returns the median latencies of puts and of two-shard transactions, in milliseconds. Operations run back to back,
+/// one at a time. A transaction's two keys are in different halves of the hash ring, and no shard spans both halves.
 async fn latencies(store: &Store, time: Duration) -> Result<(f64, f64), String> {
     let half = |upper: u64| {
         let keys = (0..).map(|key| (format!("spread/{key}"), 0));
@@ -89,14 +89,14 @@ async fn latencies(store: &Store, time: Duration) -> Result<(f64, f64), String> 
     Ok(medians.into())
 }
 
-/// Lets all callers write for this long. Returns the number of keys that they have written.
+/// Runs all `callers` concurrently for the duration `time`, and returns the total number of keys written.
 async fn load(callers: &mut Vec<Caller>, write: Write, time: Duration) -> Result<usize, String> {
     let end = Instant::now() + time;
     let mut running = JoinSet::new();
     for mut caller in callers.drain(..) {
         running.spawn(async move {
             let mut written = 0;
-            // Each pass writes all keys, so that all have the same value at the end.
+            // Always finish a full pass, so that all of the task's keys end up with the same value.
             while Instant::now() < end {
                 caller.pass(write).await?;
                 written += KEYS;
@@ -111,9 +111,9 @@ async fn load(callers: &mut Vec<Caller>, write: Write, time: Duration) -> Result
 
 struct Caller {
     store: Store,
-    /// Its keys, each with the revision of its last write.
+    /// The keys that this task owns, each with the revision of its latest write.
     keys: Vec<(String, u64)>,
-    /// The number of the value that it wrote last.
+    /// Number of passes over the keys so far, which is also the seed of the latest value written.
     passes: u64,
 }
 
@@ -122,7 +122,7 @@ impl Caller {
         Self { store, keys: (0..KEYS).map(|key| (format!("{{txn}}/{caller:04}/{key:05}"), 0)).collect(), passes: 0 }
     }
 
-    /// Gives all its keys the next value, one operation at a time.
+    /// Overwrites all of this task's keys with the next value, one operation at a time.
     async fn pass(&mut self, write: Write) -> Result<(), String> {
         self.passes += 1;
         let value = value(self.passes);
@@ -143,7 +143,7 @@ impl Caller {
         Ok(())
     }
 
-    /// Checks that a transaction with one old revision does nothing, and that each key holds its last write.
+    /// Verifies that a transaction with one stale revision has no effect, and that every key holds its latest write.
     async fn check(self) -> Result<(), String> {
         let mut stale = self.keys.clone();
         stale[KEYS - 1].1 -= 1;

@@ -1,4 +1,5 @@
-//! Watches: the time from a put to its event on an idle cluster, and what many quiet watchers cost one node.
+//! Benchmarks watches: the latency from a put to its watch event on an idle cluster, and the resources that many idle
+//! watchers use on one node.
 
 use std::time::{Duration, Instant};
 
@@ -16,23 +17,25 @@ use super::{
 };
 use crate::{measure::Usage, systems::NODES};
 
-/// The keys whose events are timed. The hash tag gives them one leader.
+/// Prefix of the keys used to measure watch latency. The hash tag places them all in one shard, so they have the same
+/// leader.
 const PREFIX: &str = "{watch}/";
-/// Puts for each place of the watcher in a run.
+/// Number of timed puts per run for each watcher location (leader or follower).
 const PUTS: u64 = 300;
-/// Pause before each of them, in which the cluster becomes idle.
+/// Delay before each timed put, which lets the cluster become idle.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// Watchers whose memory is measured.
+/// Number of watchers opened to measure memory use.
 const WATCHERS: u64 = 10_000;
-/// They stay quiet for so long first. kv gives each two newer tokens meanwhile.
+/// How long the watchers stay idle before their cost is measured. During this time, kv sends each watcher two updated
+/// resume tokens.
 const QUIET: Duration = Duration::from_secs(11);
-/// Afterwards one in so many must get an event.
+/// Sampling interval for the final check that the watchers still work: every Nth watcher must receive an event.
 const CHECKED_EVERY: usize = 100;
-/// Streams of a connection, as in kv-client.
+/// Maximum number of watch streams per connection, the same as in kv-client.
 const STREAMS_MAX: usize = 128;
 
-/// One run of puts with a watcher at the leader, then with one at a follower.
+/// Measures the latency from a put to its watch event, first with the watcher on the leader and then on a follower.
 pub(super) async fn delay(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
     let cluster = run.cluster(&[]).await?;
     let leader = cluster.leader(PREFIX).await?;
@@ -54,7 +57,8 @@ pub(super) async fn delay(run: &Run<'_>, table: &mut Table) -> Result<(), String
     Ok(())
 }
 
-/// Milliseconds to each event from its put's acknowledgement, negative if the event came first, and from its put's call.
+/// Watches at `node`, and returns two lists of event latencies in milliseconds. The first is measured from each put's
+/// acknowledgement, and is negative if the event arrived earlier. The second is measured from the start of each put.
 async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), String> {
     let store = cluster.store().await?;
     let watched = [(1, Watched::Prefix(PREFIX.to_owned()))];
@@ -77,7 +81,8 @@ async fn delays(cluster: &Cluster, node: usize) -> Result<(Vec<f64>, Vec<f64>), 
     Ok((after_answer, after_call))
 }
 
-/// One run of many watchers, in three forms.
+/// Measures the memory and CPU use of many idle watchers in three configurations: keys on one stream, prefixes on one
+/// stream, and prefixes with one stream each.
 pub(super) async fn memory(run: &Run<'_>, table: &mut Table) -> Result<(), String> {
     for (name, watched, per_stream) in [
         ("keys on one stream", Watched::Key as fn(String) -> Watched, WATCHERS),
@@ -92,7 +97,8 @@ pub(super) async fn memory(run: &Run<'_>, table: &mut Table) -> Result<(), Strin
     Ok(())
 }
 
-/// The bytes by which the resident memory of the first node grows with its watchers, and its CPU time while they are quiet.
+/// Opens many watchers on the first node. Returns the growth of that node's resident memory in bytes, and the CPU time
+/// it uses while the watchers are idle.
 async fn cost(cluster: &Cluster, watched: fn(String) -> Watched, per_stream: usize) -> Result<(u64, Duration), String> {
     let key = |id: u64| format!("watched/{id:07}/");
     let all: Vec<_> = (1..=WATCHERS).map(|id| (id, watched(key(id)))).collect();

@@ -1,4 +1,4 @@
-//! A gRPC stream of watches at one node of kv or etcd. kv-client is not used, since it chooses the node itself.
+//! A raw gRPC watch stream to a specific kv or etcd node. This bypasses kv-client, which would choose the node itself.
 
 use std::{collections::VecDeque, sync::Arc};
 
@@ -16,37 +16,37 @@ use super::{
 };
 use crate::etcd::wire::{self, watch_client::WatchClient};
 
-/// Most watches of a stream that were requested and have not begun. The next one waits, so that the memory that is
-/// measured is that of running watches.
+/// Maximum number of watches per stream that are requested but not yet confirmed. Further requests are held back, so
+/// that the measured memory is that of established watches.
 const STARTING_MAX: usize = 16;
 
-/// The keys of a watch.
+/// The set of keys that a watch covers.
 pub(super) enum Watched {
-    /// One key.
+    /// Watches a single key.
     Key(String),
-    /// All keys that begin with this.
+    /// Watches all keys that start with this prefix.
     Prefix(String),
 }
 
-/// An event.
+/// A watch event from either kv or etcd.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Change {
-    /// The id of the watch.
+    /// The id of the watch that received the event.
     pub(super) watch: u64,
-    /// The key.
+    /// The key that changed.
     pub(super) key: Bytes,
-    /// The revision of the change.
+    /// The revision at which the key changed.
     pub(super) revision: u64,
-    /// The value of a put; `None` if the key has expired.
+    /// The key's new value, or `None` if the key expired.
     pub(super) value: Option<Bytes>,
 }
 
-/// An open stream.
+/// An open gRPC stream that carries one or more watches.
 pub(super) struct Watches {
     responses: Responses,
-    /// The number of watches that have begun.
+    /// Number of watches that the server has confirmed as started.
     started: usize,
-    /// The events of the responses so far that were not given out.
+    /// Events that were received but not yet returned by `next`.
     changes: VecDeque<Change>,
 }
 
@@ -56,7 +56,8 @@ enum Responses {
 }
 
 impl Watches {
-    /// Opens a stream, and waits until all its watches have begun. Their ids must not be 0.
+    /// Opens a watch stream, and waits until the server has confirmed all the given watches. Watch ids must be
+    /// non-zero.
     pub(super) async fn open(kind: Kind, channel: Channel, watches: &[(u64, Watched)]) -> Result<Self, String> {
         let room = Arc::new(Semaphore::new(STARTING_MAX));
         let responses = if kind == Kind::Etcd {
@@ -78,7 +79,8 @@ impl Watches {
         Ok(this)
     }
 
-    /// The next event. It may wait for ever, and loses nothing if it is dropped.
+    /// Waits for the next watch event, without a timeout. This method is cancel safe: dropping the future loses no
+    /// events.
     pub(super) async fn next(&mut self) -> Result<Change, String> {
         loop {
             if let Some(change) = self.changes.pop_front() {
@@ -134,7 +136,8 @@ impl Watches {
     }
 }
 
-/// The requests, each of which uses up a permit. The stream then stays open.
+/// Returns a stream that yields the requests, consuming one semaphore permit for each. The stream stays open after the
+/// last request.
 fn paced<T: Send>(requests: Vec<T>, room: Arc<Semaphore>) -> impl Stream<Item = T> + Send {
     let sent = stream::iter(requests).then(move |request| {
         let permit = room.clone().acquire_owned();

@@ -1,14 +1,15 @@
-//! Gives each put a new value, and scatters the frequent keys.
+//! Wraps a driver so that every put writes a new value, and hot keys are scattered across the key space.
 
 use bytes::Bytes;
 use kv_client::load::{Keys, Target};
 
 use crate::{drivers::Driver, values::new_value};
 
-/// A prime above any number of keys, so that multiplying by it permutes the keys.
+/// Multiplier for scattering keys. It is a prime larger than any key count, so multiplying by it modulo the count
+/// permutes the keys.
 const SCATTER: u64 = 2_654_435_761;
 
-/// A connection to a cluster that holds all these keys.
+/// A load generator target for a cluster that is preloaded with all of `keys`. A get that finds no value is an error.
 #[derive(Clone)]
 pub(super) struct Caller {
     pub(super) driver: Driver,
@@ -17,7 +18,8 @@ pub(super) struct Caller {
 
 impl Target for Caller {
     async fn put(&self, key: &str, value: &Bytes) -> Result<(), String> {
-        // The generator always gives a key the same value, which would not change the stored data.
+        // The load generator always uses the same value for a key, so writing that value would not change the stored
+        // data.
         self.driver.put(&scattered(&self.keys, key), &new_value(value.len())).await
     }
 
@@ -27,7 +29,8 @@ impl Target for Caller {
     }
 }
 
-/// The generator's frequent keys are neighbours, and would share the blocks of a sorted file. YCSB scatters them too.
+/// Maps a key from the load generator to a permuted key. The generator's hot keys are adjacent, so they would otherwise
+/// share SSTable blocks. YCSB scatters its keys in the same way.
 fn scattered(keys: &Keys, key: &str) -> String {
     let rank: u64 = key[keys.prefix.len()..].parse().expect("a key of the generator ends with its number");
     keys.key(rank * SCATTER % keys.count)

@@ -1,4 +1,4 @@
-//! The counts that the servers keep themselves, from their metrics.
+//! Scrapes counters from the servers' metrics endpoints.
 
 use std::{
     io::{self, Read, Write},
@@ -8,7 +8,8 @@ use std::{
 
 const SCRAPE_WAIT: Duration = Duration::from_secs(10);
 
-/// Sums over the nodes of a cluster. What a system does not count is NaN, and so is every figure that follows from it.
+/// Server-side counters, summed over all nodes of a cluster. A counter that the system does not export is NaN, as is
+/// every result derived from it.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Counters {
     pub(super) log_syncs: f64,
@@ -17,7 +18,8 @@ pub(super) struct Counters {
 }
 
 impl Counters {
-    /// Asks each node. This blocks the thread, so no load may be running.
+    /// Scrapes the metrics of each node and sums the counters. This blocks the thread, so it must not be called while a
+    /// workload is running.
     pub(super) fn of(nodes: &[SocketAddr]) -> Result<Self, String> {
         let metrics = nodes.iter().map(scrape).collect::<io::Result<String>>();
         let metrics = metrics.map_err(|error| format!("a node gives no metrics: {error}"))?;
@@ -40,7 +42,7 @@ impl Counters {
 fn scrape(node: &SocketAddr) -> io::Result<String> {
     let mut stream = TcpStream::connect(node)?;
     stream.set_read_timeout(Some(SCRAPE_WAIT))?;
-    // An answer in HTTP/1.0 has no chunks, and ends with the connection.
+    // Use HTTP/1.0, so that the response is not chunked and the server closes the connection after it.
     stream.write_all(format!("GET /metrics HTTP/1.0\r\nHost: {node}\r\n\r\n").as_bytes())?;
 
     let mut answer = String::new();
@@ -49,7 +51,7 @@ fn scrape(node: &SocketAddr) -> io::Result<String> {
     if status.contains(" 200 ") { Ok(answer) } else { Err(io::Error::other(status)) }
 }
 
-/// The sum of all samples with one of these names.
+/// Sums all samples in the Prometheus text `metrics` whose name is in `names`. Returns NaN if there are none.
 fn sum(metrics: &str, names: &[&str]) -> f64 {
     let samples =
         metrics.lines().filter(|line| line.split([' ', '{']).next().is_some_and(|name| names.contains(&name)));

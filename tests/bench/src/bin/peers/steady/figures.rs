@@ -1,4 +1,5 @@
-//! The measurements of a turn, and the figures that follow from a system's turns under one load.
+//! The raw measurements from a system's turn in a benchmark round, and the metrics derived from all of its turns for
+//! one workload.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,12 +15,12 @@ use crate::{measure::Usage, systems::NODES};
 
 const MIB: f64 = 1_048_576.0;
 
-/// One system's part of a round. Rates and latencies are those of its window. Counts and costs are those of the whole
-/// turn, with the operations before and after the window.
+/// The measurements for one system in one benchmark round. Throughput and latencies cover only the measurement window.
+/// Counts and resource costs cover the whole turn, including the operations before and after the window.
 #[derive(Debug, Default)]
 pub(super) struct Turn {
     pub(super) window: Duration,
-    /// The puts and gets of the window together.
+    /// Combined latency histogram of the puts and gets that completed in the measurement window.
     pub(super) answered: Side,
     pub(super) rate_timeline: Vec<f64>,
     pub(super) p99_timeline: Vec<f64>,
@@ -37,19 +38,21 @@ pub(super) struct Turn {
 }
 
 impl Turn {
-    /// Adds operations that share the turn's costs.
+    /// Adds the operations in `span` to the totals by which resource costs are divided, without recording their
+    /// latencies.
     pub(super) fn count(&mut self, span: &Window) {
         self.operations += span.operations();
         self.puts += span.record.puts.latency.len();
     }
 
-    /// Adds a second of the window.
+    /// Records the operations, throughput and latencies of one second of the measurement window.
     pub(super) fn add_second(&mut self, second: &Window) {
         self.count(second);
         self.window += second.elapsed;
         self.rate_timeline.push(second.per_second().round());
 
-        // A second without any answer has no latencies, but its callers have waited throughout.
+        // A second without any response has no latency samples. The clients were waiting throughout, so report a full
+        // second.
         let both = second.record.puts.latency.clone() + &second.record.gets.latency;
         self.p99_timeline.push(if both.is_empty() { 1e3 } else { both.value_at_quantile(0.99) as f64 / 1e3 });
         self.answered.latency += both;
@@ -59,7 +62,7 @@ impl Turn {
         self.answered.latency.len() as f64 / self.window.as_secs_f64()
     }
 
-    /// The servers' CPU for one operation.
+    /// Returns the servers' CPU time per operation, in microseconds.
     pub(super) fn cpu_micros(&self) -> f64 {
         self.used.cpu.as_secs_f64() * 1e6 / self.operations as f64
     }
@@ -72,7 +75,8 @@ impl Turn {
     }
 }
 
-/// The figures by name. Some have a value for each round. Those that rare compactions decide have one for all rounds.
+/// Computes the metrics for one system's `turns`, keyed by name. Some have one value per round. Metrics that are
+/// dominated by infrequent compactions have a single value for all rounds.
 pub(super) fn of(turns: &[Turn], plan: &Plan) -> BTreeMap<&'static str, Vec<f64>> {
     let each = |of: fn(&Turn) -> f64| turns.iter().map(of).collect::<Vec<_>>();
     let mut figures = BTreeMap::from([
@@ -110,7 +114,7 @@ pub(super) fn of(turns: &[Turn], plan: &Plan) -> BTreeMap<&'static str, Vec<f64>
         (DISK, peak(|turn| turn.disk_bytes) / MIB),
     ];
 
-    // A load of gets stores no bytes, and not every system has every counter.
+    // Omit undefined metrics: a read-only workload stores no bytes, and not every system exports every counter.
     let defined = totals.into_iter().filter(|(_, value)| value.is_finite());
     figures.extend(defined.map(|(name, value)| (name, vec![value])));
     figures

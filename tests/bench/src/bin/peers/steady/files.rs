@@ -1,4 +1,4 @@
-//! The files of a store: their size, and the merges that their names reveal.
+//! Inspects a store's data files to find their total size, and to infer compactions from their names.
 
 use std::{
     collections::BTreeSet,
@@ -8,10 +8,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The files below a directory at one moment.
+/// A point-in-time listing of all files under a directory.
 #[derive(Debug, Default)]
 pub(super) struct Listing {
-    /// The space that they take on the disk.
+    /// Total disk space allocated to the files, in bytes.
     pub(super) bytes: u64,
     paths: BTreeSet<PathBuf>,
 }
@@ -35,20 +35,22 @@ impl Listing {
         }
     }
 
-    /// The new bases of kv's shards, or of Valkey's append-only file. A base that has come and gone is not counted.
+    /// Counts the major compactions since the listing `before`, as the number of new base files of kv's shards or of
+    /// Valkey's append-only file. Misses base files that were both created and deleted between the two listings.
     pub(super) fn base_merges_since(&self, before: &Self) -> usize {
         let names = self.paths.difference(&before.paths).map(|path| name(path));
         names.filter(|name| is_numbered(name, "base-") || name.ends_with(".base.rdb")).count()
     }
 
-    /// Whether kv is writing a checkpoint file. While that waits for the disk, it takes no CPU.
+    /// Checks whether kv is still writing a checkpoint file. CPU usage does not reveal this while the write is waiting
+    /// for the disk.
     pub(super) fn has_unfinished_checkpoint(&self) -> bool {
         let mut unfinished = self.paths.iter().filter_map(|path| name(path).strip_suffix(".new"));
         unfinished.any(|name| is_numbered(name, "base-") || is_numbered(name, "delta-"))
     }
 
     /// Reads kv's checkpoint files and etcd's database into the page cache. Some virtual machines evict idle pages even
-    /// with free memory, which would favour the system that has rewritten its files last.
+    /// when memory is free, which would favour the system that rewrote its files most recently.
     pub(super) fn read_data(&self) -> io::Result<()> {
         let is_data = |name| is_numbered(name, "base-") || is_numbered(name, "delta-") || name == "db";
         for path in self.paths.iter().filter(|path| is_data(name(path))) {

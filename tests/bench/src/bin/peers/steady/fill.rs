@@ -1,4 +1,4 @@
-//! Writes a data set into a new cluster, in the batches that each system takes fastest.
+//! Loads a data set into a new cluster, using the fastest form of batching for each system.
 
 use std::time::Duration;
 
@@ -14,16 +14,17 @@ use crate::{
     values::new_value,
 };
 
-/// The most puts that etcd takes in a transaction, and the most bytes of values in a batch.
+/// Maximum number of puts per batch, which is etcd's limit for one transaction. `BATCH_BYTES` also limits the total
+/// size of a batch's values.
 const BATCH_PUTS: usize = 128;
 const BATCH_BYTES: usize = 128 << 10;
-/// Batches that are outstanding.
+/// Maximum number of batches in flight.
 const BATCHES_OUT: usize = 8;
-/// A batch is tried so many times, and each attempt has this long.
+/// Maximum number of attempts to write a batch. Each attempt times out after `ATTEMPT_WAIT`.
 const ATTEMPTS: u32 = 3;
 const ATTEMPT_WAIT: Duration = Duration::from_secs(20);
 
-/// Writes each key once.
+/// Preloads the cluster by writing each key once, with a random value of `value_bytes` bytes.
 pub(super) async fn fill(system: &System, keys: &Keys, value_bytes: usize) -> Result<(), String> {
     let drivers = system.drivers(system.kind, BATCHES_OUT as u32).await?;
     let puts = BATCH_PUTS.min(BATCH_BYTES / value_bytes);
@@ -65,7 +66,8 @@ async fn write(driver: &Driver, batch: &[(String, Bytes)]) -> Result<(), String>
                 pipe.cmd("SET").arg(key).arg(value.as_ref());
             }
 
-            // A replica that fell far behind would be dropped, and would then copy all data during the measurement.
+            // Wait for all replicas. A replica that fell far behind would be disconnected, and would then do a full
+            // resync during the measurement.
             pipe.cmd("WAIT").arg(NODES - 1).arg(0);
             pipe.exec_async(&mut writer.clone()).await.map_err(|error| error.to_string())
         }

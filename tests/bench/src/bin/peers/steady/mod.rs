@@ -1,8 +1,8 @@
-//! The benchmark of the steady state: puts and gets on clusters that already hold their data, and then failover.
+//! The steady-state benchmark: puts and gets on preloaded clusters, followed by failover.
 //!
-//! Each system gets one cluster for a data set, which is filled once. A load runs in *rounds*, in each of which every
-//! system has a *turn*, so that a drift of the machine's speed meets all systems alike. Results are saved after each
-//! load. A cluster that fails loses only its own current and remaining loads.
+//! For each data set, every system gets one cluster, which is loaded once. A workload runs in *rounds*, and every
+//! system takes one *turn* per round, so that any drift in the machine's speed affects all systems equally. Results are
+//! saved after each workload. If a cluster fails, only its own current and remaining workloads are lost.
 
 mod caller;
 mod counters;
@@ -30,27 +30,29 @@ use crate::{
 use figures::Turn;
 use store::Store;
 
-/// The skew of YCSB's keys.
+/// The Zipf exponent of YCSB's key distribution.
 const ZIPF_SKEW: f64 = 0.99;
-/// Single calls share kv's cluster, whose merges the client's longer windows show.
+/// Maximum length of the measurement window for unary kv calls, in seconds. They run on the same cluster as kv-client,
+/// whose longer windows already capture its compactions.
 const SINGLE_CALLS_SECS_MAX: u32 = 2;
 
-/// A running benchmark.
+/// The state of a steady-state benchmark in progress.
 struct Run<'a> {
     args: &'a Args,
     kinds: &'a [Kind],
     data: &'a Path,
     results: Option<File>,
     began: Instant,
-    /// Each turn has its own seed, or it would ask for just the keys of an earlier turn.
+    /// Generates a new seed for each turn, so that a turn does not request exactly the same keys as an earlier turn.
     seeds: fastrand::Rng,
     failures: Vec<String>,
 }
 
-/// Runs the chosen loads on the chosen systems, prints each result, and appends it to the file of results.
+/// Runs the selected workloads on the selected systems, prints each result, and appends it to the results file.
 ///
 /// # Errors
-/// At once if a program is missing. At the end if a cluster or an operation has failed.
+/// Fails immediately if a server binary is missing. If a cluster or an operation fails, the benchmark continues and
+/// returns the error at the end.
 pub(crate) async fn run(args: &Args) -> Result<(), String> {
     let options = &args.steady;
     let kinds = options.kinds()?;
@@ -82,7 +84,7 @@ pub(crate) async fn run(args: &Args) -> Result<(), String> {
 }
 
 impl Run<'_> {
-    /// Fills the clusters that the chosen loads of a data set need, and measures these loads.
+    /// Runs the selected workloads of a data set, after starting and preloading the clusters that they need.
     async fn measure_set(&mut self, set: &DataSet) -> Result<(), String> {
         let options = &self.args.steady;
         let workloads: Vec<_> = set.workloads.iter().filter(|workload| options.has(workload.name)).collect();
@@ -111,7 +113,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Returns the measured turns of each system that has completed all rounds. A store that fails is removed.
+    /// Runs all rounds of a workload, and returns the measured turns of each system that completed them all. A cluster
+    /// that fails is removed from `stores`.
     async fn run_rounds(
         &mut self,
         workload: &Workload,
@@ -133,7 +136,7 @@ impl Run<'_> {
                 }
             }
 
-            // Each round begins with another system.
+            // Start each round with a different system.
             if !kinds.is_empty() {
                 kinds.rotate_left(1);
             }
@@ -155,7 +158,8 @@ impl Run<'_> {
             store.read_data()?;
         }
 
-        // Each compaction of etcd scans all its keys. One after every turn, or after a short load, would be unfair.
+        // Every etcd compaction scans all keys, so it would be unfair to run one after every turn or after a short
+        // workload.
         let compacts_history = workload.name == OVERWRITE.name && round + 1 == self.rounds(workload);
         let secs = window_secs(workload, kind, self.args.steady.time_factor);
         let plan = Plan { seed: self.seeds.u64(..), ..plan.clone() };
@@ -183,17 +187,17 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Those of these systems that are to run.
+    /// Returns the subset of `systems` that was selected to run.
     fn chosen(&self, systems: &[Kind]) -> Vec<Kind> {
         systems.iter().copied().filter(|kind| self.kinds.contains(kind)).collect()
     }
 
-    /// The rounds of a load, with its warm-up.
+    /// Returns the total number of rounds for a workload, including warm-up rounds.
     fn rounds(&self, workload: &Workload) -> usize {
         workload.warm_up_rounds + usize::from(self.args.steady.rounds)
     }
 
-    /// Saves the results of a load, and prints all but its timelines.
+    /// Saves one system's results for a workload, and prints them except for the timelines.
     fn report(&mut self, load: &str, kind: Kind, series: Vec<Series>) -> Result<(), String> {
         let printed = series.iter().filter(|series| !series.is_timeline());
         let figures: Vec<_> = printed.map(|series| format!("{} {}", series.figure, ranged(&series.runs))).collect();

@@ -1,7 +1,8 @@
-//! A cluster that holds a data set, and runs only during its own turns.
+//! A preloaded cluster that is suspended except during its own turns in the benchmark.
 //!
-//! A turn lasts until the servers are idle again. So a compaction that outlasts the load is neither lost from the
-//! store's costs, nor done while another store is measured. Work that is not due yet falls into the store's later turns.
+//! A turn lasts until the servers are idle again. A compaction that continues after the workload stops is therefore
+//! charged to this store, and does not run while another store is being measured. Background work that is not due yet
+//! falls into the store's later turns.
 
 use std::{
     fs::File,
@@ -21,23 +22,25 @@ use crate::{
     systems::System,
 };
 
-/// A load runs for so long before its window, to open its sessions and fill the queues.
+/// How long a workload runs before its measurement window, to open sessions and fill the queues.
 const RAMP: Duration = Duration::from_millis(300);
-/// A cluster is idle if its servers use less than [`IDLE_CPU`] within this time.
+/// Sampling period for idle detection. A cluster is idle if its servers use less than [`IDLE_CPU`] during one period.
 const IDLE_SPAN: Duration = Duration::from_millis(200);
 const IDLE_CPU: Duration = Duration::from_millis(40);
-/// A cluster has failed if its last answers, or the work that a load has left, take longer than this.
+/// Timeout for a workload's last responses, and for the background work that it leaves behind. If it expires, the
+/// cluster is considered failed.
 const PATIENCE: Duration = Duration::from_secs(90);
 
-/// A suspended cluster.
+/// A preloaded cluster whose processes are suspended between measurements.
 pub(super) struct Store {
-    /// The processes. They end before the directory is removed.
+    /// The server processes. Declared before `directory`, so that they are killed before it is removed.
     system: System,
     directory: TempDir,
 }
 
 impl Store {
-    /// Starts a cluster below `data`, and writes each key once.
+    /// Starts a cluster in a subdirectory of `data`, writes each key once, and suspends the cluster when it becomes
+    /// idle.
     pub(super) async fn filled(
         kind: Kind,
         args: &Args,
@@ -56,12 +59,13 @@ impl Store {
         Ok(store)
     }
 
-    /// Brings the data into the page cache.
+    /// Reads the cluster's data files to warm the page cache.
     pub(super) fn read_data(&self) -> Result<(), String> {
         Listing::of(self.directory.path()).read_data().map_err(|error| format!("the data can't be read: {error}"))
     }
 
-    /// Runs a load with the client of this kind, and measures a window of so many seconds.
+    /// Resumes the cluster, runs a workload with the client for `kind`, and measures a window of `secs` seconds.
+    /// Suspends the cluster again when it becomes idle.
     pub(super) async fn take_turn(
         &mut self,
         kind: Kind,
@@ -91,7 +95,8 @@ impl Store {
         })
     }
 
-    /// The client's side of a turn. Its connections end with it, since they would time out on a suspended cluster.
+    /// Runs the workload and collects the client-side measurements. The connections are closed afterwards, because they
+    /// would time out while the cluster is suspended.
     async fn load(&self, kind: Kind, plan: &Plan, secs: u32) -> Result<Turn, String> {
         let drivers = self.system.drivers(kind, plan.out).await?;
         let callers = drivers.into_iter().map(|driver| Caller { driver, keys: plan.keys.clone() });
@@ -118,7 +123,7 @@ impl Store {
         Ok(turn)
     }
 
-    /// Waits until the servers are idle, and returns the time for which they were still busy.
+    /// Waits until the servers have finished their background work, and returns how long they stayed busy.
     async fn finish_work(&self, compacts_history: bool) -> Result<Duration, String> {
         let processes = self.system.processes();
         let began = Instant::now();
@@ -143,7 +148,8 @@ impl Store {
     fn suspend(&mut self) -> Result<(), String> {
         self.system.suspend();
 
-        // The kernel would write this store's dirty pages during the turn of another.
+        // Flush this store's dirty pages now, or the kernel would write them back while another store is being
+        // measured.
         let synced = File::open(self.directory.path()).and_then(|directory| Ok(rustix::fs::syncfs(directory)?));
         synced.map_err(|error| format!("the file system can't be synced: {error}"))
     }

@@ -1,7 +1,7 @@
-//! etcd, with a quota of 8 GiB. By default it stops at 2 GiB.
+//! Runs etcd with a storage quota of 8 GiB instead of the default 2 GiB.
 //!
-//! It compacts its history only on request. A periodic compaction follows the clock, which also runs while the cluster
-//! is suspended, so it would fall into the turns of later loads.
+//! History is compacted only on request. Periodic compaction is driven by the clock, which keeps running while the
+//! cluster is suspended, so it would fall into the turns of later workloads.
 
 use std::{error::Error, path::Path, process::Command};
 
@@ -17,7 +17,7 @@ use crate::{
 
 pub(super) const PACKAGE: &str = "the Debian package etcd-server";
 
-/// Starts three members.
+/// Starts a three-member etcd cluster with its data under `place`.
 pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
     let version = version("etcd", PACKAGE)?;
     let ports = free_ports::<{ 2 * NODES }>()?;
@@ -52,12 +52,12 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
 struct CompactionRequest {
     #[prost(int64, tag = "1")]
     revision: i64,
-    /// Whether the answer waits until the old revisions have left the member's database.
+    /// Whether etcd delays its response until the old revisions are physically removed from the member's database.
     #[prost(bool, tag = "2")]
     physical: bool,
 }
 
-/// Drops all history before the current revision.
+/// Compacts etcd's history, discarding everything before the current revision.
 pub(super) async fn compact(address: &str) -> Result<(), Box<dyn Error>> {
     let channel = Endpoint::from_shared(address.to_owned())?.connect().await?;
     let status = MaintenanceClient::new(channel.clone()).status(StatusRequest {}).await?;
@@ -70,7 +70,7 @@ pub(super) async fn compact(address: &str) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// Some connections to each member; callers take them in turn.
+/// Opens several connections to each etcd member. Client tasks are assigned to them round-robin.
 pub(super) async fn drivers(addresses: &[String]) -> Result<Vec<Driver>, String> {
     let mut drivers = Vec::new();
     for address in addresses.iter().cycle().take(UNARY_CONNECTIONS * addresses.len()) {

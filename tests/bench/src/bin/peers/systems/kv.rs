@@ -1,4 +1,4 @@
-//! Our own server, as `serve` runs it, with its defaults.
+//! Runs kv clusters with `kv-server serve` and the default settings.
 
 use std::{
     path::{Path, PathBuf},
@@ -20,12 +20,14 @@ use super::{Kind, NODES, System, UNARY_CONNECTIONS, version};
 use crate::drivers::Driver;
 
 pub(super) const PACKAGE: &str = "this workspace: cargo build --release -p kv-server";
-/// Time for new members to get their shares.
+/// Timeout for a new cluster to finish rebalancing its replicas and leaders.
 const SETTLE_WAIT: Duration = Duration::from_secs(180);
-/// A client has so many operations outstanding at a node. With gathered leaders all of them go to one.
+/// Number of concurrent tasks per kv client. This is how many operations a client can have in flight to one node, and a
+/// single node receives them all when the leaders are gathered on it.
 const CALLERS_OF_A_CLIENT: u32 = 1_024;
 
-/// The given server, or else the one in this program's directory.
+/// Returns the path of the kv-server binary: `given` if set, or else the kv-server in the same directory as this
+/// executable.
 pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
     let server = match given {
         Some(server) => server,
@@ -34,7 +36,8 @@ pub(super) fn program(given: Option<PathBuf>) -> Result<String, String> {
     Ok(server.to_string_lossy().into_owned())
 }
 
-/// Founds a cluster with these further settings, and then starts the nodes that join it. Only founders get calls.
+/// Bootstraps a kv cluster of `founders` initial nodes with the extra flags in `settings`, and then starts `joiners`
+/// nodes that join it. Clients are given only the initial nodes' addresses.
 pub(super) async fn start(
     kind: Kind,
     founders: usize,
@@ -69,7 +72,8 @@ pub(super) async fn start(
     })
 }
 
-/// Starts the founders, has the others join, and waits until each member has its share and its leaderships.
+/// Bootstraps a kv cluster, adds the joining nodes, and waits until replicas and leaders are balanced across all
+/// members.
 pub(super) async fn start_shaped(
     server: Option<PathBuf>,
     shape: Shape,
@@ -96,24 +100,25 @@ pub(super) async fn start_shaped(
     Ok((system, layout))
 }
 
-/// Sets the placement of leaders that the system's kind names, and waits until each shard has its preferred leader.
+/// Configures the leader placement that the system's kind calls for, and waits until every shard is led by its
+/// preferred leader.
 pub(super) async fn place_leaders(system: &System) -> Result<Layout, String> {
     let admin = client(system).await?.admin();
     if system.kind == Kind::KvGathered {
-        // A new cluster refuses the setting until it has reached its level.
+        // A new cluster rejects this setting until it has raised its feature level.
         until(SETTLE_WAIT, async || admin.set("leaders", "gathered").await).await.map_err(|error| error.to_string())?;
     }
 
     let is_planned = async || {
         let layout = admin.layout().await.map_err(|error| error.to_string())?;
         let is_at_rest = layout.outlook.as_ref().is_some_and(|outlook| !outlook.is_reordering);
-        // A new cluster is at level 1 for a moment, at which the planner leaves the leaders alone.
+        // A new cluster is briefly at level 1, where the planner does not move leaders.
         let is_current = layout.level > 1 && layout.gathers_leaders() == (system.kind == Kind::KvGathered);
         if is_at_rest && is_current { Ok(layout) } else { Err("the planner still places leaders".to_owned()) }
     };
     let planned = until(SETTLE_WAIT, is_planned).await?;
 
-    // The leaders would hand over by themselves, but only after ten seconds.
+    // Leadership would be transferred automatically, but only after ten seconds.
     for shard in planned.shards.iter().filter(|shard| shard.leader != Some(shard.replicas[0].node)) {
         let transfer = async || admin.transfer_leadership(shard.shard, shard.replicas[0].node).wait(SETTLE_WAIT).await;
         until(SETTLE_WAIT, transfer).await.map_err(|error| error.to_string())?;
@@ -126,7 +131,8 @@ async fn client(system: &System) -> Result<Client, String> {
     builder.connect().await.map_err(|error| error.to_string())
 }
 
-/// As few clients as so many callers need. Each has one connection to each node.
+/// Creates the minimum number of kv clients needed for `callers` concurrent tasks. Each client has one connection to
+/// each node.
 pub(super) async fn drivers(system: &System, callers: u32) -> Result<Vec<Driver>, String> {
     let mut drivers = Vec::new();
     for _ in 0..callers.div_ceil(CALLERS_OF_A_CLIENT) {
@@ -140,7 +146,8 @@ pub(super) async fn drivers(system: &System, callers: u32) -> Result<Vec<Driver>
     Ok(drivers)
 }
 
-/// Some connections to each node, as for etcd. Callers take them in turn, without regard to the leaders.
+/// Opens several connections to each kv node for unary calls, as is done for etcd. Client tasks are assigned to them
+/// round-robin, regardless of where the leaders are.
 pub(super) async fn unary_drivers(system: &System) -> Result<Vec<Driver>, String> {
     let mut drivers = Vec::new();
     for address in system.addresses.iter().cycle().take(UNARY_CONNECTIONS * NODES) {

@@ -1,5 +1,5 @@
-//! The clusters. Each has three processes with new directories, which are killed by their handles when the cluster is
-//! dropped.
+//! Starts and controls the benchmarked clusters. A cluster normally consists of three processes with fresh data
+//! directories. Dropping the cluster kills the processes.
 
 mod etcd;
 mod kv;
@@ -23,25 +23,26 @@ use tokio::time::{sleep, timeout};
 
 use crate::{drivers::Driver, options::Args};
 
-/// Connections to each node of a system that gets single gRPC calls. Several are needed, since a server handles
-/// the frames of a connection one at a time.
+/// Number of connections per node for systems that are benchmarked with unary gRPC calls. Several are needed because a
+/// server processes each connection's frames sequentially.
 pub(crate) const UNARY_CONNECTIONS: usize = 3;
-/// Number of nodes of each cluster.
+/// Number of nodes in a standard benchmark cluster.
 pub(crate) const NODES: usize = 3;
-/// A cluster that does not serve after this time has failed.
+/// Timeout for a started or resumed cluster to begin serving requests.
 const SERVES_WAIT: Duration = Duration::from_secs(30);
-/// A resumed cluster gets this time before its first put, and so long for each attempt.
+/// Delay between resuming a suspended cluster and the first probe put, which lets the nodes reconnect. Each probe
+/// attempt times out after `PROBE_WAIT`.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(150);
 const PROBE_WAIT: Duration = Duration::from_secs(1);
 
-/// A running cluster.
+/// A running kv, etcd or Valkey cluster.
 pub(crate) struct System {
-    /// The system.
+    /// Which system, and which configuration of it, the cluster runs.
     pub(crate) kind: Kind,
     version: String,
-    /// The address of each node for clients.
+    /// The addresses that clients connect to: one per initial node, or only the master's for Valkey.
     pub(crate) addresses: Vec<String>,
-    /// The address at which each node serves `/metrics`. Valkey has none.
+    /// The address at which each node serves `/metrics`. Empty for Valkey.
     pub(crate) metrics: Vec<SocketAddr>,
     processes: Vec<Process>,
     /// The data directory of the first node.
@@ -49,10 +50,12 @@ pub(crate) struct System {
 }
 
 impl System {
-    /// Starts the system in this directory, and waits until a put succeeds and its leaders are in place. Only servers of kv get the settings.
+    /// Starts a cluster under the directory `data`, and waits until a put succeeds and the leaders are in place.
+    /// `settings` are extra kv-server flags, and are ignored for other systems.
     ///
     /// # Errors
-    /// If its program is missing (the message names the package), or it does not serve in time.
+    /// Fails if the server binary is missing (the error names the package that provides it), or if the cluster does not
+    /// serve requests in time.
     pub(crate) async fn start(
         kind: Kind,
         server: Option<PathBuf>,
@@ -75,10 +78,10 @@ impl System {
         Ok(system)
     }
 
-    /// Starts a cluster of kv of any shape, and waits until it has settled.
+    /// Starts a kv cluster with the topology described by `shape`, and waits until it has finished rebalancing.
     ///
     /// # Errors
-    /// If its program is missing, or it does not settle in time.
+    /// Fails if the server binary is missing, or if rebalancing times out.
     pub(crate) async fn start_shaped(
         server: Option<PathBuf>,
         shape: Shape,
@@ -95,34 +98,36 @@ impl System {
         Ok(self)
     }
 
-    /// A description.
+    /// Returns the system's name and server version, for display.
     pub(crate) fn describe(&self) -> String {
         format!("{}: {}", self.kind.name(), self.version)
     }
 
-    /// Its processes.
+    /// Returns the process ids of the cluster's servers.
     pub(crate) fn processes(&self) -> Vec<u32> {
         self.processes.iter().map(Process::id).collect()
     }
 
-    /// Sends a signal to a node. The first is 0.
+    /// Sends a signal to the node with the given zero-based index.
     pub(crate) fn signal(&mut self, node: usize, signal: Signal) {
         self.processes[node].signal(signal);
     }
 
-    /// Stops all processes, so that neither their timers nor their compactions disturb another system.
+    /// Suspends all of the cluster's processes with SIGSTOP, so that their timers and compactions do not disturb
+    /// another system's measurement.
     pub(crate) fn suspend(&mut self) {
         self.processes.iter_mut().for_each(|process| process.signal(Signal::STOP));
     }
 
-    /// Lets the processes go on, and waits until each node takes a put and kv's leaders are in place.
+    /// Resumes the suspended processes, and waits until every node accepts a put and kv's leaders are in place.
     ///
     /// # Errors
-    /// If that takes too long.
+    /// Fails if the cluster does not become ready in time.
     pub(crate) async fn resume(&mut self) -> Result<(), String> {
         self.processes.iter_mut().for_each(|process| process.signal(Signal::CONT));
 
-        // Connections between the nodes may have timed out, and what is sent before they are back can get lost.
+        // Connections between the nodes may have timed out, and messages sent before they are re-established can be
+        // lost.
         sleep(RECONNECT_PAUSE).await;
         let to_each_node = if self.kind.is_kv() { Kind::KvUnary } else { self.kind };
         for driver in self.drivers(to_each_node, 1).await?.iter().take(NODES) {
@@ -139,10 +144,11 @@ impl System {
         Ok(())
     }
 
-    /// Has etcd drop its old revisions. The other systems compact by themselves, according to what was written.
+    /// Makes etcd compact its old revisions. Does nothing for the other systems, which compact automatically based on
+    /// how much was written.
     ///
     /// # Errors
-    /// If etcd does not answer.
+    /// Fails if etcd does not respond.
     pub(crate) async fn compact_history(&self) -> Result<(), String> {
         if self.kind != Kind::Etcd {
             return Ok(());
@@ -150,10 +156,11 @@ impl System {
         etcd::compact(&self.addresses[0]).await.map_err(|error| format!("the compaction has failed: {error}"))
     }
 
-    /// The connections that so many callers share, for a system that uses this cluster.
+    /// Opens the connections that `callers` concurrent tasks will share. `kind` selects the type of client, and must be
+    /// a system that uses this cluster.
     ///
     /// # Errors
-    /// If it does not answer.
+    /// Fails if the cluster does not respond.
     pub(crate) async fn drivers(&self, kind: Kind, callers: u32) -> Result<Vec<Driver>, String> {
         match kind {
             Kind::Kv | Kind::KvGathered | Kind::KvLease | Kind::KvBaseline | Kind::Kv2Gib => {
@@ -166,7 +173,8 @@ impl System {
     }
 }
 
-/// The directory for data, which this creates.
+/// The root directory for the clusters' data, which the benchmark creates either at a given path or as a temporary
+/// directory.
 pub(crate) enum Data {
     Given(PathBuf),
     Temporary(TempDir),
@@ -181,10 +189,10 @@ impl Data {
     }
 }
 
-/// The requested directory, or a temporary one.
+/// Creates the data directory at the `given` path, or a temporary directory if no path is given.
 ///
 /// # Errors
-/// If it exists, or can't be made.
+/// Fails if the directory already exists or cannot be created.
 pub(crate) fn data(given: Option<PathBuf>) -> Result<Data, String> {
     match given {
         Some(path) => {
@@ -198,10 +206,10 @@ pub(crate) fn data(given: Option<PathBuf>) -> Result<Data, String> {
     }
 }
 
-/// The version of a system's server. That of kv is followed by any further flags.
+/// Returns the version string of a system's server. For kv, any extra server flags are appended.
 ///
 /// # Errors
-/// If the program is missing.
+/// Fails if the server binary is missing.
 pub(crate) fn version_of(kind: Kind, args: &Args) -> Result<String, String> {
     let server = match kind {
         Kind::Etcd => return version("etcd", etcd::PACKAGE),
@@ -213,7 +221,8 @@ pub(crate) fn version_of(kind: Kind, args: &Args) -> Result<String, String> {
     Ok([vec![version.as_str()], args.steady.server_flags()].concat().join(" "))
 }
 
-/// The first line of a program's version output.
+/// Runs `program --version` and returns the first line of output. If the binary cannot be run, the error names
+/// `package` as its source.
 fn version(program: &str, package: &str) -> Result<String, String> {
     let output = Command::new(program).arg("--version").output();
     let output = output.map_err(|error| format!("{program} can't be run ({error}): it comes with {package}"))?;

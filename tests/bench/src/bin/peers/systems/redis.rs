@@ -1,4 +1,4 @@
-//! Valkey: a master and two replicas.
+//! Runs a Valkey cluster with one master and two replicas.
 
 use std::{path::Path, process::Command};
 
@@ -8,10 +8,10 @@ use super::{Kind, NODES, System, version};
 use crate::drivers::Driver;
 
 pub(super) const PACKAGE: &str = "the package valkey-server of conda-forge";
-/// Number of connections whose pipelines the gets share.
+/// Number of pipelined Valkey connections that all gets share.
 const SHARED_CONNECTIONS: usize = 8;
 
-/// Starts a master and its replicas.
+/// Starts a Valkey master and its replicas, with their data under `place`.
 pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
     let version = version("valkey-server", PACKAGE)?;
     let ports = free_ports::<NODES>()?;
@@ -22,11 +22,11 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
         let mut command = Command::new("valkey-server");
         command.args(["--port", &port.to_string(), "--bind", "127.0.0.1", "--dir"]).arg(&data);
         command.args(["--save", "", "--appendonly", "yes", "--appendfsync", "always"]);
-        // The values are random, so a rewrite would only waste CPU on compressing them.
+        // The values are random, so compressing them during a rewrite would only waste CPU.
         command.args(["--rdbcompression", "no"]);
-        // The master would wait five seconds for further replicas before it serves the first.
+        // Without this, the master waits five seconds for more replicas before it syncs the first one.
         command.args(["--repl-diskless-sync-max-replicas", "2"]);
-        // The nodes must not give one another up for the time in which they were suspended.
+        // Replication must not time out while the nodes are suspended.
         command.args(["--repl-timeout", "86400"]);
         if index > 0 {
             command.args(["--replicaof", &format!("127.0.0.1 {}", ports[0])]);
@@ -37,10 +37,11 @@ pub(super) fn start(kind: Kind, place: &Path) -> Result<System, String> {
     Ok(System { kind, version, addresses, metrics: Vec::new(), processes, first_directory: place.join("0") })
 }
 
-/// Connections to the master, with a driver for each caller.
+/// Connects to the Valkey master, and returns one driver for each of `callers` concurrent tasks.
 pub(super) async fn drivers(system: &System, callers: usize) -> Result<Vec<Driver>, String> {
     let client = redis::Client::open(system.addresses[0].as_str()).map_err(|error| error.to_string())?;
-    // The last put of a run can wait a second for a replica's report, which is longer than the default.
+    // The last put of a run can wait a second for a replica's acknowledgement, which exceeds the default response
+    // timeout.
     let config = redis::AsyncConnectionConfig::new().set_response_timeout(Some(std::time::Duration::from_secs(10)));
     let connect =
         async || client.get_multiplexed_async_connection_with_config(&config).await.map_err(|error| error.to_string());

@@ -1,7 +1,9 @@
-//! `--topics`: a queue with one partition beside a stream of Redis, which syncs each write and waits for one replica.
+//! `peers --topics`: compares a single-partition kv queue with a Valkey (Redis) stream that fsyncs every write and
+//! waits for one replica.
 //!
-//! Both take turns at each backlog. A round publishes messages and then settles as many, so the backlog stays. Redis
-//! deletes each settled message, as the queue does. It waits for its replica after `XADD` and `XACK`, but not after a read.
+//! The two systems are measured alternately at each backlog size. A round publishes messages and then acknowledges the
+//! same number, so the backlog stays constant. Valkey deletes each acknowledged message, as the kv queue does. It waits
+//! for its replica after `XADD` and `XACK`, but not after a read.
 
 mod timers;
 
@@ -27,33 +29,33 @@ use crate::{
 };
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
-/// The answer to `XREADGROUP`: streams, with the ids and fields of their entries.
+/// The reply to `XREADGROUP`: a list of stream names, each with the ids and fields of its entries.
 type Streams = Vec<(String, Vec<(String, Vec<Vec<u8>>)>)>;
 
 const VALUE_BYTES: usize = 128;
 const PUBLISHERS: usize = 64;
 const CONSUMERS: usize = 48;
-/// The messages of one measurement.
+/// Number of messages or puts in one measured round.
 const ROUND: u64 = 19_200;
 const BATCH: u64 = 16;
 const LATENCY_SAMPLES: usize = 500;
 
-/// A new message or value: random bytes, so that no layer can compress them.
+/// Generates a message payload or value of random bytes, so that no layer can compress it.
 fn value() -> Bytes {
     let mut bytes = vec![0; VALUE_BYTES];
     fastrand::fill(&mut bytes);
     bytes.into()
 }
 
-/// A queue of either system.
+/// The queue being benchmarked: either a kv topic or a Valkey stream.
 enum Queue {
     Kv(Topic),
-    /// A connection for each caller, since `WAIT` blocks it.
+    /// A Valkey stream, with one connection per client task because `WAIT` blocks the whole connection.
     Redis(Vec<MultiplexedConnection>),
 }
 
 impl Queue {
-    /// Publishes so many messages, in calls of `batch`.
+    /// Publishes `count` messages from concurrent tasks, with `batch` messages per request.
     async fn publish(&self, count: u64, batch: u64) -> Result<()> {
         let left = &Cell::new(count);
         let callers = (0..PUBLISHERS).map(|caller| async move {
@@ -74,7 +76,7 @@ impl Queue {
         try_join_all(callers).await.map(drop)
     }
 
-    /// Settles so many messages. Each consumer takes `batch` at once.
+    /// Consumes and acknowledges `count` messages. Each consumer fetches `batch` messages at a time.
     async fn settle(&self, count: u64, batch: u64) -> Result<()> {
         let left = &Cell::new(count);
         let callers = (0..CONSUMERS).map(|caller| async move {
@@ -130,7 +132,7 @@ async fn replicated(commands: &mut Pipeline, connection: &MultiplexedConnection)
     if replicas > 0 { Ok(()) } else { Err("no replica of Redis has answered".into()) }
 }
 
-/// Microseconds of the servers' CPU for each message of a round.
+/// Runs `round`, and returns the servers' CPU time per message in microseconds.
 async fn cost(system: &System, round: impl Future<Output = Result<()>>) -> Result<f64> {
     let used = || system.processes().into_iter().map(cpu).sum::<std::result::Result<Duration, _>>();
     let before = used()?;
@@ -138,7 +140,7 @@ async fn cost(system: &System, round: impl Future<Output = Result<()>>) -> Resul
     Ok((used()? - before).as_secs_f64() * 1e6 / ROUND as f64)
 }
 
-/// Puts new keys with this prefix.
+/// Writes one round of random new keys with the given prefix, as a baseline for the cost of queue operations.
 async fn put(client: &Client, prefix: &str) -> Result<()> {
     let left = &Cell::new(ROUND);
     let callers = (0..PUBLISHERS).map(|_| async move {
@@ -150,7 +152,8 @@ async fn put(client: &Client, prefix: &str) -> Result<()> {
     try_join_all(callers).await.map(drop)
 }
 
-/// Milliseconds from the acknowledgement of a publish until a consumer, which has waited, has the message.
+/// Returns the median time from a publish's acknowledgement until a waiting consumer receives the message, in
+/// milliseconds.
 async fn latency(topic: &Topic) -> Result<f64> {
     let mut consumer = topic.consume("g").await?;
     let mut samples = Vec::new();
@@ -179,7 +182,8 @@ async fn redis_queue(system: &System) -> Result<Queue> {
     Ok(Queue::Redis(connections))
 }
 
-/// Measures with a backlog of `--keys` messages, of ten times as many, and of `--keys` again after those are settled.
+/// Runs the queue benchmark at three backlog sizes: `--keys` messages, ten times that, and `--keys` again after the
+/// additional messages are consumed.
 pub(crate) async fn run(args: &Args) -> Result<()> {
     let data = systems::data(args.data.clone())?;
     let start = |kind| System::start(kind, args.server.clone(), &[], data.path());

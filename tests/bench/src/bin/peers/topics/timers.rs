@@ -1,4 +1,5 @@
-//! The cost of delayed messages and of retries while they wait, and the speed of their timers. Redis has neither.
+//! Benchmarks the overhead of pending delayed messages and retries, and how promptly their timers fire. Valkey has
+//! neither feature.
 
 use std::{
     cell::Cell,
@@ -15,11 +16,12 @@ use super::{BATCH, Queue, ROUND, Result, cost, median, take, value};
 use crate::systems::System;
 
 const DAY: Duration = Duration::from_secs(24 * 3_600);
-/// So many callers fill a topic with full batches. Together they stay below the bound of running deliveries.
+/// Number of concurrent tasks that fill a topic with maximum-size batches. Together they stay below the limit on
+/// unacknowledged deliveries.
 const FILLERS: usize = 4;
 const SINGLE_SAMPLES: usize = 50;
 
-/// Measures with so many waiting messages.
+/// Runs the timer benchmarks with `count` pending delayed messages or retries, and prints the results.
 pub(super) async fn run(kv: &System, client: &Client, count: u64, repeat: u32) -> Result<()> {
     let count = count.next_multiple_of(BATCH_MAX as u64);
     let create = async |name: &str| {
@@ -31,7 +33,7 @@ pub(super) async fn run(kv: &System, client: &Client, count: u64, repeat: u32) -
     publish_delayed(&topics[1], count, Instant::now() + DAY).await?;
     postpone(&topics[2], count).await?;
 
-    // The topics take turns, so that background work of the nodes falls on all alike.
+    // Alternate between the topics, so that the nodes' background work affects them all equally.
     let mut runs = [(); 3].map(|()| Vec::new());
     for _ in 0..repeat {
         for (topic, runs) in topics.iter().zip(&mut runs) {
@@ -62,7 +64,7 @@ pub(super) async fn run(kv: &System, client: &Client, count: u64, repeat: u32) -
     Ok(())
 }
 
-/// Publishes messages that are all due at one moment.
+/// Publishes `count` delayed messages that all become due at the time `due`.
 async fn publish_delayed(topic: &Topic, count: u64, due: Instant) -> Result<()> {
     let left = &Cell::new(count);
     let callers = (0..FILLERS).map(|_| async move {
@@ -75,7 +77,8 @@ async fn publish_delayed(topic: &Topic, count: u64, due: Instant) -> Result<()> 
     try_join_all(callers).await.map(drop)
 }
 
-/// Publishes twice so many messages, postpones every second one, and settles the others. That scatters the survivors.
+/// Publishes `2 * count` messages, schedules every second one for a retry a day later, and acknowledges the rest. This
+/// leaves the pending messages at non-contiguous offsets.
 async fn postpone(topic: &Topic, count: u64) -> Result<()> {
     let left = &Cell::new(2 * count);
     let callers = (0..FILLERS).map(|_| async move {
@@ -93,7 +96,7 @@ async fn postpone(topic: &Topic, count: u64) -> Result<()> {
     try_join_all(callers).await.map(drop)
 }
 
-/// Milliseconds from the end of a delay until a waiting consumer has the message.
+/// Measures how long after its delay expires a message reaches a waiting consumer. Returns the samples in milliseconds.
 async fn lateness(topic: &Topic) -> Result<Vec<f64>> {
     let mut consumer = topic.consume("g").await?;
     let mut samples = Vec::new();
@@ -108,7 +111,8 @@ async fn lateness(topic: &Topic) -> Result<Vec<f64>> {
     Ok(samples)
 }
 
-/// The timers that fire in a second.
+/// Publishes `count` delayed messages that are due simultaneously, and returns the number of timers that fire per
+/// second.
 async fn burst(topic: &Topic, count: u64) -> Result<f64> {
     let due = Instant::now() + Duration::from_secs(5 + count / 25_000);
     publish_delayed(topic, count, due).await?;
