@@ -56,6 +56,6 @@ pub use self::{
 };
 pub use crate::checkpoint::step::{SLICE_BYTES_MAX, SLICE_RECORDS_MAX, StepReport};
 pub use crate::checkpoint::{
-    chain::merge_policy::{FILES_MAX, MERGE_FILES, MERGE_WIDTH},
+    chain::compaction_policy::{COMPACTION_TRIGGER_FILES, COMPACTION_WIDTH, FILES_MAX},
     transfer::offers::OFFERS_MAX,
 };

@@ -185,13 +185,13 @@ pub fn confirm(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) ->
 
 /// Checks that all files can be read and add up to the digest.
 fn prove(files: &mut dyn FileDisk, place: &str, names: &[String], read: &mut impl FnMut(usize)) -> Result<(), Damaged> {
-    let mut merge = MergedReader::open(files, place, names)?;
+    let mut reader = MergedReader::open(files, place, names)?;
     loop {
         let mut slice = Slice::default();
-        let is_end = merge.slice(files, &mut slice, &mut Vec::new())?;
+        let is_end = reader.slice(files, &mut slice, &mut Vec::new())?;
         read(slice.bytes);
         if is_end {
-            return merge.prove();
+            return reader.prove();
         }
     }
 }

@@ -60,7 +60,7 @@ impl Node {
             Input::Contact { peer, level } => self.contact(peer, level, outputs),
             Input::DiskFree { bytes } => self.disk_free(bytes, outputs),
             Input::KeepRoomForMerges => pressure.disk.keep_room_for_merges(),
-            Input::ResumeRoom { kept, merge_bytes } => pressure.disk.resume(kept, merge_bytes),
+            Input::ResumeRoom { kept, compaction_bytes } => pressure.disk.resume(kept, compaction_bytes),
             Input::MemoryBudget { bytes } => self.upkeep.set_memory_budget(bytes),
             Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
@@ -483,7 +483,9 @@ impl Node {
 
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
             CheckpointEvent::Unpinned { first } => return self.snapshots.unpinned(*first),
-            CheckpointEvent::MergeRoom { bytes } => return self.surroundings.pressure.disk.note_merge_bytes(*bytes),
+            CheckpointEvent::MergeRoom { bytes } => {
+                return self.surroundings.pressure.disk.record_compaction_bytes(*bytes);
+            }
             // The shell stops the process; nothing may be done on the strength of this disk any more.
             CheckpointEvent::DiskFailed { .. } => return,
         };

@@ -28,7 +28,7 @@ pub struct NodeStatus {
     /// Whether it refuses client writes because little disk is left.
     pub disk_full: bool,
     /// Whether it takes puts although its disk has no room for a merge of its largest replica, beside the reserve.
-    pub lacks_merge_room: bool,
+    pub lacks_compaction_headroom: bool,
     /// Bytes of data for which its disk has room.
     pub room_bytes: u64,
     /// Whether its log's disk has been silent for an election timeout.
@@ -104,7 +104,7 @@ impl Node {
             node: self.id(),
             shards: self.replicas.iter().map(|replica| self.snapshot_sender.status_of(replica)).collect(),
             disk_full: pressure.is_disk_full(),
-            lacks_merge_room: pressure.disk.lacks_room_for_a_merge(&self.surroundings.settings),
+            lacks_compaction_headroom: pressure.disk.lacks_room_for_a_merge(&self.surroundings.settings),
             room_bytes: self.surroundings.room_bytes(),
             log_stalled: pressure.is_log_stalled(),
             slow: self.pings.slow_reason(),

@@ -35,7 +35,7 @@ pub(super) enum Room {
 
 /// Whether puts leave room for a base merge.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum MergeReserve {
+enum CompactionHeadroom {
     /// The operator has switched it off.
     #[default]
     Off,
@@ -52,8 +52,8 @@ pub(crate) struct DiskRoom {
     /// `None` until the first report.
     free_bytes: Option<u64>,
     /// The room that the largest base merge needs; `None` or an estimate until all replicas are loaded.
-    merge_bytes: Option<u64>,
-    merge_reserve: MergeReserve,
+    compaction_bytes: Option<u64>,
+    headroom: CompactionHeadroom,
     /// The size of the log's segments, with its spares; `None` until its first report.
     log_bytes: Option<u64>,
     /// The bytes that the log has given up while the disk was full, and has not taken back.
@@ -96,65 +96,66 @@ impl DiskRoom {
 
     /// The bytes that puts leave for a merge.
     fn kept_bytes(&self, settings: &Settings) -> u64 {
-        let merge_bytes = self.merge_bytes.unwrap_or(0);
-        if self.merge_reserve == MergeReserve::Kept {
-            return merge_bytes;
+        let compaction_bytes = self.compaction_bytes.unwrap_or(0);
+        if self.headroom == CompactionHeadroom::Kept {
+            return compaction_bytes;
         }
 
         // The log shrinks for the sake of merges. If puts took that room, deletes would again free nothing. Slow writes
         // never make the log large, so the room that it has not taken yet counts too.
         let unused_log_bytes = self.needed_log_bytes(settings).filter(|_| self.keeps_unused_log_bytes);
-        merge_bytes.min(self.lent_bytes).max(unused_log_bytes.unwrap_or(0))
+        compaction_bytes.min(self.lent_bytes).max(unused_log_bytes.unwrap_or(0))
     }
 
     /// The part of `unused_log_bytes` that a merge needs, if it also takes the reserve down to where deletes end.
     /// So a small shard leaves the operator's threshold as it is.
     fn needed_log_bytes(&self, settings: &Settings) -> Option<u64> {
-        let beyond_reserve = self.merge_bytes?.saturating_sub(settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES);
+        let beyond_reserve =
+            self.compaction_bytes?.saturating_sub(settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES);
         Some(beyond_reserve.min(self.unused_log_bytes?))
     }
 
     /// Whether puts go on although a base merge of the largest replica would eat into the reserve.
     pub(crate) fn lacks_room_for_a_merge(&self, settings: &Settings) -> bool {
-        let needed_bytes = settings.disk_reserve_bytes.saturating_add(self.merge_bytes.unwrap_or(0));
-        !self.is_full() && self.merge_reserve != MergeReserve::Kept && self.free_bytes() < needed_bytes
+        let needed_bytes = settings.disk_reserve_bytes.saturating_add(self.compaction_bytes.unwrap_or(0));
+        !self.is_full() && self.headroom != CompactionHeadroom::Kept && self.free_bytes() < needed_bytes
     }
 
     pub(super) fn bytes_wanted(&self, tables_bytes: usize, settings: &Settings) -> u64 {
-        reserve_bytes(tables_bytes, settings).saturating_add(self.merge_bytes.unwrap_or(0))
+        reserve_bytes(tables_bytes, settings).saturating_add(self.compaction_bytes.unwrap_or(0))
     }
 
     pub(crate) fn keep_room_for_merges(&mut self) {
-        if self.merge_reserve == MergeReserve::Off {
-            self.merge_reserve = MergeReserve::Wanted;
+        if self.headroom == CompactionHeadroom::Off {
+            self.headroom = CompactionHeadroom::Wanted;
         }
     }
 
     pub(crate) fn kept_room(&self) -> KeptRoom {
         KeptRoom {
-            wants_merge_room: self.merge_reserve != MergeReserve::Off,
-            has_had_room: self.merge_reserve == MergeReserve::Kept || self.keeps_unused_log_bytes,
+            wants_merge_room: self.headroom != CompactionHeadroom::Off,
+            has_had_room: self.headroom == CompactionHeadroom::Kept || self.keeps_unused_log_bytes,
             lent_bytes: self.lent_bytes,
         }
     }
 
     /// Goes on from the last run, unless the operator has switched the room for a merge on or off since.
-    pub(crate) fn resume(&mut self, kept: KeptRoom, merge_bytes: u64) {
+    pub(crate) fn resume(&mut self, kept: KeptRoom, compaction_bytes: u64) {
         if kept.wants_merge_room != self.kept_room().wants_merge_room {
             return;
         }
 
-        self.merge_bytes = Some(merge_bytes);
+        self.compaction_bytes = Some(compaction_bytes);
         self.lent_bytes = kept.lent_bytes;
         if !kept.wants_merge_room {
             self.keeps_unused_log_bytes = kept.has_had_room;
         } else if kept.has_had_room {
-            self.merge_reserve = MergeReserve::Kept;
+            self.headroom = CompactionHeadroom::Kept;
         }
     }
 
-    pub(crate) fn note_merge_bytes(&mut self, bytes: u64) {
-        self.merge_bytes = Some(bytes);
+    pub(crate) fn record_compaction_bytes(&mut self, bytes: u64) {
+        self.compaction_bytes = Some(bytes);
     }
 
     pub(super) fn note_log(&mut self, report: &LogReport) {
@@ -177,10 +178,10 @@ impl DiskRoom {
 
         // The room for a merge is kept only from the time at which the disk first has it. Otherwise an upgrade would
         // stop the puts of a nearly full node.
-        if self.merge_reserve == MergeReserve::Wanted && self.merge_bytes.is_some_and(has_room_for) {
-            self.merge_reserve = MergeReserve::Kept;
+        if self.headroom == CompactionHeadroom::Wanted && self.compaction_bytes.is_some_and(has_room_for) {
+            self.headroom = CompactionHeadroom::Kept;
         }
-        if self.merge_reserve == MergeReserve::Off && self.needed_log_bytes(settings).is_some_and(has_room_for) {
+        if self.headroom == CompactionHeadroom::Off && self.needed_log_bytes(settings).is_some_and(has_room_for) {
             self.keeps_unused_log_bytes = true;
         }
 
@@ -195,7 +196,7 @@ impl DiskRoom {
         } else {
             Room::ForDeletes
         };
-        self.has_only_merge_room = self.is_full() && self.merge_reserve != MergeReserve::Off && has_room_for(0);
+        self.has_only_merge_room = self.is_full() && self.headroom != CompactionHeadroom::Off && has_room_for(0);
     }
 }
 
@@ -227,7 +228,7 @@ mod tests {
     fn puts_leave_room_for_the_largest_merge() {
         let mut disk = DiskRoom::default();
         disk.keep_room_for_merges();
-        disk.note_merge_bytes(500);
+        disk.record_compaction_bytes(500);
 
         let rooms = [600, 599, 50, 49, 600].map(|free_bytes| room_at(&mut disk, free_bytes));
         assert_eq!(rooms, [Room::Enough, Room::ForDeletes, Room::ForDeletes, Room::Spent, Room::Enough]);
@@ -242,7 +243,7 @@ mod tests {
         disk.keep_room_for_merges();
         assert_eq!(room_at(&mut disk, 300), Room::Enough);
 
-        disk.note_merge_bytes(500);
+        disk.record_compaction_bytes(500);
         assert_eq!(room_at(&mut disk, 300), Room::Enough);
         assert!(disk.lacks_room_for_a_merge(&settings()));
 
@@ -264,7 +265,7 @@ mod tests {
     fn a_restart_keeps_the_room_that_the_node_has_had_unless_it_is_switched_off() {
         let mut disk = DiskRoom::default();
         disk.keep_room_for_merges();
-        disk.note_merge_bytes(500);
+        disk.record_compaction_bytes(500);
         assert_eq!(room_at(&mut restarted(&disk, true), 300), Room::Enough);
 
         room_at(&mut disk, 600);
@@ -277,7 +278,7 @@ mod tests {
         for (first_log_bytes, usual_bytes) in [(400, 0), (100, 400)] {
             let report = |bytes| LogReport { bytes, usual_bytes, ..LogReport::default() };
             let mut disk = DiskRoom::default();
-            disk.note_merge_bytes(500);
+            disk.record_compaction_bytes(500);
             disk.note_log(&report(first_log_bytes));
             room_at(&mut disk, 400);
             room_at(&mut disk, 99);
@@ -293,7 +294,7 @@ mod tests {
     #[test]
     fn a_chosen_reserve_replaces_the_room_for_a_merge() {
         let mut disk = DiskRoom::default();
-        disk.note_merge_bytes(500);
+        disk.record_compaction_bytes(500);
 
         let rooms = [600, RESERVE, RESERVE - 1].map(|free_bytes| room_at(&mut disk, free_bytes));
         assert_eq!(rooms, [Room::Enough, Room::Enough, Room::ForDeletes]);
@@ -302,7 +303,7 @@ mod tests {
     #[test]
     fn the_room_that_the_log_gives_up_is_for_merges() {
         let mut disk = DiskRoom::default();
-        disk.note_merge_bytes(500);
+        disk.record_compaction_bytes(500);
         note_log(&mut disk, 400);
         assert_eq!(room_at(&mut disk, 99), Room::ForDeletes);
 
@@ -320,17 +321,17 @@ mod tests {
             disk.note_log(&LogReport { bytes, usual_bytes: 400, ..LogReport::default() });
         };
         let mut disk = DiskRoom::default();
-        disk.note_merge_bytes(500);
+        disk.record_compaction_bytes(500);
         note_log(&mut disk, 100);
         assert_eq!(room_at(&mut disk, 399), Room::Enough, "an upgrade stops no puts");
 
         assert_eq!(room_at(&mut disk, 400), Room::Enough);
         assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
 
-        disk.note_merge_bytes(RESERVE / 2);
+        disk.record_compaction_bytes(RESERVE / 2);
         assert_eq!(room_at(&mut disk, RESERVE), Room::Enough, "the reserve has room for this merge");
 
-        disk.note_merge_bytes(500);
+        disk.record_compaction_bytes(500);
         note_log(&mut disk, 400);
         assert_eq!(room_at(&mut disk, RESERVE), Room::Enough);
     }

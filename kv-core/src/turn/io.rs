@@ -82,7 +82,7 @@ pub enum Input {
         /// That room.
         kept: KeptRoom,
         /// The size of the largest replica's files, which stands for its merge until all replicas are loaded.
-        merge_bytes: u64,
+        compaction_bytes: u64,
     },
     /// The node's memory budget, given once at the start. A small budget makes its leaders evict idle sessions sooner.
     MemoryBudget {

@@ -123,7 +123,7 @@ impl Server {
         let last_limits = RunLimits::load(&mut directory.files());
         let (log, recovered) = open_log(&directory, last_limits, &shared)?;
         let mut files = GuardedFiles::checkpoints(&shared.guard, shared.host.files_max())?;
-        let (footers, merge_bytes) = newest_checkpoints(&mut files)?;
+        let (footers, compaction_bytes) = newest_checkpoints(&mut files)?;
         let store = KeyIndex::open(
             files.inventory(),
             shared.memory.index_bytes as u64,
@@ -162,7 +162,7 @@ impl Server {
             index: store.clone(),
             tick: Duration::from_micros(config.settings.tick_micros),
             description: OwnDescription::new(description, &config),
-            room_inputs: last_run::room_inputs(last_limits, &config, merge_bytes),
+            room_inputs: last_run::room_inputs(last_limits, &config, compaction_bytes),
         };
 
         let inbox = Arc::clone(&shared.inbox);

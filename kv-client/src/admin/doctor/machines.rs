@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub(super) const CHECKS: &[Check] =
-    &[lost_files, full_disks, stalled_disks, slow_nodes, syncs, clocks, files, merge_room, index_memory];
+    &[lost_files, full_disks, stalled_disks, slow_nodes, syncs, clocks, files, compaction_headroom, index_memory];
 
 /// A disk is slow if a tenth of its syncs take longer.
 const SYNC_SECONDS_MAX: f64 = 0.05;
@@ -133,7 +133,7 @@ fn files(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::warning("file-limit", what, "Raise `ulimit -n`, or `LimitNOFILE` in systemd, and restart the node."))
 }
 
-fn merge_room(evidence: &Evidence<'_>) -> Option<Finding> {
+fn compaction_headroom(evidence: &Evidence<'_>) -> Option<Finding> {
     let (nodes, ()) = evidence.vitals_with(|vitals| vitals.lacks_merge_room.then_some(()))?;
 
     let what = format!("Puts go on, but the disk has no room to merge the largest shard on {nodes}");

@@ -73,7 +73,7 @@ fn indivisible_shard(shards: [Vec<u64>; 3]) -> Option<Finding> {
     found("indivisible-shard", vitals, false)
 }
 
-fn merge_room(lacks: [bool; 3]) -> Option<Finding> {
+fn compaction_headroom(lacks: [bool; 3]) -> Option<Finding> {
     found("merge-room", lacks.map(|lacks_merge_room| v1::Vitals { lacks_merge_room, ..Default::default() }), false)
 }
 
@@ -155,10 +155,10 @@ fn no_shard_is_indivisible_unless_its_leader_says_so() {
 }
 
 #[test]
-fn a_node_that_takes_puts_without_room_for_a_merge_is_named() {
-    assert_eq!(merge_room([false; 3]), None);
+fn a_node_that_accepts_puts_without_compaction_headroom_is_reported() {
+    assert_eq!(compaction_headroom([false; 3]), None);
 
-    let finding = merge_room([false, true, false]).unwrap();
+    let finding = compaction_headroom([false, true, false]).unwrap();
     assert_eq!(finding.severity, Severity::Warning);
     assert!(finding.what.ends_with("on node 2"), "{finding:?}");
     assert!(finding.advice.contains("`--disk-reserve-bytes`"), "{finding:?}");

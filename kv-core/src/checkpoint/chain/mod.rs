@@ -4,10 +4,10 @@
 //! valid. A checkpoint from a peer is prepared as `staging-<hash>` and becomes the next set by one rename, so that
 //! after a crash there are either the old files or the new ones, never a mixture.
 
+pub(crate) mod compaction_policy;
 pub(crate) mod confirmed;
 pub(crate) mod hash_cache;
 pub(crate) mod known;
-pub(crate) mod merge_policy;
 
 use std::collections::BTreeMap;
 

@@ -6,10 +6,10 @@ use super::scrub::Scrub;
 use crate::{
     checkpoint::{
         chain::{
+            compaction_policy::{CompactionDeferral, Compressing, busy_deferral_factor},
             directory,
             hash_cache::LONG_VALUE_FACTOR,
             known::ReplicaFiles,
-            merge_policy::{Compressing, Patience, busy_patience},
             set_directory, sets,
         },
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
@@ -114,9 +114,9 @@ impl WorkerContext {
         self.live_bytes < self.memory_bytes
     }
 
-    pub(crate) fn patience(&self, known: &ReplicaFiles, free_bytes: u64) -> Patience {
+    pub(crate) fn compaction_deferral(&self, known: &ReplicaFiles, free_bytes: u64) -> CompactionDeferral {
         let is_busy = known.takes_long_values && self.scrubs_before_rest > 0;
-        Patience { factor: busy_patience(self.live_bytes, self.memory_bytes, free_bytes), is_busy }
+        CompactionDeferral { factor: busy_deferral_factor(self.live_bytes, self.memory_bytes, free_bytes), is_busy }
     }
 
     /// The bound for a new step.

@@ -1,11 +1,11 @@
 //! The long tasks of the checkpoint thread. Each advances in bounded steps, so that none delays the others.
 
 pub(crate) mod child_sum;
+pub(crate) mod compaction;
 mod confirmed_reader;
 pub(crate) mod context;
 pub(crate) mod leftovers;
 pub(crate) mod load;
-pub(crate) mod merge;
 pub(crate) mod proof;
 pub(crate) mod scrub;
 pub(crate) mod slices;

@@ -67,7 +67,7 @@ enum Phase {
 }
 
 struct Copy {
-    merge: MergedReader,
+    reader: MergedReader,
     writer: FileWriter,
     sum: RecordSum,
     split_child: SplitChild,
@@ -206,8 +206,9 @@ impl SplitCopyTask {
             cx.store.reset(self.to)?;
         }
 
-        let merge = MergedReader::open(cx.files.as_mut(), &source, &names)?;
-        let header = merge.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
+        let reader = MergedReader::open(cx.files.as_mut(), &source, &names)?;
+        let header =
+            reader.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
             Goal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
             // The job has waited for so long that the parent may have discarded the records.
@@ -233,7 +234,7 @@ impl SplitCopyTask {
             size: size.filter(|_| base.is_some()).unwrap_or_default(),
             ..CopiedState::default()
         };
-        let copy = Copy { made, merge, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
+        let copy = Copy { made, reader, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
         self.phase = Phase::Copy(Box::new(copy));
         Ok(Progress::More)
     }
@@ -273,7 +274,7 @@ impl Copy {
     fn step(&mut self, to: ReplicaId, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Option<Phase>, Failure> {
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = self.merge.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
+        let is_end = self.reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
         slice.report(step);
 
         let own = |(key, value): (Bytes, Option<Bytes>)| Some((self.split_child.own_key(&key)?, value));
@@ -307,7 +308,7 @@ impl Copy {
 
         // Only a whole chain adds up to its digest. Deltas alone were verified by their hashes.
         if !self.is_delta {
-            self.merge.prove()?;
+            self.reader.prove()?;
         }
 
         let header = self.split_child.header();

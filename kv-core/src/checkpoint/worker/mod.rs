@@ -7,7 +7,7 @@
 //! a simulated crash can happen between any two steps. Only a scan over a tree of files passes any number of deleted
 //! keys.
 
-mod merges;
+mod compactions;
 mod split_children;
 mod stagings;
 mod states;
@@ -18,13 +18,13 @@ use std::{
 };
 
 use self::{
-    merges::MergeLane,
+    compactions::CompactionLane,
     split_children::SplitLane,
     stagings::StagingLane,
     states::{OtherLanes, StateLane},
 };
 use super::{
-    chain::{confirmed::note_confirmed, directory, merge_policy::MergeBounds, set_directory},
+    chain::{compaction_policy::CompactionThresholds, confirmed::note_confirmed, directory, set_directory},
     format::compression::COMPRESSED_BLOCK_BYTES,
     job::{CheckpointEvent, CheckpointJob},
     step::{SLICE_RECORDS_MAX, StepReport},
@@ -45,7 +45,7 @@ pub struct Worker {
     offer_jobs: VecDeque<CheckpointJob>,
     stagings: StagingLane,
     states: StateLane,
-    merges: MergeLane,
+    compactions: CompactionLane,
     splits: SplitLane,
     /// The lane that has the next turn.
     turn: usize,
@@ -73,7 +73,7 @@ impl Worker {
             offer_jobs: VecDeque::new(),
             stagings: StagingLane::default(),
             states: StateLane::default(),
-            merges: MergeLane::new(),
+            compactions: CompactionLane::new(),
             splits: SplitLane::default(),
             turn: 0,
             scrub: None,
@@ -101,10 +101,10 @@ impl Worker {
     }
 
     /// Sets the number of deltas at which they are merged. Only simulations set it, since they are too short to make
-    /// [`MERGE_FILES`](super::MERGE_FILES).
+    /// [`COMPACTION_TRIGGER_FILES`](super::COMPACTION_TRIGGER_FILES).
     #[must_use]
-    pub fn with_merges_of(mut self, deltas: usize) -> Self {
-        self.merges.bounds = MergeBounds::of(deltas);
+    pub fn with_compaction_trigger(mut self, deltas: usize) -> Self {
+        self.compactions.thresholds = CompactionThresholds::of(deltas);
         self
     }
 
@@ -137,13 +137,13 @@ impl Worker {
             CheckpointJob::Scrub { shard, replica, is_disk_full, free_bytes } => {
                 // The merges get these figures from every scrub job, even one whose slices are dropped below because an
                 // earlier scrub still waits.
-                self.merges.is_disk_full = *is_disk_full;
-                self.merges.note_free_bytes(*free_bytes);
+                self.compactions.is_disk_full = *is_disk_full;
+                self.compactions.note_free_bytes(*free_bytes);
 
                 let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
                 self.scrub.get_or_insert((*shard, *replica, slices));
                 self.cx.count_scrub();
-                self.merges.count_scrub(&self.cx, &self.splits, *shard, *replica);
+                self.compactions.count_scrub(&self.cx, &self.splits, *shard, *replica);
                 return;
             }
             &CheckpointJob::Pin { replica, index } => {
@@ -227,7 +227,7 @@ impl Worker {
         let has_work = !self.offer_jobs.is_empty()
             || self.stagings.has_work()
             || self.states.has_work()
-            || self.merges.has_work()
+            || self.compactions.has_work()
             || self.splits.has_work()
             || self.scrub.is_some();
         self.is_stopped || !has_work
@@ -249,24 +249,24 @@ impl Worker {
     /// Whether only the long tasks of a split are left. Nobody waits for them, so the thread may pause between steps.
     #[must_use]
     pub fn can_wait(&self) -> bool {
-        (self.merges.has_work() || self.splits.has_work())
+        (self.compactions.has_work() || self.splits.has_work())
             && self.offer_jobs.is_empty()
             && !self.stagings.has_work()
             && !self.states.has_work()
-            && self.merges.can_wait()
+            && self.compactions.can_wait()
             && self.splits.can_wait()
     }
 
     /// Whether a merge is under way or waits.
     #[must_use]
-    pub fn has_merges(&self) -> bool {
-        self.merges.has_work()
+    pub fn has_compactions(&self) -> bool {
+        self.compactions.has_work()
     }
 
     /// The number of replicas that serve from stored indexes, and whose files were not read yet.
     #[must_use]
     pub fn unproven_replicas(&self) -> usize {
-        self.merges.unproven()
+        self.compactions.unproven()
     }
 
     /// Whether a replica is loaded, and this process has read all its files and found no damage.
@@ -277,12 +277,12 @@ impl Worker {
 
     /// Runs a step of a lane. Returns whether it had work.
     fn lane(&mut self, lane: usize, step: &mut StepReport) -> Result<bool, DiskError> {
-        let Self { cx, stagings, states, merges, splits, .. } = self;
+        let Self { cx, stagings, states, compactions, splits, .. } = self;
         match lane {
             0 => self.offers(step),
             1 => stagings.step(cx, step),
-            2 => states.step(cx, OtherLanes { merges, splits, stagings }, step),
-            3 => merges.step(cx, splits, step),
+            2 => states.step(cx, OtherLanes { compactions, splits, stagings }, step),
+            3 => compactions.step(cx, splits, step),
             _ => splits.step(cx, step),
         }
     }
@@ -300,7 +300,7 @@ impl Worker {
 
         // While replicas are being loaded, the largest may not be known yet.
         if !self.states.is_loading() {
-            let bytes = self.merges.room_bytes(&self.cx);
+            let bytes = self.compactions.room_bytes(&self.cx);
             if self.merge_room_bytes.replace(bytes) != Some(bytes) {
                 step.events.push(CheckpointEvent::MergeRoom { bytes });
             }
@@ -392,7 +392,7 @@ impl Worker {
         step.events.push(CheckpointEvent::Confirmed { shard, replica, index });
 
         // The merge policy goes by the confirmed files, so a merge may have become due.
-        self.merges.queue_if_due(&self.cx, &self.splits, shard, replica);
+        self.compactions.queue_if_due(&self.cx, &self.splits, shard, replica);
         Ok(())
     }
 }

@@ -6,7 +6,7 @@
 
 use std::collections::VecDeque;
 
-use super::{merges::MergeLane, split_children::SplitLane, stagings::StagingLane};
+use super::{compactions::CompactionLane, split_children::SplitLane, stagings::StagingLane};
 use crate::{
     checkpoint::{
         chain::known::ReplicaFiles,
@@ -42,7 +42,7 @@ pub(super) struct StateLane {
 
 /// The lanes whose work on a replica's files has to wait or to end when this lane replaces those files.
 pub(super) struct OtherLanes<'a> {
-    pub(super) merges: &'a mut MergeLane,
+    pub(super) compactions: &'a mut CompactionLane,
     pub(super) splits: &'a mut SplitLane,
     pub(super) stagings: &'a mut StagingLane,
 }
@@ -64,20 +64,20 @@ impl StateLane {
         others: OtherLanes<'_>,
         step: &mut StepReport,
     ) -> Result<bool, DiskError> {
-        if let Some(job) = self.next_job(cx, others.merges).and_then(|next| self.jobs.remove(next)) {
+        if let Some(job) = self.next_job(cx, others.compactions).and_then(|next| self.jobs.remove(next)) {
             return self.begin(job, cx, others, step).map(|()| true);
         }
 
         // A checkpoint leaves every other turn to a load. It leaves even more turns while merges are late: the
         // memtables then fill and slow the clients down, until the merges have caught up.
-        let gives_way = self.turns_to_leave > 0 && (self.load.is_some() || others.merges.has_work());
+        let gives_way = self.turns_to_leave > 0 && (self.load.is_some() || others.compactions.has_work());
         if self.write.is_none() || gives_way {
             self.turns_to_leave = self.turns_to_leave.saturating_sub(1);
             return self.step_load(cx, others, step);
         }
 
         point!(CheckpointBesideLoad if self.load.is_some());
-        self.turns_to_leave = others.merges.lateness(cx, self.growing()).max(self.load.is_some().into());
+        self.turns_to_leave = others.compactions.urgency(cx, self.growing()).max(self.load.is_some().into());
         self.step_write(cx, others, step)
     }
 
@@ -101,7 +101,7 @@ impl StateLane {
             Ok(Progress::More) => return Ok(true),
             Ok(Progress::Done) => {
                 if cx.is_unproven(loading.replica) {
-                    others.merges.queue_proof(loading.shard, loading.replica);
+                    others.compactions.queue_proof(loading.shard, loading.replica);
                 }
             }
             // These two failures say nothing about the files, and a peer's checkpoint would meet them too. So the load
@@ -125,7 +125,7 @@ impl StateLane {
         let Some(task) = &mut self.write else { return Ok(false) };
         match task.step(cx, step) {
             Ok(Progress::More) => return Ok(true),
-            Ok(Progress::Done) => others.merges.queue_if_due(cx, others.splits, task.shard(), task.replica()),
+            Ok(Progress::Done) => others.compactions.queue_if_due(cx, others.splits, task.shard(), task.replica()),
             // No acknowledgement depends on an unfinished checkpoint.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 task.abandon(cx.files.as_mut())?;
@@ -153,11 +153,11 @@ impl StateLane {
         match job {
             CheckpointJob::Forget { replica } => {
                 // A merge ends first, or it would go on with files that are gone.
-                others.merges.abandon(cx.files.as_mut(), replica)?;
+                others.compactions.abandon(cx.files.as_mut(), replica)?;
                 cx.forget(replica)?;
             }
             CheckpointJob::Destroy { replica } => {
-                others.merges.abandon(cx.files.as_mut(), replica)?;
+                others.compactions.abandon(cx.files.as_mut(), replica)?;
                 others.splits.drop_replica(cx, replica, step)?;
                 others.stagings.drop_replica(replica);
                 cx.destroy(replica)?;
@@ -165,12 +165,12 @@ impl StateLane {
             }
 
             CheckpointJob::Load { shard, replica, at_least, install, initial } => {
-                others.merges.abandon(cx.files.as_mut(), replica)?;
+                others.compactions.abandon(cx.files.as_mut(), replica)?;
                 // No merge may begin before the load's first step either.
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 let had_failed = cx.replicas.get(&replica).is_some_and(|known| known.has_failed);
                 let loading = Loading { shard, replica, had_failed };
-                assert!(!others.merges.is_merging(replica), "no merge changes the files that a load reads");
+                assert!(!others.compactions.is_compacting(replica), "no merge changes the files that a load reads");
                 let wanted = Wanted { shard, replica, at_least, install, initial };
                 self.load = Some((Box::new(LoadTask::new(wanted)), loading));
             }
@@ -184,7 +184,7 @@ impl StateLane {
     }
 
     /// The position of the first job that can begin. A checkpoint that waits for a merge holds up no other replica.
-    fn next_job(&self, cx: &WorkerContext, merges: &MergeLane) -> Option<usize> {
+    fn next_job(&self, cx: &WorkerContext, compactions: &CompactionLane) -> Option<usize> {
         let replica = |job: &CheckpointJob| match job {
             CheckpointJob::Load { replica, .. }
             | CheckpointJob::Write { replica, .. }
@@ -197,12 +197,13 @@ impl StateLane {
 
         // The chain must stay short enough to be offered to a peer. But a checkpoint waits only for a merge that is
         // running or queued, since nothing else would end the wait.
-        let awaits_merge = |replica| cx.file_count(replica) >= merges.bounds.files_max && merges.is_merging(replica);
+        let awaits_compaction =
+            |replica| cx.file_count(replica) >= compactions.thresholds.files_max && compactions.is_compacting(replica);
 
         // A job may overtake those of other replicas, but never one of its own.
         self.jobs.iter().enumerate().position(|(at, job)| {
             let has_place = match job {
-                CheckpointJob::Write { replica, .. } => self.write.is_none() && !awaits_merge(*replica),
+                CheckpointJob::Write { replica, .. } => self.write.is_none() && !awaits_compaction(*replica),
                 _ => self.load.is_none(),
             };
             has_place

@@ -56,7 +56,7 @@ fn a_disk_that_is_nearly_full_can_be_emptied() {
 }
 
 #[test]
-fn a_node_reports_half_of_its_free_space_as_room_unless_a_merge_needs_more() {
+fn a_node_reports_half_of_its_free_space_as_usable_unless_a_compaction_needs_more() {
     const MIB: u64 = 1024 * 1024;
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let node = NodeId(1);

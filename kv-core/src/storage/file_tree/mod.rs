@@ -124,7 +124,7 @@ impl<F: OpenFile> FileTree<F> {
             return Err(StoreError(format!("{} does not fit the other files of its tree", file.path())));
         }
 
-        point!(FileTreeMerged if first < end);
+        point!(FileTreeCompacted if first < end);
         // Deltas that were written during a merge stay behind the merged file.
         let mut files = self.files.clone();
         files.splice(first..end, [Arc::new(IndexedFile { file, index })]);

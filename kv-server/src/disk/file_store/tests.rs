@@ -52,7 +52,7 @@ impl Bench {
             FileGuard::new(DataPath::hold(directory.path()).unwrap(), &Arc::default(), &Metrics::new()).unwrap();
         let files = GuardedFiles::checkpoints(&Arc::new(guard), 0).unwrap();
         let store = KeyIndex::new(files.inventory(), FileLimits { memory_bytes_max, open_max }, meters);
-        let worker = Worker::new(Box::new(files), Box::new(store.clone())).with_merges_of(4);
+        let worker = Worker::new(Box::new(files), Box::new(store.clone())).with_compaction_trigger(4);
         Self { directory, store, worker, level: Level::FIRST }
     }
 
@@ -141,7 +141,7 @@ fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
 }
 
 #[test]
-fn a_reader_keeps_the_files_that_a_merge_removes() {
+fn a_reader_keeps_the_files_that_a_compaction_removes() {
     let mut bench = Bench::new(1 << 20, 1);
     let replica = ReplicaId(1);
     bench.load(replica);
@@ -299,9 +299,9 @@ fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
 const PINS: [ReplicaId; 2] = [ReplicaId(1 << 63), ReplicaId(1 << 63 | 1)];
 
 #[test]
-fn pins_keep_the_files_that_merges_replace_and_the_index_does_not_count_them() {
+fn pins_keep_the_files_that_compactions_replace_and_the_index_does_not_count_them() {
     let replica = ReplicaId(1);
-    let merged_under = |pins: &[ReplicaId]| {
+    let compacted_under = |pins: &[ReplicaId]| {
         let mut bench = Bench::new(1 << 20, 1);
         bench.load(replica);
         bench.write(replica, 2, 0..500);
@@ -312,8 +312,8 @@ fn pins_keep_the_files_that_merges_replace_and_the_index_does_not_count_them() {
         (4..12).for_each(|index| bench.write(replica, index, 0..600));
         (bench, pinned)
     };
-    let (plain, _) = merged_under(&[]);
-    let (bench, pinned) = merged_under(&PINS);
+    let (plain, _) = compacted_under(&[]);
+    let (bench, pinned) = compacted_under(&PINS);
     let store = &bench.store;
 
     assert!(!bench.directory.path().join("checkpoints/r1/set-1/base-2").exists());
@@ -358,7 +358,7 @@ fn replaced_files_take_their_descriptors_from_the_cache_of_open_files() {
 }
 
 #[test]
-fn cached_rows_follow_checkpoints_merges_and_pins_and_leave_with_their_files() {
+fn cached_rows_follow_checkpoints_compactions_and_pins_and_leave_with_their_files() {
     let mut bench = Bench::new(1 << 20, 100);
     let replica = ReplicaId(1);
     bench.load(replica);

@@ -59,7 +59,7 @@ fn report(shards: Vec<ShardStatus>) -> Report {
         node: NodeId(1),
         shards,
         disk_full: false,
-        lacks_merge_room: false,
+        lacks_compaction_headroom: false,
         room_bytes: 0,
         log_stalled: false,
         has_undecided: false,

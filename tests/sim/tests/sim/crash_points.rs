@@ -10,7 +10,7 @@ fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
     assert_eq!(summary.failure, None);
     let looks = summary.looks;
     assert!(looks.checkpoints > 100, "{looks:?}");
-    assert!(looks.merges > 0, "{looks:?}");
+    assert!(looks.major_compactions > 0, "{looks:?}");
     assert!(looks.recycled > 5, "{looks:?}");
     assert!(looks.installs > 0, "{looks:?}");
     assert!(looks.states_lost > 0, "{looks:?}");

@@ -49,7 +49,7 @@ impl Node {
         let index = KeyIndex::open(files.inventory(), 1 << 20, 256, &metrics);
         files.connect(index.clone(), unlisted_counter());
 
-        let worker = Worker::new(Box::new(files.clone()), Box::new(index.clone())).with_merges_of(2);
+        let worker = Worker::new(Box::new(files.clone()), Box::new(index.clone())).with_compaction_trigger(2);
         let mut node = Self { worker, index, files, confirmed: LogIndex(0), _directory: directory };
         let initial = Some(header(1));
         let load =

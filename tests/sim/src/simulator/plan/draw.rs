@@ -4,7 +4,7 @@
 
 use fastrand::Rng;
 use kv_core::{
-    checkpoint::{MERGE_FILES, SLICE_RECORDS_MAX},
+    checkpoint::{COMPACTION_TRIGGER_FILES, SLICE_RECORDS_MAX},
     inbox::Limits,
     message::CHUNK_BYTES_MAX,
     settings::Settings,
@@ -62,7 +62,7 @@ impl Plan {
             spares_max: 0,
             chunk_bytes_max: draw_chunk(seed),
             slice_records_max: draw_slice(seed),
-            merge_deltas: draw_merges(seed),
+            merge_deltas: draw_compaction_deltas(seed),
             storage: Storage::draw(seed),
             costs: Costs { install_micros_max: draw_install(seed), ..draw_costs(&mut rng) },
             links: draw_links(&mut rng, &settings),
@@ -96,7 +96,7 @@ impl Plan {
         plan.draw_unaware();
         plan.names = Names::draw(seed, has_faults);
         plan.streams_cut = u64::from(has_faults && plan.stream("cut streams").u32(..6) == 0);
-        plan.draw_full_merges();
+        plan.draw_disk_full_compactions();
         plan.draw_refetched();
         plan.draw_cold_reads();
         plan.tighten();
@@ -128,7 +128,7 @@ impl Plan {
             spares_max: 0,
             chunk_bytes_max: CHUNK_BYTES_MAX,
             slice_records_max: SLICE_RECORDS_MAX,
-            merge_deltas: MERGE_FILES,
+            merge_deltas: COMPACTION_TRIGGER_FILES,
             storage: Storage::default(),
             costs: Costs {
                 turn_micros: 20,
@@ -245,9 +245,9 @@ fn draw_slice(seed: u64) -> usize {
 }
 
 /// In a quarter of all runs checkpoints are merged all the time.
-fn draw_merges(seed: u64) -> usize {
+fn draw_compaction_deltas(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "merges"));
-    if rng.u32(..4) == 0 { [2, 4, 8][rng.usize(..3)] } else { MERGE_FILES }
+    if rng.u32(..4) == 0 { [2, 4, 8][rng.usize(..3)] } else { COMPACTION_TRIGGER_FILES }
 }
 
 fn draw_costs(rng: &mut Rng) -> Costs {

@@ -31,7 +31,7 @@ pub struct Counts {
     /// Streams of files that were cut off.
     pub streams_cut: u64,
     /// Merges that found a full disk.
-    pub full_merges: u64,
+    pub disk_full_compactions: u64,
     /// Checkpoints from peers that rotted as soon as they had arrived, and were fetched again while their node was
     /// killed.
     pub refetched: u64,
@@ -147,7 +147,7 @@ impl Counts {
             ("disk-put-back", self.put_back),
             ("leader-lost", self.losses),
             ("leader-unaware", self.unaware),
-            ("merge-full", self.full_merges),
+            ("merge-full", self.disk_full_compactions),
             ("node-drained", self.drained),
             ("node-joins", self.joined),
             ("node-leaves", self.leaving),
@@ -236,8 +236,8 @@ impl fmt::Display for Report {
         if counts.refetched > 0 {
             writeln!(f, "  {} checkpoints from peers that rotted and came again", counts.refetched)?;
         }
-        if counts.full_merges > 0 {
-            writeln!(f, "  {} disks full under a merge", counts.full_merges)?;
+        if counts.disk_full_compactions > 0 {
+            writeln!(f, "  {} disks full under a merge", counts.disk_full_compactions)?;
         }
         if counts.losses > 0 {
             writeln!(f, "  {} leaders lost with what they had just acknowledged", counts.losses)?;

@@ -23,13 +23,13 @@ pub const RARE: &[Point] = &[
     Point::AsyncWaitedForAFullSession,
     Point::AsyncWaitedForCommands,
     Point::AsyncWaitedForTwo,
-    Point::DeltasMerged,
+    Point::DeltasCompacted,
     Point::FileHereWasRotten,
     Point::HandOverLogFull,
     Point::LogKeptLongEnough,
     Point::LogWrittenToShrink,
     Point::MapConfirmedByTwo,
-    Point::MergeAbandoned,
+    Point::CompactionAbandoned,
     Point::OfferWhileInstalling,
     Point::RefusedForLogFiles,
     Point::SegmentHalfMade,
@@ -47,7 +47,7 @@ pub const ELSEWHERE: &[(Point, Elsewhere)] = &[
     // A drawn run has too few keys with deadlines to fill an expiry.
     (Point::ExpiryWentOn, Elsewhere::Test("kv-core/src/node/tests/expiry.rs")),
     // No base merge is due for less than 4 MiB, and a drawn run has less data than that.
-    (Point::MergeForAFullDisk, Elsewhere::Test("tests/sim/tests/sim/checkpoint/merge_room.rs")),
+    (Point::CompactionForAFullDisk, Elsewhere::Test("tests/sim/tests/sim/checkpoint/merge_room.rs")),
     // A replica puts the pieces in order before the checkpoint thread gets them.
     (Point::PieceElsewhere, Elsewhere::Test("tests/sim/tests/sim/checkpoint/install.rs")),
     (Point::ProposedTooMuch, Elsewhere::Script("refusal_too_much_undecided")),

@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use kv_core::{
-    checkpoint::{COMPRESSED_BLOCK_BYTES, MERGE_WIDTH, SLICE_RECORDS_MAX},
+    checkpoint::{COMPACTION_WIDTH, COMPRESSED_BLOCK_BYTES, SLICE_RECORDS_MAX},
     disk::{Span, StateStore},
     file_tree::IndexPlan,
     level::Level,
@@ -40,7 +40,7 @@ fn a_file_of_level_4_shrinks() {
 }
 
 #[test]
-fn a_large_fresh_delta_stays_raw_until_it_is_merged() {
+fn a_large_fresh_delta_stays_raw_until_it_is_compacted() {
     let texts = |keys: Range<usize>| Changes::from_iter(keys.map(|key| (key, Some(b"text ".repeat(2_000)))));
     let history = history([0..200, 200..250, 250..305, 305..650].map(|keys| (COMPRESSED, texts(keys))).into());
     let mut bench = Bench::found(&history);
@@ -90,7 +90,7 @@ fn random_values_give_no_compressed_block() {
 /// A base of so many keys, and enough deltas for a merge. The level rises with the third delta.
 fn history_across_the_raise(base_keys: usize) -> History {
     let mut checkpoints = vec![(RAW, texts(0..base_keys, 0))];
-    for delta in 1..=MERGE_WIDTH {
+    for delta in 1..=COMPACTION_WIDTH {
         let level = if delta < 3 { RAW } else { COMPRESSED };
         let changes = [texts(10 * delta..10 * delta + 30, delta), deletes(delta..delta + 2)].concat();
         checkpoints.push((level, changes));
@@ -131,15 +131,15 @@ fn a_chain_of_two_formats_is_read_loaded_and_moved_whole() {
 }
 
 #[test]
-fn a_merge_of_two_formats_gives_format_2() {
+fn a_compaction_of_two_formats_gives_format_2() {
     // The deltas outweigh the small base, so they are merged with it. The large one stays as it is.
     for (base_keys, formats) in [(20, &[2_u8][..]), (1_000, &[1, 2][..])] {
         let history = history_across_the_raise(base_keys);
         let mut bench = Bench::found(&history);
-        bench.write(&history, 1..=MERGE_WIDTH + 1);
+        bench.write(&history, 1..=COMPACTION_WIDTH + 1);
 
         assert_eq!(bench.formats(), formats);
-        assert_whole(&bench, &history, MERGE_WIDTH + 1);
+        assert_whole(&bench, &history, COMPACTION_WIDTH + 1);
     }
 }
 
@@ -200,7 +200,7 @@ fn lookups_and_scans_equal_a_model_however_little_memory_the_indexes_have() {
 
 #[test]
 fn the_same_records_give_the_same_files_in_steps_of_any_size() {
-    for (history, last) in [(mixed_history(), 3), (history_across_the_raise(20), MERGE_WIDTH + 1)] {
+    for (history, last) in [(mixed_history(), 3), (history_across_the_raise(20), COMPACTION_WIDTH + 1)] {
         let contents = |records_max: usize| {
             let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| {
                 worker.with_compression(SMALL_BLOCK_BYTES).with_slices_of(records_max)

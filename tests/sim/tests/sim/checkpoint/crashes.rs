@@ -1,7 +1,7 @@
 //! Losses of power and kills at every step of writing, inserting, merging and loading.
 
 use kv_core::{
-    checkpoint::{MERGE_WIDTH, newest_footers},
+    checkpoint::{COMPACTION_WIDTH, newest_footers},
     types::LogIndex,
 };
 
@@ -11,7 +11,7 @@ use crate::checkpoint::{
 };
 
 /// Enough checkpoints for several merges.
-const CHECKPOINTS: usize = 4 * MERGE_WIDTH + 3;
+const CHECKPOINTS: usize = 4 * COMPACTION_WIDTH + 3;
 
 fn history() -> History {
     History::new(1, CHECKPOINTS, 6, 40)
@@ -91,19 +91,19 @@ fn what_was_loaded_after_a_kill_outlives_a_loss_of_power() {
 
 #[test]
 fn a_worker_dropped_between_any_two_of_its_steps_leaves_what_was_durable() {
-    let history = History::new(4, MERGE_WIDTH + 2, 40, 100);
+    let history = History::new(4, COMPACTION_WIDTH + 2, 40, 100);
     let mut bench = Bench::found(&history);
-    bench.write(&history, 1..=MERGE_WIDTH);
+    bench.write(&history, 1..=COMPACTION_WIDTH);
     let begun = bench.disk.fork();
 
     let mut steps_max = 0;
     for steps in 0.. {
         let mut bench = Bench::on(begun.fork(), kv_sim::disk::MemoryStore::default());
-        let loaded = bench.load(history.index(MERGE_WIDTH), None, None);
+        let loaded = bench.load(history.index(COMPACTION_WIDTH), None, None);
         bench.check(&history, loaded);
 
-        bench.submit_write(&history, MERGE_WIDTH + 1);
-        let mut durable = history.index(MERGE_WIDTH);
+        bench.submit_write(&history, COMPACTION_WIDTH + 1);
+        let mut durable = history.index(COMPACTION_WIDTH);
         for _ in 0..steps {
             for event in bench.step().events {
                 if let kv_core::checkpoint::job::CheckpointEvent::Durable { footer, .. } = event {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use kv_core::{
-    checkpoint::{MERGE_WIDTH, job::CheckpointEvent},
+    checkpoint::{COMPACTION_WIDTH, job::CheckpointEvent},
     types::LogIndex,
 };
 use kv_sim::disk::{MemoryStore, SimDisk};
@@ -216,22 +216,22 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
 /// the merge must notice that, and no wrong state may be returned.
 #[test]
 fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
-    let history = History::new(10, MERGE_WIDTH + 2, 20, 30);
+    let history = History::new(10, COMPACTION_WIDTH + 2, 20, 30);
     let mut refused = 0;
-    let mut merges_refused = 0;
+    let mut compactions_refused = 0;
     for seed in 0..40 {
         let mut random = fastrand::Rng::with_seed(seed);
         let mut bench = Bench::found(&history);
-        let lie_at = random.usize(2..MERGE_WIDTH);
+        let lie_at = random.usize(2..COMPACTION_WIDTH);
 
-        for number in 1..=MERGE_WIDTH + 1 {
+        for number in 1..=COMPACTION_WIDTH + 1 {
             if number == lie_at {
                 bench.store.flip_in(REPLICA, &mut random);
             }
             bench.submit_write(&history, number);
             let mut events = VecDeque::from(bench.run());
             while let Some(event) = events.pop_front() {
-                merges_refused += u32::from(matches!(event, CheckpointEvent::TreeFailed { .. }));
+                compactions_refused += u32::from(matches!(event, CheckpointEvent::TreeFailed { .. }));
                 if let CheckpointEvent::Durable { footer, .. } = event {
                     bench.confirm(&footer);
                     events.extend(bench.run());
@@ -244,15 +244,15 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
             // A missed delete leaves files that add up. The digest tells the other replicas that this one differs.
             Load::Loaded(footer, _) if footer.digest != history.at(footer.header.index).footer.digest => {
                 assert_ne!(bench.tree(), history.at(footer.header.index).records);
-                refused += u32::from(footer.header.index < history.index(MERGE_WIDTH + 1));
+                refused += u32::from(footer.header.index < history.index(COMPACTION_WIDTH + 1));
             }
             loaded => {
                 let index = bench.check(&history, loaded);
-                refused += u32::from(index < history.index(MERGE_WIDTH + 1));
+                refused += u32::from(index < history.index(COMPACTION_WIDTH + 1));
             }
         }
     }
 
     assert!(refused > 10, "{refused} lies mattered");
-    assert_eq!(merges_refused, refused, "and the merge found each of them first");
+    assert_eq!(compactions_refused, refused, "and the merge found each of them first");
 }

@@ -48,11 +48,11 @@ fn summed(bench: &mut Bench) -> Option<DroppedChild> {
 
 /// The replica has skipped the mark of the cut, so one checkpoint has writes to the child's half and its drop.
 #[test]
-fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_merge_due() {
+fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_compaction_due() {
     let dropped = summed(&mut leader().bench).unwrap();
     let commands = [up_to_the_cut(), vec![Command::Drop(Box::new(dropped))]].concat();
     let mut random = fastrand::Rng::with_seed(1);
-    let mut unmerged = 0;
+    let mut uncompacted = 0;
 
     let mut whole = Parent::new(300);
     whole.checkpoint(&commands);
@@ -94,13 +94,13 @@ fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_merge_due() {
             bench.run();
         }
 
-        unmerged += usize::from(bench.tree() != kept);
+        uncompacted += usize::from(bench.tree() != kept);
         assert!(bench.scrub(8).is_empty());
         assert!(bench.worker.is_proven(REPLICA));
         assert_eq!((bench.tree(), bench.checkpoint_files().len()), (kept.clone(), 1));
     }
 
-    assert!(unmerged > 2, "{unmerged}");
+    assert!(uncompacted > 2, "{uncompacted}");
 }
 
 #[test]
@@ -132,7 +132,7 @@ fn files_that_do_not_add_up_to_their_digest_give_no_sum() {
 }
 
 #[test]
-fn a_merge_deletes_nothing_on_a_wrong_sum() {
+fn a_compaction_deletes_nothing_on_a_wrong_sum() {
     let mut leader = leader();
     let dropped = summed(&mut leader.bench).unwrap();
     let before = leader.bench.tree();

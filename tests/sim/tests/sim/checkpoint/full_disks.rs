@@ -38,7 +38,7 @@ fn what_is_deleted_makes_room_for_other_values() {
 }
 
 #[test]
-fn files_that_had_no_room_to_be_merged_are_merged_when_there_is_whatever_is_written() {
+fn a_compaction_that_ran_out_of_space_is_retried_regardless_of_writes() {
     let fill: Vec<_> = (0..40).map(|key| (key, Some(VALUE_BYTES))).collect();
     let delete: Vec<_> = (0..30).map(|key| (key, None)).collect();
     let history = History::of(&[fill, delete]);
@@ -74,7 +74,7 @@ fn a_state_is_not_given_up_for_an_index_that_can_not_be_used_for_now() {
 }
 
 #[test]
-fn deltas_are_merged_while_there_is_no_room_for_a_base() {
+fn deltas_are_compacted_while_there_is_no_space_for_a_base() {
     let mut changes =
         vec![(0..40).map(|key| (key, Some(VALUE_BYTES))).collect(), (0..30).map(|key| (key, None)).collect()];
     changes.extend((0..70).map(|bytes| vec![(100, Some(bytes))]));

@@ -55,7 +55,7 @@ fn a_checkpoint_that_had_no_room_leaves_no_hashes_behind() {
 }
 
 #[test]
-fn a_base_merge_that_sustained_writes_have_put_off_follows_at_rest() {
+fn a_major_compaction_deferred_by_sustained_writes_runs_when_idle() {
     let history = History::of(&[puts(160, 65_000), puts(80, 65_001)]);
     let mut bench = start(&history, u64::MAX);
     bench.write(&history, [1, 2]);

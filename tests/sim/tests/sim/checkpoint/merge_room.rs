@@ -39,7 +39,7 @@ fn values_and_deletes(values: usize, deleted: &[Range<usize>]) -> History {
 
 #[test]
 #[ignore = "slow"]
-fn on_a_full_disk_a_base_merge_is_due_before_it_frees_a_quarter() {
+fn on_a_full_disk_a_major_compaction_is_due_before_it_frees_a_quarter() {
     // No merge is due for less than 4 MiB. The deletes of both checkpoints free a little more, a fifth of the rest.
     let history = values_and_deletes(400, &[0..60, 60..68]);
     let mut bench = Bench::found(&history);
@@ -56,12 +56,12 @@ fn on_a_full_disk_a_base_merge_is_due_before_it_frees_a_quarter() {
     scrub(&mut bench, true);
     bench.run();
     assert_eq!(bench.checkpoint_files().len(), 1);
-    assert!(points::take().of(Point::MergeForAFullDisk) > 0);
+    assert!(points::take().of(Point::CompactionForAFullDisk) > 0);
     assert_eq!(bench.tree(), history.points[3].records);
 }
 
 #[test]
-fn a_merge_without_room_is_tried_again_as_soon_as_deletes_have_shrunk_the_state() {
+fn a_compaction_without_space_is_retried_as_soon_as_deletes_shrink_the_state() {
     let history = values_and_deletes(100, &[0..80, 80..81, 81..97]);
     let mut bench = Bench::found(&history);
     bench.write(&history, [1]);
@@ -69,10 +69,10 @@ fn a_merge_without_room_is_tried_again_as_soon_as_deletes_have_shrunk_the_state(
 
     let _before = points::take();
     bench.write(&history, [2]);
-    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+    assert_eq!(points::take().of(Point::CompactionHadNoSpace), 1, "twenty values do not fit");
 
     bench.write(&history, [3]);
-    assert_eq!(points::take().of(Point::MergeHadNoRoom), 0, "one value less is no reason to fill the disk again");
+    assert_eq!(points::take().of(Point::CompactionHadNoSpace), 0, "one value less is no reason to fill the disk again");
 
     // A merge takes only confirmed files. An attempt before the deletes are confirmed must not use the retry up.
     bench.write(&history, [4]);
@@ -84,7 +84,7 @@ fn a_merge_without_room_is_tried_again_as_soon_as_deletes_have_shrunk_the_state(
 fn failures_after_a_second(bench: &mut Bench, free_bytes: u64) -> u64 {
     bench.submit_scrub(ReplicaId(0), true, free_bytes);
     bench.run();
-    points::take().of(Point::MergeHadNoRoom)
+    points::take().of(Point::CompactionHadNoSpace)
 }
 
 /// Lets a merge go on until it has written so many values.
@@ -97,7 +97,7 @@ fn run_until_written(bench: &mut Bench, values: u64) {
 }
 
 #[test]
-fn deletes_that_are_confirmed_during_a_failing_merge_bring_a_retry_within_a_second() {
+fn deletes_confirmed_during_a_failing_compaction_trigger_a_retry_within_a_second() {
     let history = values_and_deletes(100, &[0..80, 80..97]);
     let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
     bench.write(&history, [1]);
@@ -112,14 +112,14 @@ fn deletes_that_are_confirmed_during_a_failing_merge_bring_a_retry_within_a_seco
     run_until_written(&mut bench, 1);
     bench.confirm(&history.points[3].footer);
     bench.run();
-    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+    assert_eq!(points::take().of(Point::CompactionHadNoSpace), 1, "twenty values do not fit");
 
     assert_eq!(failures_after_a_second(&mut bench, u64::MAX), 0);
     assert_eq!(bench.checkpoint_files().len(), 1, "three values fit");
 }
 
 #[test]
-fn a_merge_without_room_is_tried_again_as_soon_as_the_disk_has_more() {
+fn a_compaction_without_space_is_retried_as_soon_as_the_disk_has_more() {
     let history = values_and_deletes(100, &[0..40, 40..80]);
     let mut bench = Bench::found(&history);
     bench.write(&history, 1..=2);
@@ -127,7 +127,7 @@ fn a_merge_without_room_is_tried_again_as_soon_as_the_disk_has_more() {
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + free_bytes));
     failures_after_a_second(&mut bench, free_bytes);
     bench.write(&history, [3]);
-    assert_eq!(points::take().of(Point::MergeHadNoRoom), 1, "twenty values do not fit");
+    assert_eq!(points::take().of(Point::CompactionHadNoSpace), 1, "twenty values do not fit");
 
     assert_eq!(failures_after_a_second(&mut bench, free_bytes), 0, "nothing has changed");
 
@@ -137,7 +137,7 @@ fn a_merge_without_room_is_tried_again_as_soon_as_the_disk_has_more() {
 }
 
 #[test]
-fn a_merge_is_tried_again_when_another_program_gives_its_room_back() {
+fn a_compaction_is_retried_when_another_program_frees_space() {
     let history = values_and_deletes(100, &[0..40, 40..80]);
     let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
     bench.write(&history, 1..=2);

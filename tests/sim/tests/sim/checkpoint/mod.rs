@@ -6,6 +6,7 @@
 
 mod backup_reads;
 mod bench;
+mod compactions;
 mod compression;
 mod crashes;
 mod damage;
@@ -16,7 +17,6 @@ mod install;
 mod levels;
 mod long_values;
 mod merge_room;
-mod merges;
 mod offers;
 mod rounds;
 mod scrub;

@@ -1,7 +1,7 @@
 //! Checkpoints that are read for peers while the replica continues.
 
 use kv_core::checkpoint::{
-    MERGE_WIDTH, OFFERS_MAX,
+    COMPACTION_WIDTH, OFFERS_MAX,
     job::{CheckpointEvent, CheckpointJob, Manifest},
 };
 
@@ -27,16 +27,16 @@ pub(crate) fn read_all(bench: &mut Bench, stream: u64, manifest: &Manifest) -> V
 }
 
 #[test]
-fn offered_files_stay_until_they_are_released_and_are_merged_then() {
-    let history = History::new(14, MERGE_WIDTH + 1, 5, 40);
+fn offered_files_are_compacted_only_after_they_are_released() {
+    let history = History::new(14, COMPACTION_WIDTH + 1, 5, 40);
     let mut bench = Bench::found(&history);
     assert!(offer(&mut bench, 1).is_none(), "the initial state has no files");
-    bench.write(&history, 1..=MERGE_WIDTH);
+    bench.write(&history, 1..=COMPACTION_WIDTH);
     let manifest = offer(&mut bench, 1).unwrap();
     let same = offer(&mut bench, 2).unwrap();
     assert_eq!(manifest, same);
     let before = read_all(&mut bench, 1, &manifest);
-    bench.write(&history, [MERGE_WIDTH + 1]);
+    bench.write(&history, [COMPACTION_WIDTH + 1]);
     assert_eq!(read_all(&mut bench, 1, &manifest), before);
     bench.worker.submit(CheckpointJob::Release { stream: 1 });
     assert!(bench.run().is_empty());
@@ -61,9 +61,9 @@ fn a_release_spares_offered_files_to_which_a_load_has_fallen_back() {
 
     // So much is obsolete that a base merge runs in spite of the offer. Then the new base is lost.
     bench.write(&history, [2]);
-    let merged = Vec::from_iter(bench.checkpoint_files().into_iter().filter(|path| !offered.contains(path)));
-    assert_eq!(merged.len(), 1, "{merged:?}");
-    bench.disk.replace(&merged[0], Vec::new());
+    let compacted = Vec::from_iter(bench.checkpoint_files().into_iter().filter(|path| !offered.contains(path)));
+    assert_eq!(compacted.len(), 1, "{compacted:?}");
+    bench.disk.replace(&compacted[0], Vec::new());
     let loaded = bench.load(history.index(1), None, None);
     assert_eq!(bench.check(&history, loaded), history.index(1));
 

@@ -1,7 +1,7 @@
 //! The scrub finds data that rots under a running worker, and takes nothing else for rot.
 
 use kv_core::{
-    checkpoint::{MERGE_FILES, job::CheckpointEvent},
+    checkpoint::{COMPACTION_TRIGGER_FILES, job::CheckpointEvent},
     disk::StateStore,
     points::{self, Point},
 };
@@ -47,11 +47,11 @@ fn a_bit_that_flips_anywhere_in_a_file_is_found() {
 }
 
 #[test]
-fn checkpoints_and_merges_in_the_midst_of_a_pass_are_not_taken_for_damage() {
-    let history = History::new(33, MERGE_FILES + 8, 600, 30);
+fn checkpoints_and_compactions_during_a_pass_are_not_mistaken_for_corruption() {
+    let history = History::new(33, COMPACTION_TRIGGER_FILES + 8, 600, 30);
     let mut random = fastrand::Rng::with_seed(2);
     let mut bench = Bench::found(&history);
-    for number in 1..=MERGE_FILES + 8 {
+    for number in 1..=COMPACTION_TRIGGER_FILES + 8 {
         bench.submit_write(&history, number);
         if random.bool() {
             bench.confirm(&history.points[number - 1].footer);

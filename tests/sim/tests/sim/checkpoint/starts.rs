@@ -1,7 +1,7 @@
 //! Starts from stored indexes: what they read, and that rot is never served, given to a peer or merged before the proof.
 
 use kv_core::{
-    checkpoint::{MERGE_WIDTH, job::CheckpointEvent},
+    checkpoint::{COMPACTION_WIDTH, job::CheckpointEvent},
     disk::StateStore,
     file_tree::{FileTrees, IndexPlan},
     points::{self, Point},
@@ -61,10 +61,10 @@ fn indexes_of_a_larger_budget_are_rebuilt() {
 #[test]
 fn rot_that_a_start_does_not_see_is_never_served_or_merged_and_the_proof_finds_it() {
     let fill = |from: usize| (from..from + 30).map(|key| (key, Some(300))).collect();
-    let history = History::of(&(0..=MERGE_WIDTH).map(|number| fill(30 * number)).collect::<Vec<_>>());
+    let history = History::of(&(0..=COMPACTION_WIDTH).map(|number| fill(30 * number)).collect::<Vec<_>>());
     let mut whole = Bench::found(&history);
-    let newest = &history.points[MERGE_WIDTH];
-    whole.write(&history, 1..=MERGE_WIDTH);
+    let newest = &history.points[COMPACTION_WIDTH];
+    whole.write(&history, 1..=COMPACTION_WIDTH);
 
     let mut unseen = 0;
     for path in whole.checkpoint_files() {
@@ -83,9 +83,9 @@ fn rot_that_a_start_does_not_see_is_never_served_or_merged_and_the_proof_finds_i
                 (0..5).for_each(|_| bench.pass_second());
                 bench.run()
             } else {
-                bench.submit_write(&history, MERGE_WIDTH + 1);
+                bench.submit_write(&history, COMPACTION_WIDTH + 1);
                 let written = bench.run();
-                bench.confirm(&history.points[MERGE_WIDTH + 1].footer);
+                bench.confirm(&history.points[COMPACTION_WIDTH + 1].footer);
                 [written, bench.run()].concat()
             };
 

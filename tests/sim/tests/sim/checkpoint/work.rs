@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use kv_core::{
     checkpoint::{
-        FILES_MAX, MERGE_WIDTH, SLICE_BYTES_MAX, SLICE_RECORDS_MAX,
+        COMPACTION_WIDTH, FILES_MAX, SLICE_BYTES_MAX, SLICE_RECORDS_MAX,
         job::{CheckpointEvent, CheckpointJob},
     },
     points::{self, Point},
@@ -84,34 +84,34 @@ fn a_failed_sync_or_write_stops_the_worker_and_costs_nothing_durable() {
 }
 
 #[test]
-fn a_full_disk_puts_a_checkpoint_off_but_not_for_a_merge() {
-    let history = History::new(18, MERGE_WIDTH + 4, 20, 200);
+fn a_full_disk_defers_a_checkpoint_but_not_for_a_compaction() {
+    let history = History::new(18, COMPACTION_WIDTH + 4, 20, 200);
     let mut bench = Bench::found(&history);
-    bench.write(&history, 1..=MERGE_WIDTH);
+    bench.write(&history, 1..=COMPACTION_WIDTH);
 
     // There is room for the next delta, but not for a new base.
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 3_500));
-    let written = bench.write(&history, [MERGE_WIDTH + 1]);
-    assert_eq!(written.durable, Some(history.index(MERGE_WIDTH + 1)), "{:?}", written.failed);
-    assert_eq!(bench.checkpoint_files().len(), MERGE_WIDTH + 1, "what was begun of a base is gone");
+    let written = bench.write(&history, [COMPACTION_WIDTH + 1]);
+    assert_eq!(written.durable, Some(history.index(COMPACTION_WIDTH + 1)), "{:?}", written.failed);
+    assert_eq!(bench.checkpoint_files().len(), COMPACTION_WIDTH + 1, "what was begun of a base is gone");
 
     for room in [0, 100, 600, 1_000] {
         bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + room));
-        bench.submit_write(&history, MERGE_WIDTH + 2);
+        bench.submit_write(&history, COMPACTION_WIDTH + 2);
         let events = bench.run();
         let [CheckpointEvent::NoRoom { header, table, .. }] = &events[..] else { panic!("{events:?}") };
-        let point = &history.points[MERGE_WIDTH + 2];
+        let point = &history.points[COMPACTION_WIDTH + 2];
         assert_eq!(header, &point.footer.header, "it comes back as it was given");
         assert!(table.sorted().eq(point.table.sorted()), "it comes back as it was given");
-        assert_eq!(bench.checkpoint_files().len(), MERGE_WIDTH + 1, "what was begun of it is gone");
+        assert_eq!(bench.checkpoint_files().len(), COMPACTION_WIDTH + 1, "what was begun of it is gone");
         let mut restarted = bench.fork();
-        let loaded = restarted.load(history.index(MERGE_WIDTH + 1), None, None);
+        let loaded = restarted.load(history.index(COMPACTION_WIDTH + 1), None, None);
         restarted.check(&history, loaded);
     }
 
     bench.disk.set_bytes_max(None);
     bench.scrub(20);
-    bench.write(&history, [MERGE_WIDTH + 2]);
+    bench.write(&history, [COMPACTION_WIDTH + 2]);
     assert!(bench.checkpoint_files().len() <= 2, "with room again what is confirmed is merged");
 }
 
@@ -191,7 +191,7 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
     for number in 5..=FILES_MAX {
         newest_only(&mut bench, number);
     }
-    assert_eq!(points::take().of(Point::DeltasMerged), 1);
+    assert_eq!(points::take().of(Point::DeltasCompacted), 1);
     assert_eq!(bench.checkpoint_files().len(), 2, "a base of the confirmed ones: {:?}", bench.checkpoint_files());
 
     let given = |bench: &mut Bench| offer(bench, 1).map(|manifest| manifest.index);
@@ -214,7 +214,7 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
 }
 
 #[test]
-fn a_checkpoint_confirmed_while_it_is_merged_is_not_taken_away() {
+fn a_checkpoint_confirmed_while_it_is_compacted_is_not_removed() {
     let history = History::new(22, FILES_MAX + 8, 6, 40);
     for steps in 0.. {
         let mut bench = Bench::found(&history);

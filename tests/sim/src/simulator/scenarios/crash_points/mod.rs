@@ -89,7 +89,7 @@ impl fmt::Display for Summary {
         writeln!(
             f,
             "{} steps of a disk; {} checkpoints, {} merges, {} snapshots installed, {} states fetched, {} segments recycled",
-            looks.steps, looks.checkpoints, looks.merges, looks.installs, looks.states_lost, looks.recycled
+            looks.steps, looks.checkpoints, looks.major_compactions, looks.installs, looks.states_lost, looks.recycled
         )?;
         writeln!(
             f,

@@ -96,7 +96,7 @@ pub struct Looks {
     /// Checkpoints of all nodes.
     pub checkpoints: u64,
     /// New base files of the recorded node.
-    pub merges: usize,
+    pub major_compactions: usize,
     /// Snapshots installed on all nodes.
     pub installs: u64,
     /// States that came from a peer, on all nodes.
@@ -182,10 +182,11 @@ impl Story {
         let shards: Vec<ShardId> = (0..=plan.shards).map(ShardId).collect();
         let moments = tape.end(Promise::default(), &shards)?;
         looks.steps = moments.len();
-        let is_merging = |(image, _): &(Image, Promise)| {
+        let is_compacting = |(image, _): &(Image, Promise)| {
             image.disk().paths().iter().any(|path| path.contains("base-") && path.ends_with(".new"))
         };
-        looks.merges = moments.windows(2).filter(|two| !is_merging(&two[0]) && is_merging(&two[1])).count();
+        looks.major_compactions =
+            moments.windows(2).filter(|two| !is_compacting(&two[0]) && is_compacting(&two[1])).count();
 
         let (parts, newcomer) = match kind {
             Kind::Faults => (vec![Part { name: "faults", steps: 0..moments.len(), states: 0 }], None),

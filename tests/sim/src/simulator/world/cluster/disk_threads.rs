@@ -82,7 +82,7 @@ impl World {
 
         self.note_proofs(node);
         if !idle {
-            self.fill_under_a_merge(node);
+            self.fill_disk_during_compaction(node);
             self.schedule_step(node);
         }
         self.refetch(node);

@@ -334,7 +334,7 @@ impl Machine {
         let worker = Worker::new(Box::new(self.disk.files()), Box::new(self.store.clone()))
             .with_chunks_of(plan.chunk_bytes_max)
             .with_slices_of(plan.slice_records_max)
-            .with_merges_of(plan.merge_deltas)
+            .with_compaction_trigger(plan.merge_deltas)
             .with_compression(block_bytes)
             .with_memory(memory_bytes)
             .with_all_values_long();
@@ -482,8 +482,8 @@ impl Process {
 
     /// Whether the checkpoint worker merges files or has a merge to begin.
     #[must_use]
-    pub fn has_merges(&self) -> bool {
-        self.worker.has_merges()
+    pub fn has_compactions(&self) -> bool {
+        self.worker.has_compactions()
     }
 
     /// Lets the checkpoint worker do one step; the flag is true if it has nothing left to do.

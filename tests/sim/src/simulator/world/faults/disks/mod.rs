@@ -2,5 +2,5 @@
 
 pub(crate) mod directories;
 pub mod disk_calls;
-pub(crate) mod disk_full_in_merge;
+pub(crate) mod disk_full_in_compaction;
 pub mod rot;

@@ -2,7 +2,7 @@
 //! gigabytes. A long task is a base merge, a merge of large deltas, or a proof.
 //!
 //! This module decides when these begin, what their failures mean, and when they are abandoned. The
-//! [policy](crate::checkpoint::chain::merge_policy) chooses their files.
+//! [policy](crate::checkpoint::chain::compaction_policy) chooses their files.
 
 use std::{
     cmp::Reverse,
@@ -14,12 +14,12 @@ use crate::{
     checkpoint::{
         chain::{
             ChainFile,
+            compaction_policy::{COMPACTION_TRIGGER_FILES, CompactionThresholds, DiskState, DueCompactions},
             known::ReplicaFiles,
-            merge_policy::{DiskState, Due, MERGE_FILES, MergeBounds},
         },
         job::CheckpointEvent,
         step::{Failure, Progress, StepReport},
-        tasks::{context::WorkerContext, merge::MergeTask, proof::ProofTask},
+        tasks::{compaction::CompactionTask, context::WorkerContext, proof::ProofTask},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
@@ -34,7 +34,7 @@ const GAINED_BYTES_MIN: u64 = 64 * 1024;
 const SCRUBS_BEFORE_PROOFS: u32 = 4;
 
 enum Task {
-    Merge(Box<MergeTask>),
+    Compaction(Box<CompactionTask>),
     Proof(Box<ProofTask>),
 }
 
@@ -44,7 +44,7 @@ struct Running {
     task: Task,
     /// The replica's pin when the task began.
     pin: Option<LogIndex>,
-    lateness: u32,
+    urgency: u32,
     began: Sizes,
 }
 
@@ -85,16 +85,16 @@ impl Slot {
 
     fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
         match self.running.take_if(|running| running.replica == replica) {
-            Some(Running { task: Task::Merge(task), .. }) => task.abandon(files),
+            Some(Running { task: Task::Compaction(task), .. }) => task.abandon(files),
             _ => Ok(()),
         }
     }
 }
 
-pub(super) struct MergeLane {
+pub(super) struct CompactionLane {
     /// The numbers of files at which merges are due.
-    pub(super) bounds: MergeBounds,
-    small: Slot,
+    pub(super) thresholds: CompactionThresholds,
+    minor: Slot,
     long: Slot,
     /// Whether the last step was one of the long slot.
     was_long: bool,
@@ -125,7 +125,8 @@ struct NoRoom {
 
 impl NoRoom {
     fn of(failed: &Running) -> Self {
-        let written_bytes = if let Task::Merge(merge) = &failed.task { merge.written_bytes() } else { 0 };
+        let written_bytes =
+            if let Task::Compaction(compaction) = &failed.task { compaction.written_bytes() } else { 0 };
 
         // Either figure can understate the room that the disk will report once the unfinished file is gone: a quota
         // ends a merge early, and the last scrub may have seen the file of another merge.
@@ -147,11 +148,11 @@ impl NoRoom {
     }
 }
 
-impl MergeLane {
+impl CompactionLane {
     pub(super) fn new() -> Self {
         Self {
-            bounds: MergeBounds::of(MERGE_FILES),
-            small: Slot::default(),
+            thresholds: CompactionThresholds::of(COMPACTION_TRIGGER_FILES),
+            minor: Slot::default(),
             long: Slot::default(),
             was_long: false,
             unproven: BTreeMap::new(),
@@ -164,13 +165,14 @@ impl MergeLane {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        self.small.has_work() || self.long.has_work() || self.next_proof().is_some()
+        self.minor.has_work() || self.long.has_work() || self.next_proof().is_some()
     }
 
     /// Whether the lane has nothing to do, or only deletes the dropped half of a split.
     pub(super) fn can_wait(&self) -> bool {
-        let is_patient = |long: &Running| matches!(&long.task, Task::Merge(merge) if merge.follows_a_drop());
-        !self.small.has_work()
+        let is_patient =
+            |long: &Running| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
+        !self.minor.has_work()
             && self.long.queued.is_empty()
             && self.next_proof().is_none()
             && self.long.running.as_ref().is_none_or(is_patient)
@@ -181,9 +183,9 @@ impl MergeLane {
         self.free_bytes = free_bytes;
 
         // Another program may fill the disk during a merge. When it gives that room back, the merge is worth a retry.
-        for running in [&mut self.small.running, &mut self.long.running].into_iter().flatten() {
-            if let Task::Merge(merge) = &running.task {
-                let room_bytes = free_bytes.saturating_add(merge.written_bytes());
+        for running in [&mut self.minor.running, &mut self.long.running].into_iter().flatten() {
+            if let Task::Compaction(compaction) = &running.task {
+                let room_bytes = free_bytes.saturating_add(compaction.written_bytes());
                 running.began.free_bytes = running.began.free_bytes.min(room_bytes);
             }
         }
@@ -191,15 +193,15 @@ impl MergeLane {
 
     /// The turns that a checkpoint leaves to this lane for each of its own, so that neither the disk nor a chain fills.
     /// Only the chains of `growing` replicas can fill, and turns help only those that wait for this lane.
-    pub(super) fn lateness(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
-        let mut lateness = self.long.running.as_ref().map_or(0, |running| running.lateness);
+    pub(super) fn urgency(&self, cx: &WorkerContext, growing: impl Iterator<Item = ReplicaId>) -> u32 {
+        let mut urgency = self.long.running.as_ref().map_or(0, |running| running.urgency);
         for replica in growing {
-            let of_chain = self.bounds.lateness_of_chain(cx.file_count(replica));
-            if of_chain > lateness && self.is_merging(replica) {
-                lateness = of_chain;
+            let of_chain = self.thresholds.chain_urgency(cx.file_count(replica));
+            if of_chain > urgency && self.is_compacting(replica) {
+                urgency = of_chain;
             }
         }
-        lateness
+        urgency
     }
 
     /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes
@@ -207,12 +209,13 @@ impl MergeLane {
     pub(super) fn room_bytes(&self, cx: &WorkerContext) -> u64 {
         // The new base is at most about as large as its sources. With compression turned off, compressed sources grow
         // back to their logical size.
-        let merged_bytes =
+        let compacted_bytes =
             |file: &ChainFile| if cx.compressed_block_bytes > 0 { file.description.bytes } else { file.logical_bytes };
-        let largest: Option<u64> = cx.replicas.values().map(|known| known.files.iter().map(merged_bytes).sum()).max();
+        let largest: Option<u64> =
+            cx.replicas.values().map(|known| known.files.iter().map(compacted_bytes).sum()).max();
 
         let written_bytes = match &self.long.running {
-            Some(Running { task: Task::Merge(merge), .. }) => merge.written_bytes(),
+            Some(Running { task: Task::Compaction(compaction), .. }) => compaction.written_bytes(),
             _ => 0,
         };
         largest.unwrap_or(0).saturating_sub(written_bytes)
@@ -224,8 +227,8 @@ impl MergeLane {
     }
 
     /// Whether a task on a replica's files is running, or a merge is queued.
-    pub(super) fn is_merging(&self, replica: ReplicaId) -> bool {
-        self.small.has(replica) || self.long.has(replica)
+    pub(super) fn is_compacting(&self, replica: ReplicaId) -> bool {
+        self.minor.has(replica) || self.long.has(replica)
     }
 
     /// Runs a step of a task, or begins the next one. Returns whether there was work.
@@ -238,45 +241,46 @@ impl MergeLane {
         // A small merge of the same replica chose its sources before the long task pinned them, so it has to give way.
         if self.long.running.is_none() && self.begin_long(cx, splits) {
             if let Some(long) = &self.long.running {
-                self.small.abandon(cx.files.as_mut(), long.replica)?;
+                self.minor.abandon(cx.files.as_mut(), long.replica)?;
             }
             return Ok(true);
         }
 
         // The queue holds only replicas. The files are chosen here, because checkpoints, pins and other merges may have
         // changed them meanwhile. By now a long merge may be due instead, or none.
-        if self.small.running.is_none()
-            && let Some((shard, replica)) = self.small.pop_longest(cx)
+        if self.minor.running.is_none()
+            && let Some((shard, replica)) = self.minor.pop_longest(cx)
         {
             let pin = self.pin(cx, splits, replica);
-            let task = |places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places)));
-            let task = self.due(cx, splits, replica).small.map(task);
+            let task =
+                |places| Task::Compaction(Box::new(CompactionTask::new(replica, &cx.replicas[&replica], places)));
+            let task = self.due(cx, splits, replica).minor.map(task);
             let began = self.sizes(cx, replica);
-            self.small.running = task.map(|task| Running { shard, replica, task, pin, lateness: 0, began });
+            self.minor.running = task.map(|task| Running { shard, replica, task, pin, urgency: 0, began });
             self.queue_if_due(cx, splits, shard, replica);
             return Ok(true);
         }
 
         // The slots take turns, so that small merges keep up with checkpoints while a long task runs.
-        self.was_long = self.long.running.is_some() && (self.small.running.is_none() || !self.was_long);
-        let slot = if self.was_long { &mut self.long } else { &mut self.small };
+        self.was_long = self.long.running.is_some() && (self.minor.running.is_none() || !self.was_long);
+        let slot = if self.was_long { &mut self.long } else { &mut self.minor };
         let Some(running) = &mut slot.running else { return Ok(false) };
         let Running { shard, replica, .. } = *running;
 
         // Confirmations and pins arrive between steps, so each step checks again that the merge may replace its
         // sources.
         let is_in_the_way = running.is_in_the_way(cx, splits);
-        point!(MergeGaveWay if is_in_the_way);
+        point!(CompactionPreempted if is_in_the_way);
         let result = match &mut running.task {
-            Task::Merge(task) if is_in_the_way => task.abandon(cx.files.as_mut()).map(|()| Ok(Progress::Done))?,
-            Task::Merge(task) => task.step(cx, step),
+            Task::Compaction(task) if is_in_the_way => task.abandon(cx.files.as_mut()).map(|()| Ok(Progress::Done))?,
+            Task::Compaction(task) => task.step(cx, step),
             Task::Proof(task) => task.step(cx, step),
         };
 
         match result {
             Ok(Progress::More) => {}
             Ok(Progress::Done) => {
-                if self.was_long && matches!(running.task, Task::Merge(_)) {
+                if self.was_long && matches!(running.task, Task::Compaction(_)) {
                     self.without_room.remove(&replica);
                 }
 
@@ -287,7 +291,7 @@ impl MergeLane {
             // Without room the files stay as they are. A small merge is tried again after the next checkpoint. A base merge
             // waits for a while, since each attempt fills the disk.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
-                point!(MergeHadNoRoom);
+                point!(CompactionHadNoSpace);
                 let no_room = NoRoom::of(running);
                 slot.abandon(cx.files.as_mut(), replica)?;
                 self.without_room.insert(replica, no_room);
@@ -296,7 +300,7 @@ impl MergeLane {
                 // Any other failure of the disk stops the process. Damage concerns only this replica: it has to be
                 // loaded again, so its task in the other slot ends too.
                 let reason = failure.reason()?;
-                point!(MergeFoundDamage if matches!(running.task, Task::Merge(_)));
+                point!(CompactionFoundCorruption if matches!(running.task, Task::Compaction(_)));
                 point!(ProofFoundDamage if matches!(running.task, Task::Proof(_)));
                 slot.abandon(cx.files.as_mut(), replica)?;
                 self.abandon(cx.files.as_mut(), replica)?;
@@ -329,16 +333,17 @@ impl MergeLane {
             let task =
                 cx.is_unproven(replica).then(|| Task::Proof(Box::new(ProofTask::new(replica, &cx.replicas[&replica]))));
             let began = self.sizes(cx, replica);
-            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, lateness: 0, began });
+            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, urgency: 0, began });
             return true;
         }
 
         let Some((shard, replica)) = self.long.queued.pop_front() else { return false };
         let pin = self.pin(cx, splits, replica);
-        let Due { long, lateness, .. } = self.due(cx, splits, replica);
-        let task = long.map(|places| Task::Merge(Box::new(MergeTask::new(replica, &cx.replicas[&replica], places))));
+        let DueCompactions { long, urgency, .. } = self.due(cx, splits, replica);
+        let task =
+            long.map(|places| Task::Compaction(Box::new(CompactionTask::new(replica, &cx.replicas[&replica], places))));
         let began = self.sizes(cx, replica);
-        self.long.running = task.map(|task| Running { shard, replica, task, pin, lateness, began });
+        self.long.running = task.map(|task| Running { shard, replica, task, pin, urgency, began });
         self.queue_if_due(cx, splits, shard, replica);
         true
     }
@@ -346,34 +351,36 @@ impl MergeLane {
     /// The newest checkpoint of a replica whose files a receiver, a split or the long task needs.
     fn pin(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> Option<LogIndex> {
         let long = self.long.running_for(replica).map(|long| match &long.task {
-            Task::Merge(task) => task.sources().1,
+            Task::Compaction(task) => task.sources().1,
             Task::Proof(task) => task.index,
         });
         long.max(cx.pin(replica)).max(splits.pin(replica))
     }
 
-    fn due(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> Due {
-        let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Due::default() };
+    fn due(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> DueCompactions {
+        let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else {
+            return DueCompactions::default();
+        };
         let disk = match self.without_room.get(&replica) {
             Some(no_room) if !no_room.may_fit(known, self.free_bytes) => DiskState::NoRoomForMerge,
             _ if self.is_disk_full => DiskState::NoRoomForPuts,
             _ => DiskState::Ample,
         };
         let pin = self.pin(cx, splits, replica);
-        let patience = cx.patience(known, self.free_bytes);
-        let due = self.bounds.due(replica, known, pin, disk, cx.compressing(self.free_bytes), patience);
+        let deferral = cx.compaction_deferral(known, self.free_bytes);
+        let due = self.thresholds.due(replica, known, pin, disk, cx.compressing(self.free_bytes), deferral);
 
         // The pin of a split follows the checkpoints, so the deltas that its copy has passed would pile up. Merging
         // them takes precedence over a base merge, which would break the pin to shorten the chain.
         let passed = splits.passed(cx, replica).filter(|_| self.long.running_for(replica).is_none());
-        let small = passed.filter(|_| due.small.is_none()).and_then(|passed| self.bounds.due_up_to(known, passed));
-        if small.is_some() { Due { small, ..Due::default() } } else { due }
+        let minor = passed.filter(|_| due.minor.is_none()).and_then(|passed| self.thresholds.due_up_to(known, passed));
+        if minor.is_some() { DueCompactions { minor, ..DueCompactions::default() } } else { due }
     }
 
     /// Queues the merges of a replica's files that are due.
     pub(super) fn queue_if_due(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
         let due = self.due(cx, splits, replica);
-        for (slot, places) in [(&mut self.long, due.long), (&mut self.small, due.small)] {
+        for (slot, places) in [(&mut self.long, due.long), (&mut self.minor, due.minor)] {
             if places.is_some() && !slot.has(replica) {
                 slot.queued.push_back((shard, replica));
             }
@@ -414,8 +421,8 @@ impl MergeLane {
     pub(super) fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
         self.unproven.remove(&replica);
         self.without_room.remove(&replica);
-        for slot in [&mut self.small, &mut self.long] {
-            point!(MergeAbandoned if slot.running_for(replica).is_some());
+        for slot in [&mut self.minor, &mut self.long] {
+            point!(CompactionAbandoned if slot.running_for(replica).is_some());
             slot.queued.retain(|(_, queued)| *queued != replica);
             slot.abandon(files, replica)?;
         }
@@ -426,15 +433,15 @@ impl MergeLane {
 impl Running {
     /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
     fn is_in_the_way(&self, cx: &WorkerContext, splits: &SplitLane) -> bool {
-        let Task::Merge(task) = &self.task else { return false };
+        let Task::Compaction(task) = &self.task else { return false };
 
         // A split's pin does not protect deltas that the child has copied already.
-        let is_passed = !task.is_base() && splits.passed(cx, self.replica) >= Some(task.sources().1);
+        let is_passed = !task.is_major() && splits.passed(cx, self.replica) >= Some(task.sources().1);
         let is_pinned = !is_passed && cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
 
         // A base merge that began in spite of a pin is too urgent to give way. It harms no receiver: the new base takes
         // the name of no source, and offered files stay until their streams end.
-        let is_forced = task.is_base() && self.pin.is_some();
+        let is_forced = task.is_major() && self.pin.is_some();
         (is_pinned && !is_forced) || cx.replicas.get(&self.replica).is_some_and(|known| task.removes(known.confirmed))
     }
 }

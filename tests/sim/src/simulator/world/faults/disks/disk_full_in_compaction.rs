@@ -7,7 +7,7 @@
 //! *Never produced*: such merges in seeds that merge as seldom as production does, since there would be hardly any.
 
 use fastrand::Rng;
-use kv_core::checkpoint::MERGE_FILES;
+use kv_core::checkpoint::COMPACTION_TRIGGER_FILES;
 
 use crate::simulator::{
     plan::Plan,
@@ -22,12 +22,12 @@ const FULL_MICROS_MAX: u64 = 3_000_000;
 
 /// Draws the merges that find a full disk.
 #[derive(Debug)]
-pub(crate) struct FullMerges {
+pub(crate) struct DiskFullCompactions {
     rng: Rng,
     left: u64,
 }
 
-impl FullMerges {
+impl DiskFullCompactions {
     pub(crate) fn new(plan: &Plan) -> Self {
         Self { rng: plan.stream("full merges"), left: plan.full_merges }
     }
@@ -35,9 +35,9 @@ impl FullMerges {
 
 impl Plan {
     /// Draws how many merges find a full disk; only some seeds have any.
-    pub(crate) fn draw_full_merges(&mut self) {
+    pub(crate) fn draw_disk_full_compactions(&mut self) {
         let mut rng = self.stream("full merges drawn");
-        if rng.bool() && self.faults.happen() && self.merge_deltas < MERGE_FILES {
+        if rng.bool() && self.faults.happen() && self.merge_deltas < COMPACTION_TRIGGER_FILES {
             self.full_merges = rng.u64(1..=4);
         }
     }
@@ -45,15 +45,15 @@ impl Plan {
 
 impl World {
     /// May fill the disk after a step of the checkpoint thread, if the thread is at a merge.
-    pub(crate) fn fill_under_a_merge(&mut self, node: usize) {
-        let merges = self.machines[node].process.as_ref().is_some_and(|process| process.has_merges());
-        let FullMerges { rng, left } = &mut self.full_merges;
-        if *left == 0 || !merges || self.quiet || rng.u32(..100) >= SHARE_PERCENT {
+    pub(crate) fn fill_disk_during_compaction(&mut self, node: usize) {
+        let compactions = self.machines[node].process.as_ref().is_some_and(|process| process.has_compactions());
+        let DiskFullCompactions { rng, left } = &mut self.disk_full_compactions;
+        if *left == 0 || !compactions || self.quiet || rng.u32(..100) >= SHARE_PERCENT {
             return;
         }
         *left -= 1;
         let lasts = rng.u64(1_000..=FULL_MICROS_MAX);
-        self.counts.full_merges += 1;
+        self.counts.disk_full_compactions += 1;
         self.machines[node].bound_free_bytes(Some(0));
         self.trace.mark(self.now, Some(node), || "its disk runs full under a merge".to_owned());
         self.schedule_fix(lasts, Fix::DiskFull(node));

@@ -29,20 +29,20 @@ use crate::model::types::{LogIndex, ReplicaId};
 const MIB: u64 = 1024 * 1024;
 
 /// So many deltas of similar size are merged.
-pub const MERGE_WIDTH: usize = 8;
+pub const COMPACTION_WIDTH: usize = 8;
 /// With so many deltas, the smallest are merged even if their sizes differ.
-pub const MERGE_FILES: usize = 32;
+pub const COMPACTION_TRIGGER_FILES: usize = 32;
 /// With this many files, a replica writes no further checkpoint until some of them are merged, because more could not
 /// be offered to a peer.
 pub const FILES_MAX: usize = 60;
 /// A long task should pin no more files than this, so that checkpoints and small merges can go on above them.
-const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * MERGE_WIDTH;
+const FILES_NEARLY_MAX: usize = FILES_MAX - 2 * COMPACTION_WIDTH;
 /// Fewer bytes of deltas or of obsolete records are not worth the syncs of a base merge.
-const WORTHWHILE_BYTES: u64 = 4 * MIB;
+const MAJOR_COMPACTION_BYTES_MIN: u64 = 4 * MIB;
 /// The same for a shard of which most was deleted, and for a node at rest.
-const EMPTIED_BYTES: u64 = MIB;
+const EAGER_COMPACTION_BYTES_MIN: u64 = MIB;
 /// A merge of fewer bytes ends before checkpoints have piled up.
-const LARGE_MERGE_BYTES: u64 = 64 * MIB;
+const LARGE_COMPACTION_BYTES: u64 = 64 * MIB;
 /// All files below this size count as similar.
 const TINY_FILE_BYTES: u64 = 64 * 1024;
 /// The obsolete bytes at which a base merge is due, in percent of the state. Each replica has its own value, so that
@@ -51,9 +51,9 @@ const OBSOLETE_PERCENT: Range<u64> = 22..33;
 
 /// Under sustained writes, a compressed base waits for so many times those bytes. Such a base takes at most half of its
 /// logical size, so its chain still takes less room than an uncompressed one.
-const COMPRESSED_PATIENCE: u64 = 2;
-/// The most [`busy_patience`]. A base then waits until about half of its chain is obsolete.
-const BUSY_PATIENCE_MAX: u64 = 4;
+const COMPRESSED_DEFERRAL_FACTOR: u64 = 2;
+/// The most [`busy_deferral_factor`]. A base then waits until about half of its chain is obsolete.
+const BUSY_DEFERRAL_FACTOR_MAX: u64 = 4;
 /// That patience lets about so many obsolete bytes pile up on a node, at most.
 const BUSY_OBSOLETE_BYTES_MAX: u64 = 1_024 * MIB;
 /// At rest, deltas of less than this share of the state are left as they are, in percent. Otherwise a trickle of writes
@@ -65,13 +65,13 @@ const FULL_DISK_PERCENT: u64 = 5;
 const PINNED_PERCENT: u64 = 200;
 /// For each so many percent beyond [`OBSOLETE_PERCENT`], checkpoints leave one more turn to a base merge. Memtables then fill, and slow the
 /// clients down by degrees. All turns at once would nearly stop a shard that is just a little late.
-const LATENESS_PERCENT: u64 = 3;
+const URGENCY_STEP_PERCENT: u64 = 3;
 /// Most such turns. That is about twice the work which merges have with each record, so they catch up.
-const LATENESS_MAX: u64 = 15;
+const URGENCY_MAX: u64 = 15;
 
-/// The numbers of files at which merges are due: [`MERGE_FILES`] and [`FILES_MAX`], or fewer in simulations.
+/// The numbers of files at which merges are due: [`COMPACTION_TRIGGER_FILES`] and [`FILES_MAX`], or fewer in simulations.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct MergeBounds {
+pub(crate) struct CompactionThresholds {
     deltas: usize,
     large_bytes: u64,
     pub(crate) files_max: usize,
@@ -101,8 +101,8 @@ pub(crate) enum Compressing {
 
 /// The delay of a replica's base merge under sustained writes of long values.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
-    /// The node's [`busy_patience`].
+pub(crate) struct CompactionDeferral {
+    /// The node's [`busy_deferral_factor`].
     pub(crate) factor: u64,
     /// Whether the replica gets such writes.
     pub(crate) is_busy: bool,
@@ -110,21 +110,21 @@ pub(crate) struct Patience {
 
 /// The merges that are due, as ranges of [`ReplicaFiles::files`].
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(crate) struct Due {
+pub(crate) struct DueCompactions {
     /// A base merge, or one of deltas so large that small merges must go on beside it.
     pub(crate) long: Option<Range<usize>>,
-    pub(crate) small: Option<Range<usize>>,
+    pub(crate) minor: Option<Range<usize>>,
     /// The turns that a checkpoint leaves to the base merge for each of its own, so that the disk does not fill.
-    pub(crate) lateness: u32,
+    pub(crate) urgency: u32,
 }
 
-impl MergeBounds {
+impl CompactionThresholds {
     /// Bounds with this number of deltas, and a number of files in the same proportion.
     pub(crate) fn of(deltas: usize) -> Self {
-        let deltas = deltas.clamp(2, MERGE_FILES);
+        let deltas = deltas.clamp(2, COMPACTION_TRIGGER_FILES);
         // Simulations have no files of that size.
-        let large_bytes = if deltas == MERGE_FILES { LARGE_MERGE_BYTES } else { 0 };
-        Self { deltas, large_bytes, files_max: (deltas * FILES_MAX).div_ceil(MERGE_FILES) }
+        let large_bytes = if deltas == COMPACTION_TRIGGER_FILES { LARGE_COMPACTION_BYTES } else { 0 };
+        Self { deltas, large_bytes, files_max: (deltas * FILES_MAX).div_ceil(COMPACTION_TRIGGER_FILES) }
     }
 
     /// The merges that are due for a replica, whose newest pin is given.
@@ -135,8 +135,8 @@ impl MergeBounds {
         pin: Option<LogIndex>,
         disk: DiskState,
         compressing: Compressing,
-        allowed: Patience,
-    ) -> Due {
+        allowed: CompactionDeferral,
+    ) -> DueCompactions {
         let has_room = disk != DiskState::NoRoomForMerge;
         let files = &known.files;
         let confirmed = known.confirmed_files();
@@ -145,7 +145,10 @@ impl MergeBounds {
 
         // As long as none of the files is confirmed, they are merged only when the chain has no room for another.
         let Some((base, deltas)) = confirmed.split_first() else {
-            return Due { long: (is_full && has_room).then_some(0..files.len()), ..Due::default() };
+            return DueCompactions {
+                long: (is_full && has_room).then_some(0..files.len()),
+                ..DueCompactions::default()
+            };
         };
 
         // Merges of deltas take confirmed ones above the pin. Runs of similar size come first, because they rewrite the
@@ -153,7 +156,7 @@ impl MergeBounds {
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
         let large = self.similar(files, free.clone()).next().filter(|run| self.is_large(files, run));
-        let small = match self.similar(files, free.clone()).find(|run| !self.is_large(files, run)) {
+        let minor = match self.similar(files, free.clone()).find(|run| !self.is_large(files, run)) {
             None if is_crowded => {
                 self.cheapest(files, free, is_full).filter(|run| is_full || !self.is_large(files, run))
             }
@@ -168,17 +171,17 @@ impl MergeBounds {
         let newest = deltas.last().unwrap_or(base);
         let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
         let obsolete = bytes(confirmed).saturating_sub(live).saturating_sub(dropped);
-        let frees = |percent: u64| obsolete > (live / 100 * percent).max(WORTHWHILE_BYTES);
+        let frees = |percent: u64| obsolete > (live / 100 * percent).max(MAJOR_COMPACTION_BYTES_MIN);
         let frees_room_for_puts = disk == DiskState::NoRoomForPuts && frees(FULL_DISK_PERCENT);
 
         let is_compressed = compressing != Compressing::Off && 2 * base.description.bytes <= base.logical_bytes;
         let busy_factor = if allowed.is_busy { allowed.factor } else { 1 };
-        let patience = busy_factor.max(if is_compressed { COMPRESSED_PATIENCE } else { 1 });
+        let deferral = busy_factor.max(if is_compressed { COMPRESSED_DEFERRAL_FACTOR } else { 1 });
 
         let is_due = if pin.is_some() {
             // A receiver would have to fetch the new base, and a split to copy it. But neither may fill the disk.
-            let put_off_percent = OBSOLETE_PERCENT.end * (busy_factor - 1);
-            frees(PINNED_PERCENT + put_off_percent) || (is_full && small.is_none())
+            let deferred_percent = OBSOLETE_PERCENT.end * (busy_factor - 1);
+            frees(PINNED_PERCENT + deferred_percent) || (is_full && minor.is_none())
         } else {
             let spread = xxh3_64(&replica.0.to_le_bytes()) % (OBSOLETE_PERCENT.end - OBSOLETE_PERCENT.start);
 
@@ -186,9 +189,9 @@ impl MergeBounds {
             // syncs anyway. A node at rest can afford them sooner, and so compresses the raw deltas of a small shard.
             let has_raw_delta = deltas.iter().any(|delta| delta.description.bytes == delta.logical_bytes);
             let worthwhile = match compressing {
-                _ if small.is_some() || large.is_some() => 0,
-                Compressing::AtRest { .. } if has_raw_delta => EMPTIED_BYTES,
-                _ => WORTHWHILE_BYTES,
+                _ if minor.is_some() || large.is_some() => 0,
+                Compressing::AtRest { .. } if has_raw_delta => EAGER_COMPACTION_BYTES_MIN,
+                _ => MAJOR_COMPACTION_BYTES_MIN,
             };
 
             // A restore only adds keys, so this rule would rewrite the base each time that the shard has doubled.
@@ -202,46 +205,47 @@ impl MergeBounds {
                 Compressing::AtRest { free_bytes } if is_compressed => {
                     frees(percent) || frees_stored(confirmed, live, percent, free_bytes)
                 }
-                _ => frees(percent * patience),
+                _ => frees(percent * deferral),
             };
 
             frees_enough
                 || newest.dropped_children > base.dropped_children
-                || obsolete > (2 * live).max(EMPTIED_BYTES)
+                || obsolete > (2 * live).max(EAGER_COMPACTION_BYTES_MIN)
                 || is_outweighed
                 || frees_room_for_puts
         };
 
         // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
-        let lacks_places = confirmed.len() > FILES_NEARLY_MAX && small.is_some();
+        let lacks_places = confirmed.len() > FILES_NEARLY_MAX && minor.is_some();
         let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
-        point!(MergeForAFullDisk if base.is_some() && frees_room_for_puts);
+        point!(CompactionForAFullDisk if base.is_some() && frees_room_for_puts);
 
         // The base merge takes these deltas too, so a small merge would be wasted. But the base merge may have to wait
         // for those of other replicas, and a crowded chain can't wait so long.
-        let small = small.filter(|_| base.is_none() || is_crowded || is_full);
+        let minor = minor.filter(|_| base.is_none() || is_crowded || is_full);
 
         // The further the obsolete bytes are past the point at which the merge was due, the more checkpoints are slowed
         // down. A few MiB don't endanger the disk, however small the state is. The patience counts at rest too, or a
         // pause of the writes would make a merge late that was not even due.
-        let percent = if obsolete > 4 * WORTHWHILE_BYTES { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
-        let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * patience.max(allowed.factor));
-        let lateness = (late_percent / LATENESS_PERCENT).min(LATENESS_MAX) as u32;
-        Due {
-            lateness: if base.is_some() { lateness } else { 0 },
+        let percent =
+            if obsolete > 4 * MAJOR_COMPACTION_BYTES_MIN { obsolete / ((live + dropped) / 100).max(1) } else { 0 };
+        let late_percent = percent.saturating_sub(OBSOLETE_PERCENT.end * deferral.max(allowed.factor));
+        let urgency = (late_percent / URGENCY_STEP_PERCENT).min(URGENCY_MAX) as u32;
+        DueCompactions {
+            urgency: if base.is_some() { urgency } else { 0 },
             long: base.or(large.filter(|_| has_room && !lacks_places)),
-            small,
+            minor,
         }
     }
 
     /// The turns that a checkpoint leaves to merges for each of its own, while a chain of so many files waits for one.
     ///
-    /// A growing shard has no obsolete bytes, so [`Due::lateness`] stays 0. But merges rewrite each of its bytes several
+    /// A growing shard has no obsolete bytes, so [`DueCompactions::urgency`] stays 0. But merges rewrite each of its bytes several
     /// times. With only every other turn they would fall behind, until a full chain stops the shard's writes.
-    pub(crate) fn lateness_of_chain(self, files: usize) -> u32 {
+    pub(crate) fn chain_urgency(self, files: usize) -> u32 {
         let usual_files = self.deltas + 1;
         let excess = files.clamp(usual_files, self.files_max) - usual_files;
-        (LATENESS_MAX as usize * excess / (self.files_max - usual_files)) as u32
+        (URGENCY_MAX as usize * excess / (self.files_max - usual_files)) as u32
     }
 
     /// The small merge that is due among the deltas up to a checkpoint, which stays.
@@ -258,7 +262,7 @@ impl MergeBounds {
     }
 
     fn width(self) -> usize {
-        self.deltas.min(MERGE_WIDTH)
+        self.deltas.min(COMPACTION_WIDTH)
     }
 
     /// The runs of enough files in which none is much larger than the others, the oldest first.
@@ -293,10 +297,10 @@ impl MergeBounds {
 
 /// The factor by which sustained writes of long values put off base merges, on a node with so much data, memory and free
 /// disk space. It falls step by step as the data grow or the disk fills, and is 1 before the data outgrow the memory.
-pub(crate) fn busy_patience(live_bytes: u64, memory_bytes: u64, free_bytes: u64) -> u64 {
+pub(crate) fn busy_deferral_factor(live_bytes: u64, memory_bytes: u64, free_bytes: u64) -> u64 {
     let obsolete_bytes_max = BUSY_OBSOLETE_BYTES_MAX.min(memory_bytes / 4).min(free_bytes / 8);
     let usual_bytes = (live_bytes / 4).max(1);
-    (obsolete_bytes_max / usual_bytes).clamp(1, BUSY_PATIENCE_MAX)
+    (obsolete_bytes_max / usual_bytes).clamp(1, BUSY_DEFERRAL_FACTOR_MAX)
 }
 
 /// The size of a state is logical too. Compressed files would seem to have no obsolete bytes beside it.
@@ -310,14 +314,14 @@ fn bytes(files: &[ChainFile]) -> u64 {
 fn frees_stored(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
     let Some((base, deltas)) = files.split_first() else { return false };
     let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));
-    let merged_bytes = live_bytes / 1_000 * stored_per_mille;
+    let compacted_bytes = live_bytes / 1_000 * stored_per_mille;
 
     let stored_bytes: u64 = files.iter().map(|file| file.description.bytes).sum();
-    let freed_bytes = stored_bytes.saturating_sub(merged_bytes);
+    let freed_bytes = stored_bytes.saturating_sub(compacted_bytes);
 
-    freed_bytes > (merged_bytes / 100 * percent).max(EMPTIED_BYTES)
+    freed_bytes > (compacted_bytes / 100 * percent).max(EAGER_COMPACTION_BYTES_MIN)
         && bytes(deltas) > live_bytes / 100 * AT_REST_DELTAS_PERCENT
-        && merged_bytes + bytes(deltas) < free_bytes / 2
+        && compacted_bytes + bytes(deltas) < free_bytes / 2
 }
 
 #[cfg(test)]
@@ -341,7 +345,7 @@ mod tests {
         pin: Option<LogIndex>,
         /// `None` stands for [`Compressing::Off`].
         compressing: Option<Compressing>,
-        patience: Option<Patience>,
+        deferral: Option<CompactionDeferral>,
         written: u64,
         most_files: usize,
         most_bytes: u64,
@@ -354,14 +358,14 @@ mod tests {
             Self { written: 0, ..model }
         }
 
-        fn due(&self, pin: Option<LogIndex>, disk: DiskState, compressing: Compressing) -> Due {
-            MergeBounds::of(MERGE_FILES).due(
+        fn due(&self, pin: Option<LogIndex>, disk: DiskState, compressing: Compressing) -> DueCompactions {
+            CompactionThresholds::of(COMPACTION_TRIGGER_FILES).due(
                 ReplicaId(7),
                 &self.known,
                 pin,
                 disk,
                 compressing,
-                self.patience.unwrap_or(Patience { factor: 1, is_busy: false }),
+                self.deferral.unwrap_or(CompactionDeferral { factor: 1, is_busy: false }),
             )
         }
 
@@ -389,7 +393,7 @@ mod tests {
             self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
             loop {
                 let due = self.due(self.pin, DiskState::Ample, self.compressing.unwrap_or(Compressing::Off));
-                let Some(run) = due.long.or(due.small) else { return };
+                let Some(run) = due.long.or(due.minor) else { return };
                 let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
                 let file = self.file(self.known.files[run.end - 1].index, bytes);
                 self.known.files.splice(run, [file]);
@@ -411,15 +415,16 @@ mod tests {
                 }
 
                 assert!(model.written <= 9 * put, "{compressing:?}, {shard_mib} MiB: {} for {put}", model.written);
-                assert!(model.most_files <= MERGE_FILES + 1);
+                assert!(model.most_files <= COMPACTION_TRIGGER_FILES + 1);
                 assert!(model.most_bytes < model.live_bytes / 10 * tenths_max);
             }
         }
     }
 
     #[test]
-    fn a_patient_node_writes_an_overwrite_about_twice() {
-        let mut model = Model { patience: Some(Patience { factor: 4, is_busy: true }), ..Model::of(50 * MIB) };
+    fn deferred_compaction_writes_an_overwrite_about_twice() {
+        let mut model =
+            Model { deferral: Some(CompactionDeferral { factor: 4, is_busy: true }), ..Model::of(50 * MIB) };
         (0..100).for_each(|_| model.checkpoint(10 * MIB));
 
         assert!(model.written <= 2_000 * MIB, "{}", model.written);
@@ -427,21 +432,22 @@ mod tests {
     }
 
     #[test]
-    fn a_merge_that_was_put_off_is_not_late_after_a_pause_or_a_restart() {
-        let mut model = Model { patience: Some(Patience { factor: 4, is_busy: true }), ..Model::of(100 * MIB) };
+    fn a_deferred_compaction_is_not_urgent_after_a_pause_or_a_restart() {
+        let mut model =
+            Model { deferral: Some(CompactionDeferral { factor: 4, is_busy: true }), ..Model::of(100 * MIB) };
         model.checkpoint(80 * MIB);
-        model.patience = Some(Patience { factor: 4, is_busy: false });
+        model.deferral = Some(CompactionDeferral { factor: 4, is_busy: false });
 
         let due = model.due(None, DiskState::Ample, Compressing::Off);
-        assert_eq!(due, Due { long: Some(0..2), small: None, lateness: 0 });
+        assert_eq!(due, DueCompactions { long: Some(0..2), minor: None, urgency: 0 });
     }
 
     #[test]
-    fn patience_ends_with_much_data_little_memory_or_little_room() {
-        let patience = |live, memory, free| busy_patience(live * MIB, memory * MIB, free * MIB);
-        assert_eq!([0, 1_000, 2_000, 2_100].map(|live| patience(live, 99_000, 99_000)), [4, 4, 2, 1]);
-        assert_eq!([2_000, 1_000, 900].map(|memory| patience(500, memory, 99_000)), [4, 2, 1]);
-        assert_eq!([4_000, 2_000, 1_900].map(|free| patience(500, 99_000, free)), [4, 2, 1]);
+    fn deferral_ends_with_much_data_little_memory_or_little_free_space() {
+        let deferral = |live, memory, free| busy_deferral_factor(live * MIB, memory * MIB, free * MIB);
+        assert_eq!([0, 1_000, 2_000, 2_100].map(|live| deferral(live, 99_000, 99_000)), [4, 4, 2, 1]);
+        assert_eq!([2_000, 1_000, 900].map(|memory| deferral(500, memory, 99_000)), [4, 2, 1]);
+        assert_eq!([4_000, 2_000, 1_900].map(|free| deferral(500, 99_000, free)), [4, 2, 1]);
     }
 
     #[test]
@@ -463,7 +469,7 @@ mod tests {
             model.checkpoint(5 * MIB);
         }
         assert_eq!(model.known.files[0].logical_bytes, MIB);
-        assert!(model.most_files <= MERGE_FILES + 1);
+        assert!(model.most_files <= COMPACTION_TRIGGER_FILES + 1);
 
         model.known.footer.header.notes.restore.progress = Restore::ENDED;
         model.checkpoint(700);
@@ -471,26 +477,27 @@ mod tests {
     }
 
     #[test]
-    fn a_dropped_half_is_merged_at_once_but_neither_against_a_pin_nor_in_a_hurry() {
+    fn a_dropped_half_is_compacted_immediately_but_not_urgently_or_against_a_pin() {
         let mut model = Model::of(1_000 * MIB);
         model.live_bytes = 490 * MIB;
         model.known.confirmed = LogIndex(2);
         let delta = ChainFile { dropped_children: 1, dropped_bytes: 510 * MIB, ..model.file(LogIndex(2), 700) };
         model.known.files.push(delta);
         let due = |pin| model.due(pin, DiskState::Ample, Compressing::Off);
-        assert_eq!(due(None), Due { long: Some(0..2), ..Due::default() });
-        assert_eq!(due(Some(LogIndex(2))), Due::default());
+        assert_eq!(due(None), DueCompactions { long: Some(0..2), ..DueCompactions::default() });
+        assert_eq!(due(Some(LogIndex(2))), DueCompactions::default());
     }
 
     #[test]
-    fn a_base_merge_leaves_places_for_the_checkpoints_that_come_meanwhile() {
+    fn a_major_compaction_leaves_file_slots_for_concurrent_checkpoints() {
         // A pin that follows the checkpoints, as those of moves and splits do.
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
         let due = model.due(None, DiskState::Ample, Compressing::Off);
         assert!(due.long.is_none(), "{due:?}");
-        assert!(due.small.is_some(), "{due:?}");
-        let passed = |index| MergeBounds::of(MERGE_FILES).due_up_to(&model.known, LogIndex(index));
+        assert!(due.minor.is_some(), "{due:?}");
+        let passed =
+            |index| CompactionThresholds::of(COMPACTION_TRIGGER_FILES).due_up_to(&model.known, LogIndex(index));
         assert_eq!((passed(8), passed(9)), (None, Some(1..9)));
         model.pin = None;
         model.checkpoint(MIB);
@@ -498,17 +505,17 @@ mod tests {
     }
 
     #[test]
-    fn checkpoints_give_way_to_a_late_merge_by_degrees() {
-        let lateness = |obsolete_mib| {
+    fn checkpoints_gradually_yield_to_an_overdue_compaction() {
+        let urgency = |obsolete_mib| {
             let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(1_000 * MIB) };
             model.checkpoint(obsolete_mib * MIB);
-            model.due(None, DiskState::Ample, Compressing::Off).lateness
+            model.due(None, DiskState::Ample, Compressing::Off).urgency
         };
-        assert_eq!([340, 400, 600, 900].map(lateness), [0, 2, 9, 15]);
+        assert_eq!([340, 400, 600, 900].map(urgency), [0, 2, 9, 15]);
     }
 
     #[test]
-    fn on_a_full_disk_a_base_merge_is_due_once_it_frees_a_twentieth() {
+    fn on_a_full_disk_a_major_compaction_is_due_once_it_frees_a_twentieth() {
         let is_due = |obsolete_mib, disk| {
             let mut model = Model::of(1_000 * MIB);
             model.checkpoint(obsolete_mib * MIB);
@@ -533,9 +540,9 @@ mod tests {
         let due = |stored_mib, delta_mib| {
             overwritten(stored_mib, delta_mib).due(None, DiskState::Ample, Compressing::UnderLoad)
         };
-        assert_eq!(due(300, 390), Due::default());
-        assert_eq!(due(300, 600), Due { long: Some(0..2), ..Due::default() });
-        assert_eq!(due(300, 650).lateness, 2);
+        assert_eq!(due(300, 390), DueCompactions::default());
+        assert_eq!(due(300, 600), DueCompactions { long: Some(0..2), ..DueCompactions::default() });
+        assert_eq!(due(300, 650).urgency, 2);
 
         assert!(due(451, 300).long.is_some(), "this base saves too little room for that");
 
@@ -544,7 +551,7 @@ mod tests {
     }
 
     #[test]
-    fn at_rest_a_compressed_base_is_merged_by_the_stored_bytes() {
+    fn at_rest_a_compressed_base_is_compacted_based_on_stored_bytes() {
         let is_due = |stored_mib, delta_mib, pin, compressing| {
             overwritten(stored_mib, delta_mib).due(pin, DiskState::Ample, compressing).long.is_some()
         };
@@ -559,13 +566,13 @@ mod tests {
     }
 
     #[test]
-    fn a_pause_of_the_writes_makes_no_merge_late() {
+    fn a_pause_in_writes_makes_no_compaction_urgent() {
         let due = overwritten(300, 500).due(None, DiskState::Ample, AT_REST);
-        assert_eq!(due, Due { long: Some(0..2), ..Due::default() });
+        assert_eq!(due, DueCompactions { long: Some(0..2), ..DueCompactions::default() });
     }
 
     #[test]
-    fn at_rest_the_raw_deltas_of_a_small_shard_are_merged() {
+    fn at_rest_the_raw_deltas_of_a_small_shard_are_compacted() {
         let mut model = Model::of(1_000);
         model.live_bytes += 2 * MIB;
         model.checkpoint(2 * MIB);
@@ -577,11 +584,11 @@ mod tests {
     }
 
     #[test]
-    fn small_merges_go_on_beside_one_of_large_deltas() {
+    fn minor_compactions_continue_while_large_deltas_are_compacted() {
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(4_000 * MIB) };
         [[100; 8], [2; 8]].concat().into_iter().for_each(|mib| model.checkpoint(mib * MIB));
         let due = model.due(None, DiskState::Ample, Compressing::Off);
-        assert_eq!((due.long, due.small), (Some(1..17), Some(9..17)));
+        assert_eq!((due.long, due.minor), (Some(1..17), Some(9..17)));
     }
 
     #[test]
@@ -592,7 +599,7 @@ mod tests {
         model.pin = Some(model.known.confirmed);
         (0..790).for_each(|_| model.checkpoint(MIB));
         assert!(model.known.files.starts_with(&pinned));
-        assert!(model.most_files <= MERGE_FILES);
+        assert!(model.most_files <= COMPACTION_TRIGGER_FILES);
         (0..10).for_each(|_| model.checkpoint(MIB));
         assert!(bytes(&model.known.files) < 410 * MIB);
     }

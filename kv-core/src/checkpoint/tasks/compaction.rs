@@ -1,5 +1,5 @@
 //! Merges adjacent files of a replica: a base and deltas into a new base, or deltas into one delta. The
-//! [policy](crate::checkpoint::chain::merge_policy) says which.
+//! [policy](crate::checkpoint::chain::compaction_policy) says which.
 //!
 //! A merged delta has the name of its newest source, and replaces that by a rename. One step renames the new file, gives
 //! it to the tree and removes the sources. So other tasks see either the old files or the new one, and until then the
@@ -29,10 +29,10 @@ use crate::{
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
 };
 
-pub(crate) struct MergeTask {
+pub(crate) struct CompactionTask {
     replica: ReplicaId,
     directory: String,
-    merged: Vec<ChainFile>,
+    inputs: Vec<ChainFile>,
     /// The state that the first of them is based on, if they are deltas.
     based_on: Option<(LogIndex, Digest)>,
     /// The size of the state that they lead to.
@@ -48,24 +48,24 @@ enum Phase {
     Close(ClosingFile),
 }
 
-impl MergeTask {
+impl CompactionTask {
     /// Merges this range of a replica's files.
     pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles, places: Range<usize>) -> Self {
         let based_on = known.files[..places.start].last().map(|file| (file.index, file.digest));
         let directory = known.directory(replica);
-        let merged = known.files[places].to_vec();
-        let size = merged.last().and_then(|newest| newest.size);
-        let task = Self { replica, directory, merged, based_on, size, footer: Footer::default(), phase: Phase::Open };
+        let inputs = known.files[places].to_vec();
+        let size = inputs.last().and_then(|newest| newest.size);
+        let task = Self { replica, directory, inputs, based_on, size, footer: Footer::default(), phase: Phase::Open };
         debug_assert!(!task.removes(known.confirmed), "a merge never takes confirmed and unconfirmed files together");
         task
     }
 
     /// The checkpoints of its oldest and its newest source.
     pub(crate) fn sources(&self) -> (LogIndex, LogIndex) {
-        (self.merged[0].index, self.merged[self.merged.len() - 1].index)
+        (self.inputs[0].index, self.inputs[self.inputs.len() - 1].index)
     }
 
-    pub(crate) fn is_base(&self) -> bool {
+    pub(crate) fn is_major(&self) -> bool {
         self.based_on.is_none()
     }
 
@@ -80,7 +80,7 @@ impl MergeTask {
 
     /// Whether a split child was dropped since its oldest source.
     pub(crate) fn follows_a_drop(&self) -> bool {
-        self.merged[0].dropped_children < self.merged[self.merged.len() - 1].dropped_children
+        self.inputs[0].dropped_children < self.inputs[self.inputs.len() - 1].dropped_children
     }
 
     /// Whether no file will hold this checkpoint after the merge.
@@ -92,16 +92,17 @@ impl MergeTask {
     pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
         match &mut self.phase {
             Phase::Open => {
-                let merge = MergedReader::open(cx.files.as_mut(), &self.directory, &names(&self.merged))?;
+                let merged_reader = MergedReader::open(cx.files.as_mut(), &self.directory, &names(&self.inputs))?;
 
                 // A source that was exchanged for another intact file would pass its own hash, and deltas alone have no
                 // digest that would show it. So the files must be the ones that the worker knows.
-                let found = merge.readers().iter().map(|reader| &reader.end().description);
-                if !found.eq(self.merged.iter().map(|file| &file.description)) {
+                let found = merged_reader.readers().iter().map(|reader| &reader.end().description);
+                if !found.eq(self.inputs.iter().map(|file| &file.description)) {
                     return Err(Damaged(format!("files in {} have changed", self.directory)).into());
                 }
 
-                let newest = merge.readers().last().ok_or_else(|| Damaged("there is nothing to merge".to_owned()))?;
+                let newest =
+                    merged_reader.readers().last().ok_or_else(|| Damaged("there is nothing to merge".to_owned()))?;
                 self.footer = newest.end().footer.footer.clone();
                 let writer = FileWriter::new(
                     self.directory.clone(),
@@ -109,24 +110,24 @@ impl MergeTask {
                     self.based_on,
                     cx.compressed_block_bytes,
                 );
-                self.phase = Phase::Records(merge, Box::new(writer));
+                self.phase = Phase::Records(merged_reader, Box::new(writer));
             }
             Phase::Records(..) => self.records(cx, step)?,
             // The last two steps of closing run together in `switch`, so that no other task sees the renamed file
             // before the chain has it.
             Phase::Close(closing) if !closing.is_read_back() => drop(closing.step(cx.files.as_mut(), step)?),
-            Phase::Close(_) => return self.switch(cx, step).map(|()| Progress::Done),
+            Phase::Close(_) => return self.replace_inputs(cx, step).map(|()| Progress::Done),
         }
         Ok(Progress::More)
     }
 
     /// Puts the new file in the place of its sources.
-    fn switch(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+    fn replace_inputs(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
         let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
 
         // Other threads read the sources until the tree has the new file, and the rename may take the name of the
         // newest source before that. Open files stay readable.
-        let mut old: Vec<_> = names(&self.merged).iter().map(|name| format!("{}/{name}", self.directory)).collect();
+        let mut old: Vec<_> = names(&self.inputs).iter().map(|name| format!("{}/{name}", self.directory)).collect();
         old.iter().for_each(|path| cx.store.keep_open(self.replica, path));
 
         closing.store_index(cx.store.as_ref(), self.replica, self.size);
@@ -145,9 +146,9 @@ impl MergeTask {
         };
         let known =
             cx.replicas.get_mut(&self.replica).expect("the merge of a replica that is loaded again is abandoned");
-        point!(BaseMerged if kind == Kind::Base);
-        point!(DeltasMerged if kind == Kind::Delta && file.index > known.confirmed);
-        point!(SimilarDeltasMerged if kind == Kind::Delta && file.index <= known.confirmed);
+        point!(MajorCompactionDone if kind == Kind::Base);
+        point!(DeltasCompacted if kind == Kind::Delta && file.index > known.confirmed);
+        point!(SimilarDeltasCompacted if kind == Kind::Delta && file.index <= known.confirmed);
 
         // A base merge has compared all records with the digest, which is all that a proof would do.
         if kind == Kind::Base {
@@ -155,25 +156,25 @@ impl MergeTask {
         }
 
         // The sources are looked up again, because a merge in the other slot may have shifted them in the chain.
-        let first = known.files.iter().position(|file| file.index == self.merged[0].index);
+        let first = known.files.iter().position(|file| file.index == self.inputs[0].index);
         let first = first.expect("only a merge takes files away, and no two merges share one");
-        assert!(known.files[first..].starts_with(&self.merged), "the sources of a merge stay as they are");
-        known.files.splice(first..first + self.merged.len(), [file]);
+        assert!(known.files[first..].starts_with(&self.inputs), "the sources of a merge stay as they are");
+        known.files.splice(first..first + self.inputs.len(), [file]);
         known.assert_chain();
         closing.attach(cx.store.as_ref(), self.replica)?;
 
         // The sources go last, when the new file is durable and the tree reads it. A merged delta has the path of its
         // newest source, so that path stays.
-        cx.store.retain_indexes(self.replica, &|hash| self.merged.iter().all(|file| file.description.hash != hash));
+        cx.store.retain_indexes(self.replica, &|hash| self.inputs.iter().all(|file| file.description.hash != hash));
         old.retain(|path| *path != closing.writer.path());
         Ok(cx.offers.remove_unless_offered(cx.files.as_mut(), old)?)
     }
 
     fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
-        let Phase::Records(merge, writer) = &mut self.phase else { return Ok(()) };
+        let Phase::Records(merged_reader, writer) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
-        let is_end = merge.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
+        let is_end = merged_reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;
 
         for (key, value) in &records {
             // A base needs no tombstones, since there are no older records for them to hide.
@@ -190,8 +191,8 @@ impl MergeTask {
         // Only a whole chain adds up to a digest. The check comes before the file is finished, so a wrong base never
         // replaces its sources.
         if self.based_on.is_none() {
-            merge.prove()?;
-            self.size = Some(merge.size());
+            merged_reader.prove()?;
+            self.size = Some(merged_reader.size());
         }
 
         let description = writer.finish(cx.files.as_mut(), self.footer.clone())?;

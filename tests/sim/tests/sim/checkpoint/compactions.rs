@@ -2,7 +2,7 @@
 
 use kv_core::{
     checkpoint::{
-        FILES_MAX, MERGE_FILES, MERGE_WIDTH,
+        COMPACTION_TRIGGER_FILES, COMPACTION_WIDTH, FILES_MAX,
         job::{CheckpointEvent, CheckpointJob},
     },
     points::{self, Point},
@@ -16,7 +16,7 @@ use crate::checkpoint::{
 };
 
 /// The checkpoint after which the first small merge is due.
-const DUE: usize = MERGE_WIDTH + 1;
+const FIRST_COMPACTION_CHECKPOINT: usize = COMPACTION_WIDTH + 1;
 
 /// A base of so many values, and deltas that each overwrite one of them and delete another.
 fn changes(values: usize, deltas: usize) -> Vec<Vec<(usize, Option<usize>)>> {
@@ -26,14 +26,14 @@ fn changes(values: usize, deltas: usize) -> Vec<Vec<(usize, Option<usize>)>> {
 
 #[test]
 #[ignore = "slow"]
-fn a_crash_at_any_step_of_a_small_merge_loses_nothing() {
-    let history = History::of(&changes(50, DUE));
+fn a_crash_at_any_step_of_a_minor_compaction_loses_nothing() {
+    let history = History::of(&changes(50, FIRST_COMPACTION_CHECKPOINT));
     let mut random = fastrand::Rng::with_seed(1);
     for attempt in 0.. {
         let mut bench = Bench::found(&history);
-        bench.write(&history, 1..DUE);
+        bench.write(&history, 1..FIRST_COMPACTION_CHECKPOINT);
         bench.disk.power_off_after(attempt / 8);
-        let written = bench.write(&history, [DUE]);
+        let written = bench.write(&history, [FIRST_COMPACTION_CHECKPOINT]);
         if written.failed.is_none() {
             assert_eq!(bench.checkpoint_files(), ["files/r7/set-1/base-11", "files/r7/set-1/delta-91"]);
             assert_eq!(bench.store.indexed_files().len(), 2);
@@ -41,49 +41,52 @@ fn a_crash_at_any_step_of_a_small_merge_loses_nothing() {
         }
         bench.disk.crash(&mut random);
         let mut bench = bench.restart();
-        let loaded = bench.load(written.durable.unwrap_or(history.index(DUE - 1)), None, None);
+        let loaded = bench.load(written.durable.unwrap_or(history.index(FIRST_COMPACTION_CHECKPOINT - 1)), None, None);
         bench.check(&history, loaded);
-        assert!(bench.confirmed >= Some(history.index(DUE - 1)));
+        assert!(bench.confirmed >= Some(history.index(FIRST_COMPACTION_CHECKPOINT - 1)));
         assert!(bench.scrub(8).is_empty());
     }
 }
 
 #[test]
-fn an_offer_at_any_step_of_a_small_merge_gives_whole_files() {
-    let history = History::of(&changes(50, DUE));
+fn an_offer_at_any_step_of_a_minor_compaction_gives_intact_files() {
+    let history = History::of(&changes(50, FIRST_COMPACTION_CHECKPOINT));
     for steps in 0..12 {
         let mut bench = Bench::found(&history);
-        bench.write(&history, 1..DUE);
-        bench.submit_write(&history, DUE);
+        bench.write(&history, 1..FIRST_COMPACTION_CHECKPOINT);
+        bench.submit_write(&history, FIRST_COMPACTION_CHECKPOINT);
         bench.run();
-        bench.confirm(&history.points[DUE].footer);
+        bench.confirm(&history.points[FIRST_COMPACTION_CHECKPOINT].footer);
         (0..=steps).for_each(|_| drop(bench.step()));
         let manifest = offer(&mut bench, 1).unwrap();
         Bench::new().take(&mut bench, &manifest);
     }
     let points = points::take();
-    assert!(points.of(Point::MergeGaveWay) > 2);
-    assert!(points.of(Point::SimilarDeltasMerged) > 0);
+    assert!(points.of(Point::CompactionPreempted) > 2);
+    assert!(points.of(Point::SimilarDeltasCompacted) > 0);
 }
 
 #[test]
 #[ignore = "slow"]
-fn a_small_merge_overtakes_a_base_merge() {
-    let mut changes = changes(10, MERGE_WIDTH);
+fn a_minor_compaction_overtakes_a_major_compaction() {
+    let mut changes = changes(10, COMPACTION_WIDTH);
     changes.insert(1, (0..30_000).map(|key| (key, Some(150))).collect());
     let history = History::of(&changes);
     let mut bench = Bench::found(&history);
     (1..=changes.len()).for_each(|number| bench.submit_write(&history, number));
-    let mut merged = Vec::new();
+    let mut compacted = Vec::new();
     while !bench.worker.is_idle() {
         if let Some(CheckpointEvent::Durable { footer, .. }) = bench.step().events.first() {
             bench.confirm(footer);
         }
         let points = points::take();
-        merged
-            .extend([Point::SimilarDeltasMerged, Point::BaseMerged].into_iter().filter(|point| points.of(*point) > 0));
+        compacted.extend(
+            [Point::SimilarDeltasCompacted, Point::MajorCompactionDone]
+                .into_iter()
+                .filter(|point| points.of(*point) > 0),
+        );
     }
-    assert_eq!(merged, [Point::SimilarDeltasMerged, Point::BaseMerged]);
+    assert_eq!(compacted, [Point::SimilarDeltasCompacted, Point::MajorCompactionDone]);
     assert_eq!(bench.tree(), history.points[changes.len()].records);
 }
 
@@ -128,5 +131,5 @@ fn no_chain_fills_while_many_shards_grow_as_fast_as_their_checkpoints_allow() {
             }
         }
     }
-    assert!((MERGE_FILES..FILES_MAX).contains(&most_files), "{most_files}");
+    assert!((COMPACTION_TRIGGER_FILES..FILES_MAX).contains(&most_files), "{most_files}");
 }
