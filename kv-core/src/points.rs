@@ -248,7 +248,7 @@ points! {
 
     // Checkpoints and what they allow to give up.
     CheckpointWaited: "a checkpoint was due while the one before was being written",
-    CheckpointHadNoRoom: "a checkpoint was put off because the disk was full",
+    CheckpointHadNoSpace: "a checkpoint was put off because the disk was full",
     CheckpointFailed: "a checkpoint could not be made of what the key index says",
     CheckpointOfALostState: "a checkpoint became durable after its state had been given up",
     LogKeptForASnapshot: "log was kept for a replica that is being sent a snapshot",

@@ -205,8 +205,8 @@ impl Cluster {
         let waits_max = (first.capacity() * WAITS_PER_1024).div_ceil(1_024);
 
         let links = &lock(&self.home).links;
-        let has_room = |lane: &Lane| links.get(&(node, *lane)).is_none_or(|(_, link)| link.load() < waits_max);
-        (0..WAIT_LINKS_MAX).map(Lane::Waits).find(has_room)
+        let has_capacity = |lane: &Lane| links.get(&(node, *lane)).is_none_or(|(_, link)| link.load() < waits_max);
+        (0..WAIT_LINKS_MAX).map(Lane::Waits).find(has_capacity)
     }
 
     /// Stops the background tasks. Links are closed when their last user drops them.

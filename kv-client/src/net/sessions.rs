@@ -139,8 +139,13 @@ impl ShardSession {
     pub(crate) fn opened(&self, session: u64, restores: u64) -> Arc<Window> {
         let sequences = Sequences::default();
         let floor = AtomicU64::new(sequences.floor().0);
-        let window =
-            Arc::new(Window { session, restores, sequences: Mutex::new(sequences), floor, room: Notify::new() });
+        let window = Arc::new(Window {
+            session,
+            restores,
+            sequences: Mutex::new(sequences),
+            floor,
+            capacity_freed: Notify::new(),
+        });
         *lock(&self.current) = Some(window.clone());
         window
     }
@@ -163,7 +168,7 @@ pub(crate) struct Window {
     sequences: Mutex<Sequences>,
     /// The floor of `sequences`, to be read without their lock.
     floor: AtomicU64,
-    room: Notify,
+    capacity_freed: Notify,
 }
 
 impl Window {
@@ -174,15 +179,15 @@ impl Window {
     }
 
     /// Waits until there is room, and takes the next sequence.
-    pub(crate) async fn take_when_there_is_room(self: &Arc<Self>) -> Stamp {
+    pub(crate) async fn take_when_available(self: &Arc<Self>) -> Stamp {
         loop {
             // The wait begins before the attempt, so that a sequence that closes in between is not missed.
-            let mut room = std::pin::pin!(self.room.notified());
-            room.as_mut().enable();
+            let mut capacity_freed = std::pin::pin!(self.capacity_freed.notified());
+            capacity_freed.as_mut().enable();
             if let Some(stamp) = self.take() {
                 return stamp;
             }
-            room.await;
+            capacity_freed.await;
         }
     }
 
@@ -191,10 +196,10 @@ impl Window {
         let was_full = sequences.is_full();
         sequences.close(sequence);
         self.floor.store(sequences.floor().0, Ordering::Release);
-        let has_room = was_full && !sequences.is_full();
+        let has_capacity = was_full && !sequences.is_full();
         drop(sequences);
-        if has_room {
-            self.room.notify_waiters();
+        if has_capacity {
+            self.capacity_freed.notify_waiters();
         }
     }
 }
@@ -259,7 +264,7 @@ mod tests {
         assert!(window.take().is_none());
         drop(rest);
         assert!(window.take().is_none(), "the floor has not moved");
-        let mut waiting = std::pin::pin!(window.take_when_there_is_room());
+        let mut waiting = std::pin::pin!(window.take_when_available());
         let context = &mut std::task::Context::from_waker(std::task::Waker::noop());
         assert!(waiting.as_mut().poll(context).is_pending());
         drop(first);

@@ -71,7 +71,7 @@ pub enum CheckpointJob {
     /// Writes a checkpoint. Computes the digest, writes and syncs the delta file and reads it back (`Durable`), gives
     /// the file to the tree (`Inserted`), and merges files if that is due. The checkpoint is based
     /// on the replica's previous one, which the worker has known since `Loaded`. On a full disk the job ends in
-    /// `NoRoom`.
+    /// `NoSpace`.
     Write {
         /// The shard.
         shard: ShardId,
@@ -171,7 +171,7 @@ pub enum CheckpointJob {
         from: Bytes,
     },
     /// Reads a slice of a replica's files again. Ends in `TreeFailed` if the content is damaged, and in
-    /// `MergeRoom` if that has changed. At most one such job waits: a further one is dropped.
+    /// `CompactionHeadroom` if that has changed. At most one such job waits: a further one is dropped.
     Scrub {
         /// The shard.
         shard: ShardId,
@@ -351,7 +351,7 @@ pub enum CheckpointEvent {
         reason: String,
     },
     /// The disk has no room for a checkpoint. The unfinished file was removed, and the checkpoint may be tried again.
-    NoRoom {
+    NoSpace {
         /// The shard.
         shard: ShardId,
         /// The replica.
@@ -496,7 +496,7 @@ pub enum CheckpointEvent {
         first: ReplicaId,
     },
     /// The room that merges need on the disk has changed.
-    MergeRoom {
+    CompactionHeadroom {
         /// The size of the largest replica's files, less what the running merge has written already.
         bytes: u64,
     },

@@ -58,9 +58,9 @@ impl Node {
                 self.replicas.undelivered(to, shard, &mut self.surroundings.lend(outputs))
             }
             Input::Contact { peer, level } => self.contact(peer, level, outputs),
-            Input::DiskFree { bytes } => self.disk_free(bytes, outputs),
-            Input::KeepRoomForMerges => pressure.disk.keep_room_for_merges(),
-            Input::ResumeRoom { kept, compaction_bytes } => pressure.disk.resume(kept, compaction_bytes),
+            Input::DiskFree { bytes } => self.handle_free_space(bytes, outputs),
+            Input::ReserveCompactionHeadroom => pressure.disk.enable_headroom(),
+            Input::RestoreHeadroom { saved, compaction_bytes } => pressure.disk.resume(saved, compaction_bytes),
             Input::MemoryBudget { bytes } => self.upkeep.set_memory_budget(bytes),
             Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
@@ -87,7 +87,7 @@ impl Node {
     }
 
     /// Pins give their files up before the node refuses a write or lacks the room for a merge.
-    fn disk_free(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
+    fn handle_free_space(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
         let lacking = self.surroundings.pressure.disk_bytes_wanted(&self.surroundings.settings).saturating_sub(bytes);
         let freed = self.if_snapshots_are_active(outputs, |snapshots, scope| snapshots.free_disk(lacking, scope));
 
@@ -117,9 +117,9 @@ impl Node {
             self.tick_members(outputs);
         }
 
-        let room_bytes = self.surroundings.room_bytes();
+        let usable_free_bytes = self.surroundings.usable_free_bytes();
         self.planning.tick(
-            room_bytes,
+            usable_free_bytes,
             &self.setting_sync,
             &self.peers,
             &mut self.replicas,
@@ -184,7 +184,7 @@ impl Node {
             }
 
             PeerMessage::Ping(ping) => {
-                surroundings.health.room.note_grant(from, ping.timer_bytes);
+                surroundings.health.space.note_grant(from, ping.timer_bytes);
                 self.pings.pinged(from, ping, &mut surroundings.lend(outputs));
             }
             PeerMessage::Pong(pong) => self.pings.answered(from, pong, surroundings.clock.steady()),
@@ -451,7 +451,7 @@ impl Node {
             | CheckpointEvent::LoadPutOff { replica, .. }
             | CheckpointEvent::Durable { replica, .. }
             | CheckpointEvent::Inserted { replica, .. }
-            | CheckpointEvent::NoRoom { replica, .. }
+            | CheckpointEvent::NoSpace { replica, .. }
             | CheckpointEvent::Confirmed { replica, .. }
             | CheckpointEvent::TreeFailed { replica, .. }
             | CheckpointEvent::FileLost { replica, .. }
@@ -483,7 +483,7 @@ impl Node {
 
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
             CheckpointEvent::Unpinned { first } => return self.snapshots.unpinned(*first),
-            CheckpointEvent::MergeRoom { bytes } => {
+            CheckpointEvent::CompactionHeadroom { bytes } => {
                 return self.surroundings.pressure.disk.record_compaction_bytes(*bytes);
             }
             // The shell stops the process; nothing may be done on the strength of this disk any more.

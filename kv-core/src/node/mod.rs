@@ -282,9 +282,9 @@ impl Node {
     /// The splits, and what they borrow.
     fn lend_to_splits<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Splits, SplitScope<'a>) {
         let view = self.surroundings.view();
-        let room_bytes = self.surroundings.room_bytes();
+        let usable_free_bytes = self.surroundings.usable_free_bytes();
         let replicas = &mut self.replicas;
         let lifecycle = &mut self.lifecycle;
-        (&mut self.splits, SplitScope { view, replicas, lifecycle, room_bytes, outputs })
+        (&mut self.splits, SplitScope { view, replicas, lifecycle, usable_free_bytes, outputs })
     }
 }

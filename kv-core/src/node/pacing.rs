@@ -50,7 +50,7 @@ pub(super) struct Pacer {
     short_bytes: usize,
     bulk_ticks_left: u64,
     /// Whether a tick or a checkpoint may have made room since the last look.
-    may_have_room: bool,
+    may_have_budget: bool,
     delayed_writes: u64,
 }
 
@@ -89,7 +89,7 @@ impl Default for Pacer {
             bulk: Lane::new(WriteClass::Bulk),
             short_bytes: 0,
             bulk_ticks_left: 0,
-            may_have_room: false,
+            may_have_budget: false,
             delayed_writes: 0,
         }
     }
@@ -105,7 +105,7 @@ impl Pacer {
 
         let class = self.classify(bytes_of(request));
         let lane = self.lane(class);
-        if lane.take_room(request, replicas, node)
+        if lane.charge_budget(request, replicas, node)
             || (wait_micros(request, node) == 0 && lane.fits(request, replicas, node))
         {
             lane.note_passed(request);
@@ -143,7 +143,7 @@ impl Pacer {
 
         // A bulk write that has no time to wait gets its refusal in this turn.
         let micros = wait_micros(&request, node);
-        self.may_have_room |= micros == 0;
+        self.may_have_budget |= micros == 0;
         self.lane(class).push(Delayed { request, until: node.clock.steady().plus_micros(micros) });
     }
 
@@ -151,12 +151,12 @@ impl Pacer {
         self.ordinary.tick();
         self.bulk.tick();
         self.bulk_ticks_left = self.bulk_ticks_left.saturating_sub(1);
-        self.may_have_room = true;
+        self.may_have_budget = true;
     }
 
     /// The checkpoint thread has ended a job, which may have freed a memtable or some log.
     pub(super) fn note_checkpoint(&mut self) {
-        self.may_have_room = true;
+        self.may_have_budget = true;
     }
 
     /// Whether the node has to keep room for bulk writes.
@@ -172,7 +172,7 @@ impl Pacer {
         outputs: &mut Vec<Output>,
     ) -> Vec<Request> {
         let mut released = Vec::new();
-        let may_have_room = std::mem::take(&mut self.may_have_room) || node.pressure.is_troubled();
+        let may_have_budget = std::mem::take(&mut self.may_have_budget) || node.pressure.is_troubled();
 
         // All may be for one shard, and raft must be able to take them at once. Ordinary writes get those bytes first.
         let mut bytes_max = node.settings.uncommitted_bytes_max / 2;
@@ -181,7 +181,7 @@ impl Pacer {
             lane.shed(bytes_max, replicas, node, &mut released, outputs);
 
             // Other turns skip the queue, so that its length does not add to their cost.
-            if may_have_room || (has_shed && lane.waiting.is_empty()) {
+            if may_have_budget || (has_shed && lane.waiting.is_empty()) {
                 lane.release(replicas, node, &mut released, outputs);
             }
 
@@ -268,7 +268,7 @@ impl Lane {
         self.waiting_bytes = 0;
 
         for delayed in std::mem::take(&mut self.waiting) {
-            if self.take_room(&delayed.request, replicas, node) || delayed.until <= node.clock.steady() {
+            if self.charge_budget(&delayed.request, replicas, node) || delayed.until <= node.clock.steady() {
                 released.extend(self.end_wait(delayed.request, replicas, node, outputs));
             } else {
                 self.push(delayed);
@@ -313,32 +313,32 @@ impl Lane {
 
         let unproposed = self.unproposed.get(&request.shard).copied().unwrap_or(0);
         self.passed_bytes < node.pressure.bulk_bytes_per_tick(&node.settings)
-            && leader.has_room_for_bulk(unproposed, bytes_of(request), &node.settings)
+            && leader.has_budget_for_bulk(unproposed, bytes_of(request), &node.settings)
     }
 
     /// Charges a write to this tick's share of the room. False if that is spent. The last write may exceed the share,
     /// so that none is too large.
-    fn take_room(&mut self, request: &Request, replicas: &Replicas, node: &Surroundings) -> bool {
+    fn charge_budget(&mut self, request: &Request, replicas: &Replicas, node: &Surroundings) -> bool {
         let Some(leader) = paced_leader(request, replicas, node) else { return true };
         if !self.fits(request, replicas, node) {
             return false;
         }
 
-        let node_room = node.pressure.scarce_room(self.class, &node.settings);
-        let shard_room = leader.scarce_room(self.class, &node.settings);
-        if node_room.is_none() && shard_room.is_none() && self.shards.is_empty() {
+        let node_budget = node.pressure.scarce_budget(self.class, &node.settings);
+        let shard_budget = leader.scarce_budget(self.class, &node.settings);
+        if node_budget.is_none() && shard_budget.is_none() && self.shards.is_empty() {
             return true;
         }
 
         let shard = self.shards.entry(request.shard).or_default();
-        let has_room = !shard.has_waiting
-            && node_room.is_none_or(|room| self.admitted_bytes < share_of_a_tick(room, &node.settings))
-            && shard_room.is_none_or(|room| shard.admitted_bytes < share_of_a_tick(room, &node.settings));
-        if has_room {
-            self.admitted_bytes += node_room.map_or(0, |_| bytes_of(request));
-            shard.admitted_bytes += shard_room.map_or(0, |_| bytes_of(request));
+        let has_budget = !shard.has_waiting
+            && node_budget.is_none_or(|room| self.admitted_bytes < share_of_a_tick(room, &node.settings))
+            && shard_budget.is_none_or(|room| shard.admitted_bytes < share_of_a_tick(room, &node.settings));
+        if has_budget {
+            self.admitted_bytes += node_budget.map_or(0, |_| bytes_of(request));
+            shard.admitted_bytes += shard_budget.map_or(0, |_| bytes_of(request));
         }
-        has_room
+        has_budget
     }
 }
 
@@ -367,9 +367,9 @@ fn wait_micros(request: &Request, node: &Surroundings) -> u64 {
     (left_micros / 2).min(WAIT_MICROS_MAX).saturating_sub(node.settings.tick_micros)
 }
 
-fn share_of_a_tick(room_bytes: usize, settings: &Settings) -> usize {
+fn share_of_a_tick(budget_bytes: usize, settings: &Settings) -> usize {
     let ticks = HORIZON_MICROS.div_ceil(settings.tick_micros.max(1));
-    room_bytes.div_ceil(ticks as usize)
+    budget_bytes.div_ceil(ticks as usize)
 }
 
 /// The memory of a write while it waits, and about as much in log and memtable.

@@ -15,7 +15,7 @@ use crate::{
     replica::{Replica, ShardStatus},
     state::{ShardState, Tree},
     storage::{disk::StoreError, log::record::LogEntry},
-    turn::{AppliedEntry, io::KeptRoom, message::SlowReason},
+    turn::{AppliedEntry, io::SavedHeadroom, message::SlowReason},
 };
 
 /// A node at the end of a turn.
@@ -30,7 +30,7 @@ pub struct NodeStatus {
     /// Whether it takes puts although its disk has no room for a merge of its largest replica, beside the reserve.
     pub lacks_compaction_headroom: bool,
     /// Bytes of data for which its disk has room.
-    pub room_bytes: u64,
+    pub usable_free_bytes: u64,
     /// Whether its log's disk has been silent for an election timeout.
     pub log_stalled: bool,
     /// The reason for which its partners find it slow, if they do.
@@ -104,8 +104,8 @@ impl Node {
             node: self.id(),
             shards: self.replicas.iter().map(|replica| self.snapshot_sender.status_of(replica)).collect(),
             disk_full: pressure.is_disk_full(),
-            lacks_compaction_headroom: pressure.disk.lacks_room_for_a_merge(&self.surroundings.settings),
-            room_bytes: self.surroundings.room_bytes(),
+            lacks_compaction_headroom: pressure.disk.is_short_of_headroom(&self.surroundings.settings),
+            usable_free_bytes: self.surroundings.usable_free_bytes(),
             log_stalled: pressure.is_log_stalled(),
             slow: self.pings.slow_reason(),
             round_trips: self.pings.round_trips(),
@@ -178,8 +178,8 @@ impl Node {
 
     /// The room that puts leave on the disk, which the next run is to keep too.
     #[must_use]
-    pub fn kept_room(&self) -> KeptRoom {
-        self.surroundings.pressure.disk.kept_room()
+    pub fn reserved_headroom(&self) -> SavedHeadroom {
+        self.surroundings.pressure.disk.saved_headroom()
     }
 
     /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its

@@ -93,7 +93,7 @@ impl Replica {
             CheckpointEvent::LoadPutOff { .. } => machine.load_put_off(),
             CheckpointEvent::Durable { footer, .. } => self.checkpoint_durable(&footer, cx),
             CheckpointEvent::Inserted { index, .. } => machine.checkpoint_inserted(index, cx),
-            CheckpointEvent::NoRoom { table, header, .. } => machine.checkpoint_has_no_room(table, header),
+            CheckpointEvent::NoSpace { table, header, .. } => machine.checkpoint_out_of_space(table, header),
             CheckpointEvent::Confirmed { index, .. } => machine.confirmation_noted(index, consensus, cx),
             CheckpointEvent::Staged { staging, lacking, .. } => machine.receiver.staged(staging, &lacking, cx),
             CheckpointEvent::VerifiedPart { staging, bytes, .. } => machine.receiver.verified_part(staging, bytes, cx),

@@ -77,7 +77,7 @@ pub(super) fn queue_due(
     let now = machine.time(cx);
     if due.appended_bytes > 0 {
         cx.pressure.disk.take_for_timers(due.appended_bytes);
-        voting_nodes(consensus).for_each(|node| cx.health.room.take(node, due.appended_bytes));
+        voting_nodes(consensus).for_each(|node| cx.health.space.take(node, due.appended_bytes));
     }
 
     // A row that the last expiry has left in place may have met a lock that no search has seen.
@@ -104,16 +104,16 @@ pub(super) fn queue_due(
 /// The bytes of delayed messages at which an expiry ends. All shards of the node may have one under way, also those
 /// that other nodes lead. So each gets an equal part of the room.
 fn appended_bytes_max(consensus: &Consensus, cx: &Context<'_>) -> u64 {
-    let peers = &cx.health.room;
-    let has_room = |replica| consensus.node_of(replica).is_none_or(|node| !peers.is_full(node));
-    if !consensus.configuration().is_majority(has_room) {
+    let peers = &cx.health.space;
+    let has_space = |replica| consensus.node_of(replica).is_none_or(|node| !peers.is_full(node));
+    if !consensus.configuration().is_majority(has_space) {
         return 0;
     }
 
     let granted_bytes = voting_nodes(consensus).map(|node| peers.bytes(node)).min().unwrap_or(u64::MAX);
     let memory_bytes = cx.settings.tables_bytes_max as u64 / 100 * APPENDED_TABLES_PERCENT;
-    let room_bytes = cx.pressure.disk.bytes_for_timers().min(granted_bytes).min(memory_bytes);
-    room_bytes.div_ceil(cx.budget.replicas() as u64).min(APPENDED_BYTES_MAX)
+    let free_bytes = cx.pressure.disk.bytes_for_timers().min(granted_bytes).min(memory_bytes);
+    free_bytes.div_ceil(cx.budget.replicas() as u64).min(APPENDED_BYTES_MAX)
 }
 
 fn voting_nodes(consensus: &Consensus) -> impl Iterator<Item = NodeId> {

@@ -294,13 +294,13 @@ impl Replica {
     }
 
     /// The bytes that writes may still add to the log in memory, if few are left.
-    pub(crate) fn scarce_room(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
-        self.machine.scarce_room(class, settings)
+    pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
+        self.machine.scarce_budget(class, settings)
     }
 
     /// Whether the log has room for a bulk write of so many bytes, behind others that are not proposed yet.
-    pub(crate) fn has_room_for_bulk(&self, unproposed: usize, bytes: usize, settings: &Settings) -> bool {
-        self.machine.has_room_for_bulk(unproposed, bytes, &self.consensus, settings)
+    pub(crate) fn has_budget_for_bulk(&self, unproposed: usize, bytes: usize, settings: &Settings) -> bool {
+        self.machine.has_budget_for_bulk(unproposed, bytes, &self.consensus, settings)
     }
 
     /// Bytes of the changes that are kept for watches.

@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
     draft::{Draft, Planned},
-    retries::{RETRIES_PENDING_MAX, places_for_returns},
+    retries::{RETRIES_PENDING_MAX, return_capacity},
 };
 use crate::model::{
     topic::{Claimed, DEAD_MAX, Failure, Group, Name, PENDING_MAX, Pending, Reasons, Settlement, TopicResult, Verdict},
@@ -83,7 +83,7 @@ impl Draft<'_> {
     fn choose(&mut self, change: &mut Change<'_>, due: &mut VecDeque<Pending>) -> Planned<Option<(u64, u32)>> {
         let again = |pending: &Pending| (pending.offset, pending.attempts.saturating_add(1));
         let group = &change.group;
-        let may_take_new = self.has_place_for_new(group) && !self.needs_search(group.next);
+        let may_take_new = self.has_capacity_for_new(group) && !self.needs_search(group.next);
         let new = if may_take_new { self.next_listed(group.next) } else { None };
 
         let retry = if self.extra.is_ordered {
@@ -122,7 +122,7 @@ impl Draft<'_> {
         group.pending.first().filter(|first| first.due <= now && !is_busy)
     }
 
-    fn has_place_for_new(&self, group: &Group) -> bool {
+    fn has_capacity_for_new(&self, group: &Group) -> bool {
         if self.extra.is_ordered {
             return group.pending.is_empty();
         }
@@ -163,7 +163,7 @@ impl Draft<'_> {
         let returns = self.extra.group(name).map_or(0, |extra| extra.returns.count());
         group.count_due(now) as u64
             + new.min((PENDING_MAX - taken) as u64)
-            + if returns > 0 { returns.min(places_for_returns(group, now) as u64) } else { 0 }
+            + if returns > 0 { returns.min(return_capacity(group, now) as u64) } else { 0 }
     }
 
     /// A delivery is good beyond its time, until a claim takes the offset.

@@ -131,8 +131,8 @@ impl Draft<'_> {
     /// Moves ranges of a crowded head into the pages where this command has scattered offsets.
     fn relieve_head(&mut self) {
         let scattered = std::mem::take(&mut self.pages.scattered);
-        let has_room = self.pages.index.pages.len() + scattered.len() <= PAGES_MAX;
-        if scattered.is_empty() || self.head.stored.range_count() <= HEAD_RANGES_MAX || !has_room {
+        let has_capacity = self.pages.index.pages.len() + scattered.len() <= PAGES_MAX;
+        if scattered.is_empty() || self.head.stored.range_count() <= HEAD_RANGES_MAX || !has_capacity {
             return;
         }
 

@@ -62,7 +62,7 @@ fn changes_settings(action: &TopicAction) -> bool {
 }
 
 fn may_be_full(draft: &Draft<'_>, new: Amount) -> bool {
-    new.count > 0 && !draft.has_room_for(new.plus(draft.extra.aside()))
+    new.count > 0 && !draft.has_capacity_for(new.plus(draft.extra.aside()))
 }
 
 struct Lookups<'a> {
@@ -328,7 +328,7 @@ impl Lookups<'_> {
                     let _ = trial.sweep();
                 }
                 if may_be_full {
-                    let _ = trial.make_room(new.plus(trial.extra.aside()));
+                    let _ = trial.drop_oldest_to_fit(new.plus(trial.extra.aside()));
                 }
 
                 // Any of these may be the oldest when a command checks that its key is still there. A message that the

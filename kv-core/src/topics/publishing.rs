@@ -69,7 +69,8 @@ impl Draft<'_> {
         }
 
         // The oldest message may be one that level 4 has parked.
-        if self.head.limits.drops_oldest && self.needs_search(0) && !self.has_room_for(new.plus(self.extra.aside())) {
+        if self.head.limits.drops_oldest && self.needs_search(0) && !self.has_capacity_for(new.plus(self.extra.aside()))
+        {
             self.search_parked(0)?;
             if self.needs_search(0) {
                 return Err(Refusal::Again);
@@ -81,12 +82,12 @@ impl Draft<'_> {
         if !self.head.limits.allow(kept.count, kept.bytes) {
             return Err(Refusal::Full);
         }
-        self.make_room(kept)
+        self.drop_oldest_to_fit(kept)
     }
 
     /// Drops the oldest messages until these fit beside the listed ones.
-    pub(super) fn make_room(&mut self, others: Amount) -> Planned<()> {
-        while !self.has_room_for(others) {
+    pub(super) fn drop_oldest_to_fit(&mut self, others: Amount) -> Planned<()> {
+        while !self.has_capacity_for(others) {
             if self.deletions_left == 0 {
                 return Err(Refusal::Again);
             }
@@ -97,7 +98,7 @@ impl Draft<'_> {
         Ok(())
     }
 
-    pub(super) fn has_room_for(&self, others: Amount) -> bool {
+    pub(super) fn has_capacity_for(&self, others: Amount) -> bool {
         let all = others.plus(Amount { count: self.count_listed(), bytes: self.head.bytes });
         self.head.limits.allow(all.count, all.bytes)
     }

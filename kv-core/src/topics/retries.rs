@@ -27,7 +27,7 @@ pub(super) fn returns_per_command(count: usize) -> usize {
 }
 
 /// The number of retries that can come back into a group's record now.
-pub(super) fn places_for_returns(group: &Group, now: LogTime) -> usize {
+pub(super) fn return_capacity(group: &Group, now: LogTime) -> usize {
     RETRIES_PENDING_MAX.saturating_sub(group.count_due(now)).min(PENDING_MAX - group.pending.len())
 }
 
@@ -63,7 +63,7 @@ impl Draft<'_> {
         // have waited longer.
         if extra.returns.count() == 0 {
             let mut group = self.group(&name)?;
-            let has_place = places_for_returns(&group, self.moment.time) > 0;
+            let has_place = return_capacity(&group, self.moment.time) > 0;
             if has_place {
                 self.bring_back(&mut group, retry)?;
             }
@@ -86,7 +86,7 @@ impl Draft<'_> {
         if self.extra.group(name).is_none_or(|extra| extra.returns.count() == 0) {
             return Ok(());
         }
-        for _ in 0..returns_per_command(count).min(places_for_returns(group, self.moment.time)) {
+        for _ in 0..returns_per_command(count).min(return_capacity(group, self.moment.time)) {
             let Some(slot) = self.extra.group_mut(name).returns.pop() else { break };
             if let Some(retry) = self.take_entry(slot)? {
                 self.bring_back(group, retry)?;

@@ -107,7 +107,7 @@ impl<E> Inbox<E> {
 
     /// Whether there is room for a peer's message. If not, its connection must not be read.
     #[must_use]
-    pub fn has_room_for_peers(&self) -> bool {
+    pub fn has_capacity_for_peers(&self) -> bool {
         self.peer_bytes < self.limits.peer_bytes_max
     }
 
@@ -120,7 +120,7 @@ impl<E> Inbox<E> {
 
     /// Whether there is room for this number of further requests. If not, they must be refused as overloaded.
     #[must_use]
-    pub fn has_room_for_requests(&self, count: usize) -> bool {
+    pub fn has_capacity_for_requests(&self, count: usize) -> bool {
         self.requests.len() + count <= self.limits.requests_max && self.request_bytes < self.limits.requests_bytes_max
     }
 
@@ -146,16 +146,16 @@ impl<E> Inbox<E> {
         }
 
         point!(TurnCut);
-        let mut room = Room { inputs: turn_inputs_max, bytes: turn_bytes_max };
+        let mut capacity = TurnCapacity { inputs: turn_inputs_max, bytes: turn_bytes_max };
         // The node's own inputs and its peers' go first, so that a flood of requests causes no election.
-        let own = room.fill(&mut self.own, into, 0);
-        let peers = room.fill(&mut self.peers, into, PARTS_FOR_REQUESTS);
+        let own = capacity.fill(&mut self.own, into, 0);
+        let peers = capacity.fill(&mut self.peers, into, PARTS_FOR_REQUESTS);
         self.bytes -= own + peers;
         self.peer_bytes -= peers;
 
-        while room.is_left() {
+        while capacity.is_left() {
             let Some(first) = self.pop_request() else { break };
-            room.take(first.bytes);
+            capacity.take(first.bytes);
             into.push(first.event);
             self.remove_late(now, late);
         }
@@ -232,12 +232,12 @@ impl<E> Inbox<E> {
 }
 
 /// The remaining room of a turn.
-struct Room {
+struct TurnCapacity {
     inputs: usize,
     bytes: usize,
 }
 
-impl Room {
+impl TurnCapacity {
     /// Takes inputs from a queue while there is room. If `part_left` is not 0, leaves one part in `part_left` of the
     /// room to others. If there is any room, one input is taken however large it is. Returns the bytes of the inputs
     /// taken.
@@ -316,26 +316,26 @@ mod tests {
         inbox.push_peer(5_000, 'p');
         inbox.push_peer(600, 'q');
         inbox.push_request(Time(0), NEVER, 600, 'r');
-        assert!(!inbox.has_room_for_peers());
+        assert!(!inbox.has_capacity_for_peers());
         assert_eq!(taken(&mut inbox, 1), ("p".into(), String::new(), false));
-        assert!(!inbox.has_room_for_peers());
+        assert!(!inbox.has_capacity_for_peers());
         assert_eq!(taken(&mut inbox, 1), ("qr".into(), String::new(), true));
-        assert!(inbox.has_room_for_peers());
+        assert!(inbox.has_capacity_for_peers());
     }
 
     #[test]
     fn requests_past_the_bound_or_too_old_are_turned_away() {
         let mut inbox = Inbox::new(LIMITS);
         (0..6).for_each(|at| inbox.push_request(Time(at * 30), NEVER, 1, 'r'));
-        assert!(!inbox.has_room_for_requests(1));
+        assert!(!inbox.has_capacity_for_requests(1));
         // They arrived at 0, 30, .. 150. Those from before 60 have waited for more than 100.
         assert_eq!(taken(&mut inbox, 160), ("rrrr".into(), "rr".into(), true));
-        assert!(inbox.has_room_for_requests(6));
-        assert!(!inbox.has_room_for_requests(7));
+        assert!(inbox.has_capacity_for_requests(6));
+        assert!(!inbox.has_capacity_for_requests(7));
     }
 
     #[test]
-    fn requests_whose_deadline_has_passed_take_no_room_of_a_turn() {
+    fn expired_requests_use_no_capacity_of_a_turn() {
         let mut inbox = Inbox::new(LIMITS);
         for (name, deadline) in [('a', 60), ('b', 10), ('c', 60), ('d', 20), ('e', 49)] {
             inbox.push_request(Time(0), Time(deadline), 300, name);
@@ -343,29 +343,29 @@ mod tests {
         inbox.push_request(Time(50), NEVER, 300, 'f');
         // The 1,800 bytes do not fit into a turn. The inputs that are not late do.
         assert_eq!(taken(&mut inbox, 50), ("acf".into(), "bde".into(), true));
-        assert!(inbox.has_room_for_requests(6));
+        assert!(inbox.has_capacity_for_requests(6));
         // A request whose deadline is this very moment is still handled.
         inbox.push_request(Time(50), Time(60), 1, 'g');
         assert_eq!(taken(&mut inbox, 60), ("g".into(), String::new(), true));
     }
 
     #[test]
-    fn requests_are_bounded_in_bytes_and_room_comes_back_however_they_leave() {
+    fn requests_are_bounded_in_bytes_and_free_capacity_however_they_leave() {
         let mut inbox = Inbox::new(LIMITS);
-        assert!(inbox.has_room_for_requests(1), "one is taken however large it is");
+        assert!(inbox.has_capacity_for_requests(1), "one is taken however large it is");
         inbox.push_request(Time(0), NEVER, 1_999, 'r');
-        assert!(inbox.has_room_for_requests(1));
+        assert!(inbox.has_capacity_for_requests(1));
         inbox.push_request(Time(50), NEVER, 900, 's');
         inbox.push_request(Time(50), NEVER, 900, 't');
-        assert!(!inbox.has_room_for_requests(1));
+        assert!(!inbox.has_capacity_for_requests(1));
         // The first has waited too long. Of the others, a turn takes all that begin within its bytes.
         assert_eq!(taken(&mut inbox, 101), ("st".into(), "r".into(), true));
-        assert!(inbox.has_room_for_requests(6));
+        assert!(inbox.has_capacity_for_requests(6));
         inbox.push_request(Time(200), NEVER, 2_000, 'u');
-        assert!(!inbox.has_room_for_requests(1));
+        assert!(!inbox.has_capacity_for_requests(1));
         assert_eq!(taken(&mut inbox, 201), ("u".into(), String::new(), true));
         inbox.push_request(Time(201), NEVER, 500, 'v');
         assert_eq!(taken(&mut inbox, 202), ("v".into(), String::new(), true));
-        assert!(inbox.has_room_for_requests(6));
+        assert!(inbox.has_capacity_for_requests(6));
     }
 }

@@ -75,12 +75,12 @@ pub enum Input {
     },
     /// Puts are to leave room on the disk for a merge of the largest replica, beside the reserve. Given once at the
     /// start, unless the operator has chosen the reserve.
-    KeepRoomForMerges,
+    ReserveCompactionHeadroom,
     /// The node is to keep the room that it kept in its last run. Given once at the start, behind
-    /// [`Input::KeepRoomForMerges`].
-    ResumeRoom {
+    /// [`Input::ReserveCompactionHeadroom`].
+    RestoreHeadroom {
         /// That room.
-        kept: KeptRoom,
+        saved: SavedHeadroom,
         /// The size of the largest replica's files, which stands for its merge until all replicas are loaded.
         compaction_bytes: u64,
     },
@@ -556,11 +556,11 @@ pub enum Notice {
 
 /// The room on the disk that a node's puts leave for merges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct KeptRoom {
+pub struct SavedHeadroom {
     /// Whether puts are to leave room for a whole merge. Otherwise they leave only the log's usual size.
-    pub wants_merge_room: bool,
+    pub wants_compaction_headroom: bool,
     /// Whether the disk has had that room. Only then is it kept.
-    pub has_had_room: bool,
+    pub has_had_headroom: bool,
     /// The bytes that the log has given up while the disk was full.
     pub lent_bytes: u64,
 }

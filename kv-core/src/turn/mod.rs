@@ -13,7 +13,7 @@
 pub(crate) mod batcher;
 mod budget;
 mod crash_loop;
-pub(crate) mod disk_room;
+pub(crate) mod disk_space;
 pub(crate) mod fetch;
 pub mod inbox;
 pub mod io;
@@ -21,7 +21,7 @@ pub mod message;
 mod message_refusal;
 mod outbox;
 mod peer_health;
-mod peer_room;
+mod peer_space;
 mod pressure;
 pub(crate) mod rounds;
 pub mod settings;
@@ -31,7 +31,7 @@ pub(crate) use self::{
     budget::TurnBudget,
     outbox::Outbox,
     peer_health::{LossCause, PeerHealth},
-    pressure::{ShardPressure, WriteClass, WriteKind, WritePressure, scarce_room},
+    pressure::{ShardPressure, WriteClass, WriteKind, WritePressure, scarce_budget},
 };
 use self::{
     fetch::{Fetch, Purpose},

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{crash_loop::CrashLoop, message::Ping, peer_room::PeerRoom, settings::Settings};
+use super::{crash_loop::CrashLoop, message::Ping, peer_space::PeerSpace, settings::Settings};
 use crate::model::types::NodeId;
 
 /// The peers that a node has lost, and those that are unfit to lead.
@@ -24,7 +24,7 @@ pub(crate) struct PeerHealth {
     crash_loops: BTreeMap<NodeId, CrashLoop>,
     /// The hash of the zone whose nodes should lead.
     pub(crate) leader_zone: Option<u64>,
-    pub(crate) room: PeerRoom,
+    pub(crate) space: PeerSpace,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +87,7 @@ impl PeerHealth {
     pub(crate) fn tick(&mut self, settings: &Settings) -> Vec<NodeId> {
         let election_ticks = settings.election_ticks;
         self.last_heard = None;
-        self.room.tick(election_ticks);
+        self.space.tick(election_ticks);
 
         // The time in which a peer is down proves nothing about it.
         self.crash_loops.retain(|peer, crash_loop| {

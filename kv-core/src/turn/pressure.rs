@@ -7,7 +7,7 @@ use std::cell::Cell;
 
 use super::{
     batcher::Batcher,
-    disk_room::{DiskRoom, Room},
+    disk_space::{DiskSpace, DiskSpaceState},
     io::Notice,
     settings::Settings,
 };
@@ -22,7 +22,7 @@ const LOG_FULL_TICKS: u64 = 20;
 /// How close a node is to its bounds.
 #[derive(Debug, Default)]
 pub(crate) struct WritePressure {
-    pub(crate) disk: DiskRoom,
+    pub(crate) disk: DiskSpace,
     /// The log's segments are past `log_bytes_max`.
     is_log_full: bool,
     /// See [`LogReport::can_shrink`].
@@ -47,7 +47,7 @@ pub(crate) struct WritePressure {
     tables_bytes: usize,
     /// Memory that only pins keep. The memtables have the rest of their budget.
     pinned_bytes: usize,
-    memtables: MemtableRoom,
+    memtables: MemtableBudgetState,
     /// The even share of a replica in half of `tables_bytes_max`.
     table_share_bytes: usize,
     /// Bytes of the sessions of all shards, as of the last tick.
@@ -55,11 +55,11 @@ pub(crate) struct WritePressure {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum MemtableRoom {
+enum MemtableBudgetState {
     #[default]
     Enough,
     LessThanHalf,
-    Spent,
+    Exhausted,
 }
 
 /// Whether a command may use the part of the disk's reserve that is kept for deletes.
@@ -108,18 +108,18 @@ impl WritePressure {
     /// The refusal, which says when to retry.
     #[inline]
     pub(crate) fn admit(&self, kind: WriteKind, shard: ShardPressure) -> Result<(), Error> {
-        match (self.disk.room, kind) {
-            (Room::Enough, _) | (Room::ForDeletes, WriteKind::Essential) => {}
-            (Room::ForDeletes, WriteKind::Grows) if self.disk.has_only_merge_room => {
+        match (self.disk.state, kind) {
+            (DiskSpaceState::Enough, _) | (DiskSpaceState::DeletesOnly, WriteKind::Essential) => {}
+            (DiskSpaceState::DeletesOnly, WriteKind::Grows) if self.disk.has_only_headroom => {
                 return Err(no_disk(
                     "the node's disk is nearly full: until space is freed it takes deletes only. A restart with \
                      `--merge-room false` gives puts the room for compaction, but deletes may then free nothing",
                 ));
             }
-            (Room::ForDeletes, WriteKind::Grows) => {
+            (DiskSpaceState::DeletesOnly, WriteKind::Grows) => {
                 return Err(no_disk("the node's disk is nearly full: until space is freed it takes deletes only"));
             }
-            (Room::Spent, _) => {
+            (DiskSpaceState::Exhausted, _) => {
                 return Err(no_disk(
                     "the node's disk is full: it takes no writes and no deletes until space is freed by other means",
                 ));
@@ -149,12 +149,12 @@ impl WritePressure {
         Ok(())
     }
 
-    /// The bytes that writes may still add to the node's memory, if they are [scarce](scarce_room).
-    pub(crate) fn scarce_room(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
+    /// The bytes that writes may still add to the node's memory, if they are [scarce](scarce_budget).
+    pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.is_kept_full {
             return Some(0);
         }
-        scarce_room(self.tables_bytes, class.bound(settings.tables_bytes_max.saturating_sub(self.pinned_bytes)))
+        scarce_budget(self.tables_bytes, class.bound(settings.tables_bytes_max.saturating_sub(self.pinned_bytes)))
     }
 
     /// The bytes of bulk writes that the node's memory can bear in this tick.
@@ -180,9 +180,9 @@ impl WritePressure {
         let due_bytes = bytes_max / 2;
         self.table_share_bytes = due_bytes / replicas.max(1);
         self.memtables = match tables_bytes {
-            bytes if bytes < due_bytes => MemtableRoom::Enough,
-            bytes if bytes < bytes_max => MemtableRoom::LessThanHalf,
-            _ => MemtableRoom::Spent,
+            bytes if bytes < due_bytes => MemtableBudgetState::Enough,
+            bytes if bytes < bytes_max => MemtableBudgetState::LessThanHalf,
+            _ => MemtableBudgetState::Exhausted,
         };
     }
 
@@ -198,7 +198,7 @@ impl WritePressure {
     /// Notes the free space on the disk. Returns a notice if that ends puts, or allows them again.
     pub(crate) fn note_disk_free(&mut self, free_bytes: u64, settings: &Settings) -> Option<Notice> {
         let was_full = self.is_disk_full();
-        self.disk.note_free(free_bytes, self.tables_bytes, settings);
+        self.disk.record_free_space(free_bytes, self.tables_bytes, settings);
         match (was_full, self.is_disk_full()) {
             (false, true) => Some(Notice::DiskLow { free_bytes }),
             (true, false) => Some(Notice::DiskEnough { free_bytes }),
@@ -297,7 +297,7 @@ impl WritePressure {
 
     /// Whether the memtables take half of their bound, so that checkpoints are due for the larger ones.
     pub(crate) fn needs_checkpoints(&self) -> bool {
-        self.memtables != MemtableRoom::Enough
+        self.memtables != MemtableBudgetState::Enough
     }
 
     /// Whether a memtable of this size is one of those. A checkpoint of a small one would free little for its syncs.
@@ -307,7 +307,7 @@ impl WritePressure {
 
     /// Whether the memtables are at their bound. No replica applies entries then, until a checkpoint has freed one.
     pub(crate) fn are_memtables_full(&self) -> bool {
-        self.memtables == MemtableRoom::Spent
+        self.memtables == MemtableBudgetState::Exhausted
     }
 
     /// Whether the disk has no room for puts.
@@ -337,7 +337,7 @@ impl WritePressure {
 }
 
 /// The room below a bound, if at most a quarter is left. Writes are then paced.
-pub(crate) fn scarce_room(bytes: usize, bytes_max: usize) -> Option<usize> {
+pub(crate) fn scarce_budget(bytes: usize, bytes_max: usize) -> Option<usize> {
     Some(bytes_max.saturating_sub(bytes)).filter(|room| *room <= bytes_max / 4)
 }
 

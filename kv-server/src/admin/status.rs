@@ -55,7 +55,7 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
         }),
         commit: option_env!("KV_COMMIT").unwrap_or_default().to_owned(),
         caught_up: Some(report.caught_up),
-        room_bytes: report.node.as_ref().map(|node| node.room_bytes),
+        room_bytes: report.node.as_ref().map(|node| node.usable_free_bytes),
         outlook: report.planner.as_ref().map(|planned| outlook(planned, &settings)),
         replication: settings.value(Setting::Replication) as u32,
         founded_shards: record.map_or(0, |record| record.shards),

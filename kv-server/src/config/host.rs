@@ -133,14 +133,14 @@ mod tests {
 
         let usual = second(host.clone());
         assert!(usual.compression);
-        assert!(usual.keeps_room_for_merges());
+        assert!(usual.reserves_compaction_headroom());
 
         for (reserve_mib, merge_room, is_kept) in
             [(255, None, false), (257, None, true), (255, Some(true), true), (256, Some(false), false)]
         {
             let mut config = Config { merge_room, ..host.clone() };
             config.settings.disk_reserve_bytes = reserve_mib << 20;
-            assert_eq!(second(config).keeps_room_for_merges(), is_kept, "{reserve_mib} MiB, {merge_room:?}");
+            assert_eq!(second(config).reserves_compaction_headroom(), is_kept, "{reserve_mib} MiB, {merge_room:?}");
         }
 
         let small = second(Config { sets_watch_history: true, memory_bytes: Some(512 << 20), ..host.clone() });
@@ -148,6 +148,6 @@ mod tests {
 
         let chosen = second(Config { compression: false, sets_disk_reserve: true, ..host });
         assert!(!chosen.compression);
-        assert!(!chosen.keeps_room_for_merges());
+        assert!(!chosen.reserves_compaction_headroom());
     }
 }

@@ -240,7 +240,7 @@ impl Config {
     }
 
     /// Whether puts leave room for a merge. An operator who lowers the reserve wants to use more of a small disk.
-    pub(crate) fn keeps_room_for_merges(&self) -> bool {
+    pub(crate) fn reserves_compaction_headroom(&self) -> bool {
         let is_lowered = self.settings.disk_reserve_bytes < Settings::default().disk_reserve_bytes;
         self.merge_room.unwrap_or(!is_lowered && !self.sets_disk_reserve)
     }

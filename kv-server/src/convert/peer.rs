@@ -387,12 +387,12 @@ fn usage_to_wire(usage: DiskUsage) -> v1::DiskUsage {
         data_bytes: size.bytes,
         arc: size.arc.map(arc_to_wire),
     };
-    v1::DiskUsage { room_bytes: usage.room_bytes, shards: usage.shards.into_iter().map(size).collect() }
+    v1::DiskUsage { room_bytes: usage.usable_free_bytes, shards: usage.shards.into_iter().map(size).collect() }
 }
 
 fn usage_from_wire(usage: v1::DiskUsage) -> DiskUsage {
     let size = |size: v1::ShardSize| {
         (ShardId(size.shard), ShardSize { bytes: size.data_bytes, arc: size.arc.map(arc_from_wire) })
     };
-    DiskUsage { room_bytes: usage.room_bytes, shards: usage.shards.into_iter().map(size).collect() }
+    DiskUsage { usable_free_bytes: usage.room_bytes, shards: usage.shards.into_iter().map(size).collect() }
 }

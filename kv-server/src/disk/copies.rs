@@ -58,7 +58,7 @@ pub(super) fn write_copy(
     bytes: u64,
     rename: impl FnOnce(&DataPath, &File) -> io::Result<()>,
 ) -> io::Result<File> {
-    check_room(&path.parent(), bytes)?;
+    check_free_space(&path.parent(), bytes)?;
     let unfinished = path.with_extension(UNFINISHED);
     let file = unfinished.create_new()?;
 
@@ -73,7 +73,7 @@ pub(super) fn write_copy(
 }
 
 /// A hopeless attempt would fill the disk each second, and could stop the log.
-pub(super) fn check_room(directory: &DataPath, bytes: u64) -> io::Result<()> {
+pub(super) fn check_free_space(directory: &DataPath, bytes: u64) -> io::Result<()> {
     let disk = directory.disk_space()?;
     if disk.f_bavail.saturating_mul(disk.f_frsize) < bytes {
         return Err(io::Error::new(io::ErrorKind::StorageFull, format!("it needs {bytes} free bytes on the disk")));

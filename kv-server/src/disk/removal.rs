@@ -143,10 +143,10 @@ mod tests {
     #[test]
     fn a_caller_frees_a_file_itself_only_if_space_or_descriptors_are_short() {
         static SLOW: Reclaimer = Reclaimer::new();
-        const ROOM_FOR_ONE: u64 = FREE_BYTES_MIN + 2 * LARGE_BYTES;
+        const SPACE_FOR_ONE: u64 = FREE_BYTES_MIN + 2 * LARGE_BYTES;
 
         let busy_device = lock(&SLOW.freeing);
-        let files = [ROOM_FOR_ONE, ROOM_FOR_ONE, u64::MAX, u64::MAX].map(|free_bytes| {
+        let files = [SPACE_FOR_ONE, SPACE_FOR_ONE, u64::MAX, u64::MAX].map(|free_bytes| {
             let (file, watch) = large_file();
             SLOW.free(file, free_bytes, 2);
             watch

@@ -50,8 +50,8 @@ pub(super) fn budget_too_small(entry_bytes: usize, shared: &Shared) -> Failure {
 }
 
 /// The inputs that tell the core which room to keep on the disk. `compaction_bytes` is the size of the largest replica.
-pub(super) fn room_inputs(last: Option<RunLimits>, config: &Config, compaction_bytes: u64) -> Vec<Input> {
-    let wanted = config.keeps_room_for_merges().then_some(Input::KeepRoomForMerges);
-    let resumed = last.map(|last| Input::ResumeRoom { kept: last.room, compaction_bytes });
+pub(super) fn headroom_inputs(last: Option<RunLimits>, config: &Config, compaction_bytes: u64) -> Vec<Input> {
+    let wanted = config.reserves_compaction_headroom().then_some(Input::ReserveCompactionHeadroom);
+    let resumed = last.map(|last| Input::RestoreHeadroom { saved: last.headroom, compaction_bytes });
     wanted.into_iter().chain(resumed).collect()
 }

@@ -162,7 +162,7 @@ impl Server {
             index: store.clone(),
             tick: Duration::from_micros(config.settings.tick_micros),
             description: OwnDescription::new(description, &config),
-            room_inputs: last_run::room_inputs(last_limits, &config, compaction_bytes),
+            headroom_inputs: last_run::headroom_inputs(last_limits, &config, compaction_bytes),
         };
 
         let inbox = Arc::clone(&shared.inbox);

@@ -85,7 +85,7 @@ pub(crate) struct Inbox {
     /// Notified when an event was added.
     filled: Notify,
     /// Notified when messages of peers were taken out.
-    room: Notify,
+    capacity_freed: Notify,
     is_stopping: AtomicBool,
 }
 
@@ -110,7 +110,7 @@ impl Inbox {
             return Ok(());
         }
         let mut queue = lock(&self.queue);
-        if !queue.has_room_for_requests(asked.len()) {
+        if !queue.has_capacity_for_requests(asked.len()) {
             return Err(asked);
         }
         let now = clock::now();
@@ -159,10 +159,10 @@ impl Inbox {
     pub(crate) async fn push_peer(&self, from: NodeId, messages: Vec<FromPeer>) {
         let mut messages = messages.into_iter().peekable();
         while messages.peek().is_some() {
-            let room = self.room.notified();
+            let capacity_freed = self.capacity_freed.notified();
             {
                 let mut queue = lock(&self.queue);
-                while queue.has_room_for_peers()
+                while queue.has_capacity_for_peers()
                     && let Some(message) = messages.next()
                 {
                     let event = Event::Peer(from, message);
@@ -171,7 +171,7 @@ impl Inbox {
             }
             self.filled.notify_one();
             if messages.peek().is_some() {
-                room.await;
+                capacity_freed.await;
             }
         }
     }
@@ -190,16 +190,16 @@ impl Inbox {
     pub(crate) fn take(&self, now: Time, into: &mut Vec<Event>) -> bool {
         let mut late = Vec::new();
         let mut queue = lock(&self.queue);
-        let had_room = queue.has_room_for_peers();
+        let had_capacity = queue.has_capacity_for_peers();
         let is_empty = queue.take(now, into, &mut late);
-        let has_room = queue.has_room_for_peers();
+        let has_capacity = queue.has_capacity_for_peers();
         drop(queue);
         into.extend(late.into_iter().map(|event| match event {
             Event::Ask(reply_to, request, since) => Event::Late(reply_to, request, since),
             other => other,
         }));
-        if has_room && !had_room {
-            self.room.notify_waiters();
+        if has_capacity && !had_capacity {
+            self.capacity_freed.notify_waiters();
         }
         let mut polls = lock(&self.polls);
         for poll in std::iter::from_fn(|| polls.pop_front()).filter(|poll| poll.is_wanted()).take(TURN_POLLS_MAX) {
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_waits_for_room() {
+    async fn a_peer_waits_for_capacity() {
         let inbox = std::sync::Arc::new(Inbox::default());
         let message = || FromPeer::Node(PeerMessage::MapAsk { have: MapVersion(0) });
         let full = Limits::default().peer_bytes_max;

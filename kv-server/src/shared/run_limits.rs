@@ -1,13 +1,13 @@
 //! Stores the limits of a run that the next start must know: the memory budget, and the room kept on the disk.
 //!
-//! The file `limits` is one line of numbers: the format, the budget, and the fields of [`KeptRoom`]. No data depend on it.
+//! The file `limits` is one line of numbers: the format, the budget, and the fields of [`SavedHeadroom`]. No data depend on it.
 //! Older releases neither read nor write it, and a node without a readable one starts as they do.
 
 use std::time::Duration;
 
 use kv_core::{
     disk::{FileDisk, replace_file},
-    io::KeptRoom,
+    io::SavedHeadroom,
 };
 use tokio::{sync::watch, time::sleep};
 
@@ -23,7 +23,7 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RunLimits {
     pub(crate) budget_bytes: usize,
-    pub(crate) room: KeptRoom,
+    pub(crate) headroom: SavedHeadroom,
 }
 
 impl RunLimits {
@@ -48,12 +48,12 @@ impl RunLimits {
     }
 
     fn encode(self) -> String {
-        let KeptRoom { wants_merge_room, has_had_room, lent_bytes } = self.room;
+        let SavedHeadroom { wants_compaction_headroom, has_had_headroom, lent_bytes } = self.headroom;
         format!(
             "{FORMAT} {} {} {} {lent_bytes}\n",
             self.budget_bytes,
-            u8::from(wants_merge_room),
-            u8::from(has_had_room)
+            u8::from(wants_compaction_headroom),
+            u8::from(has_had_headroom)
         )
     }
 
@@ -62,8 +62,9 @@ impl RunLimits {
         let numbers: Vec<u64> = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
         let [FORMAT, budget_bytes, wants, has_had, lent_bytes] = numbers[..] else { return None };
 
-        let room = KeptRoom { wants_merge_room: wants == 1, has_had_room: has_had == 1, lent_bytes };
-        Some(Self { budget_bytes: budget_bytes.try_into().ok()?, room })
+        let headroom =
+            SavedHeadroom { wants_compaction_headroom: wants == 1, has_had_headroom: has_had == 1, lent_bytes };
+        Some(Self { budget_bytes: budget_bytes.try_into().ok()?, headroom })
     }
 }
 
@@ -75,8 +76,8 @@ mod tests {
 
     #[test]
     fn only_a_whole_line_of_this_format_is_read() {
-        let room = KeptRoom { wants_merge_room: false, has_had_room: true, lent_bytes: 4_096 };
-        let limits = RunLimits { budget_bytes: 128 << 20, room };
+        let headroom = SavedHeadroom { wants_compaction_headroom: false, has_had_headroom: true, lent_bytes: 4_096 };
+        let limits = RunLimits { budget_bytes: 128 << 20, headroom };
         let line = "1 134217728 0 1 4096\n";
         assert_eq!(limits.encode(), line);
         assert_eq!(RunLimits::decode(line), Some(limits));

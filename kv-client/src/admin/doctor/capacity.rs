@@ -67,10 +67,10 @@ impl Capacity {
         let mut all = 0.0;
         for (node, data_bytes, room_bytes, part) in nodes {
             let growth = bytes_per_day.unwrap_or(0.0) * part;
-            let room = room_bytes as f64;
-            disks.push(Disk { node, data_bytes, room_bytes, days_left: (growth >= 1.0).then(|| room / growth) });
-            lacking += growth * HORIZON_DAYS - room;
-            all += data_bytes as f64 + room;
+            let available = room_bytes as f64;
+            disks.push(Disk { node, data_bytes, room_bytes, days_left: (growth >= 1.0).then(|| available / growth) });
+            lacking += growth * HORIZON_DAYS - available;
+            all += data_bytes as f64 + available;
         }
         let nodes_to_add = (lacking * disks.len() as f64 / all.max(1.0)).ceil() as u64;
         Self { bytes_per_day, measured_seconds: 0, disks, nodes_to_add }
@@ -112,9 +112,9 @@ mod tests {
     use crate::admin::doctor::Severity;
 
     #[test]
-    fn each_disk_lasts_by_its_room_and_its_part_of_the_ring() {
-        let forecast = |growth, room| {
-            let nodes = [(NodeId(1), 800, room, 1.0), (NodeId(2), 400, 600, 0.5), (NodeId(3), 400, 600, 0.5)];
+    fn each_disk_lasts_by_its_free_space_and_its_share_of_the_ring() {
+        let forecast = |growth, available| {
+            let nodes = [(NodeId(1), 800, available, 1.0), (NodeId(2), 400, 600, 0.5), (NodeId(3), 400, 600, 0.5)];
             let capacity = Capacity::forecast(growth, nodes.into_iter());
             (capacity.days_left(), capacity.nodes_to_add, capacity.finding().map(|finding| finding.severity))
         };

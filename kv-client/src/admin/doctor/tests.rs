@@ -131,7 +131,7 @@ fn a_busy_node_that_leads_no_keys_is_not_named_as_a_busy_leader() {
 }
 
 #[test]
-fn gathered_leaders_are_no_finding_while_their_node_has_room() {
+fn gathered_leaders_are_no_finding_while_their_node_has_spare_cpu() {
     assert_eq!(leader_busy([0.2, 0.79, 0.2], true), None);
 }
 

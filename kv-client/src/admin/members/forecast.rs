@@ -210,6 +210,7 @@ fn next_node(
             node.node,
         )
     };
-    let free = layout.nodes.iter().filter(|node| !removed.contains(&node.node) && layout.has_room(node, planned));
+    let free =
+        layout.nodes.iter().filter(|node| !removed.contains(&node.node) && layout.can_place_replica(node, planned));
     free.min_by_key(rank).map(|node| node.node)
 }

@@ -280,7 +280,7 @@ fn on(shard: &Shard) -> String {
 fn takes_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {
     let member = layout.member(node)?;
     let known = layout.known_shard(shard)?;
-    if !known.names(node) && !member.has_room_for(known) {
+    if !known.names(node) && !member.has_free_space_for(known) {
         return Err(invalid(format!(
             "the disk of node {node} has no room for shard {shard}; free some, or name another node"
         )));

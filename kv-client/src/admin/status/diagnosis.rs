@@ -103,7 +103,7 @@ fn unplanned(shard: &Shard, layout: &Layout) -> Reason {
 
     let is_dead = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Dead);
     let can_shrink = shard.shard == META_SHARD && nodes.len() > 3 && layout.replication.is_some_and(|most| most <= 3);
-    if reached.iter().any(|node| node.has_room_for(shard)) {
+    if reached.iter().any(|node| node.has_free_space_for(shard)) {
         Reason::Queued
     } else if let Some(reason) = unreachable(layout, planner, &ids(&takers)) {
         reason

@@ -52,7 +52,7 @@ impl Layout {
         }
         let lacking: Vec<_> =
             self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.names(node.node)).collect();
-        let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_room_for(shard));
+        let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_free_space_for(shard));
         is_full.then(|| format!("node {} waits: too little disk is free for a further replica", node.node))
     }
 

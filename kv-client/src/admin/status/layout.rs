@@ -164,7 +164,7 @@ impl Node {
     }
 
     /// Whether its disk has room for a replica of the shard, as far as that is known. The meta shard goes to any node.
-    pub(crate) fn has_room_for(&self, shard: &Shard) -> bool {
+    pub(crate) fn has_free_space_for(&self, shard: &Shard) -> bool {
         shard.shard == META_SHARD || self.room_bytes.is_none_or(|room| room > shard.data_bytes.unwrap_or(0))
     }
 }
@@ -274,7 +274,7 @@ impl Layout {
     }
 
     /// Whether a node can take a replica of a shard that is to stand on these nodes.
-    pub(crate) fn has_room(&self, node: &Node, planned: &[NodeId]) -> bool {
+    pub(crate) fn can_place_replica(&self, node: &Node, planned: &[NodeId]) -> bool {
         node.standing.takes_replicas() && !node.is_silent() && !self.shares_host(node, planned)
     }
 

@@ -71,8 +71,9 @@ impl Layout {
         if self.level < Level::ZONE_PLACEMENT.0 || self.crowding(&voters) <= 1 {
             return false;
         }
-        let is_fit =
-            |node: &&Node| self.has_room(node, &[]) && (voters.contains(&node.node) || node.has_room_for(shard));
+        let is_fit = |node: &&Node| {
+            self.can_place_replica(node, &[]) && (voters.contains(&node.node) || node.has_free_space_for(shard))
+        };
         let nodes: Vec<_> = self.nodes.iter().filter(is_fit).map(|node| node.node).collect();
         let hosts = Vec::from_iter(nodes.iter().map(|node| self.host_of(*node)).collect::<BTreeSet<_>>());
         voters.iter().all(|voter| nodes.contains(voter)) && self.zones().better(shard.shard, &voters, &hosts).is_some()

@@ -86,20 +86,20 @@ impl Store {
             selection: Selection::prefix(prefix),
             diff: Arc::new(without_locks()),
         };
-        let room_bytes = AtomicUsize::new(KEPT_BYTES_MAX);
+        let budget_bytes = AtomicUsize::new(KEPT_BYTES_MAX);
 
         let mut diff = without_locks();
-        let mut pairs = find_changes(&comparison, window.pairs()?, &room_bytes, |met| diff.unite(met)).await?;
+        let mut pairs = find_changes(&comparison, window.pairs()?, &budget_bytes, |met| diff.unite(met)).await?;
 
         // Only now is it known which locks are committed. Their shards were compared without those writes.
         let is_outdated = |pair: Pair| diff.has_committed_locks(&comparison.shards(pair)[1].to_read());
         let mut outdated = Vec::new();
         for (pair, kept) in pairs.extract_if(.., |(pair, kept)| kept.is_some() && is_outdated(*pair)) {
-            room_bytes.fetch_add(bytes_of(&kept.unwrap_or_default()), Ordering::Relaxed);
+            budget_bytes.fetch_add(bytes_of(&kept.unwrap_or_default()), Ordering::Relaxed);
             outdated.push(pair);
         }
         comparison.diff = Arc::new(diff);
-        pairs.extend(find_changes(&comparison, outdated, &room_bytes, drop).await?);
+        pairs.extend(find_changes(&comparison, outdated, &budget_bytes, drop).await?);
         Ok(Undo { comparison, pairs })
     }
 }
@@ -108,14 +108,15 @@ impl Store {
 async fn find_changes(
     comparison: &Comparison,
     pairs: Vec<Pair>,
-    room_bytes: &AtomicUsize,
+    budget_bytes: &AtomicUsize,
     mut take_locks: impl FnMut(BackupDiff),
 ) -> Result<Vec<(Pair, Option<Vec<Change>>)>> {
     let store = &comparison.store;
     let total_bytes = pairs.iter().map(|pair| comparison.stored_bytes(*pair)).fold(0, u64::saturating_add);
     store.tracker.begin("verifying and comparing", total_bytes);
 
-    let read = |pair| comparison.read(pair, move |changes| async move { Ok((pair, keep(changes, room_bytes).await)) });
+    let read =
+        |pair| comparison.read(pair, move |changes| async move { Ok((pair, keep(changes, budget_bytes).await)) });
     let found = stream::iter(pairs).map(read).buffer_unordered(store.jobs).map_ok(|(met, found)| {
         take_locks(met);
         found
@@ -124,18 +125,18 @@ async fn find_changes(
 }
 
 /// Takes all changes, and returns them if they fit.
-async fn keep(mut changes: ReceiverStream<Change>, room_bytes: &AtomicUsize) -> Option<Vec<Change>> {
+async fn keep(mut changes: ReceiverStream<Change>, budget_bytes: &AtomicUsize) -> Option<Vec<Change>> {
     let mut kept = Vec::new();
     while let Some(change) = changes.next().await {
         // One task polls all callers, so none comes between the load and the store.
-        let Some(left_bytes) = room_bytes.load(Ordering::Relaxed).checked_sub(change.bytes()) else {
-            room_bytes.fetch_add(bytes_of(&kept), Ordering::Relaxed);
+        let Some(left_bytes) = budget_bytes.load(Ordering::Relaxed).checked_sub(change.bytes()) else {
+            budget_bytes.fetch_add(bytes_of(&kept), Ordering::Relaxed);
             drop(kept);
             // The rest of the shard must still be proven.
             changes.count().await;
             return None;
         };
-        room_bytes.store(left_bytes, Ordering::Relaxed);
+        budget_bytes.store(left_bytes, Ordering::Relaxed);
         kept.push(change);
     }
     Some(kept)

@@ -172,7 +172,7 @@ impl Cluster {
         if let Some(stamp) = window.take() {
             return Ok(stamp);
         }
-        timeout_at(execution.deadline, window.take_when_there_is_room()).await.map_err(|_| {
+        timeout_at(execution.deadline, window.take_when_available()).await.map_err(|_| {
             let message = format!("{WINDOW_MAX} writes to shard {shard} are under way and the oldest is not done");
             execution.failure(ErrorKind::Overloaded, message)
         })

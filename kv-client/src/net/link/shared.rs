@@ -374,14 +374,14 @@ impl State {
 
     /// Takes the operations of one message from the queue, and the callers for which the stream is too new.
     fn take_batch(&mut self, now: Instant) -> (Vec<v1::Op>, Vec<Reply>) {
-        let room = self.outstanding_max.unwrap_or(0).saturating_sub(self.outstanding);
-        let mut ops = Vec::with_capacity(self.queued().min(room));
+        let capacity = self.outstanding_max.unwrap_or(0).saturating_sub(self.outstanding);
+        let mut ops = Vec::with_capacity(self.queued().min(capacity));
         let mut held_back = Vec::new();
         let mut bytes = 0;
         let mut is_full = false;
         let mut taken = 0;
         for Queued { key, pending, .. } in &mut self.queue {
-            if ops.len() == room {
+            if ops.len() == capacity {
                 break;
             }
             taken += 1;

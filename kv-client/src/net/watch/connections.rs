@@ -80,9 +80,9 @@ impl Connections {
             candidates.retain(|node, _| is_near(node) == stays_near);
         }
 
-        let has_room =
+        let has_capacity =
             |one: &&Arc<Connection>| candidates.contains_key(&one.node) && Arc::strong_count(one) <= WATCHES_MAX;
-        if let Some(connection) = open.iter().find(has_room) {
+        if let Some(connection) = open.iter().find(has_capacity) {
             return Some(connection.clone());
         }
 

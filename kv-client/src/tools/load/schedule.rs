@@ -42,8 +42,8 @@ impl Schedule {
                 let reached = (began.elapsed().as_secs_f64() * per_second) as u64;
                 // A backlog of many years would overflow the semaphore. Up to that limit the backlog is kept, and
                 // counts as latency.
-                let room = (Semaphore::MAX_PERMITS - given.available_permits()) as u64;
-                let step = (reached - released).min(room);
+                let capacity = (Semaphore::MAX_PERMITS - given.available_permits()) as u64;
+                let step = (reached - released).min(capacity);
                 given.add_permits(step as usize);
                 released += step;
 

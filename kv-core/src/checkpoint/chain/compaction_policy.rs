@@ -82,9 +82,9 @@ pub(crate) struct CompactionThresholds {
 pub(crate) enum DiskState {
     Ample,
     /// The node refuses puts.
-    NoRoomForPuts,
+    NoSpaceForPuts,
     /// A merge of this replica has just filled the disk. Only small merges go on.
-    NoRoomForMerge,
+    NoSpaceForCompaction,
 }
 
 /// The compression of a node's new files, as far as it decides about merges.
@@ -137,7 +137,7 @@ impl CompactionThresholds {
         compressing: Compressing,
         allowed: CompactionDeferral,
     ) -> DueCompactions {
-        let has_room = disk != DiskState::NoRoomForMerge;
+        let has_free_space = disk != DiskState::NoSpaceForCompaction;
         let files = &known.files;
         let confirmed = known.confirmed_files();
         let is_full = files.len() >= self.files_max;
@@ -146,7 +146,7 @@ impl CompactionThresholds {
         // As long as none of the files is confirmed, they are merged only when the chain has no room for another.
         let Some((base, deltas)) = confirmed.split_first() else {
             return DueCompactions {
-                long: (is_full && has_room).then_some(0..files.len()),
+                long: (is_full && has_free_space).then_some(0..files.len()),
                 ..DueCompactions::default()
             };
         };
@@ -172,7 +172,7 @@ impl CompactionThresholds {
         let dropped = newest.dropped_bytes.saturating_sub(base.dropped_bytes);
         let obsolete = bytes(confirmed).saturating_sub(live).saturating_sub(dropped);
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(MAJOR_COMPACTION_BYTES_MIN);
-        let frees_room_for_puts = disk == DiskState::NoRoomForPuts && frees(FULL_DISK_PERCENT);
+        let frees_space_for_puts = disk == DiskState::NoSpaceForPuts && frees(FULL_DISK_PERCENT);
 
         let is_compressed = compressing != Compressing::Off && 2 * base.description.bytes <= base.logical_bytes;
         let busy_factor = if allowed.is_busy { allowed.factor } else { 1 };
@@ -212,13 +212,13 @@ impl CompactionThresholds {
                 || newest.dropped_children > base.dropped_children
                 || obsolete > (2 * live).max(EAGER_COMPACTION_BYTES_MIN)
                 || is_outweighed
-                || frees_room_for_puts
+                || frees_space_for_puts
         };
 
         // A long merge pins its sources. With few places left above them, writes would soon wait for its end.
         let lacks_places = confirmed.len() > FILES_NEARLY_MAX && minor.is_some();
-        let base = (is_due && has_room && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
-        point!(CompactionForAFullDisk if base.is_some() && frees_room_for_puts);
+        let base = (is_due && has_free_space && !lacks_places && !deltas.is_empty()).then_some(0..confirmed.len());
+        point!(CompactionForAFullDisk if base.is_some() && frees_space_for_puts);
 
         // The base merge takes these deltas too, so a small merge would be wasted. But the base merge may have to wait
         // for those of other replicas, and a crowded chain can't wait so long.
@@ -233,7 +233,7 @@ impl CompactionThresholds {
         let urgency = (late_percent / URGENCY_STEP_PERCENT).min(URGENCY_MAX) as u32;
         DueCompactions {
             urgency: if base.is_some() { urgency } else { 0 },
-            long: base.or(large.filter(|_| has_room && !lacks_places)),
+            long: base.or(large.filter(|_| has_free_space && !lacks_places)),
             minor,
         }
     }
@@ -521,8 +521,8 @@ mod tests {
             model.checkpoint(obsolete_mib * MIB);
             model.due(None, disk, Compressing::Off).long.is_some()
         };
-        assert!(!is_due(49, DiskState::NoRoomForPuts));
-        assert!(is_due(51, DiskState::NoRoomForPuts));
+        assert!(!is_due(49, DiskState::NoSpaceForPuts));
+        assert!(is_due(51, DiskState::NoSpaceForPuts));
         assert!(!is_due(51, DiskState::Ample));
     }
 
@@ -546,7 +546,7 @@ mod tests {
 
         assert!(due(451, 300).long.is_some(), "this base saves too little room for that");
 
-        let on_a_full_disk = overwritten(300, 50).due(None, DiskState::NoRoomForPuts, Compressing::UnderLoad);
+        let on_a_full_disk = overwritten(300, 50).due(None, DiskState::NoSpaceForPuts, Compressing::UnderLoad);
         assert!(on_a_full_disk.long.is_some());
     }
 

@@ -134,10 +134,10 @@ impl WriteTask {
     }
 
     /// Returns the memtable and the header, so that the checkpoint can be tried again.
-    pub(crate) fn no_room(&self) -> CheckpointEvent {
+    pub(crate) fn no_space_event(&self) -> CheckpointEvent {
         let table = self.table.clone();
         let header = self.header.clone();
-        CheckpointEvent::NoRoom { shard: self.shard, replica: self.replica, table, header }
+        CheckpointEvent::NoSpace { shard: self.shard, replica: self.replica, table, header }
     }
 
     pub(crate) fn failed(&self, reason: String) -> CheckpointEvent {

@@ -93,8 +93,8 @@ impl Offers {
         let failed = CheckpointEvent::OfferFailed { stream };
 
         // Offers for a backup don't count, because a backup needs all shards at once.
-        let has_room = !is_for_peer || self.offers.values().filter(|offer| offer.is_for_peer).count() < OFFERS_MAX;
-        let Some(known) = known.filter(|known| known.is_loaded && has_room) else {
+        let has_capacity = !is_for_peer || self.offers.values().filter(|offer| offer.is_for_peer).count() < OFFERS_MAX;
+        let Some(known) = known.filter(|known| known.is_loaded && has_capacity) else {
             return failed;
         };
 

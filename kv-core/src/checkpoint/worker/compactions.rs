@@ -27,7 +27,7 @@ use crate::{
 
 /// Number of scrub slices after which a merge without room is tried again. A replica has a slice each second, or, with
 /// more replicas on its node, one in as many seconds as there are replicas.
-const SCRUBS_WITHOUT_ROOM: u32 = 16;
+const NO_SPACE_RETRY_SCRUBS: u32 = 16;
 /// A merge without room is tried sooner only if the disk has gained at least so many bytes.
 const GAINED_BYTES_MIN: u64 = 64 * 1024;
 /// Number of scrub slices, and so of seconds, for which proofs leave the disk to loads and to the replay of the log.
@@ -45,12 +45,12 @@ struct Running {
     /// The replica's pin when the task began.
     pin: Option<LogIndex>,
     urgency: u32,
-    began: Sizes,
+    began: SpaceUsage,
 }
 
 /// The sizes that decide whether a merge fits.
 #[derive(Clone, Copy)]
-struct Sizes {
+struct SpaceUsage {
     /// The size of the replica's confirmed state.
     live_bytes: u64,
     /// The free space on the disk without the task's file; the least that a scrub has seen since.
@@ -105,7 +105,7 @@ pub(super) struct CompactionLane {
     scrubs_before_proofs: u32,
     /// Replicas whose files could not be merged for lack of room. Nothing else may trigger the merge again, since a
     /// full disk refuses puts.
-    without_room: BTreeMap<ReplicaId, NoRoom>,
+    awaiting_space: BTreeMap<ReplicaId, NoSpaceRetry>,
     /// Whether the node refuses puts for lack of room.
     pub(super) is_disk_full: bool,
     /// The free space on the disk, as of the last scrub.
@@ -113,7 +113,7 @@ pub(super) struct CompactionLane {
 }
 
 /// A merge that has filled the disk.
-struct NoRoom {
+struct NoSpaceRetry {
     shard: ShardId,
     /// It is tried again after so many scrub slices.
     scrubs_left: u32,
@@ -123,21 +123,21 @@ struct NoRoom {
     retry_above_free_bytes: u64,
 }
 
-impl NoRoom {
+impl NoSpaceRetry {
     fn of(failed: &Running) -> Self {
         let written_bytes =
             if let Task::Compaction(compaction) = &failed.task { compaction.written_bytes() } else { 0 };
 
         // Either figure can understate the room that the disk will report once the unfinished file is gone: a quota
         // ends a merge early, and the last scrub may have seen the file of another merge.
-        let room_bytes = failed.began.free_bytes.max(written_bytes);
+        let headroom_bytes = failed.began.free_bytes.max(written_bytes);
 
         // Each attempt fills the disk, so a retry needs a tenth more room, or a tenth less data.
         Self {
             shard: failed.shard,
-            scrubs_left: SCRUBS_WITHOUT_ROOM,
+            scrubs_left: NO_SPACE_RETRY_SCRUBS,
             retry_below_bytes: failed.began.live_bytes / 10 * 9,
-            retry_above_free_bytes: room_bytes.saturating_add((room_bytes / 10).max(GAINED_BYTES_MIN)),
+            retry_above_free_bytes: headroom_bytes.saturating_add((headroom_bytes / 10).max(GAINED_BYTES_MIN)),
         }
     }
 
@@ -158,7 +158,7 @@ impl CompactionLane {
             unproven: BTreeMap::new(),
             was_proof: false,
             scrubs_before_proofs: SCRUBS_BEFORE_PROOFS,
-            without_room: BTreeMap::new(),
+            awaiting_space: BTreeMap::new(),
             is_disk_full: false,
             free_bytes: u64::MAX,
         }
@@ -185,8 +185,8 @@ impl CompactionLane {
         // Another program may fill the disk during a merge. When it gives that room back, the merge is worth a retry.
         for running in [&mut self.minor.running, &mut self.long.running].into_iter().flatten() {
             if let Task::Compaction(compaction) = &running.task {
-                let room_bytes = free_bytes.saturating_add(compaction.written_bytes());
-                running.began.free_bytes = running.began.free_bytes.min(room_bytes);
+                let headroom_bytes = free_bytes.saturating_add(compaction.written_bytes());
+                running.began.free_bytes = running.began.free_bytes.min(headroom_bytes);
             }
         }
     }
@@ -206,7 +206,7 @@ impl CompactionLane {
 
     /// The free bytes that a base merge of the largest replica may need. Long merges run one at a time, so the bytes
     /// that the running one has written are part of that room.
-    pub(super) fn room_bytes(&self, cx: &WorkerContext) -> u64 {
+    pub(super) fn headroom_bytes(&self, cx: &WorkerContext) -> u64 {
         // The new base is at most about as large as its sources. With compression turned off, compressed sources grow
         // back to their logical size.
         let compacted_bytes =
@@ -281,7 +281,7 @@ impl CompactionLane {
             Ok(Progress::More) => {}
             Ok(Progress::Done) => {
                 if self.was_long && matches!(running.task, Task::Compaction(_)) {
-                    self.without_room.remove(&replica);
+                    self.awaiting_space.remove(&replica);
                 }
 
                 // One merge can make the next one due, and an idle shard has no checkpoint that would queue it.
@@ -292,9 +292,9 @@ impl CompactionLane {
             // waits for a while, since each attempt fills the disk.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(CompactionHadNoSpace);
-                let no_room = NoRoom::of(running);
+                let no_space = NoSpaceRetry::of(running);
                 slot.abandon(cx.files.as_mut(), replica)?;
-                self.without_room.insert(replica, no_room);
+                self.awaiting_space.insert(replica, no_space);
             }
             Err(failure) => {
                 // Any other failure of the disk stops the process. Damage concerns only this replica: it has to be
@@ -311,9 +311,9 @@ impl CompactionLane {
         Ok(true)
     }
 
-    fn sizes(&self, cx: &WorkerContext, replica: ReplicaId) -> Sizes {
+    fn sizes(&self, cx: &WorkerContext, replica: ReplicaId) -> SpaceUsage {
         let live_bytes = cx.replicas.get(&replica).map_or(0, |known| known.confirmed_size().live_bytes);
-        Sizes { live_bytes, free_bytes: self.free_bytes }
+        SpaceUsage { live_bytes, free_bytes: self.free_bytes }
     }
 
     fn next_proof(&self) -> Option<ReplicaId> {
@@ -361,9 +361,9 @@ impl CompactionLane {
         let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else {
             return DueCompactions::default();
         };
-        let disk = match self.without_room.get(&replica) {
-            Some(no_room) if !no_room.may_fit(known, self.free_bytes) => DiskState::NoRoomForMerge,
-            _ if self.is_disk_full => DiskState::NoRoomForPuts,
+        let disk = match self.awaiting_space.get(&replica) {
+            Some(no_space) if !no_space.may_fit(known, self.free_bytes) => DiskState::NoSpaceForCompaction,
+            _ if self.is_disk_full => DiskState::NoSpaceForPuts,
             _ => DiskState::Ample,
         };
         let pin = self.pin(cx, splits, replica);
@@ -399,19 +399,19 @@ impl CompactionLane {
         self.scrubs_before_proofs = self.scrubs_before_proofs.saturating_sub(1);
 
         // When the wait is over, the merge is tried again even without any sign of more room.
-        match self.without_room.remove(&replica) {
-            Some(no_room @ NoRoom { scrubs_left: 2.., .. }) => {
-                self.without_room.insert(replica, NoRoom { scrubs_left: no_room.scrubs_left - 1, ..no_room });
+        match self.awaiting_space.remove(&replica) {
+            Some(no_space @ NoSpaceRetry { scrubs_left: 2.., .. }) => {
+                self.awaiting_space.insert(replica, NoSpaceRetry { scrubs_left: no_space.scrubs_left - 1, ..no_space });
             }
             _ => self.queue_if_due(cx, splits, shard, replica),
         }
 
         // The scrub may not come to these replicas for minutes, while the node refuses puts. A checkpoint of deletes
         // doesn't always queue the merge either: it may have been confirmed while the failing attempt still ran.
-        let hopeful = self.without_room.iter().filter(|(replica, no_room)| {
-            cx.replicas.get(replica).is_some_and(|known| no_room.may_fit(known, self.free_bytes))
+        let hopeful = self.awaiting_space.iter().filter(|(replica, no_space)| {
+            cx.replicas.get(replica).is_some_and(|known| no_space.may_fit(known, self.free_bytes))
         });
-        let retries: Vec<_> = hopeful.map(|(replica, no_room)| (no_room.shard, *replica)).collect();
+        let retries: Vec<_> = hopeful.map(|(replica, no_space)| (no_space.shard, *replica)).collect();
         for (shard, replica) in retries {
             self.queue_if_due(cx, splits, shard, replica);
         }
@@ -420,7 +420,7 @@ impl CompactionLane {
     /// Abandons all work on a replica's files, whether it is running or queued.
     pub(super) fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
         self.unproven.remove(&replica);
-        self.without_room.remove(&replica);
+        self.awaiting_space.remove(&replica);
         for slot in [&mut self.minor, &mut self.long] {
             point!(CompactionAbandoned if slot.running_for(replica).is_some());
             slot.queued.retain(|(_, queued)| *queued != replica);

@@ -53,8 +53,8 @@ pub struct Worker {
     scrub: Option<(ShardId, ReplicaId, u64)>,
     /// Number of steps for which it has waited.
     scrub_waited: u32,
-    /// The last [`CheckpointEvent::MergeRoom`].
-    merge_room_bytes: Option<u64>,
+    /// The last [`CheckpointEvent::CompactionHeadroom`].
+    compaction_headroom_bytes: Option<u64>,
     /// Whether the first step was taken.
     has_begun: bool,
     /// Whether the disk has failed. Then no more work is done.
@@ -78,7 +78,7 @@ impl Worker {
             turn: 0,
             scrub: None,
             scrub_waited: 0,
-            merge_room_bytes: None,
+            compaction_headroom_bytes: None,
             has_begun: false,
             is_stopped: false,
         }
@@ -300,9 +300,9 @@ impl Worker {
 
         // While replicas are being loaded, the largest may not be known yet.
         if !self.states.is_loading() {
-            let bytes = self.compactions.room_bytes(&self.cx);
-            if self.merge_room_bytes.replace(bytes) != Some(bytes) {
-                step.events.push(CheckpointEvent::MergeRoom { bytes });
+            let bytes = self.compactions.headroom_bytes(&self.cx);
+            if self.compaction_headroom_bytes.replace(bytes) != Some(bytes) {
+                step.events.push(CheckpointEvent::CompactionHeadroom { bytes });
             }
         }
         true

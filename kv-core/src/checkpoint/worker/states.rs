@@ -129,7 +129,7 @@ impl StateLane {
             // No acknowledgement depends on an unfinished checkpoint.
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 task.abandon(cx.files.as_mut())?;
-                step.events.push(task.no_room());
+                step.events.push(task.no_space_event());
             }
             Err(failure) => {
                 let reason = failure.reason()?;

@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_without_room_is_counted_when_it_has_some() {
+    fn a_start_on_a_full_disk_is_counted_once_space_is_free() {
         let mut judge = started(1);
         let mut node = Starts::uncounted(7);
         assert_eq!(judge.meet(PEER, node.own(), false), Ok(false));

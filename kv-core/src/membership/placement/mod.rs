@@ -82,14 +82,14 @@ pub fn place(
     let mut placed = Vec::with_capacity(shards.len());
     for (index, first) in shards.values().enumerate() {
         let left = shards.len() - index;
-        let rooms: Vec<usize> = (0..replicas.len()).map(|node| replicas_bounds[node] - replicas[node]).collect();
+        let capacities: Vec<usize> = (0..replicas.len()).map(|node| replicas_bounds[node] - replicas[node]).collect();
         let walk = ring.walk(*first);
 
         // Wide nodes are chosen first, as many as the later shards can't do without. Any node with room fills the rest.
-        let wide = |node: usize| rooms[node] >= left;
-        let needed = wide_nodes_needed(&rooms, left, replication);
+        let wide = |node: usize| capacities[node] >= left;
+        let needed = wide_nodes_needed(&capacities, left, replication);
         let chosen = choose(&ring, &walk, needed, Vec::new(), wide);
-        let chosen = choose(&ring, &walk, replication, chosen, |node| rooms[node] > 0);
+        let chosen = choose(&ring, &walk, replication, chosen, |node| capacities[node] > 0);
 
         for node in &chosen {
             replicas[*node] += 1;
@@ -217,9 +217,9 @@ impl<'a> NodeRing<'a> {
 ///
 /// A wide node loses room each time it is skipped. If that happened too often, the last shards would find too few nodes
 /// below their bound.
-fn wide_nodes_needed(rooms: &[usize], shards_left: usize, replication: usize) -> usize {
-    let wide = rooms.iter().filter(|room| **room >= shards_left).count();
-    let total: usize = rooms.iter().map(|room| room.min(&shards_left)).sum();
+fn wide_nodes_needed(capacities: &[usize], shards_left: usize, replication: usize) -> usize {
+    let wide = capacities.iter().filter(|room| **room >= shards_left).count();
+    let total: usize = capacities.iter().map(|room| room.min(&shards_left)).sum();
     wide.saturating_sub(total.saturating_sub(shards_left * replication)).min(replication)
 }
 

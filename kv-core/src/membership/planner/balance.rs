@@ -21,8 +21,9 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             receivers.retain(|node| self.loads[&node.node].incoming < INCOMING_MAX);
             receivers.sort_by_key(|node| (self.loads[&node.node].replicas, node.node));
             let next = receivers.iter().enumerate().find_map(|(at, receiver)| {
-                let fits =
-                    |row: &ShardRow| self.has_room(receiver.node, self.situation.planner_input.bytes_of(row.shard));
+                let fits = |row: &ShardRow| {
+                    self.has_free_space(receiver.node, self.situation.planner_input.bytes_of(row.shard))
+                };
                 Some((at, self.next_move(receiver, fits)?))
             });
             let Some((failed, (row, nodes))) = next else { return };

@@ -21,7 +21,7 @@ pub struct ShardSize {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DiskUsage {
     /// Bytes of data for which its disk has room.
-    pub room_bytes: u64,
+    pub usable_free_bytes: u64,
     /// The shards that it leads.
     pub shards: Vec<(ShardId, ShardSize)>,
 }
@@ -30,7 +30,7 @@ pub struct DiskUsage {
 #[derive(Clone, Debug, Default)]
 pub struct PlannerInput {
     /// Bytes of data for which a node has room; without an entry there is no limit.
-    pub room: BTreeMap<NodeId, u64>,
+    pub free_space: BTreeMap<NodeId, u64>,
     /// Bytes of data in each shard, as far as they are known.
     pub bytes: BTreeMap<ShardId, u64>,
     /// Shards that have been too large for a while.

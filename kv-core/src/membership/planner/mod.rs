@@ -191,10 +191,10 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     /// Whether a node has room for so many bytes, besides the replicas that its host is being sent.
-    fn has_room(&self, node: NodeId, bytes: u64) -> bool {
-        let room = self.situation.planner_input.room.get(&node);
+    fn has_free_space(&self, node: NodeId, bytes: u64) -> bool {
+        let free_space = self.situation.planner_input.free_space.get(&node);
         let incoming = self.partners.on_host_of(node).iter().map(|member| self.loads[member].incoming_bytes);
-        room.is_none_or(|room| *room > incoming.fold(bytes, u64::saturating_add))
+        free_space.is_none_or(|free_space| *free_space > incoming.fold(bytes, u64::saturating_add))
     }
 
     /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and
@@ -351,7 +351,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
                 && !map.members.hosts.shares(node.node, nodes)
                 && !leftovers.contains(&node.node)
                 && (row.shard == META_SHARD
-                    || self.has_room(node.node, self.situation.planner_input.bytes_of(row.shard)))
+                    || self.has_free_space(node.node, self.situation.planner_input.bytes_of(row.shard)))
                 && (self.situation.is_reached)(node.node)
         };
         let is_busy = |node: &NodeDescription| self.loads[&node.node].incoming >= INCOMING_MAX;

@@ -73,7 +73,9 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let members = &self.situation.map.members;
         let half = self.situation.planner_input.bytes_of(row.shard) / 2;
         let is_fit = |node: NodeId| {
-            members.standing(node).takes_replicas() && (self.situation.is_reached)(node) && self.has_room(node, half)
+            members.standing(node).takes_replicas()
+                && (self.situation.is_reached)(node)
+                && self.has_free_space(node, half)
         };
         self.is_free(row) && row.replicas.iter().all(|place| is_fit(place.node))
     }

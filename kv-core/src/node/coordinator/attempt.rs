@@ -80,7 +80,7 @@ impl CommitAttempt {
         whole: &Transaction,
         part: &Transaction,
         result: Result<StepAnswer, ErrorKind>,
-        room_bytes: usize,
+        budget_bytes: usize,
     ) -> usize {
         let keys: BTreeSet<_> = part.keys().collect();
         assert!(!self.may_commit, "no Prepare is under way once the Decide is sent");
@@ -90,7 +90,7 @@ impl CommitAttempt {
         match result {
             // The grant must name exactly the keys of the part, since the `Decide` relies on a lock for each.
             Ok(StepAnswer::Granted(granted)) if granted.iter().map(|one| &one.key).eq(keys.iter().copied()) => {
-                return self.take_locks(whole, granted, room_bytes);
+                return self.take_locks(whole, granted, budget_bytes);
             }
             // The shard counts the requirements of its part, the caller those of the whole.
             Ok(StepAnswer::NotGranted(NotDone::Unmet { requirement, current })) => {
@@ -110,10 +110,10 @@ impl CommitAttempt {
     }
 
     /// Keeps the locks in any case, since they must be freed; keeps their values only if there is room.
-    fn take_locks(&mut self, whole: &Transaction, mut granted: Vec<Granted>, room_bytes: usize) -> usize {
+    fn take_locks(&mut self, whole: &Transaction, mut granted: Vec<Granted>, budget_bytes: usize) -> usize {
         let mut read = granted.iter().flat_map(|one| &one.entry).map(|entry| entry.value.as_bytes().len()).sum();
         let is_too_large = whole.bytes() + self.read_bytes + read > TRANSACTION_BYTES_MAX;
-        if is_too_large || read > room_bytes {
+        if is_too_large || read > budget_bytes {
             self.give_up(if is_too_large { NotDone::TooLarge } else { NotDone::Aborted });
             granted.iter_mut().for_each(|one| one.entry = None);
             read = 0;

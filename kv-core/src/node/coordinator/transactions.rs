@@ -100,7 +100,7 @@ impl Transactions {
         cx: &mut Context<'_>,
     ) -> Result<u64, Error> {
         let bytes = charge_of(&transaction);
-        if self.open.len() >= TRANSACTIONS_MAX || bytes > self.room_bytes(cx.settings) {
+        if self.open.len() >= TRANSACTIONS_MAX || bytes > self.remaining_budget_bytes(cx.settings) {
             return Err(Error::overloaded("the node coordinates as many transactions as it may", RETRY_SOON_MS));
         }
         self.bytes += bytes;
@@ -114,7 +114,7 @@ impl Transactions {
 
     /// Bytes that the node may still take. Without room it refuses transactions, and aborts those that read. The bound
     /// shrinks with the node's memory.
-    fn room_bytes(&self, settings: &Settings) -> usize {
+    fn remaining_budget_bytes(&self, settings: &Settings) -> usize {
         let bytes_max = (settings.tables_bytes_max / 4).clamp(4 * TRANSACTION_BYTES_MAX, BYTES_MAX);
         debug_assert!(self.bytes <= bytes_max, "the transactions stay within their bound");
         bytes_max.saturating_sub(self.bytes)
@@ -207,7 +207,7 @@ impl Transactions {
         result: Result<StepAnswer, ErrorKind>,
         cx: &mut Context<'_>,
     ) -> Option<Step> {
-        let room_bytes = self.room_bytes(cx.settings);
+        let budget_bytes = self.remaining_budget_bytes(cx.settings);
         let OpenTransaction { transaction, phase, .. } = self.open.get_mut(&number)?;
         let Phase::Attempting(attempt) = phase else { return None };
         if let Ok(StepAnswer::GivesWay(key, micros)) = &result {
@@ -215,7 +215,7 @@ impl Transactions {
             // in vain.
             self.readers.close(key, *micros, cx.steady);
         }
-        self.bytes += attempt.prepared(transaction, &prepare.part, result, room_bytes);
+        self.bytes += attempt.prepared(transaction, &prepare.part, result, budget_bytes);
         attempt.second_phase(transaction)
     }
 

@@ -38,7 +38,7 @@ pub(crate) struct Planning {
     founders: usize,
     /// Of the shards that this node leads itself.
     pub(crate) divisibility: Divisibility,
-    room: BTreeMap<NodeId, u64>,
+    free_space: BTreeMap<NodeId, u64>,
     sizes: BTreeMap<ShardId, ShardSize>,
     /// Shards that are too large, with the tick since which they are.
     oversized: BTreeMap<ShardId, u64>,
@@ -75,7 +75,7 @@ impl Planning {
     /// Reports this node's room and shards when that is due. At the leader of the meta shard, also runs the planner.
     pub(crate) fn tick(
         &mut self,
-        room_bytes: u64,
+        usable_free_bytes: u64,
         settings: &SettingSync,
         peers: &Peers,
         replicas: &mut Replicas,
@@ -91,7 +91,7 @@ impl Planning {
         self.divisibility.forget_outdated(replicas, split_bytes);
         let led = replicas.iter().filter(|replica| replica.leads() && replica.state().is_some());
         let sizes = led.map(|leader| (leader.shard(), self.divisibility.size_to_report(leader, split_bytes, outputs)));
-        let usage = DiskUsage { room_bytes, shards: sizes.collect() };
+        let usage = DiskUsage { usable_free_bytes, shards: sizes.collect() };
         if !meta::is_led_here(replicas) {
             // This node may lead the meta shard again later, and the reports that it holds would be outdated by then.
             // Only the measurements of its own shards stay.
@@ -143,7 +143,7 @@ impl Planning {
         if !meta::is_led_here(replicas) || map.node(from).is_none() {
             return;
         }
-        self.room.insert(from, usage.room_bytes);
+        self.free_space.insert(from, usage.usable_free_bytes);
         let held = usage.shards.iter().filter(|(shard, _)| map.replicas_of(*shard).any(|place| place.node == from));
         self.sizes.extend(held.copied());
     }
@@ -174,7 +174,7 @@ impl Planning {
         let dead = silences.iter().filter(|(_, silence)| settings.dead_minutes().is_some_and(|it| silence.is_dead(it)));
         PlannerInput {
             // A node that has not reported yet counts as full, so that no data is planned on it.
-            room: view.nodes().map(|node| (node, self.room.get(&node).copied().unwrap_or(0))).collect(),
+            free_space: view.nodes().map(|node| (node, self.free_space.get(&node).copied().unwrap_or(0))).collect(),
             bytes: self.sizes.iter().map(|(shard, size)| (*shard, size.bytes)).collect(),
             oversized: self
                 .oversized

@@ -12,7 +12,7 @@ use crate::{
     node::surroundings::view::NodeView,
     replica::Replica,
     state::ShardState,
-    turn::{Context, disk_room::DiskRoom, io::Output, settings::Settings},
+    turn::{Context, disk_space::DiskSpace, io::Output, settings::Settings},
 };
 
 /// A slice of the scrub is read so often: at most 1 MiB, or some hundred records.
@@ -47,7 +47,7 @@ impl Upkeep {
 
     /// Each tick: has a slice of the next replica's files and key index read again, so slowly that callers don't
     /// notice.
-    pub(crate) fn scrub(&mut self, replicas: &Replicas, disk: &DiskRoom, outputs: &mut Vec<Output>) {
+    pub(crate) fn scrub(&mut self, replicas: &Replicas, disk: &DiskSpace, outputs: &mut Vec<Output>) {
         self.ticks_since_scrub += 1;
         if self.ticks_since_scrub < SCRUB_TICKS {
             return;

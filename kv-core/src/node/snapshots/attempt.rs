@@ -117,7 +117,7 @@ impl Attempt {
         match (self.stage, answer) {
             (_, CutStep::Refused(refusal)) if takes_part => return Err(refusal),
             (_, CutStep::Lost(Loss::Memory | Loss::Disk | Loss::Files | Loss::Fairness)) => {
-                return Err(CutRefusal::NoRoom);
+                return Err(CutRefusal::NoCapacity);
             }
             (_, CutStep::Lost(_)) => return Err(CutRefusal::NoLeader),
             _ if !self.awaited.contains(&from) => return Ok(false),

@@ -191,11 +191,11 @@ impl Cuts {
         let judged: Vec<_> = self.waiting.iter().filter(|caller| is_judged(caller)).collect();
         let is_one_range = judged.windows(2).all(|pair| pair[0].range == pair[1].range);
 
-        let has_no_room = |caller: &Caller| refusal == CutRefusal::NoRoom && is_one_range && is_judged(caller);
-        for caller in self.waiting.extract_if(.., |caller| has_waited(caller.since) || has_no_room(caller)) {
+        let lacks_capacity = |caller: &Caller| refusal == CutRefusal::NoCapacity && is_one_range && is_judged(caller);
+        for caller in self.waiting.extract_if(.., |caller| has_waited(caller.since) || lacks_capacity(caller)) {
             scope.refuse(caller.request, refusal);
         }
-        if refusal == CutRefusal::NoRoom {
+        if refusal == CutRefusal::NoCapacity {
             self.only = self.waiting.iter().min_by_key(|caller| caller.since).map(|caller| caller.range.clone());
         }
     }

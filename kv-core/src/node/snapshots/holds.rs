@@ -77,7 +77,7 @@ impl Holds {
             && !shards.is_empty()
             && let Err(refusal) = self
                 .check_rested(scope.time())
-                .and_then(|()| pins.make_room(Demand { users, keys, shards: &shards }, scope))
+                .and_then(|()| pins.ensure_capacity(Demand { users, keys, shards: &shards }, scope))
         {
             return scope.report(cut, CutStep::Refused(refusal));
         }

@@ -180,7 +180,7 @@ impl Snapshots {
 
             CutStep::Kept => tables.confirm(cut, from, scope.time()),
             CutStep::Lost(loss) if tables.depends_on(cut, from) => tables.lose(cut, loss, scope),
-            CutStep::Refused(CutRefusal::NoRoom) if tables.depends_on(cut, from) => {
+            CutStep::Refused(CutRefusal::NoCapacity) if tables.depends_on(cut, from) => {
                 tables.end_abandoned_cut(cut, from, scope);
             }
             answer => cuts.answered(cut, from, answer, tables, scope),

@@ -104,7 +104,7 @@ impl Scope<'_> {
 
     /// Tells a caller why there is no cut now.
     pub(super) fn refuse(&mut self, request: RequestId, refusal: CutRefusal) {
-        let kind = if refusal == CutRefusal::NoRoom { ErrorKind::Overloaded } else { ErrorKind::NoQuorum };
+        let kind = if refusal == CutRefusal::NoCapacity { ErrorKind::Overloaded } else { ErrorKind::NoQuorum };
         let error = Error::not_applied(kind, refusal.to_string());
         self.cx.reply(request, Err(error.with(|detail| detail.retry_after_ms = Some(RETRY_LATER_MS))));
     }

@@ -32,13 +32,13 @@ pub(crate) struct SplitScope<'a> {
     pub(crate) replicas: &'a mut Replicas,
     pub(crate) lifecycle: &'a mut Lifecycle,
     /// Bytes of data for which the disk has room.
-    pub(crate) room_bytes: u64,
+    pub(crate) usable_free_bytes: u64,
     pub(crate) outputs: &'a mut Vec<Output>,
 }
 
 impl SplitScope<'_> {
-    pub(super) fn has_room_for_half(&self, parent: &Replica) -> bool {
-        self.room_bytes > parent.size().bytes / 2
+    pub(super) fn has_free_space_for_half(&self, parent: &Replica) -> bool {
+        self.usable_free_bytes > parent.size().bytes / 2
     }
 
     fn is_wanted(&self, child: ShardId, replica: ReplicaId) -> bool {
@@ -88,7 +88,7 @@ impl SplitCopies {
                 meta::report(ClusterCommand::Ready { shard: parent, node }, scope.replicas, scope.view, scope.outputs);
             }
         } else if occasion != Occasion::Step
-            && scope.has_room_for_half(replica)
+            && scope.has_free_space_for_half(replica)
             // After a restart the parent's state may be from before the cut, although the child is here.
             && scope.is_wanted(split.child, to)
             && scope.lifecycle.begin_copy(to)

@@ -146,7 +146,7 @@ impl Splits {
             // The parent's own arc says whether it is cut, not the map: the map hears of the cut later.
             if arc.contains(split.cut) {
                 // A leader without room will not get ready, and a prepared split holds up all moves of its shard.
-                let is_ready = split.ready.contains(&view.node) || !scope.has_room_for_half(leader);
+                let is_ready = split.ready.contains(&view.node) || !scope.has_free_space_for_half(leader);
                 if is_ready && split.is_prepared() && leader.may_split(split) {
                     self.cuts.propose_when_due(parent, split, self.ticks, scope);
                 }

@@ -77,7 +77,7 @@ impl Surroundings {
     }
 
     /// Bytes of data for which the disk has room above its reserve.
-    pub(super) fn room_bytes(&self) -> u64 {
+    pub(super) fn usable_free_bytes(&self) -> u64 {
         // The divisor allows for merges already, so the room that puts leave for one is not taken off twice.
         let disk = &self.pressure.disk;
         let above_reserve = disk.free_bytes().saturating_sub(self.settings.disk_reserve_bytes);

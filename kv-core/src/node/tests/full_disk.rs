@@ -60,16 +60,16 @@ fn a_node_reports_half_of_its_free_space_as_usable_unless_a_compaction_needs_mor
     const MIB: u64 = 1024 * 1024;
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let node = NodeId(1);
-    cluster.give(node, Input::KeepRoomForMerges);
+    cluster.give(node, Input::ReserveCompactionHeadroom);
 
-    let mut room_beside = |merge_bytes: u64| {
-        cluster.give(node, Input::Checkpoint(Box::new(CheckpointEvent::MergeRoom { bytes: merge_bytes })));
+    let mut usable_space_beside = |merge_bytes: u64| {
+        cluster.give(node, Input::Checkpoint(Box::new(CheckpointEvent::CompactionHeadroom { bytes: merge_bytes })));
         free(&mut cluster, Settings::default().disk_reserve_bytes + 1_000 * MIB);
-        cluster.nodes[&node].status().room_bytes
+        cluster.nodes[&node].status().usable_free_bytes
     };
-    assert_eq!(room_beside(300 * MIB), 500 * MIB, "the other half has room for this merge");
-    assert_eq!(room_beside(800 * MIB), 200 * MIB, "puts end after so many bytes");
-    assert_eq!(room_beside(1_100 * MIB), 0, "puts have ended");
+    assert_eq!(usable_space_beside(300 * MIB), 500 * MIB, "the other half has room for this merge");
+    assert_eq!(usable_space_beside(800 * MIB), 200 * MIB, "puts end after so many bytes");
+    assert_eq!(usable_space_beside(1_100 * MIB), 0, "puts have ended");
 }
 
 #[test]

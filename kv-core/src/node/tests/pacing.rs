@@ -59,7 +59,7 @@ fn fast_writers_are_slowed_down_and_none_is_refused() {
 }
 
 #[test]
-fn a_write_that_gets_no_room_is_refused_soon_and_reads_do_not_wait() {
+fn a_write_that_gets_no_budget_is_refused_soon_and_reads_do_not_wait() {
     let mut cluster = full_node();
     let write = put_a_new_key(&mut cluster);
     let get = Operation::Get { key: key("k0"), consistency: Consistency::Linearizable };
@@ -130,7 +130,7 @@ fn a_short_write_overtakes_long_ones_of_which_the_newest_are_refused() {
 }
 
 #[test]
-fn long_writes_get_as_much_of_the_last_room_as_short_ones() {
+fn large_writes_get_as_much_of_the_remaining_budget_as_small_ones() {
     let mut cluster = node_full_of_long_values();
     for _ in 0..8 {
         put_a_new_key(&mut cluster);

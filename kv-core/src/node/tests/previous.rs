@@ -28,7 +28,7 @@ fn take(number: usize) -> Write {
 }
 
 #[test]
-fn writes_whose_answers_have_no_room_are_refused_and_not_done() {
+fn writes_whose_answers_exceed_the_budget_are_refused_and_not_applied() {
     let (mut cluster, shard, node) = tight();
     (0..KEYS).for_each(|number| drop(cluster.answer(node, shard, large(number)).unwrap()));
     let asked: Vec<_> = (0..KEYS).map(|number| cluster.ask(node, shard, put(take(number), Durability::Sync))).collect();

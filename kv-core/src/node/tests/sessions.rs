@@ -7,7 +7,7 @@ use crate::{
 };
 
 #[test]
-fn sessions_of_ended_clients_make_room_for_new_ones() {
+fn sessions_of_ended_clients_are_evicted_for_new_ones() {
     let session_bounds = SessionBounds { bytes_max: 2_048, ..SessionBounds::default() };
     let settings = Settings { session_bounds, ..Settings::default() };
     let mut cluster = Cluster::start(3, 20, &settings);

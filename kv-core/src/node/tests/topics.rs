@@ -191,7 +191,7 @@ fn all_timers_that_are_due_fire_in_one_tick_and_wake_a_consumer() {
 }
 
 #[test]
-fn due_messages_take_only_the_room_that_the_disk_has_reported() {
+fn due_messages_take_only_the_free_space_that_the_disk_has_reported() {
     let mut stage =
         Stage::new(1, Limits::default(), Settings { disk_reserve_bytes: 12_000_000, ..Settings::default() });
     (0..10).for_each(|_| stage.run(delayed(1, 100_000)));

@@ -63,11 +63,11 @@ use crate::{
         record::{Footer, StateHeader},
     },
     storage::log::record::{Boundary, Record},
-    turn::{Context, WriteClass, message::MarkReport, scarce_room, settings::Settings},
+    turn::{Context, WriteClass, message::MarkReport, scarce_budget, settings::Settings},
 };
 
 /// A checkpoint for which there was no room is tried again after so many ticks.
-const NO_ROOM_TICKS: u64 = 20;
+const NO_SPACE_RETRY_TICKS: u64 = 20;
 /// Ticks at its bounds after which a replica makes a checkpoint without a mark.
 const OVERDUE_TICKS: u64 = 4;
 /// The time in which a new checkpoint is usually confirmed, or the log on disk learns of entries that were given up.
@@ -87,7 +87,7 @@ const STAGGERED_BYTES_MIN: usize = 4 * 1024 * 1024;
 pub(super) struct Checkpointing {
     /// A checkpoint is being written.
     is_writing: bool,
-    waiting: Option<WaitsForRoom>,
+    waiting: Option<DeferredCheckpoint>,
     /// The index of the newest durable checkpoint.
     newest: Option<LogIndex>,
     /// Ticks since the last checkpoint began.
@@ -111,7 +111,7 @@ pub(super) struct Checkpointing {
 
 /// A checkpoint that has found the disk full.
 #[derive(Debug)]
-struct WaitsForRoom {
+struct DeferredCheckpoint {
     table: FrozenMemtable,
     header: StateHeader,
     ticks_left: u64,
@@ -171,7 +171,7 @@ impl Machine {
     /// Each tick, before [`Self::checkpoint_if_due`]: counts it, and retries what was put off.
     pub(crate) fn tick_checkpoints(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.checkpointing.ticks += 1;
-        self.try_again_for_room(cx);
+        self.retry_deferred_checkpoint(cx);
         self.try_to_load_again(consensus, cx);
         self.checkpointing.is_wanted |= self.marks.tick(self.is_disputed(), consensus, cx);
         self.retained.tick(!self.receiver.is_receiving() && self.loads.is_idle());
@@ -289,15 +289,15 @@ impl Machine {
 
     /// The disk is too full for the checkpoint that was being written. Its memtable stays frozen, and its log is kept,
     /// until a later attempt succeeds.
-    pub(crate) fn checkpoint_has_no_room(&mut self, table: FrozenMemtable, header: StateHeader) {
+    pub(crate) fn checkpoint_out_of_space(&mut self, table: FrozenMemtable, header: StateHeader) {
         // Without a state this is of one that was given up.
         if self.checkpointing.is_writing && self.state().is_some() {
-            point!(CheckpointHadNoRoom);
-            self.checkpointing.waiting = Some(WaitsForRoom { table, header, ticks_left: NO_ROOM_TICKS });
+            point!(CheckpointHadNoSpace);
+            self.checkpointing.waiting = Some(DeferredCheckpoint { table, header, ticks_left: NO_SPACE_RETRY_TICKS });
         }
     }
 
-    fn try_again_for_room(&mut self, cx: &mut Context<'_>) {
+    fn retry_deferred_checkpoint(&mut self, cx: &mut Context<'_>) {
         let Some(mut waiting) = self.checkpointing.waiting.take() else { return };
         waiting.ticks_left -= 1;
         if waiting.ticks_left > 0 {
@@ -438,17 +438,17 @@ impl Machine {
         }
     }
 
-    /// The bytes that writes may still add to the log in memory, if they are [scarce](scarce_room).
-    pub(crate) fn scarce_room(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
+    /// The bytes that writes may still add to the log in memory, if they are [scarce](scarce_budget).
+    pub(crate) fn scarce_budget(&self, class: WriteClass, settings: &Settings) -> Option<usize> {
         if self.marks.is_unconfirmed_full() {
             return Some(0);
         }
-        scarce_room(self.checkpointing.log_bytes, class.bound(LOG_FULL_TIMES * settings.checkpoint_log_bytes_max()))
+        scarce_budget(self.checkpointing.log_bytes, class.bound(LOG_FULL_TIMES * settings.checkpoint_log_bytes_max()))
     }
 
     /// Whether the log has room for a bulk write. Entries that are not applied count too: a few of them can be as large
     /// as all the room that is left.
-    pub(crate) fn has_room_for_bulk(
+    pub(crate) fn has_budget_for_bulk(
         &self,
         unproposed: usize,
         bytes: usize,
@@ -462,7 +462,7 @@ impl Machine {
         // Until a checkpoint is due, no wait would bring more room, however long the write is.
         let due_bytes = settings.checkpoint_log_bytes_max();
         let fits = used < due_bytes || used + bytes <= WriteClass::Bulk.bound(LOG_FULL_TIMES * due_bytes);
-        fits && marks::has_room_for_bulk(unproposed, consensus, settings)
+        fits && marks::has_budget_for_bulk(unproposed, consensus, settings)
     }
 
     /// Whether the log in memory is at its bound: checkpoints can't keep up, or there is no state to make one of. Only

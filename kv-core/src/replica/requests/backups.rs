@@ -76,7 +76,7 @@ impl Requests {
         let command = match request {
             BackupRequest::Step(..) => unreachable!("the node takes the steps of a backup"),
             BackupRequest::Note(note) => {
-                self.check_room(WriteKind::Essential, consensus, machine, cx)?;
+                self.check_capacity(WriteKind::Essential, consensus, machine, cx)?;
                 check_extended(machine, Level::BACKUP_NOTES, false, consensus)?;
                 Command::Note(Box::new(note))
             }

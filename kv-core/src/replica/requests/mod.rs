@@ -54,8 +54,8 @@ use crate::{
 };
 
 /// An empty queue keeps room for a multiple of so many requests, and for no more than the second number.
-const BATCH_ROOM_STEP: usize = 4;
-const BATCH_ROOM_MAX: usize = 32;
+const BATCH_CAPACITY_STEP: usize = 4;
+const BATCH_CAPACITY_MAX: usize = 32;
 
 /// The requests that wait for one replica.
 pub(crate) struct Requests {
@@ -416,6 +416,6 @@ impl Requests {
 
 /// Takes a batch out of its queue. The next batch is likely as long, and gets that room without growing step by step.
 fn take_batch<T>(queue: &mut Vec<T>) -> Vec<T> {
-    let room = queue.len().next_multiple_of(BATCH_ROOM_STEP).min(BATCH_ROOM_MAX);
-    std::mem::replace(queue, Vec::with_capacity(room))
+    let capacity = queue.len().next_multiple_of(BATCH_CAPACITY_STEP).min(BATCH_CAPACITY_MAX);
+    std::mem::replace(queue, Vec::with_capacity(capacity))
 }

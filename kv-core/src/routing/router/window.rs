@@ -98,7 +98,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_window_has_room_when_its_floor_moves() {
+    fn a_full_window_has_capacity_when_its_floor_moves() {
         let mut window = Window::default();
         (0..WINDOW_MAX).for_each(|_| assert!(window.take().is_some()));
         assert!(window.is_full());

@@ -241,8 +241,8 @@ impl Search<'_> {
                 }
 
                 // The time may have gone back since the row was passed, if another replica has led meanwhile.
-                let lacks_room = kind == Kind::DelayedMessage && due.appended_bytes >= self.appended_bytes_max;
-                if lacks_room || deadline > self.now || share.is_full() {
+                let is_out_of_space = kind == Kind::DelayedMessage && due.appended_bytes >= self.appended_bytes_max;
+                if is_out_of_space || deadline > self.now || share.is_full() {
                     due.is_full |= !share.rows.is_empty();
                     return Ok(share);
                 }

@@ -84,7 +84,7 @@ impl Chunk {
 #[derive(Clone, Copy)]
 struct Head {
     key_bytes: u16,
-    room: u16,
+    capacity: u16,
     kind: ValueKind,
 }
 
@@ -127,13 +127,13 @@ impl Arena {
     /// Adds a record. Its value is given in two parts; `None` makes a tombstone.
     pub(crate) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
         let short = value.map_or(0, bytes_of);
-        self.add_with_room(key, if short > SHORT_BYTES_MAX { 0 } else { short }, value)
+        self.add_with_capacity(key, if short > SHORT_BYTES_MAX { 0 } else { short }, value)
     }
 
     /// Replaces the value of a record, and returns the record's new position.
     pub(crate) fn replace(&mut self, place: Place, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
         let head = self.head(place);
-        let room = usize::from(head.room);
+        let capacity = usize::from(head.capacity);
         if let ValueKind::Long(number) = head.kind
             && number as usize >= self.sealed_longs
         {
@@ -143,8 +143,8 @@ impl Arena {
         }
 
         let short = value.map_or(0, bytes_of);
-        if short <= SHORT_BYTES_MAX && short > room {
-            return self.add_with_room(key, short.max(2 * room).min(SHORT_BYTES_MAX), value);
+        if short <= SHORT_BYTES_MAX && short > capacity {
+            return self.add_with_capacity(key, short.max(2 * capacity).min(SHORT_BYTES_MAX), value);
         }
 
         if matches!(self.chunks[split(place).0], Chunk::Sealed(_)) {
@@ -174,10 +174,10 @@ impl Arena {
     pub(crate) fn get(&self, place: Place) -> (&[u8], Option<&[u8]>) {
         let record = self.record(place);
         let head = Head::of(record);
-        let (key, room) = record[HEAD_BYTES..].split_at(usize::from(head.key_bytes));
+        let (key, capacity) = record[HEAD_BYTES..].split_at(usize::from(head.key_bytes));
         let value = match head.kind {
             ValueKind::Removed => None,
-            ValueKind::Short(bytes) => Some(&room[..usize::from(bytes)]),
+            ValueKind::Short(bytes) => Some(&capacity[..usize::from(bytes)]),
             ValueKind::Long(number) => Some(&self.longs[number as usize][..]),
         };
         (key, value)
@@ -202,7 +202,7 @@ impl Arena {
         }
         let place = place_at(point.chunk, point.offset);
         let head = self.head(place);
-        point.offset += HEAD_BYTES + usize::from(head.key_bytes) + usize::from(head.room);
+        point.offset += HEAD_BYTES + usize::from(head.key_bytes) + usize::from(head.capacity);
         Some(place)
     }
 
@@ -211,17 +211,17 @@ impl Arena {
         self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
     }
 
-    fn add_with_room(&mut self, key: &[u8], room: usize, value: Option<[&[u8]; 2]>) -> Place {
-        let bytes = (HEAD_BYTES + key.len() + room).next_multiple_of(HEAD_BYTES);
+    fn add_with_capacity(&mut self, key: &[u8], capacity: usize, value: Option<[&[u8]; 2]>) -> Place {
+        let bytes = (HEAD_BYTES + key.len() + capacity).next_multiple_of(HEAD_BYTES);
         let kind = self.store(value);
         let head = Head {
             key_bytes: u16::try_from(key.len()).expect("a record's key has little more than a key may have, 4 KiB"),
-            room: u16::try_from(bytes - HEAD_BYTES - key.len()).expect("a short value has at most 4 KiB"),
+            capacity: u16::try_from(bytes - HEAD_BYTES - key.len()).expect("a short value has at most 4 KiB"),
             kind,
         };
         self.bytes += bytes;
 
-        let number = self.chunk_with_room(bytes);
+        let number = self.chunk_with_capacity(bytes);
         let chunk = self.chunks[number].open();
         let at = chunk.len();
         chunk.extend_from_slice(&head.to_bytes());
@@ -259,7 +259,7 @@ impl Arena {
     }
 
     /// The number of a chunk that has room for this many bytes.
-    fn chunk_with_room(&mut self, bytes: usize) -> usize {
+    fn chunk_with_capacity(&mut self, bytes: usize) -> usize {
         let held = self.chunks.last().map_or(0, |last| last.len());
         if self.chunks.is_empty() || held + bytes > self.chunk_bytes {
             let before: usize = self.chunks.iter().map(|chunk| chunk.len()).sum();
@@ -288,13 +288,13 @@ impl Arena {
 impl Head {
     fn of(record: &[u8]) -> Self {
         let head = u64::from_le_bytes(*record.first_chunk().expect("a record begins with its head"));
-        let [key_bytes, room] = [head as u16, (head >> 16) as u16];
+        let [key_bytes, capacity] = [head as u16, (head >> 16) as u16];
         let kind = match (head >> 32) as u32 {
             u32::MAX => ValueKind::Removed,
             long if long & Self::LONG != 0 => ValueKind::Long(long & !Self::LONG),
             bytes => ValueKind::Short(bytes as u16),
         };
-        Self { key_bytes, room, kind }
+        Self { key_bytes, capacity, kind }
     }
 
     fn to_bytes(self) -> [u8; HEAD_BYTES] {
@@ -303,7 +303,7 @@ impl Head {
             ValueKind::Short(bytes) => u32::from(bytes),
             ValueKind::Long(number) => number | Self::LONG,
         };
-        (u64::from(self.key_bytes) | (u64::from(self.room) << 16) | (u64::from(value) << 32)).to_le_bytes()
+        (u64::from(self.key_bytes) | (u64::from(self.capacity) << 16) | (u64::from(value) << 32)).to_le_bytes()
     }
 
     /// The bit that marks a long value.

@@ -32,8 +32,8 @@ impl Order {
     /// Fills the last run, or a new one, with records that are missing. Returns the length of that run.
     pub(crate) fn step(&mut self, table: &Memtable, run_records_max: usize) -> usize {
         let mut run = self.runs.pop_if(|last| last.len() < run_records_max).unwrap_or_default();
-        let room = run_records_max - run.len();
-        run.extend(std::iter::from_fn(|| table.records.next_added(&mut self.end)).take(room));
+        let capacity = run_records_max - run.len();
+        run.extend(std::iter::from_fn(|| table.records.next_added(&mut self.end)).take(capacity));
         // The stable sort finds the part that is sorted already.
         run.sort_by(|a, b| table.records.key(*a).cmp(table.records.key(*b)));
         let records = run.len();

@@ -68,7 +68,7 @@ impl<V> SequenceMap<V> {
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<V> {
         let at = self.find(sequence).ok()?;
         let removed = self.rows.remove(at);
-        self.give_room_back();
+        self.shrink_capacity();
         removed.map(|(_, value)| value)
     }
 
@@ -76,7 +76,7 @@ impl<V> SequenceMap<V> {
     pub(crate) fn pop_below(&mut self, floor: Sequence) -> Option<V> {
         self.rows.front().filter(|(first, _)| *first < floor)?;
         let popped = self.rows.pop_front();
-        self.give_room_back();
+        self.shrink_capacity();
         popped.map(|(_, value)| value)
     }
 
@@ -92,7 +92,7 @@ impl<V> SequenceMap<V> {
         self.rows.iter_mut().map(|(_, value)| value)
     }
 
-    fn give_room_back(&mut self) {
+    fn shrink_capacity(&mut self) {
         if self.rows.capacity() > ROWS_KEPT && self.rows.len() * 8 < self.rows.capacity() {
             self.rows.shrink_to(self.rows.len() * 4);
         }
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn room_that_is_not_used_is_given_back() {
+    fn unused_capacity_is_released() {
         let mut map = SequenceMap::default();
         (0..1_024).for_each(|number| assert_eq!(map.insert(Sequence(number), ()), None));
         (0..1_023).for_each(|number| assert_eq!(map.pop_below(Sequence(number + 1)), Some(())));

@@ -40,8 +40,8 @@ fn keys_and_retries_overtake_more_waiting_messages_than_one_search_reads() {
     let others = [Key::new("lease").unwrap(), partition(0).slot(Slot::Timer { number: 0, bytes: 0 })];
     others.iter().for_each(|key| set(&mut replica, key.clone(), Vec::new(), 2));
 
-    let without_room: Vec<_> = (0..8).flat_map(|_| expire(&mut replica, 0)).collect();
-    assert_eq!(without_room, others);
+    let without_space: Vec<_> = (0..8).flat_map(|_| expire(&mut replica, 0)).collect();
+    assert_eq!(without_space, others);
     assert!(replica.state.has_deadlines());
 
     assert_eq!(expire(&mut replica, 1), timers[..1]);

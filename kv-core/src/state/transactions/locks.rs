@@ -225,7 +225,7 @@ impl Locks {
     }
 
     /// Whether further locks of so many bytes stay within [`LOCK_BYTES_MAX`].
-    pub(super) fn has_room(&self, bytes: usize) -> bool {
+    pub(super) fn has_capacity(&self, bytes: usize) -> bool {
         self.bytes + bytes <= LOCK_BYTES_MAX
     }
 

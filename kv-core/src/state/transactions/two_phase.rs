@@ -90,7 +90,9 @@ impl Participant<'_> {
         // A `Prepare` never waits for a lock, so two transactions can not deadlock: the later one aborts.
         let is_taken = keys.iter().any(|key| self.locks.of(key).is_some_and(|lock| lock.owner != *owner));
         if is_taken
-            || !self.locks.has_room(LOCK_BYTES * keys.len() + part.bytes() + counter::BYTES_MAX * part.increments.len())
+            || !self
+                .locks
+                .has_capacity(LOCK_BYTES * keys.len() + part.bytes() + counter::BYTES_MAX * part.increments.len())
         {
             point!(PrepareMetALock);
             return Ok(StepAnswer::NotGranted(NotDone::Aborted));

@@ -150,7 +150,7 @@ impl RowCache {
         let row_bytes = key.len() + value.len();
         let bytes = memory_bytes(row_bytes);
         let hash = row_hash(self.seed, file, key);
-        if row_bytes > ROW_BYTES_MAX || !self.note_read(hash) || !self.make_room(bytes) {
+        if row_bytes > ROW_BYTES_MAX || !self.note_read(hash) || !self.evict_to_fit(bytes) {
             return;
         }
 
@@ -195,7 +195,7 @@ impl RowCache {
     }
 
     /// Returns whether so many more bytes fit, perhaps after evictions. It passes few rows, since a turn waits.
-    fn make_room(&mut self, bytes: usize) -> bool {
+    fn evict_to_fit(&mut self, bytes: usize) -> bool {
         if self.bytes + bytes <= self.bytes_max {
             return true;
         }

@@ -196,7 +196,7 @@ fn the_pause_doubles_up_to_its_bound_and_the_last_failure_leaves_its_reason() {
 }
 
 #[test]
-fn a_delayed_message_takes_its_room_at_once_and_its_offset_when_it_is_due() {
+fn a_delayed_message_counts_against_limits_immediately_and_gets_its_offset_when_due() {
     let mut shard =
         Shard::with_timers(Limits { messages_max: 2, drops_oldest: true, age_max: Some(seconds(5)), ..QUEUE });
     shard.publish("late", Some(seconds(10)), None).unwrap();

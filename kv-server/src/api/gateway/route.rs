@@ -25,7 +25,7 @@ use crate::{
         answer_to_wire, kind_of, make_sync, operation_from_wire, page_from_wire, position_of, read_bytes,
         unexpected_answer,
     },
-    net::limits::{connection_state::ConnectionState, memory::no_room_for_value},
+    net::limits::{connection_state::ConnectionState, memory::no_memory_for_value},
     shared::Shared,
     support::clock,
 };
@@ -105,13 +105,13 @@ impl<'a> Route<'a> {
         let answered = async {
             let result = self.ask(key, &call, &operation).await.and_then(Reply::into_wire);
             if let Some(connection) = caller.connection().filter(|_| is_get)
-                && let Some(bytes) = lacking_room(connection, &result, 0)
+                && let Some(bytes) = bytes_to_wait_for(connection, &result, 0)
             {
                 drop(result);
                 let (call, operation) = (&call, &operation);
                 let get =
                     |deadline| async move { Route { deadline, ..self }.ask(key, call, operation).await?.into_wire() };
-                return Box::pin(get_with_room(connection, bytes, self.deadline, get)).await;
+                return Box::pin(get_within_budget(connection, bytes, self.deadline, get)).await;
             }
             result
         };
@@ -245,7 +245,7 @@ impl<'a> Route<'a> {
 
 /// Retries a get once its connection has memory for a value of `bytes`. A waiting get holds no value. `get` makes one
 /// attempt with the given deadline.
-pub(super) async fn get_with_room<F: Future<Output = Result<v1::result::Result, Error>>>(
+pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Result, Error>>>(
     connection: &ConnectionState,
     mut bytes: usize,
     mut deadline: Time,
@@ -264,16 +264,16 @@ pub(super) async fn get_with_room<F: Future<Output = Result<v1::result::Result, 
         }
 
         let result = get(deadline).await;
-        let Some(lacking) = lacking_room(connection, &result, bytes) else { return result };
+        let Some(lacking) = bytes_to_wait_for(connection, &result, bytes) else { return result };
         drop((result, room));
         bytes = lacking;
         sleep(Duration::from_millis(RETRY_AT_ONCE_MS)).await;
     }
-    Err(no_room_for_value())
+    Err(no_memory_for_value())
 }
 
 /// The bytes for which a get must wait, unless its result can be sent.
-pub(super) fn lacking_room(
+pub(super) fn bytes_to_wait_for(
     connection: &ConnectionState,
     result: &Result<v1::result::Result, Error>,
     reserved_bytes: usize,

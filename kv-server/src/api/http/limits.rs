@@ -37,7 +37,7 @@ use tokio::{
 use super::problem::Problem;
 use crate::net::limits::{
     connection_state::{ConnectionState, OpenCall},
-    memory::{PortMemory, SHORT_BYTES, no_room_for_request},
+    memory::{PortMemory, SHORT_BYTES, no_memory_for_request},
 };
 
 /// An eighth of the port is for health checks, and another for short requests, but at most so many connections.
@@ -187,7 +187,7 @@ impl Slot {
         let mut pieces = body.into_data_stream();
         let mut value = Vec::new();
         let mut bytes = 0;
-        let mut has_room = true;
+        let mut has_memory = true;
         let receives = async {
             while let Some(piece) = pieces.next().await {
                 let piece = piece.map_err(|_| Problem::invalid("the body is cut short or malformed; send it again"))?;
@@ -197,8 +197,8 @@ impl Slot {
                     return Err(too_long());
                 }
 
-                has_room = has_room && (bytes < SHORT_BYTES || self.find_room(length).await);
-                if has_room && bytes <= VALUE_BYTES_MAX {
+                has_memory = has_memory && (bytes < SHORT_BYTES || self.reserve_body_memory(length).await);
+                if has_memory && bytes <= VALUE_BYTES_MAX {
                     value.extend_from_slice(&piece);
                     self.count_body(bytes);
                 }
@@ -212,8 +212,8 @@ impl Slot {
         })??;
 
         self.is_received = true;
-        if !has_room {
-            return Err(no_room_for_request().into());
+        if !has_memory {
+            return Err(no_memory_for_request().into());
         }
         // The value may stay in a table for long, which counts only its length.
         if bytes > VALUE_BYTES_MAX { Err(too_long()) } else { Ok(value.into_boxed_slice().into()) }
@@ -221,7 +221,7 @@ impl Slot {
 
     /// Waits until more of a body of at most this length may be kept. Bodies that all arrived at once would exceed the
     /// limit, and cost their connections.
-    async fn find_room(&mut self, length: usize) -> bool {
+    async fn reserve_body_memory(&mut self, length: usize) -> bool {
         let memory = self.request.call.connection().port_memory();
         if self.reserved.is_some() || memory.request_bytes() < memory.bytes_max() / BODIES_DIVISOR {
             return true;

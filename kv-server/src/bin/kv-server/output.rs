@@ -202,9 +202,9 @@ impl Outlet {
     }
 
     /// Adds a line if there is room, or if the queue is empty.
-    fn push(&self, text: &[u8], more_room: usize) {
+    fn push(&self, text: &[u8], extra_capacity: usize) {
         let mut waiting = self.lock();
-        if !waiting.lines.is_empty() && waiting.bytes + text.len() > WAITING_BYTES_MAX + more_room {
+        if !waiting.lines.is_empty() && waiting.bytes + text.len() > WAITING_BYTES_MAX + extra_capacity {
             waiting.lost += 1;
             Server::log_lines_lost().fetch_add(1, Ordering::Relaxed);
             return;
@@ -313,7 +313,7 @@ mod tests {
     struct Stream {
         taken: Vec<u8>,
         /// Bytes that are still accepted.
-        room: Option<usize>,
+        capacity: Option<usize>,
         would_block: usize,
     }
 
@@ -323,12 +323,12 @@ mod tests {
                 self.would_block -= 1;
                 return Err(ErrorKind::WouldBlock.into());
             }
-            let count = bytes.len().min(self.room.unwrap_or(usize::MAX)).min(7);
+            let count = bytes.len().min(self.capacity.unwrap_or(usize::MAX)).min(7);
             if count == 0 {
                 return Err(ErrorKind::BrokenPipe.into());
             }
             self.taken.extend(&bytes[..count]);
-            self.room = self.room.map(|room| room - count);
+            self.capacity = self.capacity.map(|room| room - count);
             Ok(count)
         }
 
@@ -398,11 +398,11 @@ mod tests {
         logged(|| {
             let before = Server::log_lines_lost().load(Ordering::Relaxed);
             let mut writer = writer();
-            writer.stream.room = Some(3);
+            writer.stream.capacity = Some(3);
             (0..4).for_each(|number| writer.print_line(&format!("line {number}\n")));
             writer.catch_up();
             assert!(Server::log_lines_lost().load(Ordering::Relaxed) >= before + 4);
-            writer.stream.room = None;
+            writer.stream.capacity = None;
             writer.stream.would_block = 2;
             writer.print_line("line 4\n");
             writer.print_line("line 5\n");

@@ -139,8 +139,8 @@ impl Share {
 
     /// Closes the files that were read least recently, to leave a descriptor for each replaced file.
     fn close_surplus(&self) {
-        let room = self.limits.open_max.saturating_sub(self.replaced_files.load(Ordering::Relaxed)).max(1);
-        while lock(&self.open).len() as u64 > room {
+        let headroom = self.limits.open_max.saturating_sub(self.replaced_files.load(Ordering::Relaxed)).max(1);
+        while lock(&self.open).len() as u64 > headroom {
             let _closed_without_the_lock = lock(&self.open).pop_lru();
         }
     }

@@ -35,7 +35,7 @@ impl KeyIndex {
         let index = self.clone();
         self.share.readers.run(lane, move || {
             // A flood of fetches would otherwise push sections out of the cache before the loop has used them.
-            index.share.sections.wait_for_room();
+            index.share.sections.wait_for_capacity();
             let read = || index.tree(fetch.replica)?.fetch(&fetch.lookup, &TreeFile::fetch);
             // The turn that repeats the lookup meets the same failure, and deals with it.
             let _failed = catch_unwind(AssertUnwindSafe(read));

@@ -104,7 +104,7 @@ impl SectionCache {
     }
 
     /// Waits until a further section would push out none that the loop has yet to use.
-    pub(super) fn wait_for_room(&self) {
+    pub(super) fn wait_for_capacity(&self) {
         drop(self.turned.wait_timeout_while(lock(&self.state), TURN_WAIT, |state| state.is_turn_full()));
     }
 

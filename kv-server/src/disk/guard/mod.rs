@@ -259,7 +259,7 @@ impl FileGuard {
     /// and the next check tries again.
     fn write_back(&self, path: &DataPath, source: Source<'_>, bytes: u64, spare_bytes: u64) -> io::Result<File> {
         self.make_directory(&path.parent())?;
-        copies::check_room(&path.parent(), bytes + spare_bytes)?;
+        copies::check_free_space(&path.parent(), bytes + spare_bytes)?;
         let leftover = path.with_extension(copies::UNFINISHED);
         if !leftover.is_directory()? {
             self.directories.clear(&leftover)?;

@@ -30,7 +30,7 @@ use crate::{
         http2::{CALLS_MIN, streaming_calls_max},
         limits::{
             connection_state::{ConnectionState, OpenCall, StreamPermits},
-            memory::no_room_for_request,
+            memory::no_memory_for_request,
         },
     },
 };
@@ -136,7 +136,7 @@ fn admit(
     let memory = connection.port_memory();
     let open = if streaming.is_some() { connection.streaming_calls() } else { connection.single_calls() };
     if open >= CALLS_MIN && memory.is_full_of_requests_with(0) {
-        return Err(no_room_for_request());
+        return Err(no_memory_for_request());
     }
 
     let Some(method) = streaming else { return Ok(None) };
@@ -145,7 +145,7 @@ fn admit(
         return Ok(Some(std::future::ready(Ok(available?)).boxed()));
     }
 
-    let place = Arc::clone(&memory.waiting_streams).try_acquire_owned().map_err(|_| no_room_for_request())?;
+    let place = Arc::clone(&memory.waiting_streams).try_acquire_owned().map_err(|_| no_memory_for_request())?;
     Ok(Some(permits.inspect(move |_| drop(place)).boxed()))
 }
 
@@ -211,7 +211,7 @@ async fn stream_permits(
     if first.is_none() && method != Method::Watch {
         of_port = Arc::clone(&memory.further_streams).try_acquire_owned().ok();
         if of_port.is_none() {
-            first = Some(connection.first_streams.acquire().await.ok_or_else(no_room_for_request)?);
+            first = Some(connection.first_streams.acquire().await.ok_or_else(no_memory_for_request)?);
         }
     }
     Ok(StreamPermits { of_connection: [stream, first], _of_port: of_port })
@@ -270,7 +270,7 @@ impl RequestBody {
             let Some(Ok(frame)) = poll_fn(|context| Pin::new(&mut *body).poll_frame(context)).await else { break };
             let Some(piece) = frame.data_ref() else { break };
             if self.call.connection().port_memory().is_full_of_requests_with(piece.len()) {
-                return no_room_for_request();
+                return no_memory_for_request();
             }
             self.buffered.extend_from_slice(piece);
             self.count(self.buffered.capacity());
@@ -355,7 +355,7 @@ impl RequestBody {
 
     fn refuse(&mut self) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         self.discard();
-        Poll::Ready(Some(Err(error_to_status(&no_room_for_request()))))
+        Poll::Ready(Some(Err(error_to_status(&no_memory_for_request()))))
     }
 
     fn discard(&mut self) {

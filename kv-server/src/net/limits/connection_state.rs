@@ -34,8 +34,8 @@ use crate::{
 /// Estimated cost of an open call beside its headers: its task, its stream and its buffers.
 const CALL_BYTES: usize = 4 * 1024;
 /// The first and the longest pause between two looks for room. Only one get of a connection looks.
-const ROOM_PAUSE_MIN: Duration = Duration::from_millis(1);
-const ROOM_PAUSE_MAX: Duration = Duration::from_millis(50);
+const MEMORY_BACKOFF_MIN: Duration = Duration::from_millis(1);
+const MEMORY_BACKOFF_MAX: Duration = Duration::from_millis(50);
 /// Maximum number of a connection's scans that open their own snapshots concurrently: half of a user's limit.
 const SNAPSHOT_SCANS_MAX: usize = 128;
 
@@ -252,10 +252,10 @@ impl ConnectionState {
     /// Waits behind the connection's earlier gets until it may, and keeps that room.
     pub(crate) async fn reserve_value(&self, bytes: usize) -> Reservation<'_> {
         let _first = self.waiting_gets.lock().await;
-        let mut pause = ROOM_PAUSE_MIN;
+        let mut pause = MEMORY_BACKOFF_MIN;
         while !self.admits_value(bytes) {
             sleep(pause).await;
-            pause = (2 * pause).min(ROOM_PAUSE_MAX);
+            pause = (2 * pause).min(MEMORY_BACKOFF_MAX);
         }
 
         self.answer_bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -267,17 +267,17 @@ impl ConnectionState {
     /// returned guard is dropped.
     pub(crate) async fn admit_scan(&self) -> MutexGuard<'_, ()> {
         let first = self.waiting_scans.lock().await;
-        let mut pause = ROOM_PAUSE_MIN;
+        let mut pause = MEMORY_BACKOFF_MIN;
         loop {
             let unsent = self.held_bytes().saturating_sub(self.answer_bytes.load(Ordering::Relaxed));
             // The client may need this scan before it resumes its paused ones, as when it merges them. So after a short
             // wait, scans start one by one up to a higher limit.
-            let headroom = if pause < ROOM_PAUSE_MAX { unsent } else { unsent.min(self.port.bytes_max() / 8) };
+            let headroom = if pause < MEMORY_BACKOFF_MAX { unsent } else { unsent.min(self.port.bytes_max() / 8) };
             if unsent < LONG_BYTES || !self.port.is_near_limit_with(headroom) {
                 return first;
             }
             sleep(pause).await;
-            pause = (2 * pause).min(ROOM_PAUSE_MAX);
+            pause = (2 * pause).min(MEMORY_BACKOFF_MAX);
         }
     }
 

@@ -224,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_with_more_than_half_of_a_port_makes_room_for_others_only() {
+    fn an_address_with_more_than_half_of_a_port_is_evicted_for_others_only() {
         let evictor = evictor(4);
         let greedy: Vec<_> = (0..3).map(|_| add(&evictor, 1)).collect();
         let other = add(&evictor, 2);

@@ -57,12 +57,12 @@ const WAITING_STREAMS_MAX: usize = 4_096;
 const DISCARDS_MAX: usize = 4_096;
 
 /// The refusal of a get whose value finds no room.
-pub(crate) fn no_room_for_value() -> Error {
+pub(crate) fn no_memory_for_value() -> Error {
     Error::overloaded("too many long values wait to be sent; read faster, or ask for fewer at once", RETRY_AT_ONCE_MS)
 }
 
 /// The refusal of a request whose message or body finds no room.
-pub(crate) fn no_room_for_request() -> Error {
+pub(crate) fn no_memory_for_request() -> Error {
     Error::overloaded("open requests fill the memory for clients; send it again, and fewer at a time", RETRY_LATER_MS)
 }
 

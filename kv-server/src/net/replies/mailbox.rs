@@ -133,9 +133,9 @@ impl Backlog {
             return None;
         }
 
-        let lacks_room =
+        let is_over_budget =
             |port: &PortMemory| port.is_tight_for(bytes) || (bytes >= SHORT_BYTES && port.is_near_limit_with(bytes));
-        if *put_off < PUT_OFF_MAX && port.is_some_and(|port| lacks_room(port)) {
+        if *put_off < PUT_OFF_MAX && port.is_some_and(|port| is_over_budget(port)) {
             *put_off += 1;
             return None;
         }

@@ -62,7 +62,7 @@ fn the_connection_that_holds_the_most_is_aborted() {
 }
 
 #[test]
-fn readers_with_a_backlog_leave_room_for_the_next_one() {
+fn readers_with_a_backlog_leave_memory_for_the_next_one() {
     let memory = memory(64);
     let mut held = Vec::new();
     let mut admitted = || {
@@ -84,11 +84,11 @@ fn a_paused_stream_does_not_hold_up_the_gets_of_its_connection() {
 }
 
 #[tokio::test]
-async fn nobody_is_closed_for_room_that_is_only_reserved() {
+async fn nobody_is_closed_for_memory_that_is_only_reserved() {
     let memory = memory(8);
     let connection = ConnectionState::open(&memory, None);
     let _events = connection.call(0).streaming(false).hold(Bytes::from(vec![0; 15 * MIB / 2]));
-    let _room = connection.reserve_value(MIB).await;
+    let _reservation = connection.reserve_value(MIB).await;
     assert!(!connection.is_aborted());
     assert!(!ConnectionState::open(&memory, None).admits_value(MIB));
 }

@@ -25,7 +25,7 @@ use crate::{
     convert::answer_to_result,
     net::limits::{
         connection_state::ConnectionState,
-        memory::{SHORT_BYTES, StreamQueue, no_room_for_value},
+        memory::{SHORT_BYTES, StreamQueue, no_memory_for_value},
     },
     support::locks::lock,
 };
@@ -128,7 +128,7 @@ impl ResponseSender {
             {
                 waiting.read_bytes += value_bytes;
             } else {
-                result = answer_to_result(operation, Err(no_room_for_value()));
+                result = answer_to_result(operation, Err(no_memory_for_value()));
             }
         } else if is_of_a_range {
             let bytes = result.encoded_len();

@@ -74,7 +74,7 @@ pub(crate) struct EventLoopParts {
     pub(crate) tick: Duration,
     pub(crate) description: OwnDescription,
     /// The inputs that tell the node which room to keep on its disk.
-    pub(crate) room_inputs: Vec<Input>,
+    pub(crate) headroom_inputs: Vec<Input>,
 }
 
 /// A longer turn is logged, since it delays everything else, heartbeats included.
@@ -130,7 +130,7 @@ pub(crate) struct EventLoop {
     index: KeyIndex,
     tick: Duration,
     description: OwnDescription,
-    room_inputs: Vec<Input>,
+    headroom_inputs: Vec<Input>,
     readiness: Readiness,
     answers: Answers,
     slow_turns: SlowSteps,
@@ -146,7 +146,7 @@ pub(crate) struct EventLoop {
 impl EventLoop {
     /// Creates the event loop. Must be called inside its runtime. `node` is there if it has begun before.
     pub(crate) fn new(parts: EventLoopParts, node: Option<OpenedNode>) -> Self {
-        let EventLoopParts { shared, entry, open, batches, jobs, index, tick, description, room_inputs } = parts;
+        let EventLoopParts { shared, entry, open, batches, jobs, index, tick, description, headroom_inputs } = parts;
         let peers = Peers::start(&shared);
         let answers = Answers::new(&shared);
 
@@ -161,7 +161,7 @@ impl EventLoop {
             index,
             tick,
             description,
-            room_inputs,
+            headroom_inputs,
             readiness: Readiness::new(clock::now()),
             answers,
             slow_turns: SlowSteps::new(SLOW_TURN),
@@ -340,7 +340,8 @@ impl EventLoop {
                 self.shared.lifecycle.set_idle(is_idle);
                 map_log::publish_settings(node.cluster_settings().of_cluster(), node.map(), &self.shared.settings);
 
-                let limits = RunLimits { budget_bytes: self.shared.memory.budget_bytes, room: node.kept_room() };
+                let limits =
+                    RunLimits { budget_bytes: self.shared.memory.budget_bytes, headroom: node.reserved_headroom() };
                 self.shared.limits.send_if_modified(|last| last.replace(limits) != Some(limits));
             }
         }
@@ -377,7 +378,7 @@ impl EventLoop {
         self.readiness = Readiness::new(clock::now());
         self.outputs.extend(outputs);
 
-        self.inputs.append(&mut self.room_inputs);
+        self.inputs.append(&mut self.headroom_inputs);
         self.inputs.push(Input::MemoryBudget { bytes: self.shared.memory.budget_bytes });
         // The free space was reported before the node existed.
         if let Some(bytes) = self.disk.free_bytes {

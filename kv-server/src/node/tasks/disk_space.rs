@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_with_much_room_is_checked_once_a_second() {
+    fn a_disk_with_much_free_space_is_checked_once_a_second() {
         assert_eq!(interval(4096 * MIB), Duration::from_secs(1));
         assert_eq!(interval(u64::MAX), Duration::from_secs(1));
     }

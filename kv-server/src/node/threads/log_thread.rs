@@ -58,8 +58,8 @@ pub(crate) fn start(
 
 fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shared) -> Result<(), LogError> {
     let slow = SlowSteps::new(SLOW);
-    let mut lacks_room = false;
-    prepare(log, &slow, &mut lacks_room)?;
+    let mut is_disk_full = false;
+    prepare(log, &slow, &mut is_disk_full)?;
     let waits = LogRateLimit::default();
     let mut next_check = Instant::now() + CHECK_INTERVAL;
     loop {
@@ -67,7 +67,7 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
         if now >= next_check && !shared.stop.is_abrupt() {
             let damaged = log.disk_mut().check();
             if let Some(last) = damaged {
-                prepare(log, &slow, &mut lacks_room)?;
+                prepare(log, &slow, &mut is_disk_full)?;
                 request_checkpoints(log.vacate(last)?, &waits, shared);
             }
             next_check = Instant::now() + if damaged.is_some() { VACATE_INTERVAL } else { CHECK_INTERVAL };
@@ -100,7 +100,7 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
         shared.inbox.push(Event::Input(Input::Synced(report)));
 
         // The next segment is prepared after the report, so that the batch's writes don't wait for it.
-        prepare(log, &slow, &mut lacks_room)?;
+        prepare(log, &slow, &mut is_disk_full)?;
     }
     Ok(())
 }
@@ -120,22 +120,22 @@ fn request_checkpoints(shards: Vec<ShardId>, log_limit: &LogRateLimit, shared: &
 
 /// Prepares the next segment in the background. If the disk has no room for it, the log continues until its current
 /// segment is full. This is logged once, and so is the end of the shortage.
-fn prepare(log: &mut Log<GuardedLog>, slow: &SlowSteps, lacks_room: &mut bool) -> Result<(), LogError> {
-    let lacked = std::mem::take(lacks_room);
+fn prepare(log: &mut Log<GuardedLog>, slow: &SlowSteps, is_disk_full: &mut bool) -> Result<(), LogError> {
+    let was_disk_full = std::mem::take(is_disk_full);
     let began = Instant::now();
     let prepared = log.prepare_next();
     slow.took("preparation of a log segment", began);
     match prepared {
         Err(LogError::Disk(error)) if error.kind == DiskErrorKind::Full => {
-            *lacks_room = true;
-            if !lacked {
+            *is_disk_full = true;
+            if !was_disk_full {
                 tracing::warn!(%error, "no room for the next log segment; the node stops when this one is full");
             }
             Ok(())
         }
         Ok(is_waiting) => {
-            *lacks_room = lacked && !is_waiting;
-            if lacked && is_waiting {
+            *is_disk_full = was_disk_full && !is_waiting;
+            if was_disk_full && is_waiting {
                 tracing::info!("there is room again for the next log segment");
             }
             Ok(())

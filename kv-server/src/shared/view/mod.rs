@@ -161,18 +161,18 @@ impl ClusterView {
         let mut stored = MapVersion(0);
         loop {
             let newest = maps.borrow_and_update().clone().filter(|map| map.map().version > stored);
-            let mut lacks_room = false;
+            let mut is_disk_full = false;
             if let Some(map) = newest {
                 let version = map.map().version;
                 match self.files.write(move |files| store_map(files, cluster, map.map())).await {
                     Ok(true) => stored = version,
-                    Ok(false) => lacks_room = true,
+                    Ok(false) => is_disk_full = true,
                     Err(error) => return stop.failed(error.into()),
                 }
             }
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },
-                () = sleep(FULL_PAUSE), if lacks_room => {}
+                () = sleep(FULL_PAUSE), if is_disk_full => {}
             }
         }
     }

@@ -155,8 +155,8 @@ impl Stream {
     /// Whether the server's memory, the socket's unsent batches and the user's rate allow another batch.
     fn may_read(&self) -> bool {
         let caller = &self.caller;
-        let has_room = caller.batch_memory.used() < caller.allowance.batches * BATCH_BYTES / 2;
-        has_room && !caller.hub.is_memory_full() && caller.user().is_none_or(User::may_stream)
+        let has_capacity = caller.batch_memory.used() < caller.allowance.batches * BATCH_BYTES / 2;
+        has_capacity && !caller.hub.is_memory_full() && caller.user().is_none_or(User::may_stream)
     }
 
     pub(super) async fn wait_for_allowance(&self) {

@@ -34,7 +34,7 @@ const OF_NODE: [Row<Report>; 22] = [
     }),
     ("kv_disk_free_bytes", "Free bytes on the disk of the data directory.", |report| report.disk_free_bytes as f64),
     ("kv_disk_room_bytes", "Bytes of data for which the disk has room.", |report| {
-        report.node.as_ref().map_or(0.0, |node| node.room_bytes as f64)
+        report.node.as_ref().map_or(0.0, |node| node.usable_free_bytes as f64)
     }),
     (
         "kv_cluster_node_failures_tolerated",

@@ -60,7 +60,7 @@ fn report(shards: Vec<ShardStatus>) -> Report {
         shards,
         disk_full: false,
         lacks_compaction_headroom: false,
-        room_bytes: 0,
+        usable_free_bytes: 0,
         log_stalled: false,
         has_undecided: false,
         leased_reads: 0,

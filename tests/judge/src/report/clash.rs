@@ -72,8 +72,8 @@ fn picture(operations: &[Operation]) -> String {
             words::answer(operation)
         );
         // The text of a late operation begins further to the left, where it still fits.
-        let room = 6.6 * says.chars().count() as f64;
-        svg += &text(from.min(END - room).max(LEFT), y + 14.0, "start", "name", &says);
+        let label_width = 6.6 * says.chars().count() as f64;
+        svg += &text(from.min(END - label_width).max(LEFT), y + 14.0, "start", "name", &says);
     }
 
     svg + "</svg>\n"

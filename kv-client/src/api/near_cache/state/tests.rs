@@ -240,7 +240,7 @@ fn a_refusal_a_leap_and_a_step_back_end_the_hits_at_once() {
 }
 
 #[test]
-fn the_entry_that_was_read_least_recently_makes_room_and_one_that_is_too_large_takes_none() {
+fn the_least_recently_read_entry_is_evicted_and_an_oversized_one_is_not_cached() {
     let mut cache = warm(2 * (ENTRY_BYTES + 1));
     cache.fill(b"b", &absent(7));
     assert!(cache.read(b"a", SECOND, Time(0)).is_some());

@@ -45,7 +45,7 @@ fn a_shard_that_no_cut_makes_smaller_is_split_four_times() {
 }
 
 #[test]
-fn a_split_waits_for_acceptance_for_room_and_for_all_its_nodes() {
+fn a_split_waits_for_acceptance_for_free_space_and_for_all_its_nodes() {
     let shards = |prepare: fn(&mut Cluster)| {
         let mut map = record(3, 1, 3).layout();
         map.members.awaits_acceptance = true;
@@ -60,13 +60,13 @@ fn a_split_waits_for_acceptance_for_room_and_for_all_its_nodes() {
         cluster.settle();
         cluster.shards()
     };
-    assert_eq!(shards(|cluster| cluster.planner_input.room = [(NodeId(2), 51)].into()), 2);
-    assert_eq!(shards(|cluster| cluster.planner_input.room = [(NodeId(2), 49)].into()), 1);
+    assert_eq!(shards(|cluster| cluster.planner_input.free_space = [(NodeId(2), 51)].into()), 2);
+    assert_eq!(shards(|cluster| cluster.planner_input.free_space = [(NodeId(2), 49)].into()), 1);
     assert_eq!(shards(|cluster| cluster.silent = [NodeId(2)].into()), 1);
 }
 
 #[test]
-fn a_node_without_room_gets_nothing_and_no_shard_shrinks_for_it() {
+fn a_node_without_free_space_gets_nothing_and_no_shard_shrinks_for_it() {
     for is_replacement in [false, true] {
         let mut cluster = Cluster::new(3, 12, 3);
         let new = cluster.join(1);
@@ -74,10 +74,10 @@ fn a_node_without_room_gets_nothing_and_no_shard_shrinks_for_it() {
             cluster.stand(2, Standing::Leaving);
         }
         cluster.planner_input.bytes = (1..=12).map(|shard| (ShardId(shard), 100)).collect();
-        cluster.planner_input.room.insert(new, 99);
+        cluster.planner_input.free_space.insert(new, 99);
         cluster.settle();
         assert_eq!((cluster.replicas(new), cluster.replicas(NodeId(2))), (0, 12));
-        cluster.planner_input.room.insert(new, 101);
+        cluster.planner_input.free_space.insert(new, 101);
         cluster.settle();
         assert_eq!(cluster.replicas(new), if is_replacement { 12 } else { 9 });
     }

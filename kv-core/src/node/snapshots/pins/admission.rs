@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     CUTS_MAX, Pins, Scope,
-    costs::{Cost, Shares, final_bytes, replaced},
+    costs::{Cost, PinBudget, final_bytes, replaced},
 };
 use crate::{
     model::{
@@ -57,13 +57,13 @@ pub(super) struct Shortage {
 
 impl Pins {
     /// Checks that the node has room for these pins, if need be in place of another user's.
-    pub(crate) fn make_room(&mut self, demand: Demand<'_>, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
+    pub(crate) fn ensure_capacity(&mut self, demand: Demand<'_>, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
         if self.freeing.len() >= FREEING_MAX {
-            return Err(CutRefusal::NoRoom);
+            return Err(CutRefusal::NoCapacity);
         }
 
         // Pins that are dropped or narrow take their room for a moment longer, so the attempt is worth repeating.
-        let shares = Shares::of(scope);
+        let shares = PinBudget::of(scope);
         let freeing_bytes: u64 = self.freeing.values().map(|kept| kept.memory_bytes).sum();
         let is_behind = self.is_narrowing() && self.kept.memory_bytes > shares.assured as u64;
         if is_behind || freeing_bytes > shares.small as u64 {
@@ -82,19 +82,19 @@ impl Pins {
             // Checkpoints come first, since they cost nobody a snapshot. And the end of small pins would not help.
             let may_checkpoints_help = !has_memory && !self.start_checkpoints(demand, scope).has_lasted;
             if may_checkpoints_help || (!has_memory && self.final_bytes(&[], scope) <= shares.small) {
-                return Err(CutRefusal::NoRoom);
+                return Err(CutRefusal::NoCapacity);
             }
             if !self.drop_for_fairness(demand.users, scope) {
                 if !has_place || self.bytes_beside_the_largest() > shares.small {
                     self.ask_for_abandoned(demand.users, scope);
                 }
-                return Err(CutRefusal::NoRoom);
+                return Err(CutRefusal::NoCapacity);
             }
         }
     }
 
     fn has_memory(&self, demand: Demand<'_>, scope: &Scope<'_>) -> bool {
-        let shares = Shares::of(scope);
+        let shares = PinBudget::of(scope);
         let new = demand.costs(scope.replicas);
         if final_bytes(new.iter().copied()) <= shares.of_a_cut || self.final_bytes(&new, scope) <= shares.assured {
             return true;
@@ -128,7 +128,7 @@ impl Pins {
         }
         let has_lasted = last_within(3 * CHECKPOINT_MICROS).is_some();
 
-        let bytes_max = Shares::of(scope).of_a_cut / demand.shards.len().max(1);
+        let bytes_max = PinBudget::of(scope).of_a_cut / demand.shards.len().max(1);
         let large = demand.states(scope.replicas).filter(|(_, state)| state.bytes_needed_for(demand.keys) > bytes_max);
         for shard in large.map(|(replica, _)| replica.shard()).collect::<Vec<_>>() {
             point!(CheckpointForAPin);
@@ -162,6 +162,6 @@ impl Pins {
                 *known = (cut.made, *name).min(*known);
             }
         }
-        oldest.into_values().for_each(|(_, name)| scope.report(name, CutStep::Refused(CutRefusal::NoRoom)));
+        oldest.into_values().for_each(|(_, name)| scope.report(name, CutStep::Refused(CutRefusal::NoCapacity)));
     }
 }

@@ -6,7 +6,7 @@ use super::{CUTS_MAX, PinnedShard, Scope};
 use crate::{replica::cut::Origin, state::memtable::tables::Footprint, storage::disk::Replaced};
 
 /// The parts of the memtables' budget by which pins are judged, in bytes.
-pub(super) struct Shares {
+pub(super) struct PinBudget {
     /// Pins never keep more. With a smaller rest, checkpoints would be tiny.
     pub(super) most: usize,
     /// Pins may keep so much, whatever writers want, while checkpoints work.
@@ -17,7 +17,7 @@ pub(super) struct Shares {
     pub(super) of_a_cut: usize,
 }
 
-impl Shares {
+impl PinBudget {
     pub(super) fn of(scope: &Scope<'_>) -> Self {
         let budget = scope.cx.settings.tables_bytes_max;
         Self { most: budget / 8 * 7, assured: budget / 2, small: budget / 8, of_a_cut: budget / 2 / CUTS_MAX }

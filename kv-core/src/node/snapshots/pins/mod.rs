@@ -4,13 +4,13 @@
 //! budget, so that a burst of writes waits for checkpoints sooner, and ends no snapshot. Pins give up any further
 //! memory as soon as writers need it, and likewise disk space and file descriptors.
 //!
-//! [`admission`] decides on new pins, [`room`] narrows and drops pins, and [`costs`] counts for both.
+//! [`admission`] decides on new pins, [`reclaim`] narrows and drops pins, and [`costs`] counts for both.
 //!
 //! A snapshot is of no use without one of its pins, so all pins of a cut go together.
 
 mod admission;
 mod costs;
-mod room;
+mod reclaim;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -88,7 +88,7 @@ impl PinnedShard {
 impl Pins {
     /// Reserves the place for the pins of a cut. Returns the microseconds that making them will take, about.
     pub(super) fn admit(&mut self, cut: CutName, demand: Demand<'_>, scope: &mut Scope<'_>) -> Result<u64, CutRefusal> {
-        self.make_room(demand, scope)?;
+        self.ensure_capacity(demand, scope)?;
         let now = scope.time();
         let users = demand.users.to_vec();
         let keys = demand.keys.clone();

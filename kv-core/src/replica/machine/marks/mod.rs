@@ -483,7 +483,7 @@ impl Marks {
 }
 
 /// Whether the unconfirmed entries, with so many bytes that will follow them, are below their bound for bulk writes.
-pub(super) fn has_room_for_bulk(unproposed: usize, consensus: &Consensus, settings: &Settings) -> bool {
+pub(super) fn has_budget_for_bulk(unproposed: usize, consensus: &Consensus, settings: &Settings) -> bool {
     let bytes_max = WriteClass::Bulk.bound(UNCONFIRMED_TIMES_MAX * settings.checkpoint_log_bytes_max());
     !has_unconfirmed_bytes(bytes_max.saturating_sub(unproposed), consensus.last_index(), consensus)
 }

@@ -202,7 +202,7 @@ impl Requests {
             Operation::ChangeCluster(_) => {
                 check_leading(consensus, machine, cx)?;
                 check_extended(machine, request.operation.level(), false, consensus)?;
-                self.check_room(WriteKind::Essential, consensus, machine, cx)
+                self.check_capacity(WriteKind::Essential, consensus, machine, cx)
             }
         }
     }
@@ -270,7 +270,7 @@ impl Requests {
 
     /// Whether the last expiry has ended, and the node has room for deletes.
     pub(crate) fn admits_expiry(&self, consensus: &Consensus, machine: &Machine, cx: &Context<'_>) -> bool {
-        !self.is_expiring() && self.check_room(WriteKind::Essential, consensus, machine, cx).is_ok()
+        !self.is_expiring() && self.check_capacity(WriteKind::Essential, consensus, machine, cx).is_ok()
     }
 
     /// Keeps new transactions away from the keys whose expiry has met a lock.
@@ -336,7 +336,7 @@ impl Requests {
             Action::Delete | Action::Renew(_) | Action::Persist => WriteKind::Essential,
             _ => WriteKind::Grows,
         };
-        self.check_room(kind, consensus, machine, cx)?;
+        self.check_capacity(kind, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         if write.action.is_extended() {
             check_extended(machine, write.action.level(), write.action.ttl().is_some(), consensus)?;
@@ -353,7 +353,7 @@ impl Requests {
         cx: &Context<'_>,
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
-        self.check_room(kind_of(transaction), consensus, machine, cx)?;
+        self.check_capacity(kind_of(transaction), consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
         check_extended(machine, transaction.level(), transaction.needs_time(), consensus)?;
 
@@ -371,8 +371,8 @@ impl Requests {
             return Err(Error::not_applied(ErrorKind::StaleEpoch, "a key is not in this shard's arc"));
         }
         match step.transaction() {
-            Some(transaction) => self.check_room(kind_of(transaction), consensus, machine, cx)?,
-            None if self.proposals.has_room() => {}
+            Some(transaction) => self.check_capacity(kind_of(transaction), consensus, machine, cx)?,
+            None if self.proposals.has_capacity() => {}
             None => return Err(Error::overloaded("the shard's leadership is being handed over", RETRY_SOON_MS)),
         }
         check_extended(machine, step.level(), step.needs_time(), consensus)
@@ -399,7 +399,7 @@ impl Requests {
     ) -> Result<(), Error> {
         check_leading(consensus, machine, cx)?;
         // Opening a session counts as essential, because a delete that frees the disk may need one.
-        self.check_room(WriteKind::Essential, consensus, machine, cx)?;
+        self.check_capacity(WriteKind::Essential, consensus, machine, cx)?;
         let state = machine.state().ok_or_else(|| not_serving(machine))?;
 
         // Below this level no shard drops sessions for the node's bound, so only a refusal keeps their memory bounded.
@@ -422,7 +422,7 @@ impl Requests {
     }
 
     /// Checks that the node and this shard have room for another command.
-    pub(super) fn check_room(
+    pub(super) fn check_capacity(
         &self,
         kind: WriteKind,
         consensus: &Consensus,
@@ -432,7 +432,7 @@ impl Requests {
         let shard = ShardPressure {
             is_log_full: machine.is_log_full(consensus, cx),
             is_unconfirmed_full: machine.marks.is_unconfirmed_full(),
-            is_queue_full: !self.proposals.has_room(),
+            is_queue_full: !self.proposals.has_capacity(),
         };
         cx.pressure.admit(kind, shard)
     }

@@ -108,7 +108,7 @@ impl Blocked {
         cx: &mut Context<'_>,
     ) -> bool {
         let Some(lock) = lock_before(read, state.revision(), state) else { return false };
-        if let Err(error) = self.check_room(0, cx.settings) {
+        if let Err(error) = self.check_capacity(0, cx.settings) {
             cx.reply(read.request, Err(error));
             return true;
         }
@@ -118,7 +118,7 @@ impl Blocked {
         true
     }
 
-    fn check_room(&self, bytes: usize, settings: &Settings) -> Result<(), Error> {
+    fn check_capacity(&self, bytes: usize, settings: &Settings) -> Result<(), Error> {
         debug_assert!(self.count <= settings.waiting_requests_max / 2, "the steps that free locks always find room");
         if self.count >= settings.waiting_requests_max / 2 || self.bytes + bytes > BLOCKED_BYTES_MAX {
             return Err(Error::overloaded(
@@ -141,7 +141,7 @@ impl Blocked {
         settings: &Settings,
     ) -> Result<(), Error> {
         let bytes = encoded_bytes_about(command);
-        self.check_room(bytes, settings)?;
+        self.check_capacity(bytes, settings)?;
         point!(WriteWaitedForALock);
         self.bytes += bytes;
         let lock = match command {

@@ -68,7 +68,7 @@ mod tests {
     };
 
     #[test]
-    fn an_entry_has_room_for_the_time_and_for_few_commands_that_read() {
+    fn an_entry_fits_the_time_and_few_commands_that_read() {
         let expiries = vec![Command::Expire(Vec::new()); BATCH_COMMANDS_MAX];
         assert_eq!(entry_commands(expiries.iter(), 0), BATCH_COMMANDS_MAX - 1);
         let of_thousand = |action| {

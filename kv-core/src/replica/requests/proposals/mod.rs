@@ -194,7 +194,7 @@ impl Proposals {
     }
 
     /// Whether another command may be queued.
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.queued_bytes < QUEUED_BYTES_MAX
     }
 

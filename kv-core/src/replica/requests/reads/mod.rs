@@ -213,12 +213,12 @@ impl Reads {
 
     /// At the leader: has another replica's probe wait for the next round. False if it gets no index here.
     pub(super) fn queue_probe(&mut self, from: NodeId, probe: u64, consensus: &Consensus, settings: &Settings) -> bool {
-        let has_room = consensus.leads() && self.len() < settings.waiting_requests_max;
-        if has_room {
+        let has_capacity = consensus.leads() && self.len() < settings.waiting_requests_max;
+        if has_capacity {
             // A replica that probes anew no longer waits for the answer to its last probe.
             self.probes.insert(from, probe);
         }
-        has_room
+        has_capacity
     }
 
     /// At the leader: has a request of its own wait for the next round.

@@ -80,7 +80,7 @@ impl IndexBuilder {
             // A full section ends before this record only if the memory allows another section. Otherwise it grows on.
             if let Some((first, last, begin)) = open
                 && record.whole.end - begin > self.section_bytes
-                && self.has_room(offset + record.whole.start as u64, self.bound(first, last).len())
+                && self.fits_budget(offset + record.whole.start as u64, self.bound(first, last).len())
             {
                 self.raw_section(offset + begin as u64, &payload[begin..record.whole.start], first, last)?;
                 open = None;
@@ -112,7 +112,7 @@ impl IndexBuilder {
         // one is compressed too.
         let before = self.index.decompressed.last().map_or(0, |bytes| *bytes as usize);
         let can_share = before > 0 && before + records.len() <= SHARED_SECTION_BYTES;
-        if can_share && !self.has_room(extent.start, self.bound(first, last).len()) {
+        if can_share && !self.fits_budget(extent.start, self.bound(first, last).len()) {
             return self.extend_last_section(extent.end, records, last);
         }
 
@@ -142,7 +142,7 @@ impl IndexBuilder {
     }
 
     /// Whether the file up to this offset has earned the memory for two more sections with a bound of so many bytes.
-    fn has_room(&self, offset: u64, key_bytes: usize) -> bool {
+    fn fits_budget(&self, offset: u64, key_bytes: usize) -> bool {
         let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedPlace>()) as u64;
         needed <= part(self.sections_bytes_max, offset, self.index.file_bytes)
     }

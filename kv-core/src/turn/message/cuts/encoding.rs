@@ -85,7 +85,7 @@ fn put_step(out: &mut Vec<u8>, step: &CutStep) {
         CutStep::End(loss) => out.extend([12, *loss as u8]),
 
         CutStep::Refused(CutRefusal::Resting(micros)) => put_tagged(out, 13, *micros),
-        CutStep::Refused(CutRefusal::NoRoom) => put_u8(out, 14),
+        CutStep::Refused(CutRefusal::NoCapacity) => put_u8(out, 14),
         CutStep::Refused(CutRefusal::Lapsed) => put_u8(out, 15),
         CutStep::Refused(CutRefusal::NoLeader) => put_u8(out, 16),
         CutStep::Refused(CutRefusal::TooManyLocks) => put_u8(out, 17),
@@ -110,7 +110,7 @@ fn step(reader: &mut Reader) -> Decoded<CutStep> {
         12 => CutStep::End(loss(reader)?),
 
         13 => CutStep::Refused(CutRefusal::Resting(reader.u64()?)),
-        14 => CutStep::Refused(CutRefusal::NoRoom),
+        14 => CutStep::Refused(CutRefusal::NoCapacity),
         15 => CutStep::Refused(CutRefusal::Lapsed),
         16 => CutStep::Refused(CutRefusal::NoLeader),
         17 => CutStep::Refused(CutRefusal::TooManyLocks),
@@ -240,7 +240,7 @@ mod tests {
             CutStep::Kept,
             CutStep::End(Loss::Closed),
             CutStep::Refused(CutRefusal::Resting(19)),
-            CutStep::Refused(CutRefusal::NoRoom),
+            CutStep::Refused(CutRefusal::NoCapacity),
         ];
         steps.extend(Loss::ALL.map(CutStep::Lost));
 

@@ -65,7 +65,7 @@ pub enum CutStep {
     },
     /// The pins are readable.
     Settled,
-    /// The node can't do a step, and the attempt has failed. `NoRoom` about a cut that is open asks its coordinator to
+    /// The node can't do a step, and the attempt has failed. `NoCapacity` about a cut that is open asks its coordinator to
     /// end an abandoned snapshot of the same users.
     Refused(CutRefusal),
     /// Renews the pins, which these users still read.
@@ -121,7 +121,7 @@ pub enum CutRefusal {
     /// The node holds no writes for readers for so many microseconds more.
     Resting(u64),
     /// The node has no room for further pins.
-    NoRoom,
+    NoCapacity,
     /// A log has grown between `Hold` and `Release`.
     Lapsed,
     /// A shard has no leader that can take part.
@@ -136,7 +136,7 @@ impl fmt::Display for CutRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Resting(_) => "a node leaves its writers time after another snapshot",
-            Self::NoRoom => {
+            Self::NoCapacity => {
                 "a node has no room for a further snapshot beside its others and its writes; close one, or wait"
             }
             Self::Lapsed => "writes had to go on before all nodes had answered; links are slow, or writes are large",

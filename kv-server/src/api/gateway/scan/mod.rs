@@ -36,7 +36,7 @@ use super::{
 use crate::{
     access::Caller,
     convert::{ScanConsistency, found_to_wire, page_request_to_wire, scan_from_wire},
-    net::limits::{connection_state::Unread, memory::no_room_for_value, permit_queue::QueuePermit},
+    net::limits::{connection_state::Unread, memory::no_memory_for_value, permit_queue::QueuePermit},
     shared::Shared,
     telemetry::{audit::OpenLine, metrics::Method},
 };
@@ -222,7 +222,7 @@ impl OpenScan {
         let _admitted = match (&self.turn, connection) {
             (Some(turn), _) if !turn.is_over() => return Ok(()),
             (None, Some(connection)) => {
-                Some(timeout(DEADLINE_MAX, connection.admit_scan()).await.map_err(|_| no_room_for_value())?)
+                Some(timeout(DEADLINE_MAX, connection.admit_scan()).await.map_err(|_| no_memory_for_value())?)
             }
             _ => None,
         };

@@ -30,7 +30,7 @@ use crate::{
 /// A coordinator tries cuts for about a second before it answers. An opening waits so much longer than a get.
 const CUT_WAIT_MICROS: u64 = 2_000_000;
 /// A refusal for lack of room starts what frees that room. So an opening is repeated for so many microseconds.
-const ROOM_WAIT_MICROS: u64 = 3_000_000;
+const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
 /// A page is delayed for at most this time to tell the coordinator that its snapshot gives way.
 const GIVE_WAY_WAIT: Duration = Duration::from_secs(1);
 
@@ -170,7 +170,7 @@ async fn open_at_leader(
     };
     let mut relay = relay_toward(leader);
     let mut reason = None;
-    let room_deadline = route.deadline.min(clock::now().plus_micros(ROOM_WAIT_MICROS));
+    let capacity_deadline = route.deadline.min(clock::now().plus_micros(CAPACITY_WAIT_MICROS));
 
     loop {
         let map = shared.view.known_map()?;
@@ -190,15 +190,15 @@ async fn open_at_leader(
         if matches!(error.kind(), ErrorKind::NoQuorum | ErrorKind::Overloaded) && error.retry_after_ms().is_some() {
             reason = Some(error.clone());
         }
-        let room_micros = error.retry_after_ms().unwrap_or(RETRY_LATER_MS).clamp(1, 1_000) * 1_000;
-        let waits_for_room =
-            error.kind() == ErrorKind::Overloaded && clock::now().plus_micros(2 * room_micros) < room_deadline;
+        let capacity_wait_micros = error.retry_after_ms().unwrap_or(RETRY_LATER_MS).clamp(1, 1_000) * 1_000;
+        let waits_for_capacity = error.kind() == ErrorKind::Overloaded
+            && clock::now().plus_micros(2 * capacity_wait_micros) < capacity_deadline;
         match relay.failed(node, &error, clock::now()) {
             Retry::AtOnce => {}
             Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
-            Retry::No if waits_for_room => {
+            Retry::No if waits_for_capacity => {
                 relay = relay_toward(Some(node));
-                sleep(Duration::from_micros(room_micros)).await;
+                sleep(Duration::from_micros(capacity_wait_micros)).await;
             }
             Retry::No => {
                 let says_less = matches!(error.kind(), ErrorKind::Timeout | ErrorKind::NotLeader | ErrorKind::NoQuorum);

@@ -23,7 +23,7 @@ pub(super) use self::route::SnapshotRoute;
 use super::{
     Gateway,
     reader::revoked,
-    route::{get_with_room, lacking_room},
+    route::{bytes_to_wait_for, get_within_budget},
 };
 use crate::{
     access::{Admission, Caller},
@@ -85,10 +85,10 @@ async fn run(route: SnapshotRoute, caller: &Caller, request: SnapshotRequest) ->
 
             let mut result = get(route.deadline).await;
             if let Some(connection) = caller.connection()
-                && let Some(bytes) = lacking_room(connection, &result, 0)
+                && let Some(bytes) = bytes_to_wait_for(connection, &result, 0)
             {
                 drop(result);
-                result = Box::pin(get_with_room(connection, bytes, route.deadline, get)).await;
+                result = Box::pin(get_within_budget(connection, bytes, route.deadline, get)).await;
             }
             match result? {
                 got @ Answered::Get(_) => Ok((id, got)),

@@ -185,7 +185,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
         18 => {
             let rows = map(random).shards.into_iter();
             let shards = rows.map(|row| (row.shard, ShardSize { bytes: number_of(random), arc: row.arc })).collect();
-            PeerMessage::DiskUsage(DiskUsage { room_bytes: number_of(random), shards })
+            PeerMessage::DiskUsage(DiskUsage { usable_free_bytes: number_of(random), shards })
         }
         24 => {
             let mut settings = ClusterSettings::default();

@@ -11,7 +11,7 @@ use crate::disk::{Probe, Stat, copies::Source, guard::inventory::OwnFile};
 /// Most files that one check looks at, unless it finds a loss. More files take turns, so that an idle node stays idle.
 const FILES_PER_CHECK: usize = 2_000;
 /// The copy of a checkpoint leaves room for two segments. Without a next segment the node would have to exit.
-const LOG_ROOM_BYTES: u64 = 32 << 20;
+const LOG_HEADROOM_BYTES: u64 = 32 << 20;
 
 impl Files {
     pub(super) fn check(&mut self) {
@@ -85,7 +85,9 @@ impl Files {
 
         let copy = match (&own.content, own.intact_handle()?) {
             (Some(content), _) => self.guard.write_back(&place, Source::Memory(content), content.len() as u64, 0)?,
-            (None, Some(file)) => self.guard.write_back(&place, Source::Open(&file), own.stat.bytes, LOG_ROOM_BYTES)?,
+            (None, Some(file)) => {
+                self.guard.write_back(&place, Source::Open(&file), own.stat.bytes, LOG_HEADROOM_BYTES)?
+            }
             (None, None) => {
                 // A replica that needs the file now stops serving by itself, until it has its state again.
                 self.forget(path);

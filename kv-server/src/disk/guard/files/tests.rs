@@ -65,7 +65,7 @@ impl Node {
             before_step();
             for event in self.worker.step().events {
                 match event {
-                    CheckpointEvent::NoRoom { shard, replica, table, header } => {
+                    CheckpointEvent::NoSpace { shard, replica, table, header } => {
                         self.worker.submit(CheckpointJob::Write { shard, replica, table, header });
                     }
                     CheckpointEvent::Durable { shard, replica, footer, .. } => {

@@ -47,7 +47,7 @@ pub const ELSEWHERE: &[(Point, Elsewhere)] = &[
     // A drawn run has too few keys with deadlines to fill an expiry.
     (Point::ExpiryWentOn, Elsewhere::Test("kv-core/src/node/tests/expiry.rs")),
     // No base merge is due for less than 4 MiB, and a drawn run has less data than that.
-    (Point::CompactionForAFullDisk, Elsewhere::Test("tests/sim/tests/sim/checkpoint/merge_room.rs")),
+    (Point::CompactionForAFullDisk, Elsewhere::Test("tests/sim/tests/sim/checkpoint/compaction_headroom.rs")),
     // A replica puts the pieces in order before the checkpoint thread gets them.
     (Point::PieceElsewhere, Elsewhere::Test("tests/sim/tests/sim/checkpoint/install.rs")),
     (Point::ProposedTooMuch, Elsewhere::Script("refusal_too_much_undecided")),

@@ -65,7 +65,7 @@ impl Bench {
             events.append(&mut self.step().events);
         }
         // Any scrub may report this, and it says nothing about the replica's state.
-        events.retain(|event| !matches!(event, CheckpointEvent::MergeRoom { .. }));
+        events.retain(|event| !matches!(event, CheckpointEvent::CompactionHeadroom { .. }));
         events
     }
 

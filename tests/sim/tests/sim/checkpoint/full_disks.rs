@@ -10,7 +10,7 @@ use crate::checkpoint::{
 const VALUE_BYTES: usize = 64 * 1024;
 
 #[test]
-fn what_is_deleted_makes_room_for_other_values() {
+fn deletes_free_space_for_other_values() {
     let fill: Vec<_> = (0..40).map(|key| (key, Some(VALUE_BYTES))).collect();
     let delete: Vec<_> = (0..30).map(|key| (key, None)).collect();
     let more: Vec<_> = (100..125).map(|key| (key, Some(VALUE_BYTES))).collect();
@@ -22,7 +22,7 @@ fn what_is_deleted_makes_room_for_other_values() {
     let full = bench.disk.bytes_used() + 12 * VALUE_BYTES as u64;
     bench.disk.set_bytes_max(Some(full));
     bench.submit_write(&without_deletes, 2);
-    assert!(matches!(bench.run()[..], [CheckpointEvent::NoRoom { .. }]));
+    assert!(matches!(bench.run()[..], [CheckpointEvent::NoSpace { .. }]));
 
     bench.write(&history, [2]);
     assert!(

@@ -340,7 +340,7 @@ fn lists_that_can_not_be_a_checkpoint_are_refused() {
 }
 
 #[test]
-fn no_room_for_a_peers_files_costs_only_them() {
+fn running_out_of_space_for_a_peers_files_loses_only_those_files() {
     let history = history();
     let (mut sender, mut receiver) = pair(&history);
     let manifest = offer(&mut sender, STREAM).unwrap();

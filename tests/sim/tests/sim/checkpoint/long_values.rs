@@ -41,14 +41,14 @@ fn an_overwrite_reads_the_old_record_only_if_the_data_are_larger_than_the_memory
 }
 
 #[test]
-fn a_checkpoint_that_had_no_room_leaves_no_hashes_behind() {
+fn a_checkpoint_that_ran_out_of_space_leaves_no_hashes_behind() {
     let history = History::of(&[puts(100, 1_000), puts(100, 1_001)]);
     let mut bench = start(&history, u64::MAX);
     bench.write(&history, [1]);
 
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used()));
     bench.submit_write(&history, 2);
-    assert!(matches!(bench.run()[..], [CheckpointEvent::NoRoom { .. }]));
+    assert!(matches!(bench.run()[..], [CheckpointEvent::NoSpace { .. }]));
 
     bench.disk.set_bytes_max(None);
     assert_eq!(bench.write(&history, [2]).durable, Some(history.index(2)));

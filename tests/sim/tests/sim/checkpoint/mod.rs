@@ -6,6 +6,7 @@
 
 mod backup_reads;
 mod bench;
+mod compaction_headroom;
 mod compactions;
 mod compression;
 mod crashes;
@@ -16,7 +17,6 @@ mod history;
 mod install;
 mod levels;
 mod long_values;
-mod merge_room;
 mod offers;
 mod rounds;
 mod scrub;

@@ -95,11 +95,11 @@ fn a_full_disk_defers_a_checkpoint_but_not_for_a_compaction() {
     assert_eq!(written.durable, Some(history.index(COMPACTION_WIDTH + 1)), "{:?}", written.failed);
     assert_eq!(bench.checkpoint_files().len(), COMPACTION_WIDTH + 1, "what was begun of a base is gone");
 
-    for room in [0, 100, 600, 1_000] {
-        bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + room));
+    for free_space in [0, 100, 600, 1_000] {
+        bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + free_space));
         bench.submit_write(&history, COMPACTION_WIDTH + 2);
         let events = bench.run();
-        let [CheckpointEvent::NoRoom { header, table, .. }] = &events[..] else { panic!("{events:?}") };
+        let [CheckpointEvent::NoSpace { header, table, .. }] = &events[..] else { panic!("{events:?}") };
         let point = &history.points[COMPACTION_WIDTH + 2];
         assert_eq!(header, &point.footer.header, "it comes back as it was given");
         assert!(table.sorted().eq(point.table.sorted()), "it comes back as it was given");

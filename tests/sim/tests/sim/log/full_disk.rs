@@ -88,7 +88,7 @@ impl World {
 }
 
 #[test]
-fn a_disk_with_room_keeps_its_spares_and_asks_for_no_checkpoint() {
+fn a_disk_with_free_space_keeps_its_spares_and_asks_for_no_checkpoint() {
     let report = World::grown().append(Vec::new(), false).unwrap();
     assert!(report.bytes > 2 * SEGMENT_BYTES);
     assert!(report.spare_bytes > SEGMENT_BYTES);

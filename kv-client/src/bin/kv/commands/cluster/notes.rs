@@ -181,8 +181,8 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
              repairs are paused"
         ),
         Standing::Active | Standing::Filling if node.is_silent() => {
-            let has_room = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
-            let first = if has_room {
+            let has_capacity = layout.shards.iter().all(|shard| shard.shard == META || shard.replicas.len() < takers);
+            let first = if has_capacity {
                 String::new()
             } else {
                 format!("add a node with {}, and ", layout.command_to_add_node())

@@ -154,7 +154,7 @@ impl Deliveries {
             .filter_map(|(offset, state)| if let State::Open(open) = state { Some((*offset, open)) } else { None })
     }
 
-    fn has_room_for_dead(&self) -> bool {
+    fn has_capacity_for_dead(&self) -> bool {
         (self.states.values().filter(|state| matches!(state, State::Dead)).count() as u64) < DEAD_MAX
     }
 
@@ -195,7 +195,7 @@ impl Deliveries {
         let dying =
             self.open().filter(|(_, open)| open.hidden.is_over(times) && open.is_last(rules) && !is_spared(open));
         for offset in dying.map(|(offset, _)| offset).collect::<Vec<_>>() {
-            if self.has_room_for_dead() {
+            if self.has_capacity_for_dead() {
                 self.states.insert(offset, State::Dead);
             }
         }
@@ -249,7 +249,7 @@ impl Deliveries {
         let pending = self.open().count();
         let running = self.open().filter(|(_, open)| open.is_running(times)).count();
 
-        let (retry, has_place) = if rules.is_ordered {
+        let (retry, has_capacity) = if rules.is_ordered {
             (self.open().next().filter(|first| is_due(first) && running == 0), pending == 0)
         } else if times.has_timers {
             (self.open().filter(is_due).min_by_key(|(_, open)| open.due()), running < PENDING_MAX)
@@ -261,7 +261,7 @@ impl Deliveries {
             .listed
             .range(self.next..)
             .next()
-            .filter(|_| has_place && !rules.is_searching)
+            .filter(|_| has_capacity && !rules.is_searching)
             .map(|offset| (*offset, 1));
         let compete = times.has_timers && new.is_some() && retry.is_some_and(|(_, open)| open.due() > LogTime(0));
         Choice { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
@@ -338,7 +338,7 @@ impl Deliveries {
         let backoff = (1..open.attempts).fold(backoff_min.millis(), |pause, _| backoff_max.millis().min(2 * pause));
         let hidden = Hidden::new(failure.pause.unwrap_or(Ttl::clamped(backoff)), times);
 
-        let dies = (failure.is_final || open.is_last(rules)) && self.has_room_for_dead();
+        let dies = (failure.is_final || open.is_last(rules)) && self.has_capacity_for_dead();
         self.states.insert(offset, if dies { State::Dead } else { State::Open(Open { token: None, hidden, ..open }) });
         Ok(())
     }

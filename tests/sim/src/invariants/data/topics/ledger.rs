@@ -329,8 +329,8 @@ impl Ledger {
             (Refusal::Full, _) if self.limits.drops_oldest => {
                 !self.fits(kept.chain(new)) && !self.records.slots.is_empty()
             }
-            (Refusal::Full, _) => !new.is_empty() && !self.has_room(new),
-            (Refusal::Again, _) => (!self.deleted.is_empty() || self.records.has_swept()) && !self.has_room(new),
+            (Refusal::Full, _) => !new.is_empty() && !self.has_capacity(new),
+            (Refusal::Again, _) => (!self.deleted.is_empty() || self.records.has_swept()) && !self.has_capacity(new),
             (Refusal::NeverFits, _) => !self.fits(new.iter()),
             (Refusal::Late, TopicAction::Ack(_, settlements)) => {
                 settlements.iter().any(|one| is_late(one.offset, one.token))
@@ -383,7 +383,7 @@ impl Ledger {
         let is_known =
             |message| self.published.contains(message) || self.delayed.iter().any(|(delayed, _)| delayed == message);
         demand(!new.iter().any(is_known), STORED_ONCE, || format!("{new:?} were stored before"))?;
-        demand(self.has_room(new), COUNTED, || format!("they exceed {:?}", self.limits))
+        demand(self.has_capacity(new), COUNTED, || format!("they exceed {:?}", self.limits))
     }
 
     fn store(&mut self, message: Value) {
@@ -413,8 +413,10 @@ impl Ledger {
             !self.reachable().contains(&offset) && !self.groups.values().any(|group| group.is_aside(offset));
 
         if !(self.is_spent(offset) && !self.records.is_pinned(offset) || is_purged || is_abandoned) {
-            let makes_room = self.limits.drops_oldest && !new.is_empty() && !self.has_room(new);
-            demand(makes_room && self.reachable().first() == Some(&offset), KEPT, || format!("{offset} is deleted"))?;
+            let frees_capacity = self.limits.drops_oldest && !new.is_empty() && !self.has_capacity(new);
+            demand(frees_capacity && self.reachable().first() == Some(&offset), KEPT, || {
+                format!("{offset} is deleted")
+            })?;
             self.dropped += 1;
         }
         self.stored.remove(&offset);
@@ -431,7 +433,7 @@ impl Ledger {
         offsets.iter().map(|offset| &self.published[*offset as usize])
     }
 
-    fn has_room(&self, new: &[Value]) -> bool {
+    fn has_capacity(&self, new: &[Value]) -> bool {
         self.fits(self.messages(&self.stored).chain(self.delayed.iter().map(|(message, _)| message)).chain(new))
     }
 

@@ -61,7 +61,7 @@ impl Storage {
     }
 
     /// Whether the puts of a process with this seed leave room for a merge.
-    pub(crate) fn keeps_room_for_merges(self, seed: u64) -> bool {
+    pub(crate) fn reserves_compaction_headroom(self, seed: u64) -> bool {
         Rng::with_seed(mix(seed, "room for merges")).u32(..100) < self.merge_room_percent
     }
 }

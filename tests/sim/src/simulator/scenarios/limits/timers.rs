@@ -184,8 +184,8 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut Stage) -> Reached {
     stage.world.run_until(due);
     let is_spent =
         |world: &World| world.machines[0].disk.bytes_free() < Some(world.plan.settings.disk_reserve_bytes / 2);
-    let keeps_merge_room = stage.world.plan.storage.merge_room_percent > 0;
-    if stage.within(5 * SECOND, |world| keeps_merge_room && is_spent(world))
+    let reserves_headroom = stage.world.plan.storage.merge_room_percent > 0;
+    if stage.within(5 * SECOND, |world| reserves_headroom && is_spent(world))
         || !stage.within(SECOND, |world| !is_spent(world))
     {
         stage.world.fail("due messages leave room for deletes", "half of the reserve is gone".to_owned());

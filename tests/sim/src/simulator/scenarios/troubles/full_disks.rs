@@ -13,7 +13,7 @@ use crate::{
     },
 };
 
-const LEAVE_ROOM: &str = "due messages leave room for deletes";
+const LEAVE_FREE_SPACE: &str = "due messages leave room for deletes";
 /// They take three times the reserve.
 const MESSAGES: u64 = 96;
 
@@ -45,18 +45,18 @@ pub(super) fn due_messages(stage: &mut Stage) -> Reached {
     }
 
     let mut progress = Progress::new(LATE_MICROS_MAX);
-    progress.lacks_room = true;
+    progress.is_disk_full = true;
     progress.watch(stage.world, 12 * SECOND);
 
     // A merge may fill the disk for a moment, until it gives up.
     for node in nodes {
-        let has_room = |world: &World| {
+        let has_free_space = |world: &World| {
             let machine = &world.machines[node];
             let unwritten_bytes = machine.shard_status(SHARD).map_or(usize::MAX, |status| status.table_bytes);
             machine.disk.bytes_free() > Some((reserve_bytes / 2).saturating_add(unwritten_bytes as u64))
         };
-        if !stage.within(2 * SECOND, has_room) {
-            stage.world.fail(LEAVE_ROOM, format!("node {} has lost half of its reserve", node + 1));
+        if !stage.within(2 * SECOND, has_free_space) {
+            stage.world.fail(LEAVE_FREE_SPACE, format!("node {} has lost half of its reserve", node + 1));
         }
     }
 

@@ -69,7 +69,7 @@ pub(super) fn troubles(stage: &mut Stage, at_once: usize) -> Reached {
         }
 
         // A forged timer may claim a megabyte, which takes up the trickle of a full node for over half a minute.
-        progress.lacks_room = troubles.contains(&Trouble::FullDisk) && world.plan.data.forge_millis > 0;
+        progress.is_disk_full = troubles.contains(&Trouble::FullDisk) && world.plan.data.forge_millis > 0;
         while world.now < end && world.failure.is_none() {
             for trouble in &troubles {
                 victim.repeat(world, *trouble);
@@ -78,7 +78,7 @@ pub(super) fn troubles(stage: &mut Stage, at_once: usize) -> Reached {
         }
 
         victim.heal(world);
-        progress.lacks_room = false;
+        progress.is_disk_full = false;
     }
     Ok(())
 }

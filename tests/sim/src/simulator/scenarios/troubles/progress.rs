@@ -21,7 +21,7 @@ pub(super) const LOOK_MICROS: u64 = SECOND / 2;
 pub(super) struct Progress {
     late_micros_max: u64,
     /// Whether delayed messages may wait for room on a disk.
-    pub(super) lacks_room: bool,
+    pub(super) is_disk_full: bool,
     /// When each shard last answered a probe, or was first seen.
     committed_at: BTreeMap<ShardId, u64>,
     probes: Vec<(ShardId, RequestId)>,
@@ -29,7 +29,7 @@ pub(super) struct Progress {
 
 impl Progress {
     pub(super) fn new(late_micros_max: u64) -> Self {
-        Self { late_micros_max, lacks_room: false, committed_at: BTreeMap::new(), probes: Vec::new() }
+        Self { late_micros_max, is_disk_full: false, committed_at: BTreeMap::new(), probes: Vec::new() }
     }
 
     /// Lets time pass, and fails the run if a shard stalls or a key is late.
@@ -40,7 +40,7 @@ impl Progress {
             world.run_until(end.min(world.now + LOOK_MICROS));
 
             self.judge_commits(world);
-            world.judge_lateness(self.late_micros_max, |key| !self.lacks_room || Expired::appended_bytes(key) == 0);
+            world.judge_lateness(self.late_micros_max, |key| !self.is_disk_full || Expired::appended_bytes(key) == 0);
         }
     }
 

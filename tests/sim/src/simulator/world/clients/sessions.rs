@@ -27,7 +27,7 @@ const OPENING_MICROS_MAX: u64 = 5_000_000;
 /// How often a client without a map looks for one, in microseconds.
 const MAP_MICROS: u64 = 20_000;
 /// How often a client looks for room in a full session, in microseconds.
-const ROOM_MICROS: u64 = 5_000;
+const CAPACITY_POLL_MICROS: u64 = 5_000;
 
 /// A client's session with one shard.
 #[derive(Debug, Default)]
@@ -82,7 +82,7 @@ impl World {
         // The client keeps at most as many sequences open as the shard remembers, as in production.
         let open_max = self.plan.settings.session_bounds.open_max;
         let window = here.windows.entry((shard, id)).or_insert_with(|| Window::of(open_max));
-        let Some(sequence) = window.take() else { return self.await_room(client, number) };
+        let Some(sequence) = window.take() else { return self.await_session_capacity(client, number) };
         let open = here.open.get_mut(&number).expect("the caller has just seen it open");
         set_stamp(&mut open.operation, Some(SessionStamp { session: id, sequence, floor: sequence, user }));
         if let Some(recorded) = open.recorded {
@@ -94,17 +94,17 @@ impl World {
 
     /// Waits for room in a session: its oldest open write holds the floor, and the shard remembers no more writes above
     /// that.
-    fn await_room(&mut self, client: usize, number: u64) {
+    fn await_session_capacity(&mut self, client: usize, number: u64) {
         let now = self.now;
         self.trace.tell(now, || format!("c{client} waits for room in a session"));
         let open = self.clients[client].open.get_mut(&number).expect("the caller has just seen it open");
-        if now + ROOM_MICROS < open.deadline {
+        if now + CAPACITY_POLL_MICROS < open.deadline {
             // The write looks for its shard and for a session again from the beginning.
             open.shard = None;
             set_stamp(&mut open.operation, None);
             open.wakes += 1;
             let wake = open.wakes;
-            return self.queue.push(now + ROOM_MICROS, Event::Wake { client, operation: number, wake });
+            return self.queue.push(now + CAPACITY_POLL_MICROS, Event::Wake { client, operation: number, wake });
         }
         let open = self.clients[client].close(number);
         let error =

@@ -143,8 +143,8 @@ impl World {
 
         self.give(node, Input::Describe(self.machines[node].description(&self.plan)));
         let start_seed = mix(self.plan.seed, &format!("start {start} of node {node}"));
-        if self.plan.storage.keeps_room_for_merges(start_seed) {
-            self.give(node, Input::KeepRoomForMerges);
+        if self.plan.storage.reserves_compaction_headroom(start_seed) {
+            self.give(node, Input::ReserveCompactionHeadroom);
         }
 
         self.queue.push(self.now, Event::Tick { node, start });

@@ -27,9 +27,9 @@ impl World {
         let Some(process) = &mut machine.process else { return };
 
         match &input {
-            Input::Peer { .. } if !process.inbox.has_room_for_peers() => return,
+            Input::Peer { .. } if !process.inbox.has_capacity_for_peers() => return,
             Input::Peer { message, .. } => process.inbox.push_peer(message.bytes_about(), input),
-            Input::Request(request) if !process.inbox.has_room_for_requests(1) => {
+            Input::Request(request) if !process.inbox.has_capacity_for_requests(1) => {
                 process.busy_until = process.busy_until.max(self.now) + self.plan.refuse_micros;
                 return self.reply(node, request.id, Err(overloaded()));
             }

@@ -288,12 +288,12 @@ impl Cluster {
 
     /// Sends a message of the liar.
     pub(super) fn say(&mut self, to: NodeId, from: NodeId, message: PeerMessage) {
-        self.make_room(to);
+        self.drain_full_inbox(to);
         self.give(to, Input::Peer { from, message });
     }
 
     /// Lets the nodes take turns if a node has too many bytes of waiting inputs, whoever sent them.
-    fn make_room(&mut self, to: NodeId) {
+    fn drain_full_inbox(&mut self, to: NodeId) {
         let bytes = |input: &Input| match input {
             Input::Peer { message, .. } => size_of::<Input>() + message.bytes_about(),
             Input::Request(Request { operation: Operation::Write { write, .. }, .. }) => {
@@ -374,7 +374,7 @@ impl Cluster {
     }
 
     fn request(&mut self, node: NodeId, shard: ShardId, (id, operation): (RequestId, Operation)) -> RequestId {
-        self.make_room(node);
+        self.drain_full_inbox(node);
         let deadline = self.driver.now.plus_micros(60_000_000);
         self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
         id

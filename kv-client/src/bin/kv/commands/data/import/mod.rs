@@ -134,10 +134,10 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         let runtime = Handle::current();
         let has_dump = Arc::clone(&has_dump);
         move || {
-            let room = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+            let budget = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
             let report = entries::read(file, import.from_line, import.dump, |entry| {
                 has_dump.fetch_or(entry.is_from_etcd, Ordering::Relaxed);
-                runtime.block_on(enqueue(entry, &room, &sender))
+                runtime.block_on(enqueue(entry, &budget, &sender))
             });
             report.unwrap_or_else(|mistake| {
                 // Nobody listens if a write has failed before.
@@ -186,9 +186,9 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
 }
 
 /// Hands an entry to the writer once there is room for it. Returns false if the writer has stopped.
-async fn enqueue(entry: Entry, room: &Arc<Semaphore>, writer: &mpsc::Sender<Result<Queued, Mistake>>) -> bool {
+async fn enqueue(entry: Entry, budget: &Arc<Semaphore>, writer: &mpsc::Sender<Result<Queued, Mistake>>) -> bool {
     let bytes = u32::try_from(entry.key.len() + entry.value.len()).expect("the sizes of an entry are checked");
-    let share = Arc::clone(room).acquire_many_owned(bytes).await.expect("the semaphore is never closed");
+    let share = Arc::clone(budget).acquire_many_owned(bytes).await.expect("the semaphore is never closed");
     writer.send(Ok((entry, share))).await.is_ok()
 }
 
@@ -230,8 +230,8 @@ async fn write(
     let mut end = None;
 
     while end.is_none() || !writes.is_empty() {
-        let has_room = end.is_none() && writes.len() < parallel;
-        if let Some((entry, share)) = waiting.take_if(|(entry, _)| has_room && !keys.contains(&entry.key)) {
+        let has_capacity = end.is_none() && writes.len() < parallel;
+        if let Some((entry, share)) = waiting.take_if(|(entry, _)| has_capacity && !keys.contains(&entry.key)) {
             if first_part_line.is_none() && import::is_part(&entry.key, &entry.value) {
                 first_part_line = Some(entry.line);
             }
@@ -300,9 +300,9 @@ mod tests {
     /// Imports lines 1, 3, 5 and so on, each with its number as the value. Returns the line from which to go on.
     async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, Stop>) {
         let (sender, read) = mpsc::channel(keys.len());
-        let room = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+        let budget = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
         for (line, key) in (1..).step_by(2).zip(keys).filter(|(line, _)| *line >= from_line) {
-            assert!(enqueue(entry(line, key, line.to_string()), &room, &sender).await);
+            assert!(enqueue(entry(line, key, line.to_string()), &budget, &sender).await);
         }
         drop(sender);
         let mut next_line = from_line;
@@ -328,8 +328,8 @@ mod tests {
     #[tokio::test]
     async fn large_entries_stop_the_reader_until_one_is_written() {
         let (sender, mut read) = mpsc::channel(READ_AHEAD);
-        let room = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
-        let offer = || enqueue(entry(1, "a", "v".repeat(1_000_000)), &room, &sender).now_or_never();
+        let budget = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+        let offer = || enqueue(entry(1, "a", "v".repeat(1_000_000)), &budget, &sender).now_or_never();
         assert_eq!(std::iter::from_fn(offer).count(), 8);
 
         let under_way = read.recv().await;
@@ -339,7 +339,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_reader_gets_room_for_many_entries_at_once_and_they_keep_their_order() {
+    async fn the_reader_gets_capacity_for_many_entries_at_once_and_they_keep_their_order() {
         let (sender, mut channel) = mpsc::channel(READ_AHEAD);
         for number in 0..READ_AHEAD {
             sender.try_send(number).unwrap();

@@ -141,12 +141,12 @@ impl<R: Read> Objects<R> {
             if arrived.is_empty() {
                 return Ok(Err(ENDS_EARLY));
             }
-            let room = OBJECT_BYTES_MAX - object.bytes.len();
-            if room == 0 {
+            let budget = OBJECT_BYTES_MAX - object.bytes.len();
+            if budget == 0 {
                 return Ok(Err("the entry is longer than 16 MiB; a value has at most 1 MiB"));
             }
 
-            let (length, end) = object.brackets.follow(&arrived[..arrived.len().min(room)]);
+            let (length, end) = object.brackets.follow(&arrived[..arrived.len().min(budget)]);
             object.bytes.extend_from_slice(&arrived[..length]);
             self.pass(length);
             if let Some(end) = end {

@@ -2,7 +2,7 @@
 
 use super::{
     PinnedCut, PinnedShard, Pins, Scope,
-    costs::{Shares, by_replica, kept_by, replaced},
+    costs::{PinBudget, by_replica, kept_by, replaced},
 };
 use crate::{
     checkpoint::job::CheckpointJob,
@@ -29,7 +29,7 @@ impl Pins {
 
     /// Narrows and drops pins until the rest fits beside the memtables. Returns the memory that those must leave to it.
     pub(crate) fn give_way(&mut self, scope: &mut Scope<'_>) -> usize {
-        let shares = Shares::of(scope);
+        let shares = PinBudget::of(scope);
         let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.tables_bytes());
         let assured_bytes = if self.are_checkpoints_stuck(scope) { shares.small } else { shares.assured };
         let spare_bytes = spare_bytes.min(shares.most).max(assured_bytes);
@@ -66,7 +66,7 @@ impl Pins {
             return;
         }
 
-        let are_small = self.kept.memory_bytes <= Shares::of(scope).small as u64;
+        let are_small = self.kept.memory_bytes <= PinBudget::of(scope).small as u64;
         let mut replicas = None;
         let mut chosen = Vec::new();
         for (name, cut) in self.cuts.iter().filter(|(_, cut)| !cut.keys.has_all_keys()) {

@@ -23,7 +23,7 @@ fn scrub(bench: &mut Bench, is_disk_full: bool) -> Option<u64> {
     while !bench.worker.is_idle() {
         match bench.worker.step().events[..] {
             [] => {}
-            [CheckpointEvent::MergeRoom { bytes }] => return Some(bytes),
+            [CheckpointEvent::CompactionHeadroom { bytes }] => return Some(bytes),
             ref events => panic!("{events:?}"),
         }
     }
@@ -178,7 +178,7 @@ fn free_space_behind_a_quota_brings_no_retry() {
 }
 
 #[test]
-fn the_room_for_merges_is_the_size_of_the_files_and_is_told_when_it_changes() {
+fn compaction_headroom_is_the_size_of_the_files_and_is_reported_when_it_changes() {
     let history = history(vec![(COMPRESSED, texts(0..1_000, 1)), (COMPRESSED, texts(0..100, 2))]);
     let mut bench = Bench::found(&history);
     for number in 1..=2 {
@@ -190,7 +190,7 @@ fn the_room_for_merges_is_the_size_of_the_files_and_is_told_when_it_changes() {
 }
 
 #[test]
-fn without_compression_the_room_for_merges_is_the_size_of_the_records() {
+fn without_compression_compaction_headroom_is_the_size_of_the_records() {
     let history = history(vec![(COMPRESSED, texts(0..1_000, 1))]);
     let mut bench = Bench::found(&history);
     bench.write(&history, [1]);
@@ -202,7 +202,7 @@ fn without_compression_the_room_for_merges_is_the_size_of_the_records() {
 }
 
 #[test]
-fn a_running_merge_needs_no_room_for_what_it_has_written() {
+fn a_running_compaction_needs_no_headroom_for_what_it_has_written() {
     let history = history(vec![(RAW, noise(0..400, 8 * 1024)), (RAW, deletes(100..400))]);
     let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| worker.with_slices_of(1));
     bench.write(&history, [1]);

@@ -15,7 +15,7 @@ const GRANT_TIMEOUTS: u64 = 4;
 
 /// The grants of the peers that ping this node. Any other peer sets no limit.
 #[derive(Debug, Default)]
-pub(crate) struct PeerRoom {
+pub(crate) struct PeerSpace {
     grants: BTreeMap<NodeId, Grant>,
 }
 
@@ -28,7 +28,7 @@ struct Grant {
     ticks: u64,
 }
 
-impl PeerRoom {
+impl PeerSpace {
     /// Takes the grant of a ping. An older build makes none.
     pub(crate) fn note_grant(&mut self, peer: NodeId, bytes: Option<u64>) {
         let Some(bytes) = bytes else { return };
@@ -73,22 +73,22 @@ mod tests {
 
     #[test]
     fn the_trickle_pays_for_a_large_message_before_it_allows_another() {
-        let mut room = PeerRoom::default();
-        room.note_grant(PEER, Some(0));
-        room.take(PEER, 3 * 4_096);
+        let mut space = PeerSpace::default();
+        space.note_grant(PEER, Some(0));
+        space.take(PEER, 3 * 4_096);
 
         let left = [(); 4].map(|()| {
-            room.note_grant(PEER, Some(0));
-            room.bytes(PEER)
+            space.note_grant(PEER, Some(0));
+            space.bytes(PEER)
         });
         assert_eq!(left, [0, 0, 4_096, 4_096]);
     }
 
     #[test]
     fn a_peer_that_has_stopped_pinging_sets_no_limit() {
-        let mut room = PeerRoom::default();
-        room.note_grant(PEER, Some(0));
-        (0..40).for_each(|_| room.tick(10));
-        assert_eq!(room.bytes(PEER), u64::MAX);
+        let mut space = PeerSpace::default();
+        space.note_grant(PEER, Some(0));
+        (0..40).for_each(|_| space.tick(10));
+        assert_eq!(space.bytes(PEER), u64::MAX);
     }
 }

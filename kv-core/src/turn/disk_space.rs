@@ -6,11 +6,11 @@
 //! If the operator has switched that off, puts leave the merge only room that belongs to the log. Puts could never
 //! count on that room, and a full node shrinks its log for the merge.
 //!
-//! The server stores the [`KeptRoom`], so that a restart does not hand that room to puts.
+//! The server stores the [`SavedHeadroom`], so that a restart does not hand that room to puts.
 
 use std::cell::Cell;
 
-use super::{io::KeptRoom, settings::Settings};
+use super::{io::SavedHeadroom, settings::Settings};
 use crate::storage::log::record::LogReport;
 
 /// One part in so many of `disk_reserve_bytes` is for deletes and for the sessions that they need. Other writes are
@@ -26,11 +26,11 @@ const MEMTABLE_COPIES: u64 = 2;
 
 /// The writes for which the disk has room.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Room {
+pub(super) enum DiskSpaceState {
     #[default]
     Enough,
-    ForDeletes,
-    Spent,
+    DeletesOnly,
+    Exhausted,
 }
 
 /// Whether puts leave room for a base merge.
@@ -40,15 +40,15 @@ enum CompactionHeadroom {
     #[default]
     Off,
     /// They will, once the disk has had that room. An upgrade of a nearly full node must not stop its puts.
-    Wanted,
-    Kept,
+    Pending,
+    Reserved,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct DiskRoom {
-    pub(super) room: Room,
+pub(crate) struct DiskSpace {
+    pub(super) state: DiskSpaceState,
     /// Whether puts would go on if the operator switched the room for a merge off.
-    pub(super) has_only_merge_room: bool,
+    pub(super) has_only_headroom: bool,
     /// `None` until the first report.
     free_bytes: Option<u64>,
     /// The room that the largest base merge needs; `None` or an estimate until all replicas are loaded.
@@ -66,10 +66,10 @@ pub(crate) struct DiskRoom {
     timer_bytes: Cell<Option<u64>>,
 }
 
-impl DiskRoom {
+impl DiskSpace {
     /// Whether the disk has no room for puts.
     pub(crate) fn is_full(&self) -> bool {
-        self.room != Room::Enough
+        self.state != DiskSpaceState::Enough
     }
 
     /// The free space; unlimited until it was reported.
@@ -79,7 +79,7 @@ impl DiskRoom {
 
     /// The free bytes that puts may take.
     pub(crate) fn bytes_for_puts(&self, settings: &Settings) -> u64 {
-        let left_bytes = settings.disk_reserve_bytes.saturating_add(self.kept_bytes(settings));
+        let left_bytes = settings.disk_reserve_bytes.saturating_add(self.headroom_bytes(settings));
         if self.is_full() { 0 } else { self.free_bytes().saturating_sub(left_bytes) }
     }
 
@@ -95,9 +95,9 @@ impl DiskRoom {
     }
 
     /// The bytes that puts leave for a merge.
-    fn kept_bytes(&self, settings: &Settings) -> u64 {
+    fn headroom_bytes(&self, settings: &Settings) -> u64 {
         let compaction_bytes = self.compaction_bytes.unwrap_or(0);
-        if self.headroom == CompactionHeadroom::Kept {
+        if self.headroom == CompactionHeadroom::Reserved {
             return compaction_bytes;
         }
 
@@ -116,41 +116,41 @@ impl DiskRoom {
     }
 
     /// Whether puts go on although a base merge of the largest replica would eat into the reserve.
-    pub(crate) fn lacks_room_for_a_merge(&self, settings: &Settings) -> bool {
+    pub(crate) fn is_short_of_headroom(&self, settings: &Settings) -> bool {
         let needed_bytes = settings.disk_reserve_bytes.saturating_add(self.compaction_bytes.unwrap_or(0));
-        !self.is_full() && self.headroom != CompactionHeadroom::Kept && self.free_bytes() < needed_bytes
+        !self.is_full() && self.headroom != CompactionHeadroom::Reserved && self.free_bytes() < needed_bytes
     }
 
     pub(super) fn bytes_wanted(&self, tables_bytes: usize, settings: &Settings) -> u64 {
         reserve_bytes(tables_bytes, settings).saturating_add(self.compaction_bytes.unwrap_or(0))
     }
 
-    pub(crate) fn keep_room_for_merges(&mut self) {
+    pub(crate) fn enable_headroom(&mut self) {
         if self.headroom == CompactionHeadroom::Off {
-            self.headroom = CompactionHeadroom::Wanted;
+            self.headroom = CompactionHeadroom::Pending;
         }
     }
 
-    pub(crate) fn kept_room(&self) -> KeptRoom {
-        KeptRoom {
-            wants_merge_room: self.headroom != CompactionHeadroom::Off,
-            has_had_room: self.headroom == CompactionHeadroom::Kept || self.keeps_unused_log_bytes,
+    pub(crate) fn saved_headroom(&self) -> SavedHeadroom {
+        SavedHeadroom {
+            wants_compaction_headroom: self.headroom != CompactionHeadroom::Off,
+            has_had_headroom: self.headroom == CompactionHeadroom::Reserved || self.keeps_unused_log_bytes,
             lent_bytes: self.lent_bytes,
         }
     }
 
     /// Goes on from the last run, unless the operator has switched the room for a merge on or off since.
-    pub(crate) fn resume(&mut self, kept: KeptRoom, compaction_bytes: u64) {
-        if kept.wants_merge_room != self.kept_room().wants_merge_room {
+    pub(crate) fn resume(&mut self, kept: SavedHeadroom, compaction_bytes: u64) {
+        if kept.wants_compaction_headroom != self.saved_headroom().wants_compaction_headroom {
             return;
         }
 
         self.compaction_bytes = Some(compaction_bytes);
         self.lent_bytes = kept.lent_bytes;
-        if !kept.wants_merge_room {
-            self.keeps_unused_log_bytes = kept.has_had_room;
-        } else if kept.has_had_room {
-            self.headroom = CompactionHeadroom::Kept;
+        if !kept.wants_compaction_headroom {
+            self.keeps_unused_log_bytes = kept.has_had_headroom;
+        } else if kept.has_had_headroom {
+            self.headroom = CompactionHeadroom::Reserved;
         }
     }
 
@@ -170,33 +170,33 @@ impl DiskRoom {
         }
     }
 
-    pub(super) fn note_free(&mut self, free_bytes: u64, tables_bytes: usize, settings: &Settings) {
+    pub(super) fn record_free_space(&mut self, free_bytes: u64, tables_bytes: usize, settings: &Settings) {
         self.free_bytes = Some(free_bytes);
 
         let reserve_bytes = reserve_bytes(tables_bytes, settings);
-        let has_room_for = |bytes: u64| free_bytes >= reserve_bytes.saturating_add(bytes);
+        let has_space_for = |bytes: u64| free_bytes >= reserve_bytes.saturating_add(bytes);
 
         // The room for a merge is kept only from the time at which the disk first has it. Otherwise an upgrade would
         // stop the puts of a nearly full node.
-        if self.headroom == CompactionHeadroom::Wanted && self.compaction_bytes.is_some_and(has_room_for) {
-            self.headroom = CompactionHeadroom::Kept;
+        if self.headroom == CompactionHeadroom::Pending && self.compaction_bytes.is_some_and(has_space_for) {
+            self.headroom = CompactionHeadroom::Reserved;
         }
-        if self.headroom == CompactionHeadroom::Off && self.needed_log_bytes(settings).is_some_and(has_room_for) {
+        if self.headroom == CompactionHeadroom::Off && self.needed_log_bytes(settings).is_some_and(has_space_for) {
             self.keeps_unused_log_bytes = true;
         }
 
         let lent_to_timers = settings.disk_reserve_bytes / 100 * TIMER_RESERVE_PERCENT;
         let spare_bytes = free_bytes.saturating_sub(reserve_bytes - lent_to_timers);
-        self.timer_bytes.set(Some(spare_bytes.saturating_sub(self.kept_bytes(settings)) / MEMTABLE_COPIES));
+        self.timer_bytes.set(Some(spare_bytes.saturating_sub(self.headroom_bytes(settings)) / MEMTABLE_COPIES));
 
-        self.room = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
-            Room::Spent
-        } else if has_room_for(self.kept_bytes(settings)) {
-            Room::Enough
+        self.state = if free_bytes < settings.disk_reserve_bytes / RESERVE_PARTS_FOR_DELETES {
+            DiskSpaceState::Exhausted
+        } else if has_space_for(self.headroom_bytes(settings)) {
+            DiskSpaceState::Enough
         } else {
-            Room::ForDeletes
+            DiskSpaceState::DeletesOnly
         };
-        self.has_only_merge_room = self.is_full() && self.headroom != CompactionHeadroom::Off && has_room_for(0);
+        self.has_only_headroom = self.is_full() && self.headroom != CompactionHeadroom::Off && has_space_for(0);
     }
 }
 
@@ -215,124 +215,133 @@ mod tests {
         Settings { disk_reserve_bytes: RESERVE, ..Settings::default() }
     }
 
-    fn room_at(disk: &mut DiskRoom, free_bytes: u64) -> Room {
-        disk.note_free(free_bytes, 0, &settings());
-        disk.room
+    fn state_at(disk: &mut DiskSpace, free_bytes: u64) -> DiskSpaceState {
+        disk.record_free_space(free_bytes, 0, &settings());
+        disk.state
     }
 
-    fn note_log(disk: &mut DiskRoom, bytes: u64) {
+    fn note_log(disk: &mut DiskSpace, bytes: u64) {
         disk.note_log(&LogReport { bytes, ..LogReport::default() });
     }
 
     #[test]
-    fn puts_leave_room_for_the_largest_merge() {
-        let mut disk = DiskRoom::default();
-        disk.keep_room_for_merges();
+    fn puts_leave_headroom_for_the_largest_compaction() {
+        let mut disk = DiskSpace::default();
+        disk.enable_headroom();
         disk.record_compaction_bytes(500);
 
-        let rooms = [600, 599, 50, 49, 600].map(|free_bytes| room_at(&mut disk, free_bytes));
-        assert_eq!(rooms, [Room::Enough, Room::ForDeletes, Room::ForDeletes, Room::Spent, Room::Enough]);
+        let states = [600, 599, 50, 49, 600].map(|free_bytes| state_at(&mut disk, free_bytes));
+        assert_eq!(
+            states,
+            [
+                DiskSpaceState::Enough,
+                DiskSpaceState::DeletesOnly,
+                DiskSpaceState::DeletesOnly,
+                DiskSpaceState::Exhausted,
+                DiskSpaceState::Enough
+            ]
+        );
 
-        room_at(&mut disk, 700);
+        state_at(&mut disk, 700);
         assert_eq!(disk.bytes_for_puts(&settings()), 100);
     }
 
     #[test]
-    fn a_node_that_starts_without_that_room_takes_puts_until_it_has_had_it() {
-        let mut disk = DiskRoom::default();
-        disk.keep_room_for_merges();
-        assert_eq!(room_at(&mut disk, 300), Room::Enough);
+    fn a_node_that_starts_without_headroom_accepts_puts_until_it_has_had_it() {
+        let mut disk = DiskSpace::default();
+        disk.enable_headroom();
+        assert_eq!(state_at(&mut disk, 300), DiskSpaceState::Enough);
 
         disk.record_compaction_bytes(500);
-        assert_eq!(room_at(&mut disk, 300), Room::Enough);
-        assert!(disk.lacks_room_for_a_merge(&settings()));
+        assert_eq!(state_at(&mut disk, 300), DiskSpaceState::Enough);
+        assert!(disk.is_short_of_headroom(&settings()));
 
-        assert_eq!(room_at(&mut disk, 600), Room::Enough);
-        assert!(!disk.lacks_room_for_a_merge(&settings()));
-        assert_eq!(room_at(&mut disk, 300), Room::ForDeletes);
+        assert_eq!(state_at(&mut disk, 600), DiskSpaceState::Enough);
+        assert!(!disk.is_short_of_headroom(&settings()));
+        assert_eq!(state_at(&mut disk, 300), DiskSpaceState::DeletesOnly);
     }
 
-    fn restarted(disk: &DiskRoom, wants_merge_room: bool) -> DiskRoom {
-        let mut next = DiskRoom::default();
-        if wants_merge_room {
-            next.keep_room_for_merges();
+    fn restarted(disk: &DiskSpace, wants_compaction_headroom: bool) -> DiskSpace {
+        let mut next = DiskSpace::default();
+        if wants_compaction_headroom {
+            next.enable_headroom();
         }
-        next.resume(disk.kept_room(), 500);
+        next.resume(disk.saved_headroom(), 500);
         next
     }
 
     #[test]
-    fn a_restart_keeps_the_room_that_the_node_has_had_unless_it_is_switched_off() {
-        let mut disk = DiskRoom::default();
-        disk.keep_room_for_merges();
+    fn a_restart_keeps_the_headroom_unless_it_is_disabled() {
+        let mut disk = DiskSpace::default();
+        disk.enable_headroom();
         disk.record_compaction_bytes(500);
-        assert_eq!(room_at(&mut restarted(&disk, true), 300), Room::Enough);
+        assert_eq!(state_at(&mut restarted(&disk, true), 300), DiskSpaceState::Enough);
 
-        room_at(&mut disk, 600);
-        assert_eq!(room_at(&mut restarted(&disk, true), 300), Room::ForDeletes);
-        assert_eq!(room_at(&mut restarted(&disk, false), 300), Room::Enough);
+        state_at(&mut disk, 600);
+        assert_eq!(state_at(&mut restarted(&disk, true), 300), DiskSpaceState::DeletesOnly);
+        assert_eq!(state_at(&mut restarted(&disk, false), 300), DiskSpaceState::Enough);
     }
 
     #[test]
-    fn a_restart_keeps_the_room_of_the_log() {
+    fn a_restart_keeps_the_space_reserved_for_the_log() {
         for (first_log_bytes, usual_bytes) in [(400, 0), (100, 400)] {
             let report = |bytes| LogReport { bytes, usual_bytes, ..LogReport::default() };
-            let mut disk = DiskRoom::default();
+            let mut disk = DiskSpace::default();
             disk.record_compaction_bytes(500);
             disk.note_log(&report(first_log_bytes));
-            room_at(&mut disk, 400);
-            room_at(&mut disk, 99);
+            state_at(&mut disk, 400);
+            state_at(&mut disk, 99);
             disk.note_log(&report(100));
 
             let mut disk = restarted(&disk, false);
             disk.note_log(&report(100));
-            assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
-            assert_eq!(room_at(&mut disk, 400), Room::Enough);
+            assert_eq!(state_at(&mut disk, 399), DiskSpaceState::DeletesOnly);
+            assert_eq!(state_at(&mut disk, 400), DiskSpaceState::Enough);
         }
     }
 
     #[test]
-    fn a_chosen_reserve_replaces_the_room_for_a_merge() {
-        let mut disk = DiskRoom::default();
+    fn an_explicit_reserve_replaces_the_compaction_headroom() {
+        let mut disk = DiskSpace::default();
         disk.record_compaction_bytes(500);
 
-        let rooms = [600, RESERVE, RESERVE - 1].map(|free_bytes| room_at(&mut disk, free_bytes));
-        assert_eq!(rooms, [Room::Enough, Room::Enough, Room::ForDeletes]);
+        let states = [600, RESERVE, RESERVE - 1].map(|free_bytes| state_at(&mut disk, free_bytes));
+        assert_eq!(states, [DiskSpaceState::Enough, DiskSpaceState::Enough, DiskSpaceState::DeletesOnly]);
     }
 
     #[test]
-    fn the_room_that_the_log_gives_up_is_for_merges() {
-        let mut disk = DiskRoom::default();
+    fn space_that_the_log_frees_is_for_compactions() {
+        let mut disk = DiskSpace::default();
         disk.record_compaction_bytes(500);
         note_log(&mut disk, 400);
-        assert_eq!(room_at(&mut disk, 99), Room::ForDeletes);
+        assert_eq!(state_at(&mut disk, 99), DiskSpaceState::DeletesOnly);
 
         note_log(&mut disk, 100);
-        assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
-        assert_eq!(room_at(&mut disk, 400), Room::Enough);
+        assert_eq!(state_at(&mut disk, 399), DiskSpaceState::DeletesOnly);
+        assert_eq!(state_at(&mut disk, 400), DiskSpaceState::Enough);
 
         note_log(&mut disk, 400);
-        assert_eq!(room_at(&mut disk, RESERVE), Room::Enough);
+        assert_eq!(state_at(&mut disk, RESERVE), DiskSpaceState::Enough);
     }
 
     #[test]
-    fn the_room_that_the_log_has_not_taken_yet_is_for_merges() {
-        let note_log = |disk: &mut DiskRoom, bytes| {
+    fn space_that_the_log_has_not_used_yet_is_for_compactions() {
+        let note_log = |disk: &mut DiskSpace, bytes| {
             disk.note_log(&LogReport { bytes, usual_bytes: 400, ..LogReport::default() });
         };
-        let mut disk = DiskRoom::default();
+        let mut disk = DiskSpace::default();
         disk.record_compaction_bytes(500);
         note_log(&mut disk, 100);
-        assert_eq!(room_at(&mut disk, 399), Room::Enough, "an upgrade stops no puts");
+        assert_eq!(state_at(&mut disk, 399), DiskSpaceState::Enough, "an upgrade stops no puts");
 
-        assert_eq!(room_at(&mut disk, 400), Room::Enough);
-        assert_eq!(room_at(&mut disk, 399), Room::ForDeletes);
+        assert_eq!(state_at(&mut disk, 400), DiskSpaceState::Enough);
+        assert_eq!(state_at(&mut disk, 399), DiskSpaceState::DeletesOnly);
 
         disk.record_compaction_bytes(RESERVE / 2);
-        assert_eq!(room_at(&mut disk, RESERVE), Room::Enough, "the reserve has room for this merge");
+        assert_eq!(state_at(&mut disk, RESERVE), DiskSpaceState::Enough, "the reserve has room for this merge");
 
         disk.record_compaction_bytes(500);
         note_log(&mut disk, 400);
-        assert_eq!(room_at(&mut disk, RESERVE), Room::Enough);
+        assert_eq!(state_at(&mut disk, RESERVE), DiskSpaceState::Enough);
     }
 }
