@@ -21,8 +21,8 @@ use kv_client::{
 };
 use kv_core::{
     backup::{
-        AppliedState, BackupAnswer, BackupStep, CHUNK_BYTES_MAX, Call, CutId, FileCheck, FileDescription, KEEP_MICROS,
-        OfferedFiles, ShardCut,
+        AppliedState, BackupAnswer, BackupStep, CHUNK_BYTES_MAX, Call, CutId, FileDescription, FileHashVerifier,
+        KEEP_MICROS, OfferedFiles, ShardCut,
     },
     error::{Error as CoreError, ErrorKind},
     level::Level,
@@ -395,7 +395,7 @@ impl Run<'_> {
     ) -> Result<std::result::Result<(), Failure>> {
         const CALL_BYTES: usize = BACKUP_READS_MAX * CHUNK_BYTES_MAX;
         let mut upload = self.uploads.begin(source.shard, file)?;
-        let mut check = FileCheck::new(file);
+        let mut check = FileHashVerifier::new(file);
         let mut needed_format: Option<u32> = None;
 
         for start in (0..file.bytes).step_by(CALL_BYTES) {

@@ -75,7 +75,7 @@ impl Store {
     /// # Errors
     /// `Damaged` names all damaged files.
     pub async fn verify_hashes(&self, backup: &Backup) -> Result<()> {
-        let damage = self.prove_shards(backup, |download, _| download.check_hashes(), drop).await?;
+        let damage = self.run_verification(backup, |download, _| download.check_hashes(), drop).await?;
         check_none(backup, &damage)
     }
 
@@ -87,23 +87,24 @@ impl Store {
         };
 
         let mut all = BackupReader::default();
-        let damage = self.prove_shards(backup, verify, |reader| all.unite(reader)).await?;
+        let damage = self.run_verification(backup, verify, |reader| all.unite(reader)).await?;
         Ok((all, damage))
     }
 
     /// Runs a proof on several shards at once, and gives the results of the whole ones to `take`.
-    async fn prove_shards<T: Send + 'static>(
+    async fn run_verification<T: Send + 'static>(
         &self,
         backup: &Backup,
         prove: impl Fn(&Download<'_>, &Shard) -> Result<T> + Copy + Send + 'static,
         mut take: impl FnMut(T),
     ) -> Result<Damage> {
         self.tracker.begin("verifying", backup.stored_bytes);
-        let prove_one = move |at| async move { (at, self.download(backup, at, prove).await) };
-        let mut proofs = pin!(stream::iter(0..backup.manifest.shards.len()).map(prove_one).buffer_unordered(self.jobs));
+        let verify_one = move |at| async move { (at, self.download(backup, at, prove).await) };
+        let mut verifications =
+            pin!(stream::iter(0..backup.manifest.shards.len()).map(verify_one).buffer_unordered(self.jobs));
 
         let mut damage = Vec::new();
-        while let Some((at, proof)) = proofs.next().await {
+        while let Some((at, proof)) = verifications.next().await {
             match proof {
                 Ok(proven) => take(proven),
                 Err(Error::Damaged(lines)) => damage.push((at, lines)),

@@ -235,7 +235,7 @@ struct Records {
     merged: MergedReader,
     /// The rest of the last slice, with the next record at its end.
     slice: Vec<(Bytes, Bytes)>,
-    is_proven: bool,
+    is_verified: bool,
 }
 
 impl Records {
@@ -244,11 +244,11 @@ impl Records {
         if merged.footer().map(|footer| (footer.digest, footer.header.arc)) != Some((shard.digest, shard.arc)) {
             return Err("the files hold another checkpoint than the manifest names".to_owned());
         }
-        Ok(Self { merged, slice: Vec::new(), is_proven: false })
+        Ok(Self { merged, slice: Vec::new(), is_verified: false })
     }
 
     fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Bytes)>, String> {
-        while self.slice.is_empty() && !self.is_proven {
+        while self.slice.is_empty() && !self.is_verified {
             self.read_slice(files).map_err(|Damaged(reason)| reason)?;
         }
         Ok(self.slice.pop())
@@ -256,8 +256,8 @@ impl Records {
 
     fn read_slice(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
         if self.merged.slice(files, &mut Slice::default(), &mut self.slice)? {
-            self.merged.prove()?;
-            self.is_proven = true;
+            self.merged.verify()?;
+            self.is_verified = true;
         }
         self.slice.reverse();
         Ok(())
@@ -265,7 +265,7 @@ impl Records {
 }
 
 /// Checks a file while it is copied, since it may have rotted on its node.
-pub struct FileCheck {
+pub struct FileHashVerifier {
     hasher: XxHash3_128,
     /// Bytes that the hash covers and that are still to come.
     left: u64,
@@ -273,7 +273,7 @@ pub struct FileCheck {
     hash: u128,
 }
 
-impl FileCheck {
+impl FileHashVerifier {
     /// The check of a file of which nothing has come yet.
     #[must_use]
     pub fn new(file: &FileDescription) -> Self {

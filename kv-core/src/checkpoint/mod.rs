@@ -7,7 +7,7 @@
 //! - `Durable` means that the checkpoint is synced, was read back from the device, and has its final name. The log up
 //!   to it may be given up once it is also confirmed ([`chain::confirmed`]).
 //! - `Loaded` means that the tree reads only bytes that were verified, in this run or in an earlier one. In the latter
-//!   case a [proof](tasks::proof) follows.
+//!   case a [proof](tasks::verification) follows.
 //! - Damage that occurs while a replica runs is found by the read that meets it, or by a slow, continuous pass over its
 //!   files ([`tasks::scrub`]).
 //! - A file is removed only after its replacement is durable and verified. Nothing is removed when a load fails.
@@ -50,7 +50,8 @@ pub use self::{
     chain::{newest_checkpoints, newest_footers},
     format::compression::COMPRESSED_BLOCK_BYTES,
     offline::{
-        Verified, begin_anew, confirm, is_confirmed, names_of, remove_damaged, stored_replicas, verify_checkpoints,
+        CheckpointVerification, begin_anew, confirm, is_confirmed, names_of, remove_damaged, stored_replicas,
+        verify_checkpoints,
     },
     worker::Worker,
 };

@@ -26,7 +26,7 @@ use crate::{
 
 /// The checkpoints of a replica from which its log goes on.
 #[derive(Debug)]
-pub struct Verified {
+pub struct CheckpointVerification {
     /// The newest of which all files are whole.
     pub whole: Option<Footer>,
     /// The path of the newest file of each damaged checkpoint that a start would prefer to it.
@@ -46,7 +46,7 @@ pub fn verify_checkpoints(
     files: &mut dyn FileDisk,
     recovered: &RecoveredShard,
     read: &mut impl FnMut(usize),
-) -> Result<Verified, DiskError> {
+) -> Result<CheckpointVerification, DiskError> {
     let replica = recovered.replica;
     let newest_set = sets(&files.list(&directory(replica))?).last().copied();
     let mut places: Vec<String> = newest_set.into_iter().map(|set| set_directory(replica, set)).collect();
@@ -77,7 +77,7 @@ pub fn verify_checkpoints(
     let mut skipped = Vec::new();
     for (chain, place) in found {
         let names = chain.names();
-        let Err(Damaged(reason)) = prove(files, place, &names, read) else {
+        let Err(Damaged(reason)) = verify_files(files, place, &names, read) else {
             whole = Some(chain.footer);
             break;
         };
@@ -91,7 +91,7 @@ pub fn verify_checkpoints(
         skipped.extend(describe_gaps(files, place, &content, reached)?);
         skipped.extend(content.damaged.into_iter().map(|Damaged(reason)| format!("{reason} (the file is damaged)")));
     }
-    Ok(Verified { whole, damaged, is_log_truncated, skipped })
+    Ok(CheckpointVerification { whole, damaged, is_log_truncated, skipped })
 }
 
 /// Describes the checkpoints above `reached` that lack a file.
@@ -146,7 +146,7 @@ pub fn names_of(footer: &Footer) -> [String; 3] {
     [file_name(Kind::Base, index), file_name(Kind::Delta, index), confirmed_name(index, footer.digest)]
 }
 
-/// Removes the [damaged](Verified::damaged) checkpoints of a replica. A start would trust their stored indexes, and
+/// Removes the [damaged](CheckpointVerification::damaged) checkpoints of a replica. A start would trust their stored indexes, and
 /// might compact the log that can replace them before anything reads the damaged part.
 ///
 /// # Errors
@@ -184,14 +184,19 @@ pub fn confirm(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) ->
 }
 
 /// Checks that all files can be read and add up to the digest.
-fn prove(files: &mut dyn FileDisk, place: &str, names: &[String], read: &mut impl FnMut(usize)) -> Result<(), Damaged> {
+fn verify_files(
+    files: &mut dyn FileDisk,
+    place: &str,
+    names: &[String],
+    read: &mut impl FnMut(usize),
+) -> Result<(), Damaged> {
     let mut reader = MergedReader::open(files, place, names)?;
     loop {
         let mut slice = Slice::default();
         let is_end = reader.slice(files, &mut slice, &mut Vec::new())?;
         read(slice.bytes);
         if is_end {
-            return reader.prove();
+            return reader.verify();
         }
     }
 }

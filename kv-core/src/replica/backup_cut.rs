@@ -6,7 +6,7 @@
 //! From level 5 on, a [cut](super::cut) appends the mark, holds the writes and asks for the proof. The client's steps
 //! only collect the results. Below that level the client's steps do all three.
 
-use super::{Replica, requests::Proof};
+use super::{Replica, requests::ConfirmationId};
 use crate::{
     model::{
         backup::{
@@ -42,7 +42,7 @@ pub(super) struct LeaderBackup {
     /// The state at the mark, once that is applied.
     marked: Option<AppliedState>,
     /// The proof that no other replica has led until the end of the hold.
-    proof: Option<Proof>,
+    confirmation: Option<ConfirmationId>,
 }
 
 /// The client's last step.
@@ -52,7 +52,7 @@ enum Stage {
     /// With the last entry that must be applied before the answer.
     Hold(LogIndex),
     Mark,
-    Prove,
+    Confirm,
 }
 
 impl LeaderBackup {
@@ -67,7 +67,7 @@ impl LeaderBackup {
             waiting: None,
             mark: None,
             marked: None,
-            proof: None,
+            confirmation: None,
         }
     }
 
@@ -131,7 +131,7 @@ impl Replica {
             (Stage::Prepare | Stage::Hold(_), BackupStep::Mark, true) if backup.mark.is_some() => {
                 backup.begin(Stage::Mark, cx.steady, PAUSE_MICROS);
             }
-            (Stage::Mark, BackupStep::Prove, true) => backup.begin(Stage::Prove, cx.steady, PAUSE_MICROS),
+            (Stage::Mark, BackupStep::Prove, true) => backup.begin(Stage::Confirm, cx.steady, PAUSE_MICROS),
 
             (Stage::Prepare, BackupStep::Hold { micros }, false) => {
                 let stage = Stage::Hold(self.consensus.last_index());
@@ -145,8 +145,8 @@ impl Replica {
             }
             (Stage::Mark, BackupStep::Prove, false) => {
                 // All marks are applied, so writes need not wait for the proof.
-                backup.begin(Stage::Prove, cx.steady, PAUSE_MICROS);
-                self.prove_backup(id);
+                backup.begin(Stage::Confirm, cx.steady, PAUSE_MICROS);
+                self.confirm_backup_leadership(id);
             }
             _ => return Err(is_over()),
         }
@@ -166,9 +166,9 @@ impl Replica {
     }
 
     /// The hold of this backup has lasted for as long as it had to.
-    pub(super) fn prove_backup(&mut self, id: CutId) {
+    pub(super) fn confirm_backup_leadership(&mut self, id: CutId) {
         if let Some(backup) = self.backup.as_mut().filter(|backup| backup.id == id) {
-            backup.proof = Some(self.requests.ask_for_proof());
+            backup.confirmation = Some(self.requests.request_confirmation());
         }
     }
 
@@ -192,7 +192,7 @@ impl Replica {
         // mark is settled.
         let is_ready = || !machine.is_busy() && !requests.has_mark() && machine.marks.is_last_mark_settled(consensus);
         let has_waited = backup.waiting.is_some_and(|(_, at)| cx.steady.micros_since(at) >= PREPARE_ANSWER_MICROS);
-        let is_proven = backup.proof.is_some_and(|proof| requests.is_proven(proof, machine));
+        let is_confirmed = backup.confirmation.is_some_and(|proof| requests.is_leadership_confirmed(proof, machine));
         match (backup.stage, backup.marked) {
             (Stage::Prepare, _) if state.term == backup.term && is_ready() => {
                 backup.answer(BackupAnswer::Applied(state), cx);
@@ -200,7 +200,7 @@ impl Replica {
             (Stage::Prepare, _) if has_waited => backup.answer(BackupAnswer::Pending, cx),
             (Stage::Hold(last), _) if state.index >= last => backup.answer(BackupAnswer::Done, cx),
             (Stage::Mark, Some(marked)) => backup.answer(BackupAnswer::Applied(marked), cx),
-            (Stage::Prove, Some(marked)) if is_proven => {
+            (Stage::Confirm, Some(marked)) if is_confirmed => {
                 backup.answer(BackupAnswer::Done, cx);
                 if !machine.is_busy() && machine.checkpoint_index() != Some(marked.index) {
                     // The checkpoint of the mark is neither being written nor the newest one, so the backup would wait

@@ -12,7 +12,7 @@ use crate::{
         snapshot::Loss,
         types::{LogIndex, Position, ReplicaId, Term},
     },
-    replica::requests::{Proof, cuts::check_snapshot},
+    replica::requests::{ConfirmationId, cuts::check_snapshot},
     state::{ShardState, pin::Pin},
     turn::{
         Context,
@@ -29,7 +29,7 @@ pub(super) struct LeaderCut {
     backup: Option<CutId>,
     is_holding: bool,
     /// The proof that the release has asked for.
-    proof: Option<Proof>,
+    confirmation: Option<ConfirmationId>,
     /// The state at the index, until the node takes it.
     pin: Option<(Origin, Pin)>,
 }
@@ -64,7 +64,7 @@ impl Replica {
         let index = self.consensus.last_index();
         self.requests.make_reads_wait_for(index);
 
-        let cut = LeaderCut { term: self.term(), index, backup, is_holding: true, proof: None, pin: None };
+        let cut = LeaderCut { term: self.term(), index, backup, is_holding: true, confirmation: None, pin: None };
         self.cut = Some(Box::new(cut));
         true
     }
@@ -98,9 +98,9 @@ impl Replica {
 
         if let Some(id) = cut.backup {
             self.cut = None;
-            self.prove_backup(id);
+            self.confirm_backup_leadership(id);
         } else if let Some(cut) = &mut self.cut {
-            cut.proof = Some(self.requests.ask_for_proof());
+            cut.confirmation = Some(self.requests.request_confirmation());
             self.pin_if_at_cut(cx);
         }
         Ok(())
@@ -111,7 +111,7 @@ impl Replica {
     pub(super) fn pin_if_at_cut(&mut self, cx: &mut Context<'_>) {
         let Some(mut cut) = self.cut.take() else { return };
         let is_at_cut = self.state().is_some_and(|state| state.applied() == (cut.index, cut.term));
-        if is_at_cut && cut.proof.is_some() && cut.pin.is_none() {
+        if is_at_cut && cut.confirmation.is_some() && cut.pin.is_none() {
             cut.pin = self.pin(cx);
         }
         self.cut = Some(cut);
@@ -123,8 +123,8 @@ impl Replica {
     }
 
     /// Whether the leadership is proven. The cut index is applied by then, because proofs wait for it as reads do.
-    pub(crate) fn is_cut_proven(&self) -> Result<bool, CutRefusal> {
-        Ok(self.cut_of_this_term()?.proof.is_some_and(|proof| self.is_proven(proof)))
+    pub(crate) fn is_cut_confirmed(&self) -> Result<bool, CutRefusal> {
+        Ok(self.cut_of_this_term()?.confirmation.is_some_and(|confirmation| self.is_leadership_confirmed(confirmation)))
     }
 
     /// Forgets the cut. A backup that still waits for its release fails.
@@ -153,13 +153,13 @@ impl Replica {
     }
 
     /// Has this leader prove by a new round that it still leads.
-    pub(crate) fn ask_for_proof(&mut self) -> Proof {
-        self.requests.ask_for_proof()
+    pub(crate) fn request_confirmation(&mut self) -> ConfirmationId {
+        self.requests.request_confirmation()
     }
 
     /// Whether the state is as new as the moment at which this proof was asked for.
-    pub(crate) fn is_proven(&self, proof: Proof) -> bool {
-        self.requests.is_proven(proof, &self.machine)
+    pub(crate) fn is_leadership_confirmed(&self, confirmation: ConfirmationId) -> bool {
+        self.requests.is_leadership_confirmed(confirmation, &self.machine)
     }
 
     /// Pins the state as it is; `None` if there is none to show.

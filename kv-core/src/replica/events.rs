@@ -111,7 +111,7 @@ impl Replica {
         let Some(loaded) = self.machine.loaded(loaded, &self.consensus, cx)? else { return Ok(()) };
         self.requests.state_loaded(loaded.index(), cx);
         self.machine.hold_loaded(&loaded, &mut self.consensus, cx)?;
-        self.consensus.campaign_when_proven(cx);
+        self.consensus.campaign_when_verified(cx);
         Ok(())
     }
 

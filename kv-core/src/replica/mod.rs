@@ -141,7 +141,7 @@ impl Replica {
 
         // Expiry comes before raft's tick, which may begin a hand-over and needs the shard's present time for it.
         self.expire_keys(cx);
-        self.consensus.tick(self.machine.applied(), self.requests.has_proven_state(), cx);
+        self.consensus.tick(self.machine.applied(), self.requests.was_confirmed_current(), cx);
 
         // A shrink waits while the state of a voter is in doubt. Only newer reports can end that doubt.
         let machine = &self.machine;
@@ -277,7 +277,7 @@ impl Replica {
     /// Tells requests and the node if role, term or leader have changed.
     fn observe_role(&mut self, cx: &mut Context<'_>) {
         let Some(change) = self.consensus.observe() else { return };
-        point!(LeaderUnproven if change.leads && self.state().is_none());
+        point!(LeaderUnverified if change.leads && self.state().is_none());
         self.requests.role_changed(change, &self.consensus, cx);
         let shard = self.shard();
         let term = self.consensus.term();

@@ -54,7 +54,7 @@ enum Stage {
     Measure,
     Hold,
     Mark,
-    Prove,
+    Confirm,
     Offer,
     Complete,
 }
@@ -135,7 +135,7 @@ impl Cut {
             Stage::Prepare | Stage::Measure => is_leader.then_some(BackupStep::Renew),
             Stage::Hold => is_leader.then_some(BackupStep::Hold { micros: self.hold_micros }),
             Stage::Mark => is_leader.then_some(BackupStep::Mark),
-            Stage::Prove => is_leader.then_some(BackupStep::Prove),
+            Stage::Confirm => is_leader.then_some(BackupStep::Prove),
             Stage::Offer if !part.is_answered || part.pending.contains(&node) => {
                 Some(BackupStep::Offer(part.state.index))
             }
@@ -172,7 +172,7 @@ impl Cut {
         results: Vec<(Call, Result<BackupAnswer, Error>)>,
         round_micros: u64,
     ) -> Result<(), Error> {
-        if matches!(self.stage, Stage::Hold | Stage::Mark | Stage::Prove) {
+        if matches!(self.stage, Stage::Hold | Stage::Mark | Stage::Confirm) {
             self.held_micros += round_micros;
         }
         let has_progressed = self.take(results)?;
@@ -237,8 +237,8 @@ impl Cut {
             Stage::Prepare => Stage::Measure,
             Stage::Measure => Stage::Hold,
             Stage::Hold => Stage::Mark,
-            Stage::Mark => Stage::Prove,
-            Stage::Prove => Stage::Offer,
+            Stage::Mark => Stage::Confirm,
+            Stage::Confirm => Stage::Offer,
             Stage::Offer | Stage::Complete => Stage::Complete,
         };
         self.is_first_round = true;
@@ -270,7 +270,7 @@ impl ShardCut {
                 }
                 // Any answer measures the way. A node of release 0.1.2 refuses the renewal.
                 (Stage::Measure, _) if !is_late => {}
-                (Stage::Hold | Stage::Prove, Ok(BackupAnswer::Done)) => {}
+                (Stage::Hold | Stage::Confirm, Ok(BackupAnswer::Done)) => {}
                 (Stage::Offer, Ok(BackupAnswer::Offered(files))) => self.offers.push((node, files)),
                 (Stage::Prepare | Stage::Offer, Ok(BackupAnswer::Pending)) => {
                     self.pending.push(node);

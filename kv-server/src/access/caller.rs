@@ -8,7 +8,7 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use kv_core::{
     error::{Error, ErrorKind},
-    users::{Need, Proof, Rights, User, Users},
+    users::{Credential, Need, Rights, User, Users},
 };
 use tokio::time::sleep;
 use tonic::Extensions;
@@ -27,23 +27,23 @@ const OVERLAP_PAUSE: Duration = Duration::from_secs(1);
 /// The caller of a call that the guard has let through.
 #[derive(Clone)]
 pub(crate) struct Caller {
-    pub(crate) proof: Proof,
+    pub(crate) credential: Credential,
     pub(super) origin: Origin,
     pub(super) port: Port,
 }
 
 impl Caller {
     /// The owner of the data directory, who comes through no port.
-    pub(crate) const LOCAL: Self = Self { proof: Proof::None, origin: Origin(None), port: Port::Clients };
+    pub(crate) const LOCAL: Self = Self { credential: Credential::None, origin: Origin(None), port: Port::Clients };
 
     /// A token counts before a certificate, also a wrong one.
     pub(super) fn new(origin: Origin, port: Port, headers: &HeaderMap) -> Self {
-        let proof = match (headers.get(kv_proto::AUTHORIZATION), origin.credentials()) {
-            (Some(header), _) => Proof::Token(token::of_header(header.as_bytes())),
-            (None, Some(Credentials::Client(Some(name)))) => Proof::Certificate(name.clone()),
-            (None, _) => Proof::None,
+        let credential = match (headers.get(kv_proto::AUTHORIZATION), origin.credentials()) {
+            (Some(header), _) => Credential::Token(token::of_header(header.as_bytes())),
+            (None, Some(Credentials::Client(Some(name)))) => Credential::Certificate(name.clone()),
+            (None, _) => Credential::None,
         };
-        Self { proof, origin, port }
+        Self { credential, origin, port }
     }
 
     /// The caller of a request. At a node without TLS it proves nothing.
@@ -62,7 +62,7 @@ impl Caller {
     }
 
     pub(super) fn user_in<'a>(&self, users: &'a Users) -> Option<&'a Arc<User>> {
-        users.identify(&self.proof, clock::seconds())
+        users.identify(&self.credential, clock::seconds())
     }
 
     /// Whether the caller, whom the guard has let in, may also see something. A member decides for its own callers.
@@ -83,9 +83,9 @@ impl Caller {
     }
 
     pub(super) fn line_as(&self, user: Option<&Arc<User>>, what: &str) -> Line {
-        let name = match (user, &self.proof) {
+        let name = match (user, &self.credential) {
             (Some(user), _) => &user.name,
-            (None, Proof::Certificate(name)) => name,
+            (None, Credential::Certificate(name)) => name,
             (None, _) => "",
         };
         Line::new(name, self.origin.address(), what)
@@ -117,7 +117,8 @@ impl Caller {
                 let Some(user) = self.user_in(&users).filter(|user| keeps(&user.rights)) else { return };
                 held = Some(Arc::clone(user));
             }
-            let expires = matches!((&self.proof, &held), (Proof::Token(token), Some(user)) if user.token != *token);
+            let expires =
+                matches!((&self.credential, &held), (Credential::Token(token), Some(user)) if user.token != *token);
             // The sender lives as long as `security`.
             tokio::select! {
                 _ = tables.changed() => {}

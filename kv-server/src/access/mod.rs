@@ -170,7 +170,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
 
     let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
     let Some(user) = caller.user_in(&users).filter(|user| is_named(&user.name)) else {
-        let refusal = unauthenticated(&unknown(&caller.proof));
+        let refusal = unauthenticated(&unknown(&caller.credential));
         turn_away(shared, &caller.origin, attempt, &refusal);
         return Err(refusal);
     };

@@ -16,7 +16,7 @@ use kv_core::{
     range::KeyRange,
     topic::TopicAction,
     types::{Key, UserId},
-    users::{Need, Proof, User, Users},
+    users::{Credential, Need, User, Users},
 };
 
 use super::{
@@ -70,10 +70,10 @@ impl<'a> Admission<'a> {
     /// believed. A pending charge must be told the result.
     pub(crate) fn admit(&self, operation: &mut Operation, said: UserId) -> Result<Option<Box<PendingCharge>>, Error> {
         if self.caller.is_forwarded() {
-            let proof = Proof::Forwarded(said);
+            let credential = Credential::Forwarded(said);
             operation.set_user(said);
-            let user = self.users.as_ref().and_then(|users| users.identify(&proof, 0));
-            return self.allowed(user, &proof, operation.need(), || self.line(user, operation)).map(|()| None);
+            let user = self.users.as_ref().and_then(|users| users.identify(&credential, 0));
+            return self.allowed(user, &credential, operation.need(), || self.line(user, operation)).map(|()| None);
         }
         operation.set_user(self.user());
         if let Operation::AwaitMessages(wait) = operation
@@ -110,14 +110,14 @@ impl<'a> Admission<'a> {
     /// Checks only the right to an operation, for a call that is counted already.
     pub(crate) fn check(&self, operation: &Operation) -> Result<(), Error> {
         let user = self.user.as_ref();
-        self.allowed(user, &self.caller.proof, operation.need(), || self.line(user, operation))
+        self.allowed(user, &self.caller.credential, operation.need(), || self.line(user, operation))
     }
 
     /// Checks only the right to write a key, for a call whose operations follow.
     pub(crate) fn check_write(&self, what: &str, key: &[u8]) -> Result<(), Error> {
         let user = self.user.as_ref();
         let line = || Line { key: Some(key.to_vec()), ..self.caller.line_as(user, what) };
-        self.allowed(user, &self.caller.proof, Need::Write(key), line)
+        self.allowed(user, &self.caller.credential, Need::Write(key), line)
     }
 
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
@@ -131,7 +131,7 @@ impl<'a> Admission<'a> {
     /// Decides whether an open scan or watch may give out so many bytes more. The user owes them.
     pub(crate) fn read_on(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
         let user = self.user.as_ref();
-        self.allowed(user, &self.caller.proof, Need::ReadRange(range), || self.range_line(user, what, range))?;
+        self.allowed(user, &self.caller.credential, Need::ReadRange(range), || self.range_line(user, what, range))?;
         self.meter.iter().for_each(|meter| meter.owe(bytes));
         Ok(())
     }
@@ -141,13 +141,13 @@ impl<'a> Admission<'a> {
         if let Some(meter) = &self.meter {
             meter.take(bytes).inspect_err(|error| self.security.audit.refused(&line, "limited", error.message()))?;
         }
-        self.allowed(self.user.as_ref(), &self.caller.proof, need, line)
+        self.allowed(self.user.as_ref(), &self.caller.credential, need, line)
     }
 
     fn allowed(
         &self,
         user: Option<&Arc<User>>,
-        proof: &Proof,
+        credential: &Credential,
         need: Need<'_>,
         line: impl FnOnce() -> Line,
     ) -> Result<(), Error> {
@@ -155,7 +155,7 @@ impl<'a> Admission<'a> {
             _ if self.users.is_none() => return Ok(()),
             Some(user) if user.rights.allow(need) => return Ok(()),
             Some(user) => lacks(&user.name, need),
-            None => unknown(proof),
+            None => unknown(credential),
         };
         self.security.note_denial(self.caller.port, line(), &reason);
         Err(Error::denied(reason))

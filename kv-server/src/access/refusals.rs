@@ -1,19 +1,21 @@
 //! The words with which a caller is refused.
 
-use kv_core::users::{Need, Proof};
+use kv_core::users::{Credential, Need};
 use tonic::{Code, Status};
 
 use crate::convert::refused_call;
 
 /// The reason for which a proof shows no user.
-pub(super) fn unknown(proof: &Proof) -> String {
-    match proof {
-        Proof::None => {
+pub(super) fn unknown(credential: &Credential) -> String {
+    match credential {
+        Credential::None => {
             "this cluster needs a token or a user's certificate, and the caller has shown neither".to_owned()
         }
-        Proof::Token(_) => "the token is not valid: it is mistyped, another user's, replaced or revoked".to_owned(),
-        Proof::Certificate(name) => format!("the certificate names {name}, who is no user of this cluster"),
-        Proof::Forwarded(_) => "the node that leads the shard does not know the caller as a user".to_owned(),
+        Credential::Token(_) => {
+            "the token is not valid: it is mistyped, another user's, replaced or revoked".to_owned()
+        }
+        Credential::Certificate(name) => format!("the certificate names {name}, who is no user of this cluster"),
+        Credential::Forwarded(_) => "the node that leads the shard does not know the caller as a user".to_owned(),
     }
 }
 

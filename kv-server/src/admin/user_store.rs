@@ -28,7 +28,7 @@ const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
 /// Reads the users, or the audit events.
 pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
     check_tls(shared)?;
-    let command = UserStoreCommand::Read(caller.proof.clone(), clock::seconds());
+    let command = UserStoreCommand::Read(caller.credential.clone(), clock::seconds());
     membership::apply_to_user_store(shared, command, wants_acts, false)
         .await
         .map_err(|error| error.with_outcome(Outcome::NotApplied))
@@ -54,7 +54,7 @@ pub(crate) async fn change(
         }
         membership::apply_to_user_store(
             shared,
-            UserStoreCommand::Record(caller.proof.clone(), event, Some(change)),
+            UserStoreCommand::Record(caller.credential.clone(), event, Some(change)),
             false,
             false,
         )
@@ -94,7 +94,7 @@ pub(crate) async fn recorded(
     // The record comes first, so that no operation takes effect without one.
     let doing = async {
         if shared.security.users.are_on() {
-            let command = UserStoreCommand::Record(caller.proof.clone(), event, None);
+            let command = UserStoreCommand::Record(caller.credential.clone(), event, None);
             membership::apply_to_user_store(shared, command, false, false).await.map_err(|error| {
                 match error.is_denial() {
                     true => error.with_outcome(Outcome::NotApplied),

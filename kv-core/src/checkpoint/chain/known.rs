@@ -19,7 +19,7 @@ pub(crate) struct ReplicaFiles {
     /// The newest checkpoint that is known to be confirmed by a majority; 0 for none.
     pub(crate) confirmed: LogIndex,
     /// The checkpoint that was loaded from stored indexes, until its files were read and have given their digest.
-    pub(crate) unproven: Option<LogIndex>,
+    pub(crate) unverified: Option<LogIndex>,
     /// Whether the tree reads these files, and no damage is known.
     pub(crate) is_loaded: bool,
     /// Whether the last attempt to load from this set failed.
@@ -52,8 +52,8 @@ impl ReplicaFiles {
     }
 
     /// Notes that all files up to a checkpoint were read, and have given its digest.
-    pub(crate) fn note_proven(&mut self, index: LogIndex) {
-        self.unproven.take_if(|loaded| *loaded <= index);
+    pub(crate) fn record_verified(&mut self, index: LogIndex) {
+        self.unverified.take_if(|loaded| *loaded <= index);
     }
 
     /// Checks the rules of a chain in debug builds, after each change of it.

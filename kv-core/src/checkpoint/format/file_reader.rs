@@ -79,7 +79,7 @@ pub(crate) struct FileReader {
     /// The footer's [`FileFooter::saved_bytes`], less those of the blocks so far. It is 0 in format 1, which thus can
     /// have no compressed block.
     saved_bytes_left: u64,
-    proven: bool,
+    is_verified: bool,
     index: Option<Box<IndexBuilder>>,
 }
 
@@ -106,7 +106,7 @@ impl FileReader {
             block: Reader::new(Bytes::new()),
             head: None,
             records: 0,
-            proven: false,
+            is_verified: false,
             index,
         };
 
@@ -123,7 +123,7 @@ impl FileReader {
 
     /// Takes the file's index, if one was made and the file is verified.
     pub(crate) fn take_index(&mut self, size: Option<StateSize>) -> Option<StoredIndex> {
-        let index = self.index.take_if(|_| self.proven)?.finish();
+        let index = self.index.take_if(|_| self.is_verified)?.finish();
         Some(StoredIndex { file_hash: self.end.description.hash, index, size })
     }
 
@@ -143,7 +143,7 @@ impl FileReader {
 
     /// Returns the next record, and reads the one after it.
     pub(crate) fn advance(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
-        if self.proven {
+        if self.is_verified {
             return Ok(None);
         }
 
@@ -151,7 +151,7 @@ impl FileReader {
         // verified.
         if self.block.remaining() == 0 {
             if self.at() == self.end.footer_offset {
-                self.prove(files)?;
+                self.verify(files)?;
                 return Ok(self.head.take());
             }
             self.next_block(files)?;
@@ -195,7 +195,7 @@ impl FileReader {
     }
 
     /// Reads the rest of the file from the footer on, and checks the hash of the file and the footer's counts.
-    fn prove(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
+    fn verify(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
         let rest = self.end.description.bytes - HASH_BYTES as u64 - self.at();
         let rest = usize::try_from(rest).map_err(|_| self.damaged(CodecError("a footer")))?;
         self.take(files, rest)?;
@@ -208,7 +208,7 @@ impl FileReader {
         if self.saved_bytes_left > 0 {
             return Err(self.damaged(CodecError("the bytes that compression has saved")));
         }
-        self.proven = true;
+        self.is_verified = true;
         Ok(())
     }
 

@@ -62,7 +62,7 @@ impl MergedReader {
     }
 
     /// Checks that a whole chain, which was read to its end, holds the state of its newest footer.
-    pub(crate) fn prove(&self) -> Result<(), Damaged> {
+    pub(crate) fn verify(&self) -> Result<(), Damaged> {
         match self.footer() {
             Some(footer) if self.digest(&footer.header) != footer.digest => {
                 Err(Damaged(format!("the files of checkpoint {} do not add up to its digest", footer.header.index)))

@@ -152,7 +152,7 @@ impl CompactionTask {
 
         // A base merge has compared all records with the digest, which is all that a proof would do.
         if kind == Kind::Base {
-            known.note_proven(file.index);
+            known.record_verified(file.index);
         }
 
         // The sources are looked up again, because a merge in the other slot may have shifted them in the chain.
@@ -191,7 +191,7 @@ impl CompactionTask {
         // Only a whole chain adds up to a digest. The check comes before the file is finished, so a wrong base never
         // replaces its sources.
         if self.based_on.is_none() {
-            merged_reader.prove()?;
+            merged_reader.verify()?;
             self.size = Some(merged_reader.size());
         }
 

@@ -58,7 +58,7 @@ impl ConfirmedReader {
         slice.report(step);
 
         if is_end {
-            self.reader.prove()?;
+            self.reader.verify()?;
         }
         Ok(is_end)
     }

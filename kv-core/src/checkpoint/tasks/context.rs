@@ -81,8 +81,8 @@ impl WorkerContext {
     }
 
     /// Whether a replica serves from files that this process has not read yet.
-    pub(crate) fn is_unproven(&self, replica: ReplicaId) -> bool {
-        self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_some())
+    pub(crate) fn is_unverified(&self, replica: ReplicaId) -> bool {
+        self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_some())
     }
 
     pub(crate) fn compressing(&self, free_bytes: u64) -> Compressing {

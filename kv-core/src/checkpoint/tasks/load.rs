@@ -80,7 +80,7 @@ enum Trust {
     /// An earlier process has verified them and stored their indexes.
     Stored,
     /// This process has.
-    Proven,
+    Verified,
 }
 
 enum Phase {
@@ -90,7 +90,7 @@ enum Phase {
     /// Empties the tree.
     Reset,
     /// Reads all files to verify and index them.
-    Prove(MergedReader),
+    Verify(MergedReader),
     /// Gives the file with this number to the tree, with its stored index.
     Attach(usize),
     /// Reads that file, because its stored index is of no use.
@@ -155,7 +155,7 @@ impl LoadTask {
         match &mut self.phase {
             Phase::Begin => self.begin(cx)?,
             Phase::Next => self.try_next(cx)?,
-            Phase::Prove(_) => self.prove(cx, step)?,
+            Phase::Verify(_) => self.verify(cx, step)?,
             Phase::Reset => self.reset(cx)?,
             &mut Phase::Attach(number) => self.attach_stored(cx, number)?,
             Phase::Reindex(..) => self.reindex(cx, step)?,
@@ -196,7 +196,7 @@ impl LoadTask {
             // files in staging are not needed, unless that set has failed to load.
             let newest = content.chains.first().map(|chain| chain.footer.header.index);
             let is_installed = !had_failed && newest.is_some_and(|newest| newest >= install.index);
-            if !is_installed && is_proven(cx, replica, install, &names)? {
+            if !is_installed && is_staging_verified(cx, replica, install, &names)? {
                 // One rename makes the files the newest set, so a crash leaves either the old files or the new ones.
                 let next = set_directory(replica, self.set + 1);
                 point!(InstallFinishedByLoad);
@@ -206,7 +206,7 @@ impl LoadTask {
                 // A verification in this process has just read the files and stored their indexes, so they need no
                 // proof.
                 if cx.stagings.installed(replica, install.staging) {
-                    self.trust = Trust::Proven;
+                    self.trust = Trust::Verified;
                 }
                 self.set += 1;
                 content = chains(cx.files.as_mut(), &next)?;
@@ -243,7 +243,7 @@ impl LoadTask {
             {
                 point!(SplitChildServedAtOnce);
                 newest.size = Some(copied.size);
-                self.trust = Trust::Proven;
+                self.trust = Trust::Verified;
                 self.phase = Phase::Resident;
             } else {
                 self.phase = Phase::Reset;
@@ -284,7 +284,7 @@ impl LoadTask {
         self.phase = if self.trust == Trust::None {
             cx.store.retain_indexes(self.wanted.replica, &|_| false);
             let plan = cx.store.plan(self.chain.files.iter().map(|file| file.description.bytes).sum());
-            Phase::Prove(MergedReader::open_to_index(
+            Phase::Verify(MergedReader::open_to_index(
                 cx.files.as_mut(),
                 &self.directory(),
                 &self.chain.names(),
@@ -296,15 +296,15 @@ impl LoadTask {
         Ok(())
     }
 
-    fn prove(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
-        let Phase::Prove(merge) = &mut self.phase else { return Ok(()) };
+    fn verify(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+        let Phase::Verify(merge) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let is_end = merge.slice(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
         slice.report(step);
 
         // The indexes are stored and attached only after the digest has matched, so the tree never reads a wrong state.
         if is_end {
-            merge.prove()?;
+            merge.verify()?;
             for (number, index) in merge.take_indexes().into_iter().enumerate() {
                 index.store(cx.store.as_ref(), self.wanted.replica);
                 self.attach(cx.store.as_ref(), number, index)?;
@@ -446,7 +446,7 @@ impl LoadTask {
                 files,
                 footer: footer.clone(),
                 confirmed: confirmed.unwrap_or_default(),
-                unproven: (self.trust == Trust::Stored).then_some(footer.header.index),
+                unverified: (self.trust == Trust::Stored).then_some(footer.header.index),
                 is_loaded: true,
                 ..ReplicaFiles::default()
             },
@@ -473,7 +473,7 @@ impl LoadTask {
 
 /// Whether the files of an install are in staging, synced and verified. The existence of the directory does not prove
 /// that: its name is the hash of a list, and the same files may have been fetched again under it.
-fn is_proven(
+fn is_staging_verified(
     cx: &mut WorkerContext,
     replica: ReplicaId,
     install: &Install,
@@ -488,6 +488,6 @@ fn is_proven(
     // For a staging directory of an earlier run, the note is the proof, because verification writes it last.
     let notes = read_confirmed(cx.files.as_mut(), &staging_directory(replica, install.staging))?;
     let is_noted = notes.contains(&(install.index, install.digest));
-    point!(StagingUnproven if !is_noted);
+    point!(StagingUnverified if !is_noted);
     Ok(is_noted)
 }

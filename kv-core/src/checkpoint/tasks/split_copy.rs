@@ -308,7 +308,7 @@ impl Copy {
 
         // Only a whole chain adds up to its digest. Deltas alone were verified by their hashes.
         if !self.is_delta {
-            self.reader.prove()?;
+            self.reader.verify()?;
         }
 
         let header = self.split_child.header();

@@ -27,7 +27,7 @@ use crate::{
 /// Number of replaced records that are read at once. Values may have 1 MiB each.
 const REPLACED_RECORDS_MAX: usize = 16;
 
-pub(crate) struct VerifyTask {
+pub(crate) struct StagingVerificationTask {
     replica: ReplicaId,
     staging: StagingId,
     /// The number of files that are synced.
@@ -43,7 +43,7 @@ struct Increment {
     size: StateSize,
 }
 
-impl VerifyTask {
+impl StagingVerificationTask {
     pub(crate) fn new(replica: ReplicaId, staging: StagingId) -> Self {
         Self { replica, staging, synced: 0, reader: None, increment: None }
     }
@@ -90,7 +90,7 @@ impl VerifyTask {
         }
         point!(OnlyNewDeltasVerified if self.increment.is_some());
         if self.increment.is_none() {
-            reader.prove()?;
+            reader.verify()?;
         }
 
         // In a further round the reader has seen only the new deltas, so the size of the whole state comes from the

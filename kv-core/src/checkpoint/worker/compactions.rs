@@ -19,7 +19,7 @@ use crate::{
         },
         job::CheckpointEvent,
         step::{Failure, Progress, StepReport},
-        tasks::{compaction::CompactionTask, context::WorkerContext, proof::ProofTask},
+        tasks::{compaction::CompactionTask, context::WorkerContext, verification::LoadVerificationTask},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
     storage::disk::{DiskError, DiskErrorKind, FileDisk},
@@ -31,11 +31,11 @@ const NO_SPACE_RETRY_SCRUBS: u32 = 16;
 /// A merge without room is tried sooner only if the disk has gained at least so many bytes.
 const GAINED_BYTES_MIN: u64 = 64 * 1024;
 /// Number of scrub slices, and so of seconds, for which proofs leave the disk to loads and to the replay of the log.
-const SCRUBS_BEFORE_PROOFS: u32 = 4;
+const SCRUBS_BEFORE_VERIFICATION: u32 = 4;
 
 enum Task {
     Compaction(Box<CompactionTask>),
-    Proof(Box<ProofTask>),
+    Verification(Box<LoadVerificationTask>),
 }
 
 struct Running {
@@ -99,10 +99,10 @@ pub(super) struct CompactionLane {
     /// Whether the last step was one of the long slot.
     was_long: bool,
     /// Replicas that wait for their proof.
-    unproven: BTreeMap<ReplicaId, ShardId>,
+    unverified: BTreeMap<ReplicaId, ShardId>,
     /// Whether the last long task was a proof. Proofs and base merges alternate.
-    was_proof: bool,
-    scrubs_before_proofs: u32,
+    was_verification: bool,
+    scrubs_before_verification: u32,
     /// Replicas whose files could not be merged for lack of room. Nothing else may trigger the merge again, since a
     /// full disk refuses puts.
     awaiting_space: BTreeMap<ReplicaId, NoSpaceRetry>,
@@ -155,9 +155,9 @@ impl CompactionLane {
             minor: Slot::default(),
             long: Slot::default(),
             was_long: false,
-            unproven: BTreeMap::new(),
-            was_proof: false,
-            scrubs_before_proofs: SCRUBS_BEFORE_PROOFS,
+            unverified: BTreeMap::new(),
+            was_verification: false,
+            scrubs_before_verification: SCRUBS_BEFORE_VERIFICATION,
             awaiting_space: BTreeMap::new(),
             is_disk_full: false,
             free_bytes: u64::MAX,
@@ -165,7 +165,7 @@ impl CompactionLane {
     }
 
     pub(super) fn has_work(&self) -> bool {
-        self.minor.has_work() || self.long.has_work() || self.next_proof().is_some()
+        self.minor.has_work() || self.long.has_work() || self.next_verification().is_some()
     }
 
     /// Whether the lane has nothing to do, or only deletes the dropped half of a split.
@@ -174,7 +174,7 @@ impl CompactionLane {
             |long: &Running| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
         !self.minor.has_work()
             && self.long.queued.is_empty()
-            && self.next_proof().is_none()
+            && self.next_verification().is_none()
             && self.long.running.as_ref().is_none_or(is_patient)
     }
 
@@ -222,8 +222,9 @@ impl CompactionLane {
     }
 
     /// The number of replicas whose proof waits or runs.
-    pub(super) fn unproven(&self) -> usize {
-        self.unproven.len() + usize::from(matches!(self.long.running, Some(Running { task: Task::Proof(_), .. })))
+    pub(super) fn unverified_count(&self) -> usize {
+        self.unverified.len()
+            + usize::from(matches!(self.long.running, Some(Running { task: Task::Verification(_), .. })))
     }
 
     /// Whether a task on a replica's files is running, or a merge is queued.
@@ -274,7 +275,7 @@ impl CompactionLane {
         let result = match &mut running.task {
             Task::Compaction(task) if is_in_the_way => task.abandon(cx.files.as_mut()).map(|()| Ok(Progress::Done))?,
             Task::Compaction(task) => task.step(cx, step),
-            Task::Proof(task) => task.step(cx, step),
+            Task::Verification(task) => task.step(cx, step),
         };
 
         match result {
@@ -301,7 +302,7 @@ impl CompactionLane {
                 // loaded again, so its task in the other slot ends too.
                 let reason = failure.reason()?;
                 point!(CompactionFoundCorruption if matches!(running.task, Task::Compaction(_)));
-                point!(ProofFoundDamage if matches!(running.task, Task::Proof(_)));
+                point!(VerificationFoundCorruption if matches!(running.task, Task::Verification(_)));
                 slot.abandon(cx.files.as_mut(), replica)?;
                 self.abandon(cx.files.as_mut(), replica)?;
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
@@ -316,22 +317,24 @@ impl CompactionLane {
         SpaceUsage { live_bytes, free_bytes: self.free_bytes }
     }
 
-    fn next_proof(&self) -> Option<ReplicaId> {
-        self.unproven.keys().next().copied().filter(|_| self.scrubs_before_proofs == 0)
+    fn next_verification(&self) -> Option<ReplicaId> {
+        self.unverified.keys().next().copied().filter(|_| self.scrubs_before_verification == 0)
     }
 
     /// Takes the next replica that waits for a long task, and begins that if it is still due. False if none waits.
     fn begin_long(&mut self, cx: &WorkerContext, splits: &SplitLane) -> bool {
         // The copy of a split waits for the proof of its parent, so that proof goes first. Other proofs alternate with
         // long merges, so that neither kind starves.
-        let awaited = splits.parents().find(|parent| self.unproven.contains_key(parent));
-        let proof = awaited.or_else(|| self.next_proof().filter(|_| !self.was_proof || self.long.queued.is_empty()));
-        self.was_proof = proof.is_some();
+        let awaited = splits.parents().find(|parent| self.unverified.contains_key(parent));
+        let verification = awaited
+            .or_else(|| self.next_verification().filter(|_| !self.was_verification || self.long.queued.is_empty()));
+        self.was_verification = verification.is_some();
 
-        if let Some((replica, shard)) = proof.and_then(|replica| self.unproven.remove_entry(&replica)) {
+        if let Some((replica, shard)) = verification.and_then(|replica| self.unverified.remove_entry(&replica)) {
             // A base merge may have proven it meanwhile.
-            let task =
-                cx.is_unproven(replica).then(|| Task::Proof(Box::new(ProofTask::new(replica, &cx.replicas[&replica]))));
+            let task = cx
+                .is_unverified(replica)
+                .then(|| Task::Verification(Box::new(LoadVerificationTask::new(replica, &cx.replicas[&replica]))));
             let began = self.sizes(cx, replica);
             self.long.running = task.map(|task| Running { shard, replica, task, pin: None, urgency: 0, began });
             return true;
@@ -352,7 +355,7 @@ impl CompactionLane {
     fn pin(&self, cx: &WorkerContext, splits: &SplitLane, replica: ReplicaId) -> Option<LogIndex> {
         let long = self.long.running_for(replica).map(|long| match &long.task {
             Task::Compaction(task) => task.sources().1,
-            Task::Proof(task) => task.index,
+            Task::Verification(task) => task.index,
         });
         long.max(cx.pin(replica)).max(splits.pin(replica))
     }
@@ -388,15 +391,15 @@ impl CompactionLane {
     }
 
     /// Queues the proof of a replica that was just loaded from stored indexes.
-    pub(super) fn queue_proof(&mut self, shard: ShardId, replica: ReplicaId) {
-        self.unproven.insert(replica, shard);
-        self.scrubs_before_proofs = SCRUBS_BEFORE_PROOFS;
+    pub(super) fn queue_verification(&mut self, shard: ShardId, replica: ReplicaId) {
+        self.unverified.insert(replica, shard);
+        self.scrubs_before_verification = SCRUBS_BEFORE_VERIFICATION;
     }
 
     /// Called whenever the scrub comes to a replica, as a measure of time. Queues the merges that no checkpoint will
     /// trigger: those that a pin, a restart, a full disk or sustained writes have held up.
     pub(super) fn count_scrub(&mut self, cx: &WorkerContext, splits: &SplitLane, shard: ShardId, replica: ReplicaId) {
-        self.scrubs_before_proofs = self.scrubs_before_proofs.saturating_sub(1);
+        self.scrubs_before_verification = self.scrubs_before_verification.saturating_sub(1);
 
         // When the wait is over, the merge is tried again even without any sign of more room.
         match self.awaiting_space.remove(&replica) {
@@ -419,7 +422,7 @@ impl CompactionLane {
 
     /// Abandons all work on a replica's files, whether it is running or queued.
     pub(super) fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
-        self.unproven.remove(&replica);
+        self.unverified.remove(&replica);
         self.awaiting_space.remove(&replica);
         for slot in [&mut self.minor, &mut self.long] {
             point!(CompactionAbandoned if slot.running_for(replica).is_some());

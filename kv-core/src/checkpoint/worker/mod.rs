@@ -265,14 +265,14 @@ impl Worker {
 
     /// The number of replicas that serve from stored indexes, and whose files were not read yet.
     #[must_use]
-    pub fn unproven_replicas(&self) -> usize {
-        self.compactions.unproven()
+    pub fn unverified_replicas(&self) -> usize {
+        self.compactions.unverified_count()
     }
 
     /// Whether a replica is loaded, and this process has read all its files and found no damage.
     #[must_use]
-    pub fn is_proven(&self, replica: ReplicaId) -> bool {
-        self.cx.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unproven.is_none())
+    pub fn is_verified(&self, replica: ReplicaId) -> bool {
+        self.cx.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_none())
     }
 
     /// Runs a step of a lane. Returns whether it had work.

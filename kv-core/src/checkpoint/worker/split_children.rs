@@ -59,7 +59,7 @@ impl SplitLane {
         let Some(task) = &mut self.task else {
             // The child's first load trusts the copy and has no proof of its own, so the copy waits for the proof of
             // the parent.
-            let next = self.jobs.iter().position(|job| parent(job).is_none_or(|parent| !cx.is_unproven(parent)));
+            let next = self.jobs.iter().position(|job| parent(job).is_none_or(|parent| !cx.is_unverified(parent)));
             let Some(job) = next.and_then(|next| self.jobs.remove(next)) else { return Ok(self.step_sum(cx, step)) };
 
             self.task = Some(match job {

@@ -8,7 +8,7 @@ use crate::{
         job::{CheckpointEvent, CheckpointJob},
         step::{Failure, Progress, StepReport},
         tasks::context::WorkerContext,
-        transfer::{staging::StageTask, verify::VerifyTask},
+        transfer::{staging::StageTask, verify::StagingVerificationTask},
     },
     model::types::ReplicaId,
     storage::{disk::DiskError, log::record::StagingId},
@@ -19,12 +19,12 @@ pub(super) struct StagingLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<StagingTask>,
     /// Verifications that wait for their next job.
-    paused: BTreeMap<ReplicaId, Box<VerifyTask>>,
+    paused: BTreeMap<ReplicaId, Box<StagingVerificationTask>>,
 }
 
 enum StagingTask {
     Stage(Box<StageTask>),
-    Verify { task: Box<VerifyTask>, bytes: u64, bytes_max: u64 },
+    Verify { task: Box<StagingVerificationTask>, bytes: u64, bytes_max: u64 },
 }
 
 impl StagingTask {
@@ -101,7 +101,7 @@ impl StagingLane {
             }
             CheckpointJob::Verify { replica, staging, bytes_max } => {
                 let paused = self.paused.remove(&replica).filter(|task| task.id() == (replica, staging));
-                let task = paused.unwrap_or_else(|| Box::new(VerifyTask::new(replica, staging)));
+                let task = paused.unwrap_or_else(|| Box::new(StagingVerificationTask::new(replica, staging)));
                 self.task = Some(StagingTask::Verify { task, bytes: 0, bytes_max });
                 ((replica, staging), Ok(()))
             }

@@ -100,8 +100,8 @@ impl StateLane {
         match task.step(cx, step) {
             Ok(Progress::More) => return Ok(true),
             Ok(Progress::Done) => {
-                if cx.is_unproven(loading.replica) {
-                    others.compactions.queue_proof(loading.shard, loading.replica);
+                if cx.is_unverified(loading.replica) {
+                    others.compactions.queue_verification(loading.shard, loading.replica);
                 }
             }
             // These two failures say nothing about the files, and a peer's checkpoint would meet them too. So the load

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::{
-    AUDIT_EVENT_BYTES_MAX, AuditEvent, FORMER_MAX, Limits, NAME_BYTES_MAX, PREFIXES_MAX, Proof, Rights, TokenHash,
+    AUDIT_EVENT_BYTES_MAX, AuditEvent, Credential, FORMER_MAX, Limits, NAME_BYTES_MAX, PREFIXES_MAX, Rights, TokenHash,
     USERS_MAX, User, UserChange, UserStoreCommand, Users,
 };
 use crate::model::{
@@ -100,14 +100,14 @@ impl UserStoreCommand {
     pub fn encode(&self) -> Vec<u8> {
         let mut out = Vec::new();
         match self {
-            Self::Read(proof, seconds) => {
+            Self::Read(credential, seconds) => {
                 put_u8(&mut out, 1);
-                put_proof(&mut out, proof);
+                put_credential(&mut out, credential);
                 put_varint(&mut out, *seconds);
             }
-            Self::Record(proof, audit_event, change) => {
+            Self::Record(credential, audit_event, change) => {
                 put_u8(&mut out, 2);
-                put_proof(&mut out, proof);
+                put_credential(&mut out, credential);
                 out.extend(audit_event.encode());
                 put_option(&mut out, change.as_ref(), put_change);
             }
@@ -129,8 +129,8 @@ impl UserStoreCommand {
     /// If the bytes are damaged.
     pub fn decode(reader: &mut Reader) -> Decoded<Self> {
         Ok(match reader.u8()? {
-            1 => Self::Read(proof(reader)?, reader.varint()?),
-            2 => Self::Record(proof(reader)?, AuditEvent::decode(reader)?, option(reader, change)?),
+            1 => Self::Read(credential(reader)?, reader.varint()?),
+            2 => Self::Record(credential(reader)?, AuditEvent::decode(reader)?, option(reader, change)?),
             3 => Self::Restore(Arc::new(Users::decode(reader.bytes()?)?)),
             4 => Self::Event(AuditEvent::decode(reader)?),
             _ => return Err(CodecError("a known command for the user store")),
@@ -180,27 +180,27 @@ fn change(reader: &mut Reader) -> Decoded<UserChange> {
     })
 }
 
-fn put_proof(out: &mut Vec<u8>, proof: &Proof) {
-    match proof {
-        Proof::None => put_u8(out, 0),
-        Proof::Token(token) => {
+fn put_credential(out: &mut Vec<u8>, credential: &Credential) {
+    match credential {
+        Credential::None => put_u8(out, 0),
+        Credential::Token(token) => {
             put_u8(out, 1);
             out.extend(token.0);
         }
-        Proof::Certificate(name) => put_named(out, 2, name),
-        Proof::Forwarded(id) => {
+        Credential::Certificate(name) => put_named(out, 2, name),
+        Credential::Forwarded(id) => {
             put_u8(out, 3);
             put_u64(out, id.0);
         }
     }
 }
 
-fn proof(reader: &mut Reader) -> Decoded<Proof> {
+fn credential(reader: &mut Reader) -> Decoded<Credential> {
     Ok(match reader.u8()? {
-        0 => Proof::None,
-        1 => Proof::Token(token(reader)?),
-        2 => Proof::Certificate(name(reader)?),
-        3 => Proof::Forwarded(UserId(reader.u64()?)),
+        0 => Credential::None,
+        1 => Credential::Token(token(reader)?),
+        2 => Credential::Certificate(name(reader)?),
+        3 => Credential::Forwarded(UserId(reader.u64()?)),
         _ => return Err(CodecError("a known proof")),
     })
 }

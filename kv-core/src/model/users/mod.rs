@@ -44,7 +44,7 @@ impl fmt::Debug for TokenHash {
 
 /// A caller's proof of who it is.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Proof {
+pub enum Credential {
     /// It has none.
     None,
     /// It has shown a token.
@@ -144,12 +144,12 @@ impl Users {
 
     /// The user whom a proof shows at this time, in seconds since 1970.
     #[must_use]
-    pub fn identify(&self, proof: &Proof, seconds: u64) -> Option<&Arc<User>> {
-        match proof {
-            Proof::None => None,
-            Proof::Certificate(name) => self.by_name.get(name),
-            Proof::Forwarded(id) => self.by_id.get(id),
-            Proof::Token(token) => self.by_token.get(token).filter(|user| {
+    pub fn identify(&self, credential: &Credential, seconds: u64) -> Option<&Arc<User>> {
+        match credential {
+            Credential::None => None,
+            Credential::Certificate(name) => self.by_name.get(name),
+            Credential::Forwarded(id) => self.by_id.get(id),
+            Credential::Token(token) => self.by_token.get(token).filter(|user| {
                 user.token == *token || user.former.iter().any(|(old, until)| old == token && seconds < *until)
             }),
         }

@@ -1,8 +1,8 @@
 use super::*;
 use crate::model::codec::Reader;
 
-fn token(number: u8) -> Proof {
-    Proof::Token(TokenHash([number; 32]))
+fn token(number: u8) -> Credential {
+    Credential::Token(TokenHash([number; 32]))
 }
 
 fn user(number: u8, name: &str, rights: Rights) -> User {
@@ -57,7 +57,9 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
     let mut user_store = user_store();
     assert_eq!(known(&user_store, 0), [1, 2]);
 
-    for nobody in [Proof::None, Proof::Certificate(String::new()), Proof::Forwarded(UserId::NOBODY), token(2)] {
+    for nobody in
+        [Credential::None, Credential::Certificate(String::new()), Credential::Forwarded(UserId::NOBODY), token(2)]
+    {
         assert_eq!(user_store.apply(&UserStoreCommand::Read(nobody, 0)), Err(Refused::NoAdministrator));
     }
 
@@ -110,7 +112,10 @@ fn the_format_stays() {
     assert_eq!(users.encode(), expected.concat());
     let audit_event =
         AuditEvent { seconds: 5, user: "u".into(), from: "f".into(), what: "w".into(), ..AuditEvent::default() };
-    let command =
-        UserStoreCommand::Record(Proof::Certificate("c".into()), audit_event, Some(UserChange::Revoke("r".into())));
+    let command = UserStoreCommand::Record(
+        Credential::Certificate("c".into()),
+        audit_event,
+        Some(UserChange::Revoke("r".into())),
+    );
     assert_eq!(command.encode(), b"\x02\x02\x01c\x05\0\x01u\x01f\x01w\x01\x04\x01r");
 }

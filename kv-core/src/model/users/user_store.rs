@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Need, Proof, Refused, UserChange, Users};
+use super::{Credential, Need, Refused, UserChange, Users};
 use crate::model::{level::Level, types::NodeId};
 
 /// Most audit events that the user store keeps. Past it the oldest one goes.
@@ -42,9 +42,9 @@ impl AuditEvent {
 #[allow(clippy::large_enum_variant, reason = "it travels in a box")]
 pub enum UserStoreCommand {
     /// Changes nothing. A read of the user store after it is linearizable, and its caller an administrator at this time.
-    Read(Proof, u64),
+    Read(Credential, u64),
     /// Records an audit event, and makes its change if it has one.
-    Record(Proof, AuditEvent, Option<UserChange>),
+    Record(Credential, AuditEvent, Option<UserChange>),
     /// Takes the table that the nodes have, if it is newer. That happens only after a recovery.
     Restore(Arc<Users>),
     /// Records an event that no user has requested, unless the user store has it already. It needs
@@ -84,16 +84,16 @@ impl UserStore {
     /// If it is refused. Then nothing has changed.
     pub fn apply(&mut self, command: &UserStoreCommand) -> Result<Vec<u64>, Refused> {
         match command {
-            UserStoreCommand::Read(proof, seconds) => self.judge(proof, *seconds)?,
+            UserStoreCommand::Read(credential, seconds) => self.judge(credential, *seconds)?,
             UserStoreCommand::Restore(users) if users.version > self.users.version && users.is_on => {
                 self.users = Arc::clone(users);
             }
             UserStoreCommand::Restore(_) => {}
-            UserStoreCommand::Record(proof, audit_event, change) => {
+            UserStoreCommand::Record(credential, audit_event, change) => {
                 // The owner of a node's data directory needs no proof. That is the way back in when all tokens are
                 // lost.
                 if !matches!(change, Some(UserChange::NewAdministrator(_))) {
-                    self.judge(proof, audit_event.seconds)?;
+                    self.judge(credential, audit_event.seconds)?;
                 }
                 if let Some(change) = change {
                     self.users = Arc::new(self.users.after(change, audit_event.seconds)?);
@@ -125,8 +125,8 @@ impl UserStore {
         gone.map(|(oldest, _)| oldest).into_iter().chain([number]).collect()
     }
 
-    fn judge(&self, proof: &Proof, seconds: u64) -> Result<(), Refused> {
-        let may = self.users.identify(proof, seconds).is_some_and(|user| user.rights.allow(Need::Admin));
+    fn judge(&self, credential: &Credential, seconds: u64) -> Result<(), Refused> {
+        let may = self.users.identify(credential, seconds).is_some_and(|user| user.rights.allow(Need::Admin));
         if may || !self.users.is_on { Ok(()) } else { Err(Refused::NoAdministrator) }
     }
 }

@@ -82,7 +82,7 @@ pub(crate) fn answered(
     }
     // An honest peer may answer a round from before this node's restart. That is no lie, but proves nothing.
     if !cx.outbox.rounds.is_of_this_start(round) {
-        point!(RoundOfThePastProven);
+        point!(StaleRoundConfirmed);
         return;
     }
     if !cx.outbox.rounds.was_sent(round) {

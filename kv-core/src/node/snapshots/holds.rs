@@ -206,22 +206,22 @@ impl Holds {
 
     fn try_to_collect(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
         let Some(hold) = self.current.as_mut().filter(|hold| hold.stage == Stage::Released) else { return Ok(()) };
-        let mut unproven = Vec::new();
+        let mut unconfirmed = Vec::new();
         for &shard in &hold.shards {
             let replica = scope.replicas.get_mut(shard).ok_or(CutRefusal::NoLeader)?;
-            let is_proven = replica.is_cut_proven()?;
+            let is_confirmed = replica.is_cut_confirmed()?;
             if let Some((origin, pin)) = replica.take_pin() {
                 pins.add(hold.cut, shard, origin, pin, scope);
             }
-            if is_proven {
+            if is_confirmed {
                 scope.replicas.work_on(shard, &mut scope.cx, |replica, cx| replica.end_cut(cx));
             } else {
-                unproven.push(shard);
+                unconfirmed.push(shard);
             }
         }
 
         // A leader that could not pin its state leaves a gap in the ring, which the coordinator finds.
-        hold.shards = unproven;
+        hold.shards = unconfirmed;
         if hold.shards.is_empty() {
             let report = pins.report(hold.cut, scope.cx.node)?;
             scope.report(hold.cut, CutStep::Pinned(report));

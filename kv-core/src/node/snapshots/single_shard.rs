@@ -15,7 +15,7 @@ use crate::{
         snapshot::{Loss, SnapshotAnswer, SnapshotPart},
         types::{ShardId, Time},
     },
-    replica::{cut::Origin, requests::Proof},
+    replica::{cut::Origin, requests::ConfirmationId},
     turn::message::CutRefusal,
 };
 
@@ -36,7 +36,7 @@ struct Waiting {
     caller: Caller,
     shard: ShardId,
     origin: Origin,
-    proof: Proof,
+    confirmation: ConfirmationId,
     locked_since: Option<Time>,
 }
 
@@ -47,8 +47,8 @@ impl SingleShard {
         let Some(replica) = scope.replicas.get_mut(shard).filter(|_| arc.first == arc.last) else {
             return scope.answer(caller.request, SnapshotAnswer::NeedsCut);
         };
-        let proof = replica.ask_for_proof();
-        self.waiting.push(Waiting { caller, shard, origin: replica.origin(), proof, locked_since: None });
+        let confirmation = replica.request_confirmation();
+        self.waiting.push(Waiting { caller, shard, origin: replica.origin(), confirmation, locked_since: None });
         scope.replicas.touch(shard);
     }
 
@@ -154,7 +154,9 @@ impl Waiting {
         }
 
         // Any state from the proven one on will do, so each turn tries again.
-        let Some(state) = replica.state().filter(|_| replica.is_proven(self.proof)) else { return Progress::Waits };
+        let Some(state) = replica.state().filter(|_| replica.is_leadership_confirmed(self.confirmation)) else {
+            return Progress::Waits;
+        };
         if !state.is_in_doubt(range) {
             return Progress::Ready;
         }

@@ -46,7 +46,7 @@ fn a_cold_get_holds_up_nothing_and_reads_the_state_after_its_fetch() {
 }
 
 #[test]
-fn a_bounded_get_needs_a_new_proof_after_a_long_fetch() {
+fn a_bounded_get_needs_a_new_confirmation_after_a_long_fetch() {
     let (mut cluster, shard, node) = cold(Settings::default());
     let asked = cluster.ask(node, shard, get("0", Consistency::Bounded { age_micros_max: 10_000 }));
     cluster.run_ticks(3);

@@ -308,7 +308,7 @@ fn a_stale_get_of_a_locked_key_claims_neither_an_age_nor_the_revision_of_the_com
 }
 
 #[test]
-fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_proof() {
+fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_confirmation() {
     let mut scene = Scene::new(&Settings::default());
     let follower = scene.follower;
     scene.lock(Some("new"));

@@ -71,7 +71,7 @@ fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
 }
 
 #[test]
-fn only_the_leader_that_was_asked_proves_how_new_a_state_is() {
+fn only_the_leader_that_was_asked_confirms_how_new_a_state_is() {
     let mut place = place(&Settings::default());
     let [follower, other] = place.followers;
     let (read, probe) = place.ask(follower);
@@ -110,7 +110,7 @@ fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
 }
 
 #[test]
-fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_proof() {
+fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_confirmation() {
     let mut place = place(&Settings::default());
     let shard = place.shard;
     let leader = place.leader;
@@ -140,7 +140,7 @@ fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_proof()
 }
 
 #[test]
-fn a_leader_answers_bounded_reads_by_itself_until_its_proof_is_too_old() {
+fn a_leader_answers_bounded_reads_locally_until_its_confirmation_is_too_old() {
     let mut place = place(&Settings::default());
     let shard = place.shard;
     let leader = place.leader;

@@ -115,7 +115,7 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
 }
 
 #[test]
-fn what_proves_nothing_is_ignored_or_refused() {
+fn what_confirms_nothing_is_ignored_or_refused() {
     let (mut cluster, shard, leader, read, asked) = begin();
     let (peer, round, _) = asked[0].clone();
     let members: Vec<NodeId> = asked.iter().map(|(to, ..)| *to).chain([leader]).collect();

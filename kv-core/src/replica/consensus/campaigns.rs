@@ -83,7 +83,7 @@ impl Consensus {
     /// The preferred leader of a shard campaigns likewise when its state is proven, if it knows of no leader: after a
     /// start of all nodes the shard need not wait for an election timeout. Where a majority hears a leader, the
     /// pre-votes change nothing.
-    pub(crate) fn campaign_when_proven(&mut self, cx: &Context<'_>) {
+    pub(crate) fn campaign_when_verified(&mut self, cx: &Context<'_>) {
         let is_preferred = cx.map.row(self.shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
         if is_preferred && self.raft.raft.leader_id == 0 && !cx.pressure.is_unfit_to_lead() {
             point!(PreferredLeaderCampaigned);

@@ -11,7 +11,7 @@
 //!
 //! A replica whose own checkpoint can't be read fetches one in the same way, without raft: its log goes on from there.
 
-use super::{Fault, Phase, load::Loads, offer::Offer, pieces::Pieces, verification::Verification};
+use super::{Fault, Phase, load::Loads, offer::Offer, pieces::Pieces, verification::VerificationPacer};
 use crate::{
     checkpoint::job::{CheckpointJob, Manifest},
     model::{
@@ -78,7 +78,7 @@ enum Stage {
     /// Pieces are fetched.
     Fetching(Pieces),
     /// The checkpoint thread syncs and verifies.
-    Verifying(Verification),
+    Verifying(VerificationPacer),
     /// raft has the snapshot: a Ready of this turn brings it, or raft has no need of it.
     Stepped,
 }
@@ -268,7 +268,7 @@ impl Receiver {
         let Stage::Fetching(pieces) = &transfer.stage else { return };
         let Some((file, offset)) = pieces.wanted() else {
             let bytes = cx.paced_bytes(self.shard, pieces.fetched_bytes());
-            transfer.stage = Stage::Verifying(Verification::new(bytes, transfer.ticks));
+            transfer.stage = Stage::Verifying(VerificationPacer::new(bytes, transfer.ticks));
             return self.verify_next_part(cx);
         };
         if !pieces.is_writing() {

@@ -14,7 +14,7 @@ const RATE_FACTOR: u64 = 4;
 const ARRIVAL_TICKS_MIN: u64 = 20;
 
 #[derive(Debug)]
-pub(super) struct Verification {
+pub(super) struct VerificationPacer {
     /// Bytes that were read and that no tick has paid for yet.
     owed_bytes: u64,
     is_running: bool,
@@ -22,7 +22,7 @@ pub(super) struct Verification {
     arrival_bytes: u64,
 }
 
-impl Verification {
+impl VerificationPacer {
     /// For files of which so many bytes have arrived in so many ticks.
     pub(super) fn new(bytes: u64, ticks: u64) -> Self {
         Self { owed_bytes: 0, is_running: false, arrival_bytes: bytes / ticks.max(ARRIVAL_TICKS_MIN) }

@@ -149,8 +149,8 @@ impl Requests {
             self.answer_fetched(state, (consensus, machine), cx)?;
         }
         // Most passes are for writes, and have neither.
-        if !self.reads.proven.is_empty() || !self.reads.follower.waiting.is_empty() {
-            self.answer_proven(state, consensus, machine, cx)?;
+        if !self.reads.confirmed.is_empty() || !self.reads.follower.waiting.is_empty() {
+            self.answer_confirmed(state, consensus, machine, cx)?;
         }
         if !self.durable_waits.is_empty() {
             self.answer_durable_waits(state, cx);
@@ -182,7 +182,7 @@ impl Requests {
                 looked_up = self.answer_from(state, &get.read, age_micros, replica, cx);
                 self.cold.fetched.extend(looked_up.is_err().then_some(get));
             } else {
-                self.reads.too_late.push(get.read);
+                self.reads.needs_reconfirmation.push(get.read);
             }
         }
         looked_up
@@ -199,7 +199,7 @@ impl Requests {
         }
     }
 
-    fn answer_proven(
+    fn answer_confirmed(
         &mut self,
         state: &ShardState,
         consensus: &Consensus,
@@ -208,31 +208,33 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let applied = state.applied().0;
         let mut failed = Ok(());
-        for proven in std::mem::take(&mut self.reads.proven) {
+        for confirmed in std::mem::take(&mut self.reads.confirmed) {
             // After a failure of the key index the remaining reads stay queued, for the state that is loaded next.
-            if proven.index > applied || failed.is_err() {
-                self.reads.proven.push(proven);
+            if confirmed.index > applied || failed.is_err() {
+                self.reads.confirmed.push(confirmed);
                 continue;
             }
 
             // The proof serves later bounded reads too.
-            self.reads.fresh_as_of = self.reads.fresh_as_of.max(Some(proven.as_of));
-            match &proven.waiter {
+            self.reads.fresh_as_of = self.reads.fresh_as_of.max(Some(confirmed.as_of));
+            match &confirmed.waiter {
                 Waiter::Probe { from, probe } => {
-                    let index = Some(proven.index);
+                    let index = Some(confirmed.index);
                     cx.send(*from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe: *probe, index });
                 }
-                Waiter::Own(proof) => self.reads.given_proof = self.reads.given_proof.max((*proof, proven.index)),
-                Waiter::Read(read) => match age_if_within(read.consistency, cx.now.micros_since(proven.as_of)) {
+                Waiter::Own(proof) => {
+                    self.reads.last_confirmed = self.reads.last_confirmed.max((*proof, confirmed.index))
+                }
+                Waiter::Read(read) => match age_if_within(read.consistency, cx.now.micros_since(confirmed.as_of)) {
                     Some(age) => failed = self.answer_read(read, Some(age), consensus, machine, cx),
                     None => {
-                        point!(ReadTookTooLongToProve);
+                        point!(ReadConfirmationTooSlow);
                         failed = self.answer_read(&read.as_linearizable(), Some(0), consensus, machine, cx);
                     }
                 },
             }
             if failed.is_err() {
-                self.reads.proven.push(proven);
+                self.reads.confirmed.push(confirmed);
             }
         }
 
@@ -247,13 +249,16 @@ impl Requests {
 
             if let Some(age) = self.age_if_fresh(read.consistency, cx) {
                 failed = self.answer_read(&read, age, consensus, machine, cx);
-            } else if read.is_proven && self.has_proven_state() {
+            } else if read.is_confirmed && self.was_confirmed_current() {
                 point!(ProbeTookTooLong);
                 failed = self.answer_read(&read.as_linearizable(), Some(0), consensus, machine, cx);
             } else {
                 let has_lost_its_probe = read.asked && !is_probing;
-                let queue =
-                    if has_lost_its_probe { &mut self.reads.too_late } else { &mut self.reads.follower.waiting };
+                let queue = if has_lost_its_probe {
+                    &mut self.reads.needs_reconfirmation
+                } else {
+                    &mut self.reads.follower.waiting
+                };
                 queue.push(read);
                 continue;
             }
@@ -323,7 +328,7 @@ impl Requests {
 
         // Scans and watches can be expensive, so they queue for the turn's budget.
         let Target::Key(key, kind) = &read.target else {
-            self.ranges.queue_proven(read.clone(), state.applied().0, as_of(cx.now));
+            self.ranges.queue_confirmed(read.clone(), state.applied().0, as_of(cx.now));
             return Ok(());
         };
 
@@ -417,7 +422,7 @@ impl Requests {
                 // A bounded read has aged while it waited, and may need a new proof.
                 let age_micros = blocked.age_micros(cx.now);
                 if age_micros.is_none() {
-                    self.reads.too_late.push(blocked.read);
+                    self.reads.needs_reconfirmation.push(blocked.read);
                     continue;
                 }
 

@@ -1,7 +1,7 @@
 //! Cuts and snapshots reach a leader's queues through these calls.
 
 use super::{
-    Proof, Requests,
+    ConfirmationId, Requests,
     backups::check_open,
     refusals::{check_leading, elsewhere},
 };
@@ -55,13 +55,13 @@ impl Requests {
     }
 
     /// Has the next round prove that this replica still leads.
-    pub(crate) fn ask_for_proof(&mut self) -> Proof {
-        self.reads.ask_for_proof()
+    pub(crate) fn request_confirmation(&mut self) -> ConfirmationId {
+        self.reads.request_confirmation()
     }
 
     /// Whether that round or a later one has ended, and the state has applied its index.
-    pub(crate) fn is_proven(&self, proof: Proof, machine: &Machine) -> bool {
-        let (given, index) = self.reads.given_proof;
-        given >= proof && machine.applied() >= Some(index)
+    pub(crate) fn is_leadership_confirmed(&self, confirmation: ConfirmationId, machine: &Machine) -> bool {
+        let (given, index) = self.reads.last_confirmed;
+        given >= confirmation && machine.applied() >= Some(index)
     }
 }

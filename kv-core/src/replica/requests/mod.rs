@@ -26,7 +26,7 @@ mod refusals;
 mod topic_waits;
 
 pub use self::admission::OWN_COMMANDS_MAX;
-pub(crate) use self::reads::Proof;
+pub(crate) use self::reads::ConfirmationId;
 use self::{
     blocked::Blocked,
     cold::ColdGets,
@@ -236,7 +236,7 @@ impl Requests {
     }
 
     /// Whether the state was once proven to be current.
-    pub(crate) fn has_proven_state(&self) -> bool {
+    pub(crate) fn was_confirmed_current(&self) -> bool {
         self.reads.fresh_as_of.is_some()
     }
 

@@ -67,7 +67,7 @@ pub(super) fn check_leading(consensus: &Consensus, machine: &Machine, cx: &Conte
     let leads = consensus.leads();
     let has_state = machine.state().is_some();
     let is_disputed = machine.is_disputed();
-    point!(RefusedUnproven if leads && !has_state);
+    point!(RefusedUnverified if leads && !has_state);
     point!(RefusedInDispute if leads && is_disputed);
     if machine.is_quarantined() || (leads && (!has_state || is_disputed)) {
         return Err(not_serving(machine));

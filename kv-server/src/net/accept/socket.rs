@@ -164,7 +164,7 @@ impl Opener {
         })?;
 
         state.set_credentials(
-            self.timed(|| tls.keys().judge(stream.get_ref().1.peer_certificates().unwrap_or_default())),
+            self.timed(|| tls.keys().verify_caller(stream.get_ref().1.peer_certificates().unwrap_or_default())),
         );
         Ok(Opened { stream: Box::new(stream), plain: None })
     }

@@ -111,7 +111,7 @@ impl Keys {
         let expires = certified.cert.iter().filter_map(expiry).min().ok_or_else(|| format!("{name} has no expiry"))?;
         let ends = authority_ends(&files.authorities.certificates()?, &certified.cert);
 
-        let asks: Arc<dyn ClientCertVerifier> = Arc::new(ProofOfKey(Arc::clone(&verifier)));
+        let asks: Arc<dyn ClientCertVerifier> = Arc::new(KeyPossessionVerifier(Arc::clone(&verifier)));
         let of_clients = if clients == ClientCertificates::Off { Arc::new(NoClientAuth) } else { Arc::clone(&asks) };
         Ok(Self {
             for_clients: server_config(&certified, &of_clients, &["h2"]),
@@ -127,7 +127,7 @@ impl Keys {
     }
 
     /// Judges the certificates that a caller has shown in a completed handshake.
-    pub(crate) fn judge(&self, shown: &[CertificateDer<'static>]) -> Credentials {
+    pub(crate) fn verify_caller(&self, shown: &[CertificateDer<'static>]) -> Credentials {
         let Some((own, chain)) = shown.split_first() else { return Credentials::Anonymous };
         match self.verifier.verify_client_cert(own, chain, UnixTime::now()) {
             Ok(_) if names(own, NODE_NAME) => Credentials::Node(own.clone()),
@@ -198,15 +198,15 @@ pub(super) fn server_config(
     Arc::new(config)
 }
 
-/// Checks in the handshake only that a caller has the key of its certificate. [`Keys::judge`] checks the certificate right
+/// Checks in the handshake only that a caller has the key of its certificate. [`Keys::verify_caller`] checks the certificate right
 /// after it, before the first byte of a call is read.
 ///
 /// In TLS 1.3 a caller has finished its handshake before the server sees its certificate. An alert then reaches most gRPC
 /// libraries as a broken connection, and they retry for ever. A refused call says why.
 #[derive(Debug)]
-struct ProofOfKey(Arc<dyn ClientCertVerifier>);
+struct KeyPossessionVerifier(Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for ProofOfKey {
+impl ClientCertVerifier for KeyPossessionVerifier {
     fn client_auth_mandatory(&self) -> bool {
         false
     }

@@ -54,9 +54,9 @@ impl Readiness {
             None => self.check(&shards, lagging_shard(node), is_on_map(node, awaits_others)),
         };
         // Peers that took this node for the member that it replaces have shown that its address is right.
-        let is_address_proven =
+        let is_address_confirmed =
             unready.is_some() && shared.peering.taken_for_member.is_cancelled() && predecessor(node).is_some();
-        let uncalled = why_uncalled(shared, node, &shards, unready.is_some()).filter(|_| !is_address_proven);
+        let uncalled = why_uncalled(shared, node, &shards, unready.is_some()).filter(|_| !is_address_confirmed);
 
         // Clients refuse a bad certificate, and a node that lacks files refuses their writes. So the core hands its
         // leaderships to nodes that serve them.

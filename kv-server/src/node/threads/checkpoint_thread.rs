@@ -50,11 +50,12 @@ pub(crate) fn start(
     stop: Arc<Stop>,
 ) -> std::io::Result<JoinHandle<()>> {
     let written = metrics.own_counter("kv_checkpoint_written_bytes_total", "Bytes written to checkpoint files.");
-    let unproven = metrics.own_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
+    let unverified =
+        metrics.own_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
     let compaction_headroom =
         metrics.own_gauge("kv_disk_merge_bytes", "Free bytes that a merge of the largest replica may need.");
     let measure = move |worker: &Worker, events: &[CheckpointEvent]| {
-        unproven.set(worker.unproven_replicas() as f64);
+        unverified.set(worker.unverified_replicas() as f64);
         for event in events {
             if let CheckpointEvent::CompactionHeadroom { bytes } = event {
                 compaction_headroom.set(*bytes as f64);

@@ -21,7 +21,7 @@ pub struct Problem {
     /// The message for the reader.
     pub what: String,
     /// The operations that prove it, for a terminal. A page draws them instead.
-    pub proof: Option<String>,
+    pub evidence: Option<String>,
 }
 
 /// The kinds of problems. A later one outweighs an earlier one.
@@ -44,7 +44,7 @@ pub enum Kind {
 impl Outcome {
     /// Adds a problem.
     pub fn add(&mut self, kind: Kind, what: String) {
-        self.problems.push(Problem { kind, what, proof: None });
+        self.problems.push(Problem { kind, what, evidence: None });
     }
 
     /// Adds the problems of a history.
@@ -53,8 +53,8 @@ impl Outcome {
             let promise = finding.promise.words();
             match &finding.status {
                 Status::Violated(violated) => {
-                    let proof = Some(text::violation(violated));
-                    self.problems.push(Problem { kind: Kind::Violation, what: promise.to_owned(), proof });
+                    let evidence = Some(text::violation(violated));
+                    self.problems.push(Problem { kind: Kind::Violation, what: promise.to_owned(), evidence });
                 }
                 Status::Undecided(why) => self.add(Kind::Undecided, format!("{promise}: {why}")),
                 Status::Held(_) | Status::NotAsked(_) => {}
@@ -111,6 +111,6 @@ impl Kind {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:<11} {}", self.kind.label(), self.what)?;
-        self.proof.as_ref().map_or(Ok(()), |proof| write!(f, "\n{proof}"))
+        self.evidence.as_ref().map_or(Ok(()), |evidence| write!(f, "\n{evidence}"))
     }
 }

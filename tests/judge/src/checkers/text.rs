@@ -177,7 +177,7 @@ pub fn violation(violated: &Violated) -> String {
     }
     let _ = writeln!(out, "{}.", violated.why);
     if let Some(anomaly) = &violated.anomaly {
-        return out + &proof(anomaly);
+        return out + &describe_anomaly(anomaly);
     }
 
     let _ = writeln!(out, "{}:\n", words::enough(violated.operations.len(), violated.among, ""));
@@ -193,7 +193,7 @@ pub fn violation(violated: &Violated) -> String {
     out
 }
 
-fn proof(anomaly: &Anomaly) -> String {
+fn describe_anomaly(anomaly: &Anomaly) -> String {
     let mut out = String::from("\n");
     for transaction in &anomaly.transactions {
         let _ = writeln!(out, "  {}: {}", transaction.heading(), transaction.words().join(", "));

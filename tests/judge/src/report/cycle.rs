@@ -19,13 +19,13 @@ pub(super) const STYLE: &str = "
 /// The section of one anomaly.
 pub(super) fn section(promise: Promise, anomaly: &Anomaly) -> String {
     let mut edges = anomaly.cycle.iter().zip(&anomaly.sentences);
-    let mut proof = String::new();
+    let mut explanation = String::new();
     for transaction in &anomaly.transactions {
         let steps: Vec<_> = transaction.words().iter().map(|step| format!("<code>{}</code>", escaped(step))).collect();
-        proof +=
+        explanation +=
             &format!("<div class=\"transaction\"><b>{}</b>{}</div>\n", escaped(&transaction.heading()), steps.concat());
         if let Some((dependency, sentence)) = edges.next() {
-            proof += &format!("<div class=\"edge\"><b>{}</b>: {}.</div>\n", name(*dependency), escaped(sentence));
+            explanation += &format!("<div class=\"edge\"><b>{}</b>: {}.</div>\n", name(*dependency), escaped(sentence));
         }
     }
 
@@ -35,7 +35,7 @@ pub(super) fn section(promise: Promise, anomaly: &Anomaly) -> String {
         ("proof cycle", "Each arrow means \"must come before\", so no order fits".to_owned())
     };
     format!(
-        "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{}. {}.</p>\n<div class=\"{class}\">{proof}</div></div>\n",
+        "<div class=\"broken\"><h2>Broken: {}</h2>\n<p>{}. {}.</p>\n<div class=\"{class}\">{explanation}</div></div>\n",
         promise.term(),
         escaped(&anomaly.summary()),
         escaped(&reading)

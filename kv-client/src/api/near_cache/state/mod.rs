@@ -170,12 +170,12 @@ impl State {
 
     /// The answer to a read, if the cache can prove that it is within the bound.
     pub(super) fn read(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Read> {
-        let read = self.proven(key, bound_micros.min(AGE_MICROS_MAX), now);
+        let read = self.read_if_fresh(key, bound_micros.min(AGE_MICROS_MAX), now);
         *(if read.is_some() { &mut self.statistics.hits } else { &mut self.statistics.misses }) += 1;
         read
     }
 
-    fn proven(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Read> {
+    fn read_if_fresh(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Read> {
         let (_, arc) = self.arcs.range(..=ring::position(key)).next_back()?;
         // Both times are rounded down.
         let age_micros = now.micros_since(arc.fresh_as_of?) + 1;

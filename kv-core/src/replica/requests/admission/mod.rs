@@ -68,7 +68,7 @@ impl Requests {
             consistency,
             deadline,
             asked: false,
-            is_proven: false,
+            is_confirmed: false,
             misses: 0,
         };
 

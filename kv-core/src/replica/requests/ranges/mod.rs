@@ -80,17 +80,17 @@ struct RangeRead {
     /// It is answered after so many even without changes.
     ticks_max: u64,
     /// The proof that the state is as new as the request.
-    proof: Proof,
+    confirmation: ConfirmationState,
 }
 
 /// A watch needs a proof only if its place is ahead of the state. Either the replica lags, or a restore has lost the
 /// place.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Proof {
+enum ConfirmationState {
     NotNeeded,
     /// A follower waits for a probe that it has sent after this time.
     Awaited(Time),
-    Given,
+    Confirmed,
 }
 
 impl Ranges {
@@ -115,8 +115,15 @@ impl Ranges {
     }
 
     /// Queues a read for which the state at this index is proven to be new enough.
-    pub(super) fn queue_proven(&mut self, read: Read, index: LogIndex, as_of: Option<Time>) {
-        self.queue.push_back(RangeRead { read, index, as_of, ticks: 0, ticks_max: 0, proof: Proof::Given });
+    pub(super) fn queue_confirmed(&mut self, read: Read, index: LogIndex, as_of: Option<Time>) {
+        self.queue.push_back(RangeRead {
+            read,
+            index,
+            as_of,
+            ticks: 0,
+            ticks_max: 0,
+            confirmation: ConfirmationState::Confirmed,
+        });
     }
 
     /// Queues a request for the changes behind a revision. It needs no proof.
@@ -132,7 +139,7 @@ impl Ranges {
             as_of: None,
             ticks: 0,
             ticks_max,
-            proof: Proof::NotNeeded,
+            confirmation: ConfirmationState::NotNeeded,
         });
     }
 
@@ -218,7 +225,7 @@ impl Ranges {
             }
             // A read that has waited for a fetch may have passed its bound on age meanwhile.
             if range.read.misses > 0 && age_after_fetch(&range.read, range.as_of, cx.now).is_none() {
-                reads.too_late.push(range.read);
+                reads.needs_reconfirmation.push(range.read);
                 continue;
             }
 
@@ -295,7 +302,7 @@ impl Ranges {
             // A place ahead of the state may only mean that this replica lags. The watch is told that it has lost its
             // place only after the state is proven to be current.
             let fit = state.header().fit(request.generation, after);
-            if fit == Fit::NotYet && range.proof != Proof::Given {
+            if fit == Fit::NotYet && range.confirmation != ConfirmationState::Confirmed {
                 return Ok(None);
             }
             if fit != Fit::Yes || !add_changes(&mut told, request, &machine.history, after, cx.budget.scan_bytes_mut())

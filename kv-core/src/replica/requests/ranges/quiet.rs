@@ -157,7 +157,7 @@ mod tests {
     use super::*;
     use crate::{
         model::types::{LogIndex, RequestId},
-        replica::requests::{ranges::Proof, reads::Read},
+        replica::requests::{ranges::ConfirmationState, reads::Read},
         routing::watch::ChangesRequest,
         turn::io::Consistency,
     };
@@ -174,10 +174,17 @@ mod tests {
             consistency: Consistency::Stale,
             deadline: Time(2 * ticks_max),
             asked: false,
-            is_proven: false,
+            is_confirmed: false,
             misses: 0,
         };
-        RangeRead { read, index: LogIndex(0), as_of: None, ticks: 0, ticks_max, proof: Proof::NotNeeded }
+        RangeRead {
+            read,
+            index: LogIndex(0),
+            as_of: None,
+            ticks: 0,
+            ticks_max,
+            confirmation: ConfirmationState::NotNeeded,
+        }
     }
 
     fn ids(ranges: Vec<RangeRead>) -> Vec<u64> {

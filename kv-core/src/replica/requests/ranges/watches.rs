@@ -12,7 +12,7 @@
 
 use std::collections::VecDeque;
 
-use super::{Proof, RangeRead, quiet::QuietWatches};
+use super::{ConfirmationState, RangeRead, quiet::QuietWatches};
 use crate::{
     model::{
         error::{Error, ErrorKind},
@@ -179,7 +179,7 @@ impl Watches {
         if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
             // The place fits for as long as this process runs, wherever the request moves.
             request.generation = None;
-            range.proof = Proof::NotNeeded;
+            range.confirmation = ConfirmationState::NotNeeded;
             debug_assert_eq!(self.quiet.revision(), state.revision(), "watches are woken before any range is read");
             return self.quiet.insert(range);
         } else if consensus.leads() {
@@ -187,8 +187,8 @@ impl Watches {
             // gets it by a round, and a follower by its next probe.
             let read = Read { consistency: Consistency::Linearizable, ..range.read };
             return reads.waiting.push(Waiter::Read(read));
-        } else if range.proof == Proof::NotNeeded {
-            range.proof = Proof::Awaited(cx.now);
+        } else if range.confirmation == ConfirmationState::NotNeeded {
+            range.confirmation = ConfirmationState::Awaited(cx.now);
         }
         self.ahead.push(range);
     }
@@ -240,18 +240,19 @@ impl Watches {
             self.renew_places(queue, &machine.history, state.revision());
         }
 
-        let unproven_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
+        let unconfirmed_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
         let mut ended = self.quiet.tick();
         if !is_recent {
-            ended.extend(self.quiet.take_aged(unproven_ticks_max));
+            ended.extend(self.quiet.take_aged(unconfirmed_ticks_max));
         }
         ended.extend(self.ahead.extract_if(.., |range| {
             range.ticks += 1;
-            if matches!(range.proof, Proof::Awaited(since) if fresh_as_of > Some(since)) {
-                range.proof = Proof::Given;
+            if matches!(range.confirmation, ConfirmationState::Awaited(since) if fresh_as_of > Some(since)) {
+                range.confirmation = ConfirmationState::Confirmed;
             }
-            let can_prove = range.proof == Proof::Given || (range.proof != Proof::NotNeeded && consensus.leads());
-            can_prove || range.ticks >= range.ticks_max.min(unproven_ticks_max)
+            let can_confirm = range.confirmation == ConfirmationState::Confirmed
+                || (range.confirmation != ConfirmationState::NotNeeded && consensus.leads());
+            can_confirm || range.ticks >= range.ticks_max.min(unconfirmed_ticks_max)
         }));
 
         for range in ended {

@@ -45,7 +45,7 @@ pub(super) struct Read {
     /// A probe was sent for it.
     pub(super) asked: bool,
     /// That probe, or a later one, has proven the state.
-    pub(super) is_proven: bool,
+    pub(super) is_confirmed: bool,
     /// How often its lookup has missed.
     pub(super) misses: u8,
 }
@@ -74,12 +74,12 @@ pub(super) enum Waiter {
     /// Another replica's probe.
     Probe { from: NodeId, probe: u64 },
     /// The replica's own request, for a snapshot or a backup. No lease proves it.
-    Own(Proof),
+    Own(ConfirmationId),
 }
 
 /// The number of such a request. The proof of a later one holds for it too.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Proof(u64);
+pub(crate) struct ConfirmationId(u64);
 
 /// The reads of one replica.
 #[derive(Debug, Default)]
@@ -98,18 +98,18 @@ pub(super) struct Reads {
     /// The rounds under way are to be resent.
     must_resend: bool,
     /// Proven, and not answered yet.
-    pub(super) proven: Vec<Proven>,
+    pub(super) confirmed: Vec<ConfirmedRead>,
     /// Reads of bounded age whose proof was lost, or has grown too old: they get a new one from the next tick on.
-    pub(super) too_late: Vec<Read>,
+    pub(super) needs_reconfirmation: Vec<Read>,
     /// The term in which the rounds were sent.
     term: Term,
     /// The state is at least as new as everything acknowledged before this time. A round or a probe has proven that.
     pub(super) fresh_as_of: Option<Time>,
     /// At a replica that does not lead.
     pub(super) follower: FollowerReads,
-    asked_proof: Proof,
+    last_requested: ConfirmationId,
     /// The last of the replica's own requests that is proven, with the proven index.
-    pub(super) given_proof: (Proof, LogIndex),
+    pub(super) last_confirmed: (ConfirmationId, LogIndex),
 }
 
 /// A round under way.
@@ -126,7 +126,7 @@ struct Round {
 
 /// The proof of a round: at this index the state was as new as the moment at which the round began.
 #[derive(Debug)]
-pub(super) struct Proven {
+pub(super) struct ConfirmedRead {
     pub(super) index: LogIndex,
     pub(super) as_of: Time,
     pub(super) waiter: Waiter,
@@ -137,9 +137,9 @@ impl Reads {
     pub(super) fn len(&self) -> usize {
         self.waiting.len()
             + self.probes.len()
-            + self.proven.len()
+            + self.confirmed.len()
             + self.follower.waiting.len()
-            + self.too_late.len()
+            + self.needs_reconfirmation.len()
             + self.rounds.iter().map(|round| round.waiters.len()).sum::<usize>()
     }
 
@@ -153,8 +153,8 @@ impl Reads {
         for round in &mut self.rounds {
             round.waiters.retain(&mut waiter);
         }
-        self.proven.retain(|proven| waiter(&proven.waiter));
-        self.too_late.retain(&mut keep);
+        self.confirmed.retain(|confirmed| waiter(&confirmed.waiter));
+        self.needs_reconfirmation.retain(&mut keep);
         self.follower.waiting.retain(keep);
     }
 
@@ -167,7 +167,7 @@ impl Reads {
             Waiter::Read(read) => Some(read),
             Waiter::Probe { .. } | Waiter::Own(_) => None,
         });
-        for read in reads.chain(&mut self.follower.waiting).chain(&mut self.too_late) {
+        for read in reads.chain(&mut self.follower.waiting).chain(&mut self.needs_reconfirmation) {
             read.deadline = read.deadline.minus_micros(micros);
         }
     }
@@ -175,8 +175,11 @@ impl Reads {
     /// Each tick: rounds that were not answered within a heartbeat's time are resent, since messages may have been
     /// lost. Reads for which all answers came too late wait for newer ones.
     pub(super) fn tick(&mut self, heartbeat_ticks: u64, leads: bool) {
-        let again =
-            std::mem::take(&mut self.too_late).into_iter().map(|read| Read { asked: false, is_proven: false, ..read });
+        let again = std::mem::take(&mut self.needs_reconfirmation).into_iter().map(|read| Read {
+            asked: false,
+            is_confirmed: false,
+            ..read
+        });
         if leads {
             self.waiting.extend(again.map(Waiter::Read));
         } else {
@@ -189,14 +192,14 @@ impl Reads {
     /// Role or term changed: earlier rounds and indexes prove nothing any more.
     pub(super) fn start_again(&mut self) {
         point!(ReadAskedAgain if !self.rounds.is_empty());
-        point!(ReadProvenAskedAgain if !self.proven.is_empty());
+        point!(ConfirmedReadRetried if !self.confirmed.is_empty());
         self.recognised.clear();
         self.lease.end();
         // The next leader is probed at once, and no read waits for an index that an earlier one has told.
         self.follower.forget_probe();
         let asked: Vec<Waiter> = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.waiters).collect();
-        let proven = std::mem::take(&mut self.proven).into_iter().map(|proven| proven.waiter);
-        for waiter in asked.into_iter().chain(proven) {
+        let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|confirmed| confirmed.waiter);
+        for waiter in asked.into_iter().chain(confirmed) {
             match waiter {
                 Waiter::Probe { from, probe } => {
                     self.probes.entry(from).or_insert(probe);
@@ -225,15 +228,15 @@ impl Reads {
     ///
     /// Such requests have no deadline, and would pile up while the log stalls. So the new one replaces the earlier ones,
     /// for which its proof holds too. The oldest proven one stays, or a stream of requests could put off every answer.
-    pub(super) fn ask_for_proof(&mut self) -> Proof {
+    pub(super) fn request_confirmation(&mut self) -> ConfirmationId {
         let is_own = |waiter: &Waiter| matches!(waiter, Waiter::Own(_));
         let mut is_oldest = true;
         self.waiting.retain(|waiter| !is_own(waiter));
-        self.proven.retain(|proven| !is_own(&proven.waiter) || std::mem::take(&mut is_oldest));
+        self.confirmed.retain(|confirmed| !is_own(&confirmed.waiter) || std::mem::take(&mut is_oldest));
 
-        self.asked_proof.0 += 1;
-        self.waiting.push(Waiter::Own(self.asked_proof));
-        self.asked_proof
+        self.last_requested.0 += 1;
+        self.waiting.push(Waiter::Own(self.last_requested));
+        self.last_requested
     }
 
     /// Whether a probe of this replica is under way.
@@ -250,8 +253,8 @@ impl Reads {
     pub(super) fn is_idle(&self) -> bool {
         self.has_none_waiting()
             && self.rounds.is_empty()
-            && self.proven.is_empty()
-            && self.too_late.is_empty()
+            && self.confirmed.is_empty()
+            && self.needs_reconfirmation.is_empty()
             && self.follower.waiting.is_empty()
             && !self.is_probing()
     }
@@ -294,7 +297,7 @@ impl Reads {
             point!(ReadByLease);
             cx.outbox.rounds.count_leased(waiters.len());
             assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
-            self.prove(consensus.commit(), acknowledged, cx.now, std::mem::take(&mut waiters));
+            self.confirm(consensus.commit(), acknowledged, cx.now, std::mem::take(&mut waiters));
 
             // A lease that runs low is renewed by a round without reads, unless a round is under way already.
             if left == Left::Much || !self.rounds.is_empty() {
@@ -359,7 +362,7 @@ impl Reads {
         };
         if !consensus.leads() || consensus.term() != self.term {
             // The answer is for a leadership that has ended, and proves nothing about the present one.
-            point!(RoundOfThePastProven);
+            point!(StaleRoundConfirmed);
             return Ok(false);
         }
         // An answer counts for its round and those before it. A later round may have begun after the voter's answer.
@@ -378,31 +381,31 @@ impl Reads {
         assert!(consensus.leads() && consensus.term() == self.term, "answers count only in the term of their round");
         assert!(consensus.has_committed_in_term(), "a leader's commit index is current only after its first commit");
 
-        let mut has_proven = false;
+        let mut has_confirmed = false;
 
         // An answer counts for all earlier rounds too. So the first round without a majority ends the search.
         while let Some(round) = self.rounds.front() {
             let recognised = &self.recognised;
-            let is_proven = consensus.configuration().is_majority(|replica| {
+            let is_confirmed = consensus.configuration().is_majority(|replica| {
                 replica == consensus.id() || recognised.get(&replica).is_some_and(|last| *last >= round.number)
             });
-            if !is_proven {
+            if !is_confirmed {
                 break;
             }
 
-            has_proven = true;
+            has_confirmed = true;
             let Some(Round { began_at: as_of, index, waiters, .. }) = self.rounds.pop_front() else { break };
-            self.prove(index, acknowledged, as_of, waiters);
+            self.confirm(index, acknowledged, as_of, waiters);
         }
-        has_proven
+        has_confirmed
     }
 
     /// This replica led at `as_of`, and had committed up to `index`.
-    fn prove(&mut self, index: LogIndex, acknowledged: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
+    fn confirm(&mut self, index: LogIndex, acknowledged: LogIndex, as_of: Time, waiters: Vec<Waiter>) {
         point!(ReadWaitedForAsync if acknowledged > index);
         // A caller that was told "accepted" must read its write, which may not be committed yet.
         let index = index.max(acknowledged);
-        self.proven.extend(waiters.into_iter().map(|waiter| Proven { index, as_of, waiter }));
+        self.confirmed.extend(waiters.into_iter().map(|waiter| ConfirmedRead { index, as_of, waiter }));
     }
 }
 
@@ -414,12 +417,12 @@ mod tests {
     fn of_own_requests_that_wait_for_a_stalled_log_only_the_oldest_and_the_newest_stay() {
         let mut reads = Reads::default();
         for index in 1..=10 {
-            reads.ask_for_proof();
+            reads.request_confirmation();
             let waiters = std::mem::take(&mut reads.waiting);
-            reads.prove(LogIndex(index), LogIndex(0), Time::default(), waiters);
+            reads.confirm(LogIndex(index), LogIndex(0), Time::default(), waiters);
         }
 
-        let indexes: Vec<_> = reads.proven.iter().map(|proven| proven.index).collect();
+        let indexes: Vec<_> = reads.confirmed.iter().map(|confirmed| confirmed.index).collect();
         assert_eq!(indexes, [LogIndex(1), LogIndex(10)]);
     }
 }

@@ -49,7 +49,7 @@ impl FollowerReads {
             point!(ProbeWaitedForApply);
             return None;
         }
-        self.waiting.iter_mut().for_each(|read| read.is_proven |= read.asked);
+        self.waiting.iter_mut().for_each(|read| read.is_confirmed |= read.asked);
         self.probe.take().map(|probe| probe.asked_at)
     }
 
@@ -112,7 +112,7 @@ impl FollowerReads {
         match index {
             Some(index) => probe.index = Some(index),
             None => {
-                point!(ProbeInVain);
+                point!(ProbeNotConfirmed);
                 probe.in_vain = true;
             }
         }

@@ -18,7 +18,7 @@ use fastrand::Rng;
 use kv_core::{
     backup::{
         BACKUP_DIRECTORY, BackupAnswer, BackupDiff, BackupReader, BackupRequest, BackupShard, BackupStep, Call, Cut,
-        CutId, Difference, FileCheck, FileDescription, FileSource, HOLD_MICROS_MIN, OfferedFiles,
+        CutId, Difference, FileDescription, FileHashVerifier, FileSource, HOLD_MICROS_MIN, OfferedFiles,
     },
     disk::DiskError,
     error::{Error, ErrorKind},
@@ -181,7 +181,7 @@ impl Running {
             copy.read.extend_from_slice(&piece);
             let file = &copy.offer.files[copy.file];
             if copy.read.len() as u64 >= file.bytes {
-                let mut check = FileCheck::new(file);
+                let mut check = FileHashVerifier::new(file);
                 check.take(&copy.read);
                 if !check.is_whole() {
                     return Err(Error::not_applied(ErrorKind::Corrupt, "a file has rotted on its node"));

@@ -177,8 +177,9 @@ impl World {
                 let Some(status) = machine.shard_status(shard) else { continue };
                 // A leader that is cut off may keep its role for a while, without knowing that it serves no client.
                 if status.role == Role::Leader && !self.is_away(node) {
-                    let proven = status.live && status.applied >= status.last_index && status.last_term == status.term;
-                    leaders.push((status.term, node, proven));
+                    let verified =
+                        status.live && status.applied >= status.last_index && status.last_term == status.term;
+                    leaders.push((status.term, node, verified));
                 }
             }
             if leaders.len() != 1 || !leaders[0].2 {

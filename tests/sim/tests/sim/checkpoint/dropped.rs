@@ -96,7 +96,7 @@ fn a_crash_at_any_step_of_a_drop_leaves_the_right_state_and_its_compaction_due()
 
         uncompacted += usize::from(bench.tree() != kept);
         assert!(bench.scrub(8).is_empty());
-        assert!(bench.worker.is_proven(REPLICA));
+        assert!(bench.worker.is_verified(REPLICA));
         assert_eq!((bench.tree(), bench.checkpoint_files().len()), (kept.clone(), 1));
     }
 
@@ -137,6 +137,6 @@ fn a_compaction_deletes_nothing_on_a_wrong_sum() {
     let dropped = summed(&mut leader.bench).unwrap();
     let before = leader.bench.tree();
     leader.checkpoint(&[Command::Drop(Box::new(DroppedChild { sum: dropped.sum ^ 1, ..dropped }))]);
-    assert!(!leader.bench.worker.is_proven(REPLICA));
+    assert!(!leader.bench.worker.is_verified(REPLICA));
     assert_eq!(leader.bench.tree(), before);
 }

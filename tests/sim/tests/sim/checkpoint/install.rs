@@ -204,7 +204,7 @@ fn a_crash_at_any_step_leaves_the_old_state_or_once_it_is_logged_the_new() {
 }
 
 #[test]
-pub(crate) fn files_that_were_fetched_again_and_never_proven_are_not_taken_for_those_that_the_log_names() {
+pub(crate) fn refetched_unverified_files_are_not_mistaken_for_those_that_the_log_names() {
     let history = history();
     let (mut sender, _) = pair(&history);
     let manifest = offer(&mut sender, STREAM).unwrap();
@@ -446,7 +446,7 @@ fn a_later_stream_sends_only_what_is_lacking_and_one_of_other_files_what_they_do
 }
 
 #[test]
-fn what_was_left_is_not_swept_away_by_a_load_and_is_proven_before_it_is_relied_on() {
+fn leftover_files_survive_a_load_and_are_verified_before_use() {
     let history = history();
     let (mut sender, mut receiver) = pair(&history);
     let manifest = offer(&mut sender, STREAM).unwrap();

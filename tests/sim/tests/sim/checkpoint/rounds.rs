@@ -71,7 +71,7 @@ fn the_first_round_reads_the_base_once_and_the_second_neither_reads_nor_writes_i
     let loaded = round.load();
     let work = round.receiver.disk.take_counters();
     assert!(work.bytes_read + work.bytes_written < base_bytes / 5, "{work:?}");
-    assert!(round.receiver.worker.is_proven(REPLICA));
+    assert!(round.receiver.worker.is_verified(REPLICA));
     round.receiver.check(&round.history, loaded);
 }
 

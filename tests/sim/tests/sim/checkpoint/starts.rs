@@ -24,15 +24,15 @@ fn start(bench: Bench, history: &History) -> (Bench, u64) {
 }
 
 #[test]
-fn a_start_reads_only_the_ends_of_files_and_the_proof_reads_the_rest() {
+fn a_start_reads_only_the_ends_of_files_and_verification_reads_the_rest() {
     let history = History::new(41, 5, 200, 400);
     let mut bench = Bench::found(&history);
     bench.write(&history, 1..=5);
     let (mut bench, read) = start(bench, &history);
     assert!(read < bench.disk.bytes_used() / 100, "{read}");
-    assert_eq!(bench.worker.unproven_replicas(), 1);
+    assert_eq!(bench.worker.unverified_replicas(), 1);
     assert!(bench.scrub(5).is_empty());
-    assert!(bench.worker.is_proven(REPLICA));
+    assert!(bench.worker.is_verified(REPLICA));
 
     let all = bench.disk.bytes_used();
     let mut rebuilt_alone = 0;
@@ -59,7 +59,7 @@ fn indexes_of_a_larger_budget_are_rebuilt() {
 }
 
 #[test]
-fn rot_that_a_start_does_not_see_is_never_served_or_merged_and_the_proof_finds_it() {
+fn corruption_missed_at_startup_is_never_served_or_compacted_and_verification_finds_it() {
     let fill = |from: usize| (from..from + 30).map(|key| (key, Some(300))).collect();
     let history = History::of(&(0..=COMPACTION_WIDTH).map(|number| fill(30 * number)).collect::<Vec<_>>());
     let mut whole = Bench::found(&history);

@@ -10,7 +10,7 @@ use kv_core::{
         Durability, Epoch, Incarnation, Key, LogIndex, LogTime, MapVersion, NodeId, Position, ReplicaId, Revision,
         Sequence, SessionId, ShardId, Ttl, UserId, Value,
     },
-    users::{AuditEvent, Proof, Rights, TokenHash, User, UserChange, UserStoreCommand, Users},
+    users::{AuditEvent, Credential, Rights, TokenHash, User, UserChange, UserStoreCommand, Users},
 };
 
 pub(super) fn record(members: u64, shards: u32) -> FoundingRecord {
@@ -180,11 +180,12 @@ pub(super) fn users() -> Users {
 }
 
 pub(super) fn user_commands() -> Vec<Command> {
-    let proof = || Proof::Certificate("app".to_owned());
-    let records = user_changes().map(|change| UserStoreCommand::Record(proof(), AuditEvent::default(), Some(change)));
+    let credential = || Credential::Certificate("app".to_owned());
+    let records =
+        user_changes().map(|change| UserStoreCommand::Record(credential(), AuditEvent::default(), Some(change)));
     let all = records
         .into_iter()
-        .chain([UserStoreCommand::Restore(users().into()), UserStoreCommand::Read(Proof::Token(TOKEN), 1)]);
+        .chain([UserStoreCommand::Restore(users().into()), UserStoreCommand::Read(Credential::Token(TOKEN), 1)]);
     all.map(|command| Command::Cluster(ClusterCommand::UserStore(command.into()).into()))
         .chain([Command::OpenSession(UserId(5))])
         .collect()

@@ -138,9 +138,9 @@ async fn prepare(session: &Session, store: &Store, client: &Client, wanted: &Res
         }
     }
 
-    let proving =
+    let verifying =
         async { if wanted.skip_damaged { store.salvage(&backup).await } else { store.verify(&backup).await } };
-    let verified = session.follow(proving).await?;
+    let verified = session.follow(verifying).await?;
     let is_foreign = cluster != backup.cluster;
     let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
     let state = if verified.left_out().is_empty() { "is whole" } else { "is damaged, but has whole shards" };

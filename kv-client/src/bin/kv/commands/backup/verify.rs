@@ -40,14 +40,14 @@ pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Re
     let mut errors = Vec::new();
     for backup in backups {
         let id = backup.as_ref().ok().filter(|_| wanted.at.is_none()).map(|backup| backup.id.clone());
-        match session.follow(prove(&store, backup, wanted.reading.has_identity())).await {
+        match session.follow(verify_backup(&store, backup, wanted.reading.has_identity())).await {
             Err(Error::Store(_)) if is_removed(&store, id.as_deref()).await => {
                 eprintln!("kv: backup {} was removed meanwhile", id.unwrap_or_default());
             }
             Ok((backup, keys)) if output.format == Format::Json => whole.push(json!({ "id": backup.id, "keys": keys })),
             Ok((backup, keys)) => {
-                let proven = keys.map_or_else(|| "hashes only; its content needs --identity".to_owned(), counted);
-                output.line(format!("OK  {}: {proven}", name(&backup)))?;
+                let verification = keys.map_or_else(|| "hashes only; its content needs --identity".to_owned(), counted);
+                output.line(format!("OK  {}: {verification}", name(&backup)))?;
             }
             Err(error @ (Error::Damaged(_) | Error::Invalid(_))) => errors.push(error),
             Err(error) => return end([errors, vec![error]].concat(), ""),
@@ -62,7 +62,7 @@ pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Re
 }
 
 /// Returns the backup with the number of its keys, unless only its hashes can be proven.
-async fn prove(
+async fn verify_backup(
     store: &Store,
     backup: Result<Backup, Error>,
     has_identity: bool,

@@ -80,7 +80,7 @@ impl World {
             self.give(node, Input::Checkpoint(Box::new(event)));
         }
 
-        self.note_proofs(node);
+        self.record_verifications(node);
         if !idle {
             self.fill_disk_during_compaction(node);
             self.schedule_step(node);

@@ -129,7 +129,7 @@ pub struct Process {
     log: Log<SimLogDisk>,
     pub(crate) worker: Worker,
     /// The shards whose state is loaded, but whose files may not have been read yet.
-    pub(crate) unproven: Vec<ShardId>,
+    pub(crate) unverified: Vec<ShardId>,
     /// The inputs that wait for the next turn.
     pub inbox: Inbox<Input>,
     /// The batch that the log is writing.
@@ -343,7 +343,7 @@ impl Machine {
             store,
             log,
             worker,
-            unproven: Vec::new(),
+            unverified: Vec::new(),
             inbox: Inbox::new(plan.inbox),
             writing: None,
             writing_since: now,

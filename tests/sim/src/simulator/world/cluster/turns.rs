@@ -181,8 +181,8 @@ impl World {
                 self.note(node, || Note::StateLost(*shard));
             }
             Notice::Verified { shard, .. } => {
-                self.machines[node].process.iter_mut().for_each(|process| process.unproven.push(*shard));
-                self.note_proofs(node);
+                self.machines[node].process.iter_mut().for_each(|process| process.unverified.push(*shard));
+                self.record_verifications(node);
                 self.note(node, || Note::Verified(*shard));
             }
 

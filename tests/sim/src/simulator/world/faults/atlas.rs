@@ -131,7 +131,7 @@ impl Atlas {
     }
 
     /// Notes that a start of the node has proven the replica's state.
-    pub fn proven(&mut self, node: usize, shard: ShardId, start: u64) {
+    pub fn record_verified(&mut self, node: usize, shard: ShardId, start: u64) {
         if self.files.get(&(node, shard)).is_some_and(|damaged| *damaged < start) {
             self.files.remove(&(node, shard));
         }
@@ -191,14 +191,14 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_state_is_proven_by_no_start_before_it_is_right_again() {
+    fn a_diverged_state_is_not_verified_until_it_is_repaired() {
         let mut atlas = atlas(3, 3);
         assert!(atlas.admits_wrong_state(0, ShardId(1)));
         assert!(atlas.admits_files(0, ShardId(1), 3));
-        atlas.proven(0, ShardId(1), 9);
+        atlas.record_verified(0, ShardId(1), 9);
         assert!(!atlas.admits_files(1, ShardId(1), 9));
         atlas.is_right_again(0, ShardId(1), 9);
-        atlas.proven(0, ShardId(1), 10);
+        atlas.record_verified(0, ShardId(1), 10);
         assert!(atlas.admits_files(1, ShardId(1), 9));
     }
 
@@ -214,15 +214,15 @@ mod tests {
     }
 
     #[test]
-    fn what_a_later_start_has_proven_is_whole_again() {
+    fn a_replica_verified_by_a_later_start_is_intact_again() {
         let mut atlas = atlas(3, 3);
         assert!(atlas.admits_files(0, ShardId(1), 4));
-        atlas.proven(0, ShardId(1), 4);
+        atlas.record_verified(0, ShardId(1), 4);
         assert!(atlas.has_damaged_files(0, ShardId(1)));
         assert!(!atlas.has_damaged_files(0, ShardId(2)));
         assert!(!atlas.admits_files(1, ShardId(1), 9));
         assert!(!atlas.has_damaged_files(1, ShardId(1)));
-        atlas.proven(0, ShardId(1), 5);
+        atlas.record_verified(0, ShardId(1), 5);
         assert!(!atlas.has_damaged_files(0, ShardId(1)));
         assert!(atlas.admits_files(1, ShardId(1), 9));
     }

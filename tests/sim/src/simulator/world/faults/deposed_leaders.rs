@@ -116,9 +116,9 @@ struct Spell {
     /// Whether the messages that the leader must not hear arrive when the period ends; otherwise they are lost.
     is_held: bool,
     /// The longest delay of the leader's questions for a proof of leadership, in microseconds.
-    questions_late_micros: u64,
+    confirmation_request_delay_micros: u64,
     /// The longest delay of the answers to them, in microseconds.
-    answers_late_micros: u64,
+    confirmation_response_delay_micros: u64,
     /// Percentage of these answers that are lost.
     answers_lost_percent: u32,
     /// The time between two steps of the direct callers, in microseconds.
@@ -181,12 +181,14 @@ impl Spell {
                 }
             }
             PeerMessage::LeadershipAsk { .. } if from == self.node && now >= self.cut_off_at => Turn::Lost,
-            PeerMessage::LeadershipAsk { .. } if from == self.node => late(&mut self.rng, self.questions_late_micros),
+            PeerMessage::LeadershipAsk { .. } if from == self.node => {
+                late(&mut self.rng, self.confirmation_request_delay_micros)
+            }
             PeerMessage::LeadershipAnswer { .. } if to == self.node => {
                 if self.rng.u32(..100) < self.answers_lost_percent {
                     return Turn::Lost;
                 }
-                late(&mut self.rng, self.answers_late_micros)
+                late(&mut self.rng, self.confirmation_response_delay_micros)
             }
             _ => Turn::AsItWas,
         }
@@ -254,8 +256,8 @@ impl World {
             cut_off_at,
             timeout_now_late_micros,
             is_held: rng.bool(),
-            questions_late_micros: late(&mut rng),
-            answers_late_micros: late(&mut rng),
+            confirmation_request_delay_micros: late(&mut rng),
+            confirmation_response_delay_micros: late(&mut rng),
             answers_lost_percent: lost[rng.usize(..3)],
             period: rng.u64(2_000..40_000),
             reads: 0,

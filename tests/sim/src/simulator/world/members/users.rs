@@ -12,7 +12,9 @@ use kv_core::{
     disk::{DiskError, DiskErrorKind},
     level::Level,
     types::UserId,
-    users::{AuditEvent, Proof, Rights, TokenHash, User, UserChange, UserStoreCommand, Users, load_users, store_users},
+    users::{
+        AuditEvent, Credential, Rights, TokenHash, User, UserChange, UserStoreCommand, Users, load_users, store_users,
+    },
 };
 
 use super::{MemberEvent, World, operator::AdminOperation};
@@ -66,7 +68,7 @@ impl UserChanges {
             None => UserChange::Enable(user("admin"), Vec::new()),
         };
         let by = revoked.filter(|_| kind == 3).map_or("admin", String::as_str);
-        UserStoreCommand::Record(Proof::Certificate(by.to_owned()), AuditEvent::default(), Some(change))
+        UserStoreCommand::Record(Credential::Certificate(by.to_owned()), AuditEvent::default(), Some(change))
     }
 }
 
@@ -95,7 +97,7 @@ impl World {
 
     /// The cluster has carried out an operation.
     pub(super) fn users_changed(&mut self, command: &UserStoreCommand) {
-        let UserStoreCommand::Record(Proof::Certificate(by), _, Some(change)) = command else { return };
+        let UserStoreCommand::Record(Credential::Certificate(by), _, Some(change)) = command else { return };
         let operations = &mut self.membership.users;
         match change {
             _ if operations.revoked.contains(by) => {

@@ -131,12 +131,12 @@ impl Model {
     }
 
     /// A read round that began after the release succeeds. An older node commits an empty entry, which proves the same.
-    pub(super) fn prove(&self, state: &mut State, shard: usize) -> Option<()> {
+    pub(super) fn confirm_leadership(&self, state: &mut State, shard: usize) -> Option<()> {
         let shard = &mut state.shards[shard];
         require(shard.addressee().stage == Stage::Released)?;
-        require(shard.deposed.is_none() || self.has(Fault::NoProof))?;
+        require(shard.deposed.is_none() || self.has(Fault::NoLeadershipConfirmation))?;
 
-        shard.addressee().stage = Stage::Proven;
+        shard.addressee().stage = Stage::Confirmed;
         Some(())
     }
 
@@ -145,7 +145,7 @@ impl Model {
         let is_snapshot = self.scenario.modes[shard] == Mode::Snapshot;
         let leader = *state.shards[shard].addressee();
         require(state.is_hold_answered && state.shards[shard].reported.is_none())?;
-        require(leader.stage >= if is_snapshot { Stage::Proven } else { Stage::Held })?;
+        require(leader.stage >= if is_snapshot { Stage::Confirmed } else { Stage::Held })?;
 
         let index = match self.fault {
             Some(Fault::PinsBeforeTheCutIndex) => leader.cut_index.min(leader.commit),
@@ -161,8 +161,8 @@ impl Model {
     }
 
     /// A leader answers a backup's `Prove`.
-    pub(super) fn confirm(&self, state: &mut State, shard: usize) -> Option<()> {
-        let needed = if self.has(Fault::ProveOvertakesRelease) { Stage::Held } else { Stage::Proven };
+    pub(super) fn answer_confirmation(&self, state: &mut State, shard: usize) -> Option<()> {
+        let needed = if self.has(Fault::ConfirmationOvertakesRelease) { Stage::Held } else { Stage::Confirmed };
         require(!state.shards[shard].is_confirmed && state.shards[shard].addressee().stage >= needed)?;
         require(self.have_all_reported(state))?;
 

@@ -54,7 +54,7 @@ pub(super) enum Fault {
     GrownLogPasses,
     AnyTicketPasses,
     AnyTermPasses,
-    NoProof,
+    NoLeadershipConfirmation,
     PinsBeforeTheCutIndex,
     PinsAfterTheCutIndex,
     PinsUncommittedEntries,
@@ -63,7 +63,7 @@ pub(super) enum Fault {
     NoLockCommits,
     EveryLockCommits,
     /// A leader answers the client's `Prove` although `Release` has not reached it.
-    ProveOvertakesRelease,
+    ConfirmationOvertakesRelease,
 }
 
 impl Scenario {

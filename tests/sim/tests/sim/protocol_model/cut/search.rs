@@ -74,7 +74,10 @@ impl Model {
 
         for shard in 0..scenario.shards.len() + usize::from(!scenario.split.is_empty()) {
             steps.extend([Step::Commit, Step::Hold, Step::Lapse, Step::Mark].map(|step| step(shard)));
-            steps.extend([Step::Release, Step::Prove, Step::Report, Step::Confirm].map(|step| step(shard)));
+            steps.extend(
+                [Step::Release, Step::ConfirmLeadership, Step::Report, Step::AnswerConfirmation]
+                    .map(|step| step(shard)),
+            );
             if scenario.deposes_a_leader {
                 steps.extend((0..8).map(|kept_entries| Step::Depose { shard, kept_entries }));
                 steps.push(Step::Reelect(shard));
@@ -98,9 +101,9 @@ impl Model {
             Step::CollectHolds => self.collect_holds(state),
             Step::Mark(shard) => self.mark(state, shard),
             Step::Release(shard) => self.release(state, shard),
-            Step::Prove(shard) => self.prove(state, shard),
+            Step::ConfirmLeadership(shard) => self.confirm_leadership(state, shard),
             Step::Report(shard) => self.report(state, shard),
-            Step::Confirm(shard) => self.confirm(state, shard),
+            Step::AnswerConfirmation(shard) => self.answer_confirmation(state, shard),
         }
     }
 }

@@ -52,7 +52,7 @@ pub(super) enum Stage {
     AwaitsMark,
     Held,
     Released,
-    Proven,
+    Confirmed,
 }
 
 #[derive(Clone, Copy, Default, Hash)]
@@ -116,9 +116,9 @@ pub(super) enum Step {
     CollectHolds,
     Mark(usize),
     Release(usize),
-    Prove(usize),
+    ConfirmLeadership(usize),
     Report(usize),
-    Confirm(usize),
+    AnswerConfirmation(usize),
 }
 
 impl State {

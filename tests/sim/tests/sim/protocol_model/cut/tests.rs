@@ -62,7 +62,7 @@ fn a_snapshot_has_acknowledged_async_puts() {
 
 #[test]
 fn a_deposed_leader_spoils_no_snapshot() {
-    check(Scenario { deposes_a_leader: true, ..PUTS }, &[(NoProof, Cycle), (AnyTermPasses, Cycle)]);
+    check(Scenario { deposes_a_leader: true, ..PUTS }, &[(NoLeadershipConfirmation, Cycle), (AnyTermPasses, Cycle)]);
 }
 
 #[test]
@@ -102,8 +102,11 @@ fn a_snapshot_of_one_tag_agrees_with_a_cut() {
 #[ignore = "slow"]
 fn a_backup_at_level_5_is_one_moment() {
     let puts = Scenario { modes: [Backup; 3], ..PUTS };
-    check(Scenario { reads: &[&[X]], ..puts }, &[(ReadsIgnoreTheCutIndex, Cycle), (ProveOvertakesRelease, Cycle)]);
-    check(Scenario { deposes_a_leader: true, ..puts }, &[(NoProof, Cycle)]);
+    check(
+        Scenario { reads: &[&[X]], ..puts },
+        &[(ReadsIgnoreTheCutIndex, Cycle), (ConfirmationOvertakesRelease, Cycle)],
+    );
+    check(Scenario { deposes_a_leader: true, ..puts }, &[(NoLeadershipConfirmation, Cycle)]);
     check(Scenario { repeats_hold: true, ..puts }, &[(AnyTicketPasses, Cycle), (ReleaseLeavesTwice, Cycle)]);
     check(Scenario { modes: [Backup; 3], split: &[A], ..TRANSACTION }, &[]);
 }
@@ -117,7 +120,10 @@ fn a_direct_backup_is_one_moment_without_older_nodes() {
 #[ignore = "slow"]
 fn a_backup_beside_an_older_node_tears_no_transaction() {
     let newer_primary = Scenario { modes: [DirectBackup, OlderBackup, OlderBackup], ..TRANSACTION };
-    check(Scenario { deposes_a_leader: true, ..newer_primary }, &[(NoProof, Torn), (GrownLogPasses, Torn)]);
+    check(
+        Scenario { deposes_a_leader: true, ..newer_primary },
+        &[(NoLeadershipConfirmation, Torn), (GrownLogPasses, Torn)],
+    );
     check(Scenario { split: &[A], ..newer_primary }, &[(ReleaseLeavesEarly, Torn)]);
 
     let older_primary = Scenario { modes: [OlderBackup, DirectBackup, DirectBackup], ..TRANSACTION };

@@ -138,17 +138,17 @@ impl World {
     }
 
     /// Tells the atlas of the loaded states whose files the checkpoint thread has now read. Until then they may be rotten.
-    pub(crate) fn note_proofs(&mut self, node: usize) {
+    pub(crate) fn record_verifications(&mut self, node: usize) {
         let Some(process) = &mut self.machines[node].process else { return };
-        let is_proven = |shard: &mut ShardId| {
+        let is_verified = |shard: &mut ShardId| {
             process
                 .node
                 .shard_status(*shard)
-                .is_some_and(|status| status.live && process.worker.is_proven(status.replica))
+                .is_some_and(|status| status.live && process.worker.is_verified(status.replica))
         };
-        for shard in process.unproven.extract_if(.., is_proven).collect::<Vec<_>>() {
+        for shard in process.unverified.extract_if(.., is_verified).collect::<Vec<_>>() {
             if !self.divergence.repaired.has_spoiled(node, shard) && !self.lacks_its_confirmation(node, shard) {
-                self.injector.atlas.proven(node, shard, self.machines[node].start);
+                self.injector.atlas.record_verified(node, shard, self.machines[node].start);
             }
         }
     }

@@ -13,7 +13,7 @@ use crate::{
     model::types::{LogIndex, ReplicaId},
 };
 
-pub(crate) struct ProofTask {
+pub(crate) struct LoadVerificationTask {
     replica: ReplicaId,
     directory: String,
     names: Vec<String>,
@@ -22,7 +22,7 @@ pub(crate) struct ProofTask {
     reader: Option<MergedReader>,
 }
 
-impl ProofTask {
+impl LoadVerificationTask {
     /// Proves the newest checkpoint of a replica.
     pub(crate) fn new(replica: ReplicaId, known: &ReplicaFiles) -> Self {
         let directory = known.directory(replica);
@@ -44,8 +44,8 @@ impl ProofTask {
         }
 
         // Each file has matched its own hash by now. Only the digest shows that together they are the right state.
-        reader.prove()?;
-        cx.replicas.entry(self.replica).and_modify(|known| known.note_proven(self.index));
+        reader.verify()?;
+        cx.replicas.entry(self.replica).and_modify(|known| known.record_verified(self.index));
         Ok(Progress::Done)
     }
 }
