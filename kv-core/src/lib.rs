@@ -48,7 +48,7 @@ pub mod testing;
 
 // Other crates name the modules without their layer, as kv-client and kv-server show them in their public types.
 pub use self::{
-    membership::{founding, placement},
+    membership::{bootstrap, placement},
     model::{
         cluster_settings, codec, command, configuration, counter, error, leap, level, policy, range, refusal, ring,
         shard_map, snapshot, types,
@@ -63,6 +63,10 @@ pub use self::{
     storage::{file_tree, log},
     turn::{inbox, io, message, settings},
 };
+
+// Released programs know the module by this name.
+#[doc(hidden)]
+pub use self::membership::bootstrap as founding;
 
 /// Backups and restores: their requests, the cut, and the reader of their files.
 pub mod backup {

@@ -356,7 +356,7 @@ points! {
 
     // Founding.
     BoundAnew: "a member was asked to bind to another incarnation, and drew a new one for itself",
-    FoundedOtherwise: "a member gave way to another that was started with other settings",
+    BootstrapSettingsDiffered: "a member gave way to another that was started with other settings",
     RecordNotAdopted: "a founding record was not adopted: it names another incarnation or comes from another",
     WipedMemberRefused: "a member whose disk was wiped was refused",
     OlderCopyRefused: "a member whose disk was put back as it had been was refused",

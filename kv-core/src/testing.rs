@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    membership::founding::{FoundingRecord, Member},
+    membership::bootstrap::{BootstrapRecord, Member},
     model::{
         error::Error,
         types::{Digest, Durability, Incarnation, NodeId, ReplicaId, RequestId, ShardId, Time},
@@ -90,7 +90,7 @@ pub struct LockStep<H: Hooks> {
 
 impl<H: Hooks> LockStep<H> {
     /// Opens all members of a new cluster. No time passes.
-    pub fn open(record: &FoundingRecord, settings: &Settings, hooks: H) -> Self {
+    pub fn open(record: &BootstrapRecord, settings: &Settings, hooks: H) -> Self {
         let (nodes, stores, inputs) = Default::default();
         let mut cluster = Self { nodes, stores, inputs, now: Time(1), hooks };
         for id in record.members.iter().map(|member| member.node) {
@@ -199,7 +199,7 @@ impl<H: Hooks> LockStep<H> {
 
 /// The record that founds a cluster of equal nodes, with the ids from 1.
 #[must_use]
-pub fn founding_record(nodes: u64, shards: u32, replication: u32) -> FoundingRecord {
+pub fn bootstrap_record(nodes: u64, shards: u32, replication: u32) -> BootstrapRecord {
     let member = |node| Member {
         node: NodeId(node),
         incarnation: Incarnation(u128::from(node)),
@@ -208,7 +208,7 @@ pub fn founding_record(nodes: u64, shards: u32, replication: u32) -> FoundingRec
         weight: 1,
     };
     let members = (1..=nodes).map(member).collect();
-    FoundingRecord { placement: Default::default(), members, shards, replication, durability: Durability::Sync }
+    BootstrapRecord { placement: Default::default(), members, shards, replication, durability: Durability::Sync }
 }
 
 /// Opens a new node. Returns it with the input that announces its address for clients, and with its first outputs.

@@ -1,6 +1,6 @@
 //! Which nodes form a cluster, and which shards each holds: founding, identities, placement and the planner of moves.
 
-pub mod founding;
+pub mod bootstrap;
 pub mod identity;
 pub mod placement;
 #[cfg(feature = "node")]

@@ -16,7 +16,7 @@ use super::{
     surroundings::{Surroundings, clock::Clock},
 };
 use crate::{
-    membership::founding::{FoundingRecord, configuration},
+    membership::bootstrap::{BootstrapRecord, configuration},
     model::{
         level::Level,
         shard_map::{ShardMap, ShardRow},
@@ -41,7 +41,7 @@ pub struct Opening {
     /// The node.
     pub node: NodeId,
     /// The founding record of the cluster.
-    pub record: FoundingRecord,
+    pub record: BootstrapRecord,
     /// The newest map that the node has stored; `None` if it has none, and was a founding member.
     pub map: Option<ShardMap>,
     /// The table of users that the node has stored; `None` while authentication is off.
@@ -65,7 +65,7 @@ impl Opening {
     /// The first start of a node, with its number in place of all that is random: for tests and tools, whose runs
     /// repeat.
     #[must_use]
-    pub fn first(node: NodeId, record: FoundingRecord, settings: Settings, now: Time) -> Self {
+    pub fn first(node: NodeId, record: BootstrapRecord, settings: Settings, now: Time) -> Self {
         Self {
             node,
             record,
@@ -109,15 +109,15 @@ impl Node {
             return Err(OpenError::NotMember);
         }
 
-        let founding = record.layout();
+        let initial_map = record.layout();
         let levels = Levels::new(&recovered);
         let lifecycle = Lifecycle::open(&recovered, outputs);
 
         // Replicas are opened from the log, so those of the founding must be in it first.
         let mut outbox = Outbox::new(run, &settings);
-        let campaigning = create_founded(node, &founding, &mut recovered, &mut outbox.batcher);
-        let replicas = open_replicas(node, &founding, recovered, &footers, &settings, seed)?;
-        let (map_sync, map) = MapSync::open(founding, stored);
+        let campaigning = create_initial_replicas(node, &initial_map, &mut recovered, &mut outbox.batcher);
+        let replicas = open_replicas(node, &initial_map, recovered, &footers, &settings, seed)?;
+        let (map_sync, map) = MapSync::open(initial_map, stored);
 
         let mut opened = Self {
             setting_sync: SettingSync::new(&settings, record.replication),
@@ -161,22 +161,27 @@ impl Node {
 
 /// Logs the creation of the replicas that the founding has placed on this node and that its log does not have yet.
 /// Returns the shards among them whose preferred leader this node is.
-fn create_founded(node: NodeId, founding: &ShardMap, log: &mut Recovered, batcher: &mut Batcher) -> Vec<ShardId> {
+fn create_initial_replicas(
+    node: NodeId,
+    initial_map: &ShardMap,
+    log: &mut Recovered,
+    batcher: &mut Batcher,
+) -> Vec<ShardId> {
     let mut preferred = Vec::new();
-    for row in &founding.shards {
+    for row in &initial_map.shards {
         let Some(replica) = row.replica_on(node) else { continue };
         // The founding record names a replica for ever. One that was removed must not come back without its votes.
         if log.tombstones.contains_key(&replica) || log.shards.contains_key(&row.shard) {
             continue;
         }
-        let founded = founded_shard(row, replica);
-        let hard_state = founded.hard_state;
-        let boundary = founded.boundary.clone();
+        let bootstrapped = initial_shard(row, replica);
+        let hard_state = bootstrapped.hard_state;
+        let boundary = bootstrapped.boundary.clone();
         batcher.push(vec![Record::Create { shard: row.shard, replica, hard_state, boundary }]);
         if row.preferred_leader() == Some(node) {
             preferred.push(row.shard);
         }
-        log.shards.insert(row.shard, founded);
+        log.shards.insert(row.shard, bootstrapped);
     }
     preferred
 }
@@ -184,7 +189,7 @@ fn create_founded(node: NodeId, founding: &ShardMap, log: &mut Recovered, batche
 /// Opens each replica that the log has, from its newest checkpoint.
 fn open_replicas(
     node: NodeId,
-    founding: &ShardMap,
+    initial_map: &ShardMap,
     log: Recovered,
     footers: &BTreeMap<ReplicaId, Footer>,
     settings: &Settings,
@@ -193,11 +198,11 @@ fn open_replicas(
     let mut replicas = BTreeMap::new();
     for (shard, recovered) in log.shards {
         let replica = recovered.replica;
-        let row = founding.shards.iter().find(|row| row.shard == shard);
-        let founded = row.filter(|row| row.replica_on(node) == Some(replica));
+        let row = initial_map.shards.iter().find(|row| row.shard == shard);
+        let bootstrapped = row.filter(|row| row.replica_on(node) == Some(replica));
 
         // Until members can change, a node has no replicas but those of the founding.
-        if founded.is_none() && log.level < Level::MEMBERS {
+        if bootstrapped.is_none() && log.level < Level::MEMBERS {
             let what = format!("shard {shard} is logged as replica {replica}, which the founding did not place here");
             return Err(OpenError::Damaged { what });
         }
@@ -205,7 +210,7 @@ fn open_replicas(
             shard,
             recovered,
             checkpoint: footers.get(&replica).and_then(place_of),
-            initial: founded.map(founded_header),
+            initial: bootstrapped.map(initial_header),
             seed: replica_seed(seed, shard),
         };
         replicas.insert(shard, Replica::open(opening, settings).map_err(|bad| OpenError::Damaged { what: bad.0 })?);
@@ -238,7 +243,7 @@ pub(super) fn place_of(footer: &Footer) -> Option<Boundary> {
 }
 
 /// A shard of a cluster that was just founded: as if a snapshot stood at index 1 of term 1.
-fn founded_shard(row: &ShardRow, replica: ReplicaId) -> RecoveredShard {
+fn initial_shard(row: &ShardRow, replica: ReplicaId) -> RecoveredShard {
     let (index, term) = (LogIndex(1), Term(1));
     RecoveredShard {
         replica,
@@ -249,7 +254,7 @@ fn founded_shard(row: &ShardRow, replica: ReplicaId) -> RecoveredShard {
 }
 
 /// The state of a shard of a cluster that was just founded.
-fn founded_header(row: &ShardRow) -> StateHeader {
+fn initial_header(row: &ShardRow) -> StateHeader {
     StateHeader {
         index: LogIndex(1),
         term: Term(1),

@@ -354,7 +354,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        membership::founding::tests::record,
+        membership::bootstrap::tests::record,
         model::{
             range::successor,
             ring::position,

@@ -14,9 +14,9 @@ use std::{
 use bytes::Bytes;
 use kv_client::transport::NotConnected;
 use kv_core::{
+    bootstrap::{Admittance, BootstrapRecord, WEIGHT_MAX},
     command::{ClusterCommand, ClusterOutcome, Newcomer},
     error::{Error, ErrorKind},
-    founding::{Admittance, FoundingRecord, WEIGHT_MAX},
     io::{Answer, Input, Operation, Request},
     level::Level,
     policy::PolicyChange,
@@ -451,7 +451,7 @@ pub(crate) async fn send_join(
 /// If the node can't begin with it.
 pub(crate) fn admittance(response: v1::JoinResponse, incarnation: Incarnation) -> Result<Admittance, Error> {
     let unusable = |what: &str| Error::unknown(ErrorKind::Internal, format!("its answer can't be used: {what}"));
-    let record = FoundingRecord::decode(&response.record).map_err(|error| unusable(&error.to_string()))?;
+    let record = BootstrapRecord::decode(&response.record).map_err(|error| unusable(&error.to_string()))?;
     let map = response.map.ok_or_else(|| unusable("it has no map"))?;
     let map = checked_map_from_wire(map).map_err(|error| unusable(error.message()))?;
     let admittance = Admittance { node: NodeId(response.node), record, map };

@@ -20,8 +20,8 @@ use std::{
 
 use kv_client::text::shown_path;
 use kv_core::{
+    bootstrap::IdentityError,
     checkpoint::names_of,
-    founding::IdentityError,
     identity::ClusterIncarnation,
     leap::Leap,
     log::{LogError, LogSettings},

@@ -76,7 +76,7 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
 /// Listens from the time at which authentication is on.
 pub(crate) async fn serve(shared: Arc<Shared>) {
     drop(shared.security.users.subscribe().wait_for(Option::is_some).await);
-    shared.identity.until_founded().await;
+    shared.identity.until_bootstrapped().await;
     while let Err(error) = listen(&shared).await {
         tracing::warn!(%error, "{SOCKET} can't be used, so `kv-server new-administrator` does not reach this node");
         sleep(FAILED_PAUSE).await;

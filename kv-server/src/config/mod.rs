@@ -13,8 +13,8 @@ use std::{
 
 use kv_client::transport::host_of;
 use kv_core::{
+    bootstrap::{BootstrapSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
     cluster_settings::MOVED_BYTES_MIN,
-    founding::{FoundingSettings, REPLICATION_DEFAULT, SHARDS_DEFAULT, WEIGHT_MAX},
     settings::Settings,
     shard_map::ADDRESS_BYTES_MAX,
     types::{ClusterId, Durability, NodeId},
@@ -261,8 +261,8 @@ impl Config {
     }
 
     /// Settings that all members must agree on to found a cluster.
-    pub(crate) fn founding(&self) -> FoundingSettings {
-        FoundingSettings {
+    pub(crate) fn bootstrap_settings(&self) -> BootstrapSettings {
+        BootstrapSettings {
             members: self.members.clone(),
             shards: self.shards,
             replication: self.replication,
@@ -290,7 +290,7 @@ impl Config {
         }
 
         if !self.members.is_empty()
-            && let Err(error) = self.founding().check()
+            && let Err(error) = self.bootstrap_settings().check()
         {
             return mistake(error.message().to_owned());
         }

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kv_core::{founding::FoundingSettings, types::NodeId};
+use kv_core::{bootstrap::BootstrapSettings, types::NodeId};
 
 use super::{Config, check_peer_address};
 use crate::support::stop::{Failure, Trouble};
 
 /// The founders: each has its place in the sorted list as its id.
-fn founders(config: &Config) -> BTreeMap<NodeId, String> {
+fn initial_members(config: &Config) -> BTreeMap<NodeId, String> {
     (1..).map(NodeId).zip(BTreeSet::from_iter(config.peers.clone())).collect()
 }
 
@@ -21,22 +21,22 @@ pub(super) fn check(config: &Config) -> Result<(), Failure> {
         return mistake("`peers` needs this node's own address too; pass --peer HOST:PORT, spelt as in the list");
     }
     config.peers.iter().try_for_each(|address| check_peer_address(address))?;
-    let members = founders(config);
+    let members = initial_members(config);
     if members.len() < config.peers.len() {
         return mistake("`peers` names an address twice");
     }
-    FoundingSettings { members, ..config.founding() }.check().or_else(|error| mistake(error.message()))
+    BootstrapSettings { members, ..config.bootstrap_settings() }.check().or_else(|error| mistake(error.message()))
 }
 
 /// Fills in `node` and `members` for a listed node that may still found the cluster, and otherwise `join`.
-pub(crate) fn resolve_peers(config: &mut Config, may_found: bool) {
-    let members = founders(config);
+pub(crate) fn resolve_peers(config: &mut Config, may_bootstrap: bool) {
+    let members = initial_members(config);
     let place = members.iter().find(|(_, address)| config.peer_address.as_ref() == Some(address));
-    if place.is_none() && may_found {
+    if place.is_none() && may_bootstrap {
         tracing::info!("--peer is not among --peers, so this node only joins");
     }
     (config.node, config.members, config.join) = match place {
-        Some((&node, _)) if may_found => (node, members, Vec::new()),
+        Some((&node, _)) if may_bootstrap => (node, members, Vec::new()),
         _ => (NodeId(0), BTreeMap::new(), config.peers.clone()),
     };
 }

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kv_core::{
+    bootstrap::BootstrapMessage,
     checkpoint::job::{FileDescription, MANIFEST_FILES_MAX, Manifest},
     cluster_settings::ClusterSettings,
     codec::{CodecError, Reader},
@@ -10,7 +11,6 @@ use kv_core::{
         two_phase::{Step, decode_step_result, encode_step_result},
     },
     error::Error,
-    founding::FoundingMessage,
     message::{
         CHUNK_BYTES_MAX, ClaimedLeadership, CutMessage, LEADERSHIPS_MAX, LeadershipRound, MARKS_TOLD_MAX, MarkDigest,
         MarkReport, PeerMessage, Ping, Pong, SlowReason, TimeReport,
@@ -43,7 +43,7 @@ pub(crate) enum FromPeer {
     /// For the core.
     Node(PeerMessage),
     /// Of the founding protocol.
-    Founding(FoundingMessage),
+    Bootstrap(BootstrapMessage),
 }
 
 /// Encodes a message of the core.
@@ -150,7 +150,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
 }
 
 /// Encodes a message of the founding protocol.
-pub(crate) fn founding_to_wire(message: &FoundingMessage) -> v1::PeerMessage {
+pub(crate) fn bootstrap_to_wire(message: &BootstrapMessage) -> v1::PeerMessage {
     v1::PeerMessage { shard: 0, body: Some(Body::Founding(message.encode())), cut_keys: None }
 }
 
@@ -290,8 +290,8 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
 
         Body::Heartbeats(_) => return Err(Error::invalid("heartbeats of several groups are several messages")),
         Body::Founding(bytes) => {
-            let message = FoundingMessage::decode(bytes);
-            return message.map(FromPeer::Founding).map_err(|error| Error::invalid(error.to_string()));
+            let message = BootstrapMessage::decode(bytes);
+            return message.map(FromPeer::Bootstrap).map_err(|error| Error::invalid(error.to_string()));
         }
     };
     Ok(FromPeer::Node(message))

@@ -28,11 +28,11 @@ use std::{
 
 use kv_client::text::shown_path;
 use kv_core::{
-    disk::{DiskError, DiskErrorKind, FileDisk},
-    founding::{
+    bootstrap::{
         DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, JoinerFile, StoredIdentity, after_accepted_copy,
         if_lost,
     },
+    disk::{DiskError, DiskErrorKind, FileDisk},
     identity::{STARTS_PATH, Starts},
     types::NodeId,
 };
@@ -165,7 +165,7 @@ impl DataDirectory {
     /// The same for a node that is to run, and that `joins` a cluster or founds one. A node that was refused on an empty
     /// disk has left an identity. If that does not fit how it is started now, the directory counts as empty.
     pub(crate) fn open_to_serve(path: &Path, node: NodeId, joins: bool) -> Result<Self, DirectoryError> {
-        Self::open_as(path, node, |file| (joins || file.node != node) && has_promised_nothing(file))
+        Self::open_as(path, node, |file| (joins || file.node != node) && is_uncommitted_to_bootstrap(file))
     }
 
     fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
@@ -176,7 +176,7 @@ impl DataDirectory {
         let mut files = RealFiles::at(root.clone());
 
         let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;
-        let stored = stored.filter(|stored| !matches!(stored, StoredIdentity::Founder(file) if is_void(file)));
+        let stored = stored.filter(|stored| !matches!(stored, StoredIdentity::InitialMember(file) if is_void(file)));
         let owner = stored.as_ref().and_then(StoredIdentity::node);
         if let Some(owner) = owner.filter(|owner| node != NodeId(0) && *owner != node) {
             return Err(unusable(path, IdentityError::OtherNode { owner }));
@@ -184,7 +184,7 @@ impl DataDirectory {
 
         let (identity, joiner) = match stored {
             None => (None, None),
-            Some(StoredIdentity::Founder(file)) => (Some(file), None),
+            Some(StoredIdentity::InitialMember(file)) => (Some(file), None),
             Some(StoredIdentity::Joiner(file)) => (Some(identity_of(&file)), Some(file)),
         };
 
@@ -320,7 +320,7 @@ impl DataDirectory {
 
 /// Whether no founding record can name this directory. A record names only members that are bound to the lowest one, and
 /// that one stores the record before it tells anybody.
-fn has_promised_nothing(file: &IdentityFile) -> bool {
+fn is_uncommitted_to_bootstrap(file: &IdentityFile) -> bool {
     file.record.is_none() && file.lowest.is_none_or(|lowest| lowest == file.incarnation)
 }
 

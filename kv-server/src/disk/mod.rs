@@ -31,7 +31,7 @@ use kv_core::disk::{DiskError, DiskErrorKind};
 use rustix::io::Errno;
 
 pub(crate) use self::directory::{HOST_MEMBERS_MAX, exists, member_directory, stored_members};
-pub use kv_core::founding::DATA_FORMAT;
+pub use kv_core::bootstrap::DATA_FORMAT;
 
 pub(crate) use self::{
     copies::open_unshared,

@@ -54,7 +54,7 @@ struct AcceptedPeer {
     /// Which of its messages are accepted.
     admission: Admission,
     /// Whether this node was founded at the time of the handshake.
-    judged_founded: bool,
+    was_bootstrapped: bool,
     /// Whether it held the cluster's level then.
     held_level: bool,
     /// The start of its data directory.
@@ -112,7 +112,7 @@ impl PeerService {
         access::check(&self.shared, &Origin::of(request.extensions()), Attempt::Join(request.get_ref()))?;
 
         let Some(cluster) = self.shared.identity.cluster().map(|cluster| cluster.id.to_string()) else {
-            return Err(error_to_status(&self.shared.lifecycle.not_founded()));
+            return Err(error_to_status(&self.shared.lifecycle.not_bootstrapped()));
         };
 
         // A caller that knows its cluster names it. A node of another cluster that has got this address must not admit
@@ -258,7 +258,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     let own = shared.identity.cluster();
     let map = shared.view.map();
     let standing = match own {
-        None => Greeted::Unfounded(shared.identity.node()),
+        None => Greeted::Unbootstrapped(shared.identity.node()),
         Some(own) => {
             let node = shared.identity.node();
             let incarnation = shared.identity.incarnation();
@@ -266,7 +266,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
             let identity = Identity { cluster: own.id, node, incarnation, cluster_incarnation };
             match map.as_deref().map(CheckedMap::map) {
                 Some(map) => Greeted::Informed { own: identity, record: &own.record, map },
-                None => Greeted::Founded { own: identity, record: &own.record },
+                None => Greeted::Bootstrapped { own: identity, record: &own.record },
             }
         }
     };
@@ -290,7 +290,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     Ok(AcceptedPeer {
         node,
         admission,
-        judged_founded: own.is_some(),
+        was_bootstrapped: own.is_some(),
         held_level: shared.peering.hold.holds(),
         start: met.start,
         incarnation,
@@ -419,7 +419,7 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
         () = shared.peering.hold.until_released(), if peer.held_level => {}
         // A greeting that was accepted before the founding must be repeated, even if the cluster was founded before
         // this task started.
-        () = shared.identity.until_founded(), if !peer.judged_founded => {}
+        () = shared.identity.until_bootstrapped(), if !peer.was_bootstrapped => {}
         () = shared.lifecycle.closing_last.cancelled() => {}
     }
 }

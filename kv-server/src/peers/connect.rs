@@ -163,7 +163,7 @@ impl LaneTask {
 
     /// Connects, and uses the connection until it breaks.
     async fn connect(&self, address: &str, contact: &mut Contact, loss: &mut Option<Loss>) -> Broken {
-        let founded = self.shared.identity.cluster().is_some();
+        let is_bootstrapped = self.shared.identity.cluster().is_some();
         let round_trip = self.shared.peering.contacts.greeting_time(self.to).unwrap_or_default();
         let welcomed = match contact.await_answer(round_trip, Box::pin(self.open_by_grpc(address))).await {
             Ok(welcomed) => self.switch_to_frames(address, welcomed).await,
@@ -195,7 +195,7 @@ impl LaneTask {
             None => contact.end(),
         }
 
-        let broken = self.send_queue(welcomed, founded).await;
+        let broken = self.send_queue(welcomed, is_bootstrapped).await;
         if let (Broken::Lost(reason), Some(run)) = (&broken, run) {
             *loss = Some(Loss { run, reason: reason.clone() });
         }
@@ -208,7 +208,7 @@ impl LaneTask {
         }
         transport::resolve(address).await.map_err(|reason| reason.to_string())?;
 
-        let listed = self.shared.identity.is_listed_and_unfounded().then(|| self.shared.identity.incarnation());
+        let listed = self.shared.identity.is_listed_without_cluster().then(|| self.shared.identity.incarnation());
         let opening = async {
             let greeted = greet(&self.shared, address, self.to, self.lane).await;
             if let (Ok((_, Some(Content::Refusal(refusal)))), Some(incarnation)) = (&greeted, listed) {
@@ -297,7 +297,7 @@ impl LaneTask {
     }
 
     /// Sends the queue until the connection ends. Messages that have left the queue by then may be lost.
-    async fn send_queue(&self, welcomed: Welcomed, founded: bool) -> Broken {
+    async fn send_queue(&self, welcomed: Welcomed, is_bootstrapped: bool) -> Broken {
         let Welcomed { link, start, level, .. } = welcomed;
         let starts = &self.shared.peering.starts;
         // When this node raises the number of its start, an empty batch tells the peer, so that it can refuse a copy
@@ -306,7 +306,7 @@ impl LaneTask {
         let envelopes = pin!(stream::unfold(counted, |mut counted| async move {
             let batch = tokio::select! {
                 batch = self.queue.next() => batch?,
-                number = &mut counted, if self.lane == Lane::Main && founded => {
+                number = &mut counted, if self.lane == Lane::Main && is_bootstrapped => {
                     counted.set(starts.has_counted(number));
                     v1::PeerBatch { start: number, messages: Vec::new() }
                 }
@@ -329,7 +329,7 @@ impl LaneTask {
             () = is_over => "the peer was started again".to_owned(),
             () = self.shared.peering.until_too_old(level) => self.too_old(level),
             // A handshake without a cluster id is valid for the founding only.
-            () = self.shared.identity.until_founded(), if !founded => "the cluster is founded".to_owned(),
+            () = self.shared.identity.until_bootstrapped(), if !is_bootstrapped => "the cluster is founded".to_owned(),
         };
         Broken::Closed(reason)
     }

@@ -80,7 +80,7 @@ fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
         life_run: cluster_incarnation.run,
         address: shared.view.addresses.own.clone(),
         searches: false,
-        listed: shared.identity.is_listed_and_unfounded(),
+        listed: shared.identity.is_listed_without_cluster(),
         padding: Bytes::new(),
     }
 }

@@ -35,7 +35,7 @@ use std::{
 };
 
 use kv_core::{
-    founding::FoundingMessage,
+    bootstrap::BootstrapMessage,
     io::Input,
     level::Level,
     message::{Lane, PeerMessage},
@@ -47,7 +47,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{queue::LaneQueue, refusals::Refusals};
 use crate::{
-    convert::{HeartbeatRow, founding_to_wire, message_to_wire},
+    convert::{HeartbeatRow, bootstrap_to_wire, message_to_wire},
     shared::{Shared, inbox::Event},
     support::log_rate_limit::LogRateLimit,
 };
@@ -184,8 +184,8 @@ impl Peers {
     }
 
     /// Queues a message of the founding protocol, which repeats lost messages.
-    pub(crate) fn send_founding(&self, to: NodeId, message: &FoundingMessage) {
-        let _asked_again = self.put(to, Lane::Main, || (founding_to_wire(message), 1_024));
+    pub(crate) fn send_bootstrap(&self, to: NodeId, message: &BootstrapMessage) {
+        let _asked_again = self.put(to, Lane::Main, || (bootstrap_to_wire(message), 1_024));
     }
 
     /// Number of queued messages.

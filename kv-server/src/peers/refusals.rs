@@ -4,7 +4,7 @@ use std::sync::Mutex;
 
 use kv_client::admin::NOT_HEARD_OF;
 use kv_core::{
-    founding::{FoundingMessage, FoundingRefusal},
+    bootstrap::{BootstrapMessage, BootstrapRefusal},
     identity::{self, Refusal, RefusalKind},
     types::{ClusterId, Incarnation, MapVersion, NodeId},
 };
@@ -59,12 +59,13 @@ impl Refusals {
                     shared.peering.starts.mark_as_copy(by);
                 }
                 // The directory of a node that is not founded can't be wrong, so its configuration is.
-                let is_founded = shared.identity.cluster().is_some();
-                let trouble = if is_founded { Trouble::DataDirectory } else { Trouble::Configuration };
+                let is_bootstrapped = shared.identity.cluster().is_some();
+                let trouble = if is_bootstrapped { Trouble::DataDirectory } else { Trouble::Configuration };
                 let failure = Failure::new(trouble, expelled.sentence);
                 // The wire has no reason of its own for a removal, so the text tells it. That works with older builds
                 // too.
-                if is_founded && refusal.message == (Refusal::Removed { node: shared.identity.node() }).to_string() {
+                if is_bootstrapped && refusal.message == (Refusal::Removed { node: shared.identity.node() }).to_string()
+                {
                     shared.stop.retire(failure);
                 } else {
                     shared.stop.failed(failure);
@@ -101,7 +102,7 @@ pub(super) fn check_listed(
     if !matches!(refusal.reason(), v1::RefusalReason::Wiped | v1::RefusalReason::NotAMember) {
         return Ok(());
     }
-    let reason = FoundingRefusal::NotNamed { cluster: ClusterId::default() };
-    shared.inbox.push(Event::Peer(by, FromPeer::Founding(FoundingMessage::Refusal { incarnation, reason })));
+    let reason = BootstrapRefusal::NotNamed { cluster: ClusterId::default() };
+    shared.inbox.push(Event::Peer(by, FromPeer::Bootstrap(BootstrapMessage::Refusal { incarnation, reason })));
     Err("its cluster exists without this data directory".to_owned())
 }

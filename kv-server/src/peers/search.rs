@@ -32,7 +32,7 @@ pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
     if shared.identity.level < Level::MEMBERS {
         return;
     }
-    shared.identity.until_founded().await;
+    shared.identity.until_bootstrapped().await;
     let mut pause = PAUSE_MIN;
     loop {
         sleep(pause).await;
@@ -101,7 +101,7 @@ pub(super) fn known_addresses(shared: &Shared) -> Vec<v1::PeerAddress> {
 
 /// Warns once if peers answer this node, and none connects to it.
 pub(super) async fn warn_if_not_called(shared: Arc<Shared>) {
-    shared.identity.until_founded().await;
+    shared.identity.until_bootstrapped().await;
     let mut were_answering = false;
     while !shared.peering.contacts.was_called() {
         // Peers must have answered at two looks in a row, so that they have had time to call back.

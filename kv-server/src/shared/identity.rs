@@ -6,7 +6,7 @@ use std::sync::{
 };
 
 use kv_core::{
-    founding::FoundingRecord,
+    bootstrap::BootstrapRecord,
     level::Level,
     types::{ClusterId, Incarnation, MapVersion, NodeId},
 };
@@ -20,7 +20,7 @@ pub(crate) struct Cluster {
     /// Its id.
     pub(crate) id: ClusterId,
     /// The founding record.
-    pub(crate) record: FoundingRecord,
+    pub(crate) record: BootstrapRecord,
     /// If this node joined after the founding: the version of the map that admitted it.
     pub(crate) admitted: Option<MapVersion>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct NodeIdentity {
     /// It may change until the cluster is founded.
     incarnation: Mutex<Incarnation>,
     cluster: OnceLock<Cluster>,
-    founded: CancellationToken,
+    bootstrapped: CancellationToken,
 }
 
 impl NodeIdentity {
@@ -52,7 +52,7 @@ impl NodeIdentity {
             wanted_cluster: config.cluster_id,
             incarnation: Mutex::default(),
             cluster: OnceLock::new(),
-            founded: CancellationToken::new(),
+            bootstrapped: CancellationToken::new(),
         };
         if let Some(node) = node {
             identity.set_node(node);
@@ -89,7 +89,7 @@ impl NodeIdentity {
     /// Notes that the node belongs to a cluster, from now or from an earlier run.
     pub(crate) fn set_cluster(&self, cluster: Cluster) {
         if self.cluster.set(cluster).is_ok() {
-            self.founded.cancel();
+            self.bootstrapped.cancel();
         }
     }
 
@@ -104,7 +104,7 @@ impl NodeIdentity {
     }
 
     /// Whether it was started with `--peers`, and belongs to no cluster yet.
-    pub(crate) fn is_listed_and_unfounded(&self) -> bool {
+    pub(crate) fn is_listed_without_cluster(&self) -> bool {
         self.has_peer_list && self.cluster.get().is_none()
     }
 
@@ -114,7 +114,7 @@ impl NodeIdentity {
     }
 
     /// Waits until the node belongs to a cluster.
-    pub(crate) async fn until_founded(&self) {
-        self.founded.cancelled().await;
+    pub(crate) async fn until_bootstrapped(&self) {
+        self.bootstrapped.cancelled().await;
     }
 }

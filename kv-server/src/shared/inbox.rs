@@ -17,8 +17,8 @@ use std::{
 };
 
 use kv_core::{
+    bootstrap::Admittance,
     error::{Error, ErrorKind},
-    founding::Admittance,
     inbox,
     io::{Answer, Input, Request},
     types::{ClusterId, NodeId, Time},
@@ -70,7 +70,7 @@ impl Event {
     fn bytes_carried(&self) -> usize {
         match self {
             Self::Peer(_, FromPeer::Node(message)) => message.bytes_about(),
-            Self::Peer(_, FromPeer::Founding(_)) => 1_024,
+            Self::Peer(_, FromPeer::Bootstrap(_)) => 1_024,
             Self::Ask(_, request, _) => request.operation.bytes(),
             _ => 0,
         }

@@ -93,7 +93,7 @@ impl Lifecycle {
     }
 
     /// The error for a request before the cluster is founded.
-    pub(crate) fn not_founded(&self) -> Error {
+    pub(crate) fn not_bootstrapped(&self) -> Error {
         let reason = self.unready().unwrap_or_else(|| STARTING.to_owned());
         Error::not_applied(ErrorKind::NoQuorum, reason).with(|detail| detail.retry_after_ms = Some(200))
     }

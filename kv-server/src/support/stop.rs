@@ -13,9 +13,9 @@ use std::{
 };
 
 use kv_core::{
+    bootstrap::how_to_replace,
     disk::{DiskError, DiskErrorKind},
     error::{Error, ErrorKind},
-    founding::how_to_replace,
     log::LogError,
     node::OpenLogError,
 };

@@ -95,9 +95,9 @@ impl TestCluster {
         };
 
         let left = left_there(&data);
-        let founders = (1..=nodes).map(|id| (NodeId(id), data.join(id.to_string())));
+        let initial_members = (1..=nodes).map(|id| (NodeId(id), data.join(id.to_string())));
         let directories: BTreeMap<_, _> =
-            founders.filter(|(id, _)| !left.removed.contains(id)).chain(left.joined.clone()).collect();
+            initial_members.filter(|(id, _)| !left.removed.contains(id)).chain(left.joined.clone()).collect();
 
         // All ports for peers are bound first, because each node's configuration needs the addresses of all.
         let mut ports = BTreeMap::new();

@@ -3,7 +3,7 @@
 use std::{fs, path::Path};
 
 use kv_core::{
-    founding::StoredIdentity,
+    bootstrap::StoredIdentity,
     identity::load_map,
     shard_map::{ShardMap, Standing},
     types::NodeId,
@@ -20,7 +20,7 @@ pub(super) fn left_there(data: &Path) -> Left {
         let mut files = RealFiles::at(entry.path());
         let Ok(Some(identity)) = StoredIdentity::load(&mut files) else { continue };
         let record = match &identity {
-            StoredIdentity::Founder(file) => file.record.as_ref(),
+            StoredIdentity::InitialMember(file) => file.record.as_ref(),
             StoredIdentity::Joiner(file) => file.admittance.as_ref().map(|admittance| &admittance.record),
         };
         let Some(record) = record else { continue };

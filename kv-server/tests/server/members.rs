@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use kv_client::ShardId;
 use kv_core::{
-    founding::{JoinerFile, StoredIdentity},
+    bootstrap::{JoinerFile, StoredIdentity},
     level::Level,
     types::NodeId,
 };

@@ -231,7 +231,7 @@ pub fn place_from_wire(place: v1::ReplicaPlace) -> ReplicaPlace {
 mod tests {
     use super::*;
     use kv_core::{
-        founding::{FoundingRecord, Member},
+        bootstrap::{BootstrapRecord, Member},
         types::Durability,
     };
 
@@ -244,7 +244,7 @@ mod tests {
             zone: "z".to_owned(),
             weight: 2,
         });
-        let record = FoundingRecord {
+        let record = BootstrapRecord {
             placement: Default::default(),
             members: members.into(),
             shards: 4,

@@ -81,8 +81,8 @@ impl Layout {
         let leader = groups.get(&META_SHARD).and_then(|group| answers.get(&group.leader?));
 
         // A node that is not founded yet, or runs an older build, tells a replication of 0.
-        let founded = answers.values().map(|answer| &answer.status).filter(|status| status.replication > 0);
-        let founding = founded.max_by_key(|status| status.settings_version);
+        let bootstrapped = answers.values().map(|answer| &answer.status).filter(|status| status.replication > 0);
+        let newest_bootstrapped = bootstrapped.max_by_key(|status| status.settings_version);
 
         let notes = leader.and_then(|leader| leader.status.backups).unwrap_or_default();
         let seconds = notes.backup_seconds;
@@ -94,8 +94,8 @@ impl Layout {
         let mut layout = Self {
             last_backup: UNIX_EPOCH.checked_add(Duration::from_secs(seconds)).filter(|_| seconds > 0),
             restoring: restoring.map(|backup| format!("{backup:016x}")),
-            replication: founding.map(|status| status.replication as usize),
-            founded_shards: founding.map(|status| status.founded_shards),
+            replication: newest_bootstrapped.map(|status| status.replication as usize),
+            founded_shards: newest_bootstrapped.map(|status| status.founded_shards),
             settings: Setting::all(&answers),
             tolerance: Tolerance::default(),
             broken_links: BrokenLink::all(map, &answers),

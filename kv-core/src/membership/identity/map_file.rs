@@ -77,7 +77,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{membership::founding::tests::record, model::types::MapVersion};
+    use crate::{membership::bootstrap::tests::record, model::types::MapVersion};
 
     #[test]
     fn it_is_read_back_and_damage_or_another_cluster_count_as_none() {

@@ -15,7 +15,7 @@
 //! configured members belongs to another cluster. An unfounded node accepts founding messages from any node, and never
 //! refuses another permanently. So a founded node does not stop because a process with other members was started at the
 //! address of one of its peers. If two unfounded nodes were started with different settings, the protocol of
-//! [`crate::membership::founding`] decides which of them stops.
+//! [`crate::membership::bootstrap`] decides which of them stops.
 //!
 //! Invariant: a node that joined stops for a refusal only if the map of the node that refuses it is at least as new as
 //! the one that admitted it ([`RefusalKind::of_a_newcomer`]). A node with an older map has not heard of the newcomer
@@ -32,7 +32,7 @@ mod starts;
 mod starts_file;
 
 use crate::{
-    membership::founding::FoundingRecord,
+    membership::bootstrap::BootstrapRecord,
     model::{
         level::Level,
         shard_map::{self, ShardMap},
@@ -47,7 +47,7 @@ pub use self::{
     starts::{COUNT_MICROS, EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
     starts_file::STARTS_PATH,
 };
-pub use super::founding::if_lost;
+pub use super::bootstrap::if_lost;
 pub use crate::membership::identity::incarnation::ClusterIncarnation;
 /// Its name in release 0.1.1.
 #[doc(hidden)]
@@ -85,20 +85,20 @@ pub struct Hello {
 #[derive(Clone, Copy, Debug)]
 pub enum Greeted<'a> {
     /// It has no founding record yet.
-    Unfounded(NodeId),
+    Unbootstrapped(NodeId),
     /// It is founded, and knows no other members than those of the founding.
-    Founded {
+    Bootstrapped {
         /// Its identity.
         own: Identity,
         /// The record.
-        record: &'a FoundingRecord,
+        record: &'a BootstrapRecord,
     },
     /// It is founded, and has a map that says who is a member now.
     Informed {
         /// Its identity.
         own: Identity,
         /// The record.
-        record: &'a FoundingRecord,
+        record: &'a BootstrapRecord,
         /// The newest map that it knows.
         map: &'a ShardMap,
     },
@@ -110,7 +110,7 @@ pub enum Admission {
     /// All messages: both nodes belong to the same founded cluster.
     Member,
     /// Founding messages only. When the node is founded, it closes the connection, and judges the next greeting again.
-    FoundingOnly,
+    BootstrapOnly,
 }
 
 /// Judges the greeting of another node, which expected to reach node `meant`.
@@ -118,9 +118,9 @@ pub enum Admission {
 /// # Errors
 /// The reason, if the connection is refused.
 pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
-    let (node, founded) = match standing {
-        Greeted::Unfounded(node) => (node, None),
-        Greeted::Founded { own, record } => (own.node, Some((own, record, None))),
+    let (node, bootstrapped) = match standing {
+        Greeted::Unbootstrapped(node) => (node, None),
+        Greeted::Bootstrapped { own, record } => (own.node, Some((own, record, None))),
         Greeted::Informed { own, record, map } => (own.node, Some((own, record, Some(map)))),
     };
 
@@ -131,8 +131,8 @@ pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admi
         return Err(Refusal::Protocol { theirs: hello.protocol });
     }
 
-    let Some((own, record, map)) = founded else {
-        return if hello.node == node { Err(Refusal::SameNode { node }) } else { Ok(Admission::FoundingOnly) };
+    let Some((own, record, map)) = bootstrapped else {
+        return if hello.node == node { Err(Refusal::SameNode { node }) } else { Ok(Admission::BootstrapOnly) };
     };
     match judge(record, map, &own, hello) {
         Ok(()) => Ok(Admission::Member),
@@ -140,7 +140,7 @@ pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admi
         // could be told.
         Err(Refusal::Unfounded) => match record.member(hello.node) {
             Some(_) if was_removed(map, hello.node) => Err(Refusal::Removed { node: hello.node }),
-            Some(_) => Ok(Admission::FoundingOnly),
+            Some(_) => Ok(Admission::BootstrapOnly),
             None => Err(Refusal::CannotJoin {
                 node: hello.node,
                 cluster: own.cluster,
@@ -157,7 +157,7 @@ pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admi
 /// # Errors
 /// The reason, if the other node is refused. After [`Refusal::Unfounded`] the two may still exchange founding messages,
 /// which say more.
-pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, hello: &Hello) -> Result<(), Refusal> {
+pub fn judge(record: &BootstrapRecord, map: Option<&ShardMap>, own: &Identity, hello: &Hello) -> Result<(), Refusal> {
     if hello.protocol != PEER_PROTOCOL {
         return Err(Refusal::Protocol { theirs: hello.protocol });
     }
@@ -201,7 +201,7 @@ pub fn judge(record: &FoundingRecord, map: Option<&ShardMap>, own: &Identity, he
 /// # Errors
 /// Unless it is a founder that still waits for the record.
 pub fn check_listed(standing: Greeted<'_>, hello: &Hello) -> Result<(), Refusal> {
-    let (Greeted::Founded { record, .. } | Greeted::Informed { record, .. }) = standing else { return Ok(()) };
+    let (Greeted::Bootstrapped { record, .. } | Greeted::Informed { record, .. }) = standing else { return Ok(()) };
     let is_named = record.member(hello.node).is_some_and(|member| member.incarnation == hello.incarnation);
     if is_named || hello.cluster.is_some() { Ok(()) } else { Err(Refusal::Wiped { node: hello.node }) }
 }
@@ -222,7 +222,7 @@ fn was_removed(map: Option<&ShardMap>, node: NodeId) -> bool {
 mod tests {
     use super::*;
     use crate::{
-        membership::founding::tests::record,
+        membership::bootstrap::tests::record,
         model::{
             shard_map::NodeDescription,
             types::{MapVersion, Time},
@@ -283,8 +283,8 @@ mod tests {
             cluster_incarnation: ClusterIncarnation::default(),
         };
         let greeted = |hello: &Hello, map: Option<&ShardMap>| {
-            let founded = Greeted::Founded { own, record: &record };
-            greet(map.map_or(founded, |map| Greeted::Informed { own, record: &record, map }), NodeId(1), hello)
+            let bootstrapped = Greeted::Bootstrapped { own, record: &record };
+            greet(map.map_or(bootstrapped, |map| Greeted::Informed { own, record: &record, map }), NodeId(1), hello)
         };
 
         let newcomer = hello(&joined);
@@ -296,9 +296,9 @@ mod tests {
         assert_eq!(greeted(&wiped, Some(&map)), Err(Refusal::Wiped { node: NodeId(4) }));
 
         let member = &record.members[1];
-        let founder = Hello { node: member.node, incarnation: member.incarnation, ..newcomer };
-        assert_eq!(greeted(&founder, None), Ok(Admission::Member));
-        for removed in [founder, Hello { cluster: None, ..founder }] {
+        let initial_member = Hello { node: member.node, incarnation: member.incarnation, ..newcomer };
+        assert_eq!(greeted(&initial_member, None), Ok(Admission::Member));
+        for removed in [initial_member, Hello { cluster: None, ..initial_member }] {
             let refusal = greeted(&removed, Some(&map)).unwrap_err();
             assert_eq!((&refusal, refusal.kind()), (&Refusal::Removed { node: NodeId(2) }, RefusalKind::Banned));
             assert!(refusal.to_string().contains("--join"), "{refusal}");
@@ -374,27 +374,27 @@ mod tests {
             incarnation: record.members[1].incarnation,
             cluster_incarnation: ClusterIncarnation::default(),
         };
-        let unfounded = Hello { cluster: None, incarnation: Incarnation(7), ..member };
-        let founded = Greeted::Founded { own, record: &record };
-        let waiting = Greeted::Unfounded(NodeId(1));
+        let unbootstrapped = Hello { cluster: None, incarnation: Incarnation(7), ..member };
+        let bootstrapped = Greeted::Bootstrapped { own, record: &record };
+        let waiting = Greeted::Unbootstrapped(NodeId(1));
 
-        assert_eq!(greet(founded, NodeId(1), &member), Ok(Admission::Member));
-        assert_eq!(greet(founded, NodeId(1), &unfounded), Ok(Admission::FoundingOnly));
+        assert_eq!(greet(bootstrapped, NodeId(1), &member), Ok(Admission::Member));
+        assert_eq!(greet(bootstrapped, NodeId(1), &unbootstrapped), Ok(Admission::BootstrapOnly));
         let wiped = Hello { incarnation: Incarnation(7), ..member };
-        assert_eq!(greet(founded, NodeId(1), &wiped), Err(Refusal::Wiped { node: NodeId(2) }));
+        assert_eq!(greet(bootstrapped, NodeId(1), &wiped), Err(Refusal::Wiped { node: NodeId(2) }));
 
-        for hello in [member, unfounded, wiped, Hello { node: NodeId(77), ..member }] {
+        for hello in [member, unbootstrapped, wiped, Hello { node: NodeId(77), ..member }] {
             // The unfounded node's own settings may be wrong, so it refuses no node for not being among them.
-            assert_eq!(greet(waiting, NodeId(1), &hello), Ok(Admission::FoundingOnly));
+            assert_eq!(greet(waiting, NodeId(1), &hello), Ok(Admission::BootstrapOnly));
         }
 
-        let stranger = greet(founded, NodeId(1), &Hello { node: NodeId(4), ..unfounded }).unwrap_err();
+        let stranger = greet(bootstrapped, NodeId(1), &Hello { node: NodeId(4), ..unbootstrapped }).unwrap_err();
         assert!(
             stranger.to_string().contains("was founded with 3 members (1, 2, 3), and node 4 can't join"),
             "{stranger}"
         );
 
-        for standing in [founded, waiting] {
+        for standing in [bootstrapped, waiting] {
             let refusal = Refusal::OtherNode { node: NodeId(1), meant: NodeId(3) };
             assert_eq!(greet(standing, NodeId(3), &member), Err(refusal));
             let theirs = PEER_PROTOCOL + 1;

@@ -1,7 +1,7 @@
 //! The reasons for which a node refuses another, in words that say what to do.
 
 use super::ClusterIncarnation;
-use crate::membership::founding::if_lost;
+use crate::membership::bootstrap::if_lost;
 use crate::model::{
     level::Level,
     types::{ClusterId, MapVersion, NodeId},

@@ -15,7 +15,7 @@ use super::{
     starts::{EARLIER_MAX, Introduction, PEERS_MAX, RELEASED_PEERS_MAX, Start, Starts},
 };
 use crate::{
-    membership::founding::IdentityError,
+    membership::bootstrap::IdentityError,
     model::{
         codec::{CodecError, Reader, put_u8, put_u64, put_varint},
         types::NodeId,

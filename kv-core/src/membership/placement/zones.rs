@@ -173,7 +173,7 @@ impl Tolerance {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::founding::tests::{record, zoned};
+    use crate::membership::bootstrap::tests::{record, zoned};
 
     #[test]
     fn the_meta_shard_has_three_replicas_only_where_that_survives_a_zone_and_more_do_not() {

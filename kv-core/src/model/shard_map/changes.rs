@@ -110,7 +110,7 @@ impl MapHistory {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{membership::founding::tests::record, model::shard_map::CheckedMap};
+    use crate::{membership::bootstrap::tests::record, model::shard_map::CheckedMap};
 
     /// Maps of the versions 1 to 6. In each one more row has changed.
     fn maps() -> Vec<ShardMap> {

@@ -262,11 +262,11 @@ fn newest_arcs(rows: &[ShardRow]) -> Vec<(Arc, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{membership::founding::FoundingRecord, model::types::Durability};
+    use crate::{membership::bootstrap::BootstrapRecord, model::types::Durability};
 
     fn map() -> ShardMap {
         let members = (1..=3)
-            .map(|id| crate::membership::founding::Member {
+            .map(|id| crate::membership::bootstrap::Member {
                 node: NodeId(id),
                 incarnation: Default::default(),
                 peer_address: String::new(),
@@ -274,7 +274,7 @@ mod tests {
                 weight: 1,
             })
             .collect();
-        FoundingRecord {
+        BootstrapRecord {
             placement: Default::default(),
             members,
             shards: 4,

@@ -133,7 +133,7 @@ const ROW_BYTES_MIN: usize = 4;
 mod tests {
     use super::*;
     use crate::{
-        membership::founding::{FoundingRecord, Member},
+        membership::bootstrap::{BootstrapRecord, Member},
         model::types::Incarnation,
     };
     use proptest::prelude::*;
@@ -148,7 +148,7 @@ mod tests {
             weight: 1,
         };
         let members = vec![member(1), member(300)];
-        let map = FoundingRecord {
+        let map = BootstrapRecord {
             placement: Default::default(),
             members,
             shards: 5,

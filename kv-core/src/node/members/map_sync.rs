@@ -46,7 +46,7 @@ const VERSION_MAX: u64 = u64::MAX / 2;
 /// methods that may replace it return whether they have.
 #[derive(Debug)]
 pub(crate) struct MapSync {
-    founding: ShardMap,
+    initial_map: ShardMap,
     own: Option<NodeDescription>,
     ticks: u64,
     /// A map of another node's, which nobody else has confirmed yet.
@@ -64,12 +64,12 @@ pub(crate) struct MapSync {
 
 impl MapSync {
     /// Also returns the map to begin with: the one that was stored last, if it can be one.
-    pub(crate) fn open(founding: ShardMap, stored: Option<ShardMap>) -> (Self, CheckedMap) {
-        let first = CheckedMap::new(founding.clone()).expect("a founding record's layout is a map");
+    pub(crate) fn open(initial_map: ShardMap, stored: Option<ShardMap>) -> (Self, CheckedMap) {
+        let first = CheckedMap::new(initial_map.clone()).expect("a founding record's layout is a map");
         let stored = stored.and_then(|map| CheckedMap::new(map).ok());
-        let map = stored.filter(|map| map.map().version > founding.version).unwrap_or(first);
+        let map = stored.filter(|map| map.map().version > initial_map.version).unwrap_or(first);
         let sync = Self {
-            founding,
+            initial_map,
             own: None,
             ticks: 0,
             unconfirmed: None,
@@ -152,12 +152,12 @@ impl MapSync {
     #[must_use]
     pub(crate) fn follow_meta(&mut self, replicas: &Replicas, map: &mut CheckedMap) -> bool {
         let newer = replicas.state(META_SHARD).filter(|state| state.revision().0 > map.map().version.0);
-        newer.is_some_and(|state| self.take(&state.map().unwrap_or_else(|| self.founding_as_of(state)), map))
+        newer.is_some_and(|state| self.take(&state.map().unwrap_or_else(|| self.initial_map_as_of(state)), map))
     }
 
     /// Before members can change, the meta shard records only how nodes are reached.
-    fn founding_as_of(&self, meta: &ShardState) -> ShardMap {
-        let mut map = self.founding.clone();
+    fn initial_map_as_of(&self, meta: &ShardState) -> ShardMap {
+        let mut map = self.initial_map.clone();
         map.version = MapVersion(meta.revision().0);
         for node in &mut map.nodes {
             if let Some(recorded) = meta.nodes().get(&node.node) {
@@ -212,7 +212,7 @@ impl MapSync {
         // Until members can change, a map can differ from that of the founding only in addresses, and only a node with
         // the meta shard may send one. Later any layout is possible, so the sender must be trusted or confirmed.
         let can_members_change = told.members.level >= Level::MEMBERS;
-        let is_possible = (can_members_change || self.has_founding_layout(told))
+        let is_possible = (can_members_change || self.has_initial_layout(told))
             && told.version.0 <= VERSION_MAX
             && CheckedMap::new(told.clone()).is_ok();
         let reason = match (is_possible, can_members_change) {
@@ -228,10 +228,10 @@ impl MapSync {
     }
 
     /// Whether a map differs from that of the founding only in how nodes are reached.
-    fn has_founding_layout(&self, map: &ShardMap) -> bool {
+    fn has_initial_layout(&self, map: &ShardMap) -> bool {
         let identity = |node: &NodeDescription| (node.node, node.incarnation);
-        map.shards == self.founding.shards
-            && map.nodes.iter().map(identity).eq(self.founding.nodes.iter().map(identity))
+        map.shards == self.initial_map.shards
+            && map.nodes.iter().map(identity).eq(self.initial_map.nodes.iter().map(identity))
     }
 
     /// Whether a newer map may be taken from this peer. If not, it is kept until a second one tells the same.

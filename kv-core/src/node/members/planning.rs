@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{divisibility::Divisibility, meta, peers::Peers, repair::RepairHold, setting_sync::SettingSync};
 use crate::{
     membership::{
-        founding::FoundingRecord,
+        bootstrap::BootstrapRecord,
         planner::{DiskUsage, PlannerInput, ShardSize, Situation, is_another_order, next_commands},
     },
     model::{
@@ -35,7 +35,7 @@ const PLAN_TICKS: u64 = 20;
 pub(crate) struct Planning {
     ticks: u64,
     /// The number of nodes at the founding.
-    founders: usize,
+    initial_members: usize,
     /// Of the shards that this node leads itself.
     pub(crate) divisibility: Divisibility,
     free_space: BTreeMap<NodeId, u64>,
@@ -68,8 +68,8 @@ pub struct PlannerStatus {
 }
 
 impl Planning {
-    pub(crate) fn new(record: &FoundingRecord) -> Self {
-        Self { founders: record.members.len(), ..Self::default() }
+    pub(crate) fn new(record: &BootstrapRecord) -> Self {
+        Self { initial_members: record.members.len(), ..Self::default() }
     }
 
     /// Reports this node's room and shards when that is due. At the leader of the meta shard, also runs the planner.
@@ -96,7 +96,7 @@ impl Planning {
             // This node may lead the meta shard again later, and the reports that it holds would be outdated by then.
             // Only the measurements of its own shards stay.
             let divisibility = std::mem::take(&mut self.divisibility);
-            *self = Self { founders: self.founders, divisibility, ..Self::default() };
+            *self = Self { initial_members: self.initial_members, divisibility, ..Self::default() };
             return meta::send_to_leader(&PeerMessage::DiskUsage(usage), replicas, view, outputs);
         }
 
@@ -198,7 +198,7 @@ impl Planning {
         let serves = |node: &NodeId| view.members().standing(*node).takes_replicas() && peers.hears(*node);
         let nodes = view.nodes().filter(serves).count();
         let wanted = nodes.saturating_mul(view.settings.shards_per_node).min(shards_max(view));
-        if nodes > self.founders { wanted } else { 0 }
+        if nodes > self.initial_members { wanted } else { 0 }
     }
 
     /// `None` unless this node leads a cluster that can change.

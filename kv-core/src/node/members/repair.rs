@@ -208,7 +208,7 @@ fn hold(map: &ShardMap, silent: &BTreeSet<NodeId>, next: Option<NodeId>) -> Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::founding::tests::record;
+    use crate::membership::bootstrap::tests::record;
 
     fn silent(nodes: &[u64]) -> BTreeSet<NodeId> {
         nodes.iter().copied().map(NodeId).collect()

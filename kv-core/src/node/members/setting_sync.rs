@@ -23,9 +23,9 @@ pub struct SettingSync {
 }
 
 impl SettingSync {
-    pub(crate) fn new(settings: &Settings, founded_replication: u32) -> Self {
+    pub(crate) fn new(settings: &Settings, initial_replication: u32) -> Self {
         let mut own = ClusterSettings::default();
-        own.set(Setting::Replication, Some(founded_replication.into()));
+        own.set(Setting::Replication, Some(initial_replication.into()));
         own.set(Setting::MoveBytesPerSecond, Some(settings.move_bytes_per_second));
         own.set(Setting::SplitBytes, Some(settings.split_bytes));
         own.set(Setting::ShardsPerNode, Some(settings.shards_per_node as u64));

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::{Disks, RecoveryError, SurvivingNode, created, first_hard_state};
 use crate::{
     checkpoint::{confirm, is_confirmed, stored_replicas, verify_checkpoints},
-    membership::{founding::FoundingRecord, identity::Starts},
+    membership::{bootstrap::BootstrapRecord, identity::Starts},
     model::{
         level::Level,
         shard_map::{CheckedMap, ReplicaPlace, ShardMap},
@@ -32,12 +32,12 @@ use crate::{
 /// If a disk fails.
 pub fn read_checkpoints<F: FileDisk, L>(
     disks: &mut Disks<F, L>,
-    record: &FoundingRecord,
+    record: &BootstrapRecord,
     map: Option<&ShardMap>,
     mut read: impl FnMut(usize),
 ) -> Result<SurvivingNode, RecoveryError> {
-    let founding = record.layout();
-    let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&founding);
+    let initial_map = record.layout();
+    let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&initial_map);
     let mut recovered = Recovered { level: Level::NEWEST, ..Recovered::default() };
     let mut checkpoints = BTreeMap::new();
     let mut damaged = BTreeMap::new();
@@ -70,7 +70,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
     skipped.retain(|_, reasons| !reasons.is_empty());
 
     // The tombstones are lost too. Without them a start would create the replicas of the founding again.
-    let gone = replicas_on(disks.node, &founding).filter(|(_, replica)| !checkpoints.contains_key(replica));
+    let gone = replicas_on(disks.node, &initial_map).filter(|(_, replica)| !checkpoints.contains_key(replica));
     recovered.tombstones = gone.map(|(shard, replica)| (replica, shard)).collect();
 
     let starts = Starts::load(&mut disks.files)?.unwrap_or_default();

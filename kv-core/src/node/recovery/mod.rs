@@ -27,7 +27,7 @@ pub use self::{
 };
 
 use crate::{
-    membership::{founding::FoundingRecord, identity::Starts},
+    membership::{bootstrap::BootstrapRecord, identity::Starts},
     model::{
         backup::Note,
         command::{ClusterCommand, Command, encode_batch},
@@ -164,9 +164,9 @@ impl Recovery {
     /// Decides what becomes of each shard. `map` is the newest map that any of the directories has stored; without one
     /// it is that of the founding.
     #[must_use]
-    pub fn plan(record: &FoundingRecord, map: Option<&ShardMap>, survivors: &[SurvivingNode]) -> Self {
-        let founding = record.layout();
-        let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&founding);
+    pub fn plan(record: &BootstrapRecord, map: Option<&ShardMap>, survivors: &[SurvivingNode]) -> Self {
+        let initial_map = record.layout();
+        let newest = map.filter(|map| CheckedMap::new((*map).clone()).is_ok()).unwrap_or(&initial_map);
         let is_left = |node: NodeId| survivors.iter().any(|left| left.node == node);
         let is_member = |node: NodeId| newest.members.standing(node) != Standing::Removed;
         let known = newest.nodes.iter().map(|node| node.node);
@@ -183,7 +183,7 @@ impl Recovery {
         let logged: BTreeSet<ShardId> =
             survivors.iter().flat_map(|left| left.recovered.shards.keys().copied()).collect();
         let candidates: BTreeMap<_, _> =
-            logged.iter().map(|shard| (*shard, candidates(*shard, &founding, survivors))).collect();
+            logged.iter().map(|shard| (*shard, candidates(*shard, &initial_map, survivors))).collect();
         let best = |shard: ShardId| candidates.get(&shard)?.iter().max_by_key(|candidate| candidate.rank());
         let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
 
@@ -220,7 +220,7 @@ impl Recovery {
 
         // Replicas that a log does not name yet get tombstones too, so all replicas that a map has placed are
         // collected.
-        let groups = founding.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
+        let groups = initial_map.shards.iter().chain(&newest.shards).map(|row| (row.shard, &row.replicas));
         let plans =
             newest.members.plans.iter().flat_map(|(shard, plan)| [(*shard, &plan.replicas), (*shard, &plan.others)]);
         let groups = groups.chain(plans).chain(splits.map(|split| (split.child, &split.replicas)));
@@ -387,9 +387,9 @@ impl Recovery {
 }
 
 /// The replicas of a shard that have a state, and all entries above it.
-fn candidates<'a>(shard: ShardId, founding: &ShardMap, survivors: &'a [SurvivingNode]) -> Vec<Candidate<'a>> {
-    let founded = |node: NodeId, replica: ReplicaId| {
-        let row = founding.shards.iter().find(|row| row.shard == shard);
+fn candidates<'a>(shard: ShardId, initial_map: &ShardMap, survivors: &'a [SurvivingNode]) -> Vec<Candidate<'a>> {
+    let initial = |node: NodeId, replica: ReplicaId| {
+        let row = initial_map.shards.iter().find(|row| row.shard == shard);
         row.is_some_and(|row| row.replica_on(node) == Some(replica))
     };
 
@@ -401,12 +401,12 @@ fn candidates<'a>(shard: ShardId, founding: &ShardMap, survivors: &'a [Surviving
 
         let header = left.checkpoints.get(&recovered.replica).map(|footer| &footer.header);
         let checkpoint = header.map(|header| header.index);
-        let arc = header.map_or_else(|| founding.row(shard)?.arc, |header| header.arc);
+        let arc = header.map_or_else(|| initial_map.row(shard)?.arc, |header| header.arc);
         let later = recovered.entries.iter().filter(|entry| Some(entry.index) > checkpoint);
 
         // A replica needs a state from which its log goes on: a checkpoint that is not below the boundary, or the
         // founding's empty state if no entry was given up.
-        let has_first = begins_at == LogIndex(1) && founded(left.node, recovered.replica);
+        let has_first = begins_at == LogIndex(1) && initial(left.node, recovered.replica);
         let has_state = begins_at > LogIndex(0) && (checkpoint >= Some(begins_at) || has_first);
         has_state.then(|| Candidate {
             place,

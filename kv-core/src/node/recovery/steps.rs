@@ -17,7 +17,7 @@ use super::{Recovery, SurvivingNode, arcs::commands_for_plan, lost_log::rebuild_
 use crate::{
     checkpoint::{begin_anew, newest_footers, remove_damaged, stored_replicas, verify_checkpoints},
     membership::{
-        founding::IdentityError,
+        bootstrap::IdentityError,
         identity::{ClusterIncarnation, Starts, store_map},
     },
     model::{

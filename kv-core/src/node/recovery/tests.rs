@@ -1,6 +1,6 @@
 use super::*;
 use crate::membership::{
-    founding::tests::record,
+    bootstrap::tests::record,
     identity::{Introduction, Start},
 };
 
@@ -13,7 +13,7 @@ fn entry(term: u64, index: u64) -> LogEntry {
 }
 
 /// The directory of a founding member whose replica of the shard has entries up to `last`, of this term.
-fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> SurvivingNode {
+fn left(record: &BootstrapRecord, node: u64, term: u64, last: u64) -> SurvivingNode {
     let row = record.layout().shards.into_iter().find(|row| row.shard == SHARD).unwrap();
     let replica = row.replica_on(NodeId(node)).unwrap();
     let shard = RecoveredShard {
@@ -22,7 +22,7 @@ fn left(record: &FoundingRecord, node: u64, term: u64, last: u64) -> SurvivingNo
         boundary: Boundary {
             index: LogIndex(1),
             term: Term(1),
-            configuration: crate::membership::founding::configuration(&row),
+            configuration: crate::membership::bootstrap::configuration(&row),
         },
         entries: (2..=last).map(|index| entry(term, index)).collect(),
         ..RecoveredShard::default()

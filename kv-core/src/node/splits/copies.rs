@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 
 use crate::{
     checkpoint::job::CheckpointJob,
-    membership::founding::configuration,
+    membership::bootstrap::configuration,
     model::{
         command::ClusterCommand,
         shard_map::{CheckedMap, Split},

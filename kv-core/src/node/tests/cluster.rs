@@ -190,11 +190,11 @@ impl Cluster {
 
     /// A cluster that one of its nodes can't reach yet.
     pub(super) fn start_without(silent: Option<NodeId>, count: u64, shards: u32, settings: &Settings) -> Self {
-        Self::found(silent, (count, shards, 3), settings)
+        Self::bootstrap(silent, (count, shards, 3), settings)
     }
 
     /// A cluster with so many nodes, shards, and replicas of each shard.
-    pub(super) fn found(silent: Option<NodeId>, size: (u64, u32, u32), settings: &Settings) -> Self {
+    pub(super) fn bootstrap(silent: Option<NodeId>, size: (u64, u32, u32), settings: &Settings) -> Self {
         let (count, shards, replication) = size;
         let mut cluster =
             Self::open(&record(count, shards, replication), settings, Probe { silent, ..Probe::default() });

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::{
-    membership::founding::configuration,
+    membership::bootstrap::configuration,
     points::{self, Point},
     storage::log::record::{Boundary, EntryKind, HardState, RecoveredShard},
 };

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use super::*;
 use crate::{
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    membership::founding::tests::record,
+    membership::bootstrap::tests::record,
     model::{
         command::{Action, Condition, Previous, SessionStamp, Write},
         error::{Error, ErrorKind, Outcome},

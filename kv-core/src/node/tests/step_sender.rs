@@ -21,7 +21,7 @@ fn commits(cluster: &mut Cluster, (primary, coordinator): (ShardId, NodeId), key
 #[ignore = "slow"]
 fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
     for (led, dead) in (0..5).flat_map(|led| (0..5).map(move |other| (led, [led, other]))) {
-        let mut cluster = Cluster::found(None, (6, 6, 5), &Settings::default());
+        let mut cluster = Cluster::bootstrap(None, (6, 6, 5), &Settings::default());
         cluster.raise_level();
         let keys: Vec<Key> = (0..40).map(|number| key(&format!("k{number}"))).collect();
         let row = |key: &Key| cluster.nodes[&NodeId(1)].surroundings.map.row(cluster.place(key).0).unwrap().clone();

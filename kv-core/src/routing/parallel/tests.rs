@@ -6,7 +6,7 @@ use proptest::{collection, prelude::*};
 
 use super::*;
 use crate::{
-    membership::founding::tests::record,
+    membership::bootstrap::tests::record,
     model::{
         codec::hex,
         range::successor,

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     use crate::{
-        membership::founding::tests::record,
+        membership::bootstrap::tests::record,
         model::{
             error::{ErrorKind, Outcome},
             types::{MapVersion, Position},

@@ -195,7 +195,7 @@ impl ClusterState {
 
     /// Takes the rows of the founding, when the cluster's level is raised for the first time. Gives the nodes that were
     /// not described yet.
-    pub(super) fn found(
+    pub(super) fn bootstrap(
         &mut self,
         map: &ShardMap,
         nodes: &BTreeMap<NodeId, NodeDescription>,

@@ -105,7 +105,7 @@ impl MetaShard {
             if header.level < *level {
                 header.level = *level;
                 header.next_revision();
-                for node in self.cluster.found(map, &self.nodes, &mut changes) {
+                for node in self.cluster.bootstrap(map, &self.nodes, &mut changes) {
                     self.record_node(records, &node);
                 }
             }

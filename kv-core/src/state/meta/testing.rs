@@ -13,7 +13,7 @@ pub(crate) struct TestCluster {
 impl TestCluster {
     pub(crate) fn new(map: &ShardMap) -> Self {
         let mut state = ClusterState::default();
-        let nodes = state.found(map, &BTreeMap::new(), &mut Vec::new());
+        let nodes = state.bootstrap(map, &BTreeMap::new(), &mut Vec::new());
         let nodes = nodes.into_iter().map(|node| (node.node, node)).collect();
         Self { state, nodes, version: MapVersion(1), index: LogIndex(1), level: Level::THIRD }
     }

@@ -26,7 +26,7 @@ use super::{
     keys::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_LOCKS},
 };
 use crate::{
-    membership::founding::configuration,
+    membership::bootstrap::configuration,
     model::{
         backup::BackupNotes,
         configuration::Configuration,

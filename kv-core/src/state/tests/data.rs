@@ -86,7 +86,7 @@ fn a_count_takes_the_newest_record_of_each_key_in_bounded_pages() {
     assert!(replica.state.order(&mut (1 << 30)));
 
     // All keys have one position, so the other arcs must count none.
-    let map = crate::membership::founding::tests::record(3, 3, 3).layout();
+    let map = crate::membership::bootstrap::tests::record(3, 3, 3).layout();
     let mut count = Count::new(&KeyRange::default(), Grouping::default(), &map);
     while let Some(request) = count.next_request() {
         let tree = Tree::new(&replica.store, REPLICA);

@@ -62,7 +62,7 @@ fn between_its_notes_only_the_restore_writes() {
 #[test]
 fn a_restore_does_not_go_on_after_a_recovery() {
     let mut meta = Replica::new(None);
-    let mut map = crate::membership::founding::tests::record(1, 1, 1).layout();
+    let mut map = crate::membership::bootstrap::tests::record(1, 1, 1).layout();
     map.members.level = Level::NEWEST;
     let recover = Command::Cluster(Box::new(ClusterCommand::Recover(map)));
     meta.apply(Term(1), &[recover.clone(), note(Restore::CHECKING), note(Restore::WRITING + 2), recover]);

@@ -84,10 +84,10 @@ impl<'a> Route<'a> {
         mut call: v1::op::Operation,
     ) -> Result<v1::result::Result, Error> {
         let key = position_of(&call)?;
-        let founded_shards =
-            self.shared.identity.cluster().ok_or_else(|| self.shared.lifecycle.not_founded())?.record.shards;
-        let shard = session_token::founding_shard(key, founded_shards);
-        session_token::take_shard(&mut call, shard, founded_shards)?;
+        let initial_shards =
+            self.shared.identity.cluster().ok_or_else(|| self.shared.lifecycle.not_bootstrapped())?.record.shards;
+        let shard = session_token::initial_shard(key, initial_shards);
+        session_token::take_shard(&mut call, shard, initial_shards)?;
 
         let mut operation = operation_from_wire(Some(call.clone()))?;
         let revoked = revoked_with(Outcome::Unknown, self.shared, caller);

@@ -23,8 +23,8 @@ use kv_proto::v1::{op::Operation, result};
 use crate::convert::stamp_of;
 
 /// The shard that had a position at the founding of a cluster with so many shards.
-pub(super) fn founding_shard(position: Position, founded_shards: u32) -> ShardId {
-    ShardId(((u128::from(position.0) * u128::from(founded_shards)) >> 64) as u64 + 1)
+pub(super) fn initial_shard(position: Position, initial_shards: u32) -> ShardId {
+    ShardId(((u128::from(position.0) * u128::from(initial_shards)) >> 64) as u64 + 1)
 }
 
 /// Adds the shard to the number of a session that was opened there.
@@ -41,9 +41,9 @@ pub(super) fn add_shard(answer: &mut result::Result, shard: ShardId) {
 ///
 /// # Errors
 /// If the session was opened in another shard.
-pub(super) fn take_shard(call: &mut Operation, shard: ShardId, founded_shards: u32) -> Result<(), Error> {
+pub(super) fn take_shard(call: &mut Operation, shard: ShardId, initial_shards: u32) -> Result<(), Error> {
     if let Some(stamp) =
-        stamp_of(call).filter(|stamp| (1..=u64::from(founded_shards)).contains(&(stamp.session >> SESSION_BITS)))
+        stamp_of(call).filter(|stamp| (1..=u64::from(initial_shards)).contains(&(stamp.session >> SESSION_BITS)))
     {
         if stamp.session >> SESSION_BITS != shard.0 {
             return Err(Error::invalid(
@@ -87,7 +87,7 @@ mod tests {
     fn both_ends_of_an_arc_count_for_its_shard() {
         for count in [1, 3, 12, 4_096] {
             for (shard, arc) in (1..).zip(kv_core::ring::arcs(count)) {
-                assert_eq!([arc.first, arc.last].map(|end| founding_shard(end, count)), [ShardId(shard); 2]);
+                assert_eq!([arc.first, arc.last].map(|end| initial_shard(end, count)), [ShardId(shard); 2]);
             }
         }
     }

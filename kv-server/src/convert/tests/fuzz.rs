@@ -8,8 +8,8 @@ use std::{
 use bytes::Bytes;
 use fastrand::Rng;
 use kv_core::{
+    bootstrap::{BootstrapRecord, Member},
     error::Error,
-    founding::{FoundingRecord, Member},
     identity::{Admission, ClusterIncarnation, Greeted, Identity},
     message::PeerMessage,
     shard_map::NodeDescription,
@@ -113,7 +113,7 @@ fn a_peers_frame() {
                     assert!(matches!(again, Ok(FromPeer::Node(again)) if again == message));
                     format!("{:?}", message.lane())
                 }
-                FromPeer::Founding(_) => "founding".to_owned(),
+                FromPeer::Bootstrap(_) => "founding".to_owned(),
             })
             .collect();
         kinds.join(", ")
@@ -123,8 +123,8 @@ fn a_peers_frame() {
 /// A caller is accepted only as the member that it is, of this cluster and with its own disk. Anybody else gets a
 /// reason, which is counted.
 fn greeted(hello: &v1::PeerHello) -> String {
-    let (own, record) = &*FOUNDED;
-    match judge(Greeted::Founded { own: *own, record }, hello) {
+    let (own, record) = &*BOOTSTRAPPED;
+    match judge(Greeted::Bootstrapped { own: *own, record }, hello) {
         Ok(Admission::Member) => {
             // The other fields describe the caller's start and build. They are judged once it is known to be a member.
             let v1::PeerHello { protocol, cluster, node, incarnation, to, .. } = greeting();
@@ -132,7 +132,7 @@ fn greeted(hello: &v1::PeerHello) -> String {
             assert_eq!(*hello, same, "a stranger is taken for node 2");
             "a member".to_owned()
         }
-        Ok(Admission::FoundingOnly) => {
+        Ok(Admission::BootstrapOnly) => {
             assert!(hello.cluster.is_empty());
             "one that is not founded".to_owned()
         }
@@ -145,7 +145,7 @@ fn greeted(hello: &v1::PeerHello) -> String {
 }
 
 /// Node 1 of a cluster of two.
-static FOUNDED: LazyLock<(Identity, FoundingRecord)> = LazyLock::new(|| {
+static BOOTSTRAPPED: LazyLock<(Identity, BootstrapRecord)> = LazyLock::new(|| {
     let member = |node| Member {
         node: NodeId(node),
         incarnation: Incarnation(u128::from(node) << 64 | 7),
@@ -155,7 +155,7 @@ static FOUNDED: LazyLock<(Identity, FoundingRecord)> = LazyLock::new(|| {
     };
     let members: Vec<_> = (1..=2).map(member).collect();
     let incarnation = members[0].incarnation;
-    let record = FoundingRecord {
+    let record = BootstrapRecord {
         placement: Default::default(),
         members,
         shards: 1,
@@ -168,7 +168,7 @@ static FOUNDED: LazyLock<(Identity, FoundingRecord)> = LazyLock::new(|| {
 
 /// The greeting of node 2 to node 1.
 fn greeting() -> v1::PeerHello {
-    let (own, record) = &*FOUNDED;
+    let (own, record) = &*BOOTSTRAPPED;
     v1::PeerHello {
         protocol: PROTOCOL,
         cluster: id_to_wire(own.cluster.0),
@@ -219,7 +219,7 @@ fn an_admin_operation() {
     let plan = v1::PlanReplicasRequest { shard: 1, epoch: 2, nodes: vec![1, 2], forwarded: false };
     let split = v1::SplitShardRequest { shard: 1, epoch: 2, forwarded: false };
 
-    let (_, record) = &*FOUNDED;
+    let (_, record) = &*BOOTSTRAPPED;
     let mut map = record.layout();
     map.nodes.push(NodeDescription { node: NodeId(3), incarnation, ..map.nodes[0].clone() });
     let map = Some(map_to_wire(&map));

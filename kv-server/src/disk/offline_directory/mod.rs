@@ -12,8 +12,8 @@ use std::{
 
 use kv_client::text::shown_path;
 use kv_core::{
+    bootstrap::{Admittance, BootstrapRecord, IDENTITY_PATH, StoredIdentity},
     disk::{DiskError, DiskErrorKind, LogDisk},
-    founding::{Admittance, FoundingRecord, IDENTITY_PATH, StoredIdentity},
     identity::load_map,
     recovery::Disks,
     shard_map::ShardMap,
@@ -33,7 +33,7 @@ use super::{
 pub(crate) struct OfflineDirectory {
     pub(crate) node: NodeId,
     /// How the node's cluster was founded.
-    pub(crate) record: FoundingRecord,
+    pub(crate) record: BootstrapRecord,
     /// The newest map of the cluster that the directory has.
     pub(crate) map: Option<ShardMap>,
     pub(crate) disks: Disks<RealFiles, RealLog>,
@@ -71,16 +71,16 @@ impl OfflineDirectory {
 
         let mut files = RealFiles::at(path);
         let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;
-        let founded = stored.and_then(|stored| {
+        let bootstrapped = stored.and_then(|stored| {
             Some(match stored {
-                StoredIdentity::Founder(file) => (file.node, file.record?, None),
+                StoredIdentity::InitialMember(file) => (file.node, file.record?, None),
                 StoredIdentity::Joiner(file) => {
                     let Admittance { node, record, map } = file.admittance?;
                     (node, record, Some(map))
                 }
             })
         });
-        let Some((node, record, first_map)) = founded else {
+        let Some((node, record, first_map)) = bootstrapped else {
             return Err(not_usable("is of a node that was in no cluster yet, and has no data; leave it out"));
         };
         let map = load_map(&mut files, record.cluster_id())?.into_iter().chain(first_map).max_by_key(|map| map.version);

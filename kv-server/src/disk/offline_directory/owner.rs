@@ -12,8 +12,8 @@ use std::{
 
 use kv_client::text::shown_path;
 use kv_core::{
+    bootstrap::IDENTITY_PATH,
     disk::{DiskError, DiskErrorKind},
-    founding::IDENTITY_PATH,
     identity::{MAP_PATH, STARTS_PATH},
     users::USERS_PATH,
 };

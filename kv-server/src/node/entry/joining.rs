@@ -12,9 +12,9 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use kv_core::{
+    bootstrap::{Admittance, JoinerFile},
     command::NotChanged,
     error::{Error, ErrorKind},
-    founding::{Admittance, JoinerFile},
     identity::ClusterIncarnation,
     level::Level,
     shard_map::NodeDescription,

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use kv_client::text::shown_path;
 use kv_core::{
-    founding::FoundingRecord,
+    bootstrap::BootstrapRecord,
     identity::{Refusal, load_map},
     shard_map::{ShardMap, Standing},
     types::{MapVersion, NodeId},
@@ -21,7 +21,7 @@ pub(crate) struct Membership {
     /// The node.
     pub(crate) node: NodeId,
     /// The founding record.
-    pub(crate) record: FoundingRecord,
+    pub(crate) record: BootstrapRecord,
     /// The newest map that the node has stored; `None` if it has none and took part in the founding.
     pub(crate) map: Option<ShardMap>,
     /// If the node joined after the founding: the version of the map that admitted it.
@@ -37,7 +37,7 @@ impl Membership {
     pub(crate) fn read(
         directory: &DataDirectory,
         node: NodeId,
-        record: FoundingRecord,
+        record: BootstrapRecord,
         admitted: Option<ShardMap>,
     ) -> Result<Self, Failure> {
         let stored = load_map(&mut directory.files(), record.cluster_id())?;

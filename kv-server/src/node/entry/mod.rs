@@ -4,7 +4,7 @@
 //! in a founding. One with an identity goes on as it began: then all configured addresses only say where members may be
 //! found. Only a node that `--peers` lists changes its way: it joins if it learns that the cluster exists.
 
-mod founding;
+mod bootstrap;
 mod joining;
 pub(crate) mod known_cluster;
 
@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use kv_client::text::shown_path;
 use kv_core::{
-    founding::{Admittance, FoundingMessage},
+    bootstrap::{Admittance, BootstrapMessage},
     shard_map::NodeDescription,
     types::{ClusterId, NodeId},
 };
@@ -20,7 +20,7 @@ use kv_core::{
 use crate::{
     config::Config,
     disk::DataDirectory,
-    node::entry::{founding::Founding, joining::Joining, known_cluster::Membership},
+    node::entry::{bootstrap::BootstrapDriver, joining::Joining, known_cluster::Membership},
     peers::Peers,
     shared::Shared,
     support::stop::{Failure, Trouble},
@@ -29,7 +29,7 @@ use crate::{
 /// The way of a node to its cluster.
 pub(crate) enum Entry {
     /// It takes part in the founding, or took part.
-    Founding(Founding),
+    Bootstrap(BootstrapDriver),
     /// It joins, or has joined.
     Joining(Joining),
 }
@@ -68,7 +68,7 @@ impl Entry {
 
             (_, Some(_)) => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
             (None, None) if joins => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
-            _ => Founding::begin(config, directory, entropy, shared, own).map(Self::Founding),
+            _ => BootstrapDriver::begin(config, directory, entropy, shared, own).map(Self::Bootstrap),
         }
     }
 
@@ -78,7 +78,7 @@ impl Entry {
     /// Those of [`Membership::read`].
     pub(crate) fn membership(&self) -> Result<Option<Membership>, Failure> {
         match self {
-            Self::Founding(founding) => founding.membership(),
+            Self::Bootstrap(founding) => founding.membership(),
             Self::Joining(joining) => joining.membership(),
         }
     }
@@ -86,7 +86,7 @@ impl Entry {
     /// Begins, once the event loop runs. Like all that follow, returns `true` once the node may begin as a member.
     pub(crate) fn first(&mut self, peers: &Peers) -> bool {
         match self {
-            Self::Founding(founding) => founding.first(peers),
+            Self::Bootstrap(founding) => founding.first(peers),
             Self::Joining(joining) => {
                 joining.ask();
                 false
@@ -97,14 +97,14 @@ impl Entry {
     /// Handles a tick.
     pub(crate) fn tick(&mut self, peers: &Peers) -> bool {
         match self {
-            Self::Founding(founding) => founding.tick(peers),
+            Self::Bootstrap(founding) => founding.tick(peers),
             Self::Joining(_) => false,
         }
     }
 
     /// Handles a founding message. A node that joined leaves them to the founding members.
-    pub(crate) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &mut Peers) -> bool {
-        let Self::Founding(founding) = self else { return false };
+    pub(crate) fn message(&mut self, from: NodeId, message: BootstrapMessage, peers: &mut Peers) -> bool {
+        let Self::Bootstrap(founding) = self else { return false };
         let is_member = founding.message(from, message, peers);
         if let Some(joining) = founding.join_instead() {
             // The connections have greeted their peers under the id that the node has just given up.
@@ -117,7 +117,7 @@ impl Entry {
 
     /// A member of this cluster has greeted the node.
     pub(crate) fn greeted_by(&mut self, cluster: ClusterId) {
-        if let Self::Founding(founding) = self {
+        if let Self::Bootstrap(founding) = self {
             founding.greeted_by(cluster);
         }
     }
@@ -125,7 +125,7 @@ impl Entry {
     /// The cluster has admitted the node.
     pub(crate) fn admitted(&mut self, admittance: Admittance) -> bool {
         match self {
-            Self::Founding(_) => false,
+            Self::Bootstrap(_) => false,
             Self::Joining(joining) => joining.admitted(admittance),
         }
     }

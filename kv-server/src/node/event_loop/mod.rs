@@ -27,7 +27,7 @@ use std::{
 };
 
 use kv_core::{
-    founding::after_accepted_copy,
+    bootstrap::after_accepted_copy,
     io::{Input, Notice, Output, Request},
     level::Level,
     log::record::LogBatch,
@@ -292,7 +292,7 @@ impl EventLoop {
                     self.inputs.push(Input::Peer { from, message });
                 }
             }
-            Event::Peer(from, FromPeer::Founding(message)) => {
+            Event::Peer(from, FromPeer::Bootstrap(message)) => {
                 let is_member = self.entry.message(from, message, &mut self.peers);
                 self.entered(is_member);
             }
@@ -312,7 +312,7 @@ impl EventLoop {
     fn ask(&mut self, reply_to: ReplyTo, request: Request, since: Time) {
         let pending = Pending::new(reply_to, &request, since);
         if self.node.is_none() {
-            self.answers.answer(pending, Err(self.shared.lifecycle.not_founded()), self.now);
+            self.answers.answer(pending, Err(self.shared.lifecycle.not_bootstrapped()), self.now);
         } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {
             // `end_polls` has ended the earlier ones. A new one would hold up the shutdown again.
             self.answers.answer(pending, Err(stopping()), self.now);

@@ -35,7 +35,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
         return;
     }
 
-    shared.identity.until_founded().await;
+    shared.identity.until_bootstrapped().await;
     let request = v1::JoinRequest {
         incarnation: id_to_wire(shared.identity.incarnation().0),
         level: shared.identity.level.0,

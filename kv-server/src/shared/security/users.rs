@@ -97,7 +97,7 @@ impl KnownUsers {
 
     /// Stores each new table for as long as the node runs.
     pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &Stop) {
-        identity.until_founded().await;
+        identity.until_bootstrapped().await;
         let mut tables = self.to_store.subscribe();
         loop {
             let newest = tables.borrow_and_update().clone().filter(|users| users.version() > *self.stored.borrow());

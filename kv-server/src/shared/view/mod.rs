@@ -93,7 +93,7 @@ impl ClusterView {
     /// # Errors
     /// If the cluster is not founded yet.
     pub(crate) fn known_map(&self) -> Result<Arc<CheckedMap>, Error> {
-        self.map().ok_or_else(|| self.lifecycle.not_founded())
+        self.map().ok_or_else(|| self.lifecycle.not_bootstrapped())
     }
 
     /// The version of the map; 0 if there is none yet.
@@ -155,7 +155,7 @@ impl ClusterView {
         if identity.level < Level::MEMBERS {
             return;
         }
-        identity.until_founded().await;
+        identity.until_bootstrapped().await;
         let cluster = identity.cluster_id();
         let mut maps = self.subscribe();
         let mut stored = MapVersion(0);

@@ -15,7 +15,7 @@ use kv_core::{
     ring,
     settings::Settings,
     shard_map::ShardMap,
-    testing::{founding_record, loaded, open_node},
+    testing::{bootstrap_record, loaded, open_node},
     types::{Key, NodeId, RequestId, Sequence, SessionId, ShardId, Time, UserId, Value},
 };
 
@@ -54,7 +54,7 @@ pub(crate) struct Cluster {
 impl Cluster {
     /// Starts a cluster, lets each shard elect its preferred leader, and opens a client session in every data shard.
     pub(crate) fn start(nodes: u64, shards: u32) -> Self {
-        let record = founding_record(nodes, shards, 3);
+        let record = bootstrap_record(nodes, shards, 3);
         let mut hosts = BTreeMap::new();
         let now = Time(1);
         for node in (1..=nodes).map(NodeId) {

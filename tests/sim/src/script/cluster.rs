@@ -11,15 +11,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
+    bootstrap::{BootstrapRecord, WEIGHT_MAX},
     command::{ClusterCommand, ClusterOutcome, Newcomer},
     error::Error,
-    founding::{FoundingRecord, WEIGHT_MAX},
     io::{Answer, Input, Notice, Operation, Output, Request},
     level::Level,
     message::PeerMessage,
     node::ShardStatus,
     settings::Settings,
-    testing::founding_record,
+    testing::bootstrap_record,
     types::{Digest, Epoch, Incarnation, LogIndex, META_SHARD, NodeId, RequestId, ShardId},
 };
 
@@ -397,8 +397,8 @@ fn in_order(mut outputs: Vec<Output>) -> Vec<Output> {
 
 /// The record that founds a script's cluster.
 #[must_use]
-pub fn record(count: u64, shards: u32) -> FoundingRecord {
-    let mut record = founding_record(count, shards, 3);
+pub fn record(count: u64, shards: u32) -> BootstrapRecord {
+    let mut record = bootstrap_record(count, shards, 3);
     record.members.iter_mut().for_each(|member| member.peer_address = format!("n{}:7201", member.node));
     // A node of great weight has many places on the ring, and becomes the preferred leader of the first shard.
     record.members[0].weight = WEIGHT_MAX;

@@ -39,7 +39,7 @@
 //! | `heartbeats` | adds heartbeats to the trace from here on |
 //! | `quiet ...` | runs the rest of the line without a trace |
 //! | `expect ...` | see [`super::expect`] |
-//! | `founders 3`, ... | see [`super::founding`] |
+//! | `founders 3`, ... | see [`super::bootstrap`] |
 
 use bytes::Bytes;
 use kv_core::{
@@ -58,8 +58,8 @@ use kv_core::{
 };
 
 use super::{
+    bootstrap::BootstrapCluster,
     cluster::{Cluster, SHARD, UNNUMBERED},
-    founding::Founders,
 };
 
 /// How long a request waits by default, in milliseconds.
@@ -72,7 +72,7 @@ const OPENED_AT_ONCE: u64 = 1_024;
 #[derive(Default)]
 pub struct Script {
     cluster: Option<Cluster>,
-    founders: Option<Founders>,
+    bootstrap: Option<BootstrapCluster>,
     has_expected: bool,
 }
 
@@ -95,7 +95,7 @@ impl Script {
 
         if let Some(rest) = line.strip_prefix("expect ") {
             self.has_expected = true;
-            return match (&self.cluster, &self.founders) {
+            return match (&self.cluster, &self.bootstrap) {
                 (Some(cluster), _) => super::expect::check(cluster, rest, output),
                 (None, Some(founders)) => founders.expect(rest, output),
                 (None, None) => Err("there is no cluster yet".to_owned()),
@@ -104,15 +104,15 @@ impl Script {
 
         for command in line.split(';') {
             let words: Vec<&str> = command.split_whitespace().collect();
-            match (words.first(), &mut self.founders) {
-                (Some(&"founders"), _) => self.founders = Some(Founders::new(number(&words, 1)?)),
+            match (words.first(), &mut self.bootstrap) {
+                (Some(&"founders"), _) => self.bootstrap = Some(BootstrapCluster::new(number(&words, 1)?)),
                 (_, Some(founders)) => founders.command(&words)?,
                 (Some(&"cluster"), _) => self.begin(&words)?,
                 _ => command_of(self.cluster()?, &words)?,
             }
         }
 
-        let told = match (&mut self.cluster, &mut self.founders) {
+        let told = match (&mut self.cluster, &mut self.bootstrap) {
             (_, Some(founders)) => founders.settle(),
             (Some(cluster), _) => {
                 cluster.settle();

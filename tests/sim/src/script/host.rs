@@ -4,8 +4,8 @@
 //! checkpoint worker. A crash loses all unsynced data.
 
 use kv_core::{
+    bootstrap::BootstrapRecord,
     checkpoint::{Worker, job::CheckpointEvent, newest_footers},
-    founding::FoundingRecord,
     io::{Input, Output},
     log::{Log, LogSettings, record::LogBatch},
     node::{Node, Opening},
@@ -24,7 +24,7 @@ const MICROS_OF_TURN: u64 = 1;
 /// A machine.
 pub struct Host {
     id: NodeId,
-    record: FoundingRecord,
+    record: BootstrapRecord,
     settings: Settings,
     /// The newest map that the node has stored.
     pub map: Option<ShardMap>,
@@ -57,7 +57,7 @@ pub struct Process {
 impl Host {
     /// A machine with an empty disk.
     #[must_use]
-    pub fn new(id: NodeId, record: FoundingRecord, mut settings: Settings) -> Self {
+    pub fn new(id: NodeId, record: BootstrapRecord, mut settings: Settings) -> Self {
         settings.block_bytes_max = settings.block_bytes_max.min(SEGMENT_BYTES / 2);
         // The clocks of different nodes are unrelated.
         let micros = id.0 * 1_000_000;
@@ -68,7 +68,7 @@ impl Host {
 
     /// The founding record of its cluster.
     #[must_use]
-    pub fn record(&self) -> &FoundingRecord {
+    pub fn record(&self) -> &BootstrapRecord {
         &self.record
     }
 

@@ -25,17 +25,17 @@
 //! - [`host`]: one node with its disk. [`cluster`]: nodes, links, steps.
 //! - [`format`](mod@format): the wording of the trace.
 //! - [`commands`], [`expect`]: the language of scripts.
-//! - [`founding`]: scripts about the founding of a cluster.
+//! - [`bootstrap`]: scripts about the founding of a cluster.
 //!
 //! *Left out*: chance. Disks lose only unsynced data, and messages keep their order on a link. The simulator covers the
 //! rest.
 
+pub mod bootstrap;
 pub mod cluster;
 pub mod commands;
 pub mod expect;
 pub mod file;
 pub mod format;
-pub mod founding;
 pub mod host;
 
 use self::commands::Script;

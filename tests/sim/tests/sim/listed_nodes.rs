@@ -4,9 +4,9 @@
 
 use fastrand::Rng;
 use kv_core::{
-    founding::{
-        Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings,
-        IdentityFile,
+    bootstrap::{
+        BootstrapMessage, BootstrapOutput, BootstrapParams, BootstrapRecord, BootstrapRefusal, BootstrapSettings,
+        Bootstrapper, IdentityFile,
     },
     identity::{ClusterIncarnation, Greeted, Hello, Identity, PEER_PROTOCOL, check_listed},
     level::Level,
@@ -20,8 +20,8 @@ const TICK_MICROS: u64 = 50_000;
 struct Host {
     file: Option<IdentityFile>,
     /// `None` for a node that joins.
-    founder: Option<Founder>,
-    member_of: Option<FoundingRecord>,
+    bootstrapper: Option<Bootstrapper>,
+    member_of: Option<BootstrapRecord>,
     /// The cluster that this process was told of first, by its command line or by a greeting.
     told_of: Option<ClusterId>,
     is_cut_off: bool,
@@ -30,7 +30,7 @@ struct Host {
 struct Run {
     rng: Rng,
     hosts: [Host; LISTED + 1],
-    under_way: Vec<(usize, usize, FoundingMessage)>,
+    under_way: Vec<(usize, usize, BootstrapMessage)>,
     cluster_id: Option<ClusterId>,
     /// The planted bug.
     ignores_greetings: bool,
@@ -44,40 +44,40 @@ fn id(host: usize) -> NodeId {
     NodeId(host as u64 + 1)
 }
 
-fn start(host: usize, list: [&str; LISTED], on_disk: Option<IdentityFile>, entropy: u128) -> FounderStart {
-    let settings = FoundingSettings::new((0..).map(id).zip(list.map(str::to_owned)).collect());
-    FounderStart { node: id(host), settings, zone: String::new(), weight: 1, level: Level::NEWEST, on_disk, entropy }
+fn start(host: usize, list: [&str; LISTED], on_disk: Option<IdentityFile>, entropy: u128) -> BootstrapParams {
+    let settings = BootstrapSettings::new((0..).map(id).zip(list.map(str::to_owned)).collect());
+    BootstrapParams { node: id(host), settings, zone: String::new(), weight: 1, level: Level::NEWEST, on_disk, entropy }
 }
 
 impl Run {
     fn start(&mut self, host: usize) -> Verdict {
         let start = start(host, ["a:1", "b:1", "c:1"], self.hosts[host].file.clone(), self.rng.u128(..));
-        let (founder, outputs) = Founder::listed(start, self.cluster_id, TICK_MICROS).unwrap();
-        self.hosts[host].founder = Some(founder);
+        let (bootstrapper, outputs) = Bootstrapper::listed(start, self.cluster_id, TICK_MICROS).unwrap();
+        self.hosts[host].bootstrapper = Some(bootstrapper);
         self.hosts[host].told_of = self.cluster_id;
         self.perform(host, outputs)
     }
 
-    fn call(&mut self, host: usize, call: impl FnOnce(&mut Founder) -> Vec<FounderOutput>) -> Verdict {
-        let outputs = self.hosts[host].founder.as_mut().map(call).unwrap_or_default();
-        self.hosts[host].founder.take_if(|founder| founder.must_join());
+    fn call(&mut self, host: usize, call: impl FnOnce(&mut Bootstrapper) -> Vec<BootstrapOutput>) -> Verdict {
+        let outputs = self.hosts[host].bootstrapper.as_mut().map(call).unwrap_or_default();
+        self.hosts[host].bootstrapper.take_if(|bootstrapper| bootstrapper.must_join());
         self.perform(host, outputs)
     }
 
-    fn perform(&mut self, host: usize, outputs: Vec<FounderOutput>) -> Verdict {
+    fn perform(&mut self, host: usize, outputs: Vec<BootstrapOutput>) -> Verdict {
         outputs.into_iter().try_for_each(|output| match output {
-            FounderOutput::Send { to, message } => {
+            BootstrapOutput::Send { to, message } => {
                 self.under_way.push((host, to.0 as usize - 1, message));
                 Ok(())
             }
-            FounderOutput::Persist(file) => {
+            BootstrapOutput::Persist(file) => {
                 self.judge(host, &file)?;
                 self.hosts[host].member_of = file.record.clone();
                 self.hosts[host].file = Some(file);
-                self.call(host, Founder::persisted)
+                self.call(host, Bootstrapper::persisted)
             }
-            FounderOutput::Stop(_) => Err("a node with the right command line ends"),
-            FounderOutput::Founded(_) | FounderOutput::Waiting(_) => Ok(()),
+            BootstrapOutput::Stop(_) => Err("a node with the right command line ends"),
+            BootstrapOutput::Bootstrapped(_) | BootstrapOutput::Waiting(_) => Ok(()),
         })
     }
 
@@ -105,7 +105,7 @@ impl Run {
         let Some(record) = self.hosts[member].member_of.clone() else { return };
         let cluster = record.cluster_id();
         let host = &mut self.hosts[other];
-        let Some(founder) = &mut host.founder else {
+        let Some(bootstrapper) = &mut host.bootstrapper else {
             self.replacements += u32::from(member < LISTED && other < LISTED);
             host.member_of = Some(record).filter(|_| member < LISTED);
             return;
@@ -113,21 +113,21 @@ impl Run {
 
         host.told_of.get_or_insert(cluster);
         if !self.ignores_greetings {
-            founder.greeted_by(cluster);
+            bootstrapper.greeted_by(cluster);
         }
 
-        let incarnation = founder.identity().incarnation;
+        let incarnation = bootstrapper.identity().incarnation;
         let cluster_incarnation = ClusterIncarnation::default();
         let hello = Hello { protocol: PEER_PROTOCOL, cluster: None, node: id(other), incarnation, cluster_incarnation };
         let own = Identity { cluster, node: id(member), incarnation: Incarnation(0), cluster_incarnation };
-        if member < LISTED && check_listed(Greeted::Founded { own, record: &record }, &hello).is_err() {
-            let reason = FoundingRefusal::NotNamed { cluster };
-            self.under_way.push((member, other, FoundingMessage::Refusal { incarnation, reason }));
+        if member < LISTED && check_listed(Greeted::Bootstrapped { own, record: &record }, &hello).is_err() {
+            let reason = BootstrapRefusal::NotNamed { cluster };
+            self.under_way.push((member, other, BootstrapMessage::Refusal { incarnation, reason }));
         }
     }
 
     fn tick(&mut self) -> Verdict {
-        (0..LISTED).try_for_each(|host| self.call(host, Founder::tick))?;
+        (0..LISTED).try_for_each(|host| self.call(host, Bootstrapper::tick))?;
         let member = self.rng.usize(..=LISTED);
         let other = self.rng.usize(..=LISTED);
         if self.reaches(member, other) && self.hosts[other].member_of.is_none() {
@@ -136,7 +136,7 @@ impl Run {
         for (from, to, message) in std::mem::take(&mut self.under_way) {
             match self.rng.u32(..4) {
                 0 | 1 => self.under_way.push((from, to, message)),
-                2 if self.reaches(from, to) => self.call(to, |founder| founder.message(id(from), message))?,
+                2 if self.reaches(from, to) => self.call(to, |bootstrapper| bootstrapper.message(id(from), message))?,
                 _ => {}
             }
         }
@@ -148,9 +148,9 @@ impl Run {
         let mut wiped = match self.rng.u32(..12) {
             0..4 => host..host + 1,
             4 | 5 => 0..LISTED,
-            6 if self.hosts[host].founder.is_some() => return self.start(host),
+            6 if self.hosts[host].bootstrapper.is_some() => return self.start(host),
             7 => {
-                self.cluster_id = self.hosts[host].member_of.as_ref().map(FoundingRecord::cluster_id);
+                self.cluster_id = self.hosts[host].member_of.as_ref().map(BootstrapRecord::cluster_id);
                 0..0
             }
             _ => {
@@ -195,11 +195,12 @@ fn the_judge_finds_nodes_that_ignore_greetings() {
 #[test]
 fn a_node_with_another_list_ends() {
     let [(_, announced), (mut second, _)] = [(0, "c:1"), (1, "d:1")].map(|(host, last)| {
-        let (mut founder, _) = Founder::listed(start(host, ["a:1", "b:1", last], None, 7), None, TICK_MICROS).unwrap();
-        let outputs = founder.persisted();
-        (0..200).for_each(|_| drop(founder.tick()));
-        (founder, outputs)
+        let (mut bootstrapper, _) =
+            Bootstrapper::listed(start(host, ["a:1", "b:1", last], None, 7), None, TICK_MICROS).unwrap();
+        let outputs = bootstrapper.persisted();
+        (0..200).for_each(|_| drop(bootstrapper.tick()));
+        (bootstrapper, outputs)
     });
-    let FounderOutput::Send { message, .. } = announced[0].clone() else { panic!("{announced:?}") };
-    assert!(matches!(&second.message(id(0), message)[..], [FounderOutput::Stop(why)] if why.contains("--peers")));
+    let BootstrapOutput::Send { message, .. } = announced[0].clone() else { panic!("{announced:?}") };
+    assert!(matches!(&second.message(id(0), message)[..], [BootstrapOutput::Stop(why)] if why.contains("--peers")));
 }

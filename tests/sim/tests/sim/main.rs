@@ -1,9 +1,9 @@
 //! The tests that need only the core. They are one program, because each takes seconds to link.
 #![allow(clippy::unwrap_used, reason = "a test ends where it can't go on")]
 
+mod bootstrap_steps;
 mod checkpoint;
 mod crash_points;
-mod founding_steps;
 mod fuzz;
 mod hard_places;
 mod listed_nodes;

@@ -94,7 +94,7 @@ impl LocalCluster {
 
             let peers: Vec<_> = cluster.nodes.iter().map(|node| node.addresses.peer).collect();
             for node in 1..=nodes {
-                cluster.make_founder(node, &peers, &[]);
+                cluster.make_initial_member(node, &peers, &[]);
                 cluster.spawn_with(node, Command::new(server))?;
             }
 
@@ -126,7 +126,7 @@ impl LocalCluster {
 
     /// From its next start on the node is a founder, with its number as its id and these further flags. It reaches the
     /// founders at `peers`, in the order of their numbers.
-    pub fn make_founder(&mut self, node: usize, peers: &[SocketAddr], flags: &[&str]) {
+    pub fn make_initial_member(&mut self, node: usize, peers: &[SocketAddr], flags: &[&str]) {
         let members: Vec<_> = (1..).zip(peers).map(|(id, peer)| format!("{id}={peer}")).collect();
         let entry = ["--node", &node.to_string(), "--cluster", &members.join(",")];
         self.nodes[node - 1].entry_flags = owned(&[&entry, flags].concat());

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    membership::founding::{Placement, tests::zoned},
+    membership::bootstrap::{Placement, tests::zoned},
     model::{command::NotChanged, level::Level},
 };
 
@@ -36,17 +36,17 @@ impl Cluster {
 }
 
 #[test]
-fn a_founding_makes_disjoint_triples() {
-    let plain = |nodes| FoundingRecord { placement: Placement::ByZones, ..record(nodes, 48, 3) };
+fn bootstrap_makes_disjoint_triples() {
+    let plain = |nodes| BootstrapRecord { placement: Placement::ByZones, ..record(nodes, 48, 3) };
     for (record, partners) in
         [(plain(12), 2), (plain(7), 3), (zoned("abccbaaabbcc", 48, 3), 2), (zoned("aaaabbbbc", 48, 3), 8)]
     {
-        let mut cluster = Cluster::founded(&record);
+        let mut cluster = Cluster::bootstrapped(&record);
         cluster.settle();
         assert_eq!((cluster.partners(), cluster.moved), (partners, 0), "{record:?}");
     }
-    assert_eq!(Cluster::founded(&plain(12)).held(), [12].into());
-    let uneven = Cluster::founded(&zoned("aaccabb", 6, 3));
+    assert_eq!(Cluster::bootstrapped(&plain(12)).held(), [12].into());
+    let uneven = Cluster::bootstrapped(&zoned("aaccabb", 6, 3));
     assert_eq!([1, 2, 5].map(|node| uneven.replicas(NodeId(node))), [2; 3], "balance comes before groups");
 }
 
@@ -177,7 +177,7 @@ proptest! {
     fn any_changes_of_hosts_end_with_each_shard_in_three_zones(
         changes in prop::collection::vec((0_usize..4, any::<prop::sample::Index>(), any::<bool>()), 1..12),
     ) {
-        let mut cluster = Cluster::founded(&zoned("abc", 24, 3));
+        let mut cluster = Cluster::bootstrapped(&zoned("abc", 24, 3));
         for (kind, index, settles) in changes {
             let map = cluster.map();
             let node = index.get(&map.nodes).node;

@@ -2,13 +2,13 @@
 
 use super::*;
 use crate::{
-    membership::founding::{Placement, tests::zoned},
+    membership::bootstrap::{Placement, tests::zoned},
     model::{cluster_settings::zone_hash, level::Level},
 };
 
 /// A new cluster at the level that places its leaders.
-fn placing(record: &FoundingRecord) -> Cluster {
-    let mut cluster = Cluster::founded(record);
+fn placing(record: &BootstrapRecord) -> Cluster {
+    let mut cluster = Cluster::bootstrapped(record);
     cluster.meta.level = Level::LEADER_PLACEMENT;
     cluster
 }
@@ -41,7 +41,7 @@ fn the_leaders_of_a_new_cluster_end_within_one_of_even_and_no_replica_moves() {
         // As the founder does: it forms groups once there are nodes for two.
         let placement = if nodes >= 6 { Placement::ByZones } else { Placement::ByLoad };
         for shards in [12, 4 * nodes] {
-            let mut cluster = placing(&FoundingRecord { placement, ..record(u64::from(nodes), shards, 3) });
+            let mut cluster = placing(&BootstrapRecord { placement, ..record(u64::from(nodes), shards, 3) });
             cluster.settle();
 
             let led = counts(&cluster);
@@ -53,7 +53,7 @@ fn the_leaders_of_a_new_cluster_end_within_one_of_even_and_no_replica_moves() {
 }
 
 #[test]
-fn the_leaders_stay_as_founded_until_the_cluster_has_the_level_and_its_plan_is_accepted() {
+fn the_leaders_stay_as_bootstrapped_until_the_cluster_has_the_level_and_its_plan_is_accepted() {
     let mut below_the_level = Cluster::new(3, 12, 3);
     below_the_level.settle();
     assert_eq!(counts(&below_the_level), [2, 5, 5]);
@@ -72,9 +72,9 @@ fn the_leaders_stay_as_founded_until_the_cluster_has_the_level_and_its_plan_is_a
 
 #[test]
 fn spread_leaders_follow_the_weights() {
-    let mut founding = record(3, 12, 3);
-    founding.members[0].weight = 2;
-    let mut cluster = placing(&founding);
+    let mut initial = record(3, 12, 3);
+    initial.members[0].weight = 2;
+    let mut cluster = placing(&initial);
     cluster.settle();
     assert_eq!(counts(&cluster), [6, 3, 3]);
 }
@@ -117,22 +117,22 @@ fn no_row_changes_while_the_node_of_the_highest_rank_is_silent() {
 #[test]
 fn leaders_gather_on_the_node_of_the_highest_weight() {
     for heavy in 0..3 {
-        let mut founding = record(3, 12, 3);
-        founding.members[heavy].weight = 2;
-        let mut cluster = placing(&founding);
+        let mut initial = record(3, 12, 3);
+        initial.members[heavy].weight = 2;
+        let mut cluster = placing(&initial);
         cluster.planner_input.gathers_leaders = true;
         cluster.settle();
-        assert_eq!(leader_of_all(&cluster), Some(founding.members[heavy].node));
+        assert_eq!(leader_of_all(&cluster), Some(initial.members[heavy].node));
     }
 }
 
 #[test]
 fn the_leader_zone_comes_before_the_weights_in_both_modes() {
-    let mut founding = zoned("abc", 12, 3);
-    founding.members[0].weight = 3;
+    let mut initial = zoned("abc", 12, 3);
+    initial.members[0].weight = 3;
 
     for gathers_leaders in [false, true] {
-        let mut cluster = placing(&founding);
+        let mut cluster = placing(&initial);
         cluster.planner_input.gathers_leaders = gathers_leaders;
         for (zone, node) in [("b", 2), ("c", 3), ("a", 1)] {
             cluster.planner_input.leader_zone = Some(zone_hash(zone));

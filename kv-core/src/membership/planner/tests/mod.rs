@@ -7,7 +7,7 @@ mod zones;
 
 use super::*;
 use crate::{
-    membership::founding::{FoundingRecord, tests::record},
+    membership::bootstrap::{BootstrapRecord, tests::record},
     model::{
         command::{ClusterOutcome, Newcomer},
         types::Incarnation,
@@ -26,10 +26,10 @@ struct Cluster {
 
 impl Cluster {
     fn new(nodes: u64, shards: u32, replication: u32) -> Self {
-        Self::founded(&record(nodes, shards, replication))
+        Self::bootstrapped(&record(nodes, shards, replication))
     }
 
-    fn founded(record: &FoundingRecord) -> Self {
+    fn bootstrapped(record: &BootstrapRecord) -> Self {
         let meta = TestCluster::new(&record.layout());
         let replication = record.replication as usize;
         Self { meta, replication, silent: BTreeSet::new(), moved: 0, planner_input: PlannerInput::default() }
@@ -110,7 +110,7 @@ impl Cluster {
 }
 
 #[test]
-fn a_founded_cluster_stays_as_it_is() {
+fn a_bootstrapped_cluster_stays_as_it_is() {
     for (nodes, shards, replication) in
         [(1, 12, 3), (2, 12, 3), (3, 12, 3), (4, 12, 2), (5, 12, 3), (10, 12, 3), (30, 12, 5)]
     {
@@ -144,7 +144,7 @@ fn the_number_of_replicas_follows_its_setting_and_stays_balanced() {
 }
 
 #[test]
-fn shards_with_more_replicas_than_at_the_founding_are_repaired_and_keep_them() {
+fn shards_with_more_replicas_than_at_bootstrap_are_repaired_and_keep_them() {
     for standing in [Standing::Dead, Standing::Draining, Standing::Leaving] {
         let mut cluster = Cluster { replication: 1, ..Cluster::new(6, 12, 3) };
         cluster.silent.extend((standing == Standing::Dead).then_some(NodeId(2)));
@@ -273,7 +273,7 @@ fn zoned(nodes: u64, shards: u32, replication: u32, zones: u64) -> Cluster {
     for (at, member) in record.members.iter_mut().enumerate() {
         member.zone = format!("z{}", at as u64 % zones);
     }
-    Cluster::founded(&record)
+    Cluster::bootstrapped(&record)
 }
 
 /// Shards with two replicas in a zone.

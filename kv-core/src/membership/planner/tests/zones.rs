@@ -4,7 +4,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    membership::founding::{Placement, tests::zoned},
+    membership::bootstrap::{Placement, tests::zoned},
     model::level::Level,
 };
 
@@ -54,7 +54,7 @@ fn check_spread(cluster: &Cluster) {
 
 #[test]
 fn a_zone_that_was_drained_gets_a_replica_of_each_shard_again() {
-    let mut cluster = Cluster::founded(&zoned("aabbcc", 12, 3));
+    let mut cluster = Cluster::bootstrapped(&zoned("aabbcc", 12, 3));
     for standing in [Standing::Draining, Standing::Active] {
         for node in [5, 6] {
             cluster.stand(node, standing);
@@ -69,8 +69,8 @@ fn a_zone_that_was_drained_gets_a_replica_of_each_shard_again() {
 }
 
 #[test]
-fn an_older_founding_is_repaired_at_level_3_once_accepted_and_only_where_it_must_be() {
-    let mut map = FoundingRecord { placement: Placement::ByLoad, ..zoned("aabbc", 12, 3) }.layout();
+fn an_older_bootstrap_layout_is_repaired_at_level_3_once_accepted_and_only_where_it_must_be() {
+    let mut map = BootstrapRecord { placement: Placement::ByLoad, ..zoned("aabbc", 12, 3) }.layout();
     map.members.awaits_acceptance = true;
     let mut cluster = Cluster { meta: TestCluster::new(&map), ..Cluster::new(5, 12, 3) };
     cluster.settle();
@@ -85,7 +85,7 @@ fn an_older_founding_is_repaired_at_level_3_once_accepted_and_only_where_it_must
 
 #[test]
 fn the_meta_shard_neither_grows_nor_shrinks_into_a_zone_for_a_silent_node() {
-    let mut cluster = Cluster::founded(&zoned("aaabc", 4, 3));
+    let mut cluster = Cluster::bootstrapped(&zoned("aaabc", 4, 3));
     let new = cluster.join_in("b", 1);
     cluster.silent.insert(new);
     cluster.settle();
@@ -95,7 +95,7 @@ fn the_meta_shard_neither_grows_nor_shrinks_into_a_zone_for_a_silent_node() {
     check_spread(&cluster);
     assert_eq!(cluster.map().shards[0].replicas.len(), 5);
 
-    let mut cluster = Cluster::founded(&FoundingRecord { placement: Placement::ByLoad, ..zoned("aaabc", 4, 3) });
+    let mut cluster = Cluster::bootstrapped(&BootstrapRecord { placement: Placement::ByLoad, ..zoned("aaabc", 4, 3) });
     cluster.silent.insert(NodeId(5));
     cluster.settle();
     assert_eq!(cluster.map().shards[0].replicas.len(), 5);
@@ -108,12 +108,12 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn a_founding_is_as_spread_as_can_be_and_balanced_in_each_zone(
+    fn a_bootstrap_layout_is_maximally_spread_and_balanced_in_each_zone(
         zones in "[a-d]{5,9}", shards in 1_u32..40, replication in 1_u32..=5, heavy in 0_usize..20,
     ) {
         let mut record = zoned(&zones, shards, replication);
         record.members.iter_mut().skip(heavy).take(1).for_each(|member| member.weight = 4);
-        let mut cluster = Cluster::founded(&record);
+        let mut cluster = Cluster::bootstrapped(&record);
         check_spread(&cluster);
         cluster.settle();
         prop_assert_eq!(cluster.moved, 0);
@@ -132,7 +132,7 @@ proptest! {
         steps in prop::collection::vec((0_u8..6, 0_usize..100, "[a-e]?"), 1..8),
     ) {
         let placement = if is_old { Placement::ByLoad } else { Placement::ByZones };
-        let mut cluster = Cluster::founded(&FoundingRecord { placement, ..zoned(&zones, 12, if has_five { 5 } else { 3 }) });
+        let mut cluster = Cluster::bootstrapped(&BootstrapRecord { placement, ..zoned(&zones, 12, if has_five { 5 } else { 3 }) });
 
         for (kind, number, zone) in steps {
             let map = cluster.map();

@@ -1,7 +1,7 @@
 //! The watcher against answers that are made up.
 
 use super::*;
-use crate::{membership::founding::tests::record, model::types::Revision};
+use crate::{membership::bootstrap::tests::record, model::types::Revision};
 
 /// A watch that has started, in a cluster of one shard on three nodes.
 fn started() -> (Watcher, CheckedMap) {

@@ -17,8 +17,8 @@ impl Stored {
     fn new() -> Self {
         let mut state = ClusterState::default();
         let mut changes = Vec::new();
-        let founders = state.found(&record(4, 2, 3).layout(), &BTreeMap::new(), &mut changes);
-        Self { state, nodes: founders.into_iter().map(|node| (node.node, node)).collect(), changes }
+        let initial_members = state.bootstrap(&record(4, 2, 3).layout(), &BTreeMap::new(), &mut changes);
+        Self { state, nodes: initial_members.into_iter().map(|node| (node.node, node)).collect(), changes }
     }
 
     fn apply(&mut self, command: &ClusterCommand) -> ClusterOutcome {

@@ -5,7 +5,7 @@ mod chosen;
 use super::*;
 use crate::model::command::Newcomer;
 use crate::{
-    membership::founding::tests::record,
+    membership::bootstrap::tests::record,
     model::{
         command::ClusterOutcome,
         types::{Epoch, Incarnation, META_SHARD},
@@ -18,7 +18,7 @@ fn the_account_is_read_back_from_its_records() {
     let mut state = ClusterState::default();
     let mut changes = Vec::new();
     let mut nodes: BTreeMap<_, _> =
-        state.found(&map, &BTreeMap::new(), &mut changes).into_iter().map(|node| (node.node, node)).collect();
+        state.bootstrap(&map, &BTreeMap::new(), &mut changes).into_iter().map(|node| (node.node, node)).collect();
 
     let newcomer = Newcomer {
         incarnation: Incarnation(77),

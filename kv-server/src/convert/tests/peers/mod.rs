@@ -7,12 +7,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use fastrand::Rng;
 use kv_core::{
+    bootstrap::{BootstrapMessage, BootstrapRecord, BootstrapRefusal, Member},
     checkpoint::job::{FileDescription, Manifest},
     cluster_settings::{ClusterSettings, Setting},
     command::{ClusterCommand, Newcomer},
     configuration::Configuration,
     error::Error,
-    founding::{FoundingMessage, FoundingRecord, FoundingRefusal, Member},
     level::Level,
     log::record::{EntryKind, LogEntry},
     message::{
@@ -32,7 +32,7 @@ use prost::Message as _;
 
 pub(super) use self::heartbeats::{gathered, heartbeat};
 use super::{
-    super::{FromPeer, HeartbeatRow, batch_from_wire, founding_to_wire, message_to_wire},
+    super::{FromPeer, HeartbeatRow, batch_from_wire, bootstrap_to_wire, message_to_wire},
     cuts, steps,
 };
 
@@ -253,7 +253,7 @@ fn text(random: &mut Rng) -> String {
     std::iter::repeat_with(|| random.alphanumeric()).take(length).collect()
 }
 
-fn record(random: &mut Rng) -> FoundingRecord {
+fn record(random: &mut Rng) -> BootstrapRecord {
     let member = |id| Member {
         node: NodeId(id),
         incarnation: Incarnation(u128::MAX - u128::from(id)),
@@ -262,7 +262,7 @@ fn record(random: &mut Rng) -> FoundingRecord {
         weight: 1,
     };
     let members = (1..=random.u64(1..5)).map(member).collect();
-    FoundingRecord {
+    BootstrapRecord {
         placement: Default::default(),
         members,
         shards: random.u32(1..6),
@@ -425,12 +425,13 @@ fn every_message_is_decoded_to_what_was_encoded() {
 }
 
 #[test]
-fn a_founding_message_is_decoded_to_what_was_encoded() {
+fn a_bootstrap_message_is_decoded_to_what_was_encoded() {
     let record = record(&mut Rng::with_seed(2));
-    let reason = FoundingRefusal::NotNamed { cluster: record.cluster_id() };
-    for message in [FoundingMessage::Offer(record), FoundingMessage::Refusal { incarnation: Incarnation(7), reason }] {
-        match read(founding_to_wire(&message)) {
-            Ok(FromPeer::Founding(read)) => assert_eq!(read, message),
+    let reason = BootstrapRefusal::NotNamed { cluster: record.cluster_id() };
+    for message in [BootstrapMessage::Offer(record), BootstrapMessage::Refusal { incarnation: Incarnation(7), reason }]
+    {
+        match read(bootstrap_to_wire(&message)) {
+            Ok(FromPeer::Bootstrap(read)) => assert_eq!(read, message),
             other => panic!("{message:?} came back as {other:?}"),
         }
     }

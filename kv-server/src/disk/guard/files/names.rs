@@ -1,7 +1,7 @@
 //! The names that a node gives its files. At a start they are all that tells its files from foreign ones.
 
 use kv_core::{
-    founding::IDENTITY_PATH,
+    bootstrap::IDENTITY_PATH,
     identity::{MAP_PATH, STARTS_PATH},
     users::USERS_PATH,
 };

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use kv_core::{
+    bootstrap,
     configuration::Configuration,
-    founding,
     shard_map::ShardMap,
     types::{LogIndex, ShardId},
 };
@@ -13,7 +13,7 @@ use kv_core::{
 use super::Fact;
 
 /// The index of the first state of a founded shard.
-const FOUNDED: LogIndex = LogIndex(1);
+const BOOTSTRAP_INDEX: LogIndex = LogIndex(1);
 
 /// The configurations of all groups, each with the index from which on it is in force.
 #[derive(Clone, Debug, Default)]
@@ -25,13 +25,13 @@ impl Groups {
     /// The groups of a cluster that is founded with this layout.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
-        Self::beginning_at(layout, |_| FOUNDED)
+        Self::beginning_at(layout, |_| BOOTSTRAP_INDEX)
     }
 
     /// Groups that have the replicas of a map, each from an index on.
     #[must_use]
     pub fn beginning_at(map: &ShardMap, index: impl Fn(ShardId) -> LogIndex) -> Self {
-        let groups = map.shards.iter().map(|row| (row.shard, vec![(index(row.shard), founding::configuration(row))]));
+        let groups = map.shards.iter().map(|row| (row.shard, vec![(index(row.shard), bootstrap::configuration(row))]));
         Self { shards: groups.collect() }
     }
 

@@ -27,7 +27,7 @@ pub(super) struct Meta {
 
 impl Meta {
     /// The state after a founding.
-    pub(super) fn founded(header: StateHeader) -> Self {
+    pub(super) fn bootstrapped(header: StateHeader) -> Self {
         let store = MemoryStore::default();
         store.reset(TREE).expect("a key index in memory fails only when it is told to");
         let state = ShardState::from_header(header, Vec::new(), Vec::new());

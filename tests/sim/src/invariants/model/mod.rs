@@ -23,12 +23,12 @@ pub(super) mod tests;
 use std::collections::BTreeMap;
 
 use kv_core::{
+    bootstrap::configuration,
     command::{
         Command, CommandOutcome, Transacted,
         two_phase::{Decide, LockId},
     },
     configuration::ConfigurationChange,
-    founding::configuration,
     level::Level,
     shard_map::{Arc, ShardMap, ShardRow},
     state::{record::StateHeader, sessions::SessionBounds},
@@ -54,7 +54,7 @@ pub struct Deadline<'a> {
 }
 
 /// The index of the first state of a founded shard.
-const FOUNDED: LogIndex = LogIndex(1);
+const BOOTSTRAP_INDEX: LogIndex = LogIndex(1);
 
 /// An effect of a committed command, for the judges of scans, watches, transactions and expiry.
 #[derive(Clone, Debug)]
@@ -109,14 +109,14 @@ enum State {
 const PROPERTY: &str = "the model of the state";
 
 impl Past {
-    fn founded(row: &ShardRow, bounds: SessionBounds) -> Self {
+    fn bootstrapped(row: &ShardRow, bounds: SessionBounds) -> Self {
         let header = StateHeader {
-            index: FOUNDED,
+            index: BOOTSTRAP_INDEX,
             term: Term(1),
             arc: row.arc,
             epoch: row.epoch,
-            terms: vec![(Term(1), FOUNDED)],
-            configurations: vec![(FOUNDED, configuration(row))],
+            terms: vec![(Term(1), BOOTSTRAP_INDEX)],
+            configurations: vec![(BOOTSTRAP_INDEX, configuration(row))],
             ..StateHeader::default()
         };
         Self::begun(header, bounds)
@@ -126,11 +126,11 @@ impl Past {
     fn begun(header: StateHeader, bounds: SessionBounds) -> Self {
         let term = header.term;
         let state = match header.arc {
-            None => State::Meta(Box::new(Meta::founded(header))),
-            Some(_) => State::Users(Box::new(Shard::founded(header, bounds))),
+            None => State::Meta(Box::new(Meta::bootstrapped(header))),
+            Some(_) => State::Users(Box::new(Shard::bootstrapped(header, bounds))),
         };
         // After a recovery the first state stands for all before it, and the log is judged from its beginning.
-        Self::at(FOUNDED, term, state)
+        Self::at(BOOTSTRAP_INDEX, term, state)
     }
 
     fn at(first: LogIndex, term: Term, state: State) -> Self {
@@ -193,7 +193,7 @@ impl Model {
     /// The shards of a newly founded cluster, with these limits for sessions.
     #[must_use]
     pub fn new(layout: &ShardMap, bounds: SessionBounds) -> Self {
-        let shards = layout.shards.iter().map(|row| (row.shard, Past::founded(row, bounds))).collect();
+        let shards = layout.shards.iter().map(|row| (row.shard, Past::bootstrapped(row, bounds))).collect();
         Self { shards, ..Self::default() }
     }
 

@@ -1,8 +1,8 @@
 //! The model accepts a right history, and refuses each one that only a faulty replica could produce.
 
 use kv_core::{
+    bootstrap::configuration,
     command::{Action, Command, CommandOutcome, Condition, Previous, SessionStamp, Write},
-    founding::configuration,
     shard_map::{Arc, ReplicaPlace, ShardRow},
     state::{ShardState, Tree, record::StateHeader},
     types::{Entry, Epoch, Key, NodeId, Position, ReplicaId, Revision, Sequence, SessionId, Term, UserId, Value},

@@ -61,8 +61,8 @@ impl Synced {
         let what = match fact {
             Fact::Started { place, term, vote, boundary, entries, .. } => {
                 // A shard is founded with the state at its boundary, which counts as committed.
-                let founded = || Shard { committed: boundary.0, ..Shard::default() };
-                self.shards.entry(place.shard).or_insert_with(founded);
+                let initial_shard = || Shard { committed: boundary.0, ..Shard::default() };
+                self.shards.entry(place.shard).or_insert_with(initial_shard);
                 let last = entries.last().map_or(boundary.0, |entry| entry.index);
                 let disk = Disk { term: *term, vote: *vote, last, stands: boundary.0 };
                 self.replicas.insert(*place, disk);

@@ -54,12 +54,12 @@ pub fn check(
 
 #[cfg(test)]
 mod tests {
-    use kv_core::testing::founding_record;
+    use kv_core::testing::bootstrap_record;
 
     use super::*;
 
     fn led_by(leaders: [u64; 3]) -> ShardMap {
-        let mut map = founding_record(3, 3, 3).layout();
+        let mut map = bootstrap_record(3, 3, 3).layout();
         map.nodes[0].zone = "near".to_owned();
         for (row, leader) in map.shards[1..].iter_mut().zip(leaders) {
             row.replicas.sort_by_key(|place| place.node != NodeId(leader));

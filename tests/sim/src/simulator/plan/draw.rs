@@ -11,7 +11,7 @@ use kv_core::{
 };
 
 use super::{
-    Clients, Costs, Divergences, Faults, Founding, Kept, Links, Losses, Members, Names, Operated, Options, Plan,
+    BootstrapPlan, Clients, Costs, Divergences, Faults, Kept, Links, Losses, Members, Names, Operated, Options, Plan,
     Storage, Unaware, Workload,
     bursts::Bursts,
     mix,
@@ -72,7 +72,7 @@ impl Plan {
             refuse_micros: 0,
             bursts: Bursts::draw(Rng::with_seed(mix(seed, "storm kinds")), nodes),
             drift_ppm_max: [0, 200, 50_000][rng.usize(..3)],
-            founding: Founding::draw(seed),
+            founding: BootstrapPlan::draw(seed),
             divergences: Divergences::default(),
             losses: Losses::default(),
             unaware: Unaware::default(),
@@ -168,7 +168,7 @@ impl Plan {
             refuse_micros: 0,
             bursts: Bursts::default(),
             drift_ppm_max: 0,
-            founding: Founding::default(),
+            founding: BootstrapPlan::default(),
             divergences: Divergences::default(),
             losses: Losses::default(),
             unaware: Unaware::default(),

@@ -26,8 +26,8 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 
 pub use self::parts::{
-    backups::Backups, clients::Clients, cold_reads::ColdReads, data::Data, deposed_leaders::Unaware,
-    directories::Names, diverged_state::Divergences, founding::Founding, lost_leaders::Losses, members::Members,
+    backups::Backups, bootstrap::BootstrapPlan, clients::Clients, cold_reads::ColdReads, data::Data,
+    deposed_leaders::Unaware, directories::Names, diverged_state::Divergences, lost_leaders::Losses, members::Members,
     operated::Operated, snapshots::Snapshots, storage::Storage,
 };
 
@@ -91,7 +91,7 @@ pub struct Plan {
     /// The ways in which clients are awkward.
     pub clients: Clients,
     /// The founding of the cluster, if the run does not begin with a founded one.
-    pub founding: Founding,
+    pub founding: BootstrapPlan,
     /// How often the state of replicas is altered.
     pub divergences: Divergences,
     /// How often leaders are lost together with the writes that they have just acknowledged.

@@ -19,7 +19,7 @@ impl fmt::Display for Plan {
         self.show_nodes(f)?;
         self.show_storage(f)?;
         self.show_clients(f)?;
-        self.show_founding(f)?;
+        self.show_bootstrap(f)?;
         self.show_bounds(f)?;
         self.show_operations(f)?;
         self.show_faults(f)
@@ -115,7 +115,7 @@ impl Plan {
         )
     }
 
-    fn show_founding(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    fn show_bootstrap(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let founding = &self.founding;
         if founding.from_empty {
             writeln!(

@@ -84,7 +84,7 @@ pub struct Counts {
     /// Expired sessions that clients met.
     pub expired: u64,
     /// Founding messages that arrived.
-    pub founding_messages: u64,
+    pub bootstrap_messages: u64,
     /// Whole disks that were lost.
     pub wiped: u64,
     /// Disks that were replaced by an older copy.
@@ -212,11 +212,11 @@ impl fmt::Display for Report {
             counts.fail_stops
         )?;
 
-        if counts.founding_messages > 0 {
+        if counts.bootstrap_messages > 0 {
             writeln!(
                 f,
                 "  founding: {} messages, {} disks lost, {} put back, {} starts with other settings, {} nodes ended by themselves",
-                counts.founding_messages,
+                counts.bootstrap_messages,
                 counts.wiped,
                 counts.put_back,
                 counts.started_otherwise,

@@ -23,13 +23,13 @@
 //! [`quiet_phase`] ends the faults, and checks that the cluster recovers.
 
 pub(crate) mod backups;
+pub mod bootstrap;
 mod chance;
 pub mod clients;
 pub mod cluster;
 pub(crate) mod data;
 pub mod event_queue;
 pub mod faults;
-pub mod founding;
 pub(crate) mod members;
 pub mod observer;
 pub mod quiet_phase;
@@ -51,6 +51,7 @@ use kv_judge::consistency::Violation;
 
 use self::{
     backups::{BackupEvent, Backups},
+    bootstrap::{BootstrapEvent, steps::Place},
     clients::{client::Client, direct_callers::DirectCallers, latencies::EndedCall, maps::MapEvent, workload::Keys},
     cluster::{
         clock::Clock,
@@ -70,7 +71,6 @@ use self::{
         planned_stops::{Operating, Operator},
         states::{diverged_state::Divergence, refetched_files::Refetches},
     },
-    founding::{FoundingEvent, steps::Place},
     members::{MemberEvent, Membership},
     observer::Observer,
     snapshots::{ReaderEvent, Readers},
@@ -147,7 +147,7 @@ pub(super) enum Event {
     /// A fault of a disk begins.
     DiskFault { kind: DiskFault, name: &'static str },
     /// An event of the founding.
-    Founding(FoundingEvent),
+    Bootstrap(BootstrapEvent),
     /// A map on its way to a client.
     Map(MapEvent),
     /// An event about members that change.
@@ -220,7 +220,7 @@ pub struct World {
     /// The newest map that each process of a node has pushed to each client.
     pub(super) maps_told: BTreeMap<(usize, usize, u64), MapVersion>,
     /// Draws the random choices of the founding.
-    pub(super) founding_rng: Rng,
+    pub(super) bootstrap_rng: Rng,
     /// Draws when disks are copied and put back.
     pub(super) copies_rng: Rng,
     /// The cluster whose record was adopted by a member that did not create it.
@@ -252,7 +252,7 @@ impl World {
                 Machine::new(NodeId(id), clock, &plan)
             })
             .collect();
-        let record = cluster::machine::founding_record(&plan);
+        let record = cluster::machine::bootstrap_record(&plan);
         let clients = (0..plan.workload.clients as usize).map(|index| Client::new(index, &plan, &record)).collect();
 
         let mut world = Self {
@@ -296,7 +296,7 @@ impl World {
             envelopes: (0..machines.len() * LANES).map(|_| Vec::new()).collect(),
             spare: Vec::new(),
             machines,
-            founding_rng: plan.stream("founding faults"),
+            bootstrap_rng: plan.stream("founding faults"),
             copies_rng: plan.stream("older copies"),
             adopted: None,
             maps_told: BTreeMap::new(),
@@ -309,11 +309,12 @@ impl World {
         };
 
         for node in 0..world.plan.nodes as usize {
-            let founding = world.plan.founding;
-            let after = if founding.from_empty { world.founding_rng.u64(..=founding.starts_within_micros) } else { 0 };
+            let bootstrap = world.plan.founding;
+            let after =
+                if bootstrap.from_empty { world.bootstrap_rng.u64(..=bootstrap.starts_within_micros) } else { 0 };
             world.schedule_start(node, after);
         }
-        world.schedule_founding_fault();
+        world.schedule_bootstrap_fault();
         world.schedule_copy();
 
         for client in 0..world.clients.len() {
@@ -413,7 +414,7 @@ impl World {
                 }
             }
 
-            Event::Founding(event) => self.founding_event(event),
+            Event::Bootstrap(event) => self.bootstrap_event(event),
             Event::Map(event) => self.map_event(event),
             Event::Members(event) => self.member_event(event),
             Event::Data(event) => self.data_event(event),

@@ -208,11 +208,11 @@ impl World {
         }
 
         // A founder with an empty disk asks only other founders. If none runs, nobody tells it that it was wiped.
-        let (founders, joined) = self.machines.split_at(self.plan.nodes as usize);
+        let (initial_members, joined) = self.machines.split_at(self.plan.nodes as usize);
         let runs = |machine: &Machine| machine.process.is_some();
         let waits_in_vain = |machine: &Machine| {
             let waits = machine.member.as_ref().is_some_and(|member| member.waits_for.is_some());
-            waits && !founders.iter().any(runs) && joined.iter().any(runs)
+            waits && !initial_members.iter().any(runs) && joined.iter().any(runs)
         };
         let is_down = |(node, machine): &(usize, &Machine)| {
             machine.process.is_none()
@@ -220,7 +220,7 @@ impl World {
                 && self.is_member(*node)
                 // Such a machine asks to join again, and is rightly refused if it was removed meanwhile.
                 && !machine.has_forgotten_to_have_joined()
-                && !(*node < founders.len() && waits_in_vain(machine))
+                && !(*node < initial_members.len() && waits_in_vain(machine))
         };
 
         let (down, _) = self.machines.iter().enumerate().find(is_down)?;

@@ -37,7 +37,7 @@ impl FileSource for CountedFile {
 fn a_pass_over_a_backup_reads_no_byte_twice_but_the_end_of_a_file() {
     // The values are random, so the file stays large if it is compressed. Their lengths vary, so blocks span two reads.
     let history = History::new(21, 1, 600, 9_000);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
 
     let manifest = offer(&mut bench, 1).unwrap();

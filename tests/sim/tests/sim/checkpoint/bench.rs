@@ -90,7 +90,7 @@ impl Bench {
     }
 
     /// Loads the initial state from an empty disk.
-    pub(crate) fn found(history: &History) -> Self {
+    pub(crate) fn bootstrap(history: &History) -> Self {
         let mut bench = Self::new();
         let loaded = bench.load(LogIndex(1), None, Some(history.initial()));
         bench.check(history, loaded);

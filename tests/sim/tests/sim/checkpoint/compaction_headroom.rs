@@ -42,7 +42,7 @@ fn values_and_deletes(values: usize, deleted: &[Range<usize>]) -> History {
 fn on_a_full_disk_a_major_compaction_is_due_before_it_frees_a_quarter() {
     // No merge is due for less than 4 MiB. The deletes of both checkpoints free a little more, a fifth of the rest.
     let history = values_and_deletes(400, &[0..60, 60..68]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=2);
     scrub(&mut bench, true);
     assert_eq!(bench.checkpoint_files().len(), 2, "it would free too little");
@@ -63,7 +63,7 @@ fn on_a_full_disk_a_major_compaction_is_due_before_it_frees_a_quarter() {
 #[test]
 fn a_compaction_without_space_is_retried_as_soon_as_deletes_shrink_the_state() {
     let history = values_and_deletes(100, &[0..80, 80..81, 81..97]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + 5 * VALUE_BYTES as u64));
 
@@ -121,7 +121,7 @@ fn deletes_confirmed_during_a_failing_compaction_trigger_a_retry_within_a_second
 #[test]
 fn a_compaction_without_space_is_retried_as_soon_as_the_disk_has_more() {
     let history = values_and_deletes(100, &[0..40, 40..80]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=2);
     let free_bytes = 5 * VALUE_BYTES as u64;
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + free_bytes));
@@ -180,7 +180,7 @@ fn free_space_behind_a_quota_brings_no_retry() {
 #[test]
 fn compaction_headroom_is_the_size_of_the_files_and_is_reported_when_it_changes() {
     let history = history(vec![(COMPRESSED, texts(0..1_000, 1)), (COMPRESSED, texts(0..100, 2))]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     for number in 1..=2 {
         bench.write(&history, [number]);
         let told = scrub(&mut bench, false);
@@ -192,7 +192,7 @@ fn compaction_headroom_is_the_size_of_the_files_and_is_reported_when_it_changes(
 #[test]
 fn without_compression_compaction_headroom_is_the_size_of_the_records() {
     let history = history(vec![(COMPRESSED, texts(0..1_000, 1))]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
 
     let mut bench = bench.start_with(&history, AMPLE_PLAN, |worker| worker.with_compression(0));

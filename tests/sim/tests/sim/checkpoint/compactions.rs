@@ -30,7 +30,7 @@ fn a_crash_at_any_step_of_a_minor_compaction_loses_nothing() {
     let history = History::of(&changes(50, FIRST_COMPACTION_CHECKPOINT));
     let mut random = fastrand::Rng::with_seed(1);
     for attempt in 0.. {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..FIRST_COMPACTION_CHECKPOINT);
         bench.disk.power_off_after(attempt / 8);
         let written = bench.write(&history, [FIRST_COMPACTION_CHECKPOINT]);
@@ -52,7 +52,7 @@ fn a_crash_at_any_step_of_a_minor_compaction_loses_nothing() {
 fn an_offer_at_any_step_of_a_minor_compaction_gives_intact_files() {
     let history = History::of(&changes(50, FIRST_COMPACTION_CHECKPOINT));
     for steps in 0..12 {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..FIRST_COMPACTION_CHECKPOINT);
         bench.submit_write(&history, FIRST_COMPACTION_CHECKPOINT);
         bench.run();
@@ -72,7 +72,7 @@ fn a_minor_compaction_overtakes_a_major_compaction() {
     let mut changes = changes(10, COMPACTION_WIDTH);
     changes.insert(1, (0..30_000).map(|key| (key, Some(150))).collect());
     let history = History::of(&changes);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     (1..=changes.len()).for_each(|number| bench.submit_write(&history, number));
     let mut compacted = Vec::new();
     while !bench.worker.is_idle() {

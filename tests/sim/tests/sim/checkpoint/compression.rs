@@ -43,7 +43,7 @@ fn a_file_of_level_4_shrinks() {
 fn a_large_fresh_delta_stays_raw_until_it_is_compacted() {
     let texts = |keys: Range<usize>| Changes::from_iter(keys.map(|key| (key, Some(b"text ".repeat(2_000)))));
     let history = history([0..200, 200..250, 250..305, 305..650].map(|keys| (COMPRESSED, texts(keys))).into());
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
 
     bench.write(&history, [1]);
     assert!(bench.stored_bytes() < 50_000, "all of a base is compressed: {}", bench.stored_bytes());
@@ -121,7 +121,7 @@ fn assert_whole(bench: &Bench, history: &History, number: usize) {
 #[test]
 fn a_chain_of_two_formats_is_read_loaded_and_moved_whole() {
     let history = history_across_the_raise(1_000);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     let _before = points::take();
     bench.write(&history, 1..=5);
 
@@ -135,7 +135,7 @@ fn a_compaction_of_two_formats_gives_format_2() {
     // The deltas outweigh the small base, so they are merged with it. The large one stays as it is.
     for (base_keys, formats) in [(20, &[2_u8][..]), (1_000, &[1, 2][..])] {
         let history = history_across_the_raise(base_keys);
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..=COMPACTION_WIDTH + 1);
 
         assert_eq!(bench.formats(), formats);

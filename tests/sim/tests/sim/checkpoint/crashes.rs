@@ -44,7 +44,7 @@ pub(crate) fn a_checkpoint_that_is_durable_outlives_a_crash_at_any_step_after_it
     let mut random = fastrand::Rng::with_seed(2);
     let mut crashes = 0;
     for steps in 0.. {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.disk.power_off_after(steps);
         let written = bench.write(&history, 1..=CHECKPOINTS);
         let is_whole = written.failed.is_none();
@@ -76,7 +76,7 @@ fn what_was_loaded_after_a_kill_outlives_a_loss_of_power() {
     let history = history();
     let mut random = fastrand::Rng::with_seed(3);
     for steps in 0..60 {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.disk.power_off_after(steps);
         let written = bench.write(&history, 1..=5);
         bench.disk.kill();
@@ -92,7 +92,7 @@ fn what_was_loaded_after_a_kill_outlives_a_loss_of_power() {
 #[test]
 fn a_worker_dropped_between_any_two_of_its_steps_leaves_what_was_durable() {
     let history = History::new(4, COMPACTION_WIDTH + 2, 40, 100);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=COMPACTION_WIDTH);
     let begun = bench.disk.fork();
 
@@ -130,7 +130,7 @@ fn a_worker_dropped_between_any_two_of_its_steps_leaves_what_was_durable() {
 #[test]
 fn a_load_that_is_cut_short_can_be_begun_again() {
     let history = history();
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=4);
     let begun = bench.disk.fork();
     let mut random = fastrand::Rng::with_seed(5);

@@ -16,7 +16,7 @@ use crate::checkpoint::{
 /// A disk with a base and two deltas, small enough to damage every place.
 fn small() -> (History, SimDisk) {
     let history = History::new(6, 3, 3, 12);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=3);
     assert_eq!(bench.checkpoint_files().len(), 3, "{:?}", bench.disk.paths());
     (history, bench.disk.clone())
@@ -155,7 +155,7 @@ fn while_the_log_has_all_damaged_files_cost_nothing() {
 #[test]
 fn a_tree_that_is_wrong_is_made_anew() {
     let history = History::new(7, 6, 20, 30);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=6);
     let mut random = fastrand::Rng::with_seed(8);
     for round in 0..200 {
@@ -180,7 +180,7 @@ fn a_tree_that_fails_costs_the_checkpoint_and_nothing_else() {
     let history = History::new(9, 4, 300, 30);
     let mut failures = 0;
     for reads in 0..25 {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..=3);
 
         bench.submit_write(&history, 4);
@@ -221,7 +221,7 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
     let mut compactions_refused = 0;
     for seed in 0..40 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         let lie_at = random.usize(2..COMPACTION_WIDTH);
 
         for number in 1..=COMPACTION_WIDTH + 1 {

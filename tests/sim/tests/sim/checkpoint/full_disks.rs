@@ -17,7 +17,7 @@ fn deletes_free_space_for_other_values() {
     let without_deletes = History::of(&[fill.clone(), more.clone()]);
     let history = History::of(&[fill, delete, more]);
 
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     let full = bench.disk.bytes_used() + 12 * VALUE_BYTES as u64;
     bench.disk.set_bytes_max(Some(full));
@@ -42,7 +42,7 @@ fn a_compaction_that_ran_out_of_space_is_retried_regardless_of_writes() {
     let fill: Vec<_> = (0..40).map(|key| (key, Some(VALUE_BYTES))).collect();
     let delete: Vec<_> = (0..30).map(|key| (key, None)).collect();
     let history = History::of(&[fill, delete]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + VALUE_BYTES as u64));
     bench.write(&history, [2]);
@@ -58,7 +58,7 @@ fn a_compaction_that_ran_out_of_space_is_retried_regardless_of_writes() {
 #[test]
 fn a_state_is_not_given_up_for_an_index_that_can_not_be_used_for_now() {
     let history = History::new(31, 3, 20, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=3);
     let mut bench = bench.restart();
     let at_least = history.index(1);
@@ -79,7 +79,7 @@ fn deltas_are_compacted_while_there_is_no_space_for_a_base() {
         vec![(0..40).map(|key| (key, Some(VALUE_BYTES))).collect(), (0..30).map(|key| (key, None)).collect()];
     changes.extend((0..70).map(|bytes| vec![(100, Some(bytes))]));
     let history = History::of(&changes);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     bench.disk.set_bytes_max(Some(bench.disk.bytes_used() + VALUE_BYTES as u64));
     bench.write(&history, 2..=changes.len());

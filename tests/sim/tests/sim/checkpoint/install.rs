@@ -131,7 +131,7 @@ impl Bench {
 
 /// A sender with 8 checkpoints, and a replica that has the first 3 of them.
 fn pair(history: &History) -> (Bench, Bench) {
-    let mut sender = Bench::found(history);
+    let mut sender = Bench::bootstrap(history);
     sender.write(history, 1..=3);
     let mut receiver = sender.fork();
     let loaded = receiver.load(history.index(3), None, None);

@@ -29,7 +29,7 @@ pub(crate) fn read_all(bench: &mut Bench, stream: u64, manifest: &Manifest) -> V
 #[test]
 fn offered_files_are_compacted_only_after_they_are_released() {
     let history = History::new(14, COMPACTION_WIDTH + 1, 5, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     assert!(offer(&mut bench, 1).is_none(), "the initial state has no files");
     bench.write(&history, 1..=COMPACTION_WIDTH);
     let manifest = offer(&mut bench, 1).unwrap();
@@ -54,7 +54,7 @@ fn a_release_spares_offered_files_to_which_a_load_has_fallen_back() {
     let values = Vec::from_iter((0..100).map(|key| (key, Some(64 * 1024))));
     let deletes = Vec::from_iter((0..90).map(|key| (key, None)));
     let history = History::of(&[values, deletes]);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     offer(&mut bench, 1).unwrap();
     let offered = bench.checkpoint_files();
@@ -76,7 +76,7 @@ fn a_release_spares_offered_files_to_which_a_load_has_fallen_back() {
 fn an_offered_file_that_rotted_is_found_by_its_sender() {
     let history = History::new(14, 4, 5, 40);
     for way in ["a bit", "its end", "all of it"] {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..=3);
         let manifest = offer(&mut bench, 1).unwrap();
         let path = bench.disk.paths().into_iter().find(|path| path.ends_with(&manifest.files[1].name)).unwrap();
@@ -106,7 +106,7 @@ fn an_offered_file_that_rotted_is_found_by_its_sender() {
 #[test]
 fn there_is_a_bound_on_offers() {
     let history = History::new(14, 1, 5, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     for stream in 0..OFFERS_MAX as u64 {
         assert!(offer(&mut bench, stream).is_some());
@@ -120,7 +120,7 @@ fn there_is_a_bound_on_offers() {
 #[test]
 fn pieces_are_read_between_the_steps_of_a_long_job() {
     let history = History::new(15, 2, 3_000, 20);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     offer(&mut bench, 1).unwrap();
     bench.submit_write(&history, 2);

@@ -32,7 +32,7 @@ struct Round {
 impl Round {
     fn second(mut receiver: Bench) -> Self {
         let history = history();
-        let mut sender = Bench::found(&history);
+        let mut sender = Bench::bootstrap(&history);
         sender.write(&history, 1..=2);
         let first = offer(&mut sender, STREAM).unwrap();
         receiver.take(&mut sender, &first);
@@ -172,7 +172,7 @@ fn a_verification_goes_on_in_parts_while_the_replica_writes_checkpoints() {
 #[test]
 fn a_large_file_is_synced_while_it_comes() {
     let history = history();
-    let mut sender = Bench::found(&history);
+    let mut sender = Bench::bootstrap(&history);
     sender.worker = sender.worker.with_chunks_of(512);
     sender.write(&history, [1]);
     let manifest = offer(&mut sender, STREAM).unwrap();

@@ -17,7 +17,7 @@ const SLICES: usize = 40;
 #[test]
 fn a_filter_that_misses_a_key_is_found_and_the_tree_made_anew() {
     let history = History::new(31, 6, 800, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=6);
     assert!(bench.scrub(SLICES).is_empty(), "nothing is wrong");
     assert!(points::take().of(Point::ScrubPassed) > 0);
@@ -31,7 +31,7 @@ fn a_filter_that_misses_a_key_is_found_and_the_tree_made_anew() {
 #[test]
 fn a_bit_that_flips_anywhere_in_a_file_is_found() {
     let history = History::new(32, 3, 20, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=3);
     for path in bench.checkpoint_files().iter().filter(|path| path.contains("set-")) {
         let bits = bench.disk.content(path).unwrap().len() as u64 * 8;
@@ -50,7 +50,7 @@ fn a_bit_that_flips_anywhere_in_a_file_is_found() {
 fn checkpoints_and_compactions_during_a_pass_are_not_mistaken_for_corruption() {
     let history = History::new(33, COMPACTION_TRIGGER_FILES + 8, 600, 30);
     let mut random = fastrand::Rng::with_seed(2);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     for number in 1..=COMPACTION_TRIGGER_FILES + 8 {
         bench.submit_write(&history, number);
         if random.bool() {

@@ -26,7 +26,7 @@ fn start(bench: Bench, history: &History) -> (Bench, u64) {
 #[test]
 fn a_start_reads_only_the_ends_of_files_and_verification_reads_the_rest() {
     let history = History::new(41, 5, 200, 400);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=5);
     let (mut bench, read) = start(bench, &history);
     assert!(read < bench.disk.bytes_used() / 100, "{read}");
@@ -49,7 +49,7 @@ fn a_start_reads_only_the_ends_of_files_and_verification_reads_the_rest() {
 #[test]
 fn indexes_of_a_larger_budget_are_rebuilt() {
     let history = History::new(42, 2, 200, 400);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=2);
     let mut bench = bench.restart();
     bench.store.begin(&bench.disk, IndexPlan { bytes_per_mib: 0, ..AMPLE_PLAN });
@@ -62,7 +62,7 @@ fn indexes_of_a_larger_budget_are_rebuilt() {
 fn corruption_missed_at_startup_is_never_served_or_compacted_and_verification_finds_it() {
     let fill = |from: usize| (from..from + 30).map(|key| (key, Some(300))).collect();
     let history = History::of(&(0..=COMPACTION_WIDTH).map(|number| fill(30 * number)).collect::<Vec<_>>());
-    let mut whole = Bench::found(&history);
+    let mut whole = Bench::bootstrap(&history);
     let newest = &history.points[COMPACTION_WIDTH];
     whole.write(&history, 1..=COMPACTION_WIDTH);
 

@@ -22,7 +22,7 @@ use crate::checkpoint::{
 #[ignore = "slow"]
 fn a_step_handles_no_more_than_a_slice() {
     let history = History::new(16, 3, 1_500, 9_000);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     let step_and_check = |bench: &mut Bench| {
         let mut steps = 0;
         while !bench.worker.is_idle() {
@@ -50,7 +50,7 @@ fn a_step_handles_no_more_than_a_slice() {
 
 #[test]
 fn a_table_that_is_done_with_is_freed_by_the_worker() {
-    let mut bench = Bench::found(&History::new(23, 1, 600, 700));
+    let mut bench = Bench::bootstrap(&History::new(23, 1, 600, 700));
     let table = Arc::new(Memtable::with_seed(1));
     bench.worker.submit(CheckpointJob::Free { table: Arc::clone(&table) });
     assert!(bench.worker.is_idle());
@@ -61,7 +61,7 @@ fn a_table_that_is_done_with_is_freed_by_the_worker() {
 fn a_failed_sync_or_write_stops_the_worker_and_costs_nothing_durable() {
     let history = History::new(17, 3, 20, 40);
     for is_sync in [true, false] {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..=2);
         if is_sync {
             bench.disk.fail_next_sync()
@@ -86,7 +86,7 @@ fn a_failed_sync_or_write_stops_the_worker_and_costs_nothing_durable() {
 #[test]
 fn a_full_disk_defers_a_checkpoint_but_not_for_a_compaction() {
     let history = History::new(18, COMPACTION_WIDTH + 4, 20, 200);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=COMPACTION_WIDTH);
 
     // There is room for the next delta, but not for a new base.
@@ -118,7 +118,7 @@ fn a_full_disk_defers_a_checkpoint_but_not_for_a_compaction() {
 #[test]
 fn a_disk_that_does_not_read_back_what_was_written_stops_the_worker() {
     let history = History::new(19, 2, 20, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, [1]);
     bench.submit_write(&history, 2);
 
@@ -146,7 +146,7 @@ fn a_disk_that_does_not_read_back_what_was_written_stops_the_worker() {
 #[test]
 fn a_load_has_its_turn_however_many_checkpoints_are_made() {
     let history = History::new(20, 30, 4, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.submit_write(&history, 1);
     let shard = ShardId(2);
     let replica = ReplicaId(8);
@@ -179,7 +179,7 @@ fn a_load_has_its_turn_however_many_checkpoints_are_made() {
 #[test]
 fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_which_stays() {
     let history = History::new(21, FILES_MAX + 8, 6, 40);
-    let mut bench = Bench::found(&history);
+    let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=4);
     let newest_only = |bench: &mut Bench, number: usize| {
         bench.submit_write(&history, number);
@@ -217,7 +217,7 @@ fn many_checkpoints_that_nobody_confirms_become_one_above_the_confirmed_one_whic
 fn a_checkpoint_confirmed_while_it_is_compacted_is_not_removed() {
     let history = History::new(22, FILES_MAX + 8, 6, 40);
     for steps in 0.. {
-        let mut bench = Bench::found(&history);
+        let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..=2);
         for number in 3..=FILES_MAX {
             bench.submit_write(&history, number);

@@ -7,10 +7,10 @@
 use bytes::Bytes;
 use kv_core::{
     backup::{BackupNotes, Restore},
+    bootstrap::{Announcement, BootstrapMessage, BootstrapRecord, BootstrapRefusal, ConfigurationDigest, IdentityFile},
     codec::Reader,
     command::{BATCH_COMMANDS_MAX, Command, decode_batch, encode_batch},
     configuration::Configuration,
-    founding::{ConfigurationDigest, FoundingMessage, FoundingRecord, FoundingRefusal, IdentityFile, Unfounded},
     level::Level,
     shard_map::{Arc, CheckedMap, ShardMap, ShardRow},
     state::{
@@ -119,9 +119,9 @@ fn shard_map() {
 /// The records and messages of a founding. The low bits of the first byte say what the input is, and 16 asks for a
 /// right hash.
 #[test]
-fn founding() {
+fn bootstrap() {
     let record = record(3, 4);
-    let unfounded = Unfounded {
+    let unbootstrapped = Announcement {
         incarnation: Incarnation(1),
         digest: ConfigurationDigest(2),
         lowest: Some(Incarnation(3)),
@@ -129,7 +129,7 @@ fn founding() {
         zone: "z".to_owned(),
         weight: 4,
     };
-    let reason = FoundingRefusal::OtherConfiguration { cluster: ClusterId(6) };
+    let reason = BootstrapRefusal::OtherConfiguration { cluster: ClusterId(6) };
     let identity = IdentityFile {
         node: NodeId(2),
         incarnation: Incarnation(14),
@@ -137,9 +137,9 @@ fn founding() {
         record: Some(record.clone()),
     };
     let messages = [
-        FoundingMessage::Offer(record.clone()),
-        FoundingMessage::Unfounded(unfounded),
-        FoundingMessage::Refusal { incarnation: Incarnation(9), reason },
+        BootstrapMessage::Offer(record.clone()),
+        BootstrapMessage::Announcement(unbootstrapped),
+        BootstrapMessage::Refusal { incarnation: Incarnation(9), reason },
     ];
 
     let mut seeds = vec![with_mode(16, &record.encode()), with_mode(17, &identity.encode())];
@@ -158,22 +158,22 @@ fn founding() {
         let bytes = Bytes::from(rest);
         let length = input.len();
         let decoded = match mode % 4 {
-            0 => bounded(2, length, || FoundingRecord::decode(&bytes)).map(Founding::Record),
-            1 => bounded(2, length, || IdentityFile::decode(&bytes)).map(Founding::Identity),
-            _ => bounded(2, length, || FoundingMessage::decode(bytes.clone())).map(Founding::Message),
+            0 => bounded(2, length, || BootstrapRecord::decode(&bytes)).map(DecodedBootstrap::Record),
+            1 => bounded(2, length, || IdentityFile::decode(&bytes)).map(DecodedBootstrap::Identity),
+            _ => bounded(2, length, || BootstrapMessage::decode(bytes.clone())).map(DecodedBootstrap::Message),
         };
         decoded.map_or_else(|error| error.to_string(), |decoded| decoded.check(&bytes))
     });
 }
 
 /// The result of decoding the bytes of a founding.
-enum Founding {
-    Record(FoundingRecord),
+enum DecodedBootstrap {
+    Record(BootstrapRecord),
     Identity(IdentityFile),
-    Message(FoundingMessage),
+    Message(BootstrapMessage),
 }
 
-impl Founding {
+impl DecodedBootstrap {
     /// Checks that the accepted bytes are exactly those that the encoder writes. Otherwise the decoder ignores a hash
     /// at some depth, some bits of a flag, or trailing bytes.
     fn check(self, bytes: &Bytes) -> String {
@@ -183,9 +183,11 @@ impl Founding {
             Self::Message(message) => {
                 let again = message.encode();
                 match message {
-                    FoundingMessage::Offer(record) => (again, Some(record), "an offer".to_owned()),
-                    FoundingMessage::Unfounded(unfounded) => (again, None, format!("unfounded {}", unfounded.bind)),
-                    FoundingMessage::Refusal { reason, .. } => {
+                    BootstrapMessage::Offer(record) => (again, Some(record), "an offer".to_owned()),
+                    BootstrapMessage::Announcement(unbootstrapped) => {
+                        (again, None, format!("unfounded {}", unbootstrapped.bind))
+                    }
+                    BootstrapMessage::Refusal { reason, .. } => {
                         let said = format!("{reason:?}");
                         (again, None, said.split(' ').next().unwrap_or_default().to_owned())
                     }

@@ -17,8 +17,8 @@ use std::{
 };
 
 use kv_core::{
+    bootstrap::configuration,
     disk::{DiskError, DiskErrorKind, LogDisk, SegmentNumber},
-    founding::configuration,
     io::{Input, Notice, Output},
     log::{
         Log, LogError, LogSettings,
@@ -26,7 +26,7 @@ use kv_core::{
     },
     node::{Node, Opening},
     settings::Settings,
-    testing::founding_record,
+    testing::bootstrap_record,
     types::{BatchNumber, Digest, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
 };
 use kv_judge::fuzz::Target;
@@ -101,7 +101,7 @@ fn settings() -> LogSettings {
 
 /// Records of the founding's two shards on node 1, as that node would write them.
 fn batches() -> Vec<Vec<Record>> {
-    let map = founding_record(3, 1, 3).layout();
+    let map = bootstrap_record(3, 1, 3).layout();
     let own: Vec<(ShardId, ReplicaId)> =
         map.shards.iter().map(|row| (row.shard, row.replica_on(NodeId(1)).unwrap())).collect();
 
@@ -248,7 +248,7 @@ fn begin(recovered: Recovered) -> String {
     let opening = Opening {
         users: None,
         node: NodeId(1),
-        record: founding_record(3, 1, 3),
+        record: bootstrap_record(3, 1, 3),
         recovered,
         map: None,
         footers: BTreeMap::new(),

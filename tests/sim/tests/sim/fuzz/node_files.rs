@@ -3,8 +3,8 @@
 //! The first byte of an input names the file. The target corrects the file's hashes.
 
 use kv_core::{
+    bootstrap::{Admittance, IDENTITY_PATH, IdentityFile, JoinerFile, StoredIdentity},
     disk::FileDisk,
-    founding::{Admittance, IDENTITY_PATH, IdentityFile, JoinerFile, StoredIdentity},
     identity::{Introduction, MAP_PATH, STARTS_PATH, Start, Starts, load_map, store_map},
     types::{ClusterId, NodeId},
     users::{USERS_PATH, load_users, store_users},
@@ -49,7 +49,7 @@ fn load_and_store(disk: &mut Files, path: &str) -> Result<String, String> {
         IDENTITY_PATH => {
             let identity = StoredIdentity::load(disk).map_err(|error| error.to_string())?.unwrap();
             match &identity {
-                StoredIdentity::Founder(file) => file.store(disk).unwrap(),
+                StoredIdentity::InitialMember(file) => file.store(disk).unwrap(),
                 StoredIdentity::Joiner(file) => file.store(disk).unwrap(),
             }
             format!("{identity:?}")
@@ -78,7 +78,8 @@ fn seeds() -> Vec<Vec<u8>> {
     let record = samples::record(2, 2);
     let member = record.members[0].clone();
     let admittance = Admittance { node: member.node, map: record.layout(), record: record.clone() };
-    let founder = IdentityFile { node: member.node, incarnation: member.incarnation, lowest: None, record: None };
+    let initial_member =
+        IdentityFile { node: member.node, incarnation: member.incarnation, lowest: None, record: None };
     let joiner = JoinerFile { incarnation: member.incarnation, admittance: Some(admittance) };
 
     let mut starts = Starts::default();
@@ -101,7 +102,7 @@ fn seeds() -> Vec<Vec<u8>> {
         input
     };
     let mut seeds: Vec<_> = (0..4).map(|mode| seed(&mut disk, mode)).collect();
-    founder.store(&mut disk).unwrap();
+    initial_member.store(&mut disk).unwrap();
     seeds.push(seed(&mut disk, 0));
     seeds
 }

@@ -2,8 +2,8 @@
 
 use bytes::Bytes;
 use kv_core::{
+    bootstrap::{BootstrapRecord, Member},
     command::{Action, ClusterCommand, Command, Condition, Mutation, Newcomer, SessionStamp, Transaction, Write},
-    founding::{FoundingRecord, Member},
     level::Level,
     shard_map::{Arc, DroppedChild, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{
@@ -13,7 +13,7 @@ use kv_core::{
     users::{AuditEvent, Credential, Rights, TokenHash, User, UserChange, UserStoreCommand, Users},
 };
 
-pub(super) fn record(members: u64, shards: u32) -> FoundingRecord {
+pub(super) fn record(members: u64, shards: u32) -> BootstrapRecord {
     let member = |id| Member {
         node: NodeId(id),
         incarnation: Incarnation(u128::from(id) * 7),
@@ -21,7 +21,7 @@ pub(super) fn record(members: u64, shards: u32) -> FoundingRecord {
         zone: "z".to_owned(),
         weight: 1,
     };
-    FoundingRecord {
+    BootstrapRecord {
         placement: Default::default(),
         members: (1..=members).map(member).collect(),
         shards,

@@ -1,7 +1,7 @@
 //! A process is killed at every step of writing its identity and is started again; then the power is lost.
 
 use kv_core::{
-    founding::IdentityFile,
+    bootstrap::IdentityFile,
     types::{Incarnation, NodeId},
 };
 use kv_sim::disk::SimDisk;

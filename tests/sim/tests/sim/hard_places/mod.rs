@@ -10,7 +10,7 @@
 //! | a MsgTimeoutNow during an install | script `install_it_must_not_campaign`, point `TimeoutNowWhileInstalling` |
 //! | a follower that the log outruns while it receives a snapshot | script `install_the_log_outruns_a_snapshot` |
 //! | a shard that pins the oldest segment | `log/recycling.rs`, point `LogPinned` |
-//! | founding with a crash, a kill, a wipe or other settings at each step | `src/simulator/scenarios/founding_steps.rs` |
+//! | founding with a crash, a kill, a wipe or other settings at each step | `src/simulator/scenarios/bootstrap_steps.rs` |
 //! | a crash at each step of an install, on either node | [`installs`] |
 //! | a kill at each step of creating a directory or writing an identity, then a loss of power | [`directories`], [`identity`] |
 

@@ -153,7 +153,7 @@ impl Cluster {
             for to in self.numbers() {
                 peers.push(self.link_from(from, to, &mut links)?);
             }
-            self.local.make_founder(from, &peers, &["--shards", &self.setup.shards.to_string()]);
+            self.local.make_initial_member(from, &peers, &["--shards", &self.setup.shards.to_string()]);
         }
         Ok(links)
     }

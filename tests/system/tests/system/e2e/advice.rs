@@ -167,7 +167,7 @@ async fn a_damaged_and_a_removed_node_come_back_with_their_peers() {
     let line = machines.with_peers(2);
 
     machines.processes[2] = None;
-    fs::write(machines.data(2).join(kv_core::founding::IDENTITY_PATH), "damaged").unwrap();
+    fs::write(machines.data(2).join(kv_core::bootstrap::IDENTITY_PATH), "damaged").unwrap();
     machines.start(2, &line);
     machines.exits_with(2, "With --peers, start it as before on an empty data directory").await;
     machines.wipe(2);

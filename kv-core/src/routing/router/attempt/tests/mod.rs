@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    membership::founding::{FoundingRecord, Member},
+    membership::bootstrap::{BootstrapRecord, Member},
     model::{
         shard_map::{ShardMap, ShardRow},
         types::{Incarnation, Key, Revision},
@@ -32,7 +32,7 @@ fn map() -> ShardMap {
         })
         .collect();
 
-    let mut map = FoundingRecord {
+    let mut map = BootstrapRecord {
         placement: Default::default(),
         members,
         shards: 4,

@@ -64,7 +64,7 @@ pub(super) struct Shard {
 
 impl Shard {
     /// The state after a founding.
-    pub(super) fn founded(header: StateHeader, bounds: SessionBounds) -> Self {
+    pub(super) fn bootstrapped(header: StateHeader, bounds: SessionBounds) -> Self {
         Self {
             header,
             entries: BTreeMap::new(),
@@ -282,7 +282,7 @@ impl Shard {
 
         let mut new = Self {
             sessions: self.sessions.split_off(),
-            ..Self::founded(split_child.header(), SessionBounds::default())
+            ..Self::bootstrapped(split_child.header(), SessionBounds::default())
         };
         for (key, entry) in &self.entries {
             if ring::position(key.as_bytes()) >= split.cut && ring::position(key.as_bytes()) <= arc.last {

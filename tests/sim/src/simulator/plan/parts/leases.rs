@@ -1,7 +1,7 @@
 //! Runs with read leases. Their clocks stay within the bound that leases need, and all other faults are as ever.
 
 use crate::simulator::plan::{
-    Data, Faults, Founding, Members, Plan,
+    BootstrapPlan, Data, Faults, Members, Plan,
     bursts::{Burst, Bursts},
 };
 
@@ -36,7 +36,7 @@ impl Plan {
         self.workload.operations_per_second = 5;
         self.links.jitter_micros = self.links.jitter_micros.min(1_000);
         self.members = Members { moves: self.members.moves.min(6.0), ..Members::default() };
-        self.founding = Founding::default();
+        self.founding = BootstrapPlan::default();
         self.data = Data::default();
         self.bursts = Bursts::default();
         self.operated = Default::default();

@@ -147,7 +147,7 @@ impl Plan {
 
     /// The highest level by which founders choose the layout. The checks need that in advance, so it must not depend on
     /// whether upgrades come first.
-    pub(crate) fn founders_level(&self) -> Level {
+    pub(crate) fn bootstrap_level(&self) -> Level {
         if self.members.older > 0 && self.members.third == 0 { Level::MEMBERS } else { self.members.newest() }
     }
 

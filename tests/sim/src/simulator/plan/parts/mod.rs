@@ -1,6 +1,7 @@
 //! The choices about one subject each, and how they are drawn from the seed.
 
 pub(super) mod backups;
+pub(super) mod bootstrap;
 pub(super) mod clients;
 pub(super) mod cold_reads;
 pub(super) mod data;
@@ -8,7 +9,6 @@ pub(super) mod deposed_leaders;
 pub(super) mod directories;
 pub(super) mod diverged_state;
 pub(super) mod file_trees;
-pub(super) mod founding;
 pub(super) mod leases;
 pub(super) mod lost_leaders;
 pub(super) mod members;

@@ -94,8 +94,8 @@ pub(super) fn lost_twice(stage: &mut Stage) -> Reached {
     until_replaced(stage, lost).and_then(|()| until_replaced(stage, successor))
 }
 
-fn claim(stage: &mut Stage, joiner: usize, founder: usize) {
-    let address = stage.world.machines[founder].record().members[founder].peer_address.clone();
+fn claim(stage: &mut Stage, joiner: usize, initial_member: usize) {
+    let address = stage.world.machines[initial_member].record().members[initial_member].peer_address.clone();
     stage.world.ask_to_replace(joiner, address);
 }
 

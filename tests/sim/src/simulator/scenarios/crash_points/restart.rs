@@ -73,7 +73,7 @@ impl<'a> Restarter<'a> {
         self.judge_durable(promise)?;
         let told = match self.machine.open(&self.story.plan, NOW_MICROS, &mut self.outputs) {
             Ok(Opened::Node(recovered)) => recovered,
-            Ok(Opened::Founding(_)) | Err(StartError::Otherwise(_) | StartError::Older) => {
+            Ok(Opened::Bootstrapping(_)) | Err(StartError::Otherwise(_) | StartError::Older) => {
                 return Err("the node of a founded cluster does not know its cluster".to_owned());
             }
             Err(StartError::Corrupt(reason)) => return Err(format!("the node refuses a whole log: {reason}")),
@@ -187,8 +187,8 @@ impl<'a> Restarter<'a> {
             return Err(format!("replica {replica} was removed, and still has files"));
         }
 
-        let is_founder = self.story.newcomer.is_none();
-        let is_here = |shard: &ShardId| is_founder || told.shards.contains_key(shard);
+        let is_initial_member = self.story.newcomer.is_none();
+        let is_here = |shard: &ShardId| is_initial_member || told.shards.contains_key(shard);
         for shard in (0..=self.story.plan.shards_max()).map(ShardId).filter(is_here) {
             let Some(status) = self.machine.shard_status(shard) else {
                 return Err(format!("the node has no replica of shard {shard}"));

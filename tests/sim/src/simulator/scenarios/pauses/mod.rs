@@ -40,7 +40,7 @@ const SCENARIOS: &[Scenario] = &[
     ("the node with all leaders is overloaded", slow_nodes::weak_machines, slow_nodes::overload),
     ("leaderships are handed over a hundred times", hand_overs::mixed_writes, hand_overs::under_load),
     ("a leader's disk stalls", usual, hand_overs::stalled_disk),
-    ("a cluster is founded", placement::any_size, placement::founding),
+    ("a cluster is founded", placement::any_size, placement::bootstrap),
     ("leaders are gathered, and spread again", placement::zones, placement::modes),
     ("an operator chooses leaders", usual, placement::choices),
     ("one key is larger than a shard should be", placement::one_large_key, placement::no_futile_split),

@@ -66,7 +66,7 @@ fn without_reordering(stage: &mut Stage, part: impl FnOnce(&mut Stage)) {
     }
 }
 
-pub(super) fn founding(stage: &mut Stage) -> Reached {
+pub(super) fn bootstrap(stage: &mut Stage) -> Reached {
     stage.settle_within(20 - stage.world.now.div_ceil(SECOND));
     expect_even(stage);
     Ok(())

@@ -17,9 +17,9 @@ use std::collections::BTreeMap;
 
 use fastrand::Rng;
 use kv_core::{
+    bootstrap::BootstrapRecord,
     command::SessionStamp,
     error::{Error, ErrorKind, Outcome},
-    founding::FoundingRecord,
     io::{Answer, Consistency, Operation, Request},
     router::{Attempt, Decision, Last, OperationKind, Router, SILENCE_MICROS, Window},
     types::{Durability, Key, NodeId, RequestId, SessionId, ShardId, Time, Token},
@@ -106,7 +106,7 @@ pub(crate) struct Open {
 impl Client {
     /// A client that knows the cluster's first map, unless the plan gives it an older one or none.
     #[must_use]
-    pub fn new(index: usize, plan: &Plan, founding: &FoundingRecord) -> Self {
+    pub fn new(index: usize, plan: &Plan, bootstrap_record: &BootstrapRecord) -> Self {
         let mut router = Router::new();
         // The zone after the founders' has no node.
         if plan.members.has_zones {
@@ -114,9 +114,9 @@ impl Client {
             router.set_zone(zone_of(NodeId(node)));
         }
         if plan.clients.old_map {
-            router.take_map(&maps::of_long_ago(&founding.layout())).expect("an old map is a map");
+            router.take_map(&maps::of_long_ago(&bootstrap_record.layout())).expect("an old map is a map");
         } else if !plan.clients.one_endpoint {
-            router.take_map(&founding.layout()).expect("the layout of a founding record is a map");
+            router.take_map(&bootstrap_record.layout()).expect("the layout of a founding record is a map");
         }
         Self {
             router,

@@ -96,7 +96,7 @@ impl World {
                 self.up(node, start, &recovered, &mut outputs);
                 self.begin_with_users(node);
             }
-            Ok(Opened::Founding(first)) => self.begin_founding(node, start, first),
+            Ok(Opened::Bootstrapping(first)) => self.begin_bootstrap(node, start, first),
             Err(StartError::Corrupt(reason)) => {
                 self.counts.refused_starts += 1;
                 self.trace.tell(self.now, || format!("n{} refuses to start: {reason}", node + 1));

@@ -3,7 +3,7 @@
 //! A process has the parts that the shell runs: log, checkpoint worker and node. Here the world's events drive them. It
 //! starts as the shell starts it: a new directory gets its log and then its identity, both synced; a directory with an
 //! identity must have a whole log. In runs that begin from empty directories the process first takes part in a founding
-//! ([`crate::simulator::world::founding`]); in the others its founding record is ready. Loss of power drops all that was not synced.
+//! ([`crate::simulator::world::bootstrap`]); in the others its founding record is ready. Loss of power drops all that was not synced.
 //! A call that is under way at that moment is cut after a random number of disk operations, so that crashes land inside
 //! writes, syncs, renames and recoveries.
 
@@ -14,13 +14,13 @@ use std::{
 
 use fastrand::Rng;
 use kv_core::{
+    bootstrap::{self, BootstrapOutput, BootstrapRecord},
     checkpoint::{
         Worker,
         job::{CheckpointEvent, CheckpointJob},
         newest_footers,
     },
     disk::{DiskErrorKind, FileDisk, LogDisk},
-    founding::{self, FounderOutput, FoundingRecord},
     identity::{MAP_PATH, STARTS_PATH},
     inbox::Inbox,
     io::{Input, Operation, Output},
@@ -101,7 +101,7 @@ pub struct Machine {
     pub(crate) required: Level,
     /// The answer that the machine got when it joined; `None` for a founding member, and before it joins.
     pub(crate) newcomer: Option<Newcomer>,
-    founding: FoundingRecord,
+    bootstrap_record: BootstrapRecord,
 }
 
 /// A share of the processor: the node runs only at the beginning of each period.
@@ -118,7 +118,7 @@ pub(crate) enum Opened {
     /// The node runs.
     Node(Recovered),
     /// The cluster is not founded yet: these outputs of the founder are to be carried out first.
-    Founding(Vec<FounderOutput>),
+    Bootstrapping(Vec<BootstrapOutput>),
 }
 
 /// A running process.
@@ -173,9 +173,9 @@ pub enum StartError {
 
 /// The record that founds the cluster of a plan.
 #[must_use]
-pub fn founding_record(plan: &Plan) -> FoundingRecord {
+pub fn bootstrap_record(plan: &Plan) -> BootstrapRecord {
     let members = (1..=plan.nodes)
-        .map(|id| founding::Member {
+        .map(|id| bootstrap::Member {
             node: NodeId(id),
             incarnation: Incarnation(u128::from(plan.seed) << 64 | u128::from(id)),
             peer_address: format!("node-{id}:7201"),
@@ -185,11 +185,11 @@ pub fn founding_record(plan: &Plan) -> FoundingRecord {
         .collect();
 
     let has_groups = plan.founding.from_empty
-        && plan.founders_level() >= Level::ZONE_PLACEMENT
+        && plan.bootstrap_level() >= Level::ZONE_PLACEMENT
         && plan.replication > 1
         && plan.nodes >= 2 * plan.replication;
-    FoundingRecord {
-        placement: if has_groups { founding::Placement::ByZones } else { founding::Placement::ByLoad },
+    BootstrapRecord {
+        placement: if has_groups { bootstrap::Placement::ByZones } else { bootstrap::Placement::ByLoad },
         members,
         shards: plan.shards as u32,
         replication: plan.replication as u32,
@@ -224,7 +224,7 @@ impl Machine {
             build: if id.0 <= plan.members.older { plan.members.older_build(id.0) } else { plan.members.newest() },
             required: Level::FIRST,
             newcomer: None,
-            founding: founding_record(plan),
+            bootstrap_record: bootstrap_record(plan),
         }
     }
 
@@ -267,13 +267,13 @@ impl Machine {
     fn try_open(&mut self, plan: &Plan, now: u64, outputs: &mut Vec<Output>) -> Result<Opened, StartError> {
         let disk = |error: kv_core::disk::DiskError| StartError::Disk(error.to_string());
         let mut files = self.disk.files();
-        let founded = files.size(IDENTITY).map_err(disk)?.is_some();
-        if !founded {
+        let bootstrapped = files.size(IDENTITY).map_err(disk)?.is_some();
+        if !bootstrapped {
             // Before the identity: a directory that has one knows its cluster.
             self.store_first_map().map_err(disk)?;
         }
-        let (log, recovered) = self.open_log(plan.log_settings(), founded)?;
-        if !founded {
+        let (log, recovered) = self.open_log(plan.log_settings(), bootstrapped)?;
+        if !bootstrapped {
             files.write(IDENTITY, 0, &self.id.0.to_le_bytes()).map_err(disk)?;
         }
         // The file is synced even if it existed: after a kill a name may be visible that the disk does not hold yet.
@@ -311,7 +311,7 @@ impl Machine {
         let Directory { log, recovered, footers } = directory;
         let opening = Opening {
             node: self.id,
-            record: self.founding.clone(),
+            record: self.bootstrap_record.clone(),
             map: self.stored_map().map_err(|error| StartError::Disk(error.to_string()))?,
             users: self.stored_users(plan).map_err(|error| StartError::Disk(error.to_string()))?,
             recovered: recovered.clone(),
@@ -364,13 +364,13 @@ impl Machine {
     }
 
     /// The founding record that the node has adopted or will adopt.
-    pub(crate) fn record(&self) -> &FoundingRecord {
-        &self.founding
+    pub(crate) fn record(&self) -> &BootstrapRecord {
+        &self.bootstrap_record
     }
 
     /// Adopts another founding record.
-    pub(crate) fn found(&mut self, record: FoundingRecord) {
-        self.founding = record;
+    pub(crate) fn adopt_bootstrap_record(&mut self, record: BootstrapRecord) {
+        self.bootstrap_record = record;
     }
 
     /// Limits the free space of the disk, or removes the limit.

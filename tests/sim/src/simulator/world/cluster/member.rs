@@ -2,22 +2,22 @@
 
 use fastrand::Rng;
 use kv_core::{
-    founding::{Founder, FoundingSettings},
+    bootstrap::{BootstrapSettings, Bootstrapper},
     identity::{Refusals, Starts},
     shard_map::{NodeDescription, ShardMap},
     types::{Incarnation, NodeId},
 };
 
-use super::machine::{Directory, founding_record};
+use super::machine::{Directory, bootstrap_record};
 use crate::{disk::SimDisk, simulator::plan::Plan};
 
 /// One machine's part in the founding.
 pub struct Member {
-    pub(crate) settings: FoundingSettings,
+    pub(crate) settings: BootstrapSettings,
     /// The wrong settings that the node is started with, while it has any.
-    pub(crate) otherwise: Option<FoundingSettings>,
+    pub(crate) otherwise: Option<BootstrapSettings>,
     /// The running process's side of the protocol.
-    pub(crate) founder: Option<Founder>,
+    pub(crate) bootstrapper: Option<Bootstrapper>,
     /// The opened directory, which waits until the cluster is founded.
     pub(crate) directory: Option<Directory>,
     pub(crate) refusals: Refusals,
@@ -62,9 +62,9 @@ pub enum Cut {
 
 impl Member {
     pub(crate) fn new(id: NodeId, plan: &Plan, cut_percent: u32) -> Self {
-        let record = founding_record(plan);
+        let record = bootstrap_record(plan);
         let members = record.members.iter().map(|member| (member.node, member.peer_address.clone()));
-        let settings = FoundingSettings {
+        let settings = BootstrapSettings {
             members: members.collect(),
             shards: record.shards,
             replication: record.replication,
@@ -74,7 +74,7 @@ impl Member {
         Self {
             settings,
             otherwise: None,
-            founder: None,
+            bootstrapper: None,
             directory: None,
             refusals: Refusals::default(),
             waits_for: None,
@@ -94,13 +94,13 @@ impl Member {
     }
 
     /// The right settings of the cluster's members.
-    pub(crate) fn settings(&self) -> &FoundingSettings {
+    pub(crate) fn settings(&self) -> &BootstrapSettings {
         &self.settings
     }
 
     /// Notes that the process has ended.
     pub(crate) fn end(&mut self) {
-        self.founder = None;
+        self.bootstrapper = None;
         self.directory = None;
         self.waits_for = None;
         self.refusals = Refusals::default();
@@ -109,7 +109,7 @@ impl Member {
 
     /// The incarnation of the running process; 0 if none runs.
     pub(crate) fn incarnation(&self) -> Incarnation {
-        self.founder.as_ref().map_or(Incarnation(0), |founder| founder.identity().incarnation)
+        self.bootstrapper.as_ref().map_or(Incarnation(0), |founder| founder.identity().incarnation)
     }
 }
 

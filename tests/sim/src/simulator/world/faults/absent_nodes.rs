@@ -10,7 +10,7 @@ use crate::simulator::world::World;
 impl World {
     /// Chooses the nodes that stay away, as the quiet phase begins.
     pub(crate) fn send_away(&mut self) {
-        if self.plan.operated.away == 0 || !self.all_are_founded() {
+        if self.plan.operated.away == 0 || !self.all_are_bootstrapped() {
             return;
         }
 

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::types::{ReplicaId, ShardId};
 
-use crate::simulator::{plan::Plan, world::cluster::machine::founding_record};
+use crate::simulator::{plan::Plan, world::cluster::machine::bootstrap_record};
 
 /// The replicas of a cluster, and the damage to their disks.
 #[derive(Clone, Debug)]
@@ -44,7 +44,7 @@ impl Atlas {
     /// The atlas of a plan's cluster, without damage.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
-        let layout = founding_record(plan).layout();
+        let layout = bootstrap_record(plan).layout();
         let group = |row: &kv_core::shard_map::ShardRow| {
             let places = row.replicas.iter().map(|place| (place.replica, place.node.0 as usize - 1));
             let replicas: BTreeMap<_, _> = places.collect();

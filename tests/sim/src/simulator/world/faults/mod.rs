@@ -2,7 +2,7 @@
 //! [`injector`] has the plain faults, [`bursts`] the harder ones of network, clocks and threads, [`disks`] those of disks,
 //! and [`states`] those of a replica's state. [`atlas`] decides how much damage is allowed.
 //!
-//! The faults of a founding are in [`super::founding`].
+//! The faults of a founding are in [`super::bootstrap`].
 
 mod absent_nodes;
 pub mod atlas;

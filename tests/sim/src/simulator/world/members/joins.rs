@@ -11,10 +11,10 @@
 
 use fastrand::Rng;
 use kv_core::{
+    bootstrap::BootstrapRecord,
     command::{self, ClusterCommand},
     disk::FileDisk,
     error::{Error, ErrorKind},
-    founding::FoundingRecord,
     level::Level,
     shard_map::ShardMap,
     types::{Incarnation, NodeId},
@@ -52,7 +52,7 @@ pub(super) struct Joiner {
 pub(crate) struct Welcome {
     joiner: usize,
     node: NodeId,
-    record: FoundingRecord,
+    record: BootstrapRecord,
     map: ShardMap,
 }
 
@@ -171,7 +171,7 @@ impl World {
             return self.fail("who joins is a member", format!("node {id} is another machine already"));
         }
 
-        machine.found(record);
+        machine.adopt_bootstrap_record(record);
         machine.newcomer = Some(Newcomer { description, map: Some(map) });
         self.counts.joined += 1;
         self.trace.mark(self.now, Some(node), || "joins".to_owned());

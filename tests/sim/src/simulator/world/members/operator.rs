@@ -299,9 +299,9 @@ impl World {
     /// anew elsewhere.
     pub(crate) fn give_last_operations(&mut self) {
         let Some(leader) = self.leader_of(META_SHARD) else { return };
-        let founders = &self.machines[..self.plan.nodes as usize];
+        let initial_members = &self.machines[..self.plan.nodes as usize];
         // A founder with a wiped disk knows only the other founders. If none of them is left to refuse it, it waits for ever.
-        let none_is_left = founders
+        let none_is_left = initial_members
             .iter()
             .all(|founder| founder.refused.is_some() || founder.on_disk().is_none_or(|file| file.record.is_none()));
         let is_stranded = |node: &NodeId| self.plan.founding.from_empty && none_is_left && node.0 <= self.plan.nodes;

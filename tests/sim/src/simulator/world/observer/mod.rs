@@ -28,7 +28,7 @@ use kv_judge::{
 };
 
 use self::committed::CommittedEntry;
-use super::{World, cluster::machine::founding_record};
+use super::{World, cluster::machine::bootstrap_record};
 use crate::{
     invariants::{
         Checkers,
@@ -100,7 +100,7 @@ impl Observer {
             sessions: plan.settings.session_bounds,
         };
 
-        let layout = founding_record(plan).layout();
+        let layout = bootstrap_record(plan).layout();
         let checkers = Checkers::new(bounds, &layout);
         let machines = plan.machines() as usize;
         Self {

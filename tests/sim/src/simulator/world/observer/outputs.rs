@@ -1,9 +1,9 @@
 //! Facts about turns: roles, promises, applied entries, answers, and the state of replicas afterwards.
 
 use kv_core::{
+    bootstrap,
     command::{Command, decode_batch, encoded_bytes_about},
     configuration::ConfigurationChange,
-    founding,
     io::{Answer, Consistency, Notice, Operation, Output},
     log::record::EntryKind,
     message::{PeerMessage, RaftMessage, RaftMessageKind},
@@ -265,7 +265,7 @@ impl World {
         let groups = &mut self.observer.groups;
         if groups.newest(shard).is_none() {
             let row = ShardRow { shard, arc: None, epoch: split.epoch, replicas: split.replicas.clone() };
-            let fact = Fact::Configured { shard, index: at, configuration: founding::configuration(&row) };
+            let fact = Fact::Configured { shard, index: at, configuration: bootstrap::configuration(&row) };
             groups.see(&fact);
             facts.push(fact);
             self.observer.committed[shard.0 as usize] = at;

@@ -8,12 +8,12 @@ use std::{
 
 use bytes::Bytes;
 use kv_core::{
+    bootstrap::BootstrapRecord,
     checkpoint::job::{CheckpointEvent, CheckpointJob},
     command::{Action, Command, Condition, Write, encoded_bytes_about},
     configuration::Configuration,
     disk::StateStore,
     error::Error,
-    founding::FoundingRecord,
     io::{Answer, Consistency, Input, MessageRefusal, Notice, Operation, Output, Request},
     log::record::{Install, StagingId},
     message::{LeadershipRound, PeerMessage},
@@ -21,7 +21,7 @@ use kv_core::{
     settings::Settings,
     shard_map::{ShardMap, ShardRow},
     state::record::StateHeader,
-    testing::{Hooks, Inboxes, LockStep, MemoryTrees, founding_record, loaded},
+    testing::{Hooks, Inboxes, LockStep, MemoryTrees, bootstrap_record, loaded},
     types::{Key, LogIndex, NodeId, ReplicaId, RequestId, ShardId, Term, Time},
 };
 
@@ -50,19 +50,19 @@ const KEPT_BYTES_MAX: usize = 4 * 1024;
 
 /// A founding record and all that follows from it, which is the same for all runs.
 pub(super) struct World {
-    record: FoundingRecord,
+    record: BootstrapRecord,
     pub(super) map: ShardMap,
     pub(super) keys: BTreeMap<ShardId, Key>,
 }
 
 /// Two shards, each with a replica on every node.
-pub(super) static EVERYWHERE: LazyLock<World> = LazyLock::new(|| World::found(2, 3));
+pub(super) static EVERYWHERE: LazyLock<World> = LazyLock::new(|| World::bootstrap(2, 3));
 /// Three shards, each with two replicas.
-pub(super) static IN_PAIRS: LazyLock<World> = LazyLock::new(|| World::found(3, 2));
+pub(super) static IN_PAIRS: LazyLock<World> = LazyLock::new(|| World::bootstrap(3, 2));
 
 impl World {
-    fn found(shards: u32, replication: u32) -> Self {
-        let record = founding_record(3, shards, replication);
+    fn bootstrap(shards: u32, replication: u32) -> Self {
+        let record = bootstrap_record(3, shards, replication);
         let map = record.layout();
         let key = |row: &ShardRow| {
             let arc = row.arc?;

@@ -5,7 +5,7 @@
 //! the change took place, and the next start must work in either case. A key index that lost writes from before the end
 //! of its process is the result of an index that is never synced. That may cost time and must cost nothing else.
 //!
-//! *Never produced*: failing directories during a founding (the cuts of [`crate::simulator::world::founding::faults`] cover that),
+//! *Never produced*: failing directories during a founding (the cuts of [`crate::simulator::world::bootstrap::faults`] cover that),
 //! and a directory that fails for longer than one call, since the node would not start at all.
 
 use fastrand::Rng;
@@ -59,7 +59,7 @@ impl World {
         let rng = &mut self.name_faults.rng;
         let node = rng.usize(..self.machines.len());
         let before = rng.u64(..=NAMES_BEFORE_MAX);
-        if self.all_are_founded() {
+        if self.all_are_bootstrapped() {
             *self.counts.disk_faults.entry(FAILED_NAMES).or_default() += 1;
             self.trace
                 .tell(self.now, || format!("FAULT after {before} changes of names one fails (node {})", node + 1));

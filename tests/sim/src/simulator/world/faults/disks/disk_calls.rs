@@ -64,7 +64,7 @@ impl World {
         self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
 
         // During the founding the fault would count as damage to members that have no data yet.
-        let is_founded = self.all_are_founded();
+        let is_bootstrapped = self.all_are_bootstrapped();
         let shards = self.shards();
         self.atlas();
         let rng = &mut self.disk_injector.rng;
@@ -82,7 +82,7 @@ impl World {
             }
             // Unreadable data counts as damaged, and the next read may be of any file.
             DiskFault::FailedRead => {
-                if is_founded && self.injector.atlas.admits_all_files(node, start) {
+                if is_bootstrapped && self.injector.atlas.admits_all_files(node, start) {
                     // The node may still have replicas that their groups have removed. No majority needs them.
                     for shard in shards.into_iter().filter(|shard| machine.shard_status(*shard).is_some()) {
                         self.injector.atlas.admits_files(node, shard, start);
@@ -115,7 +115,7 @@ impl World {
 
     fn rot_log_badly(&mut self, node: usize) {
         let older = self.disk_injector.older[node].replace(self.machines[node].disk.fork());
-        if !self.all_are_founded() || !self.atlas().admits_log(node) {
+        if !self.all_are_bootstrapped() || !self.atlas().admits_log(node) {
             return;
         }
         self.stop(node, true, "crashed before its log rots");

@@ -12,7 +12,7 @@
 //! Checkpoint files are damaged in running nodes too. Stored indexes are read only at a start.
 //!
 //! *Left out*: damage to identity files; a disk that lies about syncs, and an old image of a whole disk that no peer
-//! can distinguish from the disk that went on (`founding/restored_disks.rs` has the other old images). kv does not
+//! can distinguish from the disk that went on (`bootstrap/restored_disks.rs` has the other old images). kv does not
 //! survive these two. They make a node forget acknowledgements and votes without any sign that it could see by itself.
 //! One such node and one crash elsewhere can lose an acknowledged write, so that no count of whole replicas allows
 //! them.
@@ -69,7 +69,7 @@ impl World {
     /// Stops the node, flips a bit or loses a sector, and starts it again. The node must repair the damage or refuse to
     /// start.
     pub(crate) fn rot(&mut self, node: usize, kind: Kind) {
-        if !self.all_are_founded() {
+        if !self.all_are_bootstrapped() {
             // The damage would count for members that have no data yet.
             return;
         }

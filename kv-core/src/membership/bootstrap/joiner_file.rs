@@ -10,8 +10,8 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
 use super::{
-    FoundingRecord, IdentityError, IdentityFile,
-    identity_file::{self, FORMAT_OF_FOUNDERS, FORMAT_OF_JOINERS},
+    BootstrapRecord, IdentityError, IdentityFile,
+    identity_file::{self, FORMAT_OF_JOINERS, INITIAL_MEMBER_FORMAT},
 };
 use crate::{
     model::{
@@ -37,7 +37,7 @@ pub struct Admittance {
     /// The id that the node got.
     pub node: NodeId,
     /// The founding record of the cluster.
-    pub record: FoundingRecord,
+    pub record: BootstrapRecord,
     /// A map that has the node.
     pub map: ShardMap,
 }
@@ -93,7 +93,7 @@ impl JoinerFile {
         let incarnation = Incarnation(reader.u128()?);
         let admittance = if reader.bool()? {
             let node = NodeId(reader.varint()?);
-            let record = FoundingRecord::decode(&reader.bytes()?)?;
+            let record = BootstrapRecord::decode(&reader.bytes()?)?;
             Some(Admittance { node, record, map: ShardMap::decode(reader.bytes()?)? })
         } else {
             None
@@ -120,7 +120,7 @@ impl JoinerFile {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StoredIdentity {
     /// Its node takes part in the founding of a cluster, or took part.
-    Founder(IdentityFile),
+    InitialMember(IdentityFile),
     /// Its node joins a cluster, or has joined it.
     Joiner(JoinerFile),
 }
@@ -134,7 +134,7 @@ impl StoredIdentity {
     pub fn load(disk: &mut impl FileDisk) -> Result<Option<Self>, IdentityError> {
         let Some((format, content)) = identity_file::read(disk)? else { return Ok(None) };
         let identity = match format {
-            FORMAT_OF_FOUNDERS => IdentityFile::decode(&content).map(Self::Founder),
+            INITIAL_MEMBER_FORMAT => IdentityFile::decode(&content).map(Self::InitialMember),
             _ => JoinerFile::decode(&content).map(Self::Joiner),
         };
         let identity = identity.map_err(|_| IdentityError::Damaged)?;
@@ -146,7 +146,7 @@ impl StoredIdentity {
     #[must_use]
     pub fn node(&self) -> Option<NodeId> {
         match self {
-            Self::Founder(file) => Some(file.node),
+            Self::InitialMember(file) => Some(file.node),
             Self::Joiner(file) => file.admittance.as_ref().map(|admittance| admittance.node),
         }
     }
@@ -160,7 +160,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::membership::founding::record::tests::record;
+    use crate::membership::bootstrap::record::tests::record;
 
     #[test]
     fn it_is_read_back_and_damage_is_refused() {

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{
-    membership::founding::{FoundingRecord, Placement},
+    membership::bootstrap::{BootstrapRecord, Placement},
     model::{
         codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_u128, put_varint},
         types::{Incarnation, NodeId},
@@ -21,7 +21,7 @@ use crate::{
 pub const DATA_FORMAT: u32 = 5;
 /// The format of the identity of a node that takes part in the founding of its cluster. Those that join later have the
 /// next one, so that release 0.1.0, which could not work with them, refuses their directories and changes nothing.
-pub(super) const FORMAT_OF_FOUNDERS: u32 = 1;
+pub(super) const INITIAL_MEMBER_FORMAT: u32 = 1;
 /// The format of the identity of a node that joins. Release 0.1.1 reads it, so the node can go back until the level
 /// rises.
 pub(super) const FORMAT_OF_JOINERS: u32 = 2;
@@ -46,7 +46,7 @@ pub struct IdentityFile {
     /// one. `None` until then.
     pub lowest: Option<Incarnation>,
     /// The founding record of the cluster; `None` until it is founded.
-    pub record: Option<FoundingRecord>,
+    pub record: Option<BootstrapRecord>,
 }
 
 impl IdentityFile {
@@ -87,9 +87,9 @@ impl IdentityFile {
         let node = NodeId(reader.varint()?);
         let incarnation = Incarnation(reader.u128()?);
         let lowest = if reader.bool()? { Some(Incarnation(reader.u128()?)) } else { None };
-        let record = if reader.bool()? { Some(FoundingRecord::decode(&reader.bytes()?)?) } else { None };
+        let record = if reader.bool()? { Some(BootstrapRecord::decode(&reader.bytes()?)?) } else { None };
         reader.finish()?;
-        let named = |record: &FoundingRecord| record.member(node).is_some_and(|own| own.incarnation == incarnation);
+        let named = |record: &BootstrapRecord| record.member(node).is_some_and(|own| own.incarnation == incarnation);
         if !record.as_ref().is_none_or(named) {
             return Err(CodecError("a founding record that names this node"));
         }
@@ -106,7 +106,7 @@ impl IdentityFile {
     /// If it can't be used.
     pub fn load(disk: &mut impl FileDisk, node: NodeId) -> Result<Option<Self>, IdentityError> {
         let Some((format, content)) = read(disk)? else { return Ok(None) };
-        if format != FORMAT_OF_FOUNDERS {
+        if format != INITIAL_MEMBER_FORMAT {
             return Err(IdentityError::UnknownFormat { format });
         }
         let file = Self::decode(&content).map_err(|_| IdentityError::Damaged)?;
@@ -122,7 +122,7 @@ impl IdentityFile {
     /// # Errors
     /// If it can't. Then the directory may have either of the two files, and the process must stop.
     pub fn store(&self, disk: &mut impl FileDisk) -> Result<(), DiskError> {
-        write(disk, FORMAT_OF_FOUNDERS, self.record.as_ref(), &self.encode())
+        write(disk, INITIAL_MEMBER_FORMAT, self.record.as_ref(), &self.encode())
     }
 }
 
@@ -138,7 +138,7 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
 
     // The format is checked first, because another format may have another checksum.
     let format = reader.u32().map_err(|_| IdentityError::Damaged)?;
-    if !(FORMAT_OF_FOUNDERS..=DATA_FORMAT).contains(&format) {
+    if !(INITIAL_MEMBER_FORMAT..=DATA_FORMAT).contains(&format) {
         return Err(IdentityError::UnknownFormat { format });
     }
 
@@ -150,7 +150,7 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
 
     match content.first().copied().map(u32::from) {
         _ if format != FORMAT_BY_ZONES => Ok(Some((format, content))),
-        Some(format @ (FORMAT_OF_FOUNDERS | FORMAT_OF_JOINERS)) => Ok(Some((format, content.slice(1..)))),
+        Some(format @ (INITIAL_MEMBER_FORMAT | FORMAT_OF_JOINERS)) => Ok(Some((format, content.slice(1..)))),
         _ => Err(IdentityError::Damaged),
     }
 }
@@ -166,7 +166,7 @@ pub(super) fn settle(disk: &mut impl FileDisk) -> Result<(), DiskError> {
 pub(super) fn write(
     disk: &mut impl FileDisk,
     format: u32,
-    record: Option<&FoundingRecord>,
+    record: Option<&BootstrapRecord>,
     content: &[u8],
 ) -> Result<(), DiskError> {
     let mut bytes = Vec::new();
@@ -248,7 +248,7 @@ pub fn how_to_replace(node: &dyn std::fmt::Display) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::founding::record::tests::record;
+    use crate::membership::bootstrap::record::tests::record;
 
     #[test]
     fn it_is_read_back_and_damage_is_refused() {
@@ -256,8 +256,8 @@ mod tests {
         let incarnation = record.members[1].incarnation;
         let fresh = IdentityFile { node: NodeId(2), incarnation, lowest: None, record: None };
         let bound = IdentityFile { lowest: Some(Incarnation(5)), ..fresh.clone() };
-        let founded = IdentityFile { record: Some(record), ..bound.clone() };
-        for file in [fresh, bound, founded.clone()] {
+        let bootstrapped = IdentityFile { record: Some(record), ..bound.clone() };
+        for file in [fresh, bound, bootstrapped.clone()] {
             let bytes = file.encode();
             assert_eq!(IdentityFile::decode(&bytes), Ok(file));
             for index in 0..bytes.len() {
@@ -267,7 +267,7 @@ mod tests {
                 assert!(IdentityFile::decode(&bytes.slice(..index)).is_err());
             }
         }
-        let wiped = IdentityFile { incarnation: Incarnation(99), ..founded };
+        let wiped = IdentityFile { incarnation: Incarnation(99), ..bootstrapped };
         assert!(IdentityFile::decode(&wiped.encode()).is_err());
     }
 }

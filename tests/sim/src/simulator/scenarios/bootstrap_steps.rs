@@ -14,12 +14,12 @@ use std::collections::BTreeSet;
 use kv_judge::consistency::Violation;
 
 use crate::simulator::{
-    plan::{Founding, Options, Plan},
+    plan::{BootstrapPlan, Options, Plan},
     report::trace::Trace,
     world::{
         World,
+        bootstrap::steps::{BootstrapFault, Place, Step},
         cluster::member::Cut,
-        founding::steps::{Place, Step, What},
     },
 };
 
@@ -43,17 +43,22 @@ pub struct Outcome {
 #[must_use]
 pub fn enumerate(nodes: u64) -> Vec<Outcome> {
     let undisturbed = run(nodes, None);
-    let messages = undisturbed.counts.founding_messages;
+    let messages = undisturbed.counts.bootstrap_messages;
     let steps: Vec<_> = undisturbed.machines.iter().map(|machine| steps(machine.member.as_ref())).collect();
     let mut outcomes = Vec::new();
     for (node, steps) in steps.into_iter().enumerate() {
-        let by_message = [What::Cut(Cut::Power), What::Cut(Cut::Kill), What::Cut(Cut::Disk), What::Otherwise];
+        let by_message = [
+            BootstrapFault::Cut(Cut::Power),
+            BootstrapFault::Cut(Cut::Kill),
+            BootstrapFault::Cut(Cut::Disk),
+            BootstrapFault::Otherwise,
+        ];
         for (number, what) in (1..=messages).flat_map(|number| by_message.map(|what| (number, what))) {
             outcomes.push(place(nodes, Place { node, step: Step::Message(number), what }));
         }
         let by_step = [Cut::Power, Cut::PowerAndAll, Cut::Kill, Cut::Disk];
         for (number, cut) in (1..=steps).flat_map(|number| by_step.map(|cut| (number, cut))) {
-            outcomes.push(place(nodes, Place { node, step: Step::Disk(number), what: What::Cut(cut) }));
+            outcomes.push(place(nodes, Place { node, step: Step::Disk(number), what: BootstrapFault::Cut(cut) }));
         }
     }
     outcomes
@@ -83,11 +88,11 @@ fn run(nodes: u64, place: Option<Place>) -> World {
     plan.shards = 1;
     plan.workload.keys = 1;
     plan.workload.clients = 1;
-    plan.founding = Founding::calm();
+    plan.founding = BootstrapPlan::calm();
 
     let mut world = World::new(plan, Trace::new(None));
     match place {
-        Some(Place { node, step: Step::Disk(number), what: What::Cut(cut) }) => {
+        Some(Place { node, step: Step::Disk(number), what: BootstrapFault::Cut(cut) }) => {
             let member = world.machines[node].member.as_mut().expect("all are members");
             member.countdown = Some(number);
             member.cut = cut;
@@ -103,17 +108,17 @@ fn run(nodes: u64, place: Option<Place>) -> World {
 
 impl World {
     /// Injects the planned fault, if the founding message that is about to be handled is its step.
-    pub(crate) fn founding_place_reached(&mut self) {
+    pub(crate) fn inject_bootstrap_fault_if_due(&mut self) {
         let Some(place) = self.place else { return };
-        if place.step != Step::Message(self.counts.founding_messages) {
+        if place.step != Step::Message(self.counts.bootstrap_messages) {
             return;
         }
         self.place = None;
         let node = place.node;
         self.trace.tell(self.now, || format!("PLACE {place:?}"));
         match place.what {
-            What::Otherwise => self.start_otherwise(node),
-            What::Cut(cut) => {
+            BootstrapFault::Otherwise => self.start_otherwise(node),
+            BootstrapFault::Cut(cut) => {
                 self.stop(node, matches!(cut, Cut::Power | Cut::PowerAndAll), "is hit");
                 if cut == Cut::Disk {
                     self.machines[node].wipe();

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::record::{ConfigurationDigest, FoundingRecord, decode_text};
+use super::record::{BootstrapRecord, ConfigurationDigest, decode_text};
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_u128, put_varint},
     types::{ClusterId, Incarnation},
@@ -10,23 +10,23 @@ use crate::model::{
 
 /// A message between members. At least one of the two is unfounded.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FoundingMessage {
+pub enum BootstrapMessage {
     /// The sender has no founding record.
-    Unfounded(Unfounded),
+    Announcement(Announcement),
     /// Offers the founding record to a member that it names.
-    Offer(FoundingRecord),
+    Offer(BootstrapRecord),
     /// Tells the receiver that it can't join.
     Refusal {
         /// The incarnation that can't join. A receiver with another incarnation ignores the message.
         incarnation: Incarnation,
         /// The reason.
-        reason: FoundingRefusal,
+        reason: BootstrapRefusal,
     },
 }
 
 /// The announcement of an unfounded member.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unfounded {
+pub struct Announcement {
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
     /// The digest of its configuration.
@@ -46,7 +46,7 @@ pub struct Unfounded {
 
 /// The reason why an unfounded node can't join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FoundingRefusal {
+pub enum BootstrapRefusal {
     /// The cluster knows the node with another incarnation.
     Wiped {
         /// The incarnation that the founding record names.
@@ -64,7 +64,7 @@ pub enum FoundingRefusal {
     },
 }
 
-impl FoundingMessage {
+impl BootstrapMessage {
     /// Encodes the message.
     #[must_use]
     pub fn encode(&self) -> Bytes {
@@ -72,17 +72,17 @@ impl FoundingMessage {
         put_u8(&mut out, FORMAT);
 
         match self {
-            Self::Unfounded(unfounded) => {
-                put_u8(&mut out, TAG_UNFOUNDED);
-                put_u128(&mut out, unfounded.incarnation.0);
-                put_u64(&mut out, unfounded.digest.0);
-                put_u8(&mut out, u8::from(unfounded.lowest.is_some()));
-                if let Some(lowest) = unfounded.lowest {
+            Self::Announcement(announcement) => {
+                put_u8(&mut out, TAG_ANNOUNCEMENT);
+                put_u128(&mut out, announcement.incarnation.0);
+                put_u64(&mut out, announcement.digest.0);
+                put_u8(&mut out, u8::from(announcement.lowest.is_some()));
+                if let Some(lowest) = announcement.lowest {
                     put_u128(&mut out, lowest.0);
                 }
-                put_u8(&mut out, u8::from(unfounded.bind));
-                put_bytes(&mut out, unfounded.zone.as_bytes());
-                put_varint(&mut out, u64::from(unfounded.weight));
+                put_u8(&mut out, u8::from(announcement.bind));
+                put_bytes(&mut out, announcement.zone.as_bytes());
+                put_varint(&mut out, u64::from(announcement.weight));
             }
             Self::Offer(record) => {
                 put_u8(&mut out, TAG_OFFER);
@@ -90,9 +90,9 @@ impl FoundingMessage {
             }
             Self::Refusal { incarnation, reason } => {
                 let (tag, value) = match reason {
-                    FoundingRefusal::Wiped { known } => (TAG_WIPED, known.0),
-                    FoundingRefusal::NotNamed { cluster } => (TAG_NOT_NAMED, cluster.0),
-                    FoundingRefusal::OtherConfiguration { cluster } => (TAG_OTHER_CONFIGURATION, cluster.0),
+                    BootstrapRefusal::Wiped { known } => (TAG_WIPED, known.0),
+                    BootstrapRefusal::NotNamed { cluster } => (TAG_NOT_NAMED, cluster.0),
+                    BootstrapRefusal::OtherConfiguration { cluster } => (TAG_OTHER_CONFIGURATION, cluster.0),
                 };
                 put_u8(&mut out, tag);
                 put_u128(&mut out, incarnation.0);
@@ -103,7 +103,7 @@ impl FoundingMessage {
         out.into()
     }
 
-    /// Reads what [`FoundingMessage::encode`] wrote.
+    /// Reads what [`BootstrapMessage::encode`] wrote.
     ///
     /// # Errors
     /// If the bytes are damaged or of another format.
@@ -114,15 +114,15 @@ impl FoundingMessage {
         }
 
         let message = match reader.u8()? {
-            TAG_UNFOUNDED => Self::Unfounded(decode_unfounded(&mut reader)?),
-            TAG_OFFER => Self::Offer(FoundingRecord::decode(&reader.bytes()?)?),
+            TAG_ANNOUNCEMENT => Self::Announcement(decode_announcement(&mut reader)?),
+            TAG_OFFER => Self::Offer(BootstrapRecord::decode(&reader.bytes()?)?),
             tag @ TAG_WIPED..=TAG_OTHER_CONFIGURATION => {
                 let incarnation = Incarnation(reader.u128()?);
                 let value = reader.u128()?;
                 let reason = match tag {
-                    TAG_WIPED => FoundingRefusal::Wiped { known: Incarnation(value) },
-                    TAG_NOT_NAMED => FoundingRefusal::NotNamed { cluster: ClusterId(value) },
-                    _ => FoundingRefusal::OtherConfiguration { cluster: ClusterId(value) },
+                    TAG_WIPED => BootstrapRefusal::Wiped { known: Incarnation(value) },
+                    TAG_NOT_NAMED => BootstrapRefusal::NotNamed { cluster: ClusterId(value) },
+                    _ => BootstrapRefusal::OtherConfiguration { cluster: ClusterId(value) },
                 };
                 Self::Refusal { incarnation, reason }
             }
@@ -135,14 +135,14 @@ impl FoundingMessage {
 }
 
 const FORMAT: u8 = 1;
-const TAG_UNFOUNDED: u8 = 1;
+const TAG_ANNOUNCEMENT: u8 = 1;
 const TAG_OFFER: u8 = 2;
 const TAG_WIPED: u8 = 3;
 const TAG_NOT_NAMED: u8 = 4;
 const TAG_OTHER_CONFIGURATION: u8 = 5;
 
-fn decode_unfounded(reader: &mut Reader) -> Result<Unfounded, CodecError> {
-    Ok(Unfounded {
+fn decode_announcement(reader: &mut Reader) -> Result<Announcement, CodecError> {
+    Ok(Announcement {
         incarnation: Incarnation(reader.u128()?),
         digest: ConfigurationDigest(reader.u64()?),
         lowest: if reader.bool()? { Some(Incarnation(reader.u128()?)) } else { None },
@@ -157,11 +157,11 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::membership::founding::record::tests::record;
+    use crate::membership::bootstrap::record::tests::record;
 
     #[test]
     fn messages_are_read_back_and_cut_ones_refused() {
-        let unfounded = Unfounded {
+        let announcement = Announcement {
             incarnation: Incarnation(1),
             digest: ConfigurationDigest(2),
             lowest: Some(Incarnation(3)),
@@ -169,20 +169,20 @@ mod tests {
             zone: "z".into(),
             weight: 4,
         };
-        let refusal = |reason| FoundingMessage::Refusal { incarnation: Incarnation(9), reason };
+        let refusal = |reason| BootstrapMessage::Refusal { incarnation: Incarnation(9), reason };
 
         for message in [
-            FoundingMessage::Unfounded(Unfounded { lowest: None, ..unfounded.clone() }),
-            FoundingMessage::Unfounded(unfounded),
-            FoundingMessage::Offer(record(3, 12, 3)),
-            refusal(FoundingRefusal::Wiped { known: Incarnation(8) }),
-            refusal(FoundingRefusal::NotNamed { cluster: ClusterId(7) }),
-            refusal(FoundingRefusal::OtherConfiguration { cluster: ClusterId(6) }),
+            BootstrapMessage::Announcement(Announcement { lowest: None, ..announcement.clone() }),
+            BootstrapMessage::Announcement(announcement),
+            BootstrapMessage::Offer(record(3, 12, 3)),
+            refusal(BootstrapRefusal::Wiped { known: Incarnation(8) }),
+            refusal(BootstrapRefusal::NotNamed { cluster: ClusterId(7) }),
+            refusal(BootstrapRefusal::OtherConfiguration { cluster: ClusterId(6) }),
         ] {
             let bytes = message.encode();
-            assert_eq!(FoundingMessage::decode(bytes.clone()), Ok(message));
+            assert_eq!(BootstrapMessage::decode(bytes.clone()), Ok(message));
             for length in 0..bytes.len() {
-                assert!(FoundingMessage::decode(bytes.slice(..length)).is_err());
+                assert!(BootstrapMessage::decode(bytes.slice(..length)).is_err());
             }
         }
     }
@@ -190,7 +190,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_read_without_a_panic(tag in 0_u8..8, rest: Vec<u8>) {
-            let _ = FoundingMessage::decode([vec![FORMAT, tag], rest].concat().into());
+            let _ = BootstrapMessage::decode([vec![FORMAT, tag], rest].concat().into());
         }
     }
 }

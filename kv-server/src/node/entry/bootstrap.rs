@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use kv_core::{
-    founding::{Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, FoundingSettings},
+    bootstrap::{BootstrapMessage, BootstrapOutput, BootstrapParams, BootstrapRecord, BootstrapSettings, Bootstrapper},
     shard_map::NodeDescription,
     types::{ClusterId, NodeId},
 };
@@ -19,17 +19,17 @@ use crate::{
 };
 
 /// The protocol, with the data directory that it writes to.
-pub(crate) struct Founding {
-    founder: Founder,
+pub(crate) struct BootstrapDriver {
+    bootstrapper: Bootstrapper,
     directory: DataDirectory,
     shared: Arc<Shared>,
     /// Outputs from the start that are carried out once the event loop runs.
-    first: Vec<FounderOutput>,
+    first: Vec<BootstrapOutput>,
     /// Configuration, description and entropy, for a listed node that has to join after all.
     as_joiner: Box<(Config, NodeDescription, u128)>,
 }
 
-impl Founding {
+impl BootstrapDriver {
     /// Starts from the state of the directory. The log must exist already.
     ///
     /// # Errors
@@ -42,9 +42,9 @@ impl Founding {
         own: &NodeDescription,
     ) -> Result<Self, Failure> {
         let record = directory.identity().and_then(|identity| identity.record.as_ref());
-        let start = FounderStart {
+        let start = BootstrapParams {
             node: shared.identity.node(),
-            settings: record.map_or_else(|| config.founding(), |record| settings(config, record)),
+            settings: record.map_or_else(|| config.bootstrap_settings(), |record| settings(config, record)),
             zone: config.zone.clone(),
             weight: config.weight,
             level: config.settings.level,
@@ -53,33 +53,33 @@ impl Founding {
         };
 
         let begun = if !config.peers.is_empty() {
-            Founder::listed(start, config.cluster_id, config.settings.tick_micros)
+            Bootstrapper::listed(start, config.cluster_id, config.settings.tick_micros)
         } else if config.listens_before_founding {
-            Founder::listening(start, config.settings.tick_micros)
+            Bootstrapper::listening(start, config.settings.tick_micros)
         } else {
-            Founder::new(start)
+            Bootstrapper::new(start)
         };
-        let (founder, first) = begun.map_err(|error| {
+        let (bootstrapper, first) = begun.map_err(|error| {
             let was_used = directory.identity().is_some();
             let trouble = if was_used { Trouble::DataDirectory } else { Trouble::Configuration };
             Failure::new(trouble, error.message().to_owned())
         })?;
 
-        shared.identity.set_incarnation(founder.identity().incarnation);
+        shared.identity.set_incarnation(bootstrapper.identity().incarnation);
         // The low half reveals nothing about the incarnation, which is a hash of the whole.
         shared.peering.starts.count_start(&directory, entropy as u64)?;
         // Incarnations are hashes of the entropy, and that of the joiner must be none that the founding has seen.
         let as_joiner = Box::new((config.clone(), own.clone(), !entropy));
-        Ok(Self { founder, directory, shared: Arc::clone(shared), first, as_joiner })
+        Ok(Self { bootstrapper, directory, shared: Arc::clone(shared), first, as_joiner })
     }
 
     pub(super) fn greeted_by(&mut self, cluster: ClusterId) {
-        self.founder.greeted_by(cluster);
+        self.bootstrapper.greeted_by(cluster);
     }
 
     /// Gives up the node's id and begins to join, if the protocol says so.
     pub(super) fn join_instead(&self) -> Option<Joining> {
-        if !self.founder.must_join() {
+        if !self.bootstrapper.must_join() {
             return None;
         }
         tracing::info!("the cluster exists without this data directory; the node joins it under a new id");
@@ -103,41 +103,41 @@ impl Founding {
 
     /// Handles a tick.
     pub(super) fn tick(&mut self, peers: &Peers) -> bool {
-        let outputs = self.founder.tick();
+        let outputs = self.bootstrapper.tick();
         self.perform(outputs, peers)
     }
 
     /// Handles a message.
-    pub(super) fn message(&mut self, from: NodeId, message: FoundingMessage, peers: &Peers) -> bool {
-        let outputs = self.founder.message(from, message);
+    pub(super) fn message(&mut self, from: NodeId, message: BootstrapMessage, peers: &Peers) -> bool {
+        let outputs = self.bootstrapper.message(from, message);
         self.perform(outputs, peers)
     }
 
-    fn perform(&mut self, mut outputs: Vec<FounderOutput>, peers: &Peers) -> bool {
-        let mut is_founded = false;
+    fn perform(&mut self, mut outputs: Vec<BootstrapOutput>, peers: &Peers) -> bool {
+        let mut is_bootstrapped = false;
         // A stored file lets the protocol go on at once, and its new outputs are carried out in the next pass.
         while !outputs.is_empty() {
             for output in std::mem::take(&mut outputs) {
                 match output {
-                    FounderOutput::Send { to, message } => peers.send_founding(to, &message),
-                    FounderOutput::Persist(file) => {
+                    BootstrapOutput::Send { to, message } => peers.send_bootstrap(to, &message),
+                    BootstrapOutput::Persist(file) => {
                         // This blocks the event loop, but the file is small and nothing else is running yet.
                         if let Err(error) = self.directory.write_identity(file) {
                             self.shared.stop.failed(error.into());
                             return false;
                         }
-                        self.shared.identity.set_incarnation(self.founder.identity().incarnation);
-                        outputs.extend(self.founder.persisted());
+                        self.shared.identity.set_incarnation(self.bootstrapper.identity().incarnation);
+                        outputs.extend(self.bootstrapper.persisted());
                     }
                     // The record is in the directory by now.
-                    FounderOutput::Founded(_) => {
-                        is_founded = true;
+                    BootstrapOutput::Bootstrapped(_) => {
+                        is_bootstrapped = true;
                         // No older build has run here, and the new cluster would stay at the first level.
                         self.shared.peering.hold.release();
                     }
-                    FounderOutput::Waiting(reason) => {
+                    BootstrapOutput::Waiting(reason) => {
                         let addresses = &self.shared.view.addresses;
-                        let reason = if self.founder.is_in_first_pause() {
+                        let reason = if self.bootstrapper.is_in_initial_wait() {
                             addresses.with_known_cause(reason)
                         } else {
                             addresses.with_likely_cause(reason)
@@ -145,25 +145,25 @@ impl Founding {
                         tracing::info!(%reason, "the cluster is not founded yet");
                         self.shared.lifecycle.set_unready(Some(reason));
                     }
-                    FounderOutput::Stop(sentence) => {
-                        let is_mistake = self.founder.is_misconfigured();
+                    BootstrapOutput::Stop(sentence) => {
+                        let is_mistake = self.bootstrapper.is_misconfigured();
                         let trouble = if is_mistake { Trouble::Configuration } else { Trouble::DataDirectory };
                         self.shared.stop.fail(trouble, sentence);
                     }
                 }
             }
         }
-        is_founded
+        is_bootstrapped
     }
 }
 
 /// The settings with which a member of a founded cluster starts. Members come and go, so the configured ones may differ
 /// from those of the founding. The other settings can't be changed, and are checked if they are given.
-fn settings(config: &Config, record: &FoundingRecord) -> FoundingSettings {
+fn settings(config: &Config, record: &BootstrapRecord) -> BootstrapSettings {
     let members = record.members.iter().map(|member| (member.node, member.peer_address.clone())).collect();
     let (shards, replication, durability) = match config.join.is_empty() {
         true => (config.shards, config.replication, config.durability),
         false => (record.shards, record.replication, record.durability),
     };
-    FoundingSettings { members, shards, replication, durability }
+    BootstrapSettings { members, shards, replication, durability }
 }

@@ -10,7 +10,7 @@ const SHARE_PERCENT: u32 = 30;
 
 /// The choices that such a run adds.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Founding {
+pub struct BootstrapPlan {
     /// Whether the run begins from empty directories. If not, it begins with a founded cluster, and the other fields
     /// have no effect.
     pub from_empty: bool,
@@ -30,7 +30,7 @@ pub struct Founding {
     pub put_back: f64,
 }
 
-impl Founding {
+impl BootstrapPlan {
     /// Draws these choices; most seeds begin with a founded cluster.
     pub(crate) fn draw(seed: u64) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "founding"));

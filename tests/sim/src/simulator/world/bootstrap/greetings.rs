@@ -7,12 +7,12 @@
 use std::rc::Rc;
 
 use kv_core::{
-    founding::FoundingMessage,
+    bootstrap::BootstrapMessage,
     identity::{self, Admission, Greeted, Hello, Identity, PEER_PROTOCOL, Refusal},
     types::NodeId,
 };
 
-use super::FoundingEvent;
+use super::BootstrapEvent;
 use crate::simulator::world::{
     Event, World,
     cluster::{
@@ -35,9 +35,9 @@ impl Machine {
                 let incarnation = member.incarnation();
                 let life = member.starts.cluster_incarnation();
                 let own = Identity { cluster, node: self.id(), incarnation, cluster_incarnation: life };
-                Some(Greeted::Founded { own, record })
+                Some(Greeted::Bootstrapped { own, record })
             }
-            None => member.founder.as_ref().map(|_| Greeted::Unfounded(self.id())),
+            None => member.bootstrapper.as_ref().map(|_| Greeted::Unbootstrapped(self.id())),
         }
     }
 
@@ -52,32 +52,32 @@ impl Machine {
 }
 
 impl World {
-    pub(crate) fn founding_message(
+    pub(crate) fn receive_bootstrap_message(
         &mut self,
         from: usize,
         to: usize,
         connection: Connection,
-        message: FoundingMessage,
+        message: BootstrapMessage,
     ) {
         let until = self.machines[to].stands_until(self.now);
         if until > self.now {
-            let event = FoundingEvent::Message { from, to, connection, message };
-            return self.queue.push(until, Event::Founding(event));
+            let event = BootstrapEvent::Message { from, to, connection, message };
+            return self.queue.push(until, Event::Bootstrap(event));
         }
 
-        self.counts.founding_messages += 1;
-        self.founding_place_reached();
+        self.counts.bootstrap_messages += 1;
+        self.inject_bootstrap_fault_if_due();
         if self.admit(from, to, &connection).is_none() {
             return;
         }
 
         self.trace.note([self.now, from as u64, to as u64, message.encode().len() as u64]);
         self.trace.tell(self.now, || format!("n{} hears of n{}: {}", to + 1, from + 1, short(&message)));
-        let message = FoundingMessage::decode(message.encode());
+        let message = BootstrapMessage::decode(message.encode());
         let Ok(message) = message else {
             return self.fail("what is sent decodes", format!("{message:?}"));
         };
-        self.with_founder(to, |founder| founder.message(NodeId(from as u64 + 1), message));
+        self.with_bootstrapper(to, |founder| founder.message(NodeId(from as u64 + 1), message));
     }
 
     /// A new connection from one node to another; `None` in runs without a founding, and for nodes that joined later:
@@ -103,7 +103,7 @@ impl World {
             // A message may arrive long after the greeting of its connection, which was judged at the time.
             Admission::Member if self.has_counted_since(to, from, &connection.introduction) => Ok(admission),
             Admission::Member => self.meet(to, from, &connection.introduction).map(|()| admission),
-            Admission::FoundingOnly => Ok(admission),
+            Admission::BootstrapOnly => Ok(admission),
         });
 
         match met {
@@ -116,17 +116,17 @@ impl World {
             Err(refusal) => {
                 self.trace.tell(self.now, || format!("n{} refuses n{}: {refusal}", to + 1, from + 1));
                 let at = self.now + self.plan.links.delay_micros_min;
-                let event = FoundingEvent::Refused { node: from, start: connection.from_start, by: to, refusal };
-                self.queue.push(at, Event::Founding(event));
+                let event = BootstrapEvent::Refused { node: from, start: connection.from_start, by: to, refusal };
+                self.queue.push(at, Event::Bootstrap(event));
                 None
             }
         }
     }
 
-    pub(crate) fn founding_refused(&mut self, node: usize, start: u64, by: usize, refusal: Refusal) {
+    pub(crate) fn bootstrap_refused(&mut self, node: usize, start: u64, by: usize, refusal: Refusal) {
         let nodes = self.plan.nodes as usize;
         let machine = &mut self.machines[node];
-        let runs = machine.process.is_some() || machine.is_unfounded();
+        let runs = machine.process.is_some() || machine.is_bootstrapping();
         let Some(member) = machine.member.as_mut().filter(|_| runs && machine.start == start) else { return };
         let words = refusal.to_string();
         let now = machine.clock.at(self.now);
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    pub(crate) fn send_founding(&mut self, from: usize, to: NodeId, message: FoundingMessage) {
+    pub(crate) fn send_bootstrap_message(&mut self, from: usize, to: NodeId, message: BootstrapMessage) {
         let to = to.0 as usize - 1;
         // Wrong settings may name a node that does not exist.
         if to >= self.plan.nodes as usize || !self.machines[to].runs() {
@@ -144,7 +144,7 @@ impl World {
 
         let connection = self.connection(from, to).expect("who sends it is a member");
         let event = || {
-            Event::Founding(FoundingEvent::Message {
+            Event::Bootstrap(BootstrapEvent::Message {
                 from,
                 to,
                 connection: connection.clone(),
@@ -160,15 +160,15 @@ impl World {
     }
 }
 
-fn short(message: &FoundingMessage) -> String {
+fn short(message: &BootstrapMessage) -> String {
     match message {
-        FoundingMessage::Unfounded(other) => format!(
+        BootstrapMessage::Announcement(other) => format!(
             "unfounded {:08x}, bound to {:08x?}{}",
             other.incarnation.0 as u32,
             other.lowest.map(|lowest| lowest.0 as u32),
             if other.bind { ", bind" } else { "" }
         ),
-        FoundingMessage::Offer(record) => format!("the record of {}", record.cluster_id()),
-        FoundingMessage::Refusal { reason, .. } => format!("{reason:?}"),
+        BootstrapMessage::Offer(record) => format!("the record of {}", record.cluster_id()),
+        BootstrapMessage::Refusal { reason, .. } => format!("{reason:?}"),
     }
 }

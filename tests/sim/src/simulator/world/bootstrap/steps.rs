@@ -10,7 +10,7 @@ pub struct Place {
     /// The step.
     pub step: Step,
     /// The kind of fault.
-    pub what: What,
+    pub what: BootstrapFault,
 }
 
 /// A step of a founding.
@@ -24,7 +24,7 @@ pub enum Step {
 
 /// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum BootstrapFault {
     /// The process is killed, its power is lost, or its disk is lost.
     Cut(Cut),
     /// The process is restarted with wrong settings, which are corrected later.

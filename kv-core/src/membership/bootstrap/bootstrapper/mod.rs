@@ -30,13 +30,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use xxhash_rust::xxh3::xxh3_128_with_seed;
 
 use self::{
-    listed::Listed,
-    listening::Listening,
+    listed::ListedNodeState,
+    listening::ExistingClusterCheck,
     refusals::{check, greeted_sentence, refusal_sentence},
 };
 use super::{
-    ConfigurationDigest, FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings, IdentityFile, Member,
-    Placement, Unfounded, WEIGHT_MAX,
+    Announcement, BootstrapMessage, BootstrapRecord, BootstrapRefusal, BootstrapSettings, ConfigurationDigest,
+    IdentityFile, Member, Placement, WEIGHT_MAX,
 };
 use crate::model::{
     error::Error,
@@ -44,33 +44,33 @@ use crate::model::{
     types::{ClusterId, Incarnation, NodeId},
 };
 
-/// An action that the shell carries out for a [`Founder`]. Actions are carried out in order.
+/// An action that the shell carries out for a [`Bootstrapper`]. Actions are carried out in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum FounderOutput {
+pub enum BootstrapOutput {
     /// Sends a message. It may be lost.
     Send {
         /// The member that receives it.
         to: NodeId,
         /// The message.
-        message: FoundingMessage,
+        message: BootstrapMessage,
     },
-    /// Writes and syncs the identity file, replacing the previous one. Then the shell calls [`Founder::persisted`].
+    /// Writes and syncs the identity file, replacing the previous one. Then the shell calls [`Bootstrapper::persisted`].
     Persist(IdentityFile),
     /// The cluster is founded and the record is on disk: the node may start. Sent once.
-    Founded(FoundingRecord),
+    Bootstrapped(BootstrapRecord),
     /// A description, for people, of what the node waits for. Sent whenever it changes.
     Waiting(String),
     /// The node can't take part. The process must end with this message. No other output follows.
     Stop(String),
 }
 
-/// The parameters of a [`Founder`].
+/// The parameters of a [`Bootstrapper`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FounderStart {
+pub struct BootstrapParams {
     /// The node.
     pub node: NodeId,
     /// The settings that must be the same for all members.
-    pub settings: FoundingSettings,
+    pub settings: BootstrapSettings,
     /// The node's failure domain. An empty zone means that the node is a failure domain of its own.
     pub zone: String,
     /// Its share of the load relative to the other nodes; at least 1.
@@ -85,74 +85,74 @@ pub struct FounderStart {
 
 /// The protocol's state at one member.
 #[derive(Clone, Debug)]
-pub struct Founder {
-    start: FounderStart,
+pub struct Bootstrapper {
+    start: BootstrapParams,
     /// The identity file on disk, or the one that is being written.
     file: IdentityFile,
     phase: Phase,
     incarnations_drawn: u64,
     /// At the lowest member: the last announcement of each other member.
-    heard: BTreeMap<NodeId, Unfounded>,
+    heard: BTreeMap<NodeId, Announcement>,
     /// Members that were started with another configuration.
     misconfigured: BTreeSet<NodeId>,
     is_misconfigured: bool,
     waiting: String,
-    listed: Option<Listed>,
-    listening: Option<Listening>,
+    listed: Option<ListedNodeState>,
+    listening: Option<ExistingClusterCheck>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// The file is being written. Messages are ignored meanwhile, because members repeat them.
     Persisting,
-    Unfounded,
-    Founded,
+    Unbootstrapped,
+    Bootstrapped,
     Joining,
     Stopped,
 }
 
-impl Founder {
+impl Bootstrapper {
     /// Starts the protocol, and returns the first outputs.
     ///
     /// # Errors
     /// `Invalid`, with advice for people, if the settings are out of bounds, do not include the node, or differ from
     /// those in the data directory.
-    pub fn new(start: FounderStart) -> Result<(Self, Vec<FounderOutput>), Error> {
+    pub fn new(start: BootstrapParams) -> Result<(Self, Vec<BootstrapOutput>), Error> {
         Self::begin(start, None, None)
     }
 
     /// The same for a node that first waits a moment for greetings, and stops rather than found a second cluster.
     ///
     /// # Errors
-    /// Those of [`Founder::new`].
-    pub fn listening(start: FounderStart, tick_micros: u64) -> Result<(Self, Vec<FounderOutput>), Error> {
-        let listening = Listening::new(start.settings.members.len(), tick_micros);
+    /// Those of [`Bootstrapper::new`].
+    pub fn listening(start: BootstrapParams, tick_micros: u64) -> Result<(Self, Vec<BootstrapOutput>), Error> {
+        let listening = ExistingClusterCheck::new(start.settings.members.len(), tick_micros);
         Self::begin(start, None, Some(listening))
     }
 
     /// The same for a [listed] node. With the id of a cluster it founds no other.
     ///
     /// # Errors
-    /// Those of [`Founder::new`].
+    /// Those of [`Bootstrapper::new`].
     pub fn listed(
-        start: FounderStart,
+        start: BootstrapParams,
         cluster: Option<ClusterId>,
         tick_micros: u64,
-    ) -> Result<(Self, Vec<FounderOutput>), Error> {
-        Self::begin(start, Some(Listed::new(cluster, tick_micros)), None)
+    ) -> Result<(Self, Vec<BootstrapOutput>), Error> {
+        Self::begin(start, Some(ListedNodeState::new(cluster, tick_micros)), None)
     }
 
     fn begin(
-        start: FounderStart,
-        listed: Option<Listed>,
-        listening: Option<Listening>,
-    ) -> Result<(Self, Vec<FounderOutput>), Error> {
+        start: BootstrapParams,
+        listed: Option<ListedNodeState>,
+        listening: Option<ExistingClusterCheck>,
+    ) -> Result<(Self, Vec<BootstrapOutput>), Error> {
         check(&start)?;
 
-        let mut founder = Self {
+        let mut bootstrapper = Self {
             file: IdentityFile { node: start.node, incarnation: Incarnation(0), lowest: None, record: None },
             start,
-            phase: Phase::Unfounded,
+            phase: Phase::Unbootstrapped,
             incarnations_drawn: 0,
             heard: BTreeMap::new(),
             misconfigured: BTreeSet::new(),
@@ -163,34 +163,35 @@ impl Founder {
         };
 
         let mut outputs = Vec::new();
-        match founder.start.on_disk.take() {
+        match bootstrapper.start.on_disk.take() {
             Some(file) => {
-                founder.file = file;
-                let own = founder.file.incarnation;
-                if founder.file.record.is_none() && founder.file.lowest.is_none() && founder.is_lowest() {
+                bootstrapper.file = file;
+                let own = bootstrapper.file.incarnation;
+                if bootstrapper.file.record.is_none() && bootstrapper.file.lowest.is_none() && bootstrapper.is_lowest()
+                {
                     // The node was started before, with settings in which another member was the lowest.
-                    founder.persist(IdentityFile { lowest: Some(own), ..founder.file.clone() }, &mut outputs);
+                    bootstrapper.persist(IdentityFile { lowest: Some(own), ..bootstrapper.file.clone() }, &mut outputs);
                 } else {
-                    founder.proceed(&mut outputs);
+                    bootstrapper.proceed(&mut outputs);
                 }
             }
             None => {
                 // The node announces its incarnation only once that is on disk. The lowest member is bound to itself
                 // from the start.
-                let incarnation = founder.draw_incarnation();
-                let lowest = founder.is_lowest().then_some(incarnation);
-                founder.persist(IdentityFile { incarnation, lowest, ..founder.file.clone() }, &mut outputs);
+                let incarnation = bootstrapper.draw_incarnation();
+                let lowest = bootstrapper.is_lowest().then_some(incarnation);
+                bootstrapper.persist(IdentityFile { incarnation, lowest, ..bootstrapper.file.clone() }, &mut outputs);
             }
         }
 
-        Ok((founder, outputs))
+        Ok((bootstrapper, outputs))
     }
 
     /// Must be called about every 100 ms.
     #[must_use]
-    pub fn tick(&mut self) -> Vec<FounderOutput> {
+    pub fn tick(&mut self) -> Vec<BootstrapOutput> {
         let mut outputs = Vec::new();
-        if self.phase == Phase::Unfounded {
+        if self.phase == Phase::Unbootstrapped {
             for to in self.others() {
                 self.send(to, self.announcement(), &mut outputs);
             }
@@ -227,36 +228,40 @@ impl Founder {
 
     /// Handles a message from a member, or from a node that believes it is one.
     #[must_use]
-    pub fn message(&mut self, from: NodeId, message: FoundingMessage) -> Vec<FounderOutput> {
+    pub fn message(&mut self, from: NodeId, message: BootstrapMessage) -> Vec<BootstrapOutput> {
         let mut outputs = Vec::new();
         match (self.phase, message) {
-            (Phase::Founded, FoundingMessage::Unfounded(other)) => self.answer_founded(from, &other, &mut outputs),
-            (Phase::Unfounded, FoundingMessage::Unfounded(other)) => self.heard_unfounded(from, other, &mut outputs),
-            (Phase::Unfounded, FoundingMessage::Offer(record)) => self.offered(record, &mut outputs),
+            (Phase::Bootstrapped, BootstrapMessage::Announcement(other)) => {
+                self.answer_as_bootstrapped(from, &other, &mut outputs)
+            }
+            (Phase::Unbootstrapped, BootstrapMessage::Announcement(other)) => {
+                self.handle_announcement(from, other, &mut outputs)
+            }
+            (Phase::Unbootstrapped, BootstrapMessage::Offer(record)) => self.offered(record, &mut outputs),
             // A refusal of an earlier incarnation may still be in the network, and says nothing about this one.
-            (Phase::Unfounded, FoundingMessage::Refusal { incarnation, reason })
+            (Phase::Unbootstrapped, BootstrapMessage::Refusal { incarnation, reason })
                 if incarnation == self.file.incarnation =>
             {
                 // For a listed node this is no error: the cluster exists without this directory, so the node joins it.
-                if self.listed.is_some() && !matches!(reason, FoundingRefusal::OtherConfiguration { .. }) {
+                if self.listed.is_some() && !matches!(reason, BootstrapRefusal::OtherConfiguration { .. }) {
                     self.phase = Phase::Joining;
                     return outputs;
                 }
-                self.is_misconfigured = !matches!(reason, FoundingRefusal::Wiped { .. });
+                self.is_misconfigured = !matches!(reason, BootstrapRefusal::Wiped { .. });
                 let sentence = refusal_sentence(self.start.node, from, reason);
                 self.stop(sentence, &mut outputs);
             }
-            (Phase::Persisting | Phase::Joining | Phase::Stopped | Phase::Founded | Phase::Unfounded, _) => {}
+            (Phase::Persisting | Phase::Joining | Phase::Stopped | Phase::Bootstrapped | Phase::Unbootstrapped, _) => {}
         }
         outputs
     }
 
-    /// Must be called when the file of the last [`FounderOutput::Persist`] is written and synced.
+    /// Must be called when the file of the last [`BootstrapOutput::Persist`] is written and synced.
     #[must_use]
-    pub fn persisted(&mut self) -> Vec<FounderOutput> {
+    pub fn persisted(&mut self) -> Vec<BootstrapOutput> {
         let mut outputs = Vec::new();
         if self.phase == Phase::Persisting {
-            self.phase = Phase::Unfounded;
+            self.phase = Phase::Unbootstrapped;
             self.proceed(&mut outputs);
         }
         outputs
@@ -268,17 +273,17 @@ impl Founder {
         &self.file
     }
 
-    /// After [`FounderOutput::Stop`]: whether the reason is the node's configuration, and not its data directory.
+    /// After [`BootstrapOutput::Stop`]: whether the reason is the node's configuration, and not its data directory.
     #[must_use]
     pub fn is_misconfigured(&self) -> bool {
         self.is_misconfigured
     }
 
-    /// After [`FounderOutput::Waiting`]: whether the node only listens for a cluster that exists. Every first start has
+    /// After [`BootstrapOutput::Waiting`]: whether the node only listens for a cluster that exists. Every first start has
     /// this pause, so it is no sign of trouble.
     #[must_use]
-    pub fn is_in_first_pause(&self) -> bool {
-        if let Some(listed) = self.listed.as_ref().filter(|listed| !listed.may_found()) {
+    pub fn is_in_initial_wait(&self) -> bool {
+        if let Some(listed) = self.listed.as_ref().filter(|listed| !listed.may_bootstrap()) {
             return !listed.knows_cluster();
         }
 
@@ -287,7 +292,7 @@ impl Founder {
     }
 
     /// Continues with the identity file that is now on disk.
-    fn proceed(&mut self, outputs: &mut Vec<FounderOutput>) {
+    fn proceed(&mut self, outputs: &mut Vec<BootstrapOutput>) {
         match self.file.record.clone() {
             None => {
                 for to in self.others() {
@@ -297,38 +302,38 @@ impl Founder {
                 self.report_waiting(outputs);
             }
             Some(record) => {
-                self.phase = Phase::Founded;
+                self.phase = Phase::Bootstrapped;
                 if self.is_lowest() {
                     for to in self.others() {
-                        self.send(to, FoundingMessage::Offer(record.clone()), outputs);
+                        self.send(to, BootstrapMessage::Offer(record.clone()), outputs);
                     }
                 }
-                outputs.push(FounderOutput::Founded(record));
+                outputs.push(BootstrapOutput::Bootstrapped(record));
             }
         }
     }
 
-    fn heard_unfounded(&mut self, from: NodeId, other: Unfounded, outputs: &mut Vec<FounderOutput>) {
-        if from == self.start.node || !self.may_found() {
+    fn handle_announcement(&mut self, from: NodeId, other: Announcement, outputs: &mut Vec<BootstrapOutput>) {
+        if from == self.start.node || !self.may_bootstrap() {
             return;
         }
 
         // The digest covers the members' ids, but a peer's digest can't be trusted.
         let is_member = self.start.settings.members.contains_key(&from);
         if !is_member || other.digest != self.digest() {
-            return self.heard_other_configuration(from, outputs);
+            return self.handle_configuration_mismatch(from, outputs);
         }
         self.misconfigured.remove(&from);
 
         if self.is_lowest() {
-            let was_complete = self.all_are_unfounded();
+            let was_complete = self.all_are_unbootstrapped();
             let bound = other.lowest == self.file.lowest;
             self.heard.insert(from, other);
             debug_assert!(self.heard.len() < self.start.settings.members.len(), "only other members are heard");
 
             // The announcement asks for bindings once all are unfounded. It goes out at once, and again to a member
             // that is not bound yet, so that the founding need not wait for ticks.
-            if !was_complete && self.all_are_unfounded() {
+            if !was_complete && self.all_are_unbootstrapped() {
                 for to in self.others() {
                     self.send(to, self.announcement(), outputs);
                 }
@@ -356,9 +361,9 @@ impl Founder {
 
     /// Handles a member with another configuration. Of the two, the one with the higher id stops, so that the lowest
     /// member, which founds the cluster, keeps running.
-    fn heard_other_configuration(&mut self, from: NodeId, outputs: &mut Vec<FounderOutput>) {
+    fn handle_configuration_mismatch(&mut self, from: NodeId, outputs: &mut Vec<BootstrapOutput>) {
         if from < self.start.node {
-            point!(FoundedOtherwise);
+            point!(BootstrapSettingsDiffered);
             let members = if self.listed.is_some() { "--peers" } else { "member ids" };
             let sentence = format!(
                 "node {} was started with another configuration than node {from}: {members}, number of shards, \
@@ -377,7 +382,7 @@ impl Founder {
         self.report_waiting(outputs);
     }
 
-    fn offered(&mut self, record: FoundingRecord, outputs: &mut Vec<FounderOutput>) {
+    fn offered(&mut self, record: BootstrapRecord, outputs: &mut Vec<BootstrapOutput>) {
         if self.listed.as_ref().is_some_and(|listed| !listed.may_adopt(record.cluster_id())) {
             return;
         }
@@ -395,39 +400,40 @@ impl Founder {
     }
 
     /// Offers the record to an unfounded member that it names, and tells any other node why it can't join.
-    fn answer_founded(&self, from: NodeId, other: &Unfounded, outputs: &mut Vec<FounderOutput>) {
+    fn answer_as_bootstrapped(&self, from: NodeId, other: &Announcement, outputs: &mut Vec<BootstrapOutput>) {
         let Some(record) = &self.file.record else { return };
         let cluster = record.cluster_id();
         let digest = record.configuration_digest();
         // The digest of a listed node also covers the addresses, so both forms are accepted.
         let digests = [digest, digest.with_addresses(record.members.iter().map(|member| &member.peer_address))];
         let reason = match record.member(from) {
-            None => FoundingRefusal::NotNamed { cluster },
+            None => BootstrapRefusal::NotNamed { cluster },
             Some(known) if known.incarnation != other.incarnation => {
                 point!(WipedMemberRefused);
-                FoundingRefusal::Wiped { known: known.incarnation }
+                BootstrapRefusal::Wiped { known: known.incarnation }
             }
-            Some(_) if !digests.contains(&other.digest) => FoundingRefusal::OtherConfiguration { cluster },
-            Some(_) => return self.send(from, FoundingMessage::Offer(record.clone()), outputs),
+            Some(_) if !digests.contains(&other.digest) => BootstrapRefusal::OtherConfiguration { cluster },
+            Some(_) => return self.send(from, BootstrapMessage::Offer(record.clone()), outputs),
         };
-        self.send(from, FoundingMessage::Refusal { incarnation: other.incarnation, reason }, outputs);
+        self.send(from, BootstrapMessage::Refusal { incarnation: other.incarnation, reason }, outputs);
     }
 
-    fn record_if_all_are_bound(&mut self, outputs: &mut Vec<FounderOutput>) {
-        if !self.may_found() {
+    fn record_if_all_are_bound(&mut self, outputs: &mut Vec<BootstrapOutput>) {
+        if !self.may_bootstrap() {
             return;
         }
         let all_are_bound = self.heard.values().all(|other| other.lowest == self.file.lowest);
-        if self.phase != Phase::Unfounded || !self.is_lowest() || !self.all_are_unfounded() || !all_are_bound {
+        if self.phase != Phase::Unbootstrapped || !self.is_lowest() || !self.all_are_unbootstrapped() || !all_are_bound
+        {
             return;
         }
 
         // Greetings count only here, where no founder is left that could refuse this node with a better reason.
         match self.listening {
-            Some(Listening { greeted_by: Some(cluster), .. }) => {
+            Some(ExistingClusterCheck { greeted_by: Some(cluster), .. }) => {
                 return self.stop(greeted_sentence(self.start.node, cluster), outputs);
             }
-            Some(Listening { ticks_left: 1.., .. }) => return,
+            Some(ExistingClusterCheck { ticks_left: 1.., .. }) => return,
             _ => {}
         }
 
@@ -447,7 +453,7 @@ impl Founder {
         let has_zones = members.iter().any(|member| !member.zone.is_empty());
         let has_groups = settings.replication > 1 && members.len() >= 2 * settings.replication as usize;
 
-        let record = FoundingRecord {
+        let record = BootstrapRecord {
             members,
             placement: if all_can && (has_zones || has_groups) { Placement::ByZones } else { Placement::ByLoad },
             shards: settings.shards,
@@ -458,36 +464,36 @@ impl Founder {
         self.persist(IdentityFile { record: Some(record), ..self.file.clone() }, outputs);
     }
 
-    fn persist(&mut self, file: IdentityFile, outputs: &mut Vec<FounderOutput>) {
+    fn persist(&mut self, file: IdentityFile, outputs: &mut Vec<BootstrapOutput>) {
         assert!(self.file.record.is_none(), "a founded node never changes its identity");
         self.file = file.clone();
         self.phase = Phase::Persisting;
-        outputs.push(FounderOutput::Persist(file));
+        outputs.push(BootstrapOutput::Persist(file));
     }
 
-    fn stop(&mut self, sentence: String, outputs: &mut Vec<FounderOutput>) {
+    fn stop(&mut self, sentence: String, outputs: &mut Vec<BootstrapOutput>) {
         self.phase = Phase::Stopped;
-        outputs.push(FounderOutput::Stop(sentence));
+        outputs.push(BootstrapOutput::Stop(sentence));
     }
 
-    fn send(&self, to: NodeId, message: FoundingMessage, outputs: &mut Vec<FounderOutput>) {
+    fn send(&self, to: NodeId, message: BootstrapMessage, outputs: &mut Vec<BootstrapOutput>) {
         assert!(self.phase != Phase::Persisting, "a member says only what it has synced");
-        outputs.push(FounderOutput::Send { to, message });
+        outputs.push(BootstrapOutput::Send { to, message });
     }
 
-    fn announcement(&self) -> FoundingMessage {
-        FoundingMessage::Unfounded(Unfounded {
+    fn announcement(&self) -> BootstrapMessage {
+        BootstrapMessage::Announcement(Announcement {
             incarnation: self.file.incarnation,
             digest: self.digest(),
             lowest: self.file.lowest,
-            bind: if self.is_lowest() { self.all_are_unfounded() } else { self.can_place_by_zones() },
+            bind: if self.is_lowest() { self.all_are_unbootstrapped() } else { self.can_place_by_zones() },
             zone: self.start.zone.clone(),
             weight: self.start.weight,
         })
     }
 
-    fn report_waiting(&mut self, outputs: &mut Vec<FounderOutput>) {
-        if self.phase != Phase::Unfounded {
+    fn report_waiting(&mut self, outputs: &mut Vec<BootstrapOutput>) {
+        if self.phase != Phase::Unbootstrapped {
             return;
         }
 
@@ -506,16 +512,16 @@ impl Founder {
             .collect();
 
         let sentence = match (self.is_lowest(), names.is_empty()) {
-            _ if self.is_in_first_pause() => "waiting a moment for members of a cluster that exists".to_owned(),
+            _ if self.is_in_initial_wait() => "waiting a moment for members of a cluster that exists".to_owned(),
             (true, true) => "waiting for all members to confirm".to_owned(),
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),
         };
-        let sentence = self.listed.as_ref().and_then(Listed::waits_for).unwrap_or(sentence);
+        let sentence = self.listed.as_ref().and_then(ListedNodeState::waits_for).unwrap_or(sentence);
 
         if self.waiting != sentence {
             self.waiting.clone_from(&sentence);
-            outputs.push(FounderOutput::Waiting(sentence));
+            outputs.push(BootstrapOutput::Waiting(sentence));
         }
     }
 
@@ -530,8 +536,8 @@ impl Founder {
         settings.digest().with_addresses(settings.members.values().filter(|_| self.listed.is_some()))
     }
 
-    fn may_found(&self) -> bool {
-        self.listed.as_ref().is_none_or(Listed::may_found)
+    fn may_bootstrap(&self) -> bool {
+        self.listed.as_ref().is_none_or(ListedNodeState::may_bootstrap)
     }
 
     fn lowest(&self) -> Option<NodeId> {
@@ -550,7 +556,7 @@ impl Founder {
         self.start.settings.members.keys().copied().filter(|node| *node != self.start.node).collect()
     }
 
-    fn all_are_unfounded(&self) -> bool {
+    fn all_are_unbootstrapped(&self) -> bool {
         self.heard.len() + 1 == self.start.settings.members.len()
     }
 }

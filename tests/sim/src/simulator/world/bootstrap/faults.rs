@@ -9,44 +9,44 @@
 
 use kv_core::types::NodeId;
 
-use super::FoundingEvent;
+use super::BootstrapEvent;
 use crate::simulator::world::{Event, World, chance, cluster::machine::Machine, faults::injector::Kind};
 
 impl World {
     /// Schedules the plan's next fault of the founding.
-    pub(crate) fn schedule_founding_fault(&mut self) {
-        let founding = self.plan.founding;
-        if !founding.from_empty {
+    pub(crate) fn schedule_bootstrap_fault(&mut self) {
+        let bootstrap = self.plan.founding;
+        if !bootstrap.from_empty {
             return;
         }
-        let is_early = self.now < founding.early_micros && founding.early_faults > 0;
+        let is_early = self.now < bootstrap.early_micros && bootstrap.early_faults > 0;
         let mean = match is_early {
-            true => founding.early_micros as f64 / f64::from(founding.early_faults),
-            false => 60_000_000.0 / (founding.wipe + founding.otherwise),
+            true => bootstrap.early_micros as f64 / f64::from(bootstrap.early_faults),
+            false => 60_000_000.0 / (bootstrap.wipe + bootstrap.otherwise),
         };
         if mean.is_finite() {
-            let from = if is_early { self.now } else { self.now.max(founding.early_micros) };
-            let after = chance::exponential(&mut self.founding_rng, mean);
-            self.queue.push(from + 1 + after as u64, Event::Founding(FoundingEvent::Fault));
+            let from = if is_early { self.now } else { self.now.max(bootstrap.early_micros) };
+            let after = chance::exponential(&mut self.bootstrap_rng, mean);
+            self.queue.push(from + 1 + after as u64, Event::Bootstrap(BootstrapEvent::Fault));
         }
     }
 
-    pub(crate) fn founding_fault(&mut self) {
-        let founding = self.plan.founding;
-        let node = self.founding_rng.usize(..self.plan.nodes as usize);
-        if self.now < founding.early_micros {
+    pub(crate) fn inject_bootstrap_fault(&mut self) {
+        let bootstrap = self.plan.founding;
+        let node = self.bootstrap_rng.usize(..self.plan.nodes as usize);
+        if self.now < bootstrap.early_micros {
             let kinds = [Kind::Crash, Kind::CrashInRecovery, Kind::Kill, Kind::Pause, Kind::Partition, Kind::Link];
-            match self.founding_rng.usize(..kinds.len() + 4) {
+            match self.bootstrap_rng.usize(..kinds.len() + 4) {
                 number @ 0..6 => self.inject_at(kinds[number], node),
                 number if number < kinds.len() + 2 => self.lose_disk(node),
                 _ => self.start_otherwise(node),
             }
-        } else if self.founding_rng.f64() * (founding.wipe + founding.otherwise) < founding.wipe {
+        } else if self.bootstrap_rng.f64() * (bootstrap.wipe + bootstrap.otherwise) < bootstrap.wipe {
             self.lose_disk(node);
         } else {
             self.start_otherwise(node);
         }
-        self.schedule_founding_fault();
+        self.schedule_bootstrap_fault();
     }
 
     /// Loses a whole disk, if a majority of each shard keeps theirs. A disk that no record can name may be lost at any
@@ -104,10 +104,10 @@ impl World {
 
         let Some(member) = &mut self.machines[node].member else { return };
         let mut settings = member.settings().clone();
-        if self.founding_rng.bool() || settings.members.len() < 3 {
+        if self.bootstrap_rng.bool() || settings.members.len() < 3 {
             settings.shards += 1;
         } else {
-            let other = (1 + self.founding_rng.usize(1..settings.members.len())).min(settings.members.len());
+            let other = (1 + self.bootstrap_rng.usize(1..settings.members.len())).min(settings.members.len());
             let other = if other == node + 1 { other - 1 } else { other };
             settings.members.remove(&NodeId(other as u64));
         }
@@ -118,8 +118,8 @@ impl World {
             self.counts.started_otherwise += 1;
             self.stop(node, false, "is started with other settings");
             self.schedule_start(node, 1_000);
-            let lasts = self.founding_rng.u64(100_000..3_000_000);
-            self.queue.push(self.now + lasts, Event::Founding(FoundingEvent::PutRight { node }));
+            let lasts = self.bootstrap_rng.u64(100_000..3_000_000);
+            self.queue.push(self.now + lasts, Event::Bootstrap(BootstrapEvent::PutRight { node }));
         }
     }
 
@@ -135,7 +135,7 @@ impl World {
     }
 
     /// Whether the founding is over: every node whose log is whole has a record.
-    pub(crate) fn all_are_founded(&self) -> bool {
+    pub(crate) fn all_are_bootstrapped(&self) -> bool {
         let waits = |(node, machine): (usize, &Machine)| {
             machine.member.is_some()
                 && !self.injector.may_be_damaged(node)

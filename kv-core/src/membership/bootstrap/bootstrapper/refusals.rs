@@ -1,8 +1,8 @@
 //! Why a node can't take part in a founding, in words that say what to do.
 
-use super::FounderStart;
+use super::BootstrapParams;
 use crate::{
-    membership::founding::{FoundingRefusal, WEIGHT_MAX, if_lost},
+    membership::bootstrap::{BootstrapRefusal, WEIGHT_MAX, if_lost},
     model::{
         error::Error,
         shard_map::ADDRESS_BYTES_MAX,
@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-pub(super) fn check(start: &FounderStart) -> Result<(), Error> {
+pub(super) fn check(start: &BootstrapParams) -> Result<(), Error> {
     let node = start.node;
     let settings = &start.settings;
     settings.check()?;
@@ -69,18 +69,18 @@ pub(super) fn greeted_sentence(own: NodeId, cluster: ClusterId) -> String {
     )
 }
 
-pub(super) fn refusal_sentence(own: NodeId, from: NodeId, reason: FoundingRefusal) -> String {
+pub(super) fn refusal_sentence(own: NodeId, from: NodeId, reason: BootstrapRefusal) -> String {
     match reason {
-        FoundingRefusal::Wiped { .. } => format!(
+        BootstrapRefusal::Wiped { .. } => format!(
             "the cluster knows node {own} with another data directory (says node {from}): the disk was wiped or \
              replaced. Put that very directory back, after moving this one away. {}",
             if_lost(own)
         ),
-        FoundingRefusal::NotNamed { cluster } => format!(
+        BootstrapRefusal::NotNamed { cluster } => format!(
             "node {from} belongs to cluster {cluster}, which was founded without node {own}; correct the addresses of \
              the members"
         ),
-        FoundingRefusal::OtherConfiguration { cluster } => format!(
+        BootstrapRefusal::OtherConfiguration { cluster } => format!(
             "node {from} belongs to cluster {cluster}, which was founded with other settings than node {own} was \
              started with: member ids, shards, replication, durability; start the node with the cluster's"
         ),

@@ -8,19 +8,19 @@ use crate::model::types::ClusterId;
 
 /// Members call a lost peer at least twice a second, and may take several addresses in turn. Scripts use a new node at
 /// once, so the wait must stay well within their first call's deadline.
-const ALONE_MICROS: u64 = 1_500_000;
+const SINGLE_MEMBER_WAIT_MICROS: u64 = 1_500_000;
 /// Several founders rarely lose all their disks, so they wait for one call only.
-const TOGETHER_MICROS: u64 = 600_000;
+const MULTI_MEMBER_WAIT_MICROS: u64 = 600_000;
 
 #[derive(Clone, Debug)]
-pub(super) struct Listening {
+pub(super) struct ExistingClusterCheck {
     pub(super) ticks_left: u64,
     pub(super) greeted_by: Option<ClusterId>,
 }
 
-impl Listening {
-    pub(super) fn new(founders: usize, tick_micros: u64) -> Self {
-        let micros = if founders == 1 { ALONE_MICROS } else { TOGETHER_MICROS };
+impl ExistingClusterCheck {
+    pub(super) fn new(initial_members: usize, tick_micros: u64) -> Self {
+        let micros = if initial_members == 1 { SINGLE_MEMBER_WAIT_MICROS } else { MULTI_MEMBER_WAIT_MICROS };
         Self { ticks_left: micros.div_ceil(tick_micros.max(1)), greeted_by: None }
     }
 }

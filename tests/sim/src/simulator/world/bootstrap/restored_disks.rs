@@ -20,7 +20,7 @@ use kv_core::{
     types::NodeId,
 };
 
-use super::FoundingEvent;
+use super::BootstrapEvent;
 use crate::simulator::world::{
     Event, World,
     cluster::member::{Member, Silent},
@@ -53,15 +53,15 @@ impl World {
 
     pub(crate) fn schedule_copy(&mut self) {
         let often = self.plan.founding.put_back;
-        let event = Event::Founding(FoundingEvent::Starts(StartsEvent::Copy));
+        let event = Event::Bootstrap(BootstrapEvent::Starts(StartsEvent::Copy));
         self.queue.push_by_chance(self.now, &mut self.copies_rng, often, event);
     }
 
     pub(crate) fn schedule_count(&mut self, node: usize) {
         let start = self.machines[node].start;
         if self.machines[node].member.is_some() {
-            let event = FoundingEvent::Starts(StartsEvent::Count { node, start });
-            self.queue.push(self.now + COUNT_MICROS, Event::Founding(event));
+            let event = BootstrapEvent::Starts(StartsEvent::Count { node, start });
+            self.queue.push(self.now + COUNT_MICROS, Event::Bootstrap(event));
         }
     }
 
@@ -157,8 +157,12 @@ impl World {
     /// Replaces a disk by its older copy if all other nodes would notice. Otherwise copies the disk.
     fn copy_or_put_back(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
-        let is_founded = self.machines[node].on_disk().is_some_and(|file| file.record.is_some());
-        if !is_founded || !self.all_are_founded() || self.is_put_back(node) || self.machines[node].refused.is_some() {
+        let is_bootstrapped = self.machines[node].on_disk().is_some_and(|file| file.record.is_some());
+        if !is_bootstrapped
+            || !self.all_are_bootstrapped()
+            || self.is_put_back(node)
+            || self.machines[node].refused.is_some()
+        {
             return;
         }
 
@@ -169,12 +173,12 @@ impl World {
         };
         // Only founding members count starts here. Others would not notice the copy.
         let members = self.membership.map.nodes.iter().map(|known| known.node.0);
-        let are_founders = members.eq(1..=self.plan.nodes);
+        let are_initial_members = members.eq(1..=self.plan.nodes);
         let others: Vec<usize> = (0..self.plan.nodes as usize).filter(|other| *other != node).collect();
         let copy = self.member(node).copy.clone();
         let next = copy.as_ref().and_then(|copy| Some(remembered(copy)?.own().start.number + 1));
         let is_noticed = next.is_some_and(|next| {
-            are_founders
+            are_initial_members
                 && !others.is_empty()
                 && others.iter().all(|other| {
                     let known = remembered(&self.machines[*other].disk).and_then(|starts| starts.known(id));

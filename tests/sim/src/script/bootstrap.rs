@@ -14,9 +14,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    founding::{
-        Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, FoundingRefusal, FoundingSettings,
-        IdentityFile,
+    bootstrap::{
+        BootstrapMessage, BootstrapOutput, BootstrapParams, BootstrapRecord, BootstrapRefusal, BootstrapSettings,
+        Bootstrapper, IdentityFile,
     },
     types::{Incarnation, NodeId},
 };
@@ -29,9 +29,9 @@ use super::{
 
 /// The members of a future cluster.
 #[derive(Debug)]
-pub struct Founders {
+pub struct BootstrapCluster {
     members: BTreeMap<NodeId, Member>,
-    under_way: Vec<(NodeId, NodeId, FoundingMessage)>,
+    under_way: Vec<(NodeId, NodeId, BootstrapMessage)>,
     cut: BTreeSet<(NodeId, NodeId)>,
     held_disks: BTreeSet<NodeId>,
     incarnations: Vec<Incarnation>,
@@ -43,12 +43,12 @@ pub struct Founders {
 struct Member {
     disk: Option<IdentityFile>,
     writing: Option<IdentityFile>,
-    founder: Option<Founder>,
-    founded: Option<FoundingRecord>,
+    bootstrapper: Option<Bootstrapper>,
+    bootstrapped: Option<BootstrapRecord>,
     is_stopped: bool,
 }
 
-impl Founders {
+impl BootstrapCluster {
     /// So many members with empty directories, none of them running.
     #[must_use]
     pub fn new(count: u64) -> Self {
@@ -101,17 +101,17 @@ impl Founders {
     fn start(&mut self, node: NodeId) -> Result<(), String> {
         self.starts += 1;
         let members = self.members.keys().map(|id| (*id, format!("n{id}:7201"))).collect();
-        let start = FounderStart {
+        let start = BootstrapParams {
             node,
-            settings: FoundingSettings::new(members),
+            settings: BootstrapSettings::new(members),
             zone: String::new(),
             weight: 1,
             level: kv_core::level::Level::NEWEST,
             on_disk: self.member(node)?.disk.clone(),
             entropy: self.starts,
         };
-        let (founder, outputs) = Founder::new(start).map_err(|error| error.to_string())?;
-        self.member(node)?.founder = Some(founder);
+        let (bootstrapper, outputs) = Bootstrapper::new(start).map_err(|error| error.to_string())?;
+        self.member(node)?.bootstrapper = Some(bootstrapper);
         self.trace.push(format!("n{node} starts"));
         self.perform(node, outputs);
         Ok(())
@@ -119,8 +119,8 @@ impl Founders {
 
     fn tick(&mut self) {
         for node in self.members.keys().copied().collect::<Vec<_>>() {
-            if let Some(founder) = self.members.get_mut(&node).and_then(|member| member.founder.as_mut()) {
-                let outputs = founder.tick();
+            if let Some(bootstrapper) = self.members.get_mut(&node).and_then(|member| member.bootstrapper.as_mut()) {
+                let outputs = bootstrapper.tick();
                 self.perform(node, outputs);
             }
         }
@@ -138,10 +138,11 @@ impl Founders {
             let arriving = std::mem::take(&mut self.under_way);
             let mut has_moved = !arriving.is_empty();
             for (from, to, message) in arriving {
-                let Some(founder) = self.members.get_mut(&to).and_then(|member| member.founder.as_mut()) else {
+                let Some(bootstrapper) = self.members.get_mut(&to).and_then(|member| member.bootstrapper.as_mut())
+                else {
                     continue;
                 };
-                let outputs = founder.message(from, message);
+                let outputs = bootstrapper.message(from, message);
                 self.perform(to, outputs);
             }
             for node in self.members.keys().copied().collect::<Vec<_>>() {
@@ -155,19 +156,19 @@ impl Founders {
 
     fn sync(&mut self, node: NodeId) -> bool {
         let Some(member) = self.members.get_mut(&node) else { return false };
-        let (Some(founder), Some(file)) = (&mut member.founder, member.writing.take()) else { return false };
+        let (Some(bootstrapper), Some(file)) = (&mut member.bootstrapper, member.writing.take()) else { return false };
         member.disk = Some(file.clone());
-        let outputs = founder.persisted();
+        let outputs = bootstrapper.persisted();
         let what = self.file(&file);
         self.trace.push(format!("n{node} syncs {what}"));
         self.perform(node, outputs);
         true
     }
 
-    fn perform(&mut self, node: NodeId, outputs: Vec<FounderOutput>) {
+    fn perform(&mut self, node: NodeId, outputs: Vec<BootstrapOutput>) {
         for output in outputs {
             match output {
-                FounderOutput::Send { to, message } => {
+                BootstrapOutput::Send { to, message } => {
                     let is_cut = self.cut.contains(&(node, to));
                     let words = self.message(&message);
                     self.trace.push(format!("n{node} -> n{to} {words}{}", if is_cut { " (lost)" } else { "" }));
@@ -175,15 +176,15 @@ impl Founders {
                         self.under_way.push((node, to, message));
                     }
                 }
-                FounderOutput::Persist(file) => {
+                BootstrapOutput::Persist(file) => {
                     self.members.get_mut(&node).expect("it is a member").writing = Some(file);
                 }
-                FounderOutput::Founded(record) => {
+                BootstrapOutput::Bootstrapped(record) => {
                     self.trace.push(format!("n{node} is founded"));
-                    self.members.get_mut(&node).expect("it is a member").founded = Some(record);
+                    self.members.get_mut(&node).expect("it is a member").bootstrapped = Some(record);
                 }
-                FounderOutput::Waiting(sentence) => self.trace.push(format!("n{node} is {sentence}")),
-                FounderOutput::Stop(sentence) => {
+                BootstrapOutput::Waiting(sentence) => self.trace.push(format!("n{node} is {sentence}")),
+                BootstrapOutput::Stop(sentence) => {
                     self.trace.push(format!("n{node} stops: {sentence}"));
                     self.members.get_mut(&node).expect("it is a member").is_stopped = true;
                 }
@@ -191,9 +192,9 @@ impl Founders {
         }
     }
 
-    fn message(&mut self, message: &FoundingMessage) -> String {
+    fn message(&mut self, message: &BootstrapMessage) -> String {
         match message {
-            FoundingMessage::Unfounded(unfounded) => {
+            BootstrapMessage::Announcement(unfounded) => {
                 let bound = unfounded.lowest.map_or_else(String::new, |lowest| {
                     let lowest = self.incarnation(lowest);
                     format!(", bound to {lowest}")
@@ -201,12 +202,12 @@ impl Founders {
                 let asks = if unfounded.bind { ", bind to me" } else { "" };
                 format!("I am {}, unfounded{bound}{asks}", self.incarnation(unfounded.incarnation))
             }
-            FoundingMessage::Offer(record) => format!("take {}", self.record(record)),
-            FoundingMessage::Refusal { incarnation, reason } => {
+            BootstrapMessage::Offer(record) => format!("take {}", self.record(record)),
+            BootstrapMessage::Refusal { incarnation, reason } => {
                 let why = match reason {
-                    FoundingRefusal::Wiped { known } => format!("I know you as {}", self.incarnation(*known)),
-                    FoundingRefusal::NotNamed { .. } => "you are no member".to_owned(),
-                    FoundingRefusal::OtherConfiguration { .. } => "you were started otherwise".to_owned(),
+                    BootstrapRefusal::Wiped { known } => format!("I know you as {}", self.incarnation(*known)),
+                    BootstrapRefusal::NotNamed { .. } => "you are no member".to_owned(),
+                    BootstrapRefusal::OtherConfiguration { .. } => "you were started otherwise".to_owned(),
                 };
                 format!("{} can't join: {why}", self.incarnation(*incarnation))
             }
@@ -225,7 +226,7 @@ impl Founders {
         }
     }
 
-    fn record(&mut self, record: &FoundingRecord) -> String {
+    fn record(&mut self, record: &BootstrapRecord) -> String {
         let members: Vec<_> = record.members.iter().map(|member| self.incarnation(member.incarnation)).collect();
         format!("the record of {}", members.join(" "))
     }
@@ -246,7 +247,7 @@ impl Founders {
             return verdict;
         }
         if line == "one cluster" {
-            let records: Vec<_> = self.members.values().filter_map(|member| member.founded.as_ref()).collect();
+            let records: Vec<_> = self.members.values().filter_map(|member| member.bootstrapped.as_ref()).collect();
             let is_one = !records.is_empty() && records.windows(2).all(|two| two[0] == two[1]);
             return if is_one { Ok(()) } else { Err(format!("{} members are founded", records.len())) };
         }
@@ -254,8 +255,8 @@ impl Founders {
         let member = self.members.get(&NodeId(parsed(node)?)).ok_or("there is no such member")?;
         let found = match member {
             Member { is_stopped: true, .. } => "stopped",
-            Member { founder: None, .. } => "down",
-            Member { founded: Some(_), .. } => "founded",
+            Member { bootstrapper: None, .. } => "down",
+            Member { bootstrapped: Some(_), .. } => "founded",
             _ => "unfounded",
         };
         if found == wanted { Ok(()) } else { Err(format!("it is {found}")) }

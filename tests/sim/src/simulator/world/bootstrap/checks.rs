@@ -1,7 +1,7 @@
 //! The properties of every founding: one record is in force, it names the disks that adopt it, and a node that ends by
 //! itself gives a true reason.
 
-use kv_core::{founding::FoundingRecord, types::NodeId};
+use kv_core::{bootstrap::BootstrapRecord, types::NodeId};
 
 use crate::simulator::world::{
     World,
@@ -14,7 +14,7 @@ const LATELY_MICROS: u64 = 30_000_000;
 impl World {
     /// Checks that no two disks hold different records.
     pub(crate) fn check_one_record(&mut self) {
-        let mut records: Vec<FoundingRecord> = Vec::new();
+        let mut records: Vec<BootstrapRecord> = Vec::new();
         for machine in &self.machines {
             if let Some(record) = machine.on_disk().and_then(|file| file.record)
                 && !records.contains(&record)
@@ -23,14 +23,14 @@ impl World {
             }
         }
         if records.len() > 1 {
-            let ids: Vec<_> = records.iter().map(FoundingRecord::cluster_id).collect();
+            let ids: Vec<_> = records.iter().map(BootstrapRecord::cluster_id).collect();
             self.fail("at most one founding record is in force", format!("there are {ids:?}"));
         }
     }
 
     /// Checks that the record which a node adopts names that node's disk. Once a member other than the lowest has
     /// adopted a record, no other record may ever be adopted.
-    pub(crate) fn check_record(&mut self, node: usize, record: &FoundingRecord) {
+    pub(crate) fn check_record(&mut self, node: usize, record: &BootstrapRecord) {
         let own = self.machines[node].member.as_ref().map(Member::incarnation);
         let named = record.member(NodeId(node as u64 + 1)).map(|member| member.incarnation);
         if named != own {

@@ -13,12 +13,12 @@ use crate::model::types::ClusterId;
 const LISTEN_MICROS: u64 = 5_000_000;
 
 #[derive(Clone, Debug)]
-pub(super) struct Listed {
+pub(super) struct ListedNodeState {
     ticks_left: u64,
     known: Option<ClusterId>,
 }
 
-impl Listed {
+impl ListedNodeState {
     pub(super) fn new(known: Option<ClusterId>, tick_micros: u64) -> Self {
         Self { ticks_left: LISTEN_MICROS.div_ceil(tick_micros.max(1)), known }
     }
@@ -31,7 +31,7 @@ impl Listed {
         self.known.get_or_insert(cluster);
     }
 
-    pub(super) fn may_found(&self) -> bool {
+    pub(super) fn may_bootstrap(&self) -> bool {
         self.known.is_none() && self.ticks_left == 0
     }
 

@@ -36,7 +36,7 @@ pub const WEIGHT_MAX: u32 = 64;
 
 /// The settings that must be the same for all members.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundingSettings {
+pub struct BootstrapSettings {
     /// The members and their addresses for peers, ascending by id. The addresses may differ from member to member.
     pub members: BTreeMap<NodeId, String>,
     /// Number of shards, without the meta shard.
@@ -47,7 +47,7 @@ pub struct FoundingSettings {
     pub durability: Durability,
 }
 
-impl FoundingSettings {
+impl BootstrapSettings {
     /// These members, with default settings.
     #[must_use]
     pub fn new(members: BTreeMap<NodeId, String>) -> Self {
@@ -149,7 +149,7 @@ pub enum Placement {
 
 /// The record that founds a cluster. A decoded record is within all bounds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FoundingRecord {
+pub struct BootstrapRecord {
     /// The members, ascending by id.
     pub members: Vec<Member>,
     /// Number of shards, without the meta shard.
@@ -162,14 +162,14 @@ pub struct FoundingRecord {
     pub placement: Placement,
 }
 
-impl FoundingRecord {
+impl BootstrapRecord {
     /// The cluster's id: the hash of the record's encoding.
     #[must_use]
     pub fn cluster_id(&self) -> ClusterId {
         ClusterId(xxh3_128(&self.encode()))
     }
 
-    /// The digest of the settings in the record; see [`FoundingSettings::digest`].
+    /// The digest of the settings in the record; see [`BootstrapSettings::digest`].
     #[must_use]
     pub fn configuration_digest(&self) -> ConfigurationDigest {
         let ids = self.members.iter().map(|member| member.node);
@@ -241,7 +241,7 @@ impl FoundingRecord {
         out.into()
     }
 
-    /// Reads what [`FoundingRecord::encode`] wrote.
+    /// Reads what [`BootstrapRecord::encode`] wrote.
     ///
     /// # Errors
     /// If the bytes are damaged, out of bounds, or of another format or ring version.
@@ -274,7 +274,7 @@ impl FoundingRecord {
 
         let ascending = members.windows(2).all(|pair| pair[0].node < pair[1].node);
         let weighted = members.iter().all(|member| (1..=WEIGHT_MAX).contains(&member.weight));
-        let settings = FoundingSettings {
+        let settings = BootstrapSettings {
             members: members.iter().map(|member| (member.node, member.peer_address.clone())).collect(),
             shards,
             replication,
@@ -341,7 +341,7 @@ pub(crate) mod tests {
     use proptest::prelude::*;
 
     /// A record with the members 1..=count, of equal weight, each in a zone of its own.
-    pub(crate) fn record(count: u64, shards: u32, replication: u32) -> FoundingRecord {
+    pub(crate) fn record(count: u64, shards: u32, replication: u32) -> BootstrapRecord {
         let members = (1..=count)
             .map(|id| Member {
                 node: NodeId(id),
@@ -351,25 +351,25 @@ pub(crate) mod tests {
                 weight: 1,
             })
             .collect();
-        FoundingRecord { members, shards, replication, durability: Durability::Sync, placement: Placement::ByLoad }
+        BootstrapRecord { members, shards, replication, durability: Durability::Sync, placement: Placement::ByLoad }
     }
 
     /// A record that places by zones, with a member for each letter, which names its zone.
-    pub(crate) fn zoned(zones: &str, shards: u32, replication: u32) -> FoundingRecord {
+    pub(crate) fn zoned(zones: &str, shards: u32, replication: u32) -> BootstrapRecord {
         let mut record = record(zones.len() as u64, shards, replication);
         record.members.iter_mut().zip(zones.chars()).for_each(|(member, zone)| member.zone = zone.into());
-        FoundingRecord { placement: Placement::ByZones, ..record }
+        BootstrapRecord { placement: Placement::ByZones, ..record }
     }
 
     /// Each start computes the layout again, so that of neither format may ever change.
     #[test]
     fn golden_layouts_with_zones() {
-        let layout = |record: FoundingRecord| {
-            assert_eq!(FoundingRecord::decode(&record.encode()).as_ref(), Ok(&record));
+        let layout = |record: BootstrapRecord| {
+            assert_eq!(BootstrapRecord::decode(&record.encode()).as_ref(), Ok(&record));
             let row = |row: &ShardRow| row.nodes().iter().map(ToString::to_string).collect::<String>();
             (record.encode()[0], record.layout().shards.iter().map(row).collect::<Vec<_>>().join(" "))
         };
-        let by_load = FoundingRecord { placement: Placement::ByLoad, ..zoned("aabbc", 12, 3) };
+        let by_load = BootstrapRecord { placement: Placement::ByLoad, ..zoned("aabbc", 12, 3) };
         assert_eq!(layout(by_load), (1, "12345 425 245 452 352 451 254 523 523 315 321 314 234".to_owned()));
         assert_eq!(
             layout(zoned("aabbc", 12, 3)),
@@ -427,12 +427,12 @@ pub(crate) mod tests {
             record(4, 12, 3),
             record(3, 13, 3),
             record(3, 12, 2),
-            FoundingRecord { durability: Durability::Async, ..base.clone() },
+            BootstrapRecord { durability: Durability::Async, ..base.clone() },
         ] {
             assert_ne!(base.configuration_digest(), different.configuration_digest());
         }
         let members = base.members.iter().map(|member| (member.node, String::new())).collect();
-        assert_eq!(FoundingSettings::new(members).digest(), base.configuration_digest());
+        assert_eq!(BootstrapSettings::new(members).digest(), base.configuration_digest());
     }
 
     #[test]
@@ -441,14 +441,14 @@ pub(crate) mod tests {
         for index in 0..bytes.len() {
             let mut damaged = bytes.to_vec();
             damaged[index] ^= 1 << (index % 8);
-            assert!(FoundingRecord::decode(&damaged.into()).is_err());
-            assert!(FoundingRecord::decode(&bytes.slice(..index)).is_err());
+            assert!(BootstrapRecord::decode(&damaged.into()).is_err());
+            assert!(BootstrapRecord::decode(&bytes.slice(..index)).is_err());
         }
         let out_of_bounds = [record(3, 0, 3), record(3, SHARDS_MAX + 1, 3), record(3, 12, 0), record(0, 12, 3)];
-        assert!(out_of_bounds.iter().all(|record| FoundingRecord::decode(&record.encode()).is_err()));
+        assert!(out_of_bounds.iter().all(|record| BootstrapRecord::decode(&record.encode()).is_err()));
         let mut twice = record(3, 12, 3);
         twice.members[2].node = NodeId(2);
-        assert!(FoundingRecord::decode(&twice.encode()).is_err());
+        assert!(BootstrapRecord::decode(&twice.encode()).is_err());
     }
 
     proptest! {
@@ -462,7 +462,7 @@ pub(crate) mod tests {
                 member.zone = format!("zone-{}", member.node.0 % zones);
                 member.weight = if member.node.0 == heavy { 5 } else { 1 };
             }
-            prop_assert_eq!(FoundingRecord::decode(&record.encode()).unwrap(), record.clone());
+            prop_assert_eq!(BootstrapRecord::decode(&record.encode()).unwrap(), record.clone());
             let map = CheckedMap::new(record.layout());
             prop_assert!(map.is_ok(), "{map:?}");
             for row in &record.layout().shards[1..] {

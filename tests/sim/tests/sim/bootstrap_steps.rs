@@ -1,8 +1,8 @@
 //! A cluster is founded once, whichever fault strikes at whichever step.
 
 use kv_sim::simulator::{
-    scenarios::founding_steps::{Outcome, enumerate},
-    world::{cluster::member::Cut, founding::steps::What},
+    scenarios::bootstrap_steps::{Outcome, enumerate},
+    world::{bootstrap::steps::BootstrapFault, cluster::member::Cut},
 };
 
 fn all_hold(nodes: u64) -> Vec<Outcome> {
@@ -10,7 +10,7 @@ fn all_hold(nodes: u64) -> Vec<Outcome> {
     println!("{} places in a founding of {nodes}", outcomes.len());
     for outcome in &outcomes {
         assert!(outcome.failure.is_none(), "{:?}: {}", outcome.place, outcome.failure.as_ref().unwrap());
-        let is_wipe = outcome.place.what == What::Cut(Cut::Disk);
+        let is_wipe = outcome.place.what == BootstrapFault::Cut(Cut::Disk);
         let may_be_away = |node: &usize| is_wipe && *node == outcome.place.node;
         assert!(outcome.away.iter().all(may_be_away), "{:?}: {:?} are away", outcome.place, outcome.away);
     }
@@ -19,7 +19,7 @@ fn all_hold(nodes: u64) -> Vec<Outcome> {
 
 #[test]
 #[ignore = "slow"]
-fn a_cluster_of_one_is_founded_whatever_happens_at_each_step() {
+fn a_cluster_of_one_bootstraps_whatever_happens_at_each_step() {
     let outcomes = all_hold(1);
     assert!(outcomes.len() > 30, "{}", outcomes.len());
     assert!(outcomes.iter().all(|outcome| outcome.was_reached), "{}", outcomes.len());
@@ -27,14 +27,14 @@ fn a_cluster_of_one_is_founded_whatever_happens_at_each_step() {
 
 #[test]
 #[ignore = "slow"]
-fn a_cluster_of_three_is_founded_whatever_happens_at_each_step() {
+fn a_cluster_of_three_bootstraps_whatever_happens_at_each_step() {
     let outcomes = all_hold(3);
     let reached = outcomes.iter().filter(|outcome| outcome.was_reached).count();
     assert!(outcomes.len() > 300, "{reached} of {} reached", outcomes.len());
     assert_eq!(reached, outcomes.len(), "{reached} of {} reached", outcomes.len());
     // If a disk is lost before the record names it, nothing follows from that. Later its node can't come back,
     // except for the lowest member while no other has adopted its record.
-    let wiped = || outcomes.iter().filter(|outcome| outcome.place.what == What::Cut(Cut::Disk));
+    let wiped = || outcomes.iter().filter(|outcome| outcome.place.what == BootstrapFault::Cut(Cut::Disk));
     let away = wiped().filter(|outcome| !outcome.away.is_empty()).count();
     assert!(away > 5, "{away} of {} nodes with a lost disk are away", wiped().count());
     assert!(wiped().count() - away > 5, "{away} of {} nodes with a lost disk are away", wiped().count());

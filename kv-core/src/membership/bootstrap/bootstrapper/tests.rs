@@ -5,12 +5,12 @@ use std::collections::VecDeque;
 use super::*;
 use crate::model::types::Durability;
 
-fn settings(count: u64) -> FoundingSettings {
-    FoundingSettings::new((1..=count).map(|id| (NodeId(id), format!("host-{id}:7201"))).collect())
+fn settings(count: u64) -> BootstrapSettings {
+    BootstrapSettings::new((1..=count).map(|id| (NodeId(id), format!("host-{id}:7201"))).collect())
 }
 
-fn start(node: NodeId, count: u64, on_disk: Option<IdentityFile>, entropy: u128) -> FounderStart {
-    FounderStart {
+fn start(node: NodeId, count: u64, on_disk: Option<IdentityFile>, entropy: u128) -> BootstrapParams {
+    BootstrapParams {
         node,
         settings: settings(count),
         zone: String::new(),
@@ -33,7 +33,7 @@ impl Random {
 
 struct Machine {
     disk: Option<IdentityFile>,
-    founder: Option<Founder>,
+    bootstrapper: Option<Bootstrapper>,
     writing: Option<IdentityFile>,
     stopped: Option<String>,
 }
@@ -42,32 +42,32 @@ struct World {
     count: u64,
     machines: BTreeMap<NodeId, Machine>,
     /// Messages under way. They outlive crashes and wipes, and arrive in any order.
-    network: VecDeque<(NodeId, NodeId, FoundingMessage)>,
+    network: VecDeque<(NodeId, NodeId, BootstrapMessage)>,
     random: Random,
     starts: u128,
 }
 
 impl World {
     fn new(count: u64, seed: u64) -> Self {
-        let machine = |_| Machine { disk: None, founder: None, writing: None, stopped: None };
+        let machine = |_| Machine { disk: None, bootstrapper: None, writing: None, stopped: None };
         let machines = (1..=count).map(|id| (NodeId(id), machine(id))).collect();
         Self { count, machines, network: VecDeque::new(), random: Random(seed), starts: 0 }
     }
 
-    fn take(&mut self, node: NodeId, outputs: Vec<FounderOutput>) {
+    fn take(&mut self, node: NodeId, outputs: Vec<BootstrapOutput>) {
         let machine = self.machines.get_mut(&node).unwrap();
         for output in outputs {
             match output {
-                FounderOutput::Send { to, message } => self.network.push_back((node, to, message)),
-                FounderOutput::Persist(file) => {
+                BootstrapOutput::Send { to, message } => self.network.push_back((node, to, message)),
+                BootstrapOutput::Persist(file) => {
                     assert_eq!(machine.writing, None, "one write at a time");
                     machine.writing = Some(file);
                 }
-                FounderOutput::Founded(record) => {
+                BootstrapOutput::Bootstrapped(record) => {
                     assert_eq!(machine.disk.as_ref().unwrap().record.as_ref(), Some(&record), "founded before synced");
                 }
-                FounderOutput::Waiting(sentence) => assert!(sentence.starts_with("waiting for ")),
-                FounderOutput::Stop(sentence) => machine.stopped = Some(sentence),
+                BootstrapOutput::Waiting(sentence) => assert!(sentence.starts_with("waiting for ")),
+                BootstrapOutput::Stop(sentence) => machine.stopped = Some(sentence),
             }
         }
         self.check();
@@ -78,8 +78,8 @@ impl World {
         let disk = self.machines[&node].disk.clone();
         // The founder gets the file as its bytes decode.
         let disk = disk.map(|file| IdentityFile::decode(&file.encode()).unwrap());
-        let (founder, outputs) = Founder::new(start(node, self.count, disk, self.starts)).unwrap();
-        self.machines.get_mut(&node).unwrap().founder = Some(founder);
+        let (bootstrapper, outputs) = Bootstrapper::new(start(node, self.count, disk, self.starts)).unwrap();
+        self.machines.get_mut(&node).unwrap().bootstrapper = Some(bootstrapper);
         self.take(node, outputs);
     }
 
@@ -87,7 +87,7 @@ impl World {
     fn crash(&mut self, node: NodeId) {
         let written = self.random.below(2) == 0;
         let machine = self.machines.get_mut(&node).unwrap();
-        machine.founder = None;
+        machine.bootstrapper = None;
         if let Some(file) = machine.writing.take().filter(|_| written) {
             machine.disk = Some(file);
         }
@@ -103,16 +103,16 @@ impl World {
 
     fn persisted(&mut self, node: NodeId) {
         let machine = self.machines.get_mut(&node).unwrap();
-        if let (Some(founder), Some(file)) = (&mut machine.founder, machine.writing.take()) {
+        if let (Some(bootstrapper), Some(file)) = (&mut machine.bootstrapper, machine.writing.take()) {
             machine.disk = Some(file);
-            let outputs = founder.persisted();
+            let outputs = bootstrapper.persisted();
             self.take(node, outputs);
         }
     }
 
     fn tick(&mut self, node: NodeId) {
-        if let Some(founder) = &mut self.machines.get_mut(&node).unwrap().founder {
-            let outputs = founder.tick();
+        if let Some(bootstrapper) = &mut self.machines.get_mut(&node).unwrap().bootstrapper {
+            let outputs = bootstrapper.tick();
             self.take(node, outputs);
         }
     }
@@ -122,16 +122,16 @@ impl World {
         if !keep {
             self.network.remove(index);
         }
-        let message = FoundingMessage::decode(message.encode()).unwrap();
+        let message = BootstrapMessage::decode(message.encode()).unwrap();
         let machine = self.machines.get_mut(&to).unwrap();
-        if let Some(founder) = machine.founder.as_mut().filter(|_| machine.stopped.is_none()) {
-            let outputs = founder.message(from, message);
+        if let Some(bootstrapper) = machine.bootstrapper.as_mut().filter(|_| machine.stopped.is_none()) {
+            let outputs = bootstrapper.message(from, message);
             self.take(to, outputs);
         }
     }
 
-    fn records(&self) -> Vec<&FoundingRecord> {
-        let mut records: Vec<&FoundingRecord> = Vec::new();
+    fn records(&self) -> Vec<&BootstrapRecord> {
+        let mut records: Vec<&BootstrapRecord> = Vec::new();
         for file in self.machines.values().filter_map(|machine| machine.disk.as_ref()) {
             if let Some(record) = file.record.as_ref().filter(|record| !records.contains(record)) {
                 records.push(record);
@@ -152,7 +152,7 @@ impl World {
     /// Runs one random step. `crashes` and `wipes` are their chances in 1,000.
     fn step(&mut self, crashes: u64, wipes: u64) {
         let node = NodeId(1 + self.random.below(self.count));
-        let running = self.machines[&node].founder.is_some();
+        let running = self.machines[&node].bootstrapper.is_some();
         match self.random.below(1_000) {
             draw if draw < wipes => self.wipe(node),
             draw if draw < wipes + crashes => self.crash(node),
@@ -179,7 +179,7 @@ impl World {
     fn calm(&mut self) {
         for machine in self.machines.values_mut() {
             if machine.stopped.take().is_some() {
-                machine.founder = None;
+                machine.bootstrapper = None;
                 machine.writing = None;
             }
         }
@@ -187,7 +187,7 @@ impl World {
         for _ in 0..8 {
             for id in 1..=self.count {
                 let node = NodeId(id);
-                if self.machines[&node].founder.is_none() && self.machines[&node].stopped.is_none() {
+                if self.machines[&node].bootstrapper.is_none() && self.machines[&node].stopped.is_none() {
                     self.start(node);
                 }
                 self.persisted(node);
@@ -204,12 +204,12 @@ impl World {
     }
 
     /// Delivers all messages except offers, which it returns.
-    fn run_without_offers(&mut self) -> Vec<(NodeId, NodeId, FoundingMessage)> {
+    fn run_without_offers(&mut self) -> Vec<(NodeId, NodeId, BootstrapMessage)> {
         let mut offers = Vec::new();
         loop {
             (1..=self.count).for_each(|id| self.persisted(NodeId(id)));
             let Some(message) = self.network.pop_front() else { return offers };
-            if matches!(message.2, FoundingMessage::Offer(_)) {
+            if matches!(message.2, BootstrapMessage::Offer(_)) {
                 offers.push(message);
             } else {
                 self.network.push_front(message);
@@ -218,7 +218,7 @@ impl World {
         }
     }
 
-    fn founded(&self) -> usize {
+    fn bootstrapped_count(&self) -> usize {
         self.machines.values().filter(|machine| machine.disk.as_ref().is_some_and(|file| file.record.is_some())).count()
     }
 }
@@ -233,7 +233,7 @@ fn three_members_found_a_cluster_in_one_exchange() {
             world.deliver(0, false);
             (1..=3).for_each(|id| world.persisted(NodeId(id)));
         }
-        assert_eq!(world.founded(), if id == 2 { 3 } else { 0 });
+        assert_eq!(world.bootstrapped_count(), if id == 2 { 3 } else { 0 });
     }
     let record = world.records()[0].clone();
     assert_eq!(record.configuration_digest(), settings(3).digest());
@@ -247,65 +247,67 @@ fn one_node_is_a_cluster() {
     world.start(NodeId(1));
     world.persisted(NodeId(1));
     world.persisted(NodeId(1));
-    assert_eq!(world.founded(), 1);
-    let (_, outputs) = Founder::new(start(NodeId(1), 1, world.machines[&NodeId(1)].disk.clone(), 9)).unwrap();
-    assert!(matches!(&outputs[..], [FounderOutput::Founded(record)] if Some(&record) == world.records().first()));
+    assert_eq!(world.bootstrapped_count(), 1);
+    let (_, outputs) = Bootstrapper::new(start(NodeId(1), 1, world.machines[&NodeId(1)].disk.clone(), 9)).unwrap();
+    assert!(
+        matches!(&outputs[..], [BootstrapOutput::Bootstrapped(record)] if Some(&record) == world.records().first())
+    );
 }
 
 #[test]
 fn a_waiting_node_names_the_members_that_it_waits_for() {
-    let (mut founder, outputs) = Founder::new(start(NodeId(1), 3, None, 1)).unwrap();
-    assert!(matches!(&outputs[..], [FounderOutput::Persist(_)]), "nothing is said before the incarnation is synced");
-    assert_eq!(founder.tick(), []);
+    let (mut bootstrapper, outputs) = Bootstrapper::new(start(NodeId(1), 3, None, 1)).unwrap();
+    assert!(matches!(&outputs[..], [BootstrapOutput::Persist(_)]), "nothing is said before the incarnation is synced");
+    assert_eq!(bootstrapper.tick(), []);
 
-    let waiting = |outputs: Vec<FounderOutput>| {
+    let waiting = |outputs: Vec<BootstrapOutput>| {
         outputs.into_iter().find_map(|output| match output {
-            FounderOutput::Waiting(sentence) => Some(sentence),
+            BootstrapOutput::Waiting(sentence) => Some(sentence),
             _ => None,
         })
     };
     assert_eq!(
-        waiting(founder.persisted()).unwrap(),
+        waiting(bootstrapper.persisted()).unwrap(),
         "waiting for node 2 at host-2:7201, node 3 at host-3:7201: a cluster's first start needs all members"
     );
-    assert_eq!(waiting(founder.tick()), None, "said once");
+    assert_eq!(waiting(bootstrapper.tick()), None, "said once");
 
-    let (mut other, _) = Founder::new(start(NodeId(2), 3, None, 2)).unwrap();
+    let (mut other, _) = Bootstrapper::new(start(NodeId(2), 3, None, 2)).unwrap();
     assert_eq!(waiting(other.persisted()).unwrap(), "waiting for node 1 at host-1:7201 to found the cluster");
 
-    let FounderOutput::Send { message, .. } = &other.tick()[0] else { panic!() };
-    let outputs = founder.message(NodeId(2), message.clone());
+    let BootstrapOutput::Send { message, .. } = &other.tick()[0] else { panic!() };
+    let outputs = bootstrapper.message(NodeId(2), message.clone());
     assert!(waiting(outputs).unwrap().starts_with("waiting for node 3 at"));
 }
 
 #[test]
 fn another_configuration_stops_the_higher_id() {
-    let (mut one, _) = Founder::new(start(NodeId(1), 2, None, 1)).unwrap();
+    let (mut one, _) = Bootstrapper::new(start(NodeId(1), 2, None, 1)).unwrap();
     let mut different = start(NodeId(2), 2, None, 2);
     different.settings.shards = 24;
-    let (mut two, _) = Founder::new(different).unwrap();
+    let (mut two, _) = Bootstrapper::new(different).unwrap();
     let _ = one.persisted();
     let _ = two.persisted();
-    let FounderOutput::Send { message, .. } = &two.tick()[0] else { panic!() };
+    let BootstrapOutput::Send { message, .. } = &two.tick()[0] else { panic!() };
     let outputs = one.message(NodeId(2), message.clone());
     assert!(
-        matches!(&outputs[..], [FounderOutput::Waiting(why)] if why.contains("started with another configuration"))
+        matches!(&outputs[..], [BootstrapOutput::Waiting(why)] if why.contains("started with another configuration"))
     );
-    let FounderOutput::Send { message, .. } = &one.tick()[0] else { panic!() };
+    let BootstrapOutput::Send { message, .. } = &one.tick()[0] else { panic!() };
     let outputs = two.message(NodeId(1), message.clone());
-    assert!(matches!(&outputs[..], [FounderOutput::Stop(why)] if why.contains("start both alike")));
+    assert!(matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("start both alike")));
     assert!(two.is_misconfigured());
     assert_eq!(two.tick(), []);
 }
 
 /// Founds node 1 of three members, and returns its answer to an announcement.
-fn answer_of_founded(from: NodeId, change: impl Fn(&mut Unfounded)) -> (FoundingMessage, Unfounded) {
+fn answer_of_bootstrapped_node(from: NodeId, change: impl Fn(&mut Announcement)) -> (BootstrapMessage, Announcement) {
     let mut world = World::new(3, 0);
     world.calm();
 
     let third = world.machines[&NodeId(3)].disk.clone().unwrap();
     let digest = settings(3).digest();
-    let mut unfounded = Unfounded {
+    let mut announcement = Announcement {
         incarnation: third.incarnation,
         digest,
         lowest: third.lowest,
@@ -313,40 +315,40 @@ fn answer_of_founded(from: NodeId, change: impl Fn(&mut Unfounded)) -> (Founding
         zone: String::new(),
         weight: 1,
     };
-    change(&mut unfounded);
+    change(&mut announcement);
 
-    let founder = world.machines.get_mut(&NodeId(1)).unwrap().founder.as_mut().unwrap();
-    let mut outputs = founder.message(from, FoundingMessage::Unfounded(unfounded.clone()));
+    let bootstrapper = world.machines.get_mut(&NodeId(1)).unwrap().bootstrapper.as_mut().unwrap();
+    let mut outputs = bootstrapper.message(from, BootstrapMessage::Announcement(announcement.clone()));
     assert_eq!(outputs.len(), 1);
-    let Some(FounderOutput::Send { to, message }) = outputs.pop() else { panic!() };
+    let Some(BootstrapOutput::Send { to, message }) = outputs.pop() else { panic!() };
     assert_eq!(to, from);
-    (message, unfounded)
+    (message, announcement)
 }
 
 #[test]
-fn a_founded_member_offers_the_record_or_says_why_not() {
-    assert!(matches!(answer_of_founded(NodeId(3), |_| ()).0, FoundingMessage::Offer(_)));
-    let (message, said) = answer_of_founded(NodeId(3), |other| other.incarnation.0 += 1);
-    assert!(matches!(&message, FoundingMessage::Refusal { incarnation, reason: FoundingRefusal::Wiped { .. } }
+fn a_bootstrapped_member_offers_the_record_or_says_why_not() {
+    assert!(matches!(answer_of_bootstrapped_node(NodeId(3), |_| ()).0, BootstrapMessage::Offer(_)));
+    let (message, said) = answer_of_bootstrapped_node(NodeId(3), |other| other.incarnation.0 += 1);
+    assert!(matches!(&message, BootstrapMessage::Refusal { incarnation, reason: BootstrapRefusal::Wiped { .. } }
         if *incarnation == said.incarnation));
-    let (message, _) = answer_of_founded(NodeId(4), |_| ());
-    assert!(matches!(message, FoundingMessage::Refusal { reason: FoundingRefusal::NotNamed { .. }, .. }));
-    let (message, _) = answer_of_founded(NodeId(3), |other| other.digest.0 += 1);
-    assert!(matches!(message, FoundingMessage::Refusal { reason: FoundingRefusal::OtherConfiguration { .. }, .. }));
+    let (message, _) = answer_of_bootstrapped_node(NodeId(4), |_| ());
+    assert!(matches!(message, BootstrapMessage::Refusal { reason: BootstrapRefusal::NotNamed { .. }, .. }));
+    let (message, _) = answer_of_bootstrapped_node(NodeId(3), |other| other.digest.0 += 1);
+    assert!(matches!(message, BootstrapMessage::Refusal { reason: BootstrapRefusal::OtherConfiguration { .. }, .. }));
 }
 
 #[test]
 fn a_refusal_stops_only_the_incarnation_that_it_names() {
-    let (mut founder, _) = Founder::new(start(NodeId(3), 3, None, 1)).unwrap();
-    let _ = founder.persisted();
-    let own = founder.identity().incarnation;
-    let refusal = |incarnation| FoundingMessage::Refusal {
+    let (mut bootstrapper, _) = Bootstrapper::new(start(NodeId(3), 3, None, 1)).unwrap();
+    let _ = bootstrapper.persisted();
+    let own = bootstrapper.identity().incarnation;
+    let refusal = |incarnation| BootstrapMessage::Refusal {
         incarnation,
-        reason: FoundingRefusal::Wiped { known: Incarnation(5) },
+        reason: BootstrapRefusal::Wiped { known: Incarnation(5) },
     };
-    assert_eq!(founder.message(NodeId(1), refusal(Incarnation(6))), []);
-    let outputs = founder.message(NodeId(1), refusal(own));
-    assert!(matches!(&outputs[..], [FounderOutput::Stop(why)] if why.contains("wiped")));
+    assert_eq!(bootstrapper.message(NodeId(1), refusal(Incarnation(6))), []);
+    let outputs = bootstrapper.message(NodeId(1), refusal(own));
+    assert!(matches!(&outputs[..], [BootstrapOutput::Stop(why)] if why.contains("wiped")));
 }
 
 #[test]
@@ -354,53 +356,57 @@ fn settings_that_are_not_those_of_the_directory_are_refused() {
     let mut world = World::new(3, 0);
     world.calm();
     let disk = world.machines[&NodeId(2)].disk.clone();
-    let refused = |start| Founder::new(start).unwrap_err().message().to_owned();
+    let refused = |start| Bootstrapper::new(start).unwrap_err().message().to_owned();
     assert!(refused(start(NodeId(3), 3, disk.clone(), 1)).contains("belongs to node 2"));
     assert!(refused(start(NodeId(2), 4, disk.clone(), 1)).contains("was founded with members 1, 2, 3, 12 shards"));
     assert!(refused(start(NodeId(4), 3, None, 1)).contains("not among the members"));
     let mut moved = start(NodeId(2), 3, disk, 1);
     moved.settings.members.insert(NodeId(3), "elsewhere:1".into());
-    assert!(Founder::new(moved).is_ok(), "addresses may change");
+    assert!(Bootstrapper::new(moved).is_ok(), "addresses may change");
 }
 
 /// Starts a node as the lowest that was first started with settings in which it was not.
-fn begun_as_another(lowest: Option<Incarnation>) -> Result<(Founder, Vec<FounderOutput>), Error> {
+fn begun_as_another(lowest: Option<Incarnation>) -> Result<(Bootstrapper, Vec<BootstrapOutput>), Error> {
     let file = IdentityFile { node: NodeId(1), incarnation: Incarnation(7), lowest, record: None };
-    Founder::new(start(NodeId(1), 3, Some(file), 1))
+    Bootstrapper::new(start(NodeId(1), 3, Some(file), 1))
 }
 
 #[test]
 fn a_node_that_becomes_the_lowest_binds_the_others_to_itself() {
     let mut world = World::new(3, 0);
-    let (founder, outputs) = begun_as_another(None).unwrap();
-    world.machines.get_mut(&NodeId(1)).unwrap().founder = Some(founder);
+    let (bootstrapper, outputs) = begun_as_another(None).unwrap();
+    world.machines.get_mut(&NodeId(1)).unwrap().bootstrapper = Some(bootstrapper);
     world.take(NodeId(1), outputs);
     (2..=3).for_each(|id| world.start(NodeId(id)));
     world.calm();
-    assert_eq!((world.founded(), world.records().len()), (3, 1), "without binding no member would adopt the record");
+    assert_eq!(
+        (world.bootstrapped_count(), world.records().len()),
+        (3, 1),
+        "without binding no member would adopt the record"
+    );
 }
 
 #[test]
-fn a_node_that_another_counts_on_founds_no_cluster_of_its_own() {
+fn a_bound_node_does_not_bootstrap_its_own_cluster() {
     let error = begun_as_another(Some(Incarnation(5))).unwrap_err();
     assert!(error.message().contains("another member than node 1 had the lowest id"), "{error}");
     assert!(begun_as_another(Some(Incarnation(7))).is_ok());
 }
 
 #[test]
-fn crashes_and_a_bad_network_only_delay_the_founding() {
+fn crashes_and_a_bad_network_only_delay_bootstrap() {
     for seed in 0..600 {
         let mut world = World::new(3, seed);
         (0..120).for_each(|_| world.step(30, 0));
         world.calm();
-        assert_eq!(world.founded(), 3, "seed {seed}");
+        assert_eq!(world.bootstrapped_count(), 3, "seed {seed}");
     }
 }
 
 #[test]
 #[ignore = "slow"]
 fn with_wiped_disks_too_there_is_at_most_one_record() {
-    let mut founded = 0;
+    let mut bootstrapped = 0;
     let mut stopped = 0;
     for seed in 0..3_000 {
         let mut world = World::new(3, seed);
@@ -408,7 +414,7 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
         // Twice, because the first time may deliver refusals from members that were wiped since.
         world.calm();
         world.calm();
-        founded += world.founded();
+        bootstrapped += world.bootstrapped_count();
         stopped += world.machines.values().filter(|machine| machine.stopped.is_some()).count();
         for machine in world.machines.values() {
             // A node that is neither founded nor stopped waits for the lowest member, which has stopped because it was
@@ -417,8 +423,8 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
             assert!(!waits || world.machines[&NodeId(1)].stopped.is_some(), "seed {seed}");
         }
     }
-    assert!(founded > 1_000, "{founded} founded, {stopped} stopped: the worlds are too tame");
-    assert!(stopped > 1_000, "{founded} founded, {stopped} stopped: the worlds are too tame");
+    assert!(bootstrapped > 1_000, "{bootstrapped} founded, {stopped} stopped: the worlds are too tame");
+    assert!(stopped > 1_000, "{bootstrapped} founded, {stopped} stopped: the worlds are too tame");
 }
 
 /// The lowest member is wiped while its record is under way. Without binding to an incarnation, there would be two
@@ -428,17 +434,17 @@ fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     let mut world = World::new(3, 0);
     (1..=3).for_each(|id| world.start(NodeId(id)));
     let offers = world.run_without_offers();
-    assert_eq!(world.founded(), 1);
+    assert_eq!(world.bootstrapped_count(), 1);
     let first = world.records()[0].clone();
     world.wipe(NodeId(1));
     world.start(NodeId(1));
     let _ = world.run_without_offers();
-    assert_eq!(world.founded(), 1);
+    assert_eq!(world.bootstrapped_count(), 1);
     let second = world.records()[0].clone();
     assert_ne!(first, second);
     world.network.extend(offers);
     world.calm();
-    assert_eq!((world.founded(), world.records()), (3, vec![&second]));
+    assert_eq!((world.bootstrapped_count(), world.records()), (3, vec![&second]));
 
     // Once a member has adopted the record, a wiped lowest member can't found another cluster, and the third does not
     // give the record up.
@@ -446,33 +452,33 @@ fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     world.calm();
     world.wipe(NodeId(1));
     let third = world.machines.get_mut(&NodeId(3)).unwrap();
-    third.founder = None;
+    third.bootstrapper = None;
     third.disk.as_mut().unwrap().record = None;
     world.calm();
-    assert_eq!(world.founded(), 2);
+    assert_eq!(world.bootstrapped_count(), 2);
     assert!(world.machines[&NodeId(1)].stopped.as_ref().unwrap().contains("wiped"));
 }
 
 #[test]
-fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
+fn a_record_places_by_zones_only_if_all_initial_members_can_and_one_has_a_zone() {
     let placement = |older: u64, zone: &str| {
-        let mut founders = BTreeMap::new();
+        let mut bootstrappers = BTreeMap::new();
         let mut outputs = VecDeque::new();
         for node in (1..=3).map(NodeId) {
             let level = if node.0 == older { Level::MEMBERS } else { Level::ZONE_PLACEMENT };
-            let start = FounderStart { zone: zone.to_owned(), level, ..start(node, 3, None, node.0.into()) };
-            let (founder, first) = Founder::new(start).unwrap();
-            founders.insert(node, founder);
+            let start = BootstrapParams { zone: zone.to_owned(), level, ..start(node, 3, None, node.0.into()) };
+            let (bootstrapper, first) = Bootstrapper::new(start).unwrap();
+            bootstrappers.insert(node, bootstrapper);
             outputs.extend(first.into_iter().map(|output| (node, output)));
         }
 
         loop {
             let (node, next) = match outputs.pop_front().expect("the cluster is founded") {
-                (node, FounderOutput::Persist(_)) => (node, founders.get_mut(&node).unwrap().persisted()),
-                (from, FounderOutput::Send { to, message }) => {
-                    (to, founders.get_mut(&to).unwrap().message(from, message))
+                (node, BootstrapOutput::Persist(_)) => (node, bootstrappers.get_mut(&node).unwrap().persisted()),
+                (from, BootstrapOutput::Send { to, message }) => {
+                    (to, bootstrappers.get_mut(&to).unwrap().message(from, message))
                 }
-                (_, FounderOutput::Founded(record)) => return record.placement,
+                (_, BootstrapOutput::Bootstrapped(record)) => return record.placement,
                 _ => continue,
             };
             outputs.extend(next.into_iter().map(|output| (node, output)));
@@ -485,38 +491,40 @@ fn a_record_places_by_zones_only_if_all_founders_can_and_one_has_a_zone() {
 
 /// Runs listening founders with ticks of 100 ms. Returns the ticks until the lowest has a record, or why it has stopped.
 fn listen(count: u64, greeted: Option<NodeId>) -> Result<u64, String> {
-    let mut founders = BTreeMap::new();
+    let mut bootstrappers = BTreeMap::new();
     let mut outputs = VecDeque::new();
     for node in (1..=count).map(NodeId) {
-        let (founder, first) = Founder::listening(start(node, count, None, node.0.into()), 100_000).unwrap();
-        founders.insert(node, founder);
+        let (bootstrapper, first) = Bootstrapper::listening(start(node, count, None, node.0.into()), 100_000).unwrap();
+        bootstrappers.insert(node, bootstrapper);
         outputs.extend(first.into_iter().map(|output| (node, output)));
     }
 
     for ticks in 0..20 {
         while let Some((node, output)) = outputs.pop_front() {
             let (node, next) = match output {
-                FounderOutput::Send { to, message } => (to, founders.get_mut(&to).unwrap().message(node, message)),
-                FounderOutput::Persist(_) => (node, founders.get_mut(&node).unwrap().persisted()),
-                FounderOutput::Waiting(_) => continue,
-                FounderOutput::Founded(_) => return Ok(ticks),
-                FounderOutput::Stop(sentence) => return Err(sentence),
+                BootstrapOutput::Send { to, message } => {
+                    (to, bootstrappers.get_mut(&to).unwrap().message(node, message))
+                }
+                BootstrapOutput::Persist(_) => (node, bootstrappers.get_mut(&node).unwrap().persisted()),
+                BootstrapOutput::Waiting(_) => continue,
+                BootstrapOutput::Bootstrapped(_) => return Ok(ticks),
+                BootstrapOutput::Stop(sentence) => return Err(sentence),
             };
             outputs.extend(next.into_iter().map(|output| (node, output)));
         }
 
-        for (node, founder) in &mut founders {
+        for (node, bootstrapper) in &mut bootstrappers {
             if ticks == 5 && greeted == Some(*node) {
-                founder.greeted_by(ClusterId(7));
+                bootstrapper.greeted_by(ClusterId(7));
             }
-            outputs.extend(founder.tick().into_iter().map(|output| (*node, output)));
+            outputs.extend(bootstrapper.tick().into_iter().map(|output| (*node, output)));
         }
     }
     panic!("the founders have waited for two seconds");
 }
 
 #[test]
-fn listening_founders_wait_briefly_and_stop_if_a_cluster_greets_the_lowest() {
+fn listening_members_wait_briefly_and_stop_if_a_cluster_contacts_the_lowest() {
     assert_eq!(listen(1, None), Ok(15));
     assert_eq!(listen(3, None), Ok(6));
     assert_eq!(listen(3, Some(NodeId(2))), Ok(6), "the others are greeted in any founding");

@@ -2,7 +2,7 @@
 //! disks and network.
 //!
 //! A machine of such a run begins with an empty disk. Its start reads the identity file, opens or creates the log, and
-//! asks the core's `Founder` for the next steps. The founder's messages travel over the simulated network, and its file
+//! asks the core's `Bootstrapper` for the next steps. The founder's messages travel over the simulated network, and its file
 //! is written and synced on the simulated disk. The node begins when the founder reports that the cluster is founded.
 //! `greetings.rs` has the greetings between nodes, `faults.rs` the faults, and `restored_disks.rs` disks that are
 //! replaced by older copies of themselves.
@@ -20,12 +20,12 @@ mod restored_disks;
 pub mod steps;
 
 use kv_core::{
+    bootstrap::{
+        BootstrapMessage, BootstrapOutput, BootstrapParams, BootstrapRecord, Bootstrapper, IDENTITY_PATH,
+        IdentityError, IdentityFile,
+    },
     checkpoint::newest_footers,
     disk::FileDisk,
-    founding::{
-        Founder, FounderOutput, FounderStart, FoundingMessage, FoundingRecord, IDENTITY_PATH, IdentityError,
-        IdentityFile,
-    },
     identity::{Refusal, Starts},
     io::Output,
 };
@@ -52,11 +52,11 @@ const SUPERVISED_MICROS: u64 = 500_000;
 
 /// An event of the founding.
 #[derive(Debug)]
-pub(crate) enum FoundingEvent {
+pub(crate) enum BootstrapEvent {
     /// A tick of a node that is not founded yet.
     Tick { node: usize, start: u64 },
     /// A message arrives.
-    Message { from: usize, to: usize, connection: Connection, message: FoundingMessage },
+    Message { from: usize, to: usize, connection: Connection, message: BootstrapMessage },
     /// A node hears that its greeting was refused.
     Refused { node: usize, start: u64, by: usize, refusal: Refusal },
     /// A fault of the founding begins.
@@ -69,8 +69,8 @@ pub(crate) enum FoundingEvent {
 
 impl Machine {
     /// Whether the process runs and the cluster is not founded yet.
-    pub(crate) fn is_unfounded(&self) -> bool {
-        self.process.is_none() && self.member.as_ref().is_some_and(|member| member.founder.is_some())
+    pub(crate) fn is_bootstrapping(&self) -> bool {
+        self.process.is_none() && self.member.as_ref().is_some_and(|member| member.bootstrapper.is_some())
     }
 
     /// The identity file on the node's disk, synced or not.
@@ -126,7 +126,7 @@ impl Machine {
 
     /// Whether a process runs, founded or not.
     pub(crate) fn runs(&self) -> bool {
-        self.process.is_some() || self.is_unfounded()
+        self.process.is_some() || self.is_bootstrapping()
     }
 
     pub(crate) fn try_open_member(
@@ -148,18 +148,18 @@ impl Machine {
         let is_used = on_disk.is_some();
         let id = self.id();
         let member = self.member.as_mut().expect("a member is opened");
-        let start = FounderStart {
+        let start = BootstrapParams {
             node: id,
             settings: member.otherwise.as_ref().unwrap_or(&member.settings).clone(),
             zone: String::new(),
             weight: 1,
-            level: self.build.min(plan.founders_level()),
+            level: self.build.min(plan.bootstrap_level()),
             on_disk,
             entropy: member.rng.u128(..),
         };
-        let (founder, first) =
-            Founder::new(start).map_err(|error| StartError::Otherwise(error.message().to_owned()))?;
-        member.founder = Some(founder);
+        let (bootstrapper, first) =
+            Bootstrapper::new(start).map_err(|error| StartError::Otherwise(error.message().to_owned()))?;
+        member.bootstrapper = Some(bootstrapper);
 
         let run = member.starts_rng.u64(..);
         member.starts = Starts::start(&mut files, is_used, run).map_err(|error| match error {
@@ -170,12 +170,12 @@ impl Machine {
         let directory = Directory { log, recovered, footers };
         match record {
             Some(record) => {
-                self.found(record);
+                self.adopt_bootstrap_record(record);
                 self.begin(plan, now, directory, outputs).map(Opened::Node)
             }
             None => {
                 member.directory = Some(directory);
-                Ok(Opened::Founding(first))
+                Ok(Opened::Bootstrapping(first))
             }
         }
     }
@@ -200,83 +200,88 @@ impl Machine {
 
 impl World {
     /// Starts the founding on a node: carries out the founder's first outputs, and begins its ticks.
-    pub(crate) fn begin_founding(&mut self, node: usize, start: u64, first: Vec<FounderOutput>) {
-        self.perform_founding(node, first);
-        self.queue.push(self.now, Event::Founding(FoundingEvent::Tick { node, start }));
+    pub(crate) fn begin_bootstrap(&mut self, node: usize, start: u64, first: Vec<BootstrapOutput>) {
+        self.perform_bootstrap_outputs(node, first);
+        self.queue.push(self.now, Event::Bootstrap(BootstrapEvent::Tick { node, start }));
     }
 
-    pub(crate) fn founding_event(&mut self, event: FoundingEvent) {
+    pub(crate) fn bootstrap_event(&mut self, event: BootstrapEvent) {
         match event {
-            FoundingEvent::Tick { node, start } => self.founding_tick(node, start),
-            FoundingEvent::Message { from, to, connection, message } => {
-                self.founding_message(from, to, connection, message);
+            BootstrapEvent::Tick { node, start } => self.bootstrap_tick(node, start),
+            BootstrapEvent::Message { from, to, connection, message } => {
+                self.receive_bootstrap_message(from, to, connection, message);
             }
-            FoundingEvent::Refused { node, start, by, refusal } => self.founding_refused(node, start, by, refusal),
-            FoundingEvent::Fault | FoundingEvent::PutRight { .. } if self.quiet => {}
-            FoundingEvent::Fault => self.founding_fault(),
-            FoundingEvent::PutRight { node } => self.put_right(node),
-            FoundingEvent::Starts(event) => self.starts_event(event),
+            BootstrapEvent::Refused { node, start, by, refusal } => self.bootstrap_refused(node, start, by, refusal),
+            BootstrapEvent::Fault | BootstrapEvent::PutRight { .. } if self.quiet => {}
+            BootstrapEvent::Fault => self.inject_bootstrap_fault(),
+            BootstrapEvent::PutRight { node } => self.put_right(node),
+            BootstrapEvent::Starts(event) => self.starts_event(event),
         }
     }
 
-    fn founding_tick(&mut self, node: usize, start: u64) {
+    fn bootstrap_tick(&mut self, node: usize, start: u64) {
         let machine = &self.machines[node];
-        if machine.start != start || !machine.is_unfounded() {
+        if machine.start != start || !machine.is_bootstrapping() {
             return;
         }
-        if self.put_off(node, Event::Founding(FoundingEvent::Tick { node, start })) {
+        if self.put_off(node, Event::Bootstrap(BootstrapEvent::Tick { node, start })) {
             return;
         }
         let after = self.machines[node].clock.to_simulated(self.plan.settings.tick_micros);
-        self.queue.push(self.now + after, Event::Founding(FoundingEvent::Tick { node, start }));
-        self.with_founder(node, Founder::tick);
+        self.queue.push(self.now + after, Event::Bootstrap(BootstrapEvent::Tick { node, start }));
+        self.with_bootstrapper(node, Bootstrapper::tick);
     }
 
-    pub(crate) fn with_founder(&mut self, node: usize, call: impl FnOnce(&mut Founder) -> Vec<FounderOutput>) {
-        let founder = self.machines[node].member.as_mut().and_then(|member| member.founder.as_mut());
-        if let Some(founder) = founder {
-            let outputs = call(founder);
-            self.perform_founding(node, outputs);
+    pub(crate) fn with_bootstrapper(
+        &mut self,
+        node: usize,
+        call: impl FnOnce(&mut Bootstrapper) -> Vec<BootstrapOutput>,
+    ) {
+        let bootstrapper = self.machines[node].member.as_mut().and_then(|member| member.bootstrapper.as_mut());
+        if let Some(bootstrapper) = bootstrapper {
+            let outputs = call(bootstrapper);
+            self.perform_bootstrap_outputs(node, outputs);
         }
     }
 
     /// Carries out the founder's outputs in their order, as the shell does.
-    fn perform_founding(&mut self, node: usize, mut outputs: Vec<FounderOutput>) {
+    fn perform_bootstrap_outputs(&mut self, node: usize, mut outputs: Vec<BootstrapOutput>) {
         while !outputs.is_empty() {
             for output in std::mem::take(&mut outputs) {
                 match output {
-                    FounderOutput::Send { to, message } => self.send_founding(node, to, message),
-                    FounderOutput::Persist(file) => {
+                    BootstrapOutput::Send { to, message } => self.send_bootstrap_message(node, to, message),
+                    BootstrapOutput::Persist(file) => {
                         if let Err(reason) = self.machines[node].store(&file) {
                             return self.fail_stop(node, &reason);
                         }
                         self.trace.note([self.now, node as u64, file.incarnation.0 as u64]);
                         self.trace.tell(self.now, || format!("n{} is {}", node + 1, told(&file)));
                         self.check_one_record();
-                        let founder = self.machines[node].member.as_mut().and_then(|member| member.founder.as_mut());
-                        outputs.extend(founder.map(Founder::persisted).unwrap_or_default());
+                        let bootstrapper =
+                            self.machines[node].member.as_mut().and_then(|member| member.bootstrapper.as_mut());
+                        outputs.extend(bootstrapper.map(Bootstrapper::persisted).unwrap_or_default());
                     }
-                    FounderOutput::Founded(record) => self.founded(node, record),
-                    FounderOutput::Waiting(reason) => {
+                    BootstrapOutput::Bootstrapped(record) => self.finish_bootstrap(node, record),
+                    BootstrapOutput::Waiting(reason) => {
                         self.trace.tell(self.now, || format!("n{} is {reason}", node + 1));
                         let member = self.machines[node].member.as_mut().expect("it has a founder");
                         member.waits_for = Some(reason);
                     }
-                    FounderOutput::Stop(sentence) => return self.end_by_itself(node, sentence),
+                    BootstrapOutput::Stop(sentence) => return self.end_by_itself(node, sentence),
                 }
             }
         }
     }
 
     /// Starts the node, now that the record is on its disk.
-    fn founded(&mut self, node: usize, record: FoundingRecord) {
+    fn finish_bootstrap(&mut self, node: usize, record: BootstrapRecord) {
         let start = self.machines[node].start;
         let Some(directory) = self.machines[node].member.as_mut().and_then(|member| member.directory.take()) else {
             return;
         };
         self.trace.tell(self.now, || format!("n{} is founded in cluster {}", node + 1, record.cluster_id()));
         self.check_record(node, &record);
-        self.machines[node].found(record);
+        self.machines[node].adopt_bootstrap_record(record);
         let mut outputs = Vec::new();
         match self.machines[node].begin(&self.plan, self.now, directory, &mut outputs) {
             Ok(recovered) => self.up(node, start, &recovered, &mut outputs),
