@@ -64,7 +64,7 @@ impl Node {
             Input::MemoryBudget { bytes } => self.upkeep.set_memory_budget(bytes),
             Input::Busy { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
-            Input::StandAside(stands_aside) => pressure.stand_aside(stands_aside),
+            Input::DeclineLeadership(stands_aside) => pressure.set_declines_leadership(stands_aside),
             Input::RelieveLog(shards) => {
                 let cx = &mut self.surroundings.lend(outputs);
                 for shard in shards {
@@ -79,7 +79,7 @@ impl Node {
                 self.claims.claimed(&by, is_paused, &mut self.peers, &mut self.replicas, self.surroundings.view());
             }
             Input::HoldLevel(is_held) => self.levels.hold(is_held),
-            Input::HandOver => {
+            Input::PrepareToStop => {
                 pressure.stop();
                 self.replicas.wake_all(Replica::prepare_to_stop);
             }

@@ -187,7 +187,7 @@ impl Node {
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.coordinator.is_idle()
-            && !self.replicas.iter().any(|replica| replica.has_to_hand_over() || replica.has_uncommitted_async())
+            && !self.replicas.iter().any(|replica| replica.needs_leader_transfer() || replica.has_uncommitted_async())
     }
 
     /// The first of the node's shards whose replica has not applied yet what was committed when the node came back, or

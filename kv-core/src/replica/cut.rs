@@ -48,7 +48,7 @@ impl Replica {
         let state = self.pinnable_state().ok()?;
         let is_ready = self.leads()
             && state.applied().1 == self.term()
-            && !self.consensus.is_handing_over()
+            && !self.consensus.is_transferring_leadership()
             && backup.map_or(state.arc().is_some(), |id| self.awaits_cut_of(id));
         is_ready.then(|| ReadyLeader { shard: self.shard(), term: self.term(), arc: state.arc() })
     }

@@ -157,7 +157,7 @@ impl Replica {
         self.machine.tick_clock(&self.consensus, cx);
         self.queue_due(cx);
         let time = expiry::keeps_time(&self.consensus, &self.machine).then(|| self.machine.time(cx));
-        self.consensus.note_before_hand_over(time);
+        self.consensus.set_time_at_transfer(time);
     }
 
     fn queue_due(&mut self, cx: &mut Context<'_>) {
@@ -196,7 +196,7 @@ impl Replica {
             // raft starts a hand-over only when all proposed writes are answered. A leader that is deposed sooner could
             // only call their outcome unknown.
             if self.consensus.has_successor() && self.requests.first_awaited().is_none() {
-                self.consensus.start_transfer();
+                self.consensus.start_raft_transfer();
             }
 
             if self.search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {

@@ -183,8 +183,8 @@ impl Replica {
 
     /// Whether this replica leads and may still find another that takes the leadership, or has to note the shard's
     /// time.
-    pub(crate) fn has_to_hand_over(&self) -> bool {
-        self.consensus.has_to_hand_over()
+    pub(crate) fn needs_leader_transfer(&self) -> bool {
+        self.consensus.needs_leader_transfer()
             || (self.requests.is_expiring() && expiry::notes_time_before_stop(&self.consensus, &self.machine))
     }
 

@@ -98,10 +98,10 @@ pub enum Input {
     /// changed.
     Describe(NodeDescription),
     /// The node is about to stop. It must hand over all leaderships, and accept no new requests.
-    HandOver,
+    PrepareToStop,
     /// Whether the node fails its clients, as with an expired certificate or lost files. Meanwhile it votes and serves
     /// its open connections, but leads only where no other node will.
-    StandAside(bool),
+    DeclineLeadership(bool),
     /// The log must [give up segments](crate::log::Log::vacate) in which these shards still have entries.
     RelieveLog(Vec<ShardId>),
     /// A node that asks to join wants to replace the member at its address.

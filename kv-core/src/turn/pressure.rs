@@ -40,7 +40,7 @@ pub(crate) struct WritePressure {
     overdrawn_bytes: Cell<Option<usize>>,
     is_stopping: bool,
     /// No client can connect to the node: it gives leaderships away, but takes writes while it has them.
-    stands_aside: bool,
+    declines_leadership: bool,
     /// Its partners find the node slow: it gives leaderships away, but takes writes while it has them.
     is_slow: bool,
     /// Bytes of the memtables of all shards, as of the start of the turn.
@@ -141,7 +141,7 @@ impl WritePressure {
                 "the shard's leadership is being handed over or a backup begins, and enough writes wait already";
             return Err(Error::overloaded(message, RETRY_SOON_MS));
         }
-        if self.is_leaving() {
+        if self.must_transfer_immediately() {
             point!(RefusedForLeaving);
             return Err(Error::not_applied(ErrorKind::NoQuorum, "the node is handing its leaderships over")
                 .with(|detail| detail.retry_after_ms = Some(RETRY_SOON_MS)));
@@ -260,8 +260,8 @@ impl WritePressure {
     }
 
     /// Notes whether clients are unable to connect to the node.
-    pub(crate) fn stand_aside(&mut self, stands_aside: bool) {
-        self.stands_aside = stands_aside;
+    pub(crate) fn set_declines_leadership(&mut self, declines_leadership: bool) {
+        self.declines_leadership = declines_leadership;
     }
 
     /// Notes whether the node is slow. Returns whether that is new.
@@ -281,7 +281,7 @@ impl WritePressure {
 
     /// Whether the node takes no writes, or no new clients. That is worse than being slow.
     pub(crate) fn is_troubled(&self) -> bool {
-        self.is_leaving() || self.stands_aside || self.is_disk_full() || self.is_log_full
+        self.must_transfer_immediately() || self.declines_leadership || self.is_disk_full() || self.is_log_full
     }
 
     /// Whether quiescent replicas may stay so: none has to hand its leadership over, or to make a checkpoint. A slow
@@ -291,7 +291,7 @@ impl WritePressure {
     }
 
     /// Whether the node gives its leaderships away without delay: it is about to stop, or its log is stalled.
-    pub(crate) fn is_leaving(&self) -> bool {
+    pub(crate) fn must_transfer_immediately(&self) -> bool {
         self.is_stopping || self.is_log_stalled
     }
 
@@ -327,8 +327,8 @@ impl WritePressure {
         self.is_slow
     }
 
-    pub(crate) fn stands_aside(&self) -> bool {
-        self.stands_aside
+    pub(crate) fn declines_leadership(&self) -> bool {
+        self.declines_leadership
     }
 
     pub(crate) fn sessions_bytes(&self) -> usize {

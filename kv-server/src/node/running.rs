@@ -34,7 +34,7 @@ use crate::{
 /// How long a shutdown waits for the repair of lost files.
 const REPAIR_WAIT: Duration = Duration::from_secs(4);
 /// How long it waits until the leaderships are transferred.
-const HAND_OVER_WAIT: Duration = Duration::from_secs(5);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it then waits for open calls, including those that it has forwarded. After that they are aborted.
 const CALLS_WAIT: Duration = Duration::from_secs(5);
 /// Pause between two looks at the streams of other nodes meanwhile.
@@ -181,8 +181,8 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     let _or_it_fails_below = timeout(REPAIR_WAIT, until_repaired(&shared.guard)).await;
 
     // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.
-    shared.inbox.hand_over();
-    if timeout(HAND_OVER_WAIT, shared.lifecycle.until_idle()).await.is_err() {
+    shared.inbox.transfer_leadership();
+    if timeout(LEADER_TRANSFER_TIMEOUT, shared.lifecycle.until_idle()).await.is_err() {
         tracing::warn!("not all leaderships could be handed over in time");
     }
 

@@ -215,9 +215,9 @@ impl Inbox {
     }
 
     /// Has the core hand its leaderships over, because the node stops.
-    pub(crate) fn hand_over(&self) {
+    pub(crate) fn transfer_leadership(&self) {
         self.is_stopping.store(true, Ordering::Relaxed);
-        self.push(Event::Input(Input::HandOver));
+        self.push(Event::Input(Input::PrepareToStop));
     }
 
     /// The error for a request that finds the queue full.
@@ -306,7 +306,7 @@ mod tests {
     fn a_node_that_stops_sends_callers_elsewhere_instead_of_making_them_wait() {
         let inbox = Inbox::default();
         assert_eq!(inbox.overloaded().kind(), ErrorKind::Overloaded);
-        inbox.hand_over();
+        inbox.transfer_leadership();
         assert_eq!(inbox.overloaded(), stopping());
         assert_eq!(inbox.for_caller(Error::overloaded("too much is proposed", 20)), stopping());
         assert_eq!(inbox.for_caller(Error::invalid("wrong")), Error::invalid("wrong"));

@@ -68,6 +68,6 @@ impl Admin {
     /// Hands the leadership of a shard to a node that has a replica of it, and makes it the preferred leader. In a
     /// cluster whose members can't change yet, the preferred leader stays, and takes the leadership back after a while.
     pub fn transfer_leadership(&self, shard: ShardId, to: NodeId) -> Order {
-        Order::new(self, Request::Lead { shard, to })
+        Order::new(self, Request::TransferLeadership { shard, to })
     }
 }

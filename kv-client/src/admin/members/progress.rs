@@ -137,7 +137,7 @@ impl Following {
                 let is_done = is_cut && shard.splits_into.is_none();
                 (is_done, if is_done { Vec::new() } else { vec![step(shard)] })
             }
-            Goal::Led(shard, to) => led(layout.known_shard(shard)?, to),
+            Goal::Led(shard, to) => leader_transfer_progress(layout.known_shard(shard)?, to),
         };
 
         // The total only grows, so `done` can't underflow when more shards come to have a step.
@@ -172,7 +172,7 @@ impl Following {
     }
 }
 
-fn led(shard: &Shard, to: NodeId) -> (bool, Vec<Step>) {
+fn leader_transfer_progress(shard: &Shard, to: NodeId) -> (bool, Vec<Step>) {
     let reason = match shard.leader {
         Some(leader) if leader == to => return (true, Vec::new()),
         Some(from) => Reason::HandingOver { from, to },

@@ -38,7 +38,7 @@ pub(crate) enum Request {
     Move { shard: ShardId, from: NodeId, to: NodeId },
     Place { shard: ShardId, nodes: Vec<NodeId> },
     Split(ShardId),
-    Lead { shard: ShardId, to: NodeId },
+    TransferLeadership { shard: ShardId, to: NodeId },
 }
 
 impl Request {
@@ -63,11 +63,11 @@ impl Submitter<'_> {
     pub(crate) async fn submit(&self, what: &Request) -> Result<Goal> {
         let layout = ask_all(self.cluster).await?.layout;
         // Every version hands leaderships over.
-        if !matches!(what, Request::Lead { .. }) {
+        if !matches!(what, Request::TransferLeadership { .. }) {
             layout.check_level()?;
         }
         self.give_by(&layout, what).await.map_err(|error| {
-            if !error.is_transient() || layout.can_change() || matches!(what, Request::Lead { .. }) {
+            if !error.is_transient() || layout.can_change() || matches!(what, Request::TransferLeadership { .. }) {
                 return error;
             }
             let cause = "the nodes have not agreed on their version yet, which takes a minute after an upgrade";
@@ -103,7 +103,7 @@ impl Submitter<'_> {
             }
 
             Request::Split(shard) => self.split(layout.known_shard(*shard)?).await,
-            Request::Lead { shard, to } => self.lead(layout, *shard, *to).await,
+            Request::TransferLeadership { shard, to } => self.transfer_leadership(layout, *shard, *to).await,
         }
     }
 
@@ -224,7 +224,7 @@ impl Submitter<'_> {
 
     /// Hands a leadership over, and makes the node the preferred leader: the others would give the leadership back to the
     /// present one. In a cluster of an older version that can't be changed.
-    async fn lead(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Goal> {
+    async fn transfer_leadership(&self, layout: &Layout, shard: ShardId, to: NodeId) -> Result<Goal> {
         let known = layout.known_shard(shard)?;
         let standing = layout.member(to)?.standing;
         if !known.nodes().contains(&to) || !known.planned_nodes().contains(&to) {
@@ -244,7 +244,7 @@ impl Submitter<'_> {
             let can_mark = layout.level >= Level::LEADER_PLACEMENT.0 && layout.known_shard(shard)?.reason.is_none();
             self.plan(layout, shard, can_mark, to_first).await?;
         }
-        self.send(&AdminOperation::Lead { shard, to }).await?;
+        self.send(&AdminOperation::TransferLeadership { shard, to }).await?;
         Ok(Goal::Led(shard, to))
     }
 }

@@ -34,7 +34,7 @@ pub(crate) enum AdminOperation {
     /// Lets the cluster change by itself.
     Accept,
     /// Hands the leadership of a shard to a node.
-    Lead { shard: ShardId, to: NodeId },
+    TransferLeadership { shard: ShardId, to: NodeId },
 }
 
 impl AdminOperation {
@@ -42,7 +42,7 @@ impl AdminOperation {
     fn shard(&self) -> ShardId {
         match self {
             Self::Stand { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
-            Self::Lead { shard, .. } => *shard,
+            Self::TransferLeadership { shard, .. } => *shard,
         }
     }
 
@@ -73,7 +73,7 @@ impl AdminOperation {
             Self::Accept => {
                 client.accept_plan(request(dialer, v1::AcceptPlanRequest::default(), until)).await.map(drop)
             }
-            Self::Lead { shard, to } => {
+            Self::TransferLeadership { shard, to } => {
                 let message = v1::TransferLeaderRequest { shard: shard.0, to: to.0 };
                 client.transfer_leader(request(dialer, message, until)).await.map(drop)
             }

@@ -266,7 +266,7 @@ impl Pings {
         let syncs = self.medians(Partner::sync_micros);
         let round_trips = self.medians(Partner::round_trip_micros);
         let is_unfit = cx.pressure.is_troubled() || self.slowness.reason().is_some();
-        let takes_entries = !cx.pressure.is_leaving() && !cx.pressure.is_log_full();
+        let takes_entries = !cx.pressure.must_transfer_immediately() && !cx.pressure.is_log_full();
 
         // Each partner may lead a shard of this node, and so may the node itself.
         let share_bytes = cx.pressure.disk.bytes_for_timers() / (self.partners.len() as u64 + 1);

@@ -96,7 +96,7 @@ fn a_pause_of_half_a_lease_or_a_clock_that_goes_back_ends_it() {
 }
 
 #[test]
-fn a_hand_over_waits_for_no_promise() {
+fn a_leader_transfer_waits_for_no_promise() {
     let mut leased = Leased::start();
     leased.reads_by_lease();
     let to = leased.follower();
@@ -106,7 +106,7 @@ fn a_hand_over_waits_for_no_promise() {
 }
 
 #[test]
-fn a_hand_over_that_is_given_up_leaves_the_term_without_leases() {
+fn an_aborted_leader_transfer_leaves_the_term_without_leases() {
     let mut leased = Leased::start();
     let to = leased.follower();
     leased.cluster.hooks.deaf = Some(to);

@@ -255,7 +255,7 @@ fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
         let coordinator = scene.coordinator;
         scene.cluster.delay(picks);
         let id = scene.begin(Some("new"));
-        scene.cluster.give(coordinator, Input::HandOver);
+        scene.cluster.give(coordinator, Input::PrepareToStop);
         scene.cluster.run_ticks(8);
         let node = &scene.cluster.nodes[&coordinator];
         assert!(node.status().shards.iter().all(|shard| shard.role != Role::Leader), "it has handed all over");

@@ -39,7 +39,7 @@ mod cut;
 mod expiry;
 mod fetches;
 mod full_disk;
-mod hand_over;
+mod leader_transfer;
 mod leases;
 mod locks;
 mod lost_hard_state;
@@ -205,7 +205,7 @@ fn what_a_node_queues_for_itself_answers_nobody_when_the_leadership_goes() {
 }
 
 #[test]
-fn leadership_is_handed_over_on_request_and_comes_back_to_the_preferred_leader() {
+fn leadership_is_transferred_on_request_and_comes_back_to_the_preferred_leader() {
     let mut cluster = Cluster::start(3, 2, &Settings { hand_over_ticks: 20, ..Settings::default() });
     let shard = ShardId(1);
     let preferred = cluster.leader(shard);
@@ -303,7 +303,7 @@ fn what_can_not_be_served_is_refused_with_the_reason() {
 }
 
 #[test]
-fn what_waits_for_a_hand_over_to_end_is_bounded_in_bytes() {
+fn requests_queued_during_a_leader_transfer_are_bounded_in_bytes() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
     let silent = *cluster.nodes.keys().find(|node| **node != leader).unwrap();

@@ -83,7 +83,7 @@ fn the_oldest_writes_stop_waiting_when_too_many_bytes_wait() {
 
 #[test]
 fn no_write_waits_on_a_full_disk_or_before_a_stop() {
-    for trouble in [Input::DiskFree { bytes: 0 }, Input::HandOver] {
+    for trouble in [Input::DiskFree { bytes: 0 }, Input::PrepareToStop] {
         let mut cluster = full_node();
         let write = put_a_new_key(&mut cluster);
         cluster.settle();

@@ -5,7 +5,7 @@ use super::*;
 
 fn stop(cluster: &mut Cluster, nodes: &[NodeId]) {
     for node in nodes {
-        cluster.inputs.get_mut(node).unwrap().push(Input::HandOver);
+        cluster.inputs.get_mut(node).unwrap().push(Input::PrepareToStop);
     }
     cluster.settle();
 }
@@ -70,7 +70,7 @@ fn a_follower_that_stops_does_not_campaign_when_its_leader_is_gone() {
 
 fn stand_aside(cluster: &mut Cluster, nodes: &[NodeId], stands_aside: bool) {
     for node in nodes {
-        cluster.inputs.get_mut(node).unwrap().push(Input::StandAside(stands_aside));
+        cluster.inputs.get_mut(node).unwrap().push(Input::DeclineLeadership(stands_aside));
     }
     cluster.settle();
 }

@@ -152,7 +152,7 @@ impl Heartbeats {
         if !consensus.is_idle()
             || consensus.waits_for_log()
             || !consensus.campaigns.is_quiescent()
-            || !consensus.hand_overs.is_quiescent()
+            || !consensus.transfers.is_quiescent()
             || !consensus.catch_up.is_quiescent(consensus.commit())
             || !consensus.election.has_drawn(raft.state, raft.term)
             || raft.raft_log.last_index() != raft.raft_log.committed
@@ -224,7 +224,7 @@ impl Heartbeats {
             consensus.raft.raft.election_elapsed = usize::try_from(self.elapsed_ticks).unwrap_or(usize::MAX / 2);
         }
 
-        consensus.hand_overs.pass(self.ticks, self.leads);
+        consensus.transfers.pass(self.ticks, self.leads);
         debug_assert_eq!(
             (consensus.leads(), consensus.term()),
             (self.leads, self.term),
@@ -240,7 +240,7 @@ fn leads_quiescent_followers(consensus: &Consensus, cx: &Context<'_>) -> bool {
     // raft sends an append when a follower that lags answers a heartbeat, and the stand-in can't do that. So every
     // follower must have the whole log.
     let last = raft.raft_log.last_index();
-    !consensus.is_handing_over()
+    !consensus.is_transferring_leadership()
         && !consensus.configuration.is_joint()
         && !cx.map.map().members.plans.contains_key(&consensus.shard)
         && consensus.preferred_leader(cx).is_none_or(|preferred| preferred == consensus.id)

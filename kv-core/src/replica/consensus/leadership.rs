@@ -61,7 +61,7 @@ impl Consensus {
     /// A replica that leads offers the leadership to the others in turn, and gives up once all have had an offer.
     pub(crate) fn prepare_to_stop(&mut self) {
         self.leadership.is_stopping = true;
-        self.hand_overs.offer_to_all_again();
+        self.transfers.reset_offers();
     }
 
     /// One tick of the logical clock. `applied` is the last index applied, if the replica has a proven state;
@@ -72,7 +72,7 @@ impl Consensus {
 
         // raft draws its own timeout at each change of role or term, from a generator that no seed controls. So ours is
         // set before every tick. A replica that could not serve gets a longer one, and lets the others campaign first.
-        let can_serve = applied.is_some() && !cx.pressure.stands_aside() && !cx.pressure.is_slow();
+        let can_serve = applied.is_some() && !cx.pressure.declines_leadership() && !cx.pressure.is_slow();
         let eagerness = self.eagerness(can_serve, cx.steady);
         let timeout = self.election.timeout(role, term, eagerness);
         self.raft.raft.set_randomized_election_timeout(timeout);
@@ -102,9 +102,9 @@ impl Consensus {
 
         let is_fit = applied.is_some() && !cx.pressure.is_troubled();
         let leads = self.leads();
-        self.hand_overs.note_fitness(is_fit, leads, cx.settings.election_ticks);
+        self.transfers.note_fitness(is_fit, leads, cx.settings.election_ticks);
         if leads {
-            self.seek_fit_leader(applied.is_some(), cx);
+            self.maybe_transfer_leadership(applied.is_some(), cx);
         }
     }
 
@@ -153,13 +153,15 @@ impl Consensus {
 
         // raft obeys `TimeoutNow` at once, whatever its election timeout is. A replica that must not lead therefore
         // drops the message, and the old leader goes on when the transfer times out.
-        if message.kind == RaftMessageKind::TimeoutNow && (self.leadership.is_stopping || cx.pressure.stands_aside()) {
-            point!(HandOverRefused);
+        if message.kind == RaftMessageKind::TimeoutNow
+            && (self.leadership.is_stopping || cx.pressure.declines_leadership())
+        {
+            point!(LeaderTransferRefused);
             return Ok(());
         }
 
         if message.kind == RaftMessageKind::TimeoutNow {
-            self.stall.note_hand_over();
+            self.stall.record_leader_transfer();
         }
 
         // The leader may be answering reads under a lease that rests on this replica's promise to elect no other.
@@ -212,7 +214,7 @@ impl Consensus {
         let is_new_role_or_term = (before.leads, before.term) != (now.leads, now.term);
         if is_new_role_or_term {
             point!(LeaderHeardNoMajority if before.leads && !now.leads && before.term == now.term);
-            self.hand_overs.begin_role(now.leads);
+            self.transfers.begin_role(now.leads);
         }
         Some(RoleChange { led_before: before.leads, leads: now.leads, is_new_role_or_term })
     }

@@ -63,7 +63,7 @@ pub(crate) enum NextStep {
     /// Propose this step.
     Propose(ConfigurationStep),
     /// Hand the leadership to one of these replicas first.
-    HandOver(Vec<ReplicaId>),
+    TransferLeadership(Vec<ReplicaId>),
     /// Wait for these replicas to answer, or to catch up.
     Wait(Vec<ReplicaId>),
 }
@@ -80,7 +80,7 @@ pub(crate) fn next_step(
     if !configuration.voters.contains(&leader) {
         let (ready, others): (Vec<_>, Vec<_>) =
             configuration.voters.iter().copied().partition(|voter| is_ready(*voter));
-        return if ready.is_empty() { NextStep::Wait(others) } else { NextStep::HandOver(ready) };
+        return if ready.is_empty() { NextStep::Wait(others) } else { NextStep::TransferLeadership(ready) };
     }
 
     // A joint configuration must end before the next change, even if the plan has been replaced or is gone.
@@ -202,7 +202,7 @@ impl Consensus {
         }
 
         // Until a leader has committed an entry of its term, a change of an earlier leader may still be undecided.
-        if !self.leads() || !has_state || self.is_handing_over() || !self.has_committed_in_term() {
+        if !self.leads() || !has_state || self.is_transferring_leadership() || !self.has_committed_in_term() {
             return false;
         }
 
@@ -243,11 +243,11 @@ impl Consensus {
                 let number = plan.map_or(self.configuration.plan, |plan| plan.number);
                 self.propose_change(&ConfigurationChange { plan: number, step });
             }
-            NextStep::HandOver(mut ready) => {
+            NextStep::TransferLeadership(mut ready) => {
                 if self.waits_for_new_voters() {
                     return false;
                 }
-                point!(HandOverToLeaveTheGroup);
+                point!(LeaderTransferToLeaveGroup);
 
                 // A voter on a fit node is preferred. The choice rotates, so that one that declines is not asked for
                 // ever.
@@ -415,7 +415,7 @@ mod tests {
                     assert!(live(&configuration.voters), "{configuration:?}");
                     assert!(!configuration.is_joint() || live(&configuration.voters_outgoing), "{configuration:?}");
                 }
-                NextStep::HandOver(ready) => {
+                NextStep::TransferLeadership(ready) => {
                     steps.push(format!("leader {}", ready[0]));
                     leader = ready[0];
                 }
@@ -433,18 +433,18 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_that_has_to_go_hands_over_first() {
+    fn a_departing_leader_transfers_leadership_first() {
         let (after, steps) = carry_out(configuration(&[1], &[]), &plan(&[2, 3, 4]), &[]);
         assert_eq!(after.voters, ids(&[2, 3, 4]));
         assert!(steps.contains(&"leader 2".to_owned()), "{steps:?}");
     }
 
     #[test]
-    fn a_leader_without_a_vote_hands_over_and_never_removes_itself() {
+    fn a_leader_without_a_vote_transfers_leadership_and_never_removes_itself() {
         let group = configuration(&[1, 2], &[3]);
         let next = |plan: Option<&Plan>| next_step(&group, plan, ReplicaId(3), |replica| replica != ReplicaId(1));
-        assert_eq!(next(Some(&plan(&[1, 2]))), NextStep::HandOver(ids(&[2])));
-        assert_eq!(next(None), NextStep::HandOver(ids(&[2])));
+        assert_eq!(next(Some(&plan(&[1, 2]))), NextStep::TransferLeadership(ids(&[2])));
+        assert_eq!(next(None), NextStep::TransferLeadership(ids(&[2])));
     }
 
     #[test]

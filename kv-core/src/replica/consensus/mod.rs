@@ -8,7 +8,7 @@
 //!
 //! - [`leadership`] gives raft ticks and messages, and reports changes of role.
 //! - [`campaigns`] begins elections that don't wait for a timeout.
-//! - [`hand_over`] gives the leadership to the replica that should have it.
+//! - [`leader_transfer`] gives the leadership to the replica that should have it.
 //! - [`stall`] ends a leadership in which nothing is committed.
 //! - [`ready`] writes, syncs and sends what raft has produced. **Start there**: it explains the order that safety
 //!   needs.
@@ -25,8 +25,8 @@ mod catch_up;
 mod convert;
 mod election;
 mod followers;
-mod hand_over;
 pub(crate) mod heartbeats;
+mod leader_transfer;
 mod leadership;
 mod log;
 mod members;
@@ -45,7 +45,7 @@ use self::{
     convert::{entry_from_raft, entry_to_raft},
     election::ElectionClock,
     followers::Followers,
-    hand_over::HandOvers,
+    leader_transfer::LeaderTransferState,
     leadership::Leadership,
     members::PlanProgress,
     promise::Promise,
@@ -87,7 +87,7 @@ pub(crate) struct Consensus {
     snapshot: Option<SteppedSnapshot>,
     leadership: Leadership,
     campaigns: Campaigns,
-    hand_overs: HandOvers,
+    transfers: LeaderTransferState,
     stall: Stall,
     promise: Promise,
     followers: Followers,
@@ -185,7 +185,7 @@ impl Consensus {
             snapshot: None,
             leadership: Leadership::default(),
             campaigns: Campaigns::default(),
-            hand_overs: HandOvers::default(),
+            transfers: LeaderTransferState::default(),
             stall: Stall::default(),
             promise: Promise::at_start(settings),
             followers: Followers::default(),
@@ -279,7 +279,7 @@ impl Consensus {
     }
 
     /// Whether this leader is handing its leadership over. It proposes nothing meanwhile.
-    pub(crate) fn is_handing_over(&self) -> bool {
+    pub(crate) fn is_transferring_leadership(&self) -> bool {
         self.has_successor() || self.raft.raft.lead_transferee.is_some()
     }
 
@@ -322,7 +322,10 @@ impl Consensus {
     /// # Errors
     /// If too much is uncommitted already.
     pub(crate) fn propose(&mut self, data: bytes::Bytes) -> Result<LogIndex, TooMuchUncommitted> {
-        debug_assert!(self.leads() && !self.is_handing_over(), "raft takes proposals only from a leader that stays");
+        debug_assert!(
+            self.leads() && !self.is_transferring_leadership(),
+            "raft takes proposals only from a leader that stays"
+        );
         let entry = eraftpb::Entry { data, ..Default::default() };
         let mut message = eraftpb::Message { from: self.id.0, ..Default::default() };
         message.set_msg_type(eraftpb::MessageType::MsgPropose);
@@ -388,7 +391,10 @@ impl Consensus {
     /// Whether the voters' promises protect this leader from an election.
     pub(crate) fn may_trust_promises(&self) -> bool {
         let has_given_up = self.promise.has_given_up_leases(self.term());
-        assert!(has_given_up || !self.is_handing_over(), "a leader gives up its leases before it hands over");
+        assert!(
+            has_given_up || !self.is_transferring_leadership(),
+            "a leader gives up its leases before it hands over"
+        );
         !has_given_up
     }
 

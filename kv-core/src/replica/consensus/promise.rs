@@ -25,13 +25,13 @@ pub(super) struct Promise {
     /// The end of the last promise, on the node's steady clock.
     until: Time,
     /// The last term in which this replica began to hand its leadership over.
-    handed_over_in: Option<Term>,
+    transfer_term: Option<Term>,
 }
 
 impl Promise {
     /// The steady clock begins at zero with each start of the node.
     pub(super) fn at_start(settings: &Settings) -> Self {
-        Self { until: Time(settings.promise_micros()), handed_over_in: None }
+        Self { until: Time(settings.promise_micros()), transfer_term: None }
     }
 
     /// Promises to help to elect nobody before this time of the steady clock.
@@ -59,10 +59,10 @@ impl Promise {
 
     /// Ends this leader's leases for the rest of its term. Called before raft hears of a hand-over.
     pub(super) fn give_up_leases(&mut self, term: Term) {
-        self.handed_over_in = Some(term);
+        self.transfer_term = Some(term);
     }
 
     pub(super) fn has_given_up_leases(&self, term: Term) -> bool {
-        self.handed_over_in == Some(term)
+        self.transfer_term == Some(term)
     }
 }

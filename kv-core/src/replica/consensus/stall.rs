@@ -44,7 +44,7 @@ impl Stall {
     }
 
     /// A leader that hands over to this replica was not stuck, so the links are not all slow.
-    pub(super) fn note_hand_over(&mut self) {
+    pub(super) fn record_leader_transfer(&mut self) {
         self.doublings = 0;
     }
 

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn a_first_election_a_false_alarm_and_a_hand_over_do_not_count() {
+    fn a_first_election_a_false_alarm_and_a_leader_transfer_do_not_count() {
         assert!(counted(&[(0, None), (1, Some(2)), (1, None), (1, Some(2)), (2, None), (2, Some(3))]).is_empty());
     }
 }

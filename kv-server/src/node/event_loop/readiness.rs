@@ -26,13 +26,13 @@ pub(super) struct Readiness {
     /// Ticks for which the node has been ready.
     ticks_ready: u32,
     /// Whether the core was told to leave the leaderships to others.
-    stands_aside: bool,
+    declines_leadership: bool,
 }
 
 impl Readiness {
     /// A node that begins as a member now.
     pub(super) fn new(now: Time) -> Self {
-        Self { has_been_ready: false, began: now, ticks_ready: 0, stands_aside: false }
+        Self { has_been_ready: false, began: now, ticks_ready: 0, declines_leadership: false }
     }
 
     /// Publishes whether the node is ready. Returns an input for the core if it should no longer lead, or may again.
@@ -62,9 +62,9 @@ impl Readiness {
         // leaderships to nodes that serve them.
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.why_refused());
         let unfit = shared.guard.unrepaired().or(uncertified);
-        let stood_aside = std::mem::replace(&mut self.stands_aside, unfit.is_some());
+        let declined_leadership = std::mem::replace(&mut self.declines_leadership, unfit.is_some());
         shared.lifecycle.set_unready(unfit.or(uncalled).or(unready));
-        (stood_aside != self.stands_aside).then_some(Input::StandAside(self.stands_aside))
+        (declined_leadership != self.declines_leadership).then_some(Input::DeclineLeadership(self.declines_leadership))
     }
 
     /// Why the node is not ready; `None` if it is. `lagging` is a shard whose replica here has not caught up.

@@ -394,7 +394,7 @@ fn happen(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             cluster.crash(node);
         }
         "free" => cluster.host(node).give(Input::DiskFree { bytes: number(words, 2)? }),
-        _ => cluster.host(node).give(Input::HandOver),
+        _ => cluster.host(node).give(Input::PrepareToStop),
     }
     Ok(())
 }

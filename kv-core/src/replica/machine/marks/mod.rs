@@ -446,7 +446,7 @@ impl Marks {
     pub(super) fn seek(&mut self, is_full: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         if consensus.leads() {
             // Unless memory forces it, the next mark waits for the slow replicas, or they would skip every other one.
-            let may_propose = !consensus.is_handing_over()
+            let may_propose = !consensus.is_transferring_leadership()
                 && !self.is_paused
                 && self.outstanding_ticks.is_none()
                 && self.since_mark_ticks >= PAUSE_TICKS

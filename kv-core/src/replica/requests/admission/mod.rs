@@ -135,7 +135,7 @@ impl Requests {
                 }
             }
             Operation::TransferLeader { to } => {
-                let result = self.hand_over(to, consensus, cx);
+                let result = self.transfer_leadership(to, consensus, cx);
                 cx.reply(id, result);
             }
         }
@@ -307,10 +307,10 @@ impl Requests {
     }
 
     /// Begins to hand the leadership to a node.
-    fn hand_over(&self, to: NodeId, consensus: &mut Consensus, cx: &Context<'_>) -> Result<Answer, Error> {
+    fn transfer_leadership(&self, to: NodeId, consensus: &mut Consensus, cx: &Context<'_>) -> Result<Answer, Error> {
         if !consensus.leads() {
             Err(not_leading(consensus, cx))
-        } else if consensus.hand_to(to) {
+        } else if consensus.transfer_to_node(to) {
             Ok(Answer::TransferBegun)
         } else {
             Err(Error::invalid(format!("node {to} has no voting replica of shard {}", self.shard)))

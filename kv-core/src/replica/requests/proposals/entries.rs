@@ -40,10 +40,10 @@ impl Proposals {
         if self.queued.is_empty() {
             return;
         }
-        if consensus.is_handing_over() {
+        if consensus.is_transferring_leadership() {
             // The commands stay queued. They are proposed if the hand-over fails, and refused as not applied if it
             // succeeds.
-            point!(WriteWaitedForAHandOver);
+            point!(WriteWaitedForLeaderTransfer);
             return;
         }
 
@@ -77,7 +77,9 @@ impl Proposals {
         cx: &mut Context<'_>,
     ) -> Option<LogIndex> {
         let owes_generation = self.generation != OwnGeneration::Applied;
-        if consensus.is_handing_over() || (owes_generation && !self.propose_generation(consensus, machine, cx)) {
+        if consensus.is_transferring_leadership()
+            || (owes_generation && !self.propose_generation(consensus, machine, cx))
+        {
             return None;
         }
         let index = consensus.last_index().next();

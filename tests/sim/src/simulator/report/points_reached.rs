@@ -25,7 +25,7 @@ pub const RARE: &[Point] = &[
     Point::AsyncWaitedForTwo,
     Point::DeltasCompacted,
     Point::FileHereWasRotten,
-    Point::HandOverLogFull,
+    Point::LeaderTransferLogFull,
     Point::LogKeptLongEnough,
     Point::LogWrittenToShrink,
     Point::MapConfirmedByTwo,
@@ -180,7 +180,7 @@ mod tests {
         reach.add(&report);
         reach.add(&report);
         assert!(reach.missing(Required::Day).contains(&Point::DamagedLogRefused), "nothing is damaged in a light run");
-        let reached = Point::HandOverToPreferredLeader;
+        let reached = Point::LeaderTransferToPreferredLeader;
         let count = report.points.of(reached);
         assert_eq!(count > 0, !reach.missing(Required::Runs).contains(&reached));
         let table = reach.to_string();

@@ -14,7 +14,7 @@ use crate::{chaos::world::World, harness::Tampered};
 /// Additional milliseconds of each sync. They are too few for the node to count as stalled.
 const DELAY_MS: std::ops::Range<u64> = 80..200;
 /// A slow node that still leads after this time has failed.
-const HAND_OVER_WAIT: Duration = Duration::from_secs(20);
+const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between two looks at the leaders.
 const LOOK_PAUSE: Duration = Duration::from_millis(100);
 /// Milliseconds for which the disk stays slow after the hand-overs.
@@ -26,14 +26,14 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     let (victim, led) = busiest(world, &world.status().await?);
     let Some(taken) = victim.and_then(|node| world.take(node)) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
-    let must_hand_over = can_spare_a_leader(&world.layout().await?);
+    let must_transfer_leadership = can_spare_a_leader(&world.layout().await?);
 
     let from = world.recorder.micros();
     let delay = random.u64(DELAY_MS);
     let trace = world.cluster.borrow().trace_file(taken.node);
     let tampered = Tampered::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
-    let took = until_it_leads_nothing(world, taken.node).await?;
-    let is_judged = must_hand_over && alone.still(world) && !world.stops.get();
+    let took = wait_for_leader_transfers(world, taken.node).await?;
+    let is_judged = must_transfer_leadership && alone.still(world) && !world.stops.get();
     world.hold(Duration::from_millis(random.u64(STAYS_SLOW_MS))).await;
     let late = tampered.end("sync");
     if late == 0 {
@@ -43,7 +43,10 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     match took {
         Some(took) if is_judged => world.failovers.borrow_mut().slow_nodes.push(took),
         None if is_judged => {
-            world.late(format!("node {} still leads {HAND_OVER_WAIT:?} after its disk became slow", taken.node));
+            world.late(format!(
+                "node {} still leads {LEADER_TRANSFER_TIMEOUT:?} after its disk became slow",
+                taken.node
+            ));
         }
         _ => {}
     }
@@ -57,10 +60,10 @@ fn can_spare_a_leader(layout: &Layout) -> bool {
     layout.level >= Level::SLOW_NODES.0 && layout.nodes.iter().all(|node| !node.is_slow)
 }
 
-/// The time until a node leads no shard; `None` if it still does after [`HAND_OVER_WAIT`], or at the end of the run.
-async fn until_it_leads_nothing(world: &World, node: usize) -> Result<Option<Duration>, String> {
+/// The time until a node leads no shard; `None` if it still does after [`LEADER_TRANSFER_TIMEOUT`], or at the end of the run.
+async fn wait_for_leader_transfers(world: &World, node: usize) -> Result<Option<Duration>, String> {
     let began = Instant::now();
-    while began.elapsed() < HAND_OVER_WAIT && !world.stops.get() {
+    while began.elapsed() < LEADER_TRANSFER_TIMEOUT && !world.stops.get() {
         let status = world.status().await?;
         let mut leaders = status.shards.iter().map(|shard| world.cluster.borrow().node_of(shard.leader?.0));
         if leaders.all(|leader| leader.is_some_and(|leader| leader != node)) {

@@ -32,7 +32,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
         let request = TransferLeaderRequest { shard: shard.shard.0, to: to.0 };
         asked += 1;
         // The node rightly refuses if the leader has changed or the other replica lags.
-        if let Ok(Ok(())) = timeout(TRANSFER_WAIT, hand_over(world, node, request)).await {
+        if let Ok(Ok(())) = timeout(TRANSFER_WAIT, transfer_leadership(world, node, request)).await {
             done += 1;
         }
     }
@@ -43,7 +43,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
     Ok(done > 0)
 }
 
-async fn hand_over(world: &World, node: usize, request: TransferLeaderRequest) -> Result<(), String> {
+async fn transfer_leadership(world: &World, node: usize, request: TransferLeaderRequest) -> Result<(), String> {
     let channel = world.channel(node).await?;
     let answer = ClusterClient::new(channel).transfer_leader(request).await;
     answer.map(drop).map_err(|status| status.message().to_owned())

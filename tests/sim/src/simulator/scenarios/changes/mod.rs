@@ -71,7 +71,7 @@ const SCENARIOS: &[Scenario] = &[
     ("a node that has missed a split is needed for the next", two_splits_and_short_log, splits::late_for_two_splits),
     ("three replicas become five, and three again", short_log, settings::five_and_back),
     ("a repair is put off, and paused", short_minutes, settings::repair_waits),
-    ("a hand-over becomes due during a move", rounds::little_memory, rounds::hand_over_is_due),
+    ("a hand-over becomes due during a move", rounds::little_memory, rounds::leader_transfer_is_due),
     (
         "the leader is to go while the new voter lags",
         rounds::little_memory,

@@ -86,7 +86,7 @@ pub(super) fn crash_in_a_further_round(stage: &mut Stage) -> Reached {
 }
 
 /// The leader is not the preferred one, and its hand-over becomes due while it sends the files.
-pub(super) fn hand_over_is_due(stage: &mut Stage) -> Reached {
+pub(super) fn leader_transfer_is_due(stage: &mut Stage) -> Reached {
     let [a, b, c, d, ..] = fill(stage);
     stage.reorder(SHARD, &[b, a, c])?;
     let settings = &stage.world.plan.settings;

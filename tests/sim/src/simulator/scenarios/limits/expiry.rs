@@ -75,7 +75,7 @@ pub(crate) fn election(stage: &mut Stage) -> Reached {
 }
 
 /// A replica that has just started gets the time with the leadership.
-pub(crate) fn hand_over(stage: &mut Stage) -> Reached {
+pub(crate) fn leader_transfer(stage: &mut Stage) -> Reached {
     let due = write_timed(stage, 0, 30)?;
     stage.pass(20 * SECOND);
     let other = (leader(stage)? + 1) % 3;

@@ -30,7 +30,7 @@ const SCENARIOS: &[Scenario] = &[
     ("a scan passes many deleted keys", scans::small_turns, scans::deleted_keys),
     ("a watch has no changes for long, and then its reader stops", watches::short_history, watches::quiet_then_stopped),
     ("the leader of a key with a deadline crashes", usual, expiry::election),
-    ("a replica that has just started gets the leadership", usual, expiry::hand_over),
+    ("a replica that has just started gets the leadership", usual, expiry::leader_transfer),
     ("all nodes restart", usual, expiry::restart_of_all),
     ("a deposed leader is ahead of the shard's time", usual, expiry::deposed_leader),
     ("many keys are due at once", usual, expiry::many_at_once),

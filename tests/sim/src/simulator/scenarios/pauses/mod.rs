@@ -5,11 +5,11 @@
 //! run judge it too.
 
 mod failover;
-mod giving_way;
-mod hand_overs;
+mod leader_transfers;
 mod means;
 mod placement;
 mod slow_nodes;
+mod step_down;
 
 use super::changes::{
     Played,
@@ -38,18 +38,18 @@ const SCENARIOS: &[Scenario] = &[
     ("a node is slow now and then", usual, slow_nodes::now_and_then),
     ("all nodes are slow", usual, slow_nodes::all_are_slow),
     ("the node with all leaders is overloaded", slow_nodes::weak_machines, slow_nodes::overload),
-    ("leaderships are handed over a hundred times", hand_overs::mixed_writes, hand_overs::under_load),
-    ("a leader's disk stalls", usual, hand_overs::stalled_disk),
+    ("leaderships are handed over a hundred times", leader_transfers::mixed_writes, leader_transfers::under_load),
+    ("a leader's disk stalls", usual, leader_transfers::stalled_disk),
     ("a cluster is founded", placement::any_size, placement::bootstrap),
     ("leaders are gathered, and spread again", placement::zones, placement::modes),
     ("an operator chooses leaders", usual, placement::choices),
     ("one key is larger than a shard should be", placement::one_large_key, placement::no_futile_split),
     ("a node is killed while another is slow", usual, failover::kill_beside_a_slow_node),
-    ("a node's links lose long messages", giving_way::long_values, giving_way::long_messages_are_lost),
-    ("a node is drained while another is slow", giving_way::little_load, giving_way::drain_beside_a_slow_node),
-    ("a node of the leader zone stops", giving_way::shared_zone, giving_way::stop_in_the_leader_zone),
-    ("a node of the leader zone is killed", giving_way::shared_zone, giving_way::kill_in_the_leader_zone),
-    ("a node is in a crash loop", giving_way::little_load, giving_way::crash_loop),
+    ("a node's links lose long messages", step_down::long_values, step_down::long_messages_are_lost),
+    ("a node is drained while another is slow", step_down::little_load, step_down::drain_beside_a_slow_node),
+    ("a node of the leader zone stops", step_down::shared_zone, step_down::stop_in_the_leader_zone),
+    ("a node of the leader zone is killed", step_down::shared_zone, step_down::kill_in_the_leader_zone),
+    ("a node is in a crash loop", step_down::little_load, step_down::crash_loop),
     ("a disk stays slow while nobody writes", usual, slow_nodes::slow_and_idle),
     ("equal nodes are in distant sites", slow_nodes::several_nodes, slow_nodes::sites),
 ];

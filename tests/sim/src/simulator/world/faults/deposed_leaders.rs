@@ -38,7 +38,7 @@ use crate::simulator::{
 const READS_MAX: usize = 8;
 
 /// A leader is asked to transfer its leadership at most so many microseconds after the period began.
-const HAND_OVER_AFTER_MICROS_MAX: u64 = 100_000;
+const TRANSFER_DELAY_MICROS_MAX: u64 = 100_000;
 
 /// An event in a period in which a leader is unaware.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ pub(crate) enum Unaware {
     /// A leader is chosen, and its period begins.
     Begins,
     /// The leader is asked to transfer its leadership; reads may be under way by then.
-    HandsOver {
+    TransferLeadership {
         /// The number of the period.
         number: u64,
     },
@@ -218,7 +218,7 @@ impl World {
                 }
                 self.schedule_unaware();
             }
-            Unaware::HandsOver { number } => self.hand_over_unheard(*number),
+            Unaware::TransferLeadership { number } => self.transfer_leadership_unnoticed(*number),
             Unaware::Restarts { number } => self.restart_voters(*number),
             Unaware::Resets { node } => self.reset_connections_of(*node),
             Unaware::Goes { number } => self.go_on_with_spell(*number),
@@ -235,11 +235,11 @@ impl World {
         let hows: &[How] = if self.plan.settings.read_lease { &HOWS_WITH_LEASES } else { &HOWS };
         let how = hows[rng.usize(..hows.len())];
         let late = |rng: &mut Rng| [0, 5_000, 50_000, election_micros][rng.usize(..4)];
-        let hands_over_after = if rng.bool() { rng.u64(..HAND_OVER_AFTER_MICROS_MAX) } else { 0 };
+        let transfer_delay = if rng.bool() { rng.u64(..TRANSFER_DELAY_MICROS_MAX) } else { 0 };
         let lost = if how == How::Unanswered { [80, 100, 100] } else { [0, 0, 30] };
         let cut_off_at = match how {
             How::IsCutOff => self.now + rng.u64(..election_micros * 3 / 2),
-            How::VotersRestart => self.now + HAND_OVER_AFTER_MICROS_MAX + rng.u64(..election_micros),
+            How::VotersRestart => self.now + TRANSFER_DELAY_MICROS_MAX + rng.u64(..election_micros),
             _ => u64::MAX,
         };
         let timeout_now_late_micros =
@@ -274,7 +274,7 @@ impl World {
 
         match how {
             How::HandsOver | How::HandsOverLate => {
-                self.queue.push(self.now + hands_over_after, Event::Unaware(Unaware::HandsOver { number }));
+                self.queue.push(self.now + transfer_delay, Event::Unaware(Unaware::TransferLeadership { number }));
             }
             How::IsCutOff if number.is_multiple_of(2) => {
                 self.queue.push(cut_off_at, Event::Unaware(Unaware::Resets { node }));
@@ -295,7 +295,7 @@ impl World {
     }
 
     /// Asks the leader to transfer its leadership to another replica.
-    fn hand_over_unheard(&mut self, number: u64) {
+    fn transfer_leadership_unnoticed(&mut self, number: u64) {
         let Some(spell) = self.unaware.spells.iter_mut().find(|spell| spell.number == number) else { return };
         let node = spell.node;
         let shard = spell.shard;

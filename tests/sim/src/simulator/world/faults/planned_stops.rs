@@ -64,7 +64,7 @@ impl World {
                 if self.machines[node].process.is_some() {
                     self.counts.asked_to_stop += 1;
                     self.trace.mark(self.now, Some(node), || "is asked to stop".to_owned());
-                    self.give(node, Input::HandOver);
+                    self.give(node, Input::PrepareToStop);
                     let until = self.now + STOP_MICROS_MAX;
                     self.queue.push(self.now + LOOK_MICROS, Event::Operating(Operating::Looks { node, start, until }));
                 }

@@ -109,7 +109,7 @@ pub(super) fn stop_in_the_leader_zone(stage: &mut Stage) -> Reached {
     // Under writes, the other node of the zone could lag just when the leader chooses.
     stage.without_writes(|stage| {
         stage.pass(SECOND);
-        stage.world.give(victim, Input::HandOver);
+        stage.world.give(victim, Input::PrepareToStop);
         stage.pass(SECOND);
     });
 

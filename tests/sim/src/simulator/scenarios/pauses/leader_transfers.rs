@@ -9,7 +9,7 @@ use crate::simulator::{
     world::clients::latencies::EndedCall,
 };
 
-const HAND_OVER_MICROS_MAX: u64 = 60 * MILLI;
+const LEADER_TRANSFER_MICROS_MAX: u64 = 60 * MILLI;
 
 /// Few shards with many writes, some async and some without a session. Lookups miss, so entries are applied late.
 pub(super) fn mixed_writes(plan: &mut Plan) {
@@ -38,7 +38,7 @@ pub(super) fn under_load(stage: &mut Stage) -> Reached {
         stage.pass(rng.u64(50 * MILLI..100 * MILLI));
     }
 
-    let is_bad = |call: &&EndedCall| call.failure.is_some() || call.ended - call.began > HAND_OVER_MICROS_MAX;
+    let is_bad = |call: &&EndedCall| call.failure.is_some() || call.ended - call.began > LEADER_TRANSFER_MICROS_MAX;
     let bad = stage.calls(began..stage.world.now).find(is_bad).copied();
     if let Some(call) = bad {
         stage.world.fail(NO_PAUSE, format!("a hand-over has disturbed {call:?}"));

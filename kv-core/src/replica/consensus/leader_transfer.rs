@@ -44,7 +44,7 @@ const ASIDE_PAUSE_TIMEOUTS: u64 = 20;
 
 /// The counters by which a leader decides when to hand over.
 #[derive(Debug, Default)]
-pub(super) struct HandOvers {
+pub(super) struct LeaderTransferState {
     /// For how long the preferred leader has been fit to lead.
     preferred: FitStreak,
     /// For how long there has been a substitute, while the preferred leader was not fit.
@@ -56,23 +56,23 @@ pub(super) struct HandOvers {
     /// For how many ticks this replica has led.
     leading_ticks: u64,
     /// Ticks since the last hand-over to the preferred leader; saturating.
-    since_hand_over_ticks: u64,
-    has_handed_over: bool,
+    since_transfer_ticks: u64,
+    has_transferred: bool,
     /// A hand-over is under way.
-    is_handing_over: bool,
+    is_transferring: bool,
     /// How many others this leader has offered the leadership since it leads, because it should not lead.
     offers: u64,
     /// For how many ticks this replica has led since its node was told to stop.
     stopping_ticks: u64,
     /// All others have been offered the leadership since then, and none has taken it.
-    is_hopeless: bool,
+    are_offers_exhausted: bool,
     /// How often this replica gave the leadership away because it was not fit, and may have got it back from others
     /// that are not fit either.
-    unfit_hand_overs: u32,
+    ineligible_transfers: u32,
     /// Ticks since this replica last led.
     since_led_ticks: u64,
     /// The shard's time at the last tick, with the term in which this replica led then.
-    parting_time: Option<(Term, LogTime)>,
+    time_at_transfer: Option<(Term, LogTime)>,
     successor: Option<Successor>,
 }
 
@@ -119,15 +119,15 @@ impl FitStreak {
     }
 }
 
-impl HandOvers {
+impl LeaderTransferState {
     /// For how long this replica leads, if it is not fit, before it gives the leadership away.
     fn unfit_ticks_max(&self, election_ticks: u64) -> u64 {
-        (UNFIT_TIMEOUTS * election_ticks) << self.unfit_hand_overs.min(UNFIT_DOUBLINGS_MAX)
+        (UNFIT_TIMEOUTS * election_ticks) << self.ineligible_transfers.min(UNFIT_DOUBLINGS_MAX)
     }
 
     /// Whether a tick would only count.
     pub(super) fn is_quiescent(&self) -> bool {
-        !self.is_handing_over
+        !self.is_transferring
     }
 
     /// Counts ticks in which the replica was fit to lead. If it led, no other replica was the preferred leader.
@@ -135,10 +135,10 @@ impl HandOvers {
         if ticks == 0 {
             return;
         }
-        self.unfit_hand_overs = 0;
+        self.ineligible_transfers = 0;
         if leads {
             self.since_led_ticks = 0;
-            self.since_hand_over_ticks = self.since_hand_over_ticks.saturating_add(ticks);
+            self.since_transfer_ticks = self.since_transfer_ticks.saturating_add(ticks);
             self.leading_ticks += ticks;
         } else {
             self.since_led_ticks = self.since_led_ticks.saturating_add(ticks);
@@ -149,14 +149,14 @@ impl HandOvers {
     pub(super) fn note_fitness(&mut self, is_fit: bool, leads: bool, election_ticks: u64) {
         self.since_led_ticks = if leads { 0 } else { self.since_led_ticks.saturating_add(1) };
         if is_fit || self.since_led_ticks > UNFIT_FORGOTTEN_TIMES * self.unfit_ticks_max(election_ticks) {
-            self.unfit_hand_overs = 0;
+            self.ineligible_transfers = 0;
         }
     }
 
     /// The replica has a new role or term.
     pub(super) fn begin_role(&mut self, leads: bool) {
-        point!(HandOverDone if self.is_handing_over && !leads);
-        self.is_handing_over = false;
+        point!(LeaderTransferDone if self.is_transferring && !leads);
+        self.is_transferring = false;
         self.successor = None;
         self.preferred.fit_ticks = 0;
         self.substitute.fit_ticks = 0;
@@ -165,19 +165,19 @@ impl HandOvers {
     }
 
     /// Forgets which replicas have declined the leadership.
-    pub(super) fn offer_to_all_again(&mut self) {
+    pub(super) fn reset_offers(&mut self) {
         self.offers = 0;
     }
 }
 
 impl Consensus {
     /// Whether this replica leads and may still find another that takes the leadership.
-    pub(crate) fn has_to_hand_over(&self) -> bool {
-        self.leads() && !self.hand_overs.is_hopeless
+    pub(crate) fn needs_leader_transfer(&self) -> bool {
+        self.leads() && !self.transfers.are_offers_exhausted
     }
 
     /// Begins to hand the leadership to a node; false if it has no voting replica.
-    pub(crate) fn hand_to(&mut self, to: NodeId) -> bool {
+    pub(crate) fn transfer_to_node(&mut self, to: NodeId) -> bool {
         let Some(replica) = self.replica_on(to).filter(|replica| self.is_voter(*replica)) else { return false };
         if replica != self.id {
             self.transfer_leadership(replica);
@@ -191,99 +191,99 @@ impl Consensus {
     }
 
     /// Each tick at the leader: gives the leadership away if it must, or to the preferred leader if it may.
-    pub(super) fn seek_fit_leader(&mut self, has_state: bool, cx: &Context<'_>) {
+    pub(super) fn maybe_transfer_leadership(&mut self, has_state: bool, cx: &Context<'_>) {
         self.tick_successor(cx.settings.election_ticks);
 
         // Under steady writes the slower follower is always a few entries behind, and fit all the same.
-        let [commit_before, last_commit] = self.hand_overs.commits;
-        self.hand_overs.commits = [last_commit, self.commit()];
+        let [commit_before, last_commit] = self.transfers.commits;
+        self.transfers.commits = [last_commit, self.commit()];
 
         // raft gives a transfer up after an election timeout, and reports nothing. So each tick looks whether one is
         // still under way, and begins no second one meanwhile.
-        let is_handing_over = self.is_handing_over();
+        let is_transferring = self.is_transferring_leadership();
         let is_stopping = self.leadership.is_stopping;
-        let hand_overs = &mut self.hand_overs;
-        hand_overs.since_hand_over_ticks = hand_overs.since_hand_over_ticks.saturating_add(1);
-        hand_overs.stopping_ticks += u64::from(is_stopping);
-        point!(HandOverGivenUp if hand_overs.is_handing_over && !is_handing_over);
-        hand_overs.is_handing_over = is_handing_over;
-        if is_handing_over {
+        let transfers = &mut self.transfers;
+        transfers.since_transfer_ticks = transfers.since_transfer_ticks.saturating_add(1);
+        transfers.stopping_ticks += u64::from(is_stopping);
+        point!(LeaderTransferAborted if transfers.is_transferring && !is_transferring);
+        transfers.is_transferring = is_transferring;
+        if is_transferring {
             return;
         }
 
-        hand_overs.leading_ticks += 1;
+        transfers.leading_ticks += 1;
 
         // A node that stops waits for its hand-overs. If no voter takes the leadership, the node must stop all the
         // same.
         if is_stopping && self.has_offered_to_all(cx.settings.election_ticks) {
-            point!(HandOverHopeless if !self.hand_overs.is_hopeless);
-            self.hand_overs.is_hopeless = true;
+            point!(LeaderTransferTargetsExhausted if !self.transfers.are_offers_exhausted);
+            self.transfers.are_offers_exhausted = true;
             return;
         }
 
         if !has_state || cx.pressure.is_unfit_to_lead() {
-            return self.hand_to_any(has_state, cx);
+            return self.transfer_to_any(has_state, cx);
         }
 
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
         let is_fit = self.suitability(preferred, cx).is_stable
             && self.has_log_up_to(preferred, commit_before)
             && !self.is_on_unfit_node(preferred, cx);
-        if self.hand_overs.preferred.tick(is_fit, cx.settings.heartbeat_ticks) {
+        if self.transfers.preferred.tick(is_fit, cx.settings.heartbeat_ticks) {
             point!(PreferredLeaderUnfitAgain);
         }
 
         if is_fit {
-            self.hand_to_preferred(preferred, cx);
-        } else if self.hand_overs.preferred.fit_ticks == 0 {
-            self.hand_to_substitute(commit_before, cx);
+            self.transfer_to_preferred(preferred, cx);
+        } else if self.transfers.preferred.fit_ticks == 0 {
+            self.transfer_to_substitute(commit_before, cx);
         }
     }
 
-    fn hand_to_preferred(&mut self, preferred: ReplicaId, cx: &Context<'_>) {
-        let hand_overs = &self.hand_overs;
+    fn transfer_to_preferred(&mut self, preferred: ReplicaId, cx: &Context<'_>) {
+        let transfers = &self.transfers;
         let has_paused =
-            !hand_overs.has_handed_over || hand_overs.since_hand_over_ticks >= cx.settings.hand_over_pause_ticks;
-        if !self.is_hand_over_due(&hand_overs.preferred, has_paused, cx) {
+            !transfers.has_transferred || transfers.since_transfer_ticks >= cx.settings.hand_over_pause_ticks;
+        if !self.is_transfer_due(&transfers.preferred, has_paused, cx) {
             return;
         }
 
-        point!(HandOverToPreferredLeader);
-        let hand_overs = &mut self.hand_overs;
-        hand_overs.has_handed_over = true;
-        hand_overs.is_handing_over = true;
-        hand_overs.since_hand_over_ticks = 0;
-        hand_overs.preferred.fit_ticks = 0;
+        point!(LeaderTransferToPreferredLeader);
+        let transfers = &mut self.transfers;
+        transfers.has_transferred = true;
+        transfers.is_transferring = true;
+        transfers.since_transfer_ticks = 0;
+        transfers.preferred.fit_ticks = 0;
         self.transfer_leadership(preferred);
     }
 
     /// Hands over to the most suitable voter that has the log up to an index, if it suits better than this replica.
-    fn hand_to_substitute(&mut self, index: LogIndex, cx: &Context<'_>) {
+    fn transfer_to_substitute(&mut self, index: LogIndex, cx: &Context<'_>) {
         let own = self.suitability(self.id, cx);
         let voters = self.configuration.voters.iter().copied();
         let better = voters.filter(|replica| self.suitability(*replica, cx) > own);
         let fit = better.filter(|replica| self.has_log_up_to(*replica, index) && !self.is_on_unfit_node(*replica, cx));
         let substitute = fit.max_by_key(|replica| self.suitability(*replica, cx));
 
-        self.hand_overs.substitute.tick(substitute.is_some(), cx.settings.heartbeat_ticks);
+        self.transfers.substitute.tick(substitute.is_some(), cx.settings.heartbeat_ticks);
         let Some(substitute) = substitute else { return };
 
         let pause_micros = cx.settings.hand_over_pause_ticks.saturating_mul(cx.settings.tick_micros);
-        let has_paused = self.hand_overs.substituted_at.is_none_or(|at| cx.steady.micros_since(at) >= pause_micros);
-        if !self.is_hand_over_due(&self.hand_overs.substitute, has_paused, cx) {
+        let has_paused = self.transfers.substituted_at.is_none_or(|at| cx.steady.micros_since(at) >= pause_micros);
+        if !self.is_transfer_due(&self.transfers.substitute, has_paused, cx) {
             return;
         }
 
-        point!(HandOverToSubstitute);
-        let hand_overs = &mut self.hand_overs;
-        hand_overs.is_handing_over = true;
-        hand_overs.substituted_at = Some(cx.steady);
-        hand_overs.substitute.fit_ticks = 0;
+        point!(LeaderTransferToSubstitute);
+        let transfers = &mut self.transfers;
+        transfers.is_transferring = true;
+        transfers.substituted_at = Some(cx.steady);
+        transfers.substitute.fit_ticks = 0;
         self.transfer_leadership(substitute);
     }
 
     /// Whether a successor has been fit for long enough.
-    fn is_hand_over_due(&self, successor: &FitStreak, has_paused: bool, cx: &Context<'_>) -> bool {
+    fn is_transfer_due(&self, successor: &FitStreak, has_paused: bool, cx: &Context<'_>) -> bool {
         // An operator waits for a node that drains or leaves, so its hand-over skips the usual delays.
         let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas();
         if is_urgent && successor.fit_ticks >= 2 * cx.settings.election_ticks {
@@ -308,36 +308,34 @@ impl Consensus {
     /// A leader that is not fit gives the leadership away. It does not know whether another replica is any fitter. So
     /// it does not do so as soon as it leads, waits longer each time that the leadership comes back, and chooses
     /// another replica in each term: the leadership comes to rest at one that is fit.
-    fn hand_to_any(&mut self, has_state: bool, cx: &Context<'_>) {
-        let steps_aside = cx.pressure.stands_aside() || cx.pressure.is_slow();
+    fn transfer_to_any(&mut self, has_state: bool, cx: &Context<'_>) {
+        let declines_leadership = cx.pressure.declines_leadership() || cx.pressure.is_slow();
         // A node that is leaving has no time to wait. One that is slow or stands aside pauses only after all voters
         // have had an offer. Any other leads for a while first, since its successor may be no fitter.
-        let waits = match (cx.pressure.is_leaving(), steps_aside) {
+        let waits = match (cx.pressure.must_transfer_immediately(), declines_leadership) {
             (true, _) => false,
             (false, true) => self.pauses_aside(cx.settings.election_ticks),
-            (false, false) => {
-                self.hand_overs.leading_ticks < self.hand_overs.unfit_ticks_max(cx.settings.election_ticks)
-            }
+            (false, false) => self.transfers.leading_ticks < self.transfers.unfit_ticks_max(cx.settings.election_ticks),
         };
         if waits {
             return;
         }
 
-        let Some(other) = self.other_in_turn(has_state, cx) else {
-            point!(HandOverToNobody);
+        let Some(other) = self.pick_successor(has_state, cx) else {
+            point!(LeaderTransferWithoutTarget);
             return;
         };
-        point!(HandOverLeaving if cx.pressure.is_leaving());
-        point!(HandOverDiskFull if cx.pressure.is_disk_full());
-        point!(HandOverLogFull if cx.pressure.is_log_full());
-        point!(HandOverSlow if cx.pressure.is_slow());
-        point!(HandOverUnproven if !has_state);
-        point!(HandOverOnceMore if self.hand_overs.unfit_hand_overs > 0);
-        self.hand_overs.is_handing_over = true;
-        self.hand_overs.unfit_hand_overs = self.hand_overs.unfit_hand_overs.saturating_add(1);
-        self.hand_overs.offers += 1;
-        if steps_aside {
-            self.hand_overs.since_hand_over_ticks = 0;
+        point!(LeaderTransferLeaving if cx.pressure.must_transfer_immediately());
+        point!(LeaderTransferDiskFull if cx.pressure.is_disk_full());
+        point!(LeaderTransferLogFull if cx.pressure.is_log_full());
+        point!(LeaderTransferSlowNode if cx.pressure.is_slow());
+        point!(LeaderTransferUnverified if !has_state);
+        point!(LeaderTransferRepeated if self.transfers.ineligible_transfers > 0);
+        self.transfers.is_transferring = true;
+        self.transfers.ineligible_transfers = self.transfers.ineligible_transfers.saturating_add(1);
+        self.transfers.offers += 1;
+        if declines_leadership {
+            self.transfers.since_transfer_ticks = 0;
         }
         self.transfer_leadership(other);
     }
@@ -345,9 +343,9 @@ impl Consensus {
     /// Whether a leader that stands aside, or is slow, waits with its next offer, because all others have just declined one.
     fn pauses_aside(&self, election_ticks: u64) -> bool {
         let others = self.other_voters().max(1);
-        let hand_overs = &self.hand_overs;
-        let has_asked_all = hand_overs.offers > 0 && hand_overs.offers.is_multiple_of(others);
-        has_asked_all && hand_overs.since_hand_over_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks
+        let transfers = &self.transfers;
+        let has_asked_all = transfers.offers > 0 && transfers.offers.is_multiple_of(others);
+        has_asked_all && transfers.since_transfer_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks
     }
 
     pub(super) fn other_voters(&self) -> u64 {
@@ -356,16 +354,17 @@ impl Consensus {
 
     /// Sets the shard's time that a hand-over notes in the log, if keys have deadlines. The next leader may have just
     /// started, and know only the last time in the log.
-    pub(crate) fn note_before_hand_over(&mut self, time: Option<LogTime>) {
-        self.hand_overs.parting_time = time.map(|time| (self.term(), time));
+    pub(crate) fn set_time_at_transfer(&mut self, time: Option<LogTime>) {
+        self.transfers.time_at_transfer = time.map(|time| (self.term(), time));
     }
 
     /// The first half of a hand-over: the leader proposes nothing more, and gives up its leases.
     pub(super) fn transfer_leadership(&mut self, to: ReplicaId) {
         debug_assert!(self.leads() && self.is_voter(to), "only a leader hands over, and only to a voter");
         // The time must be proposed before the successor is set: from then on this leader proposes nothing.
-        let parting = self.hand_overs.parting_time.take().filter(|(term, _)| *term == self.term());
-        if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_handing_over() && to != self.id) {
+        let parting = self.transfers.time_at_transfer.take().filter(|(term, _)| *term == self.term());
+        if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_transferring_leadership() && to != self.id)
+        {
             point!(TimeNoted);
             // Without the entry keys go later, never earlier.
             let _ = self.propose(encode_batch(&[Command::Time(time)]));
@@ -376,15 +375,15 @@ impl Consensus {
 
         // An operator who asks again and again must not keep the writes waiting.
         let waited_ticks = self.successor().map_or(0, |earlier| earlier.waited_ticks);
-        self.hand_overs.successor = Some(Successor { replica: to, term: self.term(), waited_ticks });
+        self.transfers.successor = Some(Successor { replica: to, term: self.term(), waited_ticks });
     }
 
     #[inline]
     fn successor(&self) -> Option<Successor> {
-        self.hand_overs.successor.filter(|successor| self.leads() && successor.term == self.term())
+        self.transfers.successor.filter(|successor| self.leads() && successor.term == self.term())
     }
 
-    /// Whether a hand-over waits for [`Self::start_transfer`].
+    /// Whether a hand-over waits for [`Self::start_raft_transfer`].
     #[inline]
     pub(crate) fn has_successor(&self) -> bool {
         self.successor().is_some()
@@ -392,21 +391,21 @@ impl Consensus {
 
     /// Ends the wait after half an election timeout. The disk may be stalled, and apply nothing any more.
     fn tick_successor(&mut self, election_ticks: u64) {
-        let Some(successor) = &mut self.hand_overs.successor else { return };
+        let Some(successor) = &mut self.transfers.successor else { return };
         successor.waited_ticks += 1;
         if successor.waited_ticks > election_ticks / 2 {
-            point!(HandOverWaitedLongEnough);
-            self.start_transfer();
+            point!(LeaderTransferDrainTimedOut);
+            self.start_raft_transfer();
         }
     }
 
     /// The second half of a hand-over: raft brings the successor's log up to date, and tells it to campaign.
-    pub(crate) fn start_transfer(&mut self) {
+    pub(crate) fn start_raft_transfer(&mut self) {
         // The successor may have lost its vote while the leader waited.
         if let Some(successor) = self.successor().filter(|successor| self.is_voter(successor.replica)) {
             self.raft.transfer_leader(successor.replica.0);
         }
-        self.hand_overs.successor = None;
+        self.transfers.successor = None;
     }
 
     /// Whether another replica votes, answers, and has all entries up to an index.
@@ -422,12 +421,12 @@ impl Consensus {
     /// were fit.
     fn has_offered_to_all(&self, election_ticks: u64) -> bool {
         let others = self.other_voters();
-        self.hand_overs.offers >= others || self.hand_overs.stopping_ticks > others * (election_ticks + OFFER_TICKS)
+        self.transfers.offers >= others || self.transfers.stopping_ticks > others * (election_ticks + OFFER_TICKS)
     }
 
     /// Another voter that has all that is committed, a different one each term and after each offer that came to
     /// nothing. The most suitable nodes come first.
-    fn other_in_turn(&self, has_state: bool, cx: &Context<'_>) -> Option<ReplicaId> {
+    fn pick_successor(&self, has_state: bool, cx: &Context<'_>) -> Option<ReplicaId> {
         let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
         let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));
         let (unfit, fit): (Vec<_>, Vec<_>) = caught_up.partition(|replica| self.is_on_unfit_node(*replica, cx));
@@ -443,6 +442,6 @@ impl Consensus {
         if has_state && cx.map.map().members.level >= Level::SLOW_NODES {
             choice.sort_by_key(|replica| Reverse(self.suitability(*replica, cx)));
         }
-        choice.get((self.hand_overs.offers % count) as usize).copied()
+        choice.get((self.transfers.offers % count) as usize).copied()
     }
 }
