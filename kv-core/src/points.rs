@@ -210,7 +210,7 @@ points! {
 
     // Leadership.
     LeaderWaitedForItsTerm: "a replica that had elected itself kept silent until its term was synced",
-    LeaderHeardNoMajority: "a leader that heard of no majority stepped down",
+    LeaderLostQuorum: "a leader that heard of no majority stepped down",
     PreVoteRefused: "a replica that meant to campaign was refused a pre-vote",
     VoteRefused: "a candidate was refused a vote",
     LeaderUnverified: "a replica without a proven state was elected",
@@ -288,7 +288,7 @@ points! {
     // Marks.
     MarkSkipped: "a replica was too busy for a mark, and skipped it",
     MarkOverdue: "a replica at its bounds made a checkpoint without waiting for a mark any longer",
-    StateAgainstTheMajority: "a replica gave its state up because a majority holds another",
+    StateDivergedFromQuorum: "a replica gave its state up because a majority holds another",
     StatesDisputed: "replicas hold different states and none has a majority: they answered no client",
     DisputeSettled: "a dispute about states ended",
 

@@ -104,7 +104,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
             return Err(Error::not_applied(ErrorKind::NoQuorum, error.message().to_owned()));
         }
         // The error is only that of the last node that was tried, which hides the cause.
-        Err(error) if error.kind() != ErrorKind::Invalid && !is_forwarded && !hears_meta_majority(shared) => {
+        Err(error) if error.kind() != ErrorKind::Invalid && !is_forwarded && !reaches_meta_quorum(shared) => {
             let message = "this member reaches no majority of the meta shard, which admits nodes; bring the other members \
                            back with their data directories, or if those are lost for good, run `kv-server recover`";
             return Err(Error::not_applied(ErrorKind::NoQuorum, message).with_outcome(error.outcome()));
@@ -137,7 +137,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
 }
 
 /// Whether most replicas of the meta shard are on this node or on peers that answer it. True while there is no map to tell.
-fn hears_meta_majority(shared: &Shared) -> bool {
+fn reaches_meta_quorum(shared: &Shared) -> bool {
     let Some(map) = shared.view.map() else { return true };
     let Some(row) = map.row(META_SHARD) else { return true };
     let answers = |node: NodeId| node == shared.identity.node() || shared.peering.starts.is_answering(node);

@@ -25,11 +25,11 @@ pub(super) const CHECKS: &[Check] =
 
 fn leaders(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     let unserved: Vec<_> = layout.shards.iter().filter(|shard| !layout.is_served(shard)).collect();
-    let lacks_majority = |shard: &&Shard| {
+    let lacks_quorum = |shard: &&Shard| {
         let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
         2 * silent.count() >= shard.replicas.len()
     };
-    let advice = if unserved.iter().any(lacks_majority) {
+    let advice = if unserved.iter().any(lacks_quorum) {
         "Bring the silent nodes back. Only if they are lost for good, stop the others and run `kv-server recover`. \
          If transactions must stay whole, restore a backup into a new cluster instead."
     } else if unserved.iter().any(|shard| shard.is_stopped) {

@@ -113,7 +113,7 @@ impl Peers {
     pub(crate) fn refuse_change(&mut self, command: &ClusterCommand, view: NodeView<'_>) -> Error {
         debug_assert!(view.level() < Level::MEMBERS, "from this level on, the meta shard judges changes");
         let is_upgraded = |node: NodeId| node == self.own || self.level_of(node) >= Some(Level::MEMBERS);
-        let has_majority = |row: &ShardRow| {
+        let has_quorum = |row: &ShardRow| {
             2 * row.replicas.iter().filter(|place| is_upgraded(place.node)).count() > row.replicas.len()
         };
         let mut older = names(view.nodes().filter(|node| !is_upgraded(*node)));
@@ -121,7 +121,7 @@ impl Peers {
         // The node is left out only if it is silent, and every shard has a majority of upgraded replicas without it.
         if let ClusterCommand::Stand { node, standing: Standing::Leaving } = command
             && !self.contacts.contains_key(node)
-            && view.map.map().shards.iter().all(has_majority)
+            && view.map.map().shards.iter().all(has_quorum)
         {
             self.left_out.insert(*node);
             older.clear();

@@ -213,7 +213,7 @@ impl Consensus {
         debug_assert!(before.term <= now.term, "a term never falls");
         let is_new_role_or_term = (before.leads, before.term) != (now.leads, now.term);
         if is_new_role_or_term {
-            point!(LeaderHeardNoMajority if before.leads && !now.leads && before.term == now.term);
+            point!(LeaderLostQuorum if before.leads && !now.leads && before.term == now.term);
             self.transfers.begin_role(now.leads);
         }
         Some(RoleChange { led_before: before.leads, leads: now.leads, is_new_role_or_term })

@@ -80,7 +80,7 @@ impl Consensus {
         }
 
         // Otherwise this replica would be elected again, and could not even answer reads then.
-        if !self.are_others_a_majority(cx) {
+        if !self.have_others_quorum(cx) {
             return;
         }
 
@@ -104,7 +104,7 @@ impl Consensus {
     }
 
     /// Whether the healthy followers can elect a leader among themselves.
-    fn are_others_a_majority(&self, cx: &Context<'_>) -> bool {
+    fn have_others_quorum(&self, cx: &Context<'_>) -> bool {
         // A follower that is silent here may only have lost its link to this node. Another follower knows that.
         let vouches = |replica| self.last_ping_of(replica, cx).is_some_and(|ping| ping.has_healthy_partners);
         let are_silent_ones_healthy = self.configuration.all_voters().any(vouches);

@@ -289,7 +289,7 @@ impl Marks {
                     break;
                 }
                 Agreement::Against(majority) => {
-                    point!(StateAgainstTheMajority);
+                    point!(StateDivergedFromQuorum);
                     let shard = consensus.shard();
                     let index = own.place.index;
                     let own = own.digest;

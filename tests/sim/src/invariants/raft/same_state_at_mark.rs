@@ -60,7 +60,7 @@ impl SameStateAtMark {
                 let agrees = |voter: ReplicaId| holders.contains(&voter) || self.stateless.contains(&voter);
                 let is_undisputed = holders.contains(&place.replica)
                     && self.groups.since(place.shard, *index).iter().any(|(_, group)| group.all_voters().all(agrees));
-                if is_undisputed || self.is_majority(*place, *index, |replica| holders.contains(&replica)) {
+                if is_undisputed || self.is_quorum(*place, *index, |replica| holders.contains(&replica)) {
                     return Ok(());
                 }
                 violation(format!("{place} offers its checkpoint at {index}, which only {holders:?} hold"))
@@ -71,7 +71,7 @@ impl SameStateAtMark {
                 let own = self.last.get(&(*index, place.replica));
                 let mut others = holders.iter().filter(|(digest, _)| Some(*digest) != own).map(|(_, held_by)| held_by);
                 let is_other = |held_by: &BTreeSet<ReplicaId>| {
-                    self.is_majority(*place, *index, |replica| replica != place.replica && held_by.contains(&replica))
+                    self.is_quorum(*place, *index, |replica| replica != place.replica && held_by.contains(&replica))
                 };
                 if others.any(is_other) {
                     return Ok(());
@@ -86,7 +86,7 @@ impl SameStateAtMark {
 
     /// Whether this holds for a majority of the voters at an index, or of those at any time since. A mark is judged by
     /// the configuration in force at that moment.
-    fn is_majority(&self, place: Place, index: LogIndex, is_such: impl Fn(ReplicaId) -> bool) -> bool {
+    fn is_quorum(&self, place: Place, index: LogIndex, is_such: impl Fn(ReplicaId) -> bool) -> bool {
         self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&is_such))
     }
 

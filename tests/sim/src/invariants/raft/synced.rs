@@ -139,12 +139,12 @@ impl Synced {
             shard.holders.range((index, Term(0))..=(index, Term(u64::MAX))).map(|(_, held_by)| held_by.as_slice());
         let held: Vec<&[ReplicaId]> = held.chain([&[][..]]).collect();
 
-        let is_majority = |held_by: &&[ReplicaId]| {
+        let is_quorum = |held_by: &&[ReplicaId]| {
             let mut configurations = self.groups.deciding(shard_id, index).iter();
             let has = |replica: ReplicaId| held_by.contains(&replica) || stand.contains(&replica);
             configurations.any(|(_, configuration)| configuration.is_majority(has))
         };
-        let what = (!held.iter().any(is_majority)).then(|| {
+        let what = (!held.iter().any(is_quorum)).then(|| {
             format!("{place} takes {index} for committed, which only the disks of {held:?} and {stand:?} have or had")
         });
 

@@ -40,14 +40,14 @@ impl Digraph {
 
     /// Whether a node has two-way links with a majority, itself counted.
     #[must_use]
-    pub fn has_majority(self, node: usize) -> bool {
+    pub fn reaches_quorum(self, node: usize) -> bool {
         (0..NODES).filter(|other| self.joins(node, *other)).count() > NODES / 2
     }
 
     /// Whether any node has such links, so that a leader can be elected.
     #[must_use]
     pub fn is_owed_a_leader(self) -> bool {
-        (0..NODES).any(|node| self.has_majority(node))
+        (0..NODES).any(|node| self.reaches_quorum(node))
     }
 
     /// A node that, if it leads when the links are cut, can leave every node that could lead without the votes it
@@ -59,14 +59,14 @@ impl Digraph {
     /// the entries to where they are needed.
     #[must_use]
     pub fn trap(self) -> Option<usize> {
-        let able = || (0..NODES).filter(|node| self.has_majority(*node));
+        let able = || (0..NODES).filter(|node| self.reaches_quorum(*node));
         let traps = |leader: usize| {
             able().all(|node| {
                 let voters = (0..NODES).filter(|other| self.joins(node, *other) && (!self.has(leader, *other)));
                 !self.has(leader, node) && voters.count() <= NODES / 2
             })
         };
-        (0..NODES).filter(|node| !self.has_majority(*node)).find(|leader| self.is_owed_a_leader() && traps(*leader))
+        (0..NODES).filter(|node| !self.reaches_quorum(*node)).find(|leader| self.is_owed_a_leader() && traps(*leader))
     }
 
     /// The same network with its nodes renamed: node `n` becomes `names[n]`.
@@ -183,8 +183,8 @@ mod tests {
         let of = |links: &[(usize, usize)]| Digraph(links.iter().map(|(from, to)| 1 << link(*from, *to)).sum());
         let star = of(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
         assert!(star.is_owed_a_leader());
-        assert!(star.has_majority(0));
-        assert!(!star.has_majority(1));
+        assert!(star.reaches_quorum(0));
+        assert!(!star.reaches_quorum(1));
         assert_eq!(star.to_string(), "ab ac");
         let one_way = of(&[(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)]);
         assert!(!one_way.is_owed_a_leader());

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     maintenance::{Named, can_stop},
-    notes::{differs_from_host, lost_majorities, nodes_that, notes, under_way, version},
+    notes::{differs_from_host, lost_quorums, nodes_that, notes, under_way, version},
 };
 use crate::{
     input,
@@ -228,7 +228,7 @@ async fn remove(
     }
 
     eprintln!("{forecast}");
-    if let Some(lost) = lost_majorities(&admin.layout().await?) {
+    if let Some(lost) = lost_quorums(&admin.layout().await?) {
         eprintln!("{lost}");
     }
 

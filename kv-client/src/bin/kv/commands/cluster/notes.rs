@@ -19,7 +19,7 @@ pub(crate) fn notes(layout: &Layout) -> Vec<String> {
         .broken_links
         .iter()
         .map(|link| format!("{link}\n    Check the address for peers of node {}, and firewalls.", link.to));
-    if let Some(lost) = lost_majorities(layout) {
+    if let Some(lost) = lost_quorums(layout) {
         return std::iter::once(lost).chain(links).collect();
     }
     let hosts = layout.hosts();
@@ -68,7 +68,7 @@ pub(crate) fn shards_have(layout: &Layout, is_such: impl Fn(&Shard) -> bool) -> 
 }
 
 /// The note about shards that have lost their majority, if there are any.
-pub(crate) fn lost_majorities(layout: &Layout) -> Option<String> {
+pub(crate) fn lost_quorums(layout: &Layout) -> Option<String> {
     let is_lost = |shard: &Shard| {
         let silent = shard.replicas.iter().filter(|replica| layout.node(replica.node).is_some_and(Node::is_silent));
         shard.leader.is_none() && 2 * silent.count() >= shard.replicas.len()

@@ -83,7 +83,7 @@ pub(super) fn leader_goes(stage: &mut Stage) -> Reached {
 
 /// Three voters become five without `c`, while the acknowledgements of `b` are late. Then both are cut off: a majority of
 /// the old voters, which must not elect a leader.
-pub(super) fn old_majority_cut_off(stage: &mut Stage) -> Reached {
+pub(super) fn old_quorum_isolated(stage: &mut Stage) -> Reached {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.isolate(&[c], About::Shard(SHARD));
     stage.request_move(SHARD, &[a, b, c, d, e])?;
@@ -102,9 +102,9 @@ pub(super) fn old_majority_cut_off(stage: &mut Stage) -> Reached {
 }
 
 /// The same, and then `b` restarts and is slow to load its state. Only its log tells it of the new voters.
-pub(super) fn old_majority_restarts(stage: &mut Stage) -> Reached {
+pub(super) fn old_quorum_restarts(stage: &mut Stage) -> Reached {
     let [_, b, ..] = stage.nodes(SHARD);
-    old_majority_cut_off(stage)?;
+    old_quorum_isolated(stage)?;
     stage.slow_checkpoints(Some(4 * SECOND));
     stage.restart(b);
     stage.pass(4 * SECOND);

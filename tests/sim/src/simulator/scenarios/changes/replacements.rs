@@ -52,7 +52,7 @@ pub(super) fn living_member(stage: &mut Stage) -> Reached {
 }
 
 /// The replacement waits until the partition ends.
-pub(super) fn no_majority(stage: &mut Stage) -> Reached {
+pub(super) fn no_quorum(stage: &mut Stage) -> Reached {
     let [_, lost, away, ..] = stage.nodes(SHARD);
     cut_off(stage.world, away);
     stage.pass(4 * SECOND);

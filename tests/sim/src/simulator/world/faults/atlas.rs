@@ -63,7 +63,7 @@ impl Atlas {
     /// Whether a shard may get voters on these nodes: a majority of them must be whole.
     #[must_use]
     pub fn admits_voters(&self, shard: ShardId, nodes: &BTreeSet<usize>) -> bool {
-        self.keeps_a_majority(shard, nodes)
+        self.keeps_quorum(shard, nodes)
     }
 
     /// Forgets the damage to the files of a replica that was deleted.
@@ -159,10 +159,10 @@ impl Atlas {
     fn admits_damage(&self, node: usize, shard: ShardId) -> bool {
         let sets = self.shards.get(&shard).map_or(&[][..], |group| &group.voters);
         !self.is_closed
-            && sets.iter().filter(|voters| voters.contains(&node)).all(|voters| self.keeps_a_majority(shard, voters))
+            && sets.iter().filter(|voters| voters.contains(&node)).all(|voters| self.keeps_quorum(shard, voters))
     }
 
-    fn keeps_a_majority(&self, shard: ShardId, voters: &BTreeSet<usize>) -> bool {
+    fn keeps_quorum(&self, shard: ShardId, voters: &BTreeSet<usize>) -> bool {
         let is_whole = |node: &&usize| !self.logs.contains(*node) && !self.files.contains_key(&(**node, shard));
         2 * voters.iter().filter(is_whole).count() > voters.len()
     }
