@@ -14,7 +14,7 @@ use crate::{
     errors::{Error, Result},
     poison::locked,
     runtime::{Owned, Runtime},
-    stream::within,
+    stream::with_timeout,
     waiter::Call,
 };
 
@@ -117,7 +117,7 @@ impl Client {
         Ok(Call::done(async move {
             if has_cluster {
                 let late = || Error::new(ErrorKind::Unavailable, "no node has answered in time; check the addresses");
-                within(timeout, client.cluster_id()).await.ok_or_else(late)??;
+                with_timeout(timeout, client.cluster_id()).await.ok_or_else(late)??;
             }
             Ok(())
         }))

@@ -17,7 +17,7 @@ use crate::{
     errors::{Error, Result},
     results::message,
     runtime::{Cause, Owned},
-    stream::{Item, Stream, within},
+    stream::{Item, Stream, with_timeout},
     topics::start_of,
     waiter::Call,
 };
@@ -209,7 +209,7 @@ impl Claimer {
         wait: Option<Time>,
         stops: &mut [Stop; 2],
     ) -> Result<Vec<topics::Delivery>> {
-        let mut end = std::pin::pin!(async { _ = within(wait, either(stops)).await });
+        let mut end = std::pin::pin!(async { _ = with_timeout(wait, either(stops)).await });
 
         // Several threads may share a consumer. They take turns.
         let mut claims = tokio::select! {

@@ -13,7 +13,7 @@ use crate::{
     errors::{Error, Result},
     results::{Data, entry},
     runtime::Owned,
-    stream::{Item, Stream, within},
+    stream::{Item, Stream, with_timeout},
     waiter::Call,
 };
 
@@ -96,7 +96,7 @@ impl Guard {
         let lost = self.guard.get()?.peek(|guard| guard.lost());
         Ok(Call::new(async move {
             let Some(lost) = lost else { return Ok(true) };
-            Ok(within(time, lost).await.is_some())
+            Ok(with_timeout(time, lost).await.is_some())
         }))
     }
 

@@ -14,7 +14,7 @@ use crate::{
     errors::{Error, Result},
     results::{Data, Entry, entry, key_entry},
     runtime::Owned,
-    stream::{Item, Stream, within},
+    stream::{Item, Stream, with_timeout},
     waiter::Call,
 };
 
@@ -219,7 +219,7 @@ impl WatchedMap {
         Ok(Call::new(async move {
             let mut stop = lifeline.stop();
             tokio::select! {
-                changed = within(time, map.changed()) => Ok(changed.transpose()?.is_some()),
+                changed = with_timeout(time, map.changed()) => Ok(changed.transpose()?.is_some()),
                 _ = stop.wait() => Err(map_closed()),
             }
         }))

@@ -163,7 +163,9 @@ impl Stream {
         let mut changes = self.0.get()?.buffer.subscribe();
         Ok(Call::done(async move {
             let news = changes.wait_for(|buffer| !buffer.items.is_empty() || buffer.end.is_some()).map(drop);
-            within(time, news).await.ok_or_else(|| Error::new(ErrorKind::Timeout, "nothing has come in time; read on"))
+            with_timeout(time, news)
+                .await
+                .ok_or_else(|| Error::new(ErrorKind::Timeout, "nothing has come in time; read on"))
         }))
     }
 
@@ -184,7 +186,7 @@ impl Stream {
 }
 
 /// The result of a future; `None` if the time passes first.
-pub(crate) async fn within<T>(time: Option<Time>, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn with_timeout<T>(time: Option<Time>, future: impl Future<Output = T>) -> Option<T> {
     match time {
         Some(time) => timeout(time.0, future).await.ok(),
         None => Some(future.await),

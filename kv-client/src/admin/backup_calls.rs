@@ -39,11 +39,11 @@ use crate::{
 };
 
 /// A step that fails is tried for this long, or for the client's deadline if that is longer.
-const PATIENCE_MIN: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 /// The longest pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The same while a node is overloaded, unless it asks for much more. A node that has caught up must not lie idle.
-const OVERLOAD_PAUSE: Duration = Duration::from_millis(50);
+const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
 const SILENT: &str = "no answer in time";
 
 /// The nodes of a cluster.
@@ -60,14 +60,14 @@ pub struct Nodes {
 pub struct Retries<'a> {
     nodes: &'a Nodes,
     until: Instant,
-    pause: Duration,
+    backoff: Duration,
 }
 
 impl Nodes {
     /// Those of a client.
     pub async fn of(client: &Client) -> crate::model::error::Result<Self> {
         let cluster = Arc::clone(client.backend.cluster(client.backend.end_of_call(None)).await?);
-        let patience = client.backend.deadline().min(TIMEOUT_MAX).max(PATIENCE_MIN);
+        let patience = client.backend.deadline().min(TIMEOUT_MAX).max(RETRY_TIMEOUT_MIN);
         Ok(Self { cluster, patience, channels: Mutex::default(), leaders: Mutex::default() })
     }
 
@@ -84,7 +84,7 @@ impl Nodes {
 
     /// Begins a step.
     pub fn retries(&self) -> Retries<'_> {
-        Retries { nodes: self, until: Instant::now() + self.patience, pause: Duration::from_millis(10) }
+        Retries { nodes: self, until: Instant::now() + self.patience, backoff: Duration::from_millis(10) }
     }
 
     /// Sends steps once, all at the same time. Those for one node keep their order among the results. One that has no
@@ -189,7 +189,7 @@ pub async fn restore_user(client: &Client, user: &User) -> crate::model::error::
 
 /// The pause before an overloaded node is asked again.
 pub fn overload_pause(refusal: &Error) -> Duration {
-    Duration::from_millis(refusal.retry_after_ms().unwrap_or(0) / 2).clamp(OVERLOAD_PAUSE, PAUSE_MAX)
+    Duration::from_millis(refusal.retry_after_ms().unwrap_or(0) / 2).clamp(OVERLOAD_BACKOFF, BACKOFF_MAX)
 }
 
 impl Retries<'_> {
@@ -201,15 +201,15 @@ impl Retries<'_> {
         match Remedy::of(error.kind()) {
             _ if Instant::now() >= self.until => return Err(error),
             Remedy::Nothing => return Err(error),
-            Remedy::Time => {}
+            Remedy::Backoff => {}
             _ => self.nodes.cluster.routing.map_wanted.notify_one(),
         }
         tracing::debug!(%error, "a step of a backup or a restore is tried again");
         if error.kind() == ErrorKind::Overloaded {
-            self.pause = self.pause.min(overload_pause(&error));
+            self.backoff = self.backoff.min(overload_pause(&error));
         }
-        sleep(self.pause.mul_f64(0.5 + fastrand::f64())).await;
-        self.pause = (2 * self.pause).min(PAUSE_MAX);
+        sleep(self.backoff.mul_f64(0.5 + fastrand::f64())).await;
+        self.backoff = (2 * self.backoff).min(BACKOFF_MAX);
         Ok(())
     }
 }

@@ -273,10 +273,10 @@ impl Backend {
 
     /// The end of a call that begins now, and has this deadline or the default.
     pub(crate) fn end_of_call(&self, deadline: Option<Duration>) -> Instant {
-        Instant::now() + self.time_of_call(deadline)
+        Instant::now() + self.call_timeout(deadline)
     }
 
-    fn time_of_call(&self, deadline: Option<Duration>) -> Duration {
+    fn call_timeout(&self, deadline: Option<Duration>) -> Duration {
         deadline.unwrap_or(self.deadline()).min(TIMEOUT_MAX)
     }
 
@@ -299,7 +299,7 @@ impl Backend {
             && let Some(connected) = lazy.found.get()
             && !connected.near_caches.concern(&operation)
         {
-            let time = self.time_of_call(deadline);
+            let time = self.call_timeout(deadline);
             return Either::Left(connected.cluster.run_within(operation, &self.claims, time));
         }
 

@@ -235,14 +235,14 @@ impl ClientBuilder {
 
         let is_patient = self.connect_deadline.is_none() && self.settings.deadline == DEADLINE_DEFAULT;
         let began = Instant::now();
-        let patience = self.connect_deadline.unwrap_or(self.settings.deadline).min(TIMEOUT_MAX);
+        let timeout = self.connect_deadline.unwrap_or(self.settings.deadline).min(TIMEOUT_MAX);
 
         // The second branch never ends. It only notes whether the resolver takes over half of the time.
         let mut is_resolver_slow = false;
         let found = tokio::select! {
-            found = Connected::find(&self.settings, began + patience) => found,
+            found = Connected::find(&self.settings, began + timeout) => found,
             never = async {
-                is_resolver_slow = is_patient && !resolved(&self.settings.dial.endpoints, began + patience / 2).await;
+                is_resolver_slow = is_patient && !resolved(&self.settings.dial.endpoints, began + timeout / 2).await;
                 std::future::pending().await
             } => never,
         };
@@ -251,7 +251,7 @@ impl ClientBuilder {
         let found = match found {
             Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
                 resolved(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
-                Connected::find(&self.settings, Instant::now() + patience).await?
+                Connected::find(&self.settings, Instant::now() + timeout).await?
             }
             found => found?,
         };
@@ -265,7 +265,7 @@ impl ClientBuilder {
                 .into_iter()
                 .filter_map(|node| found.cluster.routing.address(node))
                 .collect();
-            resolved(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + patience }).await;
+            resolved(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + timeout }).await;
         }
 
         Ok(Client { backend: Backend::of_cluster(self.settings, Some(found)) })

@@ -46,8 +46,8 @@ pub(super) struct Cuts {
 impl Cuts {
     /// Makes attempts until one is complete, or they have failed for the client's patience.
     pub(super) async fn make(&self, nodes: &Nodes, copy_time: CopyTime<'_>) -> Result<Made> {
-        let patience_micros = nodes.patience.as_micros() as u64;
-        let mut cut = nodes.with_map(|map| Some(Cut::new(map.map(), patience_micros)))?;
+        let timeout_micros = nodes.patience.as_micros() as u64;
+        let mut cut = nodes.with_map(|map| Some(Cut::new(map.map(), timeout_micros)))?;
         let mut retries = None;
         let mut held_attempts = 0;
         loop {
@@ -65,7 +65,7 @@ impl Cuts {
                 retries = None;
             }
             retries.get_or_insert_with(|| nodes.retries()).after(error).await?;
-            cut = nodes.with_map(|map| Some(cut.again(map.map())))?;
+            cut = nodes.with_map(|map| Some(cut.next_attempt(map.map())))?;
         }
     }
 

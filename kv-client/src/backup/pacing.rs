@@ -35,12 +35,12 @@ impl Pacing {
         &self,
         shard: ShardId,
         puts: &mut Vec<P>,
-        patience: Duration,
+        timeout: Duration,
         send: impl Fn(Vec<P>) -> F,
     ) -> Result<(), Error> {
         let gate = Arc::clone(lock(&self.0).entry(shard).or_default());
         let began = Instant::now();
-        let has_time = || lock(&gate.state).completed_at.unwrap_or(began).max(began).elapsed() < patience;
+        let has_time = || lock(&gate.state).completed_at.unwrap_or(began).max(began).elapsed() < timeout;
         while !puts.is_empty() {
             let place = gate.enter().await;
             let mut count = puts.len();
@@ -149,7 +149,7 @@ mod tests {
 
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn overloaded() -> Error {
         Error::overloaded("the memtables are full", 100)
@@ -175,7 +175,7 @@ mod tests {
         let all: Vec<u64> = (0..100_000).collect();
         let write = |batch: &[u64]| {
             let mut puts = batch.to_vec();
-            async move { pacing.write(ShardId(1), &mut puts, PATIENCE, send).await.unwrap() }
+            async move { pacing.write(ShardId(1), &mut puts, TIMEOUT, send).await.unwrap() }
         };
         stream::iter(all.chunks(100)).for_each_concurrent(16, write).await;
 
@@ -189,12 +189,12 @@ mod tests {
     async fn no_batch_gives_up_while_others_are_written() {
         let calls = &Cell::new(0_u32);
         let send = |_: Vec<u8>| async move {
-            sleep(PATIENCE / 10).await;
+            sleep(TIMEOUT / 10).await;
             calls.set(calls.get() + 1);
             if calls.get().is_multiple_of(2) { Ok(()) } else { Err(overloaded()) }
         };
         let pacing = &Pacing::default();
-        let write = |put| async move { pacing.write(ShardId(1), &mut vec![put], PATIENCE, send).await.unwrap() };
+        let write = |put| async move { pacing.write(ShardId(1), &mut vec![put], TIMEOUT, send).await.unwrap() };
         stream::iter(0..64).for_each_concurrent(None, write).await;
     }
 
@@ -203,10 +203,10 @@ mod tests {
         let pacing = Pacing::default();
         let mut puts = vec![1, 2, 3];
         for error in [overloaded(), Error::not_applied(ErrorKind::StaleEpoch, "the shard was split")] {
-            let written = pacing.write(ShardId(1), &mut puts, PATIENCE, |_| ready(Err::<(), _>(error.clone()))).await;
+            let written = pacing.write(ShardId(1), &mut puts, TIMEOUT, |_| ready(Err::<(), _>(error.clone()))).await;
             assert_eq!(written, Err(error));
             assert_eq!(puts, [1, 2, 3]);
         }
-        assert_eq!(pacing.write(ShardId(1), &mut puts, PATIENCE, |_| ready(Ok(()))).await, Ok(()));
+        assert_eq!(pacing.write(ShardId(1), &mut puts, TIMEOUT, |_| ready(Ok(()))).await, Ok(()));
     }
 }

@@ -62,7 +62,7 @@ impl<'a> Rounds<'a> {
         loop {
             let next = if self.has_enough(calls) {
                 let waited = answered_at.get_or_insert_with(Instant::now).elapsed();
-                let left = self.worth_of(&awaited, calls).saturating_sub(waited);
+                let left = self.straggler_timeout(&awaited, calls).saturating_sub(waited);
                 timeout(left, answers.next()).await.unwrap_or(None)
             } else {
                 answers.next().await
@@ -104,7 +104,7 @@ impl<'a> Rounds<'a> {
     }
 
     /// The wait that the answers of these nodes are worth.
-    fn worth_of(&self, stragglers: &BTreeSet<NodeId>, calls: &[Call]) -> Duration {
+    fn straggler_timeout(&self, stragglers: &BTreeSet<NodeId>, calls: &[Call]) -> Duration {
         let open = calls.iter().filter(|call| stragglers.contains(&call.node) && call.step != BackupStep::Renew);
         let shards: BTreeSet<_> = open.map(|call| call.shard).collect();
         let savings = shards.iter().filter_map(|shard| self.offered.get(shard).copied());

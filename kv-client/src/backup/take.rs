@@ -60,7 +60,7 @@ const READ_ATTEMPTS: usize = 3;
 const UPLOAD_ATTEMPTS: usize = 3;
 const RENEW_EVERY: Duration = Duration::from_micros(KEEP_MICROS / 6);
 /// A silent node delays the next renewal of all others by so long.
-const RENEW_WAIT: Duration = Duration::from_micros(KEEP_MICROS / 3);
+const RENEW_TIMEOUT: Duration = Duration::from_micros(KEEP_MICROS / 3);
 
 /// How a backup is taken.
 #[derive(Clone, Debug)]
@@ -344,7 +344,7 @@ impl Run<'_> {
             // The offers are up to a round of the cut old, so the first renewal does not wait.
             loop {
                 let calls = sources.iter().map(|source| source.call(BackupStep::Renew)).collect();
-                self.nodes.run(cut, calls, RENEW_WAIT).await;
+                self.nodes.run(cut, calls, RENEW_TIMEOUT).await;
                 sleep(RENEW_EVERY).await;
             }
         };

@@ -51,7 +51,7 @@ use crate::{
     api::{
         client::Client,
         operations::{
-            rounds::{Rounds, pause},
+            retry_budget::{RetryBudget, conflict_backoff},
             transaction::Transaction,
         },
     },
@@ -203,7 +203,7 @@ impl Bucket {
         give_up: impl Fn(Transaction, UploadId) -> Transaction,
     ) -> Result<(Revision, Option<UploadId>)> {
         let key = self.manifest_key(name);
-        let rounds = Rounds::within(self.deadline());
+        let rounds = RetryBudget::within(self.deadline());
         let mut conflicts = 0;
         loop {
             let old = self.head_if(name, condition).await?;
@@ -216,7 +216,7 @@ impl Bucket {
                 ended => return Ok((ended?, old.map(|old| old.upload))),
             }
 
-            let pause = pause(conflicts);
+            let pause = conflict_backoff(conflicts);
             if !rounds.has_time_after(pause) {
                 let message = format!("other writers changed the blob {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message));

@@ -33,7 +33,7 @@ const WAITS_PER_1024: usize = 1_000;
 /// The interval at which idle links for waits are closed.
 const IDLE_CHECK: Duration = Duration::from_secs(5);
 /// A runtime that starts no task within this time is left.
-const STALL: Duration = Duration::from_millis(500);
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// A cluster, as its client sees it.
 #[derive(Debug)]
@@ -105,7 +105,7 @@ impl Cluster {
     pub(crate) fn check_runtime(self: &Arc<Self>) {
         let Ok(here) = Handle::try_current() else { return };
         let mut home = lock(&self.home);
-        if home.runtime.id() == here.id() || home.checked_at.is_some_and(|at| at.elapsed() < STALL) {
+        if home.runtime.id() == here.id() || home.checked_at.is_some_and(|at| at.elapsed() < STALL_TIMEOUT) {
             return;
         }
         home.checked_at = Some(Instant::now());
@@ -114,7 +114,7 @@ impl Cluster {
 
         let cluster = Arc::clone(self);
         here.spawn(async move {
-            let is_stalled = timeout(STALL, suspect.spawn(async {})).await.is_err();
+            let is_stalled = timeout(STALL_TIMEOUT, suspect.spawn(async {})).await.is_err();
             let home = lock(&cluster.home);
             if is_stalled && home.runtime.id() == suspect.id() {
                 cluster.move_here(home);

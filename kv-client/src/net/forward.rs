@@ -29,7 +29,7 @@ use super::{
         dialer::{Dialer, Keepalive},
         settings::CONNECT_TIMEOUT_DEFAULT,
     },
-    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Patience, Pending},
+    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Pending, ResponseTimeout},
     transport::Dial,
 };
 use crate::model::poison::lock;
@@ -94,9 +94,9 @@ impl Forwarder {
         let link = self.link(cluster, node, address);
         let now = Instant::now();
         let deadline = now + timeout;
-        let patience = Patience::new(now, deadline, ends_at_silence);
+        let response_timeout = ResponseTimeout::new(now, deadline, ends_at_silence);
 
-        match link.call(Pending::new(user, (shard, epoch), operation, deadline), patience).await {
+        match link.call(Pending::new(user, (shard, epoch), operation, deadline), response_timeout).await {
             Ok(Some(v1::result::Result::Error(detail))) => Err(error_from_wire(detail)),
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(convert::mismatch()),

@@ -36,7 +36,7 @@ const RENEWAL_PERIOD: Duration = Duration::from_secs(10);
 /// While a read waits, renewals come this often, since their answers tell whether its node was given up.
 const DOUBT_PERIOD: Duration = Duration::from_secs(1);
 /// The deadline of a renewal, and of the close.
-const COORDINATOR_WAIT: Duration = Duration::from_secs(5);
+const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Opens a snapshot.
 pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Instant) -> Result<Box<dyn View>> {
@@ -133,7 +133,7 @@ impl Pins {
 
         // A node forgets its pin when the snapshot is lost elsewhere. The coordinator knows why.
         if loss == Loss::Unknown {
-            let deadline = deadline.min(Instant::now() + COORDINATOR_WAIT);
+            let deadline = deadline.min(Instant::now() + COORDINATOR_TIMEOUT);
             if let Ok(SnapshotAnswer::Lost(reason)) = self.ask_coordinator(snapshot_renew_to_wire(id), deadline).await {
                 loss = reason;
             }
@@ -148,7 +148,10 @@ impl Pins {
             sleep(DOUBT_PERIOD).await;
             let _or_it_is_due = timeout(RENEWAL_PERIOD.saturating_sub(renewed.elapsed()), self.doubt.notified()).await;
 
-            match self.ask_coordinator(snapshot_renew_to_wire(self.table.id), Instant::now() + COORDINATOR_WAIT).await {
+            match self
+                .ask_coordinator(snapshot_renew_to_wire(self.table.id), Instant::now() + COORDINATOR_TIMEOUT)
+                .await
+            {
                 Ok(SnapshotAnswer::Table(_)) => renewed = Instant::now(),
                 Ok(SnapshotAnswer::Lost(loss)) => return loss,
                 _ if renewed.elapsed() < Duration::from_micros(IDLE_MICROS_MAX) => {}
@@ -161,7 +164,7 @@ impl Pins {
     async fn close(&self) -> Result<()> {
         self.end(Loss::Closed);
         let request = snapshot_close_to_wire(self.table.id);
-        let tell = async { self.ask_coordinator(request, Instant::now() + COORDINATOR_WAIT).await.map(drop) };
+        let tell = async { self.ask_coordinator(request, Instant::now() + COORDINATOR_TIMEOUT).await.map(drop) };
         self.closed.get_or_init(|| tell).await.clone()
     }
 

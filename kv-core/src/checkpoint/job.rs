@@ -55,7 +55,7 @@ impl Manifest {
 #[derive(Clone, Debug)]
 pub enum CheckpointJob {
     /// Loads a replica's newest intact checkpoint into its key index. First completes an install whose files are still
-    /// in staging, if one is given. Ends in `Loaded`, `LoadFailed` or `LoadPutOff`.
+    /// in staging, if one is given. Ends in `Loaded`, `LoadFailed` or `LoadDeferred`.
     Load {
         /// The shard.
         shard: ShardId,
@@ -296,7 +296,7 @@ pub enum CheckpointEvent {
     },
     /// The key index can't be used now, or the disk is full. The checkpoints may be intact, and a checkpoint from a
     /// peer would need both the key index and the room as well. The load has to be repeated later.
-    LoadPutOff {
+    LoadDeferred {
         /// The shard.
         shard: ShardId,
         /// The replica.

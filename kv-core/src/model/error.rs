@@ -12,7 +12,7 @@ use crate::model::{
 };
 
 /// The wait for [`Error::overloaded`] if the next turns free the room, in milliseconds.
-pub const RETRY_AT_ONCE_MS: u64 = 20;
+pub const RETRY_IMMEDIATELY_MS: u64 = 20;
 
 /// The wait if a queue has to drain first, or a hand-over has to end, in milliseconds.
 pub const RETRY_SOON_MS: u64 = 50;

@@ -448,7 +448,7 @@ impl Node {
         let replica = match &event {
             CheckpointEvent::Loaded { replica, .. }
             | CheckpointEvent::LoadFailed { replica, .. }
-            | CheckpointEvent::LoadPutOff { replica, .. }
+            | CheckpointEvent::LoadDeferred { replica, .. }
             | CheckpointEvent::Durable { replica, .. }
             | CheckpointEvent::Inserted { replica, .. }
             | CheckpointEvent::NoSpace { replica, .. }

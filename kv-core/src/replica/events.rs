@@ -90,7 +90,7 @@ impl Replica {
     fn job_done(&mut self, event: CheckpointEvent, cx: &mut Context<'_>) {
         let Self { consensus, machine, .. } = self;
         match event {
-            CheckpointEvent::LoadPutOff { .. } => machine.load_put_off(),
+            CheckpointEvent::LoadDeferred { .. } => machine.load_deferred(),
             CheckpointEvent::Durable { footer, .. } => self.checkpoint_durable(&footer, cx),
             CheckpointEvent::Inserted { index, .. } => machine.checkpoint_inserted(index, cx),
             CheckpointEvent::NoSpace { table, header, .. } => machine.checkpoint_out_of_space(table, header),

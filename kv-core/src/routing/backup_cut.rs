@@ -1,7 +1,7 @@
 //! The caller's side of a [cut](crate::model::backup): which steps to send, and what their answers mean.
 //!
 //! A cut goes in *rounds*. The caller sends all [`Cut::calls`] at once, and brings all results to [`Cut::advance`]. After an
-//! error it sends [`Cut::releases`], and goes on with [`Cut::again`], a fresh map and a new id.
+//! error it sends [`Cut::releases`], and goes on with [`Cut::next_attempt`], a fresh map and a new id.
 //!
 //! `Prepare` and `Offer` wait for checkpoints, which a node writes one after the other. These two stages therefore take as
 //! many rounds as they need, as long as further replicas answer. Each round renews the shards that have answered already.
@@ -71,13 +71,13 @@ pub struct Cut {
     held_micros: u64,
     /// The time since a replica has last done a step.
     stalled_micros: u64,
-    patience_micros: u64,
+    stall_timeout_micros: u64,
 }
 
 impl Cut {
-    /// A cut of all shards of a map. It fails when no replica has done a step for `patience_micros`.
+    /// A cut of all shards of a map. It fails when no replica has done a step for `stall_timeout_micros`.
     #[must_use]
-    pub fn new(map: &ShardMap, patience_micros: u64) -> Self {
+    pub fn new(map: &ShardMap, stall_timeout_micros: u64) -> Self {
         let shards = map.shards.iter().map(|row| (row.shard, ShardCut { nodes: row.nodes(), ..ShardCut::default() }));
         Self {
             stage: Stage::Prepare,
@@ -86,16 +86,16 @@ impl Cut {
             hold_micros: HOLD_MICROS_MIN,
             held_micros: 0,
             stalled_micros: 0,
-            patience_micros,
+            stall_timeout_micros,
         }
     }
 
     /// The next attempt after this one has failed.
     #[must_use]
-    pub fn again(&self, map: &ShardMap) -> Self {
+    pub fn next_attempt(&self, map: &ShardMap) -> Self {
         // A round trip tells nothing about slow commits, but a hold that has run out does.
         let needed_micros = if self.may_hold_longer() { 2 * self.held_micros } else { self.hold_micros };
-        Self { hold_micros: needed_micros.min(HOLD_MICROS_MAX), ..Self::new(map, self.patience_micros) }
+        Self { hold_micros: needed_micros.min(HOLD_MICROS_MAX), ..Self::new(map, self.stall_timeout_micros) }
     }
 
     /// Whether this attempt has outlasted its hold, and the next one gets a longer one.
@@ -182,7 +182,7 @@ impl Cut {
         // The stage repeats until every shard has answered. The patience counts from the last progress of any shard,
         // because a node writes its checkpoints one after the other.
         if let Some((shard, _)) = self.shards.iter().find(|(_, part)| !part.is_answered) {
-            if self.stalled_micros < self.patience_micros {
+            if self.stalled_micros < self.stall_timeout_micros {
                 return Ok(());
             }
             let seconds = self.stalled_micros / 1_000_000;

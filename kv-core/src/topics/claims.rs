@@ -140,7 +140,7 @@ impl Draft<'_> {
 
     fn move_to_timer(&mut self, change: &mut Change<'_>, at: usize) -> Planned<u64> {
         let pending = change.group.pending.remove(at);
-        self.set_aside(change.name, &pending)?;
+        self.start_retry_timer(change.name, &pending)?;
         change.settled.push(pending.offset);
         Ok(pending.offset)
     }
@@ -177,7 +177,7 @@ impl Draft<'_> {
             let pending = &mut change.group.pending[at];
             match verdict {
                 Verdict::Done => change.settled.push(change.group.pending.remove(at).offset),
-                Verdict::RetryAfter(pause) => self.end_attempt(&mut change, at, pause, false)?,
+                Verdict::RetryAfter(retry_delay) => self.end_attempt(&mut change, at, retry_delay, false)?,
                 Verdict::Extend(time) => pending.due = self.moment.after(time),
                 Verdict::Release => {
                     let attempts = pending.attempts.saturating_sub(1);
@@ -199,8 +199,9 @@ impl Draft<'_> {
                 continue;
             }
             let at = change.group.held(offset, token)?;
-            let pause = failure.pause.unwrap_or_else(|| self.extra.tuning.backoff(change.group.pending[at].attempts));
-            self.end_attempt(&mut change, at, pause, failure.is_final)?;
+            let retry_delay =
+                failure.pause.unwrap_or_else(|| self.extra.tuning.backoff(change.group.pending[at].attempts));
+            self.end_attempt(&mut change, at, retry_delay, failure.is_final)?;
             if change.group.dead.contains(offset) {
                 reasons.0.insert(offset, failure.reason.clone());
             }
@@ -248,7 +249,7 @@ impl Draft<'_> {
     }
 
     /// Ends a delivery that has failed. Its message dies, or comes again after the pause.
-    fn end_attempt(&mut self, change: &mut Change<'_>, at: usize, pause: Ttl, is_final: bool) -> Planned<()> {
+    fn end_attempt(&mut self, change: &mut Change<'_>, at: usize, retry_delay: Ttl, is_final: bool) -> Planned<()> {
         let group = &mut change.group;
         // If the group has no room for further dead messages, the message is retried instead of being lost.
         if (is_final || self.is_exhausted(&group.pending[at])) && group.dead.count() < DEAD_MAX {
@@ -258,7 +259,7 @@ impl Draft<'_> {
 
         let waiting = group.pending.iter().filter(|pending| pending.token == 0).count();
         group.pending[at].token = 0;
-        group.pending[at].due = self.moment.after(pause);
+        group.pending[at].due = self.moment.after(retry_delay);
 
         // Further retries wait in timers, so that they leave the record's places to new messages. An ordered topic
         // keeps its retry in the record, where it holds the later messages back.

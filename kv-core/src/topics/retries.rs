@@ -33,7 +33,7 @@ pub(super) fn return_capacity(group: &Group, now: LogTime) -> usize {
 
 impl Draft<'_> {
     /// Starts the timer of a delivery that leaves its group's record.
-    pub(super) fn set_aside(&mut self, name: &Name, pending: &Pending) -> Planned<()> {
+    pub(super) fn start_retry_timer(&mut self, name: &Name, pending: &Pending) -> Planned<()> {
         let Pending { offset, due, attempts, .. } = *pending;
         // The message was dropped while it was delivered, so there is nothing to retry.
         if !self.head.stored.contains(offset) {
@@ -65,7 +65,7 @@ impl Draft<'_> {
             let mut group = self.group(&name)?;
             let has_place = return_capacity(&group, self.moment.time) > 0;
             if has_place {
-                self.bring_back(&mut group, retry)?;
+                self.requeue(&mut group, retry)?;
             }
             self.put_group(&name, group);
             if has_place {
@@ -89,7 +89,7 @@ impl Draft<'_> {
         for _ in 0..returns_per_command(count).min(return_capacity(group, self.moment.time)) {
             let Some(slot) = self.extra.group_mut(name).returns.pop() else { break };
             if let Some(retry) = self.take_entry(slot)? {
-                self.bring_back(group, retry)?;
+                self.requeue(group, retry)?;
             }
         }
         Ok(())
@@ -156,7 +156,7 @@ impl Draft<'_> {
     }
 
     /// Ends a retry by giving its message back to the group.
-    fn bring_back(&mut self, group: &mut Group, retry: Retry) -> Planned<()> {
+    fn requeue(&mut self, group: &mut Group, retry: Retry) -> Planned<()> {
         let Retry { offset, attempts, .. } = retry;
         self.unpark(offset)?;
         self.unpin(retry)?;

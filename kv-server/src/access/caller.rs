@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Pause between two looks at whether the overlap of an old token has ended.
-const OVERLAP_PAUSE: Duration = Duration::from_secs(1);
+const OVERLAP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The caller of a call that the guard has let through.
 #[derive(Clone)]
@@ -122,7 +122,7 @@ impl Caller {
             // The sender lives as long as `security`.
             tokio::select! {
                 _ = tables.changed() => {}
-                () = async { sleep(OVERLAP_PAUSE).await }, if expires => {}
+                () = async { sleep(OVERLAP_POLL_INTERVAL).await }, if expires => {}
             }
         }
     }

@@ -20,7 +20,7 @@ use crate::{admin::membership, shared::Shared, support::clock, telemetry::audit:
 /// Stands for the address of the caller.
 const FROM: &str = "cluster";
 /// Pause between two looks at whether a recovered meta shard serves.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Records events for as long as the node runs.
 pub(crate) async fn record(shared: Arc<Shared>) {
@@ -96,7 +96,7 @@ async fn record_recovery(shared: &Arc<Shared>, map: &ShardMap) {
         match shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.user_store) {
             Some(store) if store.has(&what) => return,
             Some(_) => return record_one(shared, map, &what).await,
-            None => sleep(LOOK_PAUSE).await,
+            None => sleep(POLL_INTERVAL).await,
         }
     }
 }

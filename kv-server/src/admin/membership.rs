@@ -47,7 +47,7 @@ use crate::{
 };
 
 /// How long an operation is tried, at this node and at others.
-const OPERATION_WAIT: Duration = Duration::from_secs(10);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An operation as it came.
 #[derive(Clone, Debug)]
@@ -119,7 +119,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         let recorded = map.node(shared.identity.node());
         map.node(node).is_some() && recorded.is_none_or(|own| own.peer_address == shared.view.addresses.own)
     };
-    let map = timeout(OPERATION_WAIT, maps.wait_for(|map| map.as_deref().is_some_and(is_current))).await;
+    let map = timeout(OPERATION_TIMEOUT, maps.wait_for(|map| map.as_deref().is_some_and(is_current))).await;
     match (map, shared.identity.cluster()) {
         (Ok(Ok(map)), Some(cluster)) => {
             let cluster_incarnation = shared.peering.starts.cluster_incarnation();
@@ -221,7 +221,7 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
         AdminOperation::SplitShard(request) => (OperationKind::Write, request.forwarded),
     };
 
-    let deadline = clock::now().plus_micros(OPERATION_WAIT.as_micros() as u64);
+    let deadline = clock::now().plus_micros(OPERATION_TIMEOUT.as_micros() as u64);
     let leader = shared.view.leaders.leader_of(META_SHARD);
     let mut relay = Relay::new(shared.identity.node(), deadline, kind, is_forwarded).toward(leader);
 
@@ -238,8 +238,8 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
             }
             ask_here(shared, command.clone(), deadline).await.map(Done::Here)
         } else {
-            let patience = Duration::from_micros(answer_micros_max);
-            pass_on(shared, &map, node, operation.clone(), patience).await
+            let attempt_timeout = Duration::from_micros(answer_micros_max);
+            pass_on(shared, &map, node, operation.clone(), attempt_timeout).await
         };
         let error = match tried {
             Ok(done) => return Ok(done),
@@ -247,8 +247,8 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
         };
 
         match relay.failed(node, &error, clock::now()) {
-            Retry::AtOnce => {}
-            Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+            Retry::Immediately => {}
+            Retry::AfterBackoff(micros) => sleep(Duration::from_micros(micros)).await,
             Retry::No => return Err(relay.give_up(error)),
         }
     }
@@ -338,7 +338,7 @@ async fn pass_on(
     map: &CheckedMap,
     node: NodeId,
     operation: AdminOperation,
-    patience: Duration,
+    attempt_timeout: Duration,
 ) -> Result<Done, Error> {
     let unknown = || Error::not_applied(ErrorKind::NoQuorum, format!("the address of node {node} is not known yet"));
     let known = map.node(node).ok_or_else(unknown)?;
@@ -367,13 +367,13 @@ async fn pass_on(
 
     if let AdminOperation::Join(request) = operation {
         let request = v1::JoinRequest { forwarded: true, ..request };
-        let response = send_join(shared, address, request, patience).await;
+        let response = send_join(shared, address, request, attempt_timeout).await;
         return response.map(|response| Done::Joined(Box::new(response))).map_err(failed);
     }
 
     let channel = shared.dialer.connect_member(shared.view.peer_addresses(node), address, Pings::Rare).await;
     let passed = send(channel.map_err(not_reached).map_err(failed)?, operation);
-    match timeout(patience.saturating_sub(began.elapsed()), passed).await {
+    match timeout(attempt_timeout.saturating_sub(began.elapsed()), passed).await {
         Ok(done) => done.map_err(|status| failed(error_from_status(&status))),
         Err(_) => Err(failed(no_answer())),
     }
@@ -429,7 +429,7 @@ pub(crate) async fn send_join(
     shared: &Shared,
     address: &str,
     request: v1::JoinRequest,
-    patience: Duration,
+    attempt_timeout: Duration,
 ) -> Result<v1::JoinResponse, Error> {
     let mut request = tonic::Request::new(request);
     if let Some(cluster) = shared.identity.required_cluster()
@@ -439,7 +439,7 @@ pub(crate) async fn send_join(
     }
     let channel = shared.dialer.connect(address, address, Pings::Rare).await.map_err(not_reached)?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
-    match timeout(patience, client.join(request)).await {
+    match timeout(attempt_timeout, client.join(request)).await {
         Ok(answered) => answered.map(tonic::Response::into_inner).map_err(|status| error_from_status(&status)),
         Err(_) => Err(no_answer()),
     }

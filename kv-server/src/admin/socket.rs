@@ -41,9 +41,9 @@ use crate::{
 
 const SOCKET: &str = "admin.sock";
 /// Time for one caller. The next one waits meanwhile.
-const CALL_WAIT: Duration = Duration::from_secs(30);
+const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause after a failure of the socket.
-const FAILED_PAUSE: Duration = Duration::from_secs(10);
+const ERROR_RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The token and the members that have not confirmed it, or the reason why there is none.
 type Answer = Result<(String, Vec<u64>), String>;
@@ -62,7 +62,7 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
         Failure::new(Trouble::DataDirectory, format!("{}: {error}; {advice}", shown_path(data.join(SOCKET))))
     })?;
     let mut ask = || -> io::Result<Answer> {
-        stream.set_read_timeout(Some(2 * CALL_WAIT))?;
+        stream.set_read_timeout(Some(2 * CALL_TIMEOUT))?;
         stream.write_all(name.as_bytes())?;
         stream.shutdown(Shutdown::Write)?;
         Ok(serde_json::from_reader(&stream)?)
@@ -79,7 +79,7 @@ pub(crate) async fn serve(shared: Arc<Shared>) {
     shared.identity.until_bootstrapped().await;
     while let Err(error) = listen(&shared).await {
         tracing::warn!(%error, "{SOCKET} can't be used, so `kv-server new-administrator` does not reach this node");
-        sleep(FAILED_PAUSE).await;
+        sleep(ERROR_RETRY_DELAY).await;
     }
 }
 
@@ -90,7 +90,7 @@ async fn listen(shared: &Arc<Shared>) -> io::Result<()> {
         let (stream, _) = listener.accept().await?;
         // The socket has its mode only a moment after it exists.
         if stream.peer_cred().is_ok_and(|caller| [0, owner].contains(&caller.uid())) {
-            let _caller_went_away = timeout(CALL_WAIT, answer(stream, shared)).await;
+            let _caller_went_away = timeout(CALL_TIMEOUT, answer(stream, shared)).await;
         }
     }
 }
@@ -111,9 +111,13 @@ async fn answer(mut stream: UnixStream, shared: &Arc<Shared>) -> io::Result<()> 
     (&mut stream).take(NAME_BYTES_MAX as u64 + 1).read_to_string(&mut name).await?;
     let adding = async {
         let (token, user) = token::new_user(&name, Rights::all())?;
-        let changed =
-            user_store::change(shared, &Caller::LOCAL, UserChange::NewAdministrator(user), Instant::now() + CALL_WAIT)
-                .await?;
+        let changed = user_store::change(
+            shared,
+            &Caller::LOCAL,
+            UserChange::NewAdministrator(user),
+            Instant::now() + CALL_TIMEOUT,
+        )
+        .await?;
         Ok((token, changed.unconfirmed))
     };
     let answer: Answer = adding.await.map_err(|error: Error| error.to_string());

@@ -31,10 +31,10 @@ use crate::{
 };
 
 /// The least pause after a scan: while topics are in use, and while nothing hints at one.
-const PAUSE: Duration = Duration::from_secs(10);
-const IDLE_PAUSE: Duration = Duration::from_secs(120);
+const SCAN_INTERVAL: Duration = Duration::from_secs(10);
+const IDLE_SCAN_INTERVAL: Duration = Duration::from_secs(120);
 /// A pause also lasts so many times as long as its scan.
-const PAUSE_FACTOR: u32 = 20;
+const SCAN_INTERVAL_FACTOR: u32 = 20;
 /// Keys of a page, and most pages of a shard. Partitions behind these are left out: an application may have other data there.
 const PAGE_KEYS: usize = 32;
 const PAGES_MAX: usize = 2_000;
@@ -51,7 +51,7 @@ pub(crate) struct ScanSchedule {
 impl ScanSchedule {
     pub(crate) fn new() -> Arc<Mutex<Self>> {
         let now = Instant::now();
-        Arc::new(Mutex::new(Self { earliest: now, latest: now + IDLE_PAUSE, commands: 0 }))
+        Arc::new(Mutex::new(Self { earliest: now, latest: now + IDLE_SCAN_INTERVAL, commands: 0 }))
     }
 
     /// Begins a scan if one is due.
@@ -78,8 +78,8 @@ impl ScanSchedule {
                 is_whole &= replica.count(&mut table).await.is_some();
             }
 
-            let earliest = Instant::now() + PAUSE.max(PAUSE_FACTOR * began.elapsed());
-            let latest = if is_whole && table.is_empty() { began + IDLE_PAUSE } else { earliest };
+            let earliest = Instant::now() + SCAN_INTERVAL.max(SCAN_INTERVAL_FACTOR * began.elapsed());
+            let latest = if is_whole && table.is_empty() { began + IDLE_SCAN_INTERVAL } else { earliest };
             *schedule = Self { earliest, latest, commands };
             metrics.topics.publish(table);
         });

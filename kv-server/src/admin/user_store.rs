@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Pause before a member is asked again for its confirmation.
-const CONFIRM_PAUSE: Duration = Duration::from_millis(200);
+const CONFIRM_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Reads the users, or the audit events.
 pub(crate) async fn read(shared: &Arc<Shared>, caller: &Caller, wants_acts: bool) -> Result<v1::LedgerResponse, Error> {
@@ -169,7 +169,7 @@ async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
                 Err(_) => {}
             }
         }
-        sleep(CONFIRM_PAUSE).await;
+        sleep(CONFIRM_RETRY_DELAY).await;
     }
 }
 

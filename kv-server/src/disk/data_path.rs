@@ -20,7 +20,7 @@ use rustix::{
     io::FdFlags,
 };
 
-use super::{disk_error, if_present, patiently};
+use super::{disk_error, if_present, retry_open};
 
 /// A path below a held directory. One that is made from a plain path is resolved as usual.
 #[derive(Clone, Debug)]
@@ -158,7 +158,7 @@ impl DataPath {
 
     /// Opens a file, and waits while too many are open.
     pub(crate) fn open(&self, flags: OFlags) -> io::Result<File> {
-        patiently(|| self.try_open(flags))
+        retry_open(|| self.try_open(flags))
     }
 
     pub(super) fn try_open(&self, flags: OFlags) -> io::Result<File> {

@@ -103,14 +103,14 @@ fn is_for_files(error: &io::Error) -> bool {
 
 /// Attempts to open a file while too many are open, and the pause between them: ten seconds in all. Without them an
 /// unreadable checkpoint would count as damaged, and a log that can't be opened would stop the node.
-const FILE_TRIES: u32 = 100;
-const FILE_PAUSE: Duration = Duration::from_millis(100);
+const OPEN_ATTEMPTS_MAX: u32 = 100;
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Makes a call that opens a file, and waits while too many are open.
-fn patiently<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-    for _ in 0..FILE_TRIES {
+fn retry_open<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    for _ in 0..OPEN_ATTEMPTS_MAX {
         match call() {
-            Err(error) if is_for_files(&error) => thread::sleep(FILE_PAUSE),
+            Err(error) if is_for_files(&error) => thread::sleep(OPEN_RETRY_DELAY),
             done => return done,
         }
     }
@@ -138,13 +138,13 @@ mod tests {
     #[test]
     fn opening_a_file_waits_only_while_too_many_are_open() {
         let mut calls = 0;
-        let opened = patiently(|| {
+        let opened = retry_open(|| {
             calls += 1;
             if calls < 3 { Err(Errno::MFILE.into()) } else { Ok(calls) }
         });
         assert_eq!(opened.unwrap(), 3);
         let mut calls = 0;
-        let refused: io::Result<()> = patiently(|| {
+        let refused: io::Result<()> = retry_open(|| {
             calls += 1;
             Err(Errno::NOSPC.into())
         });

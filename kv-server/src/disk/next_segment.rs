@@ -26,14 +26,14 @@ use super::{DataPath, Probe, removal::with_freed_space};
 /// gains nothing.)
 const PIECE_BYTES: u64 = 256 * 1024;
 /// Shortest time between attempts while the disk is full, since each attempt uses the remaining space for a moment.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A file of zeros that will become a segment.
 #[derive(Debug)]
 pub(super) struct NextSegment {
     maker: Maker,
     bytes: u64,
-    pause: Duration,
+    retry_delay: Duration,
     state: State,
 }
 
@@ -82,7 +82,7 @@ impl NextSegment {
     /// No file yet. The next one will have this path.
     pub(super) fn new(path: impl Into<DataPath>) -> Self {
         let maker = Maker { path: path.into(), create: Arc::new(DataPath::create_new) };
-        Self { maker, bytes: 0, pause: PAUSE, state: State::None }
+        Self { maker, bytes: 0, retry_delay: RETRY_DELAY, state: State::None }
     }
 
     /// Sets the way in which the empty file is created.
@@ -107,7 +107,7 @@ impl NextSegment {
         match &self.state {
             State::Made(_) if self.bytes == bytes => return Ok(true),
             State::Making { .. } if self.bytes == bytes => return Ok(false),
-            State::Failed { error, at } if error.kind != DiskErrorKind::Full || at.elapsed() < self.pause => {
+            State::Failed { error, at } if error.kind != DiskErrorKind::Full || at.elapsed() < self.retry_delay => {
                 return Err(error.clone());
             }
             _ => {}
@@ -315,11 +315,11 @@ mod tests {
         let failed = || State::Failed { error: full.clone(), at: Instant::now() };
         let mut next = NextSegment::new(directory.path().join("next.new"));
         next.state = failed();
-        next.pause = Duration::MAX;
+        next.retry_delay = Duration::MAX;
         assert_eq!(next.prepare(BYTES).unwrap_err(), full);
         assert_eq!(taken(&mut next, BYTES), BYTES);
         next.state = failed();
-        next.pause = Duration::ZERO;
+        next.retry_delay = Duration::ZERO;
         prepared(&mut next);
     }
 

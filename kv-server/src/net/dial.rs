@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Time limit to connect, once the name is resolved.
-pub(crate) const CONNECT_WAIT: Duration = Duration::from_secs(2);
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a connection is probed.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -58,7 +58,7 @@ impl Dialer {
             let connecting =
                 transport::connect_tls(endpoint(peer, pings)?, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
             let late = |_| Err(NotConnected::Unreachable("no answer in time".to_owned()));
-            match (timeout(CONNECT_WAIT, Box::pin(connecting)).await.unwrap_or_else(late), tls.config.mode) {
+            match (timeout(CONNECT_TIMEOUT, Box::pin(connecting)).await.unwrap_or_else(late), tls.config.mode) {
                 (Err(NotConnected::Plain | NotConnected::Closed), TlsMode::Accept) => {}
                 // Others log only that the peer is missing, or the first reason for it.
                 (Err(reason @ (NotConnected::Denied(_) | NotConnected::Plain)), mode) => {
@@ -79,7 +79,7 @@ impl Dialer {
 
     /// Connects to a port for peers without HTTP/2. A node with TLS opens no such connection without it. The caller limits the time.
     pub(crate) async fn connect_bare(&self, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
-        let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_WAIT);
+        let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_TIMEOUT);
         Ok(match &self.tls {
             Some(tls) => {
                 let opening = transport::open_tls(&endpoint, Arc::clone(&tls.keys().to_peers), Some(NODE_NAME));
@@ -105,7 +105,7 @@ impl Dialer {
 }
 
 fn endpoint(address: &str, pings: Pings) -> Result<Endpoint, NotConnected> {
-    let endpoint = http2::peer_endpoint(transport::endpoint(address)?).connect_timeout(CONNECT_WAIT);
+    let endpoint = http2::peer_endpoint(transport::endpoint(address)?).connect_timeout(CONNECT_TIMEOUT);
     Ok(match pings {
         Pings::Frequent => {
             endpoint.http2_keep_alive_interval(PEER_KEEPALIVE_INTERVAL).keep_alive_timeout(PEER_KEEPALIVE_WAIT)

@@ -23,9 +23,9 @@ const HEADER_BYTES_MAX: u32 = 16 * 1024;
 /// Interval of keepalive pings.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 /// A connection between nodes that does not answer a ping for this long is closed.
-const KEEPALIVE_WAIT: Duration = Duration::from_secs(5);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The same for clients. A proxy answers no ping while its own client does not read.
-const CLIENT_KEEPALIVE_WAIT: Duration = Duration::from_secs(60);
+const CLIENT_KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Flow-control window of a stream.
 const STREAM_WINDOW_BYTES: u32 = 8 * 1024 * 1024;
 /// Flow-control window of a connection.
@@ -40,7 +40,7 @@ pub(crate) fn peer_endpoint(endpoint: Endpoint) -> Endpoint {
     endpoint
         .tcp_nodelay(true)
         .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(KEEPALIVE_WAIT)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
@@ -72,7 +72,7 @@ pub(crate) fn server(port: Port, client_memory_bytes: usize) -> Server {
         .max_local_error_reset_streams(ERROR_RESETS_MAX)
         .max_header_list_size(HEADER_BYTES_MAX)
         .keep_alive_interval(KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(if is_for_clients { CLIENT_KEEPALIVE_WAIT } else { KEEPALIVE_WAIT })
+        .keep_alive_timeout(if is_for_clients { CLIENT_KEEPALIVE_TIMEOUT } else { KEEPALIVE_TIMEOUT })
         .adaptive_window(false)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)

@@ -19,10 +19,10 @@ const BUDGET_BYTES_PER_HTTP_CONNECTION: usize = 128 * 1024;
 /// The HTTP port has a sixteenth of the files, or what the other ports leave of three quarters, less these.
 const SPARE_FILES: usize = 256;
 /// A connection that makes no call for this long after it was opened is closed.
-const FIRST_CALL_WAIT: Duration = Duration::from_secs(20);
+const FIRST_CALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// A connection to the HTTP port is closed after this time without an open call. Only requests for data are calls, so it is
 /// also the time limit of every other request with its response.
-const HTTP_WAIT: Duration = Duration::from_secs(10);
+const HTTP_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A port of the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,13 +52,13 @@ impl Port {
         let peers = PEER_CONNECTIONS_MAX.min(files / 8);
         let unused = (files / 4 * 3).saturating_sub(clients + peers + SPARE_FILES);
 
-        let (connections_max, first_call_wait) = match self {
-            Self::Clients => (clients, FIRST_CALL_WAIT),
-            Self::Peers => (peers, FIRST_CALL_WAIT),
-            Self::Http => (capacity.http.min(unused.max(files / 16)), HTTP_WAIT),
+        let (connections_max, first_call_timeout) = match self {
+            Self::Clients => (clients, FIRST_CALL_TIMEOUT),
+            Self::Peers => (peers, FIRST_CALL_TIMEOUT),
+            Self::Http => (capacity.http.min(unused.max(files / 16)), HTTP_IDLE_TIMEOUT),
         };
-        let idle_wait = (self == Self::Http).then_some(HTTP_WAIT);
-        PortLimits { connections_max: connections_max.max(1), first_call_wait, idle_wait }
+        let idle_timeout = (self == Self::Http).then_some(HTTP_IDLE_TIMEOUT);
+        PortLimits { connections_max: connections_max.max(1), first_call_timeout, idle_timeout }
     }
 }
 

@@ -32,15 +32,15 @@ use crate::{
 };
 
 /// How long a shutdown waits for the repair of lost files.
-const REPAIR_WAIT: Duration = Duration::from_secs(4);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long it waits until the leaderships are transferred.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long it then waits for open calls, including those that it has forwarded. After that they are aborted.
-const CALLS_WAIT: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two looks at the streams of other nodes meanwhile.
-const STREAMS_PAUSE: Duration = Duration::from_millis(10);
+const STREAMS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long it waits in the end for connections of peers to close.
-const CLOSE_WAIT: Duration = Duration::from_millis(200);
+const PEER_CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The ports and tasks around the event loop, as the configuration has them.
 pub(super) struct Surroundings {
@@ -159,7 +159,7 @@ async fn until_repaired(guard: &Arc<FileGuard>) {
         if !spawn_blocking(move || guard.has_short_segment() || guard.lacks_files()).await.unwrap_or(false) {
             return;
         }
-        sleep(STREAMS_PAUSE).await;
+        sleep(STREAMS_POLL_INTERVAL).await;
     }
 }
 
@@ -178,7 +178,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     }
 
     // The repair of a shortened segment needs the node's memory and its peers, and no start would succeed without it.
-    let _or_it_fails_below = timeout(REPAIR_WAIT, until_repaired(&shared.guard)).await;
+    let _or_it_fails_below = timeout(REPAIR_TIMEOUT, until_repaired(&shared.guard)).await;
 
     // The ports stay open during the hand-over, which needs the peers, and clients still get answers meanwhile.
     shared.inbox.transfer_leadership();
@@ -193,10 +193,10 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
         closed.http_data.cancelled().await;
         // With TLS, other nodes pass calls on at the port for peers.
         while shared.clients.streams.any_from_node() {
-            sleep(STREAMS_PAUSE).await;
+            sleep(STREAMS_POLL_INTERVAL).await;
         }
     };
-    if timeout(CALLS_WAIT, calls_ended).await.is_err() {
+    if timeout(DRAIN_TIMEOUT, calls_ended).await.is_err() {
         tracing::warn!("calls that did not end in time are aborted");
     }
 
@@ -208,7 +208,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
     });
     shared.lifecycle.closing_last.cancel();
     // Clients that are still connected lose their connection when the process ends.
-    let _closed = timeout(CLOSE_WAIT, closed.peers.cancelled()).await;
+    let _closed = timeout(PEER_CLOSE_TIMEOUT, closed.peers.cancelled()).await;
     #[cfg(feature = "traces")]
     if let Some(traces) = shared.traces.get() {
         traces.finish().await;

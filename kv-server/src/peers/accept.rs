@@ -31,7 +31,7 @@ use crate::{
     shared::{
         Shared,
         inbox::Event,
-        peering::{contacts::ABSENCE_MICROS, directory_starts as starts},
+        peering::{contacts::OUTAGE_GRACE_MICROS, directory_starts as starts},
     },
     support::clock,
 };
@@ -40,7 +40,7 @@ use crate::{
 const HELLO_WAIT: Duration = Duration::from_secs(5);
 
 /// A node's last process stops answering within 3 s. A second one that really runs ends after 10 s of refusals.
-const STILL_RUNS_PATIENCE_MICROS: u64 = 6_000_000;
+const STILL_RUNNING_GRACE_MICROS: u64 = 6_000_000;
 
 /// The gRPC service that peers call.
 pub(crate) struct PeerService {
@@ -198,8 +198,8 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
             // A link that was cut on request is not worth a log message.
             if refusal.reason() != v1::RefusalReason::Unspecified {
                 shared.metrics.peer_refused(refusal.reason().as_str_name());
-                let patience = patience_micros(shared, hello, refusal.reason());
-                shared.peering.contacts.refuse(hello.node, &refusal.message, patience, clock::now());
+                let grace_micros = warning_grace_micros(shared, hello, refusal.reason());
+                shared.peering.contacts.refuse(hello.node, &refusal.message, grace_micros, clock::now());
             }
             (Content::Refusal(refusal), None)
         }
@@ -207,21 +207,21 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
 }
 
 /// How long a refusal may last in ordinary work, and so without a warning.
-fn patience_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalReason) -> u64 {
+fn warning_grace_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::RefusalReason) -> u64 {
     let is_of_this_incarnation =
         !hello.cluster.is_empty() && hello.life == shared.peering.starts.cluster_incarnation().number;
     let is_replaced = shared.identity.cluster().is_some()
         && hello.to != shared.identity.node().0
         && shared.view.may_be_off(NodeId(hello.to));
     match reason {
-        v1::RefusalReason::StillRuns => STILL_RUNS_PATIENCE_MICROS,
+        v1::RefusalReason::StillRuns => STILL_RUNNING_GRACE_MICROS,
         // The caller will join instead.
-        v1::RefusalReason::Wiped if hello.listed => ABSENCE_MICROS,
+        v1::RefusalReason::Wiped if hello.listed => OUTAGE_GRACE_MICROS,
         // The caller has just joined and the map here lacks it, or it has just been removed.
-        v1::RefusalReason::NotAMember if is_of_this_incarnation => ABSENCE_MICROS,
+        v1::RefusalReason::NotAMember if is_of_this_incarnation => OUTAGE_GRACE_MICROS,
         // This node has the address of one that it replaces.
         v1::RefusalReason::WrongNode if is_replaced => u64::MAX,
-        v1::RefusalReason::WrongNode if hello.node != shared.identity.node().0 => ABSENCE_MICROS,
+        v1::RefusalReason::WrongNode if hello.node != shared.identity.node().0 => OUTAGE_GRACE_MICROS,
         _ => 0,
     }
 }

@@ -22,7 +22,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{
     contact::Contact,
-    frames::NO_SIGN_OF_LIFE,
+    frames::KEEPALIVE_TIMED_OUT,
     greeting::{LARGE_PACKETS_LOST, greet, padded_hello},
     link::{Greeted, Link},
     queue::LaneQueue,
@@ -30,7 +30,7 @@ use super::{
 };
 use crate::{
     convert::{id_to_wire, level_from_wire},
-    net::dial::{CONNECT_WAIT, Pings},
+    net::dial::{CONNECT_TIMEOUT, Pings},
     shared::{
         Shared,
         inbox::Event,
@@ -40,10 +40,10 @@ use crate::{
     telemetry::vitals::disruptions::Cause,
 };
 
-/// Pause after the first failed attempt. It doubles up to [`PAUSE_MAX`].
-const PAUSE_MIN: Duration = Duration::from_millis(25);
+/// Pause after the first failed attempt. It doubles up to [`BACKOFF_MAX`].
+const BACKOFF_MIN: Duration = Duration::from_millis(25);
 /// Longest pause between attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// Keeps one connection alive.
 pub(super) struct LaneTask {
@@ -95,7 +95,7 @@ impl LaneTask {
     pub(super) async fn run(self) {
         let mut contact = Contact::new(&self.shared.inbox, self.to);
         let mut loss = None;
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF_MIN;
         let mut address_index = 0;
         loop {
             // A peer may have several addresses, such as the configured one and the map's. Failed attempts take them in
@@ -133,8 +133,8 @@ impl LaneTask {
             tracing::debug!(peer = %self.to, lane = ?self.lane, address, %reason, "no connection");
 
             // A failover may be waiting for the next attempt. Only connections that end at once are paced.
-            if contact.is_alive() && (!was_up || began.elapsed() >= PAUSE_MIN) {
-                pause = PAUSE_MIN;
+            if contact.is_alive() && (!was_up || began.elapsed() >= BACKOFF_MIN) {
+                backoff = BACKOFF_MIN;
                 continue;
             }
 
@@ -144,9 +144,9 @@ impl LaneTask {
                 address_index += 1;
             }
 
-            pause = if was_up { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
+            backoff = if was_up { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
             // The jitter keeps nodes from reconnecting all at the same moment.
-            sleep(pause.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            sleep(backoff.mul_f64(0.5 + fastrand::f64() / 2.0)).await;
         }
     }
 
@@ -217,7 +217,7 @@ impl LaneTask {
             self.welcomed(greeted).await
         };
 
-        let welcomed = timeout(2 * CONNECT_WAIT, opening).await.map_err(|_| "no answer in time".to_owned())??;
+        let welcomed = timeout(2 * CONNECT_TIMEOUT, opening).await.map_err(|_| "no answer in time".to_owned())??;
         self.refusals.accepted(self.to);
         Ok(welcomed)
     }
@@ -233,7 +233,7 @@ impl LaneTask {
         let hello = || padded_hello(&self.shared, self.to, self.lane);
         let opening = async { self.welcomed(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await };
 
-        match timeout(CONNECT_WAIT, opening).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
+        match timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
             Ok(framed) => {
                 if let Link::Frames(sending) = &framed.link {
                     self.shared.peering.contacts.note_greeting_time(self.to, sending.greeting_time);
@@ -250,7 +250,7 @@ impl LaneTask {
     }
 
     fn count_broken_connection(&self, reason: &str) {
-        let (cause, text) = if reason == NO_SIGN_OF_LIFE {
+        let (cause, text) = if reason == KEEPALIVE_TIMED_OUT {
             (Cause::ConnectionSilent, format!("a connection to node {} fell silent", self.to))
         } else {
             (Cause::ConnectionClosed, format!("a connection to node {} ended while that node ran ({reason})", self.to))

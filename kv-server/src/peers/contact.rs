@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use crate::shared::inbox::{Event, Inbox};
 
 /// The time that a peer gets to answer a new connection. A proxy may hold one for a peer that is dead.
-const ANSWER_WAIT: Duration = Duration::from_millis(250);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(250);
 /// A distant peer gets these round trips on top: for TCP, TLS and the greeting.
 const ANSWER_ROUND_TRIPS: u32 = 3;
 /// Failed attempts after which the peer is lost. The reset that has ended the connection may hit the first one too.
@@ -52,7 +52,7 @@ impl Contact {
     /// Waits for the answer to a greeting, and ends the contact if that takes long.
     pub(super) async fn await_answer<T>(&mut self, round_trip: Duration, answer: impl Future<Output = T>) -> T {
         let mut answer = pin!(answer);
-        if let Ok(answer) = timeout(ANSWER_WAIT + ANSWER_ROUND_TRIPS * round_trip, &mut answer).await {
+        if let Ok(answer) = timeout(HANDSHAKE_TIMEOUT + ANSWER_ROUND_TRIPS * round_trip, &mut answer).await {
             return answer;
         }
         self.end();

@@ -15,17 +15,17 @@ use tokio::time::{sleep, timeout};
 use super::{greeting::search_hello, link::Link};
 use crate::{
     convert::id_to_wire,
-    net::dial::{CONNECT_WAIT, Pings},
+    net::dial::{CONNECT_TIMEOUT, Pings},
     shared::Shared,
 };
 
-/// Pause before the first round. It doubles up to [`PAUSE_MAX`] while peers are missing.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Pause before the first round. It doubles up to [`BACKOFF_MAX`] while peers are missing.
+const BACKOFF_MIN: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// Addresses that are greeted in one round, so that a dead node costs a large cluster little.
 const ROUND_ADDRESSES_MAX: usize = 4;
 /// For at least so long peers may answer without calling back before the node warns.
-const CALL_WAIT: Duration = Duration::from_secs(10);
+const INBOUND_WARNING_DELAY: Duration = Duration::from_secs(10);
 
 /// Searches for as long as the node runs.
 pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
@@ -33,11 +33,11 @@ pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
         return;
     }
     shared.identity.until_bootstrapped().await;
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF_MIN;
     loop {
-        sleep(pause).await;
+        sleep(backoff).await;
         let mut addresses = Vec::from_iter(addresses_to_greet(&shared));
-        pause = if addresses.is_empty() { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
+        backoff = if addresses.is_empty() { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
         fastrand::shuffle(&mut addresses);
         let greetings = addresses.iter().take(ROUND_ADDRESSES_MAX).map(|(address, to)| greet(&shared, address, *to));
         join_all(greetings).await;
@@ -76,7 +76,7 @@ async fn greet(shared: &Shared, address: &str, to: NodeId) {
         return;
     }
     let greeting = || search_hello(shared, to);
-    let answer = timeout(2 * CONNECT_WAIT, Link::by_grpc(&shared.dialer, address, Pings::Rare, greeting)).await;
+    let answer = timeout(2 * CONNECT_TIMEOUT, Link::by_grpc(&shared.dialer, address, Pings::Rare, greeting)).await;
     let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.view.known_map()) else { return };
     if welcome.cluster != id_to_wire(shared.identity.cluster_id().0) {
         return;
@@ -108,6 +108,6 @@ pub(super) async fn warn_if_not_called(shared: Arc<Shared>) {
         if std::mem::replace(&mut were_answering, shared.hears_another_host()) && were_answering {
             return tracing::warn!(reason = shared.view.not_called(), "peers can't reach this node");
         }
-        sleep(CALL_WAIT).await;
+        sleep(INBOUND_WARNING_DELAY).await;
     }
 }

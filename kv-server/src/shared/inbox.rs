@@ -39,7 +39,7 @@ use crate::{
 /// Most polls of watches that one turn takes. The others wait for the next.
 const TURN_POLLS_MAX: usize = 1_024;
 /// Time limit for the event loop to return a report.
-const REPORT_WAIT: Duration = Duration::from_secs(2);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause that an overloaded node asks for.
 const RETRY_MILLIS: u64 = 50;
 
@@ -142,7 +142,7 @@ impl Inbox {
     pub(crate) async fn report(&self, stop: &Stop) -> Result<Report, Error> {
         let (asked, answered) = oneshot::channel();
         self.push(Event::Status(asked));
-        match tokio::time::timeout(REPORT_WAIT, answered).await {
+        match tokio::time::timeout(REPORT_TIMEOUT, answered).await {
             Ok(Ok(report)) => Ok(report),
             _ if stop.ending().is_some() => Err(stopping()),
             _ => Err(Error::not_applied(ErrorKind::Timeout, "the node is too busy to report its status")),

@@ -17,7 +17,7 @@ use crate::disk::LIMITS_PATH;
 const FORMAT: u64 = 1;
 const FILE_BYTES_MAX: usize = 256;
 /// Pause before a failed write is repeated.
-const RETRY_PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The content of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,7 @@ impl RunLimits {
                 stored = Some(limits);
             } else {
                 tracing::debug!(?written, "the limits of this run are not stored yet");
-                sleep(RETRY_PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
         }
     }

@@ -18,7 +18,7 @@ use crate::{
 /// When a server dies, all its sockets come to the others at once. Linux lowers this to `net.core.somaxconn`.
 const BACKLOG: u32 = 65_535;
 /// Pause while the process has no files or memory left. Connections wait in the backlog meanwhile.
-const EXHAUSTED_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub(super) struct Listener {
     listener: TcpListener,
@@ -53,7 +53,7 @@ impl Listener {
                     if self.log_limit.check().is_some() {
                         tracing::warn!(%error, "connections can't be accepted; check the limit of open files");
                     }
-                    sleep(EXHAUSTED_PAUSE).await;
+                    sleep(ACCEPT_BACKOFF).await;
                 }
             }
         }

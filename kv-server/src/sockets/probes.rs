@@ -19,7 +19,7 @@ use crate::telemetry::metrics::process::{Sample, text_with};
 
 /// At this number of connections the oldest gives way, so that idle ones can't fail a health check.
 const CONNECTIONS_MAX: usize = 64;
-const CONNECTION_WAIT: Duration = Duration::from_secs(10);
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 const NOT_READY: &str = "the server drains, or can't follow the cluster's tickets; see its log";
 
@@ -35,7 +35,7 @@ pub(super) async fn serve(listener: Listener, service: Service) -> Infallible {
             oldest.abort();
         }
 
-        open.push_back(spawn_local(timeout(CONNECTION_WAIT, answer(stream, service.clone()))).abort_handle());
+        open.push_back(spawn_local(timeout(CONNECTION_TIMEOUT, answer(stream, service.clone()))).abort_handle());
         // A burst of connections must not push out those that have had no turn yet.
         yield_now().await;
     }

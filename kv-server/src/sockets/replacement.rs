@@ -9,8 +9,8 @@ use tokio::time::sleep;
 
 use super::service::Service;
 
-const CHECK_PAUSE: Duration = Duration::from_secs(3);
-const READ_MAX: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(super) const REPLACED: &str =
     "another cluster answers at --endpoints; if it is the right one, update any ?cluster=ID and restart this server";
@@ -18,7 +18,7 @@ pub(super) const REPLACED: &str =
 /// Keeps [`Service::is_cluster_replaced`] current. `builder` has made `client`.
 pub(super) async fn watch(builder: ClientBuilder, client: Client, service: Service) {
     loop {
-        sleep(CHECK_PAUSE).await;
+        sleep(CHECK_INTERVAL).await;
         let is_replaced = is_replaced(&builder, &client).await;
         let was_replaced = service.is_cluster_replaced.replace(is_replaced);
         if is_replaced && !was_replaced {
@@ -28,7 +28,7 @@ pub(super) async fn watch(builder: ClientBuilder, client: Client, service: Servi
 }
 
 async fn is_replaced(builder: &ClientBuilder, client: &Client) -> bool {
-    if client.get(TICKETS).deadline(READ_MAX).await.is_ok() {
+    if client.get(TICKETS).deadline(READ_TIMEOUT).await.is_ok() {
         return false;
     }
 

@@ -22,7 +22,7 @@ use crate::{
 /// Files for the links to the nodes, the second port, and connections that are being refused.
 const RESERVED_FILES: u64 = 1_000;
 const DRAIN_MAX: Duration = Duration::from_secs(3_600);
-const READY_PAUSE: Duration = Duration::from_millis(20);
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The settings of a socket server. They have no `Debug`, because they may hold a token.
 #[non_exhaustive]
@@ -175,7 +175,7 @@ fn within_file_limit(mut limits: Limits) -> Limits {
 /// Waits until the cluster is found, and says so if it is too old.
 async fn report_start(client: Client, service: Service, started: CancellationToken) {
     while !service.is_ready() {
-        sleep(READY_PAUSE).await;
+        sleep(READY_POLL_INTERVAL).await;
     }
     tracing::info!("the server is ready");
     started.cancel();

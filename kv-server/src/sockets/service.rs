@@ -22,7 +22,7 @@ use crate::net::tls::site::SiteTls;
 
 /// Connections that wait for their 503 at once. Further ones are closed without a response.
 const REFUSALS_MAX: usize = 256;
-const REFUSAL_WAIT: Duration = Duration::from_secs(5);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Encrypted bytes that a blocked socket may hold outside the memory budget.
 const TLS_UNSENT_BYTES_MAX: usize = 16 * 1024;
 
@@ -67,7 +67,7 @@ impl Service {
                 self.hub.log_refusal(address, "", reason);
                 let Ok(permit) = Arc::clone(&self.refusals).try_acquire_owned() else { return };
                 spawn_local(async move {
-                    let _answered = timeout(REFUSAL_WAIT, service.refuse(io, reason)).await;
+                    let _answered = timeout(REFUSAL_TIMEOUT, service.refuse(io, reason)).await;
                     drop(permit);
                 });
             }

@@ -14,7 +14,7 @@ use std::{
 use kv_core::disk::{DiskError, DiskErrorKind};
 
 /// Interval at which a stalled thread checks whether it may go on.
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// The faults of one node. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -105,7 +105,7 @@ impl Faults {
         let delay = Duration::from_micros(self.asked.log_delay.load(Ordering::Acquire));
         let began = Instant::now();
         while began.elapsed() < delay && !is_ending() {
-            thread::sleep(LOOK_EVERY.min(delay));
+            thread::sleep(POLL_INTERVAL.min(delay));
         }
         if self.asked.log_fails.swap(false, Ordering::AcqRel) {
             return Err(DiskError::new(DiskErrorKind::Io, "the log can't be synced: by request"));
@@ -142,6 +142,6 @@ impl Faults {
 
 fn stand_still(is_asked: &AtomicBool, is_ending: &impl Fn() -> bool) {
     while is_asked.load(Ordering::Acquire) && !is_ending() {
-        thread::sleep(LOOK_EVERY);
+        thread::sleep(POLL_INTERVAL);
     }
 }

@@ -7,7 +7,7 @@ use kv_core::types::Time;
 use crate::support::{clock, locks::lock};
 
 /// Shortest time between two messages of one kind.
-const PAUSE_MICROS: u64 = 1_000_000;
+const INTERVAL_MICROS: u64 = 1_000_000;
 
 /// Limits one kind of message to one a second.
 #[derive(Debug, Default)]
@@ -30,7 +30,7 @@ impl LogRateLimit {
 
     fn at(&self, now: Time) -> Option<u64> {
         let mut state = lock(&self.state);
-        if state.last.is_some_and(|last| now.micros_since(last) < PAUSE_MICROS) {
+        if state.last.is_some_and(|last| now.micros_since(last) < INTERVAL_MICROS) {
             state.suppressed += 1;
             return None;
         }

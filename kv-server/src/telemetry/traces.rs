@@ -38,7 +38,7 @@ use crate::support::{clock, locks::lock};
 /// Calls that a node traces in a second. It serves further ones without a trace.
 const CALLS_PER_SECOND_MAX: u32 = 100;
 /// How long a node that stops waits for the collector.
-const FLUSH_WAIT: Duration = Duration::from_secs(1);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 tokio::task_local!(static CURRENT: Option<Trace>);
 
@@ -85,7 +85,8 @@ impl Traces {
     /// Sends the spans that wait.
     pub(crate) async fn finish(&self) {
         let provider = self.provider.clone();
-        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_WAIT)).await {
+        if let Ok(Err(error)) = tokio::task::spawn_blocking(move || provider.shutdown_with_timeout(FLUSH_TIMEOUT)).await
+        {
             tracing::warn!(%error, "the last spans have not reached the collector");
         }
     }

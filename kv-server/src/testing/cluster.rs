@@ -28,7 +28,7 @@ use crate::{
 /// Attempts to bind a port again after a restart. Another process may use it in the meantime.
 const BIND_ATTEMPTS: u32 = 50;
 /// Pause between these attempts.
-const BIND_PAUSE: Duration = Duration::from_millis(100);
+const BIND_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Several nodes in one process. Dropping it kills them and removes their data, unless it was given a directory.
 #[derive(Debug)]
@@ -286,7 +286,7 @@ fn reserve(address: SocketAddr) -> Option<TcpSocket> {
 fn bind_again(what: &str, address: SocketAddr) -> Result<std::net::TcpListener, Failure> {
     for _ in 1..BIND_ATTEMPTS {
         match listener::bind(what, &address.to_string(), false) {
-            Err(failure) if failure.trouble == Trouble::Address => thread::sleep(BIND_PAUSE),
+            Err(failure) if failure.trouble == Trouble::Address => thread::sleep(BIND_RETRY_DELAY),
             other => return other,
         }
     }

@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Pause between two looks at what is still waited for.
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 impl TestCluster {
     /// Adds a node, and waits until it is a member and ready. Returns its id. Replicas come to it later.
@@ -82,7 +82,7 @@ impl TestCluster {
                 return Ok(node.0);
             }
             say(unready, &mut told, &mut tell);
-            sleep(LOOK_PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -152,7 +152,7 @@ impl TestCluster {
                 }
                 Err(error) => say(Some(error.message().to_owned()), &mut told, tell),
             }
-            sleep(LOOK_PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -169,7 +169,7 @@ impl TestCluster {
                     reason => say(reason, &mut told, tell),
                 }
             }
-            sleep(LOOK_PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// Time for a new cluster to switch authentication on.
-const ENABLE_WAIT: Duration = Duration::from_secs(120);
+const ENABLE_TIMEOUT: Duration = Duration::from_secs(120);
 
 impl TestCluster {
     /// Starts `nodes` nodes that require TLS and have authentication on. They have an authority of their own.
@@ -55,7 +55,7 @@ impl TestCluster {
     }
 
     fn administrator(&self) -> kv_client::Result<Client> {
-        self.builder()?.deadline(ENABLE_WAIT).connect_lazy()
+        self.builder()?.deadline(ENABLE_TIMEOUT).connect_lazy()
     }
 
     /// A builder that ignores `KV_TOKEN`, which is that of another cluster.

@@ -5,9 +5,9 @@ use std::{fmt::Debug, panic::Location, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// Only a test that fails waits so long.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Pause between two polls.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The result of a poll of [`until`]: a `bool`, an `Option`, or a `Result` whose error says what is still missing.
 pub trait Polled {
@@ -66,10 +66,10 @@ pub fn until<P: Polled>(mut poll: impl AsyncFnMut() -> P) -> impl Future<Output 
                     Ok(found) => return found,
                     Err(seen) => last = seen,
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
-        let found = timeout(PATIENCE, polls).await;
+        let found = timeout(TIMEOUT, polls).await;
         found.unwrap_or_else(|_| panic!("the condition at {place} never held; the last poll gave {last}"))
     }
 }

@@ -46,8 +46,8 @@ impl Order {
     }
 
     async fn submitter(&self) -> Result<Submitter<'_>> {
-        let time = self.deadline.unwrap_or(self.admin.backend.deadline()).min(TIMEOUT_MAX);
-        Ok(Submitter { cluster: self.admin.backend.cluster(Instant::now() + time).await?, time })
+        let timeout = self.deadline.unwrap_or(self.admin.backend.deadline()).min(TIMEOUT_MAX);
+        Ok(Submitter { cluster: self.admin.backend.cluster(Instant::now() + timeout).await?, timeout })
     }
 }
 
@@ -154,7 +154,7 @@ impl Wait<'_> {
             };
             match given.await {
                 Ok(given) => break given,
-                Err(error) if error.is_transient() && has_time() && self.order.what.may_repeat(&error) => {
+                Err(error) if error.is_transient() && has_time() && self.order.what.may_retry(&error) => {
                     tell(&Progress::not_taken(&error));
                 }
                 Err(error) => return Err(error),

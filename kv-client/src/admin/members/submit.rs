@@ -43,7 +43,7 @@ pub(crate) enum Request {
 
 impl Request {
     /// Whether the operation may be submitted again after this error. A shard could be split twice.
-    pub(crate) fn may_repeat(&self, error: &Error) -> bool {
+    pub(crate) fn may_retry(&self, error: &Error) -> bool {
         !matches!(self, Self::Split(_)) || error.outcome() == Outcome::NotApplied
     }
 }
@@ -55,7 +55,7 @@ impl Request {
 #[derive(Debug)]
 pub(crate) struct Submitter<'a> {
     pub(crate) cluster: &'a Arc<Cluster>,
-    pub(crate) time: Duration,
+    pub(crate) timeout: Duration,
 }
 
 impl Submitter<'_> {
@@ -108,7 +108,7 @@ impl Submitter<'_> {
     }
 
     async fn send(&self, operation: &AdminOperation) -> Result<()> {
-        self.cluster.administer(operation, Instant::now() + self.time).await
+        self.cluster.administer(operation, Instant::now() + self.timeout).await
     }
 
     async fn stand(&self, node: NodeId, standing: Wanted) -> Result<()> {

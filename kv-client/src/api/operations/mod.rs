@@ -4,7 +4,7 @@ pub(crate) mod bulk;
 pub(crate) mod expiry;
 pub(crate) mod get;
 pub(crate) mod lock;
-pub(crate) mod rounds;
+pub(crate) mod retry_budget;
 pub(crate) mod scan;
 pub(crate) mod snapshot;
 pub(crate) mod transaction;

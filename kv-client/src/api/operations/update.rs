@@ -17,7 +17,7 @@ use tokio::time::Instant;
 
 use super::{
     get::Get,
-    rounds::{Rounds, pause},
+    retry_budget::{RetryBudget, conflict_backoff},
     write::{Change, Delete, Put},
 };
 use crate::{
@@ -108,7 +108,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
         let read =
             || Get::new(backend.clone(), &key).consistency(Consistency::Linearizable).deadline(left()).into_future();
         let mut held = read().await?;
-        let mut rounds = Rounds::within(left());
+        let mut budget = RetryBudget::within(left());
         let mut conflicts = 0;
 
         loop {
@@ -120,14 +120,14 @@ impl<'a, E: From<Error>> Update<'a, E> {
                 Err(error) => return Err(error.into()),
             };
 
-            rounds.wrote(sent);
-            let pause = pause(conflicts);
+            budget.wrote(sent);
+            let backoff = conflict_backoff(conflicts);
             conflicts += 1;
-            if !rounds.has_time_after(pause) {
+            if !budget.has_time_after(backoff) {
                 let message = format!("other writers changed the key {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff).await;
 
             held = match conflict.into_current_entry() {
                 Some(entry) => Some(entry),

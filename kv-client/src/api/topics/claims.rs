@@ -40,8 +40,8 @@ use crate::model::error::{Outcome, Result};
 const EMPTY_CLAIMS_MAX: u64 = 256;
 
 /// After this many such answers in a row, a consumer pauses before each claim. A damaged record can cause them for ever.
-const UNPAUSED_CLAIMS_MAX: u64 = 16_384;
-const CLAIM_PAUSE: Duration = Duration::from_millis(10);
+const CLAIMS_WITHOUT_BACKOFF_MAX: u64 = 16_384;
+const CLAIM_BACKOFF: Duration = Duration::from_millis(10);
 
 /// The deliveries of one claim that the application has not got yet. If this is dropped, they are released.
 #[derive(Debug)]
@@ -213,8 +213,8 @@ impl Claims {
     pub(super) async fn claim_in(&mut self, number: usize, count: usize) -> Result<Batch> {
         self.count = count;
         self.claiming = Some(number);
-        if self.futile_claims >= UNPAUSED_CLAIMS_MAX {
-            sleep(CLAIM_PAUSE).await;
+        if self.futile_claims >= CLAIMS_WITHOUT_BACKOFF_MAX {
+            sleep(CLAIM_BACKOFF).await;
         }
 
         // In a task, which drops the batch if the caller is gone by its end.

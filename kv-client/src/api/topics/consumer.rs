@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::{
     Delivery, Group, Topic, Verdict,
     claims::{Batch, Claims, until},
-    turns::{BatchReader, PAUSE, ended},
+    turns::{BatchReader, RETRY_DELAY, ended},
 };
 use crate::{api::operations::Call, model::error::Result};
 
@@ -164,7 +164,7 @@ impl Stream for Consumer {
                 let (batch, extended) = ready!(extension.poll_unpin(context));
                 self.extension = None;
                 self.unread = batch;
-                is_extended = extended.as_ref().is_ok_and(|ended| ended.elapsed() < PAUSE);
+                is_extended = extended.as_ref().is_ok_and(|ended| ended.elapsed() < RETRY_DELAY);
                 if let Err(error) = extended {
                     // After an error that can't pass, the next claim meets it too, and ends the stream.
                     self.unread.deliveries.retain(|_| error.may_pass());

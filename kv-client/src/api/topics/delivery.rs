@@ -12,7 +12,7 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use super::{DeliveryId, Group, Message, TopicPart, Verdict, group::Ending, turns::PAUSE};
+use super::{DeliveryId, Group, Message, TopicPart, Verdict, group::Ending, turns::RETRY_DELAY};
 use crate::model::{
     error::{Error, ErrorKind, Result},
     poison::lock,
@@ -157,7 +157,7 @@ impl Delivery {
                 Err(error) if error.may_pass() => on_outage(&error),
                 Err(error) => return Err(error),
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 

@@ -25,7 +25,7 @@ const HOLD_MILLIS: u64 = 3_600_000;
 /// The time that an export may take between the reads of two neighbouring timers.
 const READ_GAP_MAX: Duration = Duration::from_secs(10);
 /// Most tries to write a batch of timers that a purge or their expiry is changing. Then the import fails.
-const TRIES_MAX: u32 = 16;
+const ATTEMPTS_MAX: u32 = 16;
 
 /// A delayed message whose timer an import has written.
 #[derive(Clone, Copy, Debug)]
@@ -105,7 +105,7 @@ impl Topic {
                 writes = writes.put_with_ttl(key.as_bytes(), value.as_bytes().clone(), delay.left);
             }
             match self.client().transact(writes).await {
-                Err(error) if error.kind() == ErrorKind::Conflict && tries < TRIES_MAX => tries += 1,
+                Err(error) if error.kind() == ErrorKind::Conflict && tries < ATTEMPTS_MAX => tries += 1,
                 result => return result.map(drop),
             }
         }

@@ -26,11 +26,11 @@ use crate::{
 };
 
 /// A wait is renewed after this time. A leader that falls silent delays messages by up to a second more than this.
-const WAIT: Duration = Duration::from_secs(3);
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a failure, so that one which comes at once is not repeated in a busy loop.
-pub(super) const PAUSE: Duration = Duration::from_millis(200);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// The pause after a wait that was refused as overloaded.
-const OVERLOAD_PAUSE: Duration = Duration::from_secs(1);
+const OVERLOAD_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Each partition is either ready, waited for, or being read.
 #[derive(Default)]
@@ -102,7 +102,14 @@ impl Turns {
     ) {
         let backend = topic.client().backend.clone();
         let partition = layout.partitions[number].clone();
-        let wait = Wait { partition, topic_id: layout.id, awaited, count, millis: WAIT.as_millis() as u64, last_hash };
+        let wait = Wait {
+            partition,
+            topic_id: layout.id,
+            awaited,
+            count,
+            millis: LONG_POLL_TIMEOUT.as_millis() as u64,
+            last_hash,
+        };
         self.planned.push((number, backend, wait));
     }
 }
@@ -110,16 +117,16 @@ impl Turns {
 /// It also ends after a failure. The next read will tell the cause, except for an overload: waits have their own limits.
 async fn await_messages(backend: Backend, wait: Wait) -> Result<Option<Vec<Entry>>> {
     loop {
-        match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * WAIT)).await {
+        match backend.run(Operation::AwaitMessages(Box::new(wait.clone())), Some(4 * LONG_POLL_TIMEOUT)).await {
             Ok(Answer::Awaited(false)) => {}
             Ok(Answer::Messages(messages)) => return Ok(Some(messages)),
             Ok(_) => return Ok(None),
             Err(error) if error.kind() == ErrorKind::Overloaded => {
-                sleep(OVERLOAD_PAUSE).await;
+                sleep(OVERLOAD_BACKOFF).await;
                 return Err(error);
             }
             Err(_) => {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
                 return Ok(None);
             }
         }
@@ -142,7 +149,7 @@ pub(super) trait BatchReader: Send + Sized + 'static {
         let next = |state: Option<(Self, bool)>| async move {
             let (mut reader, has_failed) = state?;
             if has_failed {
-                sleep(PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             let batch = reader.read().await;
             let state = batch.as_ref().err().is_none_or(Error::may_pass).then_some((reader, batch.is_err()));

@@ -29,7 +29,7 @@ use super::{
 };
 
 /// The last attempt within the timeout gets this much longer, so that its answer is the one that is reported.
-const LAST_ANSWER: Duration = Duration::from_secs(1);
+const LAST_ATTEMPT_GRACE: Duration = Duration::from_secs(1);
 
 /// A request without an answer is sent so many times within the timeout.
 const SENDS_MAX: u32 = 4;
@@ -55,7 +55,7 @@ impl Store {
         requests: u32,
         work: impl Future<Output = Result<T, E>>,
     ) -> Asked<T> {
-        let time = requests * (self.timeout + Cloud::backoff(self.timeout) + LAST_ANSWER);
+        let time = requests * (self.timeout + Cloud::backoff(self.timeout) + LAST_ATTEMPT_GRACE);
         let failure = match timeout(time, work).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => Failure::new(&format!("{verb} {}", self.url), &error, self.timeout),
@@ -66,12 +66,12 @@ impl Store {
     }
 
     /// Makes a short request that does the same however often it is made.
-    async fn ask<T, F: Future<Output = object_store::Result<T>>>(
+    async fn request_with_retries<T, F: Future<Output = object_store::Result<T>>>(
         &self,
         verb: &str,
         request: impl Fn() -> F,
     ) -> Asked<T> {
-        self.until_unbroken(|| self.wait_for(verb, 1, self.hedged(&request))).await
+        self.retry_broken_connections(|| self.wait_for(verb, 1, self.hedged(&request))).await
     }
 
     /// Sends a request again while it has no answer, and takes the first answer of any.
@@ -88,7 +88,7 @@ impl Store {
         }
     }
 
-    async fn until_unbroken<T, F: Future<Output = Asked<T>>>(&self, attempt: impl Fn() -> F) -> Asked<T> {
+    async fn retry_broken_connections<T, F: Future<Output = Asked<T>>>(&self, attempt: impl Fn() -> F) -> Asked<T> {
         let end = Instant::now() + self.timeout;
         loop {
             match attempt().await {
@@ -110,17 +110,17 @@ impl Store {
             }
             Ok(objects)
         };
-        self.until_unbroken(|| self.hedged(&list)).await
+        self.retry_broken_connections(|| self.hedged(&list)).await
     }
 
     /// `None` if the object is absent.
     pub(super) async fn head(&self, object: &Path) -> Asked<Option<ObjectMeta>> {
-        self.ask("read", || if_found(self.objects().head(object))).await
+        self.request_with_retries("read", || if_found(self.objects().head(object))).await
     }
 
     /// Reads an object, or a range of it. `None` if it is absent.
     pub(super) async fn read(&self, object: &Path, range: Option<Range<u64>>) -> Asked<Option<Bytes>> {
-        self.until_unbroken(|| self.read_once(object, range.clone())).await
+        self.retry_broken_connections(|| self.read_once(object, range.clone())).await
     }
 
     async fn read_once(&self, object: &Path, range: Option<Range<u64>>) -> Asked<Option<Bytes>> {
@@ -149,8 +149,8 @@ impl Store {
 
         let put = || self.objects().put(&object, bytes.clone().into());
         let written = match bytes.len() {
-            ..=SHORT_BYTES_MAX => self.ask("write to", put).await,
-            _ => self.until_unbroken(|| self.wait_for("write to", 1, put())).await,
+            ..=SHORT_BYTES_MAX => self.request_with_retries("write to", put).await,
+            _ => self.retry_broken_connections(|| self.wait_for("write to", 1, put())).await,
         };
         let written = match written {
             Err(failure) if failure.cause == Cause::BadRequest => {
@@ -170,7 +170,7 @@ impl Store {
     /// the first write finds out which kind this is.
     async fn put_with_checksum(&self, object: &Path, bytes: Bytes) -> Option<PutResult> {
         let checked = self.place.cloud.as_ref().filter(|cloud| cloud.vendor == Vendor::S3)?.open(true).ok()?;
-        let written = self.ask("write to", || checked.put(object, bytes.clone().into())).await.ok()?;
+        let written = self.request_with_retries("write to", || checked.put(object, bytes.clone().into())).await.ok()?;
         self.place.with_checksums.get_or_init(|| checked);
         Some(written)
     }
@@ -186,7 +186,7 @@ impl Store {
     }
 
     pub(super) async fn delete(&self, object: &Path) -> Asked<()> {
-        self.ask("delete in", || if_found(self.objects().delete(object))).await.map(drop)
+        self.request_with_retries("delete in", || if_found(self.objects().delete(object))).await.map(drop)
     }
 
     /// Works on the store's directory. `None` in an object store.

@@ -127,7 +127,7 @@ impl Execution {
     /// Sends an operation once. `None` if that did not settle it; then [`next`](Self::next) decides how to go on.
     async fn submit(&mut self, operation: &AdminOperation, sending: &Sending) -> Option<Result<()>> {
         let node = sending.node;
-        let until = (Instant::now() + sending.answer_max).min(self.deadline);
+        let until = (Instant::now() + sending.response_timeout).min(self.deadline);
         let Some(address) = self.cluster.routing.address(node) else {
             self.not_reached("it has not announced an address for clients yet".into());
             return None;

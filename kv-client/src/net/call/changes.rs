@@ -18,7 +18,7 @@ use crate::{
 
 /// A replica without changes in the range answers after half of the deadline that it is told, in whole ticks. This one makes
 /// it answer at its next tick, if that has the default of 50 ms. The time doubles whenever a node misses it.
-const TOLD_FIRST: Duration = Duration::from_millis(190);
+const INITIAL_SERVER_TIMEOUT: Duration = Duration::from_millis(190);
 
 impl Cluster {
     /// The changes that the shard has now; it does not wait for later ones. `None` if the replica lacks the history.
@@ -32,13 +32,13 @@ impl Cluster {
     ) -> Result<Option<Changes>> {
         let mut execution =
             Execution::new(self, OperationKind::Read, Destination::Position(request.arc.first), deadline);
-        let mut patience = TOLD_FIRST;
+        let mut timeout = INITIAL_SERVER_TIMEOUT;
 
         loop {
             let Next::Send(sending) = execution.next().await? else { continue };
             // A replica without changes would wait for some. A short deadline makes it answer soon, and the client
             // still waits for the full time.
-            let told = if request.after.is_some() { deadline.min(Instant::now() + patience) } else { deadline };
+            let told = if request.after.is_some() { deadline.min(Instant::now() + timeout) } else { deadline };
             let operation = v1::op::Operation::Changes(changes_request_to_wire(request.clone()));
             let Some(result) = execution.send_telling(&sending, operation, told).await else {
                 continue;
@@ -54,7 +54,7 @@ impl Cluster {
                 }
                 Err(error) => {
                     if error.kind() == ErrorKind::Timeout && told < deadline {
-                        patience *= 2;
+                        timeout *= 2;
                     }
                     execution.refused(error);
                 }

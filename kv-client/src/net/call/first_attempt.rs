@@ -64,12 +64,12 @@ impl Cluster {
             return Running { attempt, ticket: None, is_done: false };
         };
 
-        let patience = call.execution.begin_wait(&sending, Duration::ZERO, now);
+        let timeout = call.execution.begin_wait(&sending, Duration::ZERO, now);
         let pending = call.execution.pending(&sending, call.message(), deadline);
         state.stage = Stage::Sent(sending);
         drop(state);
 
-        let ticket = link.send(pending, patience, Reply::Caller(attempt.clone()), attempt.runtime.id());
+        let ticket = link.send(pending, timeout, Reply::Caller(attempt.clone()), attempt.runtime.id());
         Running { attempt, ticket: Some(ticket), is_done: false }
     }
 }
@@ -86,7 +86,10 @@ impl Call {
             && self.is_stamp_valid_in(shard)
             && let Some(link) = self.execution.cluster.link(node, Lane::Calls)
         {
-            return Some((Sending { node, shard, epoch, answer_max: Duration::from_micros(answer_micros_max) }, link));
+            return Some((
+                Sending { node, shard, epoch, response_timeout: Duration::from_micros(answer_micros_max) },
+                link,
+            ));
         }
         self.execution.decided = Some(Box::new(decision));
         None
@@ -186,7 +189,7 @@ impl Future for Running {
             state.waker = Some(context.waker().clone());
             drop(state);
             if let Some(ticket) = &mut this.ticket {
-                ticket.keep_time(context);
+                ticket.poll_timeout(context);
             }
             return Poll::Pending;
         }

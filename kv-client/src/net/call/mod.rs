@@ -16,7 +16,7 @@ use std::{sync::Arc, time::Duration};
 
 use kv_core::{
     error::{Error as CoreError, ErrorKind as CoreKind},
-    router::{ANSWER_MICROS_MIN, Attempt, Decision, Destination, Last, OperationKind},
+    router::{Attempt, Decision, Destination, Last, OperationKind, RESPONSE_TIMEOUT_MICROS_MIN},
     types::{Epoch, NodeId, ShardId, Time, UserId},
 };
 use kv_proto::v1;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::{
     cluster::{Cluster, Lane},
-    link::{CONGESTED_RETRY_MS, LinkError, LinkResult, Ordinal, Patience, Pending},
+    link::{CONGESTED_RETRY_MS, LinkError, LinkResult, Ordinal, Pending, ResponseTimeout},
     sessions::LastError,
 };
 use crate::model::{
@@ -33,7 +33,7 @@ use crate::model::{
 };
 
 /// Deadlines below this are too short to judge a node by.
-const ANSWER_MIN: Duration = Duration::from_micros(ANSWER_MICROS_MIN);
+const RESPONSE_TIMEOUT_MIN: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
 /// The further time for the opening of a snapshot. A second attempt would leave the first one's snapshot open for a minute.
 const CUT_WAIT: Duration = Duration::from_secs(2);
@@ -46,7 +46,7 @@ struct Sending {
     node: NodeId,
     shard: ShardId,
     epoch: Epoch,
-    answer_max: Duration,
+    response_timeout: Duration,
 }
 
 /// The next step of an operation.
@@ -132,8 +132,8 @@ impl Execution {
 
             match decision {
                 Decision::Send { node, shard, epoch, answer_micros_max } => {
-                    let answer_max = Duration::from_micros(answer_micros_max);
-                    return Ok(Next::Send(Sending { node, shard, epoch, answer_max }));
+                    let response_timeout = Duration::from_micros(answer_micros_max);
+                    return Ok(Next::Send(Sending { node, shard, epoch, response_timeout }));
                 }
                 Decision::Wait { micros } => {
                     map_changed.as_mut().enable();
@@ -216,8 +216,8 @@ impl Execution {
             return self.end_wait(sending, Err(failure), None);
         };
 
-        let patience = self.begin_wait(sending, wait, Instant::now());
-        let result = link.call(self.pending(sending, operation, told), patience).await;
+        let timeout = self.begin_wait(sending, wait, Instant::now());
+        let result = link.call(self.pending(sending, operation, told), timeout).await;
         self.end_wait(sending, result, Some(link.address()))
     }
 
@@ -228,11 +228,12 @@ impl Execution {
     }
 
     /// Begins the wait for the answer to an attempt, which the node may hold back for `wait`.
-    fn begin_wait(&mut self, sending: &Sending, wait: Duration, now: Instant) -> Patience {
+    fn begin_wait(&mut self, sending: &Sending, wait: Duration, now: Instant) -> ResponseTimeout {
         // A node is rightly silent while a consumer waits for messages, or a snapshot for its cut.
         self.expects_answer = wait.is_zero();
-        let until = (now + (sending.answer_max + wait)).min(self.deadline);
-        Patience::new(now, until, self.expects_answer && self.attempt.ends_at_silence()).during_transfers(self.deadline)
+        let until = (now + (sending.response_timeout + wait)).min(self.deadline);
+        ResponseTimeout::new(now, until, self.expects_answer && self.attempt.ends_at_silence())
+            .during_transfers(self.deadline)
     }
 
     /// Ends that wait. Returns the same as [`send`](Self::send).
@@ -252,7 +253,7 @@ impl Execution {
 
         // When a short deadline has ended before the sending, that says nothing about the node. The reason of an
         // earlier failure is kept, since it explains more.
-        let was_short = sending.answer_max < ANSWER_MIN && Instant::now() >= self.deadline;
+        let was_short = sending.response_timeout < RESPONSE_TIMEOUT_MIN && Instant::now() >= self.deadline;
         if was_short && matches!(failure, LinkError::NotSent(_) | LinkError::Congested) {
             self.last = Some(Failure::NotSent);
             return;

@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use super::{ANSWER_MIN, Execution, Next};
+use super::{Execution, Next, RESPONSE_TIMEOUT_MIN};
 use crate::{
     model::{
         error::{ErrorKind, Result},
@@ -192,7 +192,7 @@ impl Cluster {
             let opening = session.opening(|| {
                 let cluster = Arc::clone(self);
                 // Other callers may share this opening, so a short deadline of the first must not cut it off.
-                let deadline = execution.deadline.max(Instant::now() + ANSWER_MIN);
+                let deadline = execution.deadline.max(Instant::now() + RESPONSE_TIMEOUT_MIN);
                 let open = |last_error| async move { cluster.open_session(shard, deadline, &last_error).await };
                 Opening::begin(deadline, open)
             });

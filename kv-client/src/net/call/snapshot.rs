@@ -21,13 +21,13 @@ use crate::{
     net::{
         cluster::{Cluster, Lane},
         convert,
-        link::{LinkError, Patience, Pending},
+        link::{LinkError, Pending, ResponseTimeout},
     },
 };
 
 /// The pause between two attempts at one node doubles from the first of these times to the second.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const BACKOFF_MIN: Duration = Duration::from_millis(10);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 impl Cluster {
     /// Opens a snapshot, which the caller must close. No further attempt begins once it `is_abandoned`.
@@ -86,7 +86,7 @@ impl Cluster {
         request: v1::op::Operation,
         deadline: Instant,
     ) -> Result<Option<v1::result::Result>> {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF_MIN;
         loop {
             // An attempt lasts until the deadline, so a check after its failure would come too late.
             self.check_runtime();
@@ -96,12 +96,12 @@ impl Cluster {
                 Err(error) => error,
             };
 
-            let wait = pause.mul_f64(0.5 + fastrand::f64() / 2.0).max(error.retry_after().unwrap_or_default());
+            let wait = backoff.mul_f64(0.5 + fastrand::f64() / 2.0).max(error.retry_after().unwrap_or_default());
             if !error.is_transient() || wait >= deadline.saturating_duration_since(Instant::now()) {
                 return Err(error.with_outcome(Outcome::NotApplied));
             }
             sleep(wait).await;
-            pause = (2 * pause).min(PAUSE_MAX);
+            backoff = (2 * backoff).min(BACKOFF_MAX);
         }
     }
 
@@ -119,8 +119,8 @@ impl Cluster {
         };
         let link = self.link(node, Lane::Calls).ok_or_else(|| unreachable("its address is not known"))?;
 
-        let patience = Patience::new(Instant::now(), deadline, false);
-        let answered = link.call(Pending::new(UserId::NOBODY, (shard, Epoch(0)), request, deadline), patience).await;
+        let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
+        let answered = link.call(Pending::new(UserId::NOBODY, (shard, Epoch(0)), request, deadline), timeout).await;
         answered.map_err(|failure| match failure {
             LinkError::NotSent(reason) => unreachable(&self.could_not_reach(node, link.address(), reason)),
             LinkError::Broken(reason) => unreachable(&reason),

@@ -19,7 +19,7 @@ mod task;
 use std::{fmt, future::poll_fn, pin::Pin, sync::Arc, task::Context, time::Duration};
 
 use kv_core::{
-    router::{ANSWER_MICROS_MIN, SILENCE_MICROS},
+    router::{RESPONSE_TIMEOUT_MICROS_MIN, SILENCE_TIMEOUT_MICROS},
     types::{ClusterId, Epoch, NodeId, ShardId, UserId},
 };
 use kv_proto::v1;
@@ -43,16 +43,16 @@ pub(crate) const QUEUE_OPERATIONS_MAX: usize = 65_536;
 pub(crate) const CONGESTED_RETRY_MS: u64 = 20;
 
 /// A node that has sent nothing for so long may be frozen.
-const SILENCE: Duration = Duration::from_micros(SILENCE_MICROS);
+const SILENCE_TIMEOUT: Duration = Duration::from_micros(SILENCE_TIMEOUT_MICROS);
 /// The time that a node gets for its answer after a slow transfer.
-const ANSWER_WAIT: Duration = Duration::from_micros(ANSWER_MICROS_MIN);
+const RESPONSE_GRACE: Duration = Duration::from_micros(RESPONSE_TIMEOUT_MICROS_MIN);
 
 /// Callers keep their link, so only this can close it under them.
 const CLOSED: &str = "the Tokio runtime of the client's connections has stopped";
 
 /// How long a caller waits for its result.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct ResponseTimeout {
     began: Instant,
     until: Instant,
     /// The limit up to which slow transfers put `until` off.
@@ -60,7 +60,7 @@ pub(crate) struct Patience {
     ends_at_silence: bool,
 }
 
-impl Patience {
+impl ResponseTimeout {
     /// Waits from `now` to `until`. With `ends_at_silence` the wait also ends when the node has sent nothing at all
     /// for half a second of it.
     pub(crate) fn new(now: Instant, until: Instant, ends_at_silence: bool) -> Self {
@@ -76,10 +76,10 @@ impl Patience {
     fn end(self, heard_at: Option<Instant>, progress_at: Option<Instant>) -> (Instant, bool) {
         let mut until = self.until;
         if let Some(progress_at) = progress_at {
-            until = until.max(progress_at + ANSWER_WAIT).min(self.until_max);
+            until = until.max(progress_at + RESPONSE_GRACE).min(self.until_max);
         }
 
-        let silent_at = heard_at.unwrap_or(self.began).max(self.began) + SILENCE;
+        let silent_at = heard_at.unwrap_or(self.began).max(self.began) + SILENCE_TIMEOUT;
         if self.ends_at_silence && silent_at < until { (silent_at, true) } else { (until, false) }
     }
 }
@@ -200,7 +200,7 @@ impl Link {
             host,
         };
         let task = runtime.spawn(task.run()).abort_handle();
-        let timer = runtime.spawn(shared.clone().end_late_waits()).abort_handle();
+        let timer = runtime.spawn(shared.clone().run_timeouts()).abort_handle();
         Self { connection, shared, runtime: runtime.id(), task, timer }
     }
 
@@ -235,15 +235,15 @@ impl Link {
     ///
     /// # Errors
     /// If there is no result; the error says whether the operation may have reached the node.
-    pub(crate) async fn call(self: &Arc<Self>, pending: Pending, patience: Patience) -> LinkResult {
+    pub(crate) async fn call(self: &Arc<Self>, pending: Pending, timeout: ResponseTimeout) -> LinkResult {
         let (reply, mut result) = oneshot::channel();
-        let mut ticket = Arc::clone(self).send(pending, patience, Reply::Channel(reply), Handle::current().id());
+        let mut ticket = Arc::clone(self).send(pending, timeout, Reply::Channel(reply), Handle::current().id());
         let result = poll_fn(|context| {
             let polled = Pin::new(&mut result).poll(context);
             if polled.is_ready() {
                 ticket.completed();
             } else {
-                ticket.keep_time(context);
+                ticket.poll_timeout(context);
             }
             polled
         });
@@ -255,12 +255,12 @@ impl Link {
     pub(crate) fn send(
         self: Arc<Self>,
         pending: Pending,
-        patience: Patience,
+        timeout: ResponseTimeout,
         reply: Reply,
         runtime: runtime::Id,
     ) -> Ticket {
-        let key = self.shared.push(pending, patience, reply);
-        let timer = (runtime != self.runtime).then(|| Box::pin(sleep_until(patience.end(None, None).0)));
+        let key = self.shared.push(pending, timeout, reply);
+        let timer = (runtime != self.runtime).then(|| Box::pin(sleep_until(timeout.end(None, None).0)));
         Ticket { link: self, key, timer }
     }
 
@@ -296,11 +296,11 @@ pub(crate) struct Ticket {
 
 impl Ticket {
     /// Fails the operation if it is late. Call this in each poll that finds no result.
-    pub(crate) fn keep_time(&mut self, context: &mut Context<'_>) {
+    pub(crate) fn poll_timeout(&mut self, context: &mut Context<'_>) {
         while let Some(timer) = &mut self.timer
             && timer.as_mut().poll(context).is_ready()
         {
-            let check_at = self.key.and_then(|key| self.link.shared.end_if_late(key, timer.deadline()));
+            let check_at = self.key.and_then(|key| self.link.shared.time_out_if_due(key, timer.deadline()));
             self.timer = check_at.map(|check_at| Box::pin(sleep_until(check_at)));
         }
     }
@@ -342,12 +342,12 @@ mod tests {
     fn only_a_running_transfer_prolongs_an_attempt_and_never_beyond_the_deadline() {
         let now = Instant::now();
         let at = |ms| now + Duration::from_millis(ms);
-        let patience = Patience::new(now, at(1_000), true).during_transfers(at(5_000));
+        let timeout = ResponseTimeout::new(now, at(1_000), true).during_transfers(at(5_000));
 
-        assert_eq!(patience.end(None, None), (at(500), true));
-        assert_eq!(patience.end(Some(at(900)), None), (at(1_000), false), "the node answers others");
-        assert_eq!(patience.end(Some(at(900)), Some(at(900))), (at(1_400), true), "it freezes in a transfer");
-        assert_eq!(patience.end(Some(at(1_800)), Some(at(900))), (at(1_900), false));
-        assert_eq!(patience.end(Some(at(4_900)), Some(at(4_900))), (at(5_000), false));
+        assert_eq!(timeout.end(None, None), (at(500), true));
+        assert_eq!(timeout.end(Some(at(900)), None), (at(1_000), false), "the node answers others");
+        assert_eq!(timeout.end(Some(at(900)), Some(at(900))), (at(1_400), true), "it freezes in a transfer");
+        assert_eq!(timeout.end(Some(at(1_800)), Some(at(900))), (at(1_900), false));
+        assert_eq!(timeout.end(Some(at(4_900)), Some(at(4_900))), (at(5_000), false));
     }
 }

@@ -70,7 +70,7 @@ mod tests {
     use tokio::{runtime::RuntimeFlavor, sync::oneshot};
 
     use super::{
-        super::{LinkResult, Ordinal, Patience, Pending, Reply, pacing::OUTSTANDING_HELD_MIN},
+        super::{LinkResult, Ordinal, Pending, Reply, ResponseTimeout, pacing::OUTSTANDING_HELD_MIN},
         *,
     };
 
@@ -102,8 +102,8 @@ mod tests {
         let operation = v1::op::Operation::Put(v1::PutRequest { durability, ..Default::default() });
         let deadline = Instant::now() + Duration::from_secs(60);
         let pending = Pending::new(Default::default(), (ShardId(shard), Epoch(1)), operation, deadline);
-        let patience = Patience::new(Instant::now(), deadline, false);
-        (shared.push(pending, patience, Reply::Channel(reply)).unwrap(), caller)
+        let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
+        (shared.push(pending, timeout, Reply::Channel(reply)).unwrap(), caller)
     }
 
     fn ops(message: Option<v1::BatchRequestMessage>) -> Vec<v1::Op> {

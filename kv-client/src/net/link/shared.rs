@@ -22,7 +22,7 @@ use tokio::{
 };
 
 use super::{
-    CLOSED, LinkError, Ordinal, Patience, Pending, QUEUE_OPERATIONS_MAX, Reply, is_sync_write, pacing::Pacing,
+    CLOSED, LinkError, Ordinal, Pending, QUEUE_OPERATIONS_MAX, Reply, ResponseTimeout, is_sync_write, pacing::Pacing,
 };
 use crate::{model::poison::lock, net::convert::bytes_about};
 
@@ -39,7 +39,7 @@ struct Slot {
     queued: Option<u64>,
     /// `None` once nobody waits. A sent operation stays until its answer, since it counts against the node's limit.
     reply: Option<Reply>,
-    patience: Patience,
+    timeout: ResponseTimeout,
 }
 
 /// A place in the queue. The message is here and not in its slot, which is moved more often.
@@ -125,8 +125,8 @@ impl Shared {
     }
 
     /// Puts an operation into the queue and returns its key. Without room, it fails the operation at once.
-    pub(super) fn push(&self, pending: Pending, patience: Patience, reply: Reply) -> Option<DefaultKey> {
-        let (end, _) = patience.end(None, None);
+    pub(super) fn push(&self, pending: Pending, timeout: ResponseTimeout, reply: Reply) -> Option<DefaultKey> {
+        let (end, _) = timeout.end(None, None);
         let mut state = self.lock();
         if state.closed || state.queued() >= QUEUE_OPERATIONS_MAX {
             let failure = if state.closed { LinkError::NotSent(CLOSED.into()) } else { LinkError::Full };
@@ -140,7 +140,7 @@ impl Shared {
             state.pacing.release();
         }
         let number = state.queue.back().map_or(0, |last| last.number + 1);
-        let key = state.slots.insert(Slot { queued: Some(number), reply: Some(reply), patience });
+        let key = state.slots.insert(Slot { queued: Some(number), reply: Some(reply), timeout });
         state.queue.push_back(Queued { number, key, pending: Some(pending) });
 
         // The timer is mostly set for an earlier operation, and then need not be touched.
@@ -171,7 +171,7 @@ impl Shared {
     }
 
     /// Fails each operation whose patience has ended. Runs until it is aborted.
-    pub(super) async fn end_late_waits(self: Arc<Self>) {
+    pub(super) async fn run_timeouts(self: Arc<Self>) {
         loop {
             let Some(check_at) = self.lock().check_at else {
                 self.hurry.notified().await;
@@ -182,7 +182,7 @@ impl Shared {
             }
 
             let now = Instant::now();
-            let late = self.lock().take_late(now, &self.address);
+            let late = self.lock().take_timed_out(now, &self.address);
             for (reply, failure) in late {
                 self.fail(reply, failure);
             }
@@ -195,7 +195,7 @@ impl Shared {
     }
 
     /// Fails one operation if its patience has ended. Otherwise returns the time to check again, if it still waits.
-    pub(super) fn end_if_late(&self, key: DefaultKey, now: Instant) -> Option<Instant> {
+    pub(super) fn time_out_if_due(&self, key: DefaultKey, now: Instant) -> Option<Instant> {
         let mut state = self.lock();
         let (end, is_silent) = state.end_of(state.slots.get(key)?)?;
         if now < end {
@@ -450,14 +450,14 @@ impl State {
         reply
     }
 
-    /// The [end](Patience::end) of an operation's wait, if its caller waits. Any message of the node shows that it is
+    /// The [end](ResponseTimeout::end) of an operation's wait, if its caller waits. Any message of the node shows that it is
     /// alive, also one for another caller.
     fn end_of(&self, slot: &Slot) -> Option<(Instant, bool)> {
-        slot.reply.as_ref().map(|_| slot.patience.end(self.heard_at, self.progress_at))
+        slot.reply.as_ref().map(|_| slot.timeout.end(self.heard_at, self.progress_at))
     }
 
     /// Withdraws the operations whose patience has ended, and plans the next check.
-    fn take_late(&mut self, now: Instant, address: &str) -> Vec<(Reply, LinkError)> {
+    fn take_timed_out(&mut self, now: Instant, address: &str) -> Vec<(Reply, LinkError)> {
         let mut late = Vec::new();
         self.check_at = None;
         for (key, slot) in &self.slots {

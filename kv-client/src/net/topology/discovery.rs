@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// Time between two rounds in which all addresses are asked.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Time for which the slower addresses are heard once one has answered.
 const GRACE: Duration = Duration::from_millis(20);
 /// The same, if they are not the addresses that the nodes announce. Then only these answers show where the other nodes are.
@@ -86,14 +86,14 @@ pub(crate) async fn discover(
         // Asking again can't help if every address denies this client. At the end, a name that is still being resolved
         // is given as the reason for its silence.
         let is_denied = |endpoint: &String| reasons.get(endpoint.as_str()).is_some_and(is_denial);
-        if Instant::now() + PAUSE >= deadline || endpoints.iter().all(is_denied) {
+        if Instant::now() + RETRY_DELAY >= deadline || endpoints.iter().all(is_denied) {
             let lookups = join_all(awaited.iter().map(|endpoint| unresolved(endpoint))).await;
             let late = awaited.into_iter().zip(lookups);
             reasons.extend(late.filter_map(|(endpoint, reason)| Some((endpoint, NotConnected::Unreachable(reason?)))));
             return Err(not_found(endpoints, &reasons, deadline.saturating_duration_since(began)));
         }
 
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_DELAY).await;
     }
 }
 

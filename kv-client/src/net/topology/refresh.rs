@@ -23,7 +23,7 @@ const REFRESH_PAUSE: Duration = Duration::from_millis(500);
 /// Fetches at that pace while a node contradicts the map. A node that is cut off may do so for long.
 const DOUBTING_ROUNDS_QUICK: u32 = 10;
 /// Longest pause between two fetches while a node contradicts the map, and between two subscriptions that fail.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A client subscribes after this long without a stream, and takes at most one map in this time.
 const SUBSCRIPTION_PAUSE: Duration = Duration::from_secs(1);
 
@@ -48,7 +48,7 @@ async fn fetch_when_wanted(routing: &Routing, endpoints: &[String], dialer: &Dia
         match doubting_rounds {
             0 => routing.map_wanted.notified().await,
             1..=DOUBTING_ROUNDS_QUICK => {}
-            _ => drop(timeout(PAUSE_MAX, routing.map_wanted.notified()).await),
+            _ => drop(timeout(BACKOFF_MAX, routing.map_wanted.notified()).await),
         }
         fetch(routing, endpoints, dialer).await;
         // While a node is down, every failed call wants a newer map. This limits the rate.
@@ -97,7 +97,7 @@ async fn subscribe_without_streams(routing: &Routing, dialer: &Dialer) {
     };
     let mut failures = 0_u32;
     loop {
-        sleep((SUBSCRIPTION_PAUSE * failures.max(1)).min(PAUSE_MAX)).await;
+        sleep((SUBSCRIPTION_PAUSE * failures.max(1)).min(BACKOFF_MAX)).await;
         if routing.streams.is_any_open() {
             failures = 0;
             continue;

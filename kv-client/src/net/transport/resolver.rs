@@ -27,9 +27,9 @@ const NAMES_MAX: usize = 1_024;
 /// An answer is used for so long without a new lookup.
 const FRESH: Duration = Duration::from_secs(1);
 /// How long a connection waits for a new answer before it uses the last one.
-const NEWER_WAIT: Duration = Duration::from_millis(200);
+const REFRESH_TIMEOUT: Duration = Duration::from_millis(200);
 /// How long it waits for the first answer.
-const FIRST_WAIT: Duration = Duration::from_secs(30);
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How glibc and musl say that a name has no address. The standard library passes on only these words, not the code. macOS
 /// has the same words for a missing name and a missing network, so there a name keeps its addresses until it gets others.
@@ -123,7 +123,7 @@ pub async fn resolve(address: &str) -> Result<(), NotConnected> {
 
 /// The addresses of a host, with port 0.
 pub(super) async fn addresses(host: &str) -> io::Result<Vec<SocketAddr>> {
-    resolver_of(&FIRST, process::id()).addresses(host, NEWER_WAIT).await.map_err(io::Error::other)
+    resolver_of(&FIRST, process::id()).addresses(host, REFRESH_TIMEOUT).await.map_err(io::Error::other)
 }
 
 impl Resolver {
@@ -137,14 +137,18 @@ impl Resolver {
         // With known addresses a connection hardly waits. Without any answer so far, it has nothing to fall back on.
         let wait = match name.borrow().last {
             Some((Ok(_), _)) => newer_wait,
-            Some((Err(_), _)) => NEWER_WAIT,
-            None => FIRST_WAIT,
+            Some((Err(_), _)) => REFRESH_TIMEOUT,
+            None => FIRST_LOOKUP_TIMEOUT,
         };
         // A lookup that is late leaves the last answer.
         let _is_late = timeout(wait, name.wait_for(|name| !name.is_looked_up)).await.is_err();
         let last = name.borrow().last.clone();
         last.map_or_else(
-            || Err(format!("the name {host} is not resolved after {FIRST_WAIT:?}; check this machine's name servers")),
+            || {
+                Err(format!(
+                    "the name {host} is not resolved after {FIRST_LOOKUP_TIMEOUT:?}; check this machine's name servers"
+                ))
+            },
             |(answer, _)| answer,
         )
     }
@@ -213,14 +217,14 @@ mod tests {
     async fn a_lookup_outlives_its_caller_and_its_answer_serves_while_the_next_is_late() {
         let (resolver, answers) = resolver();
         for _ in 0..3 {
-            assert_eq!(resolver.addresses("a", NEWER_WAIT).now_or_never(), None);
+            assert_eq!(resolver.addresses("a", REFRESH_TIMEOUT).now_or_never(), None);
         }
         answers.send(Ok(at(1))).unwrap();
         assert_eq!(resolver.addresses("a", Duration::ZERO).await, Ok(at(1)));
         age(&resolver);
         assert_eq!(resolver.addresses("a", Duration::ZERO).await, Ok(at(1)));
         answers.send(Ok(at(2))).unwrap();
-        assert_eq!(resolver.addresses("a", FIRST_WAIT).await, Ok(at(2)), "only one lookup ran at a time");
+        assert_eq!(resolver.addresses("a", FIRST_LOOKUP_TIMEOUT).await, Ok(at(2)), "only one lookup ran at a time");
     }
 
     /// The answer that serves after one more lookup, which ends with this result.
@@ -264,7 +268,7 @@ mod tests {
 
         let child = resolver_of(&first, 2);
         assert!(child.names.try_lock().is_ok());
-        assert_eq!(child.addresses("127.0.0.1", FIRST_WAIT).await, Ok(at(1)));
+        assert_eq!(child.addresses("127.0.0.1", FIRST_LOOKUP_TIMEOUT).await, Ok(at(1)));
         assert!(std::ptr::eq(resolver_of(&first, 2), child));
     }
 

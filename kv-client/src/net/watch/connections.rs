@@ -28,7 +28,7 @@ use crate::{
 /// Most watches of one connection: half of the streams that a node allows. The next watch opens another connection.
 const WATCHES_MAX: usize = 128;
 /// After so many nodes of the client's zone have failed a watch, it tries the other zones.
-const NEAR_TRIES_MAX: usize = 2;
+const SAME_ZONE_ATTEMPTS_MAX: usize = 2;
 /// Bytes that a node may send to one watch before the application has read them. Then it must wait.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The same for a connection. It is never reached. h2 closes a connection whose unread frames would take half of this
@@ -76,7 +76,7 @@ impl Connections {
         let is_near = |node: &NodeId| cluster.routing.router().is_near(*node);
         if candidates.keys().any(is_near) {
             // A whole zone may be unreachable, and a watch has only a few seconds to start.
-            let stays_near = tried.len() < NEAR_TRIES_MAX || candidates.keys().all(is_near);
+            let stays_near = tried.len() < SAME_ZONE_ATTEMPTS_MAX || candidates.keys().all(is_near);
             candidates.retain(|node, _| is_near(node) == stays_near);
         }
 

@@ -28,15 +28,15 @@ use crate::{
 };
 
 /// A node has this long to start a watch. The time doubles with each round over the nodes, up to [`SILENCE_MAX`].
-const START_MAX: Duration = Duration::from_secs(2);
+const START_TIMEOUT: Duration = Duration::from_secs(2);
 /// A call counts as broken after so long without a response. A node sends one about every 5 seconds.
 const SILENCE_MAX: Duration = Duration::from_secs(15);
 /// The application gets an error each time a watch has failed for this long.
 const FAILING_MAX: Duration = Duration::from_secs(30);
 /// A node gives up a watch within this time if a shard does not serve it, although other shards bring news meanwhile.
-const GIVING_UP_MAX: Duration = Duration::from_secs(25);
+const SERVER_CANCEL_TIMEOUT: Duration = Duration::from_secs(25);
 /// The longest pause after the first round over the nodes. It doubles with each round, up to 32-fold.
-const PAUSE: Duration = Duration::from_millis(50);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 
 /// Starts a watch. Returns its first token, and its news from there on.
 ///
@@ -125,8 +125,8 @@ impl Follower {
                 Some(call) => (call.connection.clone(), timeout(SILENCE_MAX, self.read(call)).await),
                 None => {
                     let connection = self.connection().await?;
-                    let patience = (START_MAX * (1 << self.trouble.rounds.min(3))).min(SILENCE_MAX);
-                    (connection.clone(), timeout(patience, self.begin(connection)).await)
+                    let start_timeout = (START_TIMEOUT * (1 << self.trouble.rounds.min(3))).min(SILENCE_MAX);
+                    (connection.clone(), timeout(start_timeout, self.begin(connection)).await)
                 }
             };
             let error = match read {
@@ -179,7 +179,7 @@ impl Follower {
             }
 
             let has_no_node = std::mem::take(&mut self.trouble.tried).is_empty();
-            sleep((PAUSE * (1 << self.trouble.rounds.min(5))).mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            sleep((INITIAL_BACKOFF * (1 << self.trouble.rounds.min(5))).mul_f64(0.5 + fastrand::f64() / 2.0)).await;
             self.trouble.rounds = self.trouble.rounds.saturating_add(1);
             if has_no_node {
                 self.failed(Error::not_applied(
@@ -213,7 +213,7 @@ impl Follower {
         let response = response.ok_or_else(|| broke(&call.connection, "the node closed the watch"))?;
         let (news, token) = convert::news(response).inspect_err(|_| self.trouble.was_given_up = true)?;
         // A node starts a watch behind a token without asking any shard, so that alone proves nothing.
-        if news != News::Started && (!self.trouble.was_given_up || call.began.elapsed() >= GIVING_UP_MAX) {
+        if news != News::Started && (!self.trouble.was_given_up || call.began.elapsed() >= SERVER_CANCEL_TIMEOUT) {
             self.trouble = Trouble::default();
         }
         self.call = Some(call);

@@ -2,7 +2,7 @@
 //! and log would fill up during a long load. Jobs of one replica keep their order.
 //!
 //! Invariant: a lack of room or of open files does not mean that a file or the key index is damaged. The worker reports
-//! `NoRoom` or `LoadPutOff`, and the replica tries again after a while. It asks a peer only for what is damaged here.
+//! `NoRoom` or `LoadDeferred`, and the replica tries again after a while. It asks a peer only for what is damaged here.
 
 use std::collections::VecDeque;
 
@@ -106,9 +106,9 @@ impl StateLane {
             }
             // These two failures say nothing about the files, and a peer's checkpoint would meet them too. So the load
             // is repeated later.
-            Err(Failure::Store(error)) => step.events.push(put_off(cx, *loading, error.to_string())),
+            Err(Failure::Store(error)) => step.events.push(defer_load(cx, *loading, error.to_string())),
             Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
-                step.events.push(put_off(cx, *loading, error.message));
+                step.events.push(defer_load(cx, *loading, error.message));
             }
             Err(failure) => step.events.push(task.failed(cx, &failure.reason()?)),
         }
@@ -214,10 +214,10 @@ impl StateLane {
 }
 
 /// Puts off a load. Only `has_failed` is kept, because the next load needs it.
-fn put_off(cx: &mut WorkerContext, loading: Loading, reason: String) -> CheckpointEvent {
+fn defer_load(cx: &mut WorkerContext, loading: Loading, reason: String) -> CheckpointEvent {
     let Loading { shard, replica, had_failed } = loading;
     cx.offers.drop_replica(replica);
     cx.scrubs.remove(&replica);
     cx.replicas.insert(replica, ReplicaFiles { has_failed: had_failed, ..ReplicaFiles::default() });
-    CheckpointEvent::LoadPutOff { shard, replica, reason }
+    CheckpointEvent::LoadDeferred { shard, replica, reason }
 }

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use super::own_requests::SERVED_MICROS;
+use super::own_requests::PEER_STEP_TIMEOUT_MICROS;
 use crate::{
     model::{
         command::two_phase::{Step, StepAnswer, StepFailure},
@@ -62,7 +62,7 @@ impl Detours {
         let leader = replicas.get(shard).filter(|_| shard != marked).and_then(Replica::leader);
         let Some(to) = leader.filter(|leader| *leader != cx.node) else { return Some((shard, step)) };
         let own = cx.unique.next_number();
-        self.0.insert(own, PassedOn { sender, number, until: cx.steady.plus_micros(SERVED_MICROS) });
+        self.0.insert(own, PassedOn { sender, number, until: cx.steady.plus_micros(PEER_STEP_TIMEOUT_MICROS) });
         // The step goes on without the mark, so it is passed on at most once.
         cx.send(to, PeerMessage::Step { shard, number: own, step });
         None

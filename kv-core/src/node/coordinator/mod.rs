@@ -72,7 +72,7 @@ mod transactions;
 
 use self::{
     lock_recovery::LockRecovery,
-    own_requests::{Asker, SERVED_MICROS},
+    own_requests::{Asker, PEER_STEP_TIMEOUT_MICROS},
     step_sender::{EndedStep, Purpose, StepSender},
     transactions::Transactions,
 };
@@ -132,7 +132,7 @@ impl Coordinator {
         // request, and its reply goes back to the peer.
         if let Some((shard, step)) = self.sender.detours.pass_on(from, number, shard, step, shards.replicas, cx) {
             let asker = Asker::Peer(from, number);
-            self.sender.own_requests.submit(asker, shard, Operation::Step(step), SERVED_MICROS, shards, cx);
+            self.sender.own_requests.submit(asker, shard, Operation::Step(step), PEER_STEP_TIMEOUT_MICROS, shards, cx);
         }
     }
 

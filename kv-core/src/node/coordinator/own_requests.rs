@@ -18,7 +18,7 @@ use crate::{
 };
 
 /// A replica has so many microseconds for the step of another node.
-pub(super) const SERVED_MICROS: u64 = 5_000_000;
+pub(super) const PEER_STEP_TIMEOUT_MICROS: u64 = 5_000_000;
 
 /// The party that waits for the reply of a replica here.
 #[derive(Clone, Copy)]

@@ -23,9 +23,9 @@ use crate::{
 };
 
 /// A `Prepare` is given up after so many microseconds, because the transaction holds other locks meanwhile.
-const PREPARE_MICROS: u64 = 2_000_000;
+const PREPARE_TIMEOUT_MICROS: u64 = 2_000_000;
 /// All other steps are given up after so many microseconds.
-const STEP_MICROS: u64 = 10_000_000;
+const STEP_TIMEOUT_MICROS: u64 = 10_000_000;
 
 /// The steps that this node has under way, and the three ways that they take.
 #[derive(Default)]
@@ -95,7 +95,7 @@ impl StepSender {
     /// Sends a step, in as many parts as it has shards. Each part ends by itself.
     pub(super) fn send(&mut self, step: Step, purpose: Purpose, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         debug_assert!(purpose.fits(&step), "a step is sent only for a purpose that can go on from its answer");
-        let micros = if matches!(step, Step::Prepare(_)) { PREPARE_MICROS } else { STEP_MICROS };
+        let micros = if matches!(step, Step::Prepare(_)) { PREPARE_TIMEOUT_MICROS } else { STEP_TIMEOUT_MICROS };
         let deadline = cx.steady.plus_micros(micros);
         self.send_parts(None, PendingStep::new(step, purpose, deadline, None, deadline), shards, cx);
     }
@@ -264,8 +264,8 @@ impl StepSender {
         cx: &mut Context<'_>,
     ) -> Option<EndedStep> {
         match retry {
-            Retry::AtOnce => self.send_parts(Some(number), pending, shards, cx),
-            Retry::AfterPause(micros) => {
+            Retry::Immediately => self.send_parts(Some(number), pending, shards, cx),
+            Retry::AfterBackoff(micros) => {
                 pending.sent_to = None;
                 pending.due = cx.steady.plus_micros(micros);
                 self.keep(number, pending);

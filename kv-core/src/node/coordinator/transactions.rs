@@ -43,13 +43,13 @@ const BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Bytes that each key of a transaction counts for beside its own: steps and locks have copies of it.
 const KEY_BYTES: usize = 512;
 /// The pause after an abort is up to so many ticks.
-const PAUSE_TICKS_MAX: u64 = 4;
+const BACKOFF_TICKS_MAX: u64 = 4;
 /// So many pausing transactions of one primary shard, each aborted more than once, back off together.
-const SHARD_BACKOFF_FROM: usize = 3;
+const SHARD_BACKOFF_THRESHOLD: usize = 3;
 /// They then retry at one in so many ticks.
 const SHARD_BACKOFF_TICKS: u64 = 3;
 /// The replica has so many microseconds to open a session of the node's own.
-const OPENING_MICROS: u64 = 5_000_000;
+const OPEN_SESSION_TIMEOUT_MICROS: u64 = 5_000_000;
 
 /// The transactions that this node coordinates, by numbers of its own.
 #[derive(Default)]
@@ -78,7 +78,7 @@ enum Phase {
     /// It waits for a session of the node's own.
     Opening,
     /// It begins an attempt after so many ticks.
-    Pausing(u64),
+    BackingOff(u64),
     /// It only reads, and waits for its [turn](super::readers).
     Yielding,
     Attempting(Box<CommitAttempt>),
@@ -153,12 +153,19 @@ impl Transactions {
 
         let stamp = match transaction.session.map_or_else(|| self.sessions.take(shard, primary), Ok) {
             Ok(stamp) => stamp,
-            Err(NoSequence::WindowFull) => return self.set_phase(number, Phase::Pausing(1)),
+            Err(NoSequence::WindowFull) => return self.set_phase(number, Phase::BackingOff(1)),
             Err(NoSequence::Opening) => return self.set_phase(number, Phase::Opening),
             Err(NoSequence::MustOpen) => {
                 self.set_phase(number, Phase::Opening);
                 let open = Operation::OpenSession(UserId::NODE, None);
-                return sender.own_requests.submit(Asker::Session(shard), shard, open, OPENING_MICROS, shards, cx);
+                return sender.own_requests.submit(
+                    Asker::Session(shard),
+                    shard,
+                    open,
+                    OPEN_SESSION_TIMEOUT_MICROS,
+                    shards,
+                    cx,
+                );
             }
         };
 
@@ -267,7 +274,7 @@ impl Transactions {
             (Decision::NotDone(NotDone::Aborted), Some(cause)) => Err(cause),
             // A retry needs a new sequence. The node can take one from its own session, but a caller with a session
             // must hear of the abort and take its own.
-            (Decision::NotDone(NotDone::Aborted), None) if has_own_session => return self.pause(number, cx),
+            (Decision::NotDone(NotDone::Aborted), None) if has_own_session => return self.back_off(number, cx),
             (Decision::NotDone(NotDone::Aborted), None) => transacted(Transacted::Aborted),
             (Decision::Forgotten, _) => {
                 let kind = if has_own_session { ErrorKind::NoQuorum } else { ErrorKind::SessionExpired };
@@ -284,15 +291,15 @@ impl Transactions {
 
     /// Lets an aborted transaction begin again later. Transactions that have met each other wait for different times,
     /// or they would meet again for ever.
-    fn pause(&mut self, number: u64, cx: &mut Context<'_>) {
+    fn back_off(&mut self, number: u64, cx: &mut Context<'_>) {
         let random = random(cx);
         let Some(open) = self.open.get_mut(&number).filter(|open| open.request.is_some()) else {
             return self.end(number, Err(timed_out(Outcome::NotApplied)), cx.outputs);
         };
         assert!(open.transaction.session.is_none(), "only its caller gives a transaction in a session a new sequence");
         open.aborts += 1;
-        let ticks = 1 + random % (1 + open.aborts).min(PAUSE_TICKS_MAX);
-        self.set_phase(number, Phase::Pausing(ticks));
+        let ticks = 1 + random % (1 + open.aborts).min(BACKOFF_TICKS_MAX);
+        self.set_phase(number, Phase::BackingOff(ticks));
     }
 
     /// The primary shards whose repeated retries all skip this tick.
@@ -303,10 +310,10 @@ impl Transactions {
     fn backing_off(&mut self, cx: &mut Context<'_>) -> BTreeSet<ShardId> {
         let progressing = std::mem::take(&mut self.progressing);
         let mut pausing = BTreeMap::new();
-        for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::Pausing(_))) {
+        for open in self.open.values().filter(|open| open.aborts > 1 && matches!(open.phase, Phase::BackingOff(_))) {
             *pausing.entry(open.shard).or_insert(0) += 1;
         }
-        pausing.retain(|shard, count| *count >= SHARD_BACKOFF_FROM && !progressing.contains(shard));
+        pausing.retain(|shard, count| *count >= SHARD_BACKOFF_THRESHOLD && !progressing.contains(shard));
         pausing.into_keys().filter(|_| !random(cx).is_multiple_of(SHARD_BACKOFF_TICKS)).collect()
     }
 
@@ -351,9 +358,9 @@ impl Transactions {
                         cx.reply(request, Err(timed_out(attempt.outcome())));
                     }
                 }
-                Phase::Pausing(ticks) if *ticks > 1 && !is_late => *ticks -= 1,
-                Phase::Pausing(_) if open.aborts > 1 && !is_late && backing_off.contains(&open.shard) => {}
-                Phase::Pausing(_) => beginning.push(*number),
+                Phase::BackingOff(ticks) if *ticks > 1 && !is_late => *ticks -= 1,
+                Phase::BackingOff(_) if open.aborts > 1 && !is_late && backing_off.contains(&open.shard) => {}
+                Phase::BackingOff(_) => beginning.push(*number),
                 // `begin_attempt` ends a transaction that is late, with a timeout.
                 Phase::Opening | Phase::Yielding if is_late => beginning.push(*number),
                 Phase::Attempting(_) | Phase::Opening | Phase::Yielding => {}

@@ -23,7 +23,7 @@ pub(super) const READER_HOLD_MICROS_MAX: u64 = 1_000_000;
 const DISTANT_MICROS: u64 = 5_000;
 const DISTANT_FACTOR: u64 = 4;
 /// `Pinned` waits for disks, and gets so many times the usual patience.
-pub(super) const PIN_PATIENCE: u64 = 4;
+pub(super) const PIN_TIMEOUT_FACTOR: u64 = 4;
 
 /// The length of the holds that an attempt asks for.
 #[derive(Clone, Copy)]
@@ -95,14 +95,14 @@ impl Attempt {
             reports: BTreeMap::new(),
         };
         let steps = scope.cx.map.map().nodes.iter().map(|node| (node.node, CutStep::Ready(attempt.purpose.clone())));
-        attempt.send(Stage::Ready, steps.collect(), scope.patience_micros(), scope);
+        attempt.send(Stage::Ready, steps.collect(), scope.timeout_micros(), scope);
         attempt
     }
 
-    fn send(&mut self, stage: Stage, steps: Vec<(NodeId, CutStep)>, patience_micros: u64, scope: &mut Scope<'_>) {
+    fn send(&mut self, stage: Stage, steps: Vec<(NodeId, CutStep)>, timeout_micros: u64, scope: &mut Scope<'_>) {
         self.stage = stage;
         self.awaited = steps.iter().map(|(node, _)| *node).collect();
-        self.due = scope.time().plus_micros(patience_micros);
+        self.due = scope.time().plus_micros(timeout_micros);
         for (node, step) in steps {
             match stage {
                 Stage::Ready | Stage::Hold => scope.send_with_keys(node, self.name, step, self.keys.clone()),
@@ -181,13 +181,13 @@ impl Attempt {
 
         let hold = |node| CutStep::Hold { purpose: self.purpose.clone(), shards: self.shards[&node].clone(), micros };
         let steps = wave.into_iter().map(|node| (node, hold(node))).collect();
-        self.send(Stage::Hold, steps, scope.patience_micros().max(micros), scope);
+        self.send(Stage::Hold, steps, scope.timeout_micros().max(micros), scope);
     }
 
     /// Ends the holds. This is the moment of the cut.
     pub(super) fn release(&mut self, scope: &mut Scope<'_>) {
         let steps = self.tickets.iter().map(|(node, ticket)| (*node, CutStep::Release(*ticket))).collect();
-        self.send(Stage::Release, steps, PIN_PATIENCE * scope.patience_micros(), scope);
+        self.send(Stage::Release, steps, PIN_TIMEOUT_FACTOR * scope.timeout_micros(), scope);
     }
 
     /// Tells each node which of its locks are committed. Only the pins that overlap a `needed` arc stay.
@@ -207,7 +207,7 @@ impl Attempt {
             let shards = report.parts.iter().map(|part| part.shard).collect();
             steps.push((*node, CutStep::Settle { committed, shards }));
         }
-        self.send(Stage::Settle, steps, scope.patience_micros(), scope);
+        self.send(Stage::Settle, steps, scope.timeout_micros(), scope);
         Ok(())
     }
 

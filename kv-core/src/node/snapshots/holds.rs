@@ -4,7 +4,7 @@
 //! The node sees to that itself, whatever coordinators ask.
 
 use super::{
-    attempt::{PIN_PATIENCE, READER_HOLD_MICROS_MAX},
+    attempt::{PIN_TIMEOUT_FACTOR, READER_HOLD_MICROS_MAX},
     pins::{Demand, Pins},
     scope::{REST_FACTOR, Scope},
 };
@@ -168,7 +168,7 @@ impl Holds {
         }
 
         hold.stage = Stage::Lapsed;
-        hold.due = now.plus_micros(scope.patience_micros());
+        hold.due = now.plus_micros(scope.timeout_micros());
     }
 
     /// The moment of the cut has passed.
@@ -183,7 +183,7 @@ impl Holds {
     fn release_leaders(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
         let Some(hold) = &mut self.current else { return Ok(()) };
         hold.stage = Stage::Released;
-        hold.due = scope.time().plus_micros(PIN_PATIENCE * scope.patience_micros());
+        hold.due = scope.time().plus_micros(PIN_TIMEOUT_FACTOR * scope.timeout_micros());
 
         // The copies that pins make hold up writers too.
         if let CutPurpose::Snapshots(users) = &hold.purpose {

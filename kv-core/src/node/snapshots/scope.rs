@@ -61,7 +61,7 @@ impl Scope<'_> {
     }
 
     /// The longest wait for an answer that needs no disk.
-    pub(super) fn patience_micros(&self) -> u64 {
+    pub(super) fn timeout_micros(&self) -> u64 {
         (2 * self.cx.settings.election_ticks * self.cx.settings.tick_micros).max(1_000_000)
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{
-    pins::{ENDED_MAX, SILENT_MICROS_MAX},
+    pins::{CONTACT_TIMEOUT_MICROS, ENDED_MAX},
     scope::{Caller, Scope, distinct},
 };
 use crate::{
@@ -199,7 +199,7 @@ impl Tables {
 
             if now.micros_since(cut.opened) >= AGE_MICROS_MAX {
                 self.lose(name, Loss::Age, scope);
-            } else if cut.confirmed.values().any(|at| now.micros_since(*at) >= SILENT_MICROS_MAX) {
+            } else if cut.confirmed.values().any(|at| now.micros_since(*at) >= CONTACT_TIMEOUT_MICROS) {
                 self.lose(name, Loss::Silence, scope);
             } else if now.micros_since(cut.asked) >= KEEP_MICROS {
                 cut.asked = now;

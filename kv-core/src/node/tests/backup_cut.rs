@@ -126,13 +126,13 @@ fn a_hold_that_runs_out_is_lengthened_up_to_its_bound() {
     let mut first = operator.begin();
     operator.run(&mut first, 1).unwrap_err();
     assert!(first.may_hold_longer());
-    let mut second = first.again(operator.cluster.nodes[&NODE].map());
+    let mut second = first.next_attempt(operator.cluster.nodes[&NODE].map());
     operator.run(&mut second, 2).unwrap();
 
     operator.delay = |step| if step == BackupStep::Mark { HOLD_MICROS_MAX / SECOND + 1 } else { 0 };
     let mut third = operator.begin();
     operator.run(&mut third, 3).unwrap_err();
-    let mut longest = third.again(operator.cluster.nodes[&NODE].map());
+    let mut longest = third.next_attempt(operator.cluster.nodes[&NODE].map());
     operator.run(&mut longest, 4).unwrap_err();
     assert_eq!(longest.held_micros(), HOLD_MICROS_MAX);
     assert!(!longest.may_hold_longer());

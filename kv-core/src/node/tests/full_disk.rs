@@ -101,7 +101,7 @@ fn a_state_that_can_not_be_loaded_for_now_is_loaded_later() {
         };
 
         pauses.push(ticks);
-        event = CheckpointEvent::LoadPutOff { shard: SHARD, replica, reason: "no room".to_owned() };
+        event = CheckpointEvent::LoadDeferred { shard: SHARD, replica, reason: "no room".to_owned() };
         if pauses.len() == 6 {
             cluster.checkpoint(node, *job);
         }

@@ -91,7 +91,7 @@ impl Consensus {
         }
     }
 
-    pub(super) fn campaign_again(&mut self, cx: &Context<'_>) {
+    pub(super) fn retry_eager_campaign(&mut self, cx: &Context<'_>) {
         // A replica starts bound by a promise, which may outlast all eager ticks. So they count only once the promise
         // has ended.
         if self.campaigns.eager_ticks == 0 || (self.promise.binds(cx.steady) && self.raft.raft.leader_id == 0) {
@@ -158,7 +158,7 @@ impl Consensus {
     }
 
     /// Each tick: asks for pre-votes again, until raft's own timeouts take over.
-    pub(super) fn hurry_again(&mut self, cx: &Context<'_>) {
+    pub(super) fn tick_fast_election(&mut self, cx: &Context<'_>) {
         let hurry = self.hurry().filter(|hurry| hurry.ticks_left > 0);
         self.campaigns.hurry = hurry.map(|hurry| Hurry { ticks_left: hurry.ticks_left - 1, ..hurry });
         self.campaign_unasked(cx.steady);

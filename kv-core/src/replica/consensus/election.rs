@@ -40,12 +40,12 @@ impl ElectionClock {
     }
 
     /// Forgets the draw: the timeout has passed.
-    pub(super) fn redraw(&mut self) {
+    pub(super) fn reset_timeout(&mut self) {
         self.seen = None;
     }
 
     /// Whether the timeout for this role and term has been drawn.
-    pub(super) fn has_drawn(&self, role: StateRole, term: u64) -> bool {
+    pub(super) fn has_timeout_for(&self, role: StateRole, term: u64) -> bool {
         self.seen == Some((role, term))
     }
 

@@ -154,7 +154,7 @@ impl Heartbeats {
             || !consensus.campaigns.is_quiescent()
             || !consensus.transfers.is_quiescent()
             || !consensus.catch_up.is_quiescent(consensus.commit())
-            || !consensus.election.has_drawn(raft.state, raft.term)
+            || !consensus.election.has_timeout_for(raft.state, raft.term)
             || raft.raft_log.last_index() != raft.raft_log.committed
         {
             return None;

@@ -31,16 +31,16 @@ const UNFIT_TIMEOUTS: u64 = 2;
 /// Each time that the leadership comes back to a replica that is still not fit it stays twice as long, up to this many
 /// times: where no replica is fit, what could make one so (above all a snapshot on its way to a follower that lags)
 /// needs a leader that stays.
-const UNFIT_DOUBLINGS_MAX: u32 = 5;
+const BACKOFF_DOUBLINGS_MAX: u32 = 5;
 /// After so many times that time without the leadership, a replica forgets how often it came back.
-const UNFIT_FORGOTTEN_TIMES: u64 = 16;
+const BACKOFF_RESET_FACTOR: u64 = 16;
 
 /// An offer of the leadership counts as failed this many ticks after an election timeout.
 const OFFER_TICKS: u64 = 2;
 
 /// A leader that stands aside and finds no successor pauses for so many election timeouts. Each offer holds writes up,
 /// and the certificates of all nodes often expire together.
-const ASIDE_PAUSE_TIMEOUTS: u64 = 20;
+const DECLINE_BACKOFF_TIMEOUTS: u64 = 20;
 
 /// The counters by which a leader decides when to hand over.
 #[derive(Debug, Default)]
@@ -122,7 +122,7 @@ impl FitStreak {
 impl LeaderTransferState {
     /// For how long this replica leads, if it is not fit, before it gives the leadership away.
     fn unfit_ticks_max(&self, election_ticks: u64) -> u64 {
-        (UNFIT_TIMEOUTS * election_ticks) << self.ineligible_transfers.min(UNFIT_DOUBLINGS_MAX)
+        (UNFIT_TIMEOUTS * election_ticks) << self.ineligible_transfers.min(BACKOFF_DOUBLINGS_MAX)
     }
 
     /// Whether a tick would only count.
@@ -148,7 +148,7 @@ impl LeaderTransferState {
     /// Each tick: a replica that is fit, or has long not led, forgets how often it gave the leadership away.
     pub(super) fn note_fitness(&mut self, is_fit: bool, leads: bool, election_ticks: u64) {
         self.since_led_ticks = if leads { 0 } else { self.since_led_ticks.saturating_add(1) };
-        if is_fit || self.since_led_ticks > UNFIT_FORGOTTEN_TIMES * self.unfit_ticks_max(election_ticks) {
+        if is_fit || self.since_led_ticks > BACKOFF_RESET_FACTOR * self.unfit_ticks_max(election_ticks) {
             self.ineligible_transfers = 0;
         }
     }
@@ -314,7 +314,7 @@ impl Consensus {
         // have had an offer. Any other leads for a while first, since its successor may be no fitter.
         let waits = match (cx.pressure.must_transfer_immediately(), declines_leadership) {
             (true, _) => false,
-            (false, true) => self.pauses_aside(cx.settings.election_ticks),
+            (false, true) => self.is_offer_backing_off(cx.settings.election_ticks),
             (false, false) => self.transfers.leading_ticks < self.transfers.unfit_ticks_max(cx.settings.election_ticks),
         };
         if waits {
@@ -341,11 +341,11 @@ impl Consensus {
     }
 
     /// Whether a leader that stands aside, or is slow, waits with its next offer, because all others have just declined one.
-    fn pauses_aside(&self, election_ticks: u64) -> bool {
+    fn is_offer_backing_off(&self, election_ticks: u64) -> bool {
         let others = self.other_voters().max(1);
         let transfers = &self.transfers;
         let has_asked_all = transfers.offers > 0 && transfers.offers.is_multiple_of(others);
-        has_asked_all && transfers.since_transfer_ticks < ASIDE_PAUSE_TIMEOUTS * election_ticks
+        has_asked_all && transfers.since_transfer_ticks < DECLINE_BACKOFF_TIMEOUTS * election_ticks
     }
 
     pub(super) fn other_voters(&self) -> u64 {

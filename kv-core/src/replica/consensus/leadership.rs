@@ -84,11 +84,11 @@ impl Consensus {
         // raft resets this count when the timeout passes. Candidates that have split the vote need new timeouts, or
         // they would split it again.
         if !self.leads() && self.raft.raft.election_elapsed == 0 {
-            self.election.redraw();
+            self.election.reset_timeout();
         }
 
-        self.campaign_again(cx);
-        self.hurry_again(cx);
+        self.retry_eager_campaign(cx);
+        self.tick_fast_election(cx);
         debug_assert!(
             eagerness != Eagerness::Never || role != StateRole::Follower || self.role() == role,
             "a follower does not campaign while it installs a snapshot, stops, or is bound by a promise"

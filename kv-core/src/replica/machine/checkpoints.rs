@@ -172,7 +172,7 @@ impl Machine {
     pub(crate) fn tick_checkpoints(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         self.checkpointing.ticks += 1;
         self.retry_deferred_checkpoint(cx);
-        self.try_to_load_again(consensus, cx);
+        self.retry_load(consensus, cx);
         self.checkpointing.is_wanted |= self.marks.tick(self.is_disputed(), consensus, cx);
         self.retained.tick(!self.receiver.is_receiving() && self.loads.is_idle());
         if self.state().is_some_and(|state| self.checkpointing.is_full(state, cx.settings)) {

@@ -35,12 +35,12 @@ pub(super) struct Loads {
     /// Ticks until a load that was put off begins again.
     retry_in_ticks: Option<u64>,
     /// The length of the last such pause.
-    pause_ticks: u64,
+    backoff_ticks: u64,
 }
 
 impl Loads {
     pub(super) fn new(install: Option<Install>) -> Self {
-        Self { install, running: 0, begun: 0, retry_in_ticks: None, pause_ticks: 0 }
+        Self { install, running: 0, begun: 0, retry_in_ticks: None, backoff_ticks: 0 }
     }
 
     /// Whether no load runs or waits.
@@ -66,9 +66,9 @@ impl Loads {
         self.running == 0
     }
 
-    fn put_off(&mut self) {
-        self.pause_ticks = (self.pause_ticks * 2).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
-        self.retry_in_ticks = Some(self.pause_ticks);
+    fn schedule_retry(&mut self) {
+        self.backoff_ticks = (self.backoff_ticks * 2).clamp(RETRY_TICKS_MIN, RETRY_TICKS_MAX);
+        self.retry_in_ticks = Some(self.backoff_ticks);
     }
 
     /// Counts a tick; true if a load that was put off is to begin.
@@ -172,7 +172,7 @@ impl Machine {
         if !is_last || self.is_quarantined() {
             return Ok(None);
         }
-        self.loads.pause_ticks = 0;
+        self.loads.backoff_ticks = 0;
         let LoadedState { footer, checkpoints, confirmed, sessions, resident } = loaded;
 
         // The log must go on from the checkpoint. Only synced entries are applied, so a checkpoint beyond the log's end
@@ -261,13 +261,13 @@ impl Machine {
     ///
     /// Invariant: that says nothing of what the files or the key index hold. They are loaded again after a while, and a
     /// peer is asked only for a state that is damaged here.
-    pub(crate) fn load_put_off(&mut self) {
+    pub(crate) fn load_deferred(&mut self) {
         if self.loads.end() {
-            self.loads.put_off();
+            self.loads.schedule_retry();
         }
     }
 
-    pub(super) fn try_to_load_again(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
+    pub(super) fn retry_load(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         let is_time = self.loads.tick();
         // A snapshot may have been taken meanwhile. Its own load begins when its install is synced.
         if is_time && matches!(self.phase, Phase::Loading) && !consensus.awaits_install() {

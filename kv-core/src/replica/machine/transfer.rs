@@ -33,7 +33,7 @@ use crate::{
 /// Ticks without a piece after which it is requested again.
 const RESEND_TICKS: u64 = 20;
 /// Ticks without progress after which a stream is given up.
-const QUIET_TICKS_MAX: u64 = 400;
+const IDLE_TICKS_MAX: u64 = 400;
 
 /// The receiving end of a replica for checkpoints.
 #[derive(Debug)]
@@ -422,11 +422,11 @@ impl Receiver {
         match transfer.stage {
             Stage::Fetching(_) => {
                 transfer.quiet_ticks += 1;
-                if transfer.quiet_ticks > QUIET_TICKS_MAX {
+                if transfer.quiet_ticks > IDLE_TICKS_MAX {
                     point!(StreamStalled);
                     self.suspend_transfer(cx);
                 } else if transfer.quiet_ticks.is_multiple_of(RESEND_TICKS) {
-                    point!(PieceAskedAgain);
+                    point!(PieceRetried);
                     self.request_next_piece(cx);
                 }
             }

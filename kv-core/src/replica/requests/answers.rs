@@ -13,7 +13,7 @@ use crate::{
     model::{
         backup::BackupAnswer,
         command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
-        error::{Error, ErrorKind, RETRY_AT_ONCE_MS},
+        error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         types::{Entry, Revision, Time, Token},
         users::Refused,
     },
@@ -457,7 +457,10 @@ impl Requests {
 
 /// The refusal once a turn has read as many bytes of values as it may.
 pub(super) fn too_many_answers() -> Error {
-    Error::overloaded("more was asked for at once than the node may hold; ask again a little later", RETRY_AT_ONCE_MS)
+    Error::overloaded(
+        "more was asked for at once than the node may hold; ask again a little later",
+        RETRY_IMMEDIATELY_MS,
+    )
 }
 
 fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &Context<'_>) -> Result<Answer, Error> {
@@ -475,7 +478,7 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         CommandOutcome::RestoreOver => Err(Error::invalid(RESTORE_OVER)),
         CommandOutcome::TooLarge => Err(Transaction::too_large()),
         CommandOutcome::Stepped(stepped) => Ok(Answer::Stepped(Box::new(stepped.answer))),
-        CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", RETRY_AT_ONCE_MS)),
+        CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", RETRY_IMMEDIATELY_MS)),
 
         CommandOutcome::NodeDescribed
         | CommandOutcome::Timed
@@ -503,7 +506,7 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         CommandOutcome::SessionFull => {
             let message = "the session has 1,024 writes open above its floor; raise the floor to the lowest number that is \
                            still waited for";
-            Err(Error::overloaded(message, RETRY_AT_ONCE_MS))
+            Err(Error::overloaded(message, RETRY_IMMEDIATELY_MS))
         }
 
         CommandOutcome::NotInArc => {

@@ -27,8 +27,8 @@ mod window;
 mod zone;
 
 pub use attempt::{
-    ANSWER_MICROS_MIN, Attempt, Decision, Last, OperationKind, SENDS_PER_ROUND_MAX, SILENCE_MICROS, WAIT_MICROS_MAX,
-    WAIT_MICROS_MIN,
+    Attempt, BACKOFF_MICROS_MAX, BACKOFF_MICROS_MIN, Decision, Last, OperationKind, RESPONSE_TIMEOUT_MICROS_MIN,
+    SENDS_PER_ROUND_MAX, SILENCE_TIMEOUT_MICROS,
 };
 pub use relay::{Relay, Retry};
 pub use remedy::Remedy;
@@ -36,7 +36,7 @@ pub use restore::DISSENT_MICROS_MIN;
 pub use window::{WINDOW_MAX, Window};
 
 /// First time for which a failed node is skipped, in microseconds. It doubles with each further failure.
-pub const NODE_PAUSE_MICROS_MIN: u64 = 50_000;
+pub const NODE_BACKOFF_MICROS_MIN: u64 = 50_000;
 /// Longest time for which a failed node is skipped, in microseconds.
 pub const NODE_PAUSE_MICROS_MAX: u64 = 1_000_000;
 
@@ -96,7 +96,7 @@ struct Health {
     /// node since.
     silent_since: Option<Time>,
     failures: u32,
-    paused_until: Time,
+    backoff_until: Time,
 }
 
 impl Router {
@@ -263,20 +263,20 @@ impl Router {
     /// Many operations may report the same failure. Further reports change nothing while the node is skipped.
     pub fn node_failed(&mut self, node: NodeId, now: Time, random: u64) {
         let health = self.health.entry(node).or_default();
-        if now < health.paused_until {
+        if now < health.backoff_until {
             return;
         }
-        let micros = (NODE_PAUSE_MICROS_MIN << health.failures.min(10)).min(NODE_PAUSE_MICROS_MAX);
+        let micros = (NODE_BACKOFF_MICROS_MIN << health.failures.min(10)).min(NODE_PAUSE_MICROS_MAX);
         health.failures = health.failures.saturating_add(1);
-        health.paused_until = now.plus_micros(jittered(micros, random));
+        health.backoff_until = now.plus_micros(jittered(micros, random));
     }
 
     /// Records that an operation, sent to the node at `sent_at`, was not answered in time. Returns whether the node is
     /// now considered down.
     ///
     /// That time may have been a short deadline of the caller. So the node is considered down only if no message at all
-    /// has come from it for [`ANSWER_MICROS_MIN`] since the first unanswered operation, of any caller.
-    fn node_was_silent(&mut self, node: NodeId, sent_at: Time, now: Time, random: u64) -> bool {
+    /// has come from it for [`RESPONSE_TIMEOUT_MICROS_MIN`] since the first unanswered operation, of any caller.
+    fn record_timeout(&mut self, node: NodeId, sent_at: Time, now: Time, random: u64) -> bool {
         // The node has sent something since, so it is up, and only this operation was slow.
         if self.answered_since(node, sent_at) {
             return false;
@@ -286,9 +286,9 @@ impl Router {
         let asked_at = sent_at.max(health.answered_at);
         let since = health.silent_since.map_or(asked_at, |since| since.min(asked_at));
         health.silent_since = Some(since);
-        if now.micros_since(since) < ANSWER_MICROS_MIN {
+        if now.micros_since(since) < RESPONSE_TIMEOUT_MICROS_MIN {
             // If this was the trial of a node that had failed, it has shown nothing. The next operation may try again.
-            health.paused_until = health.paused_until.min(now);
+            health.backoff_until = health.backoff_until.min(now);
             return false;
         }
         self.node_failed(node, now, random);
@@ -379,15 +379,15 @@ impl Router {
     }
 
     /// Time for which the node is still skipped; 0 if it may be asked now.
-    fn pause_micros(&self, node: NodeId, now: Time) -> u64 {
-        self.health.get(&node).map_or(0, |health| health.paused_until.micros_since(now))
+    fn backoff_micros(&self, node: NodeId, now: Time) -> u64 {
+        self.health.get(&node).map_or(0, |health| health.backoff_until.micros_since(now))
     }
 
     /// Marks the trial of a failed node. One operation tries it, and the others wait for the result.
     fn begin_trial(&mut self, node: NodeId, now: Time) {
         if let Some(health) = self.health.get_mut(&node).filter(|health| health.failures > 0) {
-            point!(NodeTriedAgain);
-            health.paused_until = now.plus_micros(NODE_PAUSE_MICROS_MIN);
+            point!(NodeRetried);
+            health.backoff_until = now.plus_micros(NODE_BACKOFF_MICROS_MIN);
         }
     }
 }

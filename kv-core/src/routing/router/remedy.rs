@@ -15,7 +15,7 @@ pub enum Remedy {
     /// Get a newer map. The shard's arc or replicas have changed.
     FreshMap,
     /// Wait. The node is overloaded, or its disk is full.
-    Time,
+    Backoff,
     /// Open another session, if the write certainly had no effect.
     NewSession,
     /// Return the error: routing can't help.
@@ -29,7 +29,7 @@ impl Remedy {
         match kind {
             ErrorKind::NotLeader | ErrorKind::NoQuorum | ErrorKind::Timeout | ErrorKind::Corrupt => Self::AnotherNode,
             ErrorKind::StaleEpoch => Self::FreshMap,
-            ErrorKind::Overloaded | ErrorKind::DiskFull => Self::Time,
+            ErrorKind::Overloaded | ErrorKind::DiskFull => Self::Backoff,
             ErrorKind::SessionExpired => Self::NewSession,
             ErrorKind::Conflict
             | ErrorKind::Invalid

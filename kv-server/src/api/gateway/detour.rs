@@ -42,7 +42,7 @@ pub(crate) struct RemoteOperation {
     pub(crate) user: UserId,
     pub(crate) call: v1::op::Operation,
     /// The time to wait for the answer.
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
     /// Whether the wait ends sooner if the node sends nothing at all.
     pub(crate) ends_at_silence: bool,
 }
@@ -73,8 +73,8 @@ impl RemoteOperation {
                 let began = tokio::time::Instant::now();
                 let result = remote.clone().send_to(to, epoch, (shared, &map), forwarder).await;
                 match result.as_ref().is_err_and(was_not_sent).then(third).flatten() {
-                    Some(through) if began.elapsed() < remote.patience => {
-                        remote.patience = remote.patience.saturating_sub(began.elapsed());
+                    Some(through) if began.elapsed() < remote.timeout => {
+                        remote.timeout = remote.timeout.saturating_sub(began.elapsed());
                         through
                     }
                     _ => return result,
@@ -106,9 +106,9 @@ impl RemoteOperation {
 
         #[cfg(feature = "traces")]
         if crate::telemetry::traces::Trace::current().is_some() {
-            let Self { user, shard, call, patience, ends_at_silence, .. } = self;
-            let patience = (patience, ends_at_silence);
-            return Box::pin(super::traced::forward(shared, user, (node, address), (shard, epoch), call, patience))
+            let Self { user, shard, call, timeout, ends_at_silence, .. } = self;
+            let timeout = (timeout, ends_at_silence);
+            return Box::pin(super::traced::forward(shared, user, (node, address), (shard, epoch), call, timeout))
                 .await;
         }
 
@@ -119,7 +119,7 @@ impl RemoteOperation {
                 (node, address),
                 (self.shard, epoch),
                 self.call,
-                (self.patience, self.ends_at_silence),
+                (self.timeout, self.ends_at_silence),
             )
             .await
     }

@@ -8,7 +8,7 @@ use std::{borrow::Cow, sync::Arc, time::Duration};
 use kv_client::forward::Forwarder;
 use kv_core::{
     command::explain_older_refusal,
-    error::{Error, ErrorKind, Outcome, RETRY_AT_ONCE_MS},
+    error::{Error, ErrorKind, Outcome, RETRY_IMMEDIATELY_MS},
     io::{Answer, Operation},
     router::{OperationKind, Relay, Remedy, Retry},
     scan::{Page, PageRequest},
@@ -154,12 +154,12 @@ impl<'a> Route<'a> {
                 self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
             } else {
                 let wait_millis = if let Operation::AwaitMessages(wait) = &*operation { wait.millis } else { 0 };
-                let patience = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
+                let timeout = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
                 let shard = row.shard;
                 let user = self.user;
                 let call = call.as_ref().clone();
                 let ends_at_silence = wait_millis == 0 && relay.ends_at_silence();
-                let remote = RemoteOperation { to: node, shard, user, call, patience, ends_at_silence };
+                let remote = RemoteOperation { to: node, shard, user, call, timeout, ends_at_silence };
                 remote.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
             };
             let error = match tried {
@@ -186,8 +186,8 @@ impl<'a> Route<'a> {
             }
 
             match further {
-                Retry::AtOnce => {}
-                Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+                Retry::Immediately => {}
+                Retry::AfterBackoff(micros) => sleep(Duration::from_micros(micros)).await,
                 Retry::No => return Err(relay.give_up(error)),
             }
             if relay.must_be_sync() {
@@ -267,7 +267,7 @@ pub(super) async fn get_within_budget<F: Future<Output = Result<v1::result::Resu
         let Some(lacking) = bytes_to_wait_for(connection, &result, bytes) else { return result };
         drop((result, room));
         bytes = lacking;
-        sleep(Duration::from_millis(RETRY_AT_ONCE_MS)).await;
+        sleep(Duration::from_millis(RETRY_IMMEDIATELY_MS)).await;
     }
     Err(no_memory_for_value())
 }
@@ -283,7 +283,7 @@ pub(super) fn bytes_to_wait_for(
             Some(read_bytes(answer)).filter(|bytes| *bytes > reserved_bytes && !connection.admits_value(*bytes))
         }
         // The replica has too many values under way, and does not say how long this one is.
-        Err(error) if error.kind() == ErrorKind::Overloaded && error.retry_after_ms() == Some(RETRY_AT_ONCE_MS) => {
+        Err(error) if error.kind() == ErrorKind::Overloaded && error.retry_after_ms() == Some(RETRY_IMMEDIATELY_MS) => {
             Some(VALUE_BYTES_MAX)
         }
         Err(_) => None,

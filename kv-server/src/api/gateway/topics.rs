@@ -26,7 +26,7 @@ use kv_client::{
     },
 };
 use kv_core::{
-    error::{Error, ErrorKind, Outcome, RETRY_AT_ONCE_MS},
+    error::{Error, ErrorKind, Outcome, RETRY_IMMEDIATELY_MS},
     level::Level,
     topic::{Name, TOPICS},
 };
@@ -280,7 +280,7 @@ impl Agent {
 
     /// The user's limit refuses a request at its first operation, and slows the later ones down. Otherwise a request with
     /// more operations than the limit allows in a second could never succeed.
-    fn pause_after(&self, error: &Error) -> Option<Duration> {
+    fn backoff_after(&self, error: &Error) -> Option<Duration> {
         let is_put_off = (error.kind(), error.outcome()) == (ErrorKind::Overloaded, Outcome::NotApplied);
         let millis = error.retry_after_ms().filter(|_| is_put_off && self.has_begun.load(Ordering::Relaxed))?;
         Some(Duration::from_millis(millis.clamp(20, RETRY_MILLIS)))
@@ -315,12 +315,12 @@ impl Relay for Agent {
                                 let message = "the node holds too many long answers; claim again";
                                 return Err(Error::overloaded(message, RETRY_MILLIS));
                             }
-                            sleep(Duration::from_millis(RETRY_AT_ONCE_MS)).await;
+                            sleep(Duration::from_millis(RETRY_IMMEDIATELY_MS)).await;
                         }
                     }
                     Ok(answer) => break answer,
                     Err(error) => {
-                        sleep(self.pause_after(&error).filter(|pause| Instant::now() + *pause < end).ok_or(error)?)
+                        sleep(self.backoff_after(&error).filter(|pause| Instant::now() + *pause < end).ok_or(error)?)
                             .await
                     }
                 }

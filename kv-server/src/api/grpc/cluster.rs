@@ -32,7 +32,7 @@ use crate::{
 };
 
 /// Time limit for a transfer to start.
-const TRANSFER_WAIT: Duration = Duration::from_secs(5);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The service.
 pub(super) struct ClusterService {
@@ -95,7 +95,7 @@ impl ClusterService {
             id: RequestId(0),
             shard: ShardId(request.shard),
             epoch: None,
-            deadline: clock::now().plus_micros(TRANSFER_WAIT.as_micros() as u64),
+            deadline: clock::now().plus_micros(TRANSFER_TIMEOUT.as_micros() as u64),
             operation: Operation::TransferLeader { to: NodeId(request.to) },
         };
         let what = format!("hand the leadership of shard {} to node {}", request.shard, request.to);

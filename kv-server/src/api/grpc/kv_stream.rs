@@ -47,9 +47,9 @@ use crate::{
 /// Time for a client to send its greeting. After that the stream is closed.
 const HELLO_WAIT: Duration = Duration::from_secs(10);
 /// Pause between two looks at whether all is answered, after a client has finished sending.
-const ANSWERED_PAUSE: Duration = Duration::from_millis(100);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause before the next message of a user with limits, after a refusal. Refusals cost the node time too.
-const LIMITED_PAUSE: Duration = Duration::from_millis(2);
+const RATE_LIMIT_DELAY: Duration = Duration::from_millis(2);
 
 /// Starts a stream and the task that reads it.
 pub(crate) fn open(
@@ -86,7 +86,7 @@ impl StreamReader {
             self.read(inbound).await;
             // Operations that are still open end with the caller's rights too.
             while shared.security.tls.is_some() && sender.upgrade().is_some_and(|sender| !sender.is_closed()) {
-                sleep(ANSWERED_PAUSE).await;
+                sleep(DRAIN_POLL_INTERVAL).await;
             }
         };
         // This must run before `served` is dropped, which would end the stream without an error.
@@ -112,7 +112,7 @@ impl StreamReader {
             match inbound.message().await {
                 Ok(Some(v1::BatchRequestMessage { message: Some(Message::Batch(batch)) })) => {
                     if self.take(batch) {
-                        sleep(LIMITED_PAUSE).await;
+                        sleep(RATE_LIMIT_DELAY).await;
                     }
                 }
                 Ok(Some(_)) => {
@@ -219,7 +219,7 @@ impl StreamReader {
                             shard: ShardId(op.shard),
                             user,
                             call,
-                            patience: deadline,
+                            timeout: deadline,
                             ends_at_silence: false,
                         };
                         let gateway = self.gateway.clone();

@@ -176,7 +176,7 @@ async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Ope
         if left.is_zero() {
             return Err(Error::not_applied(ErrorKind::Timeout, "the key kept changing until the timeout; try again"));
         }
-        match write_within(call, left, put_at(Some(revision))).await {
+        match write_with_timeout(call, left, put_at(Some(revision))).await {
             Err(error) if (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied) => {
                 revision = error.current().ok_or(error)?.0;
             }
@@ -258,10 +258,10 @@ struct Written {
 }
 
 async fn write(call: &Call<'_>, operation: Operation) -> Result<Written, Error> {
-    write_within(call, call.timeout()?, operation).await
+    write_with_timeout(call, call.timeout()?, operation).await
 }
 
-async fn write_within(call: &Call<'_>, time: Duration, operation: Operation) -> Result<Written, Error> {
+async fn write_with_timeout(call: &Call<'_>, time: Duration, operation: Operation) -> Result<Written, Error> {
     match call.gateway.call(&call.caller, time, operation).await? {
         Answered::Write(v1::WriteResponse { revision: Some(revision), .. }) => Ok(Written { revision }),
         _ => Err(mismatch()),

@@ -47,15 +47,15 @@ const SHORT_REQUEST_SLOTS_MAX: usize = 128;
 /// many bytes again.
 const BODIES_DIVISOR: usize = 3;
 /// Time for a body to find that memory. After that the request is refused.
-const MEMORY_WAIT: Duration = Duration::from_secs(10);
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for the body of a request to arrive. After that the request is refused.
-const RECEIVE_WAIT: Duration = Duration::from_secs(30);
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the body of a refused request to arrive. After that the refusal is sent anyway.
-const DISCARD_WAIT: Duration = Duration::from_secs(2);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for a client to take an answer, or a piece of a stream of events. After that its connection is closed.
-const SEND_WAIT: Duration = Duration::from_secs(60);
+const SEND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two looks at whether all requests are answered, while the node stops.
-const IDLE_PAUSE: Duration = Duration::from_millis(10);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The connections that have asked for data.
 pub(super) struct Slots {
@@ -123,7 +123,7 @@ impl Slots {
     /// Waits until no request is open.
     pub(super) async fn until_idle(&self) {
         while Arc::strong_count(&self.open) > 1 {
-            sleep(IDLE_PAUSE).await;
+            sleep(IDLE_POLL_INTERVAL).await;
         }
     }
 }
@@ -148,7 +148,7 @@ pub(super) async fn discard(connection: &ConnectionState, body: Body) {
             bytes += piece.len();
         }
     };
-    let _late = timeout(DISCARD_WAIT, reads).await;
+    let _late = timeout(DISCARD_TIMEOUT, reads).await;
 }
 
 /// A request, until the last byte of its answer is written.
@@ -206,8 +206,9 @@ impl Slot {
             Ok(())
         };
 
-        timeout(RECEIVE_WAIT, receives).await.map_err(|_| {
-            let message = format!("the body has not arrived within {} seconds; send it again", RECEIVE_WAIT.as_secs());
+        timeout(RECEIVE_TIMEOUT, receives).await.map_err(|_| {
+            let message =
+                format!("the body has not arrived within {} seconds; send it again", RECEIVE_TIMEOUT.as_secs());
             Problem::from(Error::not_applied(ErrorKind::Timeout, message)).with_status(StatusCode::REQUEST_TIMEOUT)
         })??;
 
@@ -228,7 +229,7 @@ impl Slot {
         }
 
         let permits = Arc::clone(&self.body_memory).acquire_many_owned((length - self.body_bytes) as u32);
-        self.reserved = timeout(MEMORY_WAIT, permits).await.ok().and_then(Result::ok);
+        self.reserved = timeout(MEMORY_TIMEOUT, permits).await.ok().and_then(Result::ok);
         self.reserved.is_some()
     }
 
@@ -292,7 +293,7 @@ impl Unsent {
         let connection = Arc::clone(request.call.connection());
         let bytes = request.call.hold(bytes);
         let timer = tokio::spawn(async move {
-            sleep(SEND_WAIT).await;
+            sleep(SEND_TIMEOUT).await;
             connection.abort();
         });
         Self { bytes, timer: timer.abort_handle(), _request: Arc::clone(request) }

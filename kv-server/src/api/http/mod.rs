@@ -79,7 +79,7 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
     let rules = browsers::Rules { sites, metrics: Arc::clone(&shared.metrics) };
     let router = access::guard_http(router, &shared)
         .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
-        .layer(from_fn(keep_browsers_trying))
+        .layer(from_fn(keep_event_source_retrying))
         .layer(map_response(close_unless_kept));
     // A layer runs after the route is chosen, so the layer that rewrites paths needs an outer router.
     let router = Router::new().fallback_service(router).layer(map_request(listing::from_root));
@@ -106,7 +106,7 @@ async fn close_unless_kept(mut response: Response) -> Response {
 
 /// Turns the refusal of a watch or a subscription that may succeed later into a stream with one `failed` event, if the caller accepts only
 /// streams. A browser's `EventSource` comes back after the end of a stream, and never after another status than 200.
-async fn keep_browsers_trying(request: Request, next: Next) -> Response {
+async fn keep_event_source_retrying(request: Request, next: Next) -> Response {
     let path = request.uri().path();
     let is_event_source = request.method() == Method::GET
         && (path == "/v1/watch" || matches!(topics::route(path), Some((_, "events"))))

@@ -37,7 +37,7 @@ const PRINTED_BYTES_MAX: usize = 64 * 1024;
 /// How long the process waits at its end until its output is read.
 const EXIT_WAIT: Duration = Duration::from_secs(1);
 /// Longest pause between attempts to write to a non-blocking stream that is full.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 static STDOUT: Outlet = Outlet::new();
 static STDERR: Outlet = Outlet::new();
@@ -283,19 +283,19 @@ impl<W: Write> Writer<W> {
     /// Writes everything, or returns how much could be written.
     fn write_all(&mut self, text: &[u8]) -> Result<(), usize> {
         let mut flushed = 0;
-        let mut pause = Duration::from_millis(1);
+        let mut backoff = Duration::from_millis(1);
         while flushed < text.len() {
             match self.stream.write(&text[flushed..]) {
                 Ok(0) => return Err(flushed),
                 Ok(bytes) => {
                     flushed += bytes;
-                    pause = Duration::from_millis(1);
+                    backoff = Duration::from_millis(1);
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
                 // Another process may have made the stream non-blocking.
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    thread::sleep(pause);
-                    pause = (2 * pause).min(PAUSE_MAX);
+                    thread::sleep(backoff);
+                    backoff = (2 * backoff).min(BACKOFF_MAX);
                 }
                 Err(_) => return Err(flushed),
             }

@@ -35,7 +35,7 @@ use kv_core::{
 use lru::LruCache;
 
 use self::{meters::Meters, pins::Pins, readers::Readers, section_cache::SectionCache, stalls::Stalls};
-use super::{Inventory, bytes_below, page_cache, patiently, stored::StoredIndexes};
+use super::{Inventory, bytes_below, page_cache, retry_open, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
@@ -351,7 +351,7 @@ impl FileTrees for KeyIndex {
             .files
             .adopt(path, false)
             .map_err(|error| StoreError(format!("could not look at {path}: {error}")))?;
-        let _opened = patiently(|| file.open());
+        let _opened = retry_open(|| file.open());
         self.set(tree, Some(old.with(file, index)?));
         Ok(())
     }
@@ -359,7 +359,7 @@ impl FileTrees for KeyIndex {
     fn keep_open(&self, tree: ReplicaId, path: &str) {
         if let Ok(tree) = self.tree(tree)
             && let Some(file) = tree.files().find(|file| file.path == path)
-            && let Ok(open) = patiently(|| file.open())
+            && let Ok(open) = retry_open(|| file.open())
         {
             file.kept.get_or_init(|| open);
         }

@@ -21,7 +21,7 @@ const EVICTION_BYTES_MAX: usize = 1024 * 1024;
 /// Bytes for which a section counts beside its own.
 const ENTRY_BYTES: usize = 128;
 /// A fetch begins after this time in any case, since the loop may have ended.
-const TURN_WAIT: Duration = Duration::from_millis(200);
+const TURN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The number of a file, which no other ever has, and the offset in it.
 type Place = (u64, u64);
@@ -105,7 +105,7 @@ impl SectionCache {
 
     /// Waits until a further section would push out none that the loop has yet to use.
     pub(super) fn wait_for_capacity(&self) {
-        drop(self.turned.wait_timeout_while(lock(&self.state), TURN_WAIT, |state| state.is_turn_full()));
+        drop(self.turned.wait_timeout_while(lock(&self.state), TURN_TIMEOUT, |state| state.is_turn_full()));
     }
 
     pub(super) fn begin_turn(&self) {

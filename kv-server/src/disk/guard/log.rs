@@ -222,7 +222,7 @@ impl GuardedLog {
                 return Err(error);
             }
             self.check();
-            if !self.guard.pause() {
+            if !self.guard.wait_before_retry() {
                 return Err(error);
             }
         }
@@ -282,7 +282,7 @@ impl LogDisk for GuardedLog {
             match self.log.next.take(bytes) {
                 Err(error) if error.kind == DiskErrorKind::Full && self.current.is_some() => {
                     self.check();
-                    if !(self.guard.lacks_files() && self.guard.pause()) {
+                    if !(self.guard.lacks_files() && self.guard.wait_before_retry()) {
                         break self.log.next.take(bytes)?;
                     }
                 }

@@ -73,7 +73,7 @@ pub(crate) const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// For so long the status tells of a repaired loss. A nightly job has struck again by then.
 const REPORTED_FOR: Duration = Duration::from_secs(25 * 3_600);
 /// The time between two attempts of a thread that waits for a repair.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The losses in one data directory.
 pub(crate) struct FileGuard {
@@ -346,13 +346,13 @@ impl FileGuard {
     }
 
     /// Waits a moment, for a thread that can't go on before a repair. False if the node is ending.
-    fn pause(&self) -> bool {
+    fn wait_before_retry(&self) -> bool {
         if self.is_ending.load(Ordering::Relaxed) {
             // The loss tells the operator more than that thread's error would.
             self.fail_if_unrepaired();
             return false;
         }
-        thread::sleep(RETRY_PAUSE);
+        thread::sleep(RETRY_DELAY);
         true
     }
 }

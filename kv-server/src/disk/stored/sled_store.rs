@@ -31,8 +31,8 @@ use crate::{
 pub(crate) const SLED_CACHE_BYTES: usize = 1024 * 1024;
 /// sled releases its files some time after it was dropped. These are the attempts to open them again, and the pause
 /// between them.
-const LOCKED_TRIES: u32 = 20;
-const LOCKED_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_ATTEMPTS_MAX: u32 = 20;
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The first byte of the keys that say which trees exist, and of those of their records.
 const TREES: u8 = b'T';
 const RECORDS: u8 = b'r';
@@ -92,9 +92,9 @@ impl State {
         }
 
         let configuration = sled::Config::new().path(path).cache_capacity(SLED_CACHE_BYTES as u64).flush_every_ms(None);
-        for _ in 0..LOCKED_TRIES {
+        for _ in 0..LOCK_ATTEMPTS_MAX {
             match configuration.open() {
-                Err(error) if error.to_string().contains("could not acquire lock") => thread::sleep(LOCKED_PAUSE),
+                Err(error) if error.to_string().contains("could not acquire lock") => thread::sleep(LOCK_RETRY_DELAY),
                 opened => return opened,
             }
         }

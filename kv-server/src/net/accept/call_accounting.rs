@@ -40,7 +40,7 @@ const HEADER_BYTES: usize = 32;
 /// Prefix of each gRPC message: a compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// Time for the sender of a refused call to notice, and to stop sending.
-const DISCARD_WAIT: Duration = Duration::from_secs(3);
+const DISCARD_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Answers a call, from its HTTP request to its HTTP response.
 pub(crate) type Route =
@@ -221,7 +221,7 @@ async fn stream_permits(
 /// the others as errors of the client, and closes the connection after too many.
 fn discard(mut body: Incoming, connection: &ConnectionState) {
     let Ok(permit) = Arc::clone(&connection.port_memory().discards).try_acquire_owned() else { return };
-    tokio::spawn(timeout(DISCARD_WAIT, async move {
+    tokio::spawn(timeout(DISCARD_TIMEOUT, async move {
         while let Some(Ok(_)) = poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await {}
         drop(permit);
     }));

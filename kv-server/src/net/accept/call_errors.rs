@@ -35,7 +35,7 @@ use tonic::{
 
 use crate::{
     convert::{bounded_status, error_to_status, error_to_wire, parse_timeout},
-    net::limits::{connection_state::OpenCall, eviction::CLOSE_WAIT},
+    net::limits::{connection_state::OpenCall, eviction::CLOSE_TIMEOUT},
 };
 
 const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
@@ -90,7 +90,7 @@ impl CallMonitor {
             let is_stopping = self.closing.is_cancelled();
 
             // The call may still end by itself until shortly before the connection is closed.
-            sleep(CLOSE_WAIT - CLOSE_MARGIN).await;
+            sleep(CLOSE_TIMEOUT - CLOSE_MARGIN).await;
             if is_stopping {
                 "the node stops; connect to another"
             } else {

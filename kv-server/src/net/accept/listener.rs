@@ -39,10 +39,10 @@ use crate::{
 };
 
 /// How long a new connection at a full port waits until an evicted one is gone. After that the new one is closed.
-const EVICTION_WAIT: Duration = Duration::from_secs(1);
+const EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Shortest interval between two evictions. It bounds the cost of clients that reconnect as soon as they are evicted.
 /// Meanwhile new connections wait in the kernel's queue.
-const EVICTION_PAUSE: Duration = Duration::from_millis(2);
+const EVICTION_INTERVAL_MIN: Duration = Duration::from_millis(2);
 /// A full HTTP port gives a new connection at most so long for its request, which then gets a status. Meanwhile further
 /// connections wait in the kernel's queue.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(3);
@@ -51,7 +51,7 @@ const REQUEST_WAIT_MAX: Duration = Duration::from_secs(3);
 const BACKLOG_MIN: usize = 128;
 const BACKLOG_MAX: usize = 1_024;
 /// Pause after an error of `accept`, which most likely means that the process may open no more files.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// A port that accepts a limited number of connections.
 pub(crate) struct PortListener {
@@ -120,7 +120,7 @@ impl PortListener {
                             "a connection can't be accepted; if too many files are open, raise the limit (ulimit -n)"
                         );
                     }
-                    sleep(ACCEPT_PAUSE).await;
+                    sleep(ACCEPT_RETRY_DELAY).await;
                 }
             }
         }
@@ -168,14 +168,14 @@ impl PortListener {
             return Some(permit);
         }
 
-        self.next_eviction = Instant::now() + EVICTION_PAUSE;
+        self.next_eviction = Instant::now() + EVICTION_INTERVAL_MIN;
         let leaving = self.evictor.evict_for(from.ip());
         if leaving == 0 {
             return None;
         }
         self.counts.evicted.inc_by(leaving as u64);
         let permit = Arc::clone(&self.permits).acquire_owned();
-        tokio::time::timeout(EVICTION_WAIT, permit).await.ok()?.ok()
+        tokio::time::timeout(EVICTION_TIMEOUT, permit).await.ok()?.ok()
     }
 
     /// When the oldest unused connection of the HTTP port has had its time, if that is yet to come.
@@ -185,7 +185,7 @@ impl PortListener {
         }
 
         // Evictions need so long to turn the whole port over, so this wait does not slow them down in a flood.
-        let wait = (EVICTION_PAUSE * self.connections_max() as u32).min(REQUEST_WAIT_MAX);
+        let wait = (EVICTION_INTERVAL_MIN * self.connections_max() as u32).min(REQUEST_WAIT_MAX);
         let due = self.evictor.oldest_unused()?.idle_since() + wait;
         (due > Instant::now()).then_some(due)
     }

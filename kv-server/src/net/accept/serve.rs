@@ -12,7 +12,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{call_accounting::CountedCalls, connection::Connection, gathered::gather_writes, listener::PortListener};
-use crate::net::{http2::Server, limits::eviction::CLOSE_WAIT};
+use crate::net::{http2::Server, limits::eviction::CLOSE_TIMEOUT};
 
 /// A second protocol at a port.
 #[derive(Clone)]
@@ -95,7 +95,7 @@ async fn serve_one(server: Server, calls: CountedCalls, connection: Connection, 
 
         // The client gets a GOAWAY, and its open calls have some time to end.
         served.as_mut().graceful_shutdown();
-        if let Ok(ended) = timeout(CLOSE_WAIT, &mut served).await {
+        if let Ok(ended) = timeout(CLOSE_TIMEOUT, &mut served).await {
             return ended;
         }
         state.abort();

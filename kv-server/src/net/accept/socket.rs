@@ -42,17 +42,17 @@ use crate::{
 /// The first byte of a TLS handshake. No HTTP begins with it.
 const HANDSHAKE_RECORD: u8 = 0x16;
 /// Shortest time between the beginnings of two handshakes at a port, so that the node's turns go on between them.
-const HANDSHAKE_PAUSE: Duration = Duration::from_millis(1);
+const HANDSHAKE_INTERVAL_MIN: Duration = Duration::from_millis(1);
 /// Before a handshake, a port also rests so many times the CPU time that those before it took. So they take about a quarter of
 /// the loop at most, with any kind of key and on any machine.
-const HANDSHAKE_REST: u64 = 4;
+const HANDSHAKE_DELAY_FACTOR: u64 = 4;
 /// Longest such rest.
-const HANDSHAKE_REST_MAX: Duration = Duration::from_millis(50);
+const HANDSHAKE_DELAY_MAX: Duration = Duration::from_millis(50);
 /// A handshake that has not begun after this time is refused. Clients give up after 2 s; with a longer queue, the node
 /// would work only for clients that have gone.
-const HANDSHAKE_WAIT: Duration = Duration::from_secs(1);
+const HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same at the HTTP port. Its clients wait longer, and a pool opens many connections at once.
-const HTTP_HANDSHAKE_WAIT: Duration = Duration::from_secs(8);
+const HTTP_HANDSHAKE_QUEUE_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// A stream of bytes in both directions.
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -143,7 +143,7 @@ impl Opener {
             return Ok(self.plain(stream, state));
         }
 
-        let wait = if self.port == Port::Http { HTTP_HANDSHAKE_WAIT } else { HANDSHAKE_WAIT };
+        let wait = if self.port == Port::Http { HTTP_HANDSHAKE_QUEUE_TIMEOUT } else { HANDSHAKE_QUEUE_TIMEOUT };
         if timeout(wait, self.turn()).await.is_err() {
             self.failed(state, "too many handshakes wait; clients should keep their connections");
             return Err(io::ErrorKind::TimedOut.into());
@@ -173,9 +173,9 @@ impl Opener {
     async fn turn(&self) {
         let mut next = self.next.lock().await;
         let spent = self.spent_micros.swap(0, Ordering::Relaxed);
-        *next += Duration::from_micros(HANDSHAKE_REST * spent).min(HANDSHAKE_REST_MAX);
+        *next += Duration::from_micros(HANDSHAKE_DELAY_FACTOR * spent).min(HANDSHAKE_DELAY_MAX);
         sleep_until(*next).await;
-        *next = Instant::now() + HANDSHAKE_PAUSE;
+        *next = Instant::now() + HANDSHAKE_INTERVAL_MIN;
     }
 
     fn timed<T>(&self, step: impl FnOnce() -> T) -> T {

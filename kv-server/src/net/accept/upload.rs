@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The least time between two signs of progress. A client bears five times as much silence.
-const PROGRESS_PAUSE: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// Fewer bytes are no progress. They may be pings.
 const PROGRESS_BYTES_MIN: usize = 1_024;
 
@@ -33,7 +33,7 @@ impl Upload {
         }
 
         let now = Instant::now();
-        if now - *self.since.get_or_insert(now) < PROGRESS_PAUSE {
+        if now - *self.since.get_or_insert(now) < PROGRESS_INTERVAL {
             return false;
         }
         self.read_bytes = 0;

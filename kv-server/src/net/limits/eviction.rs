@@ -15,7 +15,7 @@
 //! HTTP port has no pings, so it limits that time too.
 //!
 //! Connections that speak HTTP/2 get a GOAWAY first. A call that is being sent at that moment is either served or sent
-//! again elsewhere, so none is lost. The permit is free at once, and the connection has [`CLOSE_WAIT`] to end. Other
+//! again elsewhere, so none is lost. The permit is free at once, and the connection has [`CLOSE_TIMEOUT`] to end. Other
 //! connections are closed immediately, and so are all once too many are closing.
 //!
 //! *Limitation*: clients are told apart by address only. All clients behind one NAT count as one address; they keep at
@@ -39,7 +39,7 @@ const EVICTED_SHARE: usize = 256;
 pub(crate) const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Time for a connection to end its open calls after a GOAWAY. After that it is closed.
-pub(crate) const CLOSE_WAIT: Duration = Duration::from_secs(5);
+pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Connections that are closing do not count towards the port's limit. There may be an eighth as many of them as the
 /// port allows, and at most this many. Beyond it, connections are closed immediately.
 const CLOSING_MAX: usize = 128;
@@ -50,9 +50,9 @@ pub(crate) struct PortLimits {
     /// Connections at a time. At this limit old ones are closed or new ones refused.
     pub(crate) connections_max: usize,
     /// Time until a connection must have made its first call. After that it is closed.
-    pub(crate) first_call_wait: Duration,
+    pub(crate) first_call_timeout: Duration,
     /// Time between the end of a call and the next one, if it is limited. After that the connection is closed.
-    pub(crate) idle_wait: Option<Duration>,
+    pub(crate) idle_timeout: Option<Duration>,
 }
 
 /// The connections of a port.
@@ -115,7 +115,8 @@ impl Evictor {
     /// Closes connections that have made no call in time. Returns how many.
     pub(crate) fn close_unused(&self, now: Instant) -> usize {
         let late = |connection: &Arc<ConnectionState>| {
-            let wait = if connection.has_called() { self.limits.idle_wait } else { Some(self.limits.first_call_wait) };
+            let wait =
+                if connection.has_called() { self.limits.idle_timeout } else { Some(self.limits.first_call_timeout) };
             connection.is_idle()
                 && wait.is_some_and(|wait| now.duration_since(connection.idle_since()) >= wait)
                 && !connection.is_closing()
@@ -168,7 +169,7 @@ mod tests {
 
     fn evictor(connections_max: usize) -> (Arc<Evictor>, Arc<PortMemory>) {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
-        (Evictor::new(PortLimits { connections_max, first_call_wait: WAIT, idle_wait: None }), memory)
+        (Evictor::new(PortLimits { connections_max, first_call_timeout: WAIT, idle_timeout: None }), memory)
     }
 
     fn add(evictor: &(Arc<Evictor>, Arc<PortMemory>), host: u8) -> Arc<ConnectionState> {
@@ -252,7 +253,7 @@ mod tests {
 
     #[test]
     fn a_limit_of_idle_time_counts_from_the_last_call_and_spares_open_calls() {
-        let limits = PortLimits { connections_max: 4, first_call_wait: WAIT, idle_wait: Some(2 * WAIT) };
+        let limits = PortLimits { connections_max: 4, first_call_timeout: WAIT, idle_timeout: Some(2 * WAIT) };
         let evictor = (Evictor::new(limits), evictor(4).1);
         let idle = add(&evictor, 1);
         let busy = add(&evictor, 1);

@@ -30,7 +30,7 @@ use std::{
     time::Duration,
 };
 
-use kv_core::error::{Error, RETRY_AT_ONCE_MS, RETRY_LATER_MS};
+use kv_core::error::{Error, RETRY_IMMEDIATELY_MS, RETRY_LATER_MS};
 use tokio::{sync::Semaphore, time::Instant};
 
 use crate::{
@@ -58,7 +58,10 @@ const DISCARDS_MAX: usize = 4_096;
 
 /// The refusal of a get whose value finds no room.
 pub(crate) fn no_memory_for_value() -> Error {
-    Error::overloaded("too many long values wait to be sent; read faster, or ask for fewer at once", RETRY_AT_ONCE_MS)
+    Error::overloaded(
+        "too many long values wait to be sent; read faster, or ask for fewer at once",
+        RETRY_IMMEDIATELY_MS,
+    )
 }
 
 /// The refusal of a request whose message or body finds no room.

@@ -5,7 +5,7 @@
 //!
 //! Invariant: the answers that wait for one reader are bounded by [`BACKLOG_BYTES_MAX`], and count as unread responses of
 //! its connection. A further answer is dropped. Its poll is sent again when the reader has come that far. So is a long
-//! answer while the memory of the port is tight, but only [`PUT_OFF_MAX`] times: clients that do not read may be the cause.
+//! answer while the memory of the port is tight, but only [`DEFERRALS_MAX`] times: clients that do not read may be the cause.
 //!
 //! Invariant: a watch keeps its [`Slot`] until its last poll has ended. So the limits also bound the polls of watches
 //! that are opened and closed in quick succession.
@@ -51,8 +51,8 @@ const BACKLOG_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// They are also dropped above one part in so many of the port's memory.
 const BACKLOG_DIVISOR: usize = 8;
 /// Most times that the answer to a poll is dropped because memory is tight, and the pause before it is sent again.
-const PUT_OFF_MAX: u8 = 20;
-const PUT_OFF_PAUSE: Duration = Duration::from_millis(50);
+const DEFERRALS_MAX: u8 = 20;
+const DEFERRAL_DELAY: Duration = Duration::from_millis(50);
 
 /// The watches of a node: their limits and their metrics.
 pub(crate) struct Watches {
@@ -126,7 +126,7 @@ impl Backlog {
     }
 
     /// Counts an answer that was put off so many times, unless it finds no room.
-    fn add(self: &Arc<Self>, bytes: usize, put_off: &mut u8) -> Option<Kept> {
+    fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<Kept> {
         let port = self.connection.as_ref().map(|connection| connection.port_memory());
         let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
         if bytes > 0 && self.bytes.load(Ordering::Relaxed) >= bytes_max {
@@ -135,8 +135,8 @@ impl Backlog {
 
         let is_over_budget =
             |port: &PortMemory| port.is_tight_for(bytes) || (bytes >= SHORT_BYTES && port.is_near_limit_with(bytes));
-        if *put_off < PUT_OFF_MAX && port.is_some_and(|port| is_over_budget(port)) {
-            *put_off += 1;
+        if *deferrals < DEFERRALS_MAX && port.is_some_and(|port| is_over_budget(port)) {
+            *deferrals += 1;
             return None;
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
@@ -161,7 +161,7 @@ pub(crate) enum Mail {
     /// The answer to the ask with this id.
     Answer(u64, Result<Option<Box<Changes>>, Error>, Kept),
     /// The answer to this poll found no room.
-    Again(Box<Poll>),
+    Retry(Box<Poll>),
 }
 
 /// The answers for one watch.
@@ -247,7 +247,7 @@ pub(crate) struct Poll {
     pub(crate) node: NodeId,
     pub(crate) shard: ShardId,
     pub(crate) deadline_micros: u32,
-    put_off: u8,
+    deferrals: u8,
     arc: shard_map::Arc,
     after: Option<Revision>,
     /// The number of the generation, which is smaller than an option.
@@ -275,7 +275,7 @@ impl Poll {
             node,
             shard,
             deadline_micros,
-            put_off: 0,
+            deferrals: 0,
             arc,
             after,
             generation: Generation::number(generation),
@@ -289,8 +289,8 @@ impl Poll {
     }
 
     /// The pause before it is sent again, after its answer found no room.
-    pub(crate) fn pause(&self) -> Duration {
-        if self.put_off > 0 { PUT_OFF_PAUSE } else { Duration::ZERO }
+    pub(crate) fn retry_delay(&self) -> Duration {
+        if self.deferrals > 0 { DEFERRAL_DELAY } else { Duration::ZERO }
     }
 
     /// Whether its watch is still open.
@@ -332,9 +332,9 @@ impl Poll {
         let events = result.iter().flatten().flat_map(|changes| changes.changes.iter().chain(&changes.listed));
         let mailbox = Arc::clone(&self.mailbox);
         let bytes = events.map(|event| size_of::<Event>() + event.bytes()).sum();
-        let mail = match mailbox.backlog.add(bytes, &mut self.put_off) {
+        let mail = match mailbox.backlog.add(bytes, &mut self.deferrals) {
             Some(kept) => Mail::Answer(self.id, result, kept),
-            None => Mail::Again(self),
+            None => Mail::Retry(self),
         };
 
         let mut waiting = lock(&mailbox.waiting);
@@ -369,7 +369,7 @@ mod tests {
         let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
         Poll::new(
             mailbox,
-            Ask { id: 1, pause_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
+            Ask { id: 1, backoff_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
         )
     }
 
@@ -407,11 +407,11 @@ mod tests {
         assert!(memory.bytes() <= 4 * MIB);
         assert!(!connections.iter().any(|connection| connection.is_aborted()));
         let mut times = 0;
-        while let Some(Mail::Again(poll)) = mailboxes[19].take() {
+        while let Some(Mail::Retry(poll)) = mailboxes[19].take() {
             times += 1;
             poll.answer(Ok(Answer::Changes(Some(long_change()))));
         }
-        assert_eq!(times, PUT_OFF_MAX);
+        assert_eq!(times, DEFERRALS_MAX);
     }
 
     #[test]
@@ -427,7 +427,7 @@ mod tests {
             poll(mailbox).answer(Ok(Answer::Changes(Some(change(30_000)))));
         }
         assert!(!connection.is_aborted());
-        assert!(matches!(mailboxes[499].take(), Some(Mail::Again(_))));
+        assert!(matches!(mailboxes[499].take(), Some(Mail::Retry(_))));
     }
 
     #[test]

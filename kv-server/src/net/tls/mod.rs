@@ -29,7 +29,7 @@ pub use self::{
 };
 
 /// Pause between two looks at the files.
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// With fewer days left, the node warns once a day.
 const WARNING_DAYS: f64 = 14.0;
 
@@ -162,7 +162,7 @@ impl NodeTls {
                 tracing::error!(reason, "the node is not ready, and hands its leaderships over");
             }
 
-            sleep(LOOK_PAUSE).await;
+            sleep(RELOAD_INTERVAL).await;
             let tls = Arc::clone(&self);
             let reloaded = spawn_blocking(move || tls.reload()).await.unwrap_or_else(|error| Err(error.to_string()));
             failures = if reloaded.is_ok() { 0 } else { failures + 1 };

@@ -14,7 +14,7 @@ use tokio::{task::spawn_blocking, time::sleep};
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    LOOK_PAUSE, days_until,
+    RELOAD_INTERVAL, days_until,
     keys::{expiry, server_config},
 };
 
@@ -51,7 +51,7 @@ impl SiteTls {
     pub(crate) async fn follow_files(&self) -> Infallible {
         let mut failures = 0_u64;
         loop {
-            sleep(LOOK_PAUSE).await;
+            sleep(RELOAD_INTERVAL).await;
             let Err(reason) = self.reload().await else {
                 failures = 0;
                 continue;

@@ -34,13 +34,13 @@ use crate::{
 };
 
 /// How long one node may take to answer. It may have to wait for the node that leads the meta shard.
-const ANSWER_WAIT: Duration = Duration::from_secs(15);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a node with `--peers` first waits for calls to a member at its address. Peers repeat them twice a second.
 const CALL_WAIT: Duration = Duration::from_secs(2);
 /// Pause before the next address is asked.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The same after the refusal of a further member. Each request is an entry of the meta shard.
-const REFUSED_PAUSE: Duration = Duration::from_secs(5);
+const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The beginning of the reason why a node that joins is not ready. It refuses all requests with that reason.
 const WAITING: &str = "waiting to join the cluster";
@@ -96,7 +96,9 @@ impl Joining {
     pub(super) fn ask(&self) {
         let addresses = self.ask.clone();
         let request = self.request.clone();
-        self.shared.spawn("the request to join", |shared| async move { ask_all(&shared, &addresses, &request).await });
+        self.shared.spawn("the request to join", |shared| async move {
+            join_with_retries(&shared, &addresses, &request).await
+        });
     }
 
     /// Stores the answer. True if it is one, and is on the disk.
@@ -117,7 +119,7 @@ impl Joining {
 }
 
 /// Asks one address after the other until one has an answer, and reports what is waited for.
-async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinRequest) {
+async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::JoinRequest) {
     let mut reasons: BTreeMap<&String, String> = BTreeMap::new();
     let mut waiting = String::new();
     let has_peer_list = shared.identity.has_peer_list;
@@ -136,7 +138,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
         let request = v1::JoinRequest { replaces: taken_for_member.is_cancelled(), ..request.clone() };
         let answer = match &first {
             Some(first) => join_host(shared, first, request).await,
-            None => membership::send_join(shared, address, request, ANSWER_WAIT).await,
+            None => membership::send_join(shared, address, request, RESPONSE_TIMEOUT).await,
         };
 
         let cluster_incarnation = answer.as_ref().map_or_else(
@@ -185,7 +187,7 @@ async fn ask_all(shared: &Shared, addresses: &[String], request: &v1::JoinReques
             shared.lifecycle.set_unready(Some(sentence.clone()));
             waiting = sentence;
         }
-        sleep(if is_refused { REFUSED_PAUSE } else { PAUSE }).await;
+        sleep(if is_refused { REFUSED_RETRY_DELAY } else { RETRY_DELAY }).await;
     }
 }
 

@@ -25,9 +25,9 @@ use crate::{
 };
 
 /// Pause between two looks at whether any peer answers. A node that finds none at two looks in a row asks.
-const LOOK_PAUSE: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long one address may take to answer.
-const ANSWER_WAIT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Looks for the cluster for as long as the node runs. `own` is this node's request, without an incarnation.
 pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, own: v1::JoinRequest) {
@@ -44,7 +44,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
 
     let mut was_lost = false;
     for contact in contacts.iter().cycle() {
-        sleep(LOOK_PAUSE).await;
+        sleep(CHECK_INTERVAL).await;
         let Some(trusted) = whom_to_trust(&shared) else {
             was_lost = false;
             continue;
@@ -55,7 +55,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
             continue;
         }
 
-        match membership::send_join(&shared, contact, request.clone(), ANSWER_WAIT).await {
+        match membership::send_join(&shared, contact, request.clone(), RESPONSE_TIMEOUT).await {
             Ok(response) => {
                 if let Some(Ok(map)) = response.map.map(checked_map_from_wire) {
                     tracing::info!(%contact, "no known peer answers; the node takes the map from a configured address");

@@ -27,7 +27,7 @@ use crate::net::{dial::Pings, limits::connection_state::ConnectionState};
 /// The first bytes of such a connection. Neither HTTP nor TLS begins with the first of them.
 pub(crate) const PREFACE: &[u8] = b"kv frames 1\n";
 /// The reason for which a silent connection ends.
-pub(super) const NO_SIGN_OF_LIFE: &str = "the peer gives no sign of life";
+pub(super) const KEEPALIVE_TIMED_OUT: &str = "the peer gives no sign of life";
 
 const LENGTH_BYTES: usize = 4;
 /// Least room for a read. Decoded messages share the buffer that they came in, and keep it alive.
@@ -37,22 +37,22 @@ const KEPT_BYTES_MAX: usize = 64 * 1024;
 /// Most empty frames that may arrive at once. More end the connection: a caller gives up long before it has sent so many in vain.
 const EMPTY_FRAMES_MAX: usize = 64;
 /// Shortest time between two signs of life of the callee.
-const ANSWER_PAUSE: Duration = Duration::from_millis(250);
+const KEEPALIVE_REPLY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How long one end bears the silence of the other.
 #[derive(Clone, Copy)]
-struct Patience {
+struct KeepaliveTimeout {
     tick: Duration,
     ticks: u32,
 }
 
 /// Of callers, with the same limits as the pings of HTTP/2 give them.
-const FREQUENT: Patience = Patience { tick: Duration::from_millis(500), ticks: 6 };
-const RARE: Patience = Patience { tick: Duration::from_secs(5), ticks: 3 };
+const FREQUENT: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_millis(500), ticks: 6 };
+const RARE: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_secs(5), ticks: 3 };
 /// Of the callee.
-const CALLEE: Patience = Patience { ticks: RARE.ticks + 1, ..RARE };
+const CALLEE: KeepaliveTimeout = KeepaliveTimeout { ticks: RARE.ticks + 1, ..RARE };
 
-impl Patience {
+impl KeepaliveTimeout {
     fn of(pings: Pings) -> Self {
         match pings {
             Pings::Frequent => FREQUENT,
@@ -71,16 +71,23 @@ impl Patience {
 struct FrameReader {
     buffer: BytesMut,
     codec: LengthDelimitedCodec,
-    patience: Patience,
+    keepalive: KeepaliveTimeout,
     ticker: Interval,
     silent_ticks: u32,
     empty_frames_max: usize,
 }
 
 impl FrameReader {
-    fn new(patience: Patience, empty_frames_max: usize) -> Self {
+    fn new(keepalive: KeepaliveTimeout, empty_frames_max: usize) -> Self {
         let codec = LengthDelimitedCodec::builder().max_frame_length(PEER_MESSAGE_BYTES_MAX).new_codec();
-        Self { buffer: BytesMut::new(), codec, patience, ticker: patience.ticker(), silent_ticks: 0, empty_frames_max }
+        Self {
+            buffer: BytesMut::new(),
+            codec,
+            keepalive,
+            ticker: keepalive.ticker(),
+            silent_ticks: 0,
+            empty_frames_max,
+        }
     }
 
     /// The next envelope that has arrived whole.
@@ -102,7 +109,7 @@ impl FrameReader {
         if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 4 {
             self.buffer.reserve(READ_BYTES);
         }
-        while self.silent_ticks < self.patience.ticks {
+        while self.silent_ticks < self.keepalive.ticks {
             tokio::select! {
                 // Bytes that have arrived win over a tick, so a stall of this node is not taken for the peer's silence.
                 biased;
@@ -113,7 +120,7 @@ impl FrameReader {
                 _ = self.ticker.tick() => self.silent_ticks += 1,
             }
         }
-        Err(Status::unavailable(NO_SIGN_OF_LIFE))
+        Err(Status::unavailable(KEEPALIVE_TIMED_OUT))
     }
 
     /// The next envelope; `None` at the end of the connection.
@@ -167,7 +174,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
         let began = Instant::now();
         stream.write_all(PREFACE).await.map_err(broken)?;
         write(&mut stream, &mut Vec::new(), hello).await?;
-        let mut reader = FrameReader::new(Patience::of(pings), EMPTY_FRAMES_MAX);
+        let mut reader = FrameReader::new(KeepaliveTimeout::of(pings), EMPTY_FRAMES_MAX);
         let answer = reader.next(&mut stream).await?;
         Ok((Self { stream, reader, greeting_time: began.elapsed() }, answer))
     }
@@ -179,7 +186,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
     ) -> Result<Option<v1::Envelope>, Status> {
         let Self { stream, mut reader, .. } = self;
         let (mut from, mut to) = tokio::io::split(stream);
-        let mut ticker = reader.patience.ticker();
+        let mut ticker = reader.keepalive.ticker();
         let mut buffer = Vec::new();
 
         let send = async {
@@ -251,7 +258,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiving<S> {
             }
 
             // Any bytes get an answer, so that the caller sees progress in the middle of a long frame.
-            if self.answered.elapsed() >= ANSWER_PAUSE {
+            if self.answered.elapsed() >= KEEPALIVE_REPLY_INTERVAL {
                 self.answer(&v1::Envelope::default()).await?;
             }
         }

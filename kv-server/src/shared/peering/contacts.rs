@@ -22,7 +22,7 @@ const REFUSED_MAX: usize = 64;
 /// Different reasons that are logged until a peer is reached again.
 const REASONS_MAX: usize = 8;
 /// Time for which a peer may be away without a warning. A restart takes less.
-pub(crate) const ABSENCE_MICROS: u64 = 30_000_000;
+pub(crate) const OUTAGE_GRACE_MICROS: u64 = 30_000_000;
 /// Refusals that are further apart than this belong to different streaks.
 const APART_MICROS_MAX: u64 = 5_000_000;
 
@@ -135,7 +135,7 @@ impl PeerContacts {
         if is_expected {
             absence.since = now;
         }
-        if now.micros_since(absence.since) >= ABSENCE_MICROS && !std::mem::replace(&mut absence.has_warned, true) {
+        if now.micros_since(absence.since) >= OUTAGE_GRACE_MICROS && !std::mem::replace(&mut absence.has_warned, true) {
             return Loudness::Warning;
         }
         let is_news = absence.logged.len() < REASONS_MAX
@@ -182,16 +182,16 @@ impl PeerContacts {
         }
     }
 
-    /// Logs a refused caller once for each reason, as soon as that has lasted for `patience_micros`.
-    pub(crate) fn refuse(&self, from: u64, reason: &str, patience_micros: u64, now: Time) {
-        if self.is_refusal_due(from, reason, patience_micros, now) {
+    /// Logs a refused caller once for each reason, as soon as that has lasted for `grace_micros`.
+    pub(crate) fn refuse(&self, from: u64, reason: &str, grace_micros: u64, now: Time) {
+        if self.is_refusal_due(from, reason, grace_micros, now) {
             tracing::warn!(from, reason, "a node is refused");
         } else {
             tracing::debug!(from, reason, "a greeting is not accepted");
         }
     }
 
-    fn is_refusal_due(&self, from: u64, reason: &str, patience_micros: u64, now: Time) -> bool {
+    fn is_refusal_due(&self, from: u64, reason: &str, grace_micros: u64, now: Time) -> bool {
         let mut refused = lock(&self.refused);
         if refused.len() >= REFUSED_MAX && !refused.contains_key(&from) {
             refused.clear();
@@ -201,7 +201,7 @@ impl PeerContacts {
         if caller.reason != reason {
             *caller = first();
         }
-        caller.streak.again(now) >= patience_micros && !std::mem::replace(&mut caller.has_warned, true)
+        caller.streak.again(now) >= grace_micros && !std::mem::replace(&mut caller.has_warned, true)
     }
 
     /// Notes that a caller was accepted.

@@ -7,7 +7,7 @@ use kv_core::{
     types::{MapVersion, NodeId, Time},
 };
 
-use super::contacts::{ABSENCE_MICROS, Streak};
+use super::contacts::{OUTAGE_GRACE_MICROS, Streak};
 use crate::{
     support::{clock, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
@@ -54,7 +54,7 @@ impl RefusedMessages {
         if mismatches.0 != map {
             *mismatches = (map, BTreeMap::new());
         }
-        mismatches.1.entry(from).or_insert(Streak::new(now)).again(now) >= ABSENCE_MICROS
+        mismatches.1.entry(from).or_insert(Streak::new(now)).again(now) >= OUTAGE_GRACE_MICROS
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// Pause until the next attempt if the disk has no room.
-const FULL_PAUSE: Duration = Duration::from_secs(1);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The users, as far as this node knows them.
 pub(crate) struct KnownUsers {
@@ -104,7 +104,7 @@ impl KnownUsers {
             match newest {
                 Some(users) => match self.store_now(users).await {
                     Ok(true) => {}
-                    Ok(false) => sleep(FULL_PAUSE).await,
+                    Ok(false) => sleep(DISK_FULL_RETRY_DELAY).await,
                     Err(error) => return stop.failed(error.into()),
                 },
                 None => drop(tables.changed().await),

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// Pause until the next attempt to store the map if the disk has no room.
-const FULL_PAUSE: Duration = Duration::from_secs(60);
+const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The cluster as this node sees it.
 pub(crate) struct ClusterView {
@@ -172,7 +172,7 @@ impl ClusterView {
             }
             tokio::select! {
                 changed = maps.changed() => if changed.is_err() { return },
-                () = sleep(FULL_PAUSE), if is_disk_full => {}
+                () = sleep(DISK_FULL_RETRY_DELAY), if is_disk_full => {}
             }
         }
     }

@@ -24,7 +24,7 @@ use crate::sockets::protocol::{
 };
 
 /// A feed outlives its last socket by this time.
-const IDLE_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A feed starts where its first socket does, if that is at most so many messages before the end.
 const START_BEHIND_MAX: u64 = 128;
 /// A feed reports at most one temporary error in this time.
@@ -175,7 +175,7 @@ impl Hub {
 
     /// Ends the feeds that nobody needs, and shortens the others if memory is short.
     pub(super) fn tidy_feeds(&self) {
-        self.end_feeds_idle_for(IDLE_MAX);
+        self.end_feeds_idle_for(IDLE_TIMEOUT);
         if let Some(share) = self.feed_share() {
             self.feeds.borrow().values().for_each(|running| running.feed.buffer.borrow_mut().shrink_to(share));
         }

@@ -15,8 +15,8 @@ use tokio_websockets::CloseCode;
 use super::{Hub, TICK};
 
 /// A socket may be blocked for so long while memory is tight.
-const PATIENCE_WHEN_TIGHT: Duration = Duration::from_secs(5);
-const PATIENCE_WHEN_FULL: Duration = Duration::from_secs(1);
+const BLOCKED_TIMEOUT_WHEN_TIGHT: Duration = Duration::from_secs(5);
+const BLOCKED_TIMEOUT_WHEN_FULL: Duration = Duration::from_secs(1);
 
 impl Hub {
     pub(crate) fn is_memory_tight(&self) -> bool {
@@ -43,12 +43,14 @@ impl Hub {
 
     /// Closes sockets until half of the budget will be free, or none deserves it.
     pub(super) fn free_memory(&self, tight_for: Duration) {
-        let patience = if self.is_memory_full() { PATIENCE_WHEN_FULL } else { PATIENCE_WHEN_TIGHT };
+        let blocked_timeout =
+            if self.is_memory_full() { BLOCKED_TIMEOUT_WHEN_FULL } else { BLOCKED_TIMEOUT_WHEN_TIGHT };
         let sockets = self.sockets.borrow();
         let mut candidates = Vec::new();
         for socket in sockets.values().filter(|socket| socket.memory.used() > 0) {
-            let blocked_for = socket.blocked_since.get().map(|since| since.elapsed()).filter(|time| *time >= patience);
-            if blocked_for.is_some() || tight_for >= 2 * patience {
+            let blocked_for =
+                socket.blocked_since.get().map(|since| since.elapsed()).filter(|time| *time >= blocked_timeout);
+            if blocked_for.is_some() || tight_for >= 2 * blocked_timeout {
                 candidates.push((blocked_for, socket));
             }
         }

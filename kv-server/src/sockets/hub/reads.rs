@@ -14,7 +14,7 @@ use super::Hub;
 
 /// A slower read gives its reservation up. Otherwise the reads of a dead shard would keep all others waiting.
 const RESERVATION_MAX: Duration = Duration::from_secs(1);
-const FULL_PAUSE: Duration = Duration::from_millis(20);
+const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The kinds of reads, each with the MiB that it reserves.
 #[derive(Clone, Copy)]
@@ -51,7 +51,7 @@ impl Hub {
     pub(crate) async fn reserve(&self, read: Read) -> Reservation<'_> {
         let permit = self.read_permits.acquire_many(read as u32).await.expect("nothing closes the semaphore");
         while self.is_memory_full() {
-            sleep(FULL_PAUSE).await;
+            sleep(MEMORY_POLL_INTERVAL).await;
         }
         Reservation(permit)
     }

@@ -22,15 +22,15 @@ use tokio_websockets::CloseCode;
 use super::{Hub, socket::Socket};
 use crate::sockets::protocol::failure::{Failure, Result};
 
-const READ_MAX: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause after a failure of the watch, and the shortest one after a failed read.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// While the watch can't start, the sockets read their tickets so often. A running watch reports failures as often.
 const UNWATCHED_MAX: Duration = Duration::from_secs(30);
 /// When all sockets must read their tickets, they do so at this distance on average.
 const READ_SPACING: Duration = Duration::from_micros(200);
 /// A socket stays open for so long while its ticket may have changed, and can't be read.
-const DOUBT_MAX: Duration = Duration::from_secs(60);
+const REVALIDATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// A socket reads even a permanent ticket again after this time.
 const UNREAD_MAX: Duration = Duration::from_secs(3600);
 /// The nodes count time in ticks, so a ticket can show the same few milliseconds twice.
@@ -55,7 +55,8 @@ struct Registration {
 impl Registration {
     /// Reads the ticket; `None` if it is absent or due.
     async fn read(&self) -> kv_client::Result<Option<KeyEntry>> {
-        let entry = self.hub.client.ttl(&self.key).consistency(Consistency::Linearizable).deadline(READ_MAX).await?;
+        let entry =
+            self.hub.client.ttl(&self.key).consistency(Consistency::Linearizable).deadline(READ_TIMEOUT).await?;
         Ok(entry.filter(|entry| entry.ttl != Some(Duration::ZERO)))
     }
 }
@@ -126,8 +127,8 @@ impl Ticket {
                 Ok(_) => break,
                 // A server that has lost its own token can serve nothing, so its sockets should move at once.
                 Err(error) if error.kind() != ErrorKind::Denied && Instant::now() < self.valid_until => {
-                    self.valid_until = self.valid_until.min(asked + DOUBT_MAX);
-                    next_read = self.valid_until.min(Instant::now() + PAUSE * fastrand::u32(1..=10));
+                    self.valid_until = self.valid_until.min(asked + REVALIDATION_TIMEOUT);
+                    next_read = self.valid_until.min(Instant::now() + RETRY_DELAY * fastrand::u32(1..=10));
                 }
                 Err(error) => {
                     self.registration.hub.log_trouble("a ticket can't be read", &error);
@@ -186,14 +187,14 @@ impl Hub {
                 self.alert_all();
                 alerted = Instant::now();
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// The watch needs every shard. One dead shard must not take all servers out of their load balancer.
     async fn reads_some_ticket(&self) -> bool {
         let keys = (0..8).map(|number| format!("{TICKETS}{number}"));
-        self.client.get_many(keys).deadline(READ_MAX).await.iter().any(|read| read.is_ok())
+        self.client.get_many(keys).deadline(READ_TIMEOUT).await.iter().any(|read| read.is_ok())
     }
 
     fn pass_on(&self, event: kv_client::Result<Event>) {

@@ -34,7 +34,7 @@ impl Rate {
     }
 
     /// The time until the rate allows more; `None` if it does now.
-    pub(crate) fn pause(&self) -> Option<Duration> {
+    pub(crate) fn delay(&self) -> Option<Duration> {
         self.backlog().checked_sub(BURST).map(|excess| excess + Duration::from_millis(1))
     }
 
@@ -56,7 +56,7 @@ impl User {
     /// Counts a call, or refuses it.
     pub(crate) fn admit_call(&self, bytes: usize) -> Result<()> {
         for (rate, unit) in self.rates() {
-            if let Some(pause) = rate.pause() {
+            if let Some(pause) = rate.delay() {
                 let message = format!("the user is at its limit of {} {unit} a second; slow down", rate.per_sec);
                 return Err(Failure::overloaded(message).with_retry_after(pause));
             }

@@ -138,7 +138,7 @@ fn within_budget(caller: &Rc<Caller>, read: Read, timeout: Duration, call: Call)
 }
 
 /// Limits the time of a call of several steps. `outcome` is that of a call that is cut off.
-pub(super) fn within(timeout: Duration, outcome: Outcome, call: Call) -> Call {
+pub(super) fn with_timeout(timeout: Duration, outcome: Outcome, call: Call) -> Call {
     Box::pin(async move {
         tokio::time::timeout(timeout, call).await.unwrap_or_else(|_| Err(Failure::timeout().with_outcome(outcome)))
     })

@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::{
     caller::Caller,
-    calls::{Call, within},
+    calls::{Call, with_timeout},
     streams::{Opened, Opening, Source, Stream},
 };
 use crate::api::json::{
@@ -104,7 +104,7 @@ pub(super) fn scan(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) 
         let has_more = bytes >= PAGE_BYTES || page.len() == limit as usize;
         Ok(Object::default().with("entries", Value::Array(page)).with("more", has_more).into())
     };
-    Ok(within(timeout, Outcome::NotApplied, Box::pin(page)))
+    Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(page)))
 }
 
 pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> Result<Opening> {

@@ -37,15 +37,15 @@ use super::{
     protocol::{BEAT, BEAT_BEFORE_CLOSE, LEAVE},
 };
 
-const BEAT_PAUSE: Duration = Duration::from_secs(15);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// A socket is closed if the server has read no message from it for so long.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The server takes a socket's calls for so long after `leave`.
 const LEAVE_MAX: Duration = Duration::from_secs(10);
 /// A blocked socket then has so long to take its last answers.
-const LAST_FLUSH_MAX: Duration = Duration::from_secs(5);
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// When a ticket ends, the calls that it has admitted have so long to finish.
-const LAST_CALLS_MAX: Duration = Duration::from_secs(3);
+const FINAL_CALLS_TIMEOUT: Duration = Duration::from_secs(3);
 const DRAIN_CHECK: Duration = Duration::from_millis(100);
 /// Other sockets get their turn after so many messages of one.
 const READS_AT_ONCE: usize = 16;
@@ -134,7 +134,7 @@ impl Session {
         // This check comes before reading. A server that was frozen must not run a publish that its client has resent
         // elsewhere so long ago that the topic has forgotten the id.
         let now = Instant::now();
-        if now - self.last_heard >= SILENCE_MAX {
+        if now - self.last_heard >= IDLE_TIMEOUT {
             return Poll::Ready(Ending::ByServer(
                 CloseCode::GOING_AWAY,
                 "the socket was silent or blocked for a minute",
@@ -161,7 +161,7 @@ impl Session {
             let is_over = self.calls.is_empty() || self.poll_frames(connection, context).is_ready();
             if is_over { Poll::Ready(()) } else { Poll::Pending }
         });
-        _ = timeout(LAST_CALLS_MAX, answering).await;
+        _ = timeout(FINAL_CALLS_TIMEOUT, answering).await;
 
         if self.calls.is_empty() {
             self.caller.outbox.push(Message::text(BEAT_BEFORE_CLOSE));
@@ -192,7 +192,7 @@ impl Session {
             if !self.caller.rights.all {
                 self.message_intake.spend(1);
                 self.byte_intake.spend(bytes);
-                let pause = self.message_intake.pause().max(self.byte_intake.pause());
+                let pause = self.message_intake.delay().max(self.byte_intake.delay());
                 self.intake_pause = pause.map(|pause| Box::pin(sleep(pause)));
             }
         }
@@ -222,7 +222,7 @@ impl Session {
 /// Each beat also wakes the session, which then looks whether the socket is silent.
 async fn beat(caller: Rc<Caller>) {
     loop {
-        sleep(BEAT_PAUSE).await;
+        sleep(HEARTBEAT_INTERVAL).await;
         caller.outbox.push(Message::ping(""));
         caller.outbox.push(Message::text(BEAT));
     }
@@ -238,7 +238,7 @@ async fn leave(caller: Rc<Caller>) {
         sleep(DRAIN_CHECK).await;
     }
     let answered = Instant::now();
-    while caller.socket.blocked_since.get().is_some() && answered.elapsed() < LAST_FLUSH_MAX {
+    while caller.socket.blocked_since.get().is_some() && answered.elapsed() < FINAL_FLUSH_TIMEOUT {
         sleep(DRAIN_CHECK).await;
     }
     caller.socket.close(CloseCode::SERVICE_RESTART, "the server stops; connect to another");

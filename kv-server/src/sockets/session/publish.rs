@@ -21,7 +21,7 @@ use tokio::{
 };
 
 use super::{
-    SILENCE_MAX,
+    IDLE_TIMEOUT,
     caller::Caller,
     calls::{Call, TIMEOUT_MAX},
 };
@@ -32,7 +32,7 @@ use crate::sockets::protocol::{
 };
 
 /// Two attempts of a publish can be so far apart: a server may read one late, and then retry it until its timeout.
-const DEDUP_WINDOW_MIN: Duration = SILENCE_MAX.saturating_add(TIMEOUT_MAX);
+const DEDUP_WINDOW_MIN: Duration = IDLE_TIMEOUT.saturating_add(TIMEOUT_MAX);
 
 /// A socket's publishes by their topics, each with the signal that starts it. Only the first of a queue runs.
 pub(super) type Queues = RefCell<HashMap<String, VecDeque<Rc<Notify>>>>;

@@ -23,7 +23,7 @@ use crate::sockets::{
 };
 
 /// The longest turn of a reader that catches up. It would wait for ever for a message that a restore has taken back.
-const CATCH_UP_MAX: Duration = Duration::from_secs(20);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(super) struct Reader {
     stream: Stream,
@@ -112,7 +112,7 @@ impl Reader {
         }
 
         // The server's turn ends before the socket can block.
-        let batch = timeout(CATCH_UP_MAX, reservation.hold_during(self.read_batch(subscriber))).await;
+        let batch = timeout(CATCH_UP_TIMEOUT, reservation.hold_during(self.read_batch(subscriber))).await;
         drop(server_turn);
         match batch {
             Ok(batch) => self.stream.send_batch(batch).await,

@@ -35,9 +35,9 @@ pub(super) const BATCH_BYTES: usize = 2 * 1024 * 1024;
 /// An event counts as at least so many bytes for its user's rate, because each costs the nodes a read.
 const EVENT_BYTES_MIN: usize = 512;
 /// A stream that may not read looks again after about this time.
-const ALLOWANCE_PAUSE: Duration = Duration::from_millis(100);
+const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The pause of a stream after a temporary error.
-const TROUBLE_PAUSE: Duration = Duration::from_secs(1);
+const ERROR_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The start of a stream.
 pub(super) type Opening = LocalBoxFuture<'static, Result<Opened>>;
@@ -161,7 +161,7 @@ impl Stream {
 
     pub(super) async fn wait_for_allowance(&self) {
         while !self.may_read() {
-            sleep(ALLOWANCE_PAUSE.mul_f64(0.5 + fastrand::f64())).await;
+            sleep(QUOTA_POLL_INTERVAL.mul_f64(0.5 + fastrand::f64())).await;
         }
     }
 
@@ -208,7 +208,7 @@ impl Stream {
             Interruption::Trouble(failure) => self.report(failure).await,
             Interruption::End(failure) => return Err(failure),
         }
-        sleep(TROUBLE_PAUSE).await;
+        sleep(ERROR_BACKOFF).await;
         Ok(())
     }
 

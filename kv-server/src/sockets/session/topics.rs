@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 
 use super::{
     caller::Caller,
-    calls::{Call, within},
+    calls::{Call, with_timeout},
     room::Reader,
     streams::{Opened, Opening, Source, Stream},
 };
@@ -42,7 +42,7 @@ pub(super) fn create(caller: &Rc<Caller>, params: &mut Params, timeout: Duration
         topic.create(options).await?;
         Ok(json!({}))
     };
-    Ok(within(timeout, Outcome::Unknown, Box::pin(create)))
+    Ok(with_timeout(timeout, Outcome::Unknown, Box::pin(create)))
 }
 
 pub(super) fn describe(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
@@ -52,7 +52,7 @@ pub(super) fn describe(caller: &Rc<Caller>, params: &mut Params, timeout: Durati
         quote_counts(&mut status);
         Ok(status)
     };
-    Ok(within(timeout, Outcome::NotApplied, Box::pin(describe)))
+    Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(describe)))
 }
 
 /// Turns the numbers that can have 64 bits into strings.
@@ -74,7 +74,7 @@ pub(super) fn delete(caller: &Rc<Caller>, params: &mut Params, timeout: Duration
         topic.delete().await?;
         Ok(json!({}))
     };
-    Ok(within(timeout, Outcome::Unknown, Box::pin(delete)))
+    Ok(with_timeout(timeout, Outcome::Unknown, Box::pin(delete)))
 }
 
 pub(super) fn history(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
@@ -87,7 +87,7 @@ pub(super) fn history(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
         let messages = topic.history(partition, before, limit as usize).await?;
         Ok(Object::default().with("messages", messages.iter().map(Object::of_message).collect::<Value>()).into())
     };
-    Ok(within(timeout, Outcome::NotApplied, Box::pin(history)))
+    Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(history)))
 }
 
 /// The cluster places each start, also if a feed runs. A feed may lag, and knows nothing of a deletion yet.

@@ -42,11 +42,11 @@ const QUEUE_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Callers with a refusal that waits. Refusals of further ones are lost.
 const CALLERS_MAX: usize = 1_024;
 /// Pause between two writes.
-const WRITE_PAUSE: Duration = Duration::from_millis(100);
+const WRITE_INTERVAL: Duration = Duration::from_millis(100);
 /// The refusals of a caller in this time become one line.
-const REFUSALS_PAUSE: Duration = Duration::from_secs(1);
+const REFUSAL_AGGREGATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a node that ends waits for its last lines.
-const CLOSE_WAIT: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The place and the contents of an audit log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -172,8 +172,8 @@ impl Audit {
         thread::Builder::new().name("audit".to_owned()).spawn(move || {
             let _running = running;
             let mut refusals_at = Instant::now();
-            while closed.recv_timeout(WRITE_PAUSE) == Err(mpsc::RecvTimeoutError::Timeout) {
-                let with_refusals = refusals_at.elapsed() >= REFUSALS_PAUSE;
+            while closed.recv_timeout(WRITE_INTERVAL) == Err(mpsc::RecvTimeoutError::Timeout) {
+                let with_refusals = refusals_at.elapsed() >= REFUSAL_AGGREGATION_INTERVAL;
                 if with_refusals {
                     refusals_at = Instant::now();
                 }
@@ -290,7 +290,8 @@ pub(crate) struct Writer {
 
 impl Drop for Writer {
     fn drop(&mut self) {
-        if self.close.send(()).is_ok() && self.ended.recv_timeout(CLOSE_WAIT) == Err(mpsc::RecvTimeoutError::Timeout) {
+        if self.close.send(()).is_ok() && self.ended.recv_timeout(CLOSE_TIMEOUT) == Err(mpsc::RecvTimeoutError::Timeout)
+        {
             tracing::warn!("the last lines of the audit log were not written in time");
         }
     }

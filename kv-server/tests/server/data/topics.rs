@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::future::try_join_all;
 use kv_client::topics::{Received, TopicOptions};
-use kv_core::router::SILENCE_MICROS;
+use kv_core::router::SILENCE_TIMEOUT_MICROS;
 use kv_proto::{
     status::{PUSHBACK, from_details},
     v1::{self, ack_request::Verdict, topics_client::TopicsClient},
@@ -317,10 +317,10 @@ async fn a_forwarded_publish_with_an_id_waits_for_a_slow_leader() {
     let leader = until(async || client.admin().layout().await.unwrap().shards.last().unwrap().leader).await.0;
     let mut follower = topics(&cluster, leader % 3 + 1).await;
 
-    // Make each commit take longer than `SILENCE_MICROS`, after which a node abandons a forwarded call that is safe to
+    // Make each commit take longer than `SILENCE_TIMEOUT_MICROS`, after which a node abandons a forwarded call that is safe to
     // retry.
     for node in cluster.nodes() {
-        cluster.faults(node).unwrap().slow_log(Duration::from_micros(SILENCE_MICROS * 3 / 2));
+        cluster.faults(node).unwrap().slow_log(Duration::from_micros(SILENCE_TIMEOUT_MICROS * 3 / 2));
     }
     let published = follower.publish_with(patient(publish_with_id("a"))).await.unwrap().into_inner();
     assert!(!published.duplicate, "the node sent the publish twice");

@@ -11,11 +11,11 @@ use tokio::time::timeout;
 use crate::chaos::world::{World, changes, watch};
 
 /// The cluster must be whole this long after all faults are undone.
-const WHOLE_WAIT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Each shard must take a write within this time after that.
-const WRITE_WAIT: Duration = Duration::from_secs(5);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Longest wait for a node's metrics.
-const METRICS_WAIT: Duration = Duration::from_secs(2);
+const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of lines of a node's log that are shown. More are only counted.
 const LINES_SHOWN_MAX: usize = 5;
 
@@ -35,15 +35,15 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     if can_settle && let Err(why) = changes::settle(world).await {
         world.late(why);
     }
-    if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await {
-        world.late(format!("not whole {} s after all faults were undone: {lacks}", WHOLE_WAIT.as_secs()));
+    if let Err(lacks) = world.wait_whole(HEALTHY_TIMEOUT).await {
+        world.late(format!("not whole {} s after all faults were undone: {lacks}", HEALTHY_TIMEOUT.as_secs()));
     }
 
     let shards = world.arcs.borrow().shards();
     let probes = join_all(shards.iter().map(|shard| world.probe(*shard))).await;
     for (shard, took) in shards.iter().zip(probes) {
         match took {
-            Some(took) if took <= WRITE_WAIT => {}
+            Some(took) if took <= WRITE_TIMEOUT => {}
             Some(took) => world.late(format!("a write to shard {shard} took {took:?} after all was whole")),
             None => world.late(format!("shard {shard} took no write after all was whole")),
         }
@@ -94,7 +94,7 @@ async fn keep_metrics(world: &World) {
             (cluster.addresses(node).http, cluster.setup().directory.clone())
         };
         // A node that stays out has no metrics.
-        if let Ok(Some(text)) = timeout(METRICS_WAIT, access.metrics(address)).await {
+        if let Ok(Some(text)) = timeout(METRICS_TIMEOUT, access.metrics(address)).await {
             let _kept = fs::write(directory.join(format!("node-{node}.metrics")), text);
         }
     }

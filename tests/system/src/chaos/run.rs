@@ -42,7 +42,7 @@ use crate::{
 };
 
 /// The cluster must be whole this long after its start.
-const START_WAIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time of load before the first fault.
 const CALM: Duration = Duration::from_secs(2);
 /// Default deadline of a call.
@@ -50,15 +50,15 @@ const DEADLINE: Duration = Duration::from_secs(3);
 /// Number of clients, each with connections and a router of its own.
 const CLIENTS: usize = 4;
 /// Time to connect to a node. It is short, so that a stopped node does not delay checks of the others.
-const CONNECT_WAIT: Duration = Duration::from_millis(500);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The same with a TLS handshake. On a busy machine, clients that give up too early keep the nodes busy with new ones.
-const SECURE_CONNECT_WAIT: Duration = Duration::from_secs(3);
+const SECURE_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// A run that is this many milliseconds longer than the longest pause between faults has time for each nemesis.
 const TURN_MS: u64 = 20_000;
 /// Seconds after which the load turns to new keys.
 const KEY_SECS: u64 = 20;
 /// After Ctrl-C, the nemeses have this long to undo and record their faults.
-const UNDO_WAIT: Duration = Duration::from_secs(1);
+const UNDO_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Makes a run, and reports it. An error means that it has not begun.
 pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<Outcome, String> {
@@ -107,7 +107,7 @@ async fn until_interrupted(
         world.is_interrupted.set(true);
         // Once the faults have stopped by themselves, only checks are left, and those need the nodes.
         if !world.stops.replace(true) || world.faults_now() > 0 {
-            let _cut_short = timeout(UNDO_WAIT, running).await;
+            let _cut_short = timeout(UNDO_TIMEOUT, running).await;
         }
     }
     Err("interrupted; the history so far was checked, but not the final state".to_owned())
@@ -200,21 +200,21 @@ async fn run_in(
 
     let endpoints = cluster.endpoints();
     let deadline = if options.patient { PATIENT_DEADLINE } else { DEADLINE };
-    let connect_wait = if options.secure { SECURE_CONNECT_WAIT } else { CONNECT_WAIT };
+    let connect_timeout = if options.secure { SECURE_CONNECT_TIMEOUT } else { CONNECT_TIMEOUT };
     let access = cluster.access.clone();
-    let admin = access.admin().endpoints(&endpoints).connect_timeout(connect_wait).deadline(deadline);
+    let admin = access.admin().endpoints(&endpoints).connect_timeout(connect_timeout).deadline(deadline);
     let client = admin.connect().await.map_err(|error| error.to_string())?;
 
     let path = directory.join("run.jsonl");
     let about = about(options, nemeses, &workloads, namespaces.is_ok());
     let recorder = Recorder::start(&path, &about).map_err(|error| format!("{}: {error}", path.display()))?;
     let world = shared.get_or_init(|| World::new(cluster, links, recorder, client));
-    world.wait_whole(START_WAIT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
+    world.wait_whole(START_TIMEOUT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
 
     let url = access.url(&endpoints);
     let token = access.add_users(&endpoints).await.map_err(|error| format!("users can't be added: {error}"))?;
     let builder = Client::builder().url(&url).map_err(|error| error.to_string())?;
-    let builder = builder.token(token.clone().unwrap_or_default()).connect_timeout(connect_wait).deadline(deadline);
+    let builder = builder.token(token.clone().unwrap_or_default()).connect_timeout(connect_timeout).deadline(deadline);
     let mut clients = Vec::new();
     for _ in 0..CLIENTS {
         clients.push(builder.clone().connect().await.map_err(|error| error.to_string())?);

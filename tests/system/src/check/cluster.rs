@@ -37,11 +37,11 @@ const PAUSE: Duration = Duration::from_millis(2);
 /// Default deadline of a call.
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Deadline of a final read, and of the deletion of keys.
-const PATIENCE: Duration = Duration::from_secs(15);
+const FINAL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Maximum difference between the rates of the nodes' and the clients' clocks, in millionths.
 const CLOCK_DRIFT_PPM: u64 = 500;
 /// Pause between two requests for the leaders.
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a run has found apart from its history.
 #[derive(Default)]
@@ -79,7 +79,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
     let secs = arguments.secs;
     let builder = target::builder(cluster.as_deref().unwrap_or_default(), context.as_deref())?;
     let connect = |deadline| builder.clone().deadline(deadline);
-    let steady = connected(connect(PATIENCE)).await?;
+    let steady = connected(connect(FINAL_TIMEOUT)).await?;
     let status = steady.status().await.map_err(|fault| format!("no status of the cluster: {fault}"))?;
     let shards = status.shards.iter().filter(|shard| shard.shard.0 != 0).count();
     let nodes: Vec<_> = status.nodes.iter().map(|node| format!("n{}", node.node.0)).collect();
@@ -186,6 +186,6 @@ async fn watch(client: &Client, recorder: &Recorder) {
                 }
             }
         }
-        sleep(LOOK_PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

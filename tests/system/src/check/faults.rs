@@ -20,9 +20,9 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use super::say;
 
 /// A command that takes longer is killed, and has failed.
-const COMMAND_WAIT: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause between two looks at a command or at the thread.
-const LOOK_PAUSE: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Faults that are made in turn. Dropping this waits until the current one is ended.
 pub(super) struct Faults {
@@ -43,7 +43,7 @@ impl Faults {
     /// Waits until no more faults are made. Before [`Self::stop`], that means that a command has failed.
     pub(super) async fn ended(&self) {
         while !self.thread.as_ref().is_some_and(JoinHandle::is_finished) {
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -108,11 +108,11 @@ fn run(command: &str) -> Result<(), String> {
         Command::new("sh").args(["-c", command]).stdin(Stdio::null()).process_group(0).spawn().map_err(failed)?;
 
     let began = Instant::now();
-    while began.elapsed() < COMMAND_WAIT {
+    while began.elapsed() < COMMAND_TIMEOUT {
         match shell.try_wait().map_err(failed)? {
             Some(status) if status.success() => return Ok(()),
             Some(status) => return Err(format!("`{command}` failed with {status}")),
-            None => thread::sleep(LOOK_PAUSE),
+            None => thread::sleep(POLL_INTERVAL),
         }
     }
 
@@ -120,5 +120,5 @@ fn run(command: &str) -> Result<(), String> {
     if kill_process_group(Pid::from_child(&shell), Signal::KILL).is_ok() {
         shell.wait().map_err(failed)?;
     }
-    Err(format!("`{command}` did not end within {} s", COMMAND_WAIT.as_secs()))
+    Err(format!("`{command}` did not end within {} s", COMMAND_TIMEOUT.as_secs()))
 }

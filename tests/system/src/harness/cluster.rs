@@ -18,7 +18,7 @@ use rustix::process::Signal;
 use super::{Process, free_ports, last_lines, process::open_log, until};
 
 /// Time for a new cluster to become whole.
-const WHOLE_WAIT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often the cluster is started if another process takes one of its ports.
 const START_ATTEMPTS: u32 = 20;
 /// The exit code of a node that could not listen on an address.
@@ -178,8 +178,8 @@ impl LocalCluster {
             let status = self.client(Duration::from_secs(3)).await?.status().await;
             what_is_missing(&status.map_err(|error| error.to_string())?, running).map_or(Ok(Ok(())), Err)
         };
-        let whole = until(WHOLE_WAIT, look).await;
-        whole.map_err(|missing| format!("the cluster is not whole after {} s: {missing}", WHOLE_WAIT.as_secs()))?
+        let whole = until(HEALTHY_TIMEOUT, look).await;
+        whole.map_err(|missing| format!("the cluster is not whole after {} s: {missing}", HEALTHY_TIMEOUT.as_secs()))?
     }
 
     /// A client that knows all nodes, and whose calls have this deadline.

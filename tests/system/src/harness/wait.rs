@@ -5,17 +5,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Pause between two looks.
-const PAUSE: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Calls `look` until it succeeds. It is called at least once, and a call is never cut short.
 ///
 /// # Errors
 /// The last error of `look`, once `patience` has run out.
-pub async fn until<T, E>(patience: Duration, mut look: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
+pub async fn until<T, E>(timeout: Duration, mut look: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
     let began = Instant::now();
     loop {
         match look().await {
-            Err(_) if began.elapsed() < patience => sleep(PAUSE).await,
+            Err(_) if began.elapsed() < timeout => sleep(POLL_INTERVAL).await,
             result => return result,
         }
     }
@@ -33,7 +33,7 @@ mod tests {
                 looks += 1;
                 if looks == wanted { Ok(looks) } else { Err(looks) }
             };
-            until(PAUSE * 5, look).await
+            until(POLL_INTERVAL * 5, look).await
         };
         assert_eq!((succeeds_at(1).await, succeeds_at(6).await, succeeds_at(7).await), (Ok(1), Ok(6), Err(6)));
     }

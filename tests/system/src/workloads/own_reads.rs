@@ -21,7 +21,7 @@ use super::caller::{micros, value};
 /// Maximum age of an answer.
 const AGE_MAX: Duration = Duration::from_millis(500);
 /// Time for each read.
-const READ_WAIT: Duration = Duration::from_secs(10);
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Reads every key at the node of this channel, as client `number`. Returns the keys that it did not answer, each with the reason.
 pub async fn read_at(channel: Channel, recorder: &Recorder, number: u64, keys: &[String]) -> Vec<(String, String)> {
@@ -34,7 +34,7 @@ pub async fn read_at(channel: Channel, recorder: &Recorder, number: u64, keys: &
             consistency: v1::Consistency::Bounded.into(),
             age_ms_max: u64::try_from(AGE_MAX.as_millis()).unwrap_or(u64::MAX),
         });
-        request.set_timeout(READ_WAIT);
+        request.set_timeout(READ_TIMEOUT);
         // Without this the node may pass the call on to a node that is better placed.
         request.metadata_mut().insert(HERE_ONLY, MetadataValue::from(0_u64));
 

@@ -34,7 +34,7 @@ const PACE_MICROS_MAX: u64 = 1_000_000;
 /// An arc is followed for so many rounds after a read.
 const LINGER_ROUNDS: u64 = 30;
 /// Microseconds without questions after a failure, and after a refusal that would come again.
-const PAUSE_MICROS: (u64, u64) = (200_000, 5_000_000);
+const BACKOFF_MICROS: (u64, u64) = (200_000, 5_000_000);
 /// An arc that is more revisions behind than this begins anew, because its changes would take too long to fetch.
 const BEHIND_MAX: u64 = 1 << 20;
 
@@ -275,13 +275,13 @@ impl State {
             Reply::HistoryLost => self.begin_anew(&mut arc),
             Reply::Failed => {
                 arc.round = None;
-                arc.paused_until = now.plus_micros(PAUSE_MICROS.0);
+                arc.paused_until = now.plus_micros(BACKOFF_MICROS.0);
                 self.statistics.failures += 1;
             }
             Reply::Refused => {
                 arc.round = None;
                 arc.fresh_as_of = None;
-                arc.paused_until = now.plus_micros(PAUSE_MICROS.1);
+                arc.paused_until = now.plus_micros(BACKOFF_MICROS.1);
                 self.arcs.values_mut().for_each(|other| other.fresh_as_of = None);
                 self.statistics.failures += 1;
             }

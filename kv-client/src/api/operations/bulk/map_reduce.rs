@@ -28,7 +28,7 @@ const PARALLELISM_DEFAULT: usize = 8;
 /// The call fails when a partition has failed so often without an entry in between.
 const ATTEMPTS_MAX: u32 = 3;
 /// The pause before another attempt. The failed one has retried until its deadline already.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A parallel fold of a range; made by [`Client::map_reduce`](crate::Client::map_reduce).
 #[must_use = "nothing is read until it is awaited"]
@@ -106,7 +106,7 @@ impl<T: Send + 'static> MapReduce<T> {
                     tokio::task::coop::consume_budget().await;
                 }
                 Err(error) if error.is_transient() && attempt < ATTEMPTS_MAX => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                     entries = scan.clone().after(&last).stream();
                     attempt += 1;
                 }

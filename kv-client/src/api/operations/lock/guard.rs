@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The longest pause after a renewal that failed.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// A lock that is held; made by [`Client::lock`](crate::Client::lock). Dropping it releases the lock in the background.
 /// A process that ends right afterwards should call [`LockGuard::release`] or [`Client::close`](crate::Client::close), or
@@ -144,7 +144,7 @@ async fn keep(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
             Err(error) if error.kind() == ErrorKind::Conflict => break,
             Err(error) => {
                 tracing::warn!(lock = shown(&claim.name), %error, "a lock could not be renewed");
-                sleep((claim.ttl / 20).min(PAUSE_MAX)).await;
+                sleep((claim.ttl / 20).min(BACKOFF_MAX)).await;
             }
         }
     }

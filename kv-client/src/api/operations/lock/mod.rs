@@ -42,7 +42,7 @@ use crate::{
 pub const LOCK_TTL_DEFAULT: Duration = Duration::from_secs(15);
 
 /// The longest pause of a contender after a failure.
-const PAUSE_MILLIS_MAX: u64 = 400;
+const BACKOFF_MILLIS_MAX: u64 = 400;
 
 /// A number that no other contender has; `None` if the system gives no random numbers.
 ///
@@ -169,7 +169,7 @@ impl Lock {
             let waited = tokio::select! {
                 biased;
                 () = &mut stop => None,
-                waited = timeout(left(), lock.until_worth_trying(&error, &mut watching)) => waited.ok(),
+                waited = timeout(left(), lock.wait_before_retry(&error, &mut watching)) => waited.ok(),
             };
             waited.ok_or(error)??;
         }
@@ -234,7 +234,7 @@ impl Lock {
     }
 
     /// Waits until the lock may be free after this failure.
-    async fn until_worth_trying(&self, failure: &Error, watching: &mut Option<Watching>) -> Result<()> {
+    async fn wait_before_retry(&self, failure: &Error, watching: &mut Option<Watching>) -> Result<()> {
         let waited = match (failure.current(), watching.as_mut()) {
             (Some(held), Some(watching)) => until_gone(watching, held).await,
             // The lock may be released before the watch has started, so another attempt follows at once.
@@ -251,7 +251,7 @@ impl Lock {
             }
             Err(error) => {
                 tracing::warn!(lock = shown(&self.name), %error, "a contender will try again");
-                sleep(Duration::from_millis(fastrand::u64(PAUSE_MILLIS_MAX / 4..=PAUSE_MILLIS_MAX))).await;
+                sleep(Duration::from_millis(fastrand::u64(BACKOFF_MILLIS_MAX / 4..=BACKOFF_MILLIS_MAX))).await;
                 Ok(())
             }
         }

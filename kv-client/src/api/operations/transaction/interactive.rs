@@ -30,7 +30,7 @@ use crate::{
         operations::{
             get::Get,
             lock::guard::LockGuard,
-            rounds::{Rounds, pause},
+            retry_budget::{RetryBudget, conflict_backoff},
         },
     },
     model::{
@@ -71,8 +71,8 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
 
     async fn run(self) -> Result<T, E> {
         let Self { backend, mut body, deadline } = self;
-        let mut rounds = Rounds::within(deadline.unwrap_or(backend.deadline()));
-        let deadline = rounds.deadline;
+        let mut budget = RetryBudget::within(deadline.unwrap_or(backend.deadline()));
+        let deadline = budget.deadline;
         let mut conflicts = 0;
 
         loop {
@@ -81,11 +81,11 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
 
-            if !commit.is_read_only() && !rounds.has_time_to_write() {
+            if !commit.is_read_only() && !budget.has_time_to_write() {
                 let message = "too little time was left to commit the transaction; set a longer deadline";
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
-            match commit.run(&backend, &mut rounds).await {
+            match commit.run(&backend, &mut budget).await {
                 Ok(_) => return result,
                 Err(error) if is_race(&error, &commit) => {}
                 // The closure's own error is not given out either: its reads may have been of different moments.
@@ -94,15 +94,15 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
 
             // Even the first retry waits: a round is long, so the writers that lost it would collide again.
             conflicts += 1;
-            let pause = pause(conflicts);
-            if !rounds.has_time_after(pause) {
+            let backoff = conflict_backoff(conflicts);
+            if !budget.has_time_after(backoff) {
                 let message =
                     format!("other writers changed the transaction's keys {conflicts} times before the deadline");
                 return Err(Error::not_applied(ErrorKind::Timeout, message).into());
             }
 
             drop(result);
-            tokio::time::sleep(pause).await;
+            tokio::time::sleep(backoff).await;
         }
     }
 }

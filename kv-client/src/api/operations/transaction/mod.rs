@@ -18,7 +18,7 @@ use kv_core::{
 use tokio::time::Instant;
 
 use self::topic_step::{Published, TopicStep, published};
-use super::{Call, lock::guard::LockGuard, rounds::Rounds};
+use super::{Call, lock::guard::LockGuard, retry_budget::RetryBudget};
 use crate::{
     api::backend::Backend,
     model::{
@@ -169,7 +169,7 @@ impl Transaction {
         Error::not_applied(ErrorKind::Conflict, message).with_current(Some(current)).with_key(key.as_bytes())
     }
 
-    async fn run(&self, backend: &Backend, rounds: &mut Rounds) -> Result<Committed> {
+    async fn run(&self, backend: &Backend, budget: &mut RetryBudget) -> Result<Committed> {
         if let Some(error) = &self.invalid {
             return Err(error.clone());
         }
@@ -178,8 +178,8 @@ impl Transaction {
         let mut aborts = 0;
         loop {
             let began = Instant::now();
-            let sent = self.send(backend, rounds.deadline).await;
-            rounds.wrote(began);
+            let sent = self.send(backend, budget.deadline).await;
+            budget.wrote(began);
 
             match sent {
                 // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
@@ -187,15 +187,15 @@ impl Transaction {
                 Ok(Some(committed)) => return Ok(committed),
                 Ok(None) => {
                     aborts += 1;
-                    let pause = pause_after_abort(began.elapsed(), aborts);
-                    if !rounds.has_time_after(pause) {
+                    let backoff = abort_backoff(began.elapsed(), aborts);
+                    if !budget.has_time_after(backoff) {
                         let message = format!(
                             "the transaction was aborted {aborts} times before the deadline: other transactions held its \
                              keys, or one of its shards did not answer"
                         );
                         return Err(Error::not_applied(ErrorKind::Timeout, message));
                     }
-                    tokio::time::sleep(pause).await;
+                    tokio::time::sleep(backoff).await;
                 }
                 Err(error) if is_read_only => return Err(error.with_outcome(Outcome::NotApplied)),
                 Err(error) => return Err(error),
@@ -236,12 +236,12 @@ impl Transaction {
 }
 
 /// Longest pause after an abort.
-const ABORT_PAUSE_MAX: Duration = Duration::from_millis(250);
+const ABORT_BACKOFF_MAX: Duration = Duration::from_millis(250);
 
 /// A random pause, because transactions that have aborted each other would meet again. An aborted try takes two syncs. The
 /// pause is up to one sync at first, and doubles up to sixteen.
-fn pause_after_abort(try_took: Duration, aborts: u32) -> Duration {
-    (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_PAUSE_MAX).mul_f64(fastrand::f64())
+fn abort_backoff(try_took: Duration, aborts: u32) -> Duration {
+    (try_took / 2 * (1 << (aborts - 1).min(4))).min(ABORT_BACKOFF_MAX).mul_f64(fastrand::f64())
 }
 
 fn mutation(key: &[u8], put: Option<(Bytes, Result<Lifetime>)>) -> Result<Mutation> {
@@ -291,8 +291,8 @@ impl IntoFuture for Transact {
 
     fn into_future(self) -> Self::IntoFuture {
         Box::pin(async move {
-            let mut rounds = Rounds::within(self.deadline.unwrap_or(self.backend.deadline()));
-            self.transaction.run(&self.backend, &mut rounds).await
+            let mut budget = RetryBudget::within(self.deadline.unwrap_or(self.backend.deadline()));
+            self.transaction.run(&self.backend, &mut budget).await
         })
     }
 }

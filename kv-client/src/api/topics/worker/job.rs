@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{JobError, Signal, Trouble};
 use crate::{
-    api::topics::{Delivery, Nack, Verdict, group::Ending, turns::PAUSE},
+    api::topics::{Delivery, Nack, Verdict, group::Ending, turns::RETRY_DELAY},
     model::error::{Error, ErrorKind, Outcome, Result},
 };
 
@@ -51,7 +51,7 @@ pub(super) struct Rules {
     pub(super) visibility: Duration,
     pub(super) hold: Duration,
     pub(super) grace: Duration,
-    pub(super) outlasts_outages: bool,
+    pub(super) retries_outages: bool,
     /// The worker claims nothing more.
     pub(super) stop: Signal,
     /// The drain is over.
@@ -206,11 +206,11 @@ async fn settle(delivery: &Delivery, ending: &Ending, end: End, rules: &Rules) -
 
         may_be_settled |= error.outcome() == Outcome::Unknown;
         (rules.report)(Trouble::Outage(&error));
-        if has_come(&rules.cancel) || (!rules.outlasts_outages && began.elapsed() > rules.visibility) {
+        if has_come(&rules.cancel) || (!rules.retries_outages && began.elapsed() > rules.visibility) {
             (rules.report)(Trouble::Unsettled(delivery));
             return Ok(End::Lost);
         }
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 

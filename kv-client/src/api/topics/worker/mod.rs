@@ -30,7 +30,7 @@ use super::{
     BATCH_MAX, Consume, Delivery,
     claims::{Batch, Claims},
     invalid,
-    turns::{PAUSE, ended},
+    turns::{RETRY_DELAY, ended},
 };
 use crate::{
     api::operations::Call,
@@ -204,7 +204,7 @@ impl Work {
             visibility: self.consume.visibility,
             hold: self.hold,
             grace: self.grace,
-            outlasts_outages: self.idle.is_none(),
+            retries_outages: self.idle.is_none(),
             stop,
             cancel,
             report: self.report,
@@ -289,7 +289,7 @@ impl Worker {
                     let count = free.min(BATCH_MAX).min(self.left.try_into().unwrap_or(usize::MAX));
                     match number {
                         Ok(number) => self.claim(&mut claims, number, count).await?,
-                        Err(error) => self.outlast(error).await?,
+                        Err(error) => self.back_off_or_fail(error).await?,
                     }
                 }
                 () = sleep_until(idle_end.unwrap_or(idle_since)), if idle_end.is_some() => {}
@@ -308,7 +308,7 @@ impl Worker {
             };
             match joined {
                 Ok(claims) => return Ok(Some(claims)),
-                Err(error) => self.outlast(error).await?,
+                Err(error) => self.back_off_or_fail(error).await?,
             }
         }
     }
@@ -318,7 +318,7 @@ impl Worker {
         self.held.retain(|delivery| delivery.strong_count() > 0);
         if self.held.iter().filter_map(Weak::upgrade).any(|delivery| delivery.is_running_out()) {
             claims.turns.again(number);
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             return Ok(());
         }
 
@@ -330,7 +330,7 @@ impl Worker {
 
         let mut batch = match claimed {
             Ok(batch) => batch,
-            Err(error) => return self.outlast(error).await,
+            Err(error) => return self.back_off_or_fail(error).await,
         };
         for delivery in batch.take_all() {
             self.left = self.left.saturating_sub(1);
@@ -342,12 +342,12 @@ impl Worker {
     }
 
     /// Pauses after an error that may pass, and returns any other.
-    async fn outlast(&mut self, error: Error) -> Result<()> {
-        if !(error.may_pass() && self.rules.outlasts_outages) {
+    async fn back_off_or_fail(&mut self, error: Error) -> Result<()> {
+        if !(error.may_pass() && self.rules.retries_outages) {
             return Err(error);
         }
         (self.rules.report)(Trouble::Outage(&error));
-        sleep(PAUSE).await;
+        sleep(RETRY_DELAY).await;
         Ok(())
     }
 

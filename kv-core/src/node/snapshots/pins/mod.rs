@@ -34,7 +34,7 @@ use crate::{
 /// Most cuts of which a node keeps pins. A further one is refused.
 const CUTS_MAX: usize = 64;
 /// Pins end when their node and their coordinator have not heard each other for so many microseconds.
-pub(super) const SILENT_MICROS_MAX: u64 = 30_000_000;
+pub(super) const CONTACT_TIMEOUT_MICROS: u64 = 30_000_000;
 /// A node remembers the reasons of so many ends.
 pub(super) const ENDED_MAX: usize = 4_096;
 /// The speed at which the copies of a pin are assumed to be made. The core has no clock to measure it.
@@ -191,7 +191,7 @@ impl Pins {
         self.recount_soon();
 
         let loss_of = |cut: &PinnedCut| {
-            let is_silent = scope.time().micros_since(cut.renewed) >= SILENT_MICROS_MAX;
+            let is_silent = scope.time().micros_since(cut.renewed) >= CONTACT_TIMEOUT_MICROS;
             let lost = cut.shards.values().find_map(|pinned| pinned.live_state(scope.replicas).err());
             point!(PinLostItsReplica if lost.is_some());
             lost.or(is_silent.then_some(Loss::Silence))

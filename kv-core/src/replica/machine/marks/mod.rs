@@ -54,11 +54,11 @@ use crate::{
 const RESEND_TICKS: u64 = 20;
 /// Ticks for which the leader waits with the next mark for replicas that answer heartbeats but have not reported on the
 /// last mark.
-const PATIENCE_TICKS: u64 = 100;
+const REPORT_TIMEOUT_TICKS: u64 = 100;
 /// Ticks after which a mark that was proposed and did not come is given up.
-const LOST_TICKS: u64 = 40;
+const MARK_TIMEOUT_TICKS: u64 = 40;
 /// Least ticks between two marks.
-const PAUSE_TICKS: u64 = 2;
+const MARK_INTERVAL_TICKS_MIN: u64 = 2;
 
 /// Ticks until the first further mark in a dispute; each next one takes twice as long, up to this many times. A further
 /// mark would say nothing new unless a voter that answers has not reported yet.
@@ -402,7 +402,7 @@ impl Marks {
         // A proposed mark can be lost, for example with the leadership. Without a timeout it would block all further
         // marks.
         let outstanding_ticks = self.outstanding_ticks.map(|ticks| ticks + 1);
-        self.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < LOST_TICKS);
+        self.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < MARK_TIMEOUT_TICKS);
 
         // Reports can be lost, so they are repeated until the newest checkpoint is confirmed.
         if self.since_told_ticks >= RESEND_TICKS && self.is_newest_open(consensus) {
@@ -449,7 +449,7 @@ impl Marks {
             let may_propose = !consensus.is_transferring_leadership()
                 && !self.is_paused
                 && self.outstanding_ticks.is_none()
-                && self.since_mark_ticks >= PAUSE_TICKS
+                && self.since_mark_ticks >= MARK_INTERVAL_TICKS_MIN
                 && (is_full || self.is_last_mark_settled(consensus));
             if may_propose {
                 self.outstanding_ticks = Some(0);
@@ -478,7 +478,7 @@ impl Marks {
                 && consensus.has_heard(voter)
                 && !self.reports.others.get(&voter).is_some_and(|report| report.has_answered(newest))
         };
-        self.since_mark_ticks >= PATIENCE_TICKS || !consensus.configuration().all_voters().any(is_awaited)
+        self.since_mark_ticks >= REPORT_TIMEOUT_TICKS || !consensus.configuration().all_voters().any(is_awaited)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Keys on which readers hold up writers, and which writers get for themselves for a while.
 //!
 //! A transaction over shards locks the keys that it only reads. So a user who may only read could keep writers from
-//! committing. Once readers have held up the writers of a key for [`PATIENCE_MICROS`], the leader refuses them the key
+//! committing. Once readers have held up the writers of a key for [`WRITER_WAIT_MICROS_MAX`], the leader refuses them the key
 //! for [`RESERVED_MICROS`]. Then it is open again, so readers get their turn however busy the writers are.
 //!
 //! Invariant: this only refuses steps before they are proposed. It decides no safety, and a new leader begins anew.
@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use crate::model::types::{Key, Time};
 
 /// Writers get a key once they have been held up for so long. A single collision costs readers nothing.
-const PATIENCE_MICROS: u64 = 50_000;
+const WRITER_WAIT_MICROS_MAX: u64 = 50_000;
 /// Collisions that are further apart do not add up. A lone writer pauses for up to 250 ms, and its next attempt may
 /// collide in another shard.
 const FORGET_MICROS: u64 = 500_000;
@@ -36,7 +36,7 @@ impl Contested {
     /// A reader has held up a writer of this key.
     pub(super) fn held_up(&mut self, key: &Key, steady: Time) {
         match self.0.get_mut(key).filter(|contest| contest.until > steady) {
-            Some(contest) if !contest.is_reserved && steady.micros_since(contest.since) >= PATIENCE_MICROS => {
+            Some(contest) if !contest.is_reserved && steady.micros_since(contest.since) >= WRITER_WAIT_MICROS_MAX => {
                 contest.is_reserved = true;
                 contest.until = steady.plus_micros(RESERVED_MICROS);
             }

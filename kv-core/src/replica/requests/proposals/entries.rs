@@ -7,7 +7,7 @@ use super::{OwnGeneration, Proposals, Proposed, Queued, Share, Waiting, entry_si
 use crate::{
     model::{
         command::{Command, encode_commands, encoded_bytes_about},
-        error::{Error, ErrorKind, RETRY_AT_ONCE_MS},
+        error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         level::Level,
         types::{Generation, LogIndex, Token},
     },
@@ -109,8 +109,10 @@ impl Proposals {
     fn refuse_group(&mut self, group: Vec<Queued>, cx: &mut Context<'_>) {
         point!(ProposedTooMuch);
         for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
-            let error =
-                Error::overloaded("the shard has too much that is proposed but not yet committed", RETRY_AT_ONCE_MS);
+            let error = Error::overloaded(
+                "the shard has too much that is proposed but not yet committed",
+                RETRY_IMMEDIATELY_MS,
+            );
             cx.reply(request, Err(error));
         }
 

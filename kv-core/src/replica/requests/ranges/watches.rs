@@ -35,7 +35,7 @@ use crate::{
 /// A follower with watches probes when its state was last proven so many microseconds ago.
 const PROBE_MICROS: u64 = 500_000;
 /// It ends their waits when it has had no proof for so long.
-const CUT_OFF_MICROS: u64 = 2_000_000;
+const ISOLATION_TIMEOUT_MICROS: u64 = 2_000_000;
 /// A replica counts as watched for so many ticks after the last request, or the last probe of a watched follower.
 const WATCHED_TICKS: u64 = 40;
 /// After any other probe, the leader tells commits at once for so many ticks.
@@ -234,13 +234,14 @@ impl Watches {
 
         // An empty answer says that nothing has changed. Only a replica that knows its state to be recent may say that.
         let is_recent = (consensus.leads() && consensus.has_caught_up())
-            || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < CUT_OFF_MICROS);
+            || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < ISOLATION_TIMEOUT_MICROS);
 
         if let Some(state) = machine.state().filter(|_| is_recent) {
             self.renew_places(queue, &machine.history, state.revision());
         }
 
-        let unconfirmed_ticks_max = if is_recent { u64::MAX } else { CUT_OFF_MICROS / cx.settings.tick_micros };
+        let unconfirmed_ticks_max =
+            if is_recent { u64::MAX } else { ISOLATION_TIMEOUT_MICROS / cx.settings.tick_micros };
         let mut ended = self.quiet.tick();
         if !is_recent {
             ended.extend(self.quiet.take_aged(unconfirmed_ticks_max));

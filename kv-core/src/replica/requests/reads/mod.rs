@@ -191,7 +191,7 @@ impl Reads {
 
     /// Role or term changed: earlier rounds and indexes prove nothing any more.
     pub(super) fn start_again(&mut self) {
-        point!(ReadAskedAgain if !self.rounds.is_empty());
+        point!(ReadRetried if !self.rounds.is_empty());
         point!(ConfirmedReadRetried if !self.confirmed.is_empty());
         self.recognised.clear();
         self.lease.end();
@@ -268,7 +268,7 @@ impl Reads {
     pub(super) fn begin_round(&mut self, acknowledged: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         if self.must_resend {
             // The round or its answers may have been lost.
-            point!(RoundAskedAgain);
+            point!(RoundRetried);
             self.send_round(consensus, cx);
         }
         if self.has_none_waiting() {

@@ -70,7 +70,7 @@ impl FollowerReads {
 
         // A probe that has its index does not time out: it only waits until the state has applied that far.
         if probe.in_vain || (probe.index.is_none() && probe.ticks >= election_ticks) {
-            point!(ProbeAskedAgain if !probe.in_vain);
+            point!(ProbeRetried if !probe.in_vain);
             self.probe = None;
         }
     }

@@ -14,14 +14,14 @@
 //!   Otherwise it ends with an unknown outcome, because the new session could not prevent a second run.
 //! * Invariant: the caller's own choices say nothing about a node. A short deadline, or a long local queue for the
 //!   node, does not keep other operations from it. A node is considered down if a connection fails, or if it was asked and no
-//!   message at all has come from it for [`ANSWER_MICROS_MIN`].
+//!   message at all has come from it for [`RESPONSE_TIMEOUT_MICROS_MIN`].
 //! * A read that any replica may answer tries those in the client's zone first.
 //! * Hints from nodes are followed, but in one round each node is asked once, and at most [`SENDS_PER_ROUND_MAX`]
-//!   attempts are made. After each round the operation waits, between [`WAIT_MICROS_MIN`] and [`WAIT_MICROS_MAX`], and
+//!   attempts are made. After each round the operation waits, between [`BACKOFF_MICROS_MIN`] and [`BACKOFF_MICROS_MAX`], and
 //!   half of the wait is random. While the shard has no leader, it waits a quarter of the time since its first failure.
 //!   While a node refuses it for other reasons, such as overload, the wait doubles.
 //! * A frozen node keeps its connections. So the first attempt also ends when the node has sent nothing at all for
-//!   [`SILENCE_MICROS`] ([`Attempt::ends_at_silence`]). The operation then asks only other nodes for as long again, or
+//!   [`SILENCE_TIMEOUT_MICROS`] ([`Attempt::ends_at_silence`]). The operation then asks only other nodes for as long again, or
 //!   until that node answers. A node that answers other operations keeps its full time, so overload causes no further
 //!   retries.
 
@@ -36,26 +36,26 @@ use crate::{
 /// Most attempts of one operation before it waits.
 pub const SENDS_PER_ROUND_MAX: u32 = 8;
 /// Wait after the first round, in microseconds, before jitter.
-pub const WAIT_MICROS_MIN: u64 = 5_000;
+pub const BACKOFF_MICROS_MIN: u64 = 5_000;
 /// Longest wait after a round, in microseconds, unless a node asks for more.
-pub const WAIT_MICROS_MAX: u64 = 200_000;
+pub const BACKOFF_MICROS_MAX: u64 = 200_000;
 /// Shortest wait of an operation that is held back because a node is overloaded, in microseconds.
-const HELD_BACK_MICROS: u64 = 50_000;
+const THROTTLED_BACKOFF_MICROS: u64 = 50_000;
 /// The wait that the error of such an operation asks for. The attempt has done the waiting itself.
 const NO_WAIT_MS: u64 = 0;
 
 /// Time to wait for the answer to the first attempt, in microseconds, if the operation may be sent again. It doubles
 /// with each unanswered attempt.
-pub const ANSWER_MICROS_MIN: u64 = 1_000_000;
+pub const RESPONSE_TIMEOUT_MICROS_MIN: u64 = 1_000_000;
 
 /// A node that has sent nothing for so many microseconds may be frozen. By default its followers then elect another
 /// leader.
-pub const SILENCE_MICROS: u64 = 500_000;
+pub const SILENCE_TIMEOUT_MICROS: u64 = 500_000;
 
 /// The wait of an operation that has looked for a leader for so long. It finds the new leader at most a quarter later
 /// than it could have.
-pub(super) fn leaderless_wait_micros(searched_micros: u64) -> u64 {
-    (searched_micros / 4).clamp(WAIT_MICROS_MIN, WAIT_MICROS_MAX)
+pub(super) fn leaderless_backoff_micros(searched_micros: u64) -> u64 {
+    (searched_micros / 4).clamp(BACKOFF_MICROS_MIN, BACKOFF_MICROS_MAX)
 }
 
 /// The kind of an operation, which decides whether it may be sent again.
@@ -147,7 +147,7 @@ struct Sent {
 
 /// The reaction to a failure.
 enum Reaction {
-    Again,
+    Retry,
     Renew,
     Wait { micros_min: u64 },
     GiveUp(Error),
@@ -183,7 +183,7 @@ impl Attempt {
 
         let asked = self.sent.map(|sent| sent.node);
         let reaction = match (last, self.sent.take()) {
-            (_, None) => Reaction::Again,
+            (_, None) => Reaction::Retry,
             (Last::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
             (Last::HeldHere(error), Some(_)) => {
                 self.problem = Some(error.clone());
@@ -204,11 +204,11 @@ impl Attempt {
                 self.tried.clear();
                 Decision::Renew
             }
-            Reaction::Again => self.send(router, now, random),
+            Reaction::Retry => self.send(router, now, random),
         }
     }
 
-    /// Whether the caller should end this attempt once the node has sent nothing for [`SILENCE_MICROS`], counted from
+    /// Whether the caller should end this attempt once the node has sent nothing for [`SILENCE_TIMEOUT_MICROS`], counted from
     /// the sending at the earliest. It then reports [`Last::NoAnswer`] or [`Last::NotSent`].
     #[must_use]
     pub fn ends_at_silence(&self) -> bool {
@@ -263,7 +263,7 @@ impl Attempt {
 
         self.note(error.outcome());
         self.problem = Some(error.clone());
-        let may_retry = self.may_send_again();
+        let may_retry = self.may_resend();
 
         // The router takes the hints even if this operation ends here, because later operations need them too.
         let moved = error.row().is_some_and(|row| router.take_row(row));
@@ -278,22 +278,22 @@ impl Attempt {
         match Remedy::of(error.kind()) {
             // The deadline was the caller's choice. The node may well answer others in time.
             Remedy::AnotherNode
-                if error.kind() == ErrorKind::Timeout && now.micros_since(sent.at) < ANSWER_MICROS_MIN =>
+                if error.kind() == ErrorKind::Timeout && now.micros_since(sent.at) < RESPONSE_TIMEOUT_MICROS_MIN =>
             {
                 self.tried.push(sent.node);
-                Reaction::Again
+                Reaction::Retry
             }
             Remedy::AnotherNode => {
                 self.skip_node(router, sent);
-                Reaction::Again
+                Reaction::Retry
             }
             // The refusal has brought a newer row, so the next attempt need not wait for a map.
-            Remedy::FreshMap if moved => Reaction::Again,
+            Remedy::FreshMap if moved => Reaction::Retry,
             Remedy::FreshMap => {
                 router.map_wanted = true;
                 Reaction::Wait { micros_min: 0 }
             }
-            Remedy::Time => {
+            Remedy::Backoff => {
                 // A leader with a full disk gives up its leadership.
                 if error.kind() == ErrorKind::DiskFull {
                     router.forget_leader(sent.shard, sent.node);
@@ -330,11 +330,11 @@ impl Attempt {
             true
         } else {
             self.unanswered = self.unanswered.saturating_add(1);
-            if now.micros_since(sent.at) >= SILENCE_MICROS {
+            if now.micros_since(sent.at) >= SILENCE_TIMEOUT_MICROS {
                 self.silent = Some((node, now));
-                self.search_anew_after_first_silence(now);
+                self.reset_tried_after_first_timeout(now);
             }
-            router.node_was_silent(node, sent.at, now, random)
+            router.record_timeout(node, sent.at, now, random)
         };
 
         if is_down {
@@ -342,7 +342,7 @@ impl Attempt {
 
             // An operation that has no time left, or whose caller has given up, can't look for the new leader. The next
             // one may come after the node's pause, and must not begin with that node again.
-            let was_cut_short = now >= self.deadline || now.micros_since(sent.at) < SILENCE_MICROS;
+            let was_cut_short = now >= self.deadline || now.micros_since(sent.at) < SILENCE_TIMEOUT_MICROS;
             if was_cut_short && matches!(failure, Last::NoAnswer | Last::NotSent) {
                 router.guess_leader_after(sent.shard, node);
             }
@@ -353,18 +353,18 @@ impl Attempt {
             self.tried.push(node);
         }
 
-        point!(UncertainWriteSentAgain if self.unknown && self.may_send_again());
-        if !self.may_send_again() {
+        point!(UncertainWriteResent if self.unknown && self.may_resend());
+        if !self.may_resend() {
             point!(UncertainWriteGivenUp);
             return Reaction::GiveUp(self.with_operations_outcome(problem));
         }
         self.problem = Some(problem);
-        Reaction::Again
+        Reaction::Retry
     }
 
     /// The others may have elected a leader meanwhile, so their earlier answers are out of date. This happens only
     /// once, or two silent nodes could keep the operation from a third.
-    fn search_anew_after_first_silence(&mut self, now: Time) {
+    fn reset_tried_after_first_timeout(&mut self, now: Time) {
         if self.unanswered == 1 {
             self.tried.clear();
             self.first_failure = Some(now);
@@ -378,7 +378,7 @@ impl Attempt {
             && self.kind != OperationKind::ReadAnywhere
             && self.sends_in_round == 0
             && let Some(target) = router.first_choice(position)
-            && router.pause_micros(target.node, now) == 0
+            && router.backoff_micros(target.node, now) == 0
             && !self.skips(target.node, router, now)
         {
             return self.send_to(target, router, now, random);
@@ -401,7 +401,7 @@ impl Attempt {
         let replicas = row.replicas.iter().map(|place| place.node).cycle().skip(start).take(count);
         let is_untried = |node: &NodeId| !self.tried.contains(node) && !self.skips(*node, router, now);
         let untried = leader.into_iter().chain(replicas).filter(is_untried);
-        let pauses = untried.map(|node| (router.pause_micros(node, now), node));
+        let pauses = untried.map(|node| (router.backoff_micros(node, now), node));
         let mut ready = pauses.clone().filter(|(pause, _)| *pause == 0).map(|(_, node)| node);
         let chosen = match self.kind {
             OperationKind::ReadAnywhere => router.nearest(ready, now, random / count as u64),
@@ -413,7 +413,7 @@ impl Attempt {
             let due = pauses.map(|(pause, _)| pause).min().unwrap_or(0);
             let micros_min = if self.tried.is_empty() { due } else { 0 };
             let searched_micros = now.micros_since(*self.first_failure.get_or_insert(now));
-            return self.wait(leaderless_wait_micros(searched_micros), micros_min, now, random);
+            return self.wait(leaderless_backoff_micros(searched_micros), micros_min, now, random);
         };
 
         self.send_to(Target { shard, epoch, node }, router, now, random)
@@ -422,7 +422,7 @@ impl Attempt {
     /// Whether a node has just left this operation unanswered, and has sent nothing since.
     fn skips(&self, node: NodeId, router: &Router, now: Time) -> bool {
         self.silent.is_some_and(|(silent, since)| {
-            silent == node && now.micros_since(since) < SILENCE_MICROS && !router.answered_since(node, since)
+            silent == node && now.micros_since(since) < SILENCE_TIMEOUT_MICROS && !router.answered_since(node, since)
         })
     }
 
@@ -436,7 +436,7 @@ impl Attempt {
         if router.holds_back(node, now, random) {
             let what = format!("node {node} is overloaded, and is asked less for a while");
             self.problem = Some(Error::overloaded(what, NO_WAIT_MS));
-            return self.back_off(HELD_BACK_MICROS, now, random);
+            return self.back_off(THROTTLED_BACKOFF_MICROS, now, random);
         }
 
         debug_assert!(now < self.deadline, "an operation is sent only before its deadline");
@@ -449,14 +449,14 @@ impl Attempt {
         let remaining = self.deadline.micros_since(now);
         let answer_micros_max = match self.kind {
             OperationKind::Write => remaining,
-            _ => remaining.min(ANSWER_MICROS_MIN << self.unanswered.min(10)),
+            _ => remaining.min(RESPONSE_TIMEOUT_MICROS_MIN << self.unanswered.min(10)),
         };
         Decision::Send { node, shard, epoch, answer_micros_max }
     }
 
     /// Ends the round, and waits twice as long as the last time.
     fn back_off(&mut self, micros_min: u64, now: Time, random: u64) -> Decision {
-        let micros = (WAIT_MICROS_MIN << self.doublings.min(10)).min(WAIT_MICROS_MAX);
+        let micros = (BACKOFF_MICROS_MIN << self.doublings.min(10)).min(BACKOFF_MICROS_MAX);
         self.doublings = self.doublings.saturating_add(1);
         self.wait(micros, micros_min, now, random)
     }
@@ -485,7 +485,7 @@ impl Attempt {
         self.unknown |= is_write && outcome == Outcome::Unknown;
     }
 
-    fn may_send_again(&self) -> bool {
+    fn may_resend(&self) -> bool {
         !(self.unknown && self.kind == OperationKind::Write)
     }
 

@@ -5,8 +5,8 @@
 //!   write in a session. Any other write runs at most once, because a second run could not be recognized.
 //! * The outcome covers all attempts, as for an [`Attempt`](super::Attempt). An async write of which an earlier attempt
 //!   may have been accepted is sent again as sync.
-//! * A node or its network may hang. So an attempt ends after [`ANSWER_MICROS_MIN`], and the first one also when the node
-//!   has sent nothing at all for [`SILENCE_MICROS`]. The others are asked then, and for [`SILENCE_MICROS`] hints that
+//! * A node or its network may hang. So an attempt ends after [`RESPONSE_TIMEOUT_MICROS_MIN`], and the first one also when the node
+//!   has sent nothing at all for [`SILENCE_TIMEOUT_MICROS`]. The others are asked then, and for [`SILENCE_TIMEOUT_MICROS`] hints that
 //!   the silent node leads are ignored. A write without a session can only wait for the silent node.
 //! * The pause between two attempts is a quarter of the time since the first failure, as for an `Attempt`.
 //! * A call that is meant for one node only is never sent to another.
@@ -21,19 +21,21 @@ use crate::{
         shard_map::ShardRow,
         types::{NodeId, Time},
     },
-    routing::router::{ANSWER_MICROS_MIN, OperationKind, Remedy, SILENCE_MICROS, attempt::leaderless_wait_micros},
+    routing::router::{
+        OperationKind, RESPONSE_TIMEOUT_MICROS_MIN, Remedy, SILENCE_TIMEOUT_MICROS, attempt::leaderless_backoff_micros,
+    },
 };
 
 /// Number of attempts that follow a leader hint without a pause.
-const HINTS_AT_ONCE: u32 = 2;
+const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 
 /// The next step after a failed attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Retry {
     /// Ask the next node at once.
-    AtOnce,
+    Immediately,
     /// Ask the next node after this number of microseconds.
-    AfterPause(u64),
+    AfterBackoff(u64),
     /// Return the error to the caller.
     No,
 }
@@ -91,12 +93,12 @@ impl Relay {
         let left = self.deadline.micros_since(now);
         let answer_micros_max = match self.kind {
             OperationKind::Write => left,
-            _ => left.min(ANSWER_MICROS_MIN << self.unanswered.min(10)),
+            _ => left.min(RESPONSE_TIMEOUT_MICROS_MIN << self.unanswered.min(10)),
         };
         (self.node(row, now), answer_micros_max)
     }
 
-    /// Whether the attempt should end once its node has sent nothing for [`SILENCE_MICROS`], with a `Timeout`.
+    /// Whether the attempt should end once its node has sent nothing for [`SILENCE_TIMEOUT_MICROS`], with a `Timeout`.
     #[must_use]
     pub fn ends_at_silence(&self) -> bool {
         self.kind != OperationKind::Write && self.unanswered == 0
@@ -125,16 +127,17 @@ impl Relay {
         // A node that has taken long counts as silent whatever its error, so that the next attempts try the others
         // first.
         let waited = now.micros_since(self.asked_at);
-        let is_silent = node != self.own && (error.kind() == ErrorKind::Timeout || waited >= ANSWER_MICROS_MIN);
+        let is_silent =
+            node != self.own && (error.kind() == ErrorKind::Timeout || waited >= RESPONSE_TIMEOUT_MICROS_MIN);
         if is_silent {
             self.unanswered = self.unanswered.saturating_add(1);
-            self.silent = Some((node, now.plus_micros(SILENCE_MICROS)));
+            self.silent = Some((node, now.plus_micros(SILENCE_TIMEOUT_MICROS)));
         }
         // The others may have elected a leader during that silence, so the search for it begins only now.
         if is_silent && self.unanswered == 1 {
             self.first_failure = Some(now);
         }
-        let pause = leaderless_wait_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
+        let pause = leaderless_backoff_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
 
         // The call could not be sent, because too many others wait for the silent node. That is not an overload.
         let is_stuck = is_silent && error.kind() == ErrorKind::Overloaded;
@@ -150,7 +153,11 @@ impl Relay {
         self.tries = self.tries.saturating_add(1);
         self.asked_own |= node == self.own;
         self.hint = error.leader().filter(|leader| *leader != node && !self.is_skipped(*leader, now));
-        if self.hint.is_some() && self.tries <= HINTS_AT_ONCE { Retry::AtOnce } else { Retry::AfterPause(pause) }
+        if self.hint.is_some() && self.tries <= IMMEDIATE_REDIRECTS_MAX {
+            Retry::Immediately
+        } else {
+            Retry::AfterBackoff(pause)
+        }
     }
 
     /// Whether a write must now be sent as sync, even if its caller asked for async. A token would say nothing about

@@ -4,7 +4,7 @@ use crate::{
         shard_map::ReplicaPlace,
         types::{Epoch, ReplicaId, ShardId},
     },
-    routing::router::{WAIT_MICROS_MAX, WAIT_MICROS_MIN},
+    routing::router::{BACKOFF_MICROS_MAX, BACKOFF_MICROS_MIN},
 };
 
 const DEADLINE: Time = Time(5_000_000);
@@ -36,13 +36,13 @@ fn silence() -> Error {
     Error::unknown(ErrorKind::Timeout, "it did not answer in time")
 }
 
-const PAUSE: Retry = Retry::AfterPause(WAIT_MICROS_MIN);
+const PAUSE: Retry = Retry::AfterBackoff(BACKOFF_MICROS_MIN);
 
 #[test]
 fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
     let mut relay = relay(3, OperationKind::Write);
     assert_eq!(asks(&mut relay, 1), 3);
-    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Retry::AtOnce);
+    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(1)), Retry::Immediately);
     assert_eq!(asks(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
     let mut asked = Vec::new();
@@ -62,7 +62,7 @@ fn the_known_leader_is_asked_first_then_the_own_replica() {
     assert_eq!(asks(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
     assert_eq!(asks(&mut relay, 1), 3, "the own replica knows best which node leads now");
-    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(1)), Retry::AtOnce);
+    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(1)), Retry::Immediately);
     assert_eq!(asks(&mut relay, 1), 2);
 }
 
@@ -71,7 +71,7 @@ fn nodes_that_name_each_other_are_not_asked_in_a_tight_circle() {
     let mut relay = relay(2, OperationKind::Read);
     let further: Vec<_> =
         (0..5).map(|turn| relay.failed(NodeId(2 + turn % 2), &led_by(3 - turn % 2), Time(1))).collect();
-    assert_eq!(further[..2], [Retry::AtOnce; 2]);
+    assert_eq!(further[..2], [Retry::Immediately; 2]);
     assert_eq!(further[2..], [PAUSE; 3]);
     assert_eq!(relay.failed(NodeId(3), &led_by(3), Time(1)), PAUSE, "a node that names itself is no hint");
 }
@@ -93,7 +93,7 @@ fn a_write_that_may_have_run_is_asked_of_a_second_node_only_in_a_session() {
 #[test]
 fn it_ends_where_nothing_is_won_and_in_time() {
     let mut late = relay(2, OperationKind::Read);
-    let last = Time(DEADLINE.0 - WAIT_MICROS_MIN);
+    let last = Time(DEADLINE.0 - BACKOFF_MICROS_MIN);
     assert_eq!(late.failed(NodeId(2), &refused(ErrorKind::NotLeader), last), Retry::No);
     for kind in [
         ErrorKind::Overloaded,
@@ -114,20 +114,24 @@ fn it_ends_where_nothing_is_won_and_in_time() {
 fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
     for kind in [OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::SessionWrite] {
         let mut relay = relay(3, kind).toward(Some(NodeId(4)));
-        assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), ANSWER_MICROS_MIN));
+        assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), RESPONSE_TIMEOUT_MICROS_MIN));
         assert!(relay.ends_at_silence());
 
-        let mut now = SILENCE_MICROS;
+        let mut now = SILENCE_TIMEOUT_MICROS;
         assert_eq!(relay.failed(NodeId(4), &silence(), Time(now)), PAUSE);
         assert!(!relay.ends_at_silence());
-        assert_eq!(relay.next(&row(), Time(now)), (NodeId(3), 2 * ANSWER_MICROS_MIN), "it was patient enough once");
+        assert_eq!(
+            relay.next(&row(), Time(now)),
+            (NodeId(3), 2 * RESPONSE_TIMEOUT_MICROS_MIN),
+            "it was patient enough once"
+        );
 
         let mut asked = Vec::new();
-        while now < 2 * SILENCE_MICROS {
+        while now < 2 * SILENCE_TIMEOUT_MICROS {
             let node = asks(&mut relay, now);
             asked.push(node);
             let retry = relay.failed(NodeId(node), &led_by(4), Time(now));
-            let Retry::AfterPause(pause) = retry else { panic!("there is no new leader yet: {retry:?}") };
+            let Retry::AfterBackoff(pause) = retry else { panic!("there is no new leader yet: {retry:?}") };
             now += pause;
         }
         assert!(asked.contains(&2), "{asked:?}");
@@ -144,8 +148,8 @@ fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
 fn the_pause_is_a_quarter_of_the_time_since_the_first_failure() {
     let mut relay = relay(3, OperationKind::Read);
     let no_leader = refused(ErrorKind::NoQuorum);
-    for (now, pause) in [(700_000, WAIT_MICROS_MIN), (800_000, 25_000), (3_000_000, WAIT_MICROS_MAX)] {
-        assert_eq!(relay.failed(NodeId(3), &no_leader, Time(now)), Retry::AfterPause(pause), "at {now}");
+    for (now, pause) in [(700_000, BACKOFF_MICROS_MIN), (800_000, 25_000), (3_000_000, BACKOFF_MICROS_MAX)] {
+        assert_eq!(relay.failed(NodeId(3), &no_leader, Time(now)), Retry::AfterBackoff(pause), "at {now}");
     }
 }
 
@@ -153,16 +157,16 @@ fn the_pause_is_a_quarter_of_the_time_since_the_first_failure() {
 fn a_new_leader_is_asked_as_soon_as_it_is_named() {
     let mut relay = relay(3, OperationKind::Read).toward(Some(NodeId(4)));
     asks(&mut relay, 0);
-    relay.failed(NodeId(4), &silence(), Time(ANSWER_MICROS_MIN));
-    assert_eq!(asks(&mut relay, ANSWER_MICROS_MIN), 3);
-    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(ANSWER_MICROS_MIN)), Retry::AtOnce);
-    assert_eq!(asks(&mut relay, ANSWER_MICROS_MIN), 2);
+    relay.failed(NodeId(4), &silence(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
+    assert_eq!(asks(&mut relay, RESPONSE_TIMEOUT_MICROS_MIN), 3);
+    assert_eq!(relay.failed(NodeId(3), &led_by(2), Time(RESPONSE_TIMEOUT_MICROS_MIN)), Retry::Immediately);
+    assert_eq!(asks(&mut relay, RESPONSE_TIMEOUT_MICROS_MIN), 2);
 }
 
 #[test]
 fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not() {
     let unreachable = refused(ErrorKind::NoQuorum);
-    for (waited, is_silent) in [(ANSWER_MICROS_MIN, true), (1_000, false)] {
+    for (waited, is_silent) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (1_000, false)] {
         // Also for a write without a session, because it was not sent.
         let mut relay = relay(3, OperationKind::Write).toward(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), DEADLINE.0));
@@ -175,7 +179,7 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
 
 #[test]
 fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused_for_load_is_not() {
-    for (waited, goes_on) in [(ANSWER_MICROS_MIN, true), (500_000, false)] {
+    for (waited, goes_on) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (500_000, false)] {
         let mut relay = relay(3, OperationKind::Read).toward(Some(NodeId(4)));
         asks(&mut relay, 0);
         let further = relay.failed(NodeId(4), &Error::overloaded("too much waits for it", 20), Time(waited));
@@ -190,7 +194,7 @@ fn a_call_keeps_the_outcome_of_all_its_tries() {
         assert_eq!(relay.give_up(refused(ErrorKind::NotLeader)).outcome(), Outcome::NotApplied);
         assert!(!relay.must_be_sync());
         asks(&mut relay, 0);
-        relay.failed(NodeId(3), &silence(), Time(ANSWER_MICROS_MIN));
+        relay.failed(NodeId(3), &silence(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
         let is_write = matches!(operation, OperationKind::Write | OperationKind::SessionWrite);
         let expected = if is_write { Outcome::Unknown } else { Outcome::NotApplied };
         for kind in [ErrorKind::NotLeader, ErrorKind::SessionExpired, ErrorKind::Timeout] {
@@ -206,7 +210,7 @@ fn a_call_keeps_the_outcome_of_all_its_tries() {
 fn the_wait_for_a_frozen_leader_does_not_lengthen_the_next_pause() {
     let mut relay = relay(3, OperationKind::SessionWrite);
     assert_eq!(asks(&mut relay, 0), 3);
-    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(0)), Retry::AtOnce);
+    assert_eq!(relay.failed(NodeId(3), &led_by(4), Time(0)), Retry::Immediately);
     assert_eq!(asks(&mut relay, 0), 4);
-    assert_eq!(relay.failed(NodeId(4), &silence(), Time(SILENCE_MICROS)), PAUSE);
+    assert_eq!(relay.failed(NodeId(4), &silence(), Time(SILENCE_TIMEOUT_MICROS)), PAUSE);
 }

@@ -25,9 +25,9 @@ pub const FAILING_MICROS_MAX: u64 = 10_000_000;
 /// It has also asked all replicas so many times then. Time alone proves nothing: it passes while the reader stalls.
 const FAILING_ROUNDS: u32 = 2;
 /// The pause after all replicas of a shard were asked in vain, in microseconds. It doubles up to eightfold.
-const PAUSE_MICROS: u64 = 50_000;
+const BACKOFF_MICROS: u64 = 50_000;
 /// Once a replica lacks the history, the others have so many microseconds to show that they have it.
-const LOST_MICROS: u64 = 30_000_000;
+const HISTORY_LOST_TIMEOUT_MICROS: u64 = 30_000_000;
 /// Most arcs whose listing has begun and not ended. The others ask nothing until their turn: they have no changes to
 /// miss.
 const LISTING_MAX: usize = 4;
@@ -64,7 +64,7 @@ pub struct Ask {
     /// Its number.
     pub id: u64,
     /// Microseconds to wait before it is sent.
-    pub pause_micros: u64,
+    pub backoff_micros: u64,
     /// The node to ask; 0 if the map names none. The request fails then.
     pub node: NodeId,
     /// The shard.
@@ -83,7 +83,7 @@ pub struct Watcher {
     keys_only: bool,
     token: WatchToken,
     /// The tries of each place of the token, in the same order.
-    tries: Vec<Tries>,
+    retries: Vec<RetryState>,
     last_id: u64,
     is_started: bool,
     told_at: Time,
@@ -92,7 +92,7 @@ pub struct Watcher {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Tries {
+struct RetryState {
     /// The request under way: its number, and where it went.
     asked: Option<(u64, NodeId, ShardId)>,
     /// The node that answered last, or that another has named as the leader.
@@ -136,12 +136,12 @@ impl Watcher {
             }
         };
 
-        let tries = vec![Tries::default(); token.places.len()];
+        let retries = vec![RetryState::default(); token.places.len()];
         Ok(Self {
             range,
             keys_only,
             token,
-            tries,
+            retries,
             last_id: 0,
             is_started: false,
             told_at: Time(0),
@@ -153,12 +153,12 @@ impl Watcher {
     /// or else in that node's zone.
     #[must_use]
     pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
-        debug_assert_eq!(self.tries.len(), self.token.places.len(), "each place has its tries");
+        debug_assert_eq!(self.retries.len(), self.token.places.len(), "each place has its tries");
         let mut asks = Vec::new();
         let mut listing = self.arcs_being_listed();
-        for (place, tries) in self.token.places.iter().zip(&mut self.tries) {
+        for (place, retries) in self.token.places.iter().zip(&mut self.retries) {
             // An arc that has its place waits until all have one. The caller must hear `Started` before any event.
-            if tries.asked.is_some() || (!self.is_started && place.after.is_some()) {
+            if retries.asked.is_some() || (!self.is_started && place.after.is_some()) {
                 continue;
             }
 
@@ -170,17 +170,17 @@ impl Watcher {
                 listing += 1;
             }
 
-            let row = row_of(place, map, tries);
+            let row = row_of(place, map, retries);
             let shard = row.map_or(place.shard, |row| row.shard);
-            let (node, pause_micros) = tries.next_node(row, near, map);
+            let (node, backoff_micros) = retries.next_node(row, near, map);
             self.last_id += 1;
-            tries.asked = Some((self.last_id, node, shard));
+            retries.asked = Some((self.last_id, node, shard));
 
             let Place { arc, after, generation, unlisted, .. } = place.clone();
             // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
             // finds a replica that works before its time is up.
             let is_patient =
-                after.is_some() && unlisted.is_none() && tries.failing_since.is_none() && tries.lacking.is_empty();
+                after.is_some() && unlisted.is_none() && retries.failing_since.is_none() && retries.lacking.is_empty();
             let deadline_micros = if is_patient { 2 * PROGRESS_MICROS } else { 2_000_000 };
 
             let request = ChangesRequest {
@@ -191,14 +191,14 @@ impl Watcher {
                 unlisted,
                 keys_only: self.keys_only,
             };
-            asks.push(Ask { id: self.last_id, pause_micros, node, shard, deadline_micros, request });
+            asks.push(Ask { id: self.last_id, backoff_micros, node, shard, deadline_micros, request });
         }
         asks
     }
 
     fn arcs_being_listed(&self) -> usize {
-        let places = self.token.places.iter().zip(&self.tries).filter(|(place, _)| place.unlisted.is_some());
-        places.filter(|(place, tries)| !place.awaits_listing() || tries.asked.is_some()).count()
+        let places = self.token.places.iter().zip(&self.retries).filter(|(place, _)| place.unlisted.is_some());
+        places.filter(|(place, retries)| !place.awaits_listing() || retries.asked.is_some()).count()
     }
 
     /// The token, if it is news by itself. Call it when all answers that have come are taken, so that they share one.
@@ -239,40 +239,46 @@ impl Watcher {
         now: Time,
     ) -> Result<Vec<(News, WatchToken)>, Error> {
         // Requests from before a loss of history are forgotten.
-        let mut places = self.tries.iter_mut().enumerate();
-        let asked = places.find_map(|(at, tries)| Some((at, tries.asked.take_if(|asked| asked.0 == id)?)));
+        let mut places = self.retries.iter_mut().enumerate();
+        let asked = places.find_map(|(at, retries)| Some((at, retries.asked.take_if(|asked| asked.0 == id)?)));
         let Some((at, (_, node, shard))) = asked else { return Ok(Vec::new()) };
 
         let first = self.token.places[at].arc.first;
-        let tries = &mut self.tries[at];
+        let retries = &mut self.retries[at];
         match result {
             Ok(Some(changes)) => {
                 let after = self.token.places[at].after;
                 // A replica answers early without changes if its history is about to leave the place behind.
-                let is_early = tries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
+                let is_early = retries.answered_at.is_none_or(|last| now.micros_since(last) < PROGRESS_MICROS / 10 * 9);
                 self.owes_progress |= is_early && after.is_some_and(|after| after < changes.revision);
                 let is_referred = changes.shard != shard;
 
                 // Only the leader answers a request without a revision. The watch does not stay with it, since any
                 // replica serves the next ones.
-                *tries = Tries { node: after.map(|_| node), answered_at: Some(now), is_referred, ..Tries::default() };
+                *retries = RetryState {
+                    node: after.map(|_| node),
+                    answered_at: Some(now),
+                    is_referred,
+                    ..RetryState::default()
+                };
                 return self.take(at, changes, now);
             }
             Ok(None) => {
-                tries.lacking.insert(node);
-                tries.lacking_since.get_or_insert((now, tries.rounds));
-                tries.node = None;
+                retries.lacking.insert(node);
+                retries.lacking_since.get_or_insert((now, retries.rounds));
+                retries.node = None;
             }
-            Err(error) => tries.failed(node, error, now)?,
+            Err(error) => retries.failed(node, error, now)?,
         }
-        tries.tried.insert(node);
+        retries.tried.insert(node);
 
         // One replica's word is not enough to give the history up: another may remember more. While the watch waits for
         // the others, it reports progress so that its caller does not take it for broken.
-        let lacks = |row: &ShardRow| row.replicas.iter().all(|place| tries.lacking.contains(&place.node));
-        let waiting_since = tries.lacking_since.filter(|_| !tries.lacking.is_empty());
-        let has_waited =
-            waiting_since.is_some_and(|(since, round)| now.micros_since(since) >= LOST_MICROS && tries.rounds > round);
+        let lacks = |row: &ShardRow| row.replicas.iter().all(|place| retries.lacking.contains(&place.node));
+        let waiting_since = retries.lacking_since.filter(|_| !retries.lacking.is_empty());
+        let has_waited = waiting_since.is_some_and(|(since, round)| {
+            now.micros_since(since) >= HISTORY_LOST_TIMEOUT_MICROS && retries.rounds > round
+        });
         if !(map.row(shard).is_some_and(lacks) || has_waited) {
             if waiting_since.is_some() && self.is_progress_due(now) {
                 self.owes_progress = true;
@@ -284,7 +290,7 @@ impl Watcher {
         // The shard may have forgotten that it gave the arc away. Its present owner may have the place.
         if let Some(owner) = map.row_at(first).filter(|row| row.shard != shard) {
             self.token.places[at].shard = owner.shard;
-            self.tries[at] = Tries::default();
+            self.retries[at] = RetryState::default();
             return Ok(Vec::new());
         }
         Ok(self.begin_again(map))
@@ -307,7 +313,7 @@ impl Watcher {
             self.token.places[at].arc = arc;
             // The split child counts on from the revision of the split, so the old place holds there too.
             self.token.places.insert(at + 1, Place { arc: rest, ..place.clone() });
-            self.tries.insert(at + 1, Tries::default());
+            self.retries.insert(at + 1, RetryState::default());
             debug_assert!(
                 self.token.places.is_sorted_by(|a, b| a.arc.last.next() == b.arc.first),
                 "the places of a token are adjacent"
@@ -349,19 +355,19 @@ impl Watcher {
         // The caller has missed changes, so it gets all entries anew.
         self.token.is_listing = true;
         self.token.places = first_places(&self.range, self.token.is_listing, map);
-        self.tries = vec![Tries::default(); self.token.places.len()];
+        self.retries = vec![RetryState::default(); self.token.places.len()];
         vec![(News::HistoryLost, self.token.clone())]
     }
 }
 
-impl Tries {
+impl RetryState {
     /// The node to ask, and the pause before.
     fn next_node(&mut self, row: Option<&ShardRow>, near: NodeId, map: &CheckedMap) -> (NodeId, u64) {
         let nodes = || row.into_iter().flat_map(|row| &row.replicas).map(|place| place.node);
-        let untried = |tries: &Self| {
-            let preferred = tries.node.into_iter().chain(nodes().find(|node| *node == near));
+        let untried = |retries: &Self| {
+            let preferred = retries.node.into_iter().chain(nodes().find(|node| *node == near));
             let in_zone = nodes().filter(|node| map.map().share_zone(*node, near));
-            preferred.chain(in_zone).chain(nodes()).find(|node| !tries.tried.contains(node))
+            preferred.chain(in_zone).chain(nodes()).find(|node| !retries.tried.contains(node))
         };
         if let Some(node) = untried(self) {
             return (node, 0);
@@ -370,7 +376,7 @@ impl Tries {
         // All replicas were asked in vain, so a new round begins after a pause.
         self.tried.clear();
         self.rounds = self.rounds.saturating_add(1);
-        (untried(self).unwrap_or_default(), PAUSE_MICROS << (self.rounds - 1).min(3))
+        (untried(self).unwrap_or_default(), BACKOFF_MICROS << (self.rounds - 1).min(3))
     }
 
     fn failed(&mut self, node: NodeId, error: Error, now: Time) -> Result<(), Error> {
@@ -403,12 +409,12 @@ fn first_places(range: &KeyRange, is_listing: bool, map: &CheckedMap) -> Vec<Pla
 }
 
 /// The row of the shard to ask. A shard that the map lacks was just split off, or is gone since a recovery.
-fn row_of<'a>(place: &Place, map: &'a CheckedMap, tries: &Tries) -> Option<&'a ShardRow> {
+fn row_of<'a>(place: &Place, map: &'a CheckedMap, retries: &RetryState) -> Option<&'a ShardRow> {
     if place.shard == META_SHARD || place.after.is_none() {
         return map.row_at(place.arc.first);
     }
     // The parent would only refer the watch again, which would hide that nobody serves it.
-    let may_be_gone = tries.rounds >= UNKNOWN_ROUNDS && !tries.is_referred;
+    let may_be_gone = retries.rounds >= UNKNOWN_ROUNDS && !retries.is_referred;
     map.row(place.shard).or_else(|| map.row_at(place.arc.first).filter(|_| may_be_gone))
 }
 

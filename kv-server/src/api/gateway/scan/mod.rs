@@ -44,13 +44,13 @@ use crate::{
 /// Most shards that one scan asks at the same time.
 const SHARDS_AT_ONCE: usize = 64;
 /// Pause before an overloaded node is asked again, if it names none.
-const OVERLOAD_PAUSE_MILLIS: u64 = 50;
+const OVERLOAD_BACKOFF_MILLIS: u64 = 50;
 /// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
 const AHEAD_DIVISOR: usize = 32;
 /// A scan renews its snapshot so often.
 const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 /// A scan is stalled once no page of it was taken for so long.
-const STALL: Duration = Duration::from_secs(50);
+const STALL_TIMEOUT: Duration = Duration::from_secs(50);
 /// It then renews so seldom that its snapshot mostly counts as abandoned.
 const STALLED_RENEW_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -272,12 +272,12 @@ async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> 
     let mut progressed = Instant::now();
     loop {
         sleep(RENEW_INTERVAL).await;
-        let mut patience = Duration::ZERO;
-        if is_own && progressed.elapsed() >= STALL {
+        let mut page_timeout = Duration::ZERO;
+        if is_own && progressed.elapsed() >= STALL_TIMEOUT {
             snapshot.give_way().await;
-            patience = STALLED_RENEW_INTERVAL;
+            page_timeout = STALLED_RENEW_INTERVAL;
         }
-        if timeout(patience, progress.notified()).await.is_ok() {
+        if timeout(page_timeout, progress.notified()).await.is_ok() {
             progressed = Instant::now();
         }
 
@@ -311,11 +311,11 @@ async fn page(
             Ok(reply) => return reply.into_page(&request),
             Err(error) => error,
         };
-        let pause = Duration::from_millis(error.retry_after_ms().unwrap_or(OVERLOAD_PAUSE_MILLIS).clamp(1, 1_000));
-        if error.kind() != ErrorKind::Overloaded || Instant::now() + pause >= deadline {
+        let backoff = Duration::from_millis(error.retry_after_ms().unwrap_or(OVERLOAD_BACKOFF_MILLIS).clamp(1, 1_000));
+        if error.kind() != ErrorKind::Overloaded || Instant::now() + backoff >= deadline {
             return Err(error);
         }
-        sleep(pause).await;
+        sleep(backoff).await;
     }
 }
 

@@ -32,7 +32,7 @@ const CUT_WAIT_MICROS: u64 = 2_000_000;
 /// A refusal for lack of room starts what frees that room. So an opening is repeated for so many microseconds.
 const CAPACITY_WAIT_MICROS: u64 = 3_000_000;
 /// A page is delayed for at most this time to tell the coordinator that its snapshot gives way.
-const GIVE_WAY_WAIT: Duration = Duration::from_secs(1);
+const ALLOW_EVICTION_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An open snapshot.
 pub(crate) struct Snapshot {
@@ -77,7 +77,7 @@ impl Snapshot {
 
     /// Lets it end early if its reader doesn't come back, and its user's new snapshots find no room.
     pub(crate) async fn give_way(&self) {
-        let route = SnapshotRoute::new(&self.route.gateway, self.route.user, GIVE_WAY_WAIT);
+        let route = SnapshotRoute::new(&self.route.gateway, self.route.user, ALLOW_EVICTION_TIMEOUT);
         let request = SnapshotRequest::GiveWay(self.id(), route.user);
         let _or_it_keeps_its_minute = table(&route, self.id(), request).await;
     }
@@ -194,8 +194,8 @@ async fn open_at_leader(
         let waits_for_capacity = error.kind() == ErrorKind::Overloaded
             && clock::now().plus_micros(2 * capacity_wait_micros) < capacity_deadline;
         match relay.failed(node, &error, clock::now()) {
-            Retry::AtOnce => {}
-            Retry::AfterPause(micros) => sleep(Duration::from_micros(micros)).await,
+            Retry::Immediately => {}
+            Retry::AfterBackoff(micros) => sleep(Duration::from_micros(micros)).await,
             Retry::No if waits_for_capacity => {
                 relay = relay_toward(Some(node));
                 sleep(Duration::from_micros(capacity_wait_micros)).await;

@@ -76,8 +76,8 @@ impl SnapshotRoute {
             };
 
             let now = clock::now();
-            let pause_micros = error.retry_after_ms().unwrap_or(RETRY_SOON_MS).clamp(1, 1_000) * 1_000;
-            let is_last = now.plus_micros(pause_micros) >= self.deadline;
+            let backoff_micros = error.retry_after_ms().unwrap_or(RETRY_SOON_MS).clamp(1, 1_000) * 1_000;
+            let is_last = now.plus_micros(backoff_micros) >= self.deadline;
             unreachable_since = is_unreachable.then(|| unreachable_since.unwrap_or(now));
             let is_gone = |since| {
                 now.micros_since(since) >= UNREACHABLE_MICROS_MAX
@@ -89,7 +89,7 @@ impl SnapshotRoute {
             if is_last {
                 return Err(error);
             }
-            sleep(Duration::from_micros(pause_micros)).await;
+            sleep(Duration::from_micros(backoff_micros)).await;
         }
     }
 
@@ -112,8 +112,8 @@ impl SnapshotRoute {
 
         let call = snapshot_request_to_wire(&request);
         let forwarder = self.gateway.forwarder(&call);
-        let patience = Duration::from_micros(self.deadline.micros_since(clock::now()));
-        let remote = RemoteOperation { to: node, shard, user: self.user, call, patience, ends_at_silence: false };
+        let timeout = Duration::from_micros(self.deadline.micros_since(clock::now()));
+        let remote = RemoteOperation { to: node, shard, user: self.user, call, timeout, ends_at_silence: false };
         match remote.send(epoch.unwrap_or(Epoch(0)), shared, forwarder).await {
             Ok(v1::result::Result::Snapshot(state)) => snapshot_answer_from_wire(state).map(SnapshotReply::State),
             Ok(read) => Ok(SnapshotReply::Read(Reply::There(read))),

@@ -68,7 +68,7 @@ struct OpenWatch {
     kept: Option<Kept>,
     /// Polls whose answers found no room.
     #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
-    again: Vec<Box<Poll>>,
+    polls_to_retry: Vec<Box<Poll>>,
     /// The time of the request, until it has its first response.
     since: Option<Instant>,
 }
@@ -148,7 +148,7 @@ impl WatchDriver {
             mailbox,
             news,
             kept: None,
-            again: Vec::new(),
+            polls_to_retry: Vec::new(),
             since: Some(Instant::now()),
         };
         Ok(reader::items(watch, revoked))
@@ -169,7 +169,7 @@ impl WatchDriver {
                         return Ok(news);
                     }
                 }
-                Some(Mail::Again(poll)) => self.send(user, Duration::ZERO, poll),
+                Some(Mail::Retry(poll)) => self.send(user, Duration::ZERO, poll),
                 None => {
                     self.ask(user, mailbox, watcher)?;
                     mailbox.filled().await;
@@ -194,7 +194,7 @@ impl WatchDriver {
     /// Sends a poll for each arc that has none.
     fn ask(self: &Arc<Self>, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
         for ask in watcher.asks(&*self.shared.view.known_map()?, self.shared.identity.node()) {
-            self.send(user, Duration::from_micros(ask.pause_micros), Poll::new(mailbox, ask));
+            self.send(user, Duration::from_micros(ask.backoff_micros), Poll::new(mailbox, ask));
         }
         Ok(())
     }
@@ -228,7 +228,7 @@ impl WatchDriver {
                 let early = tokio::select! {
                     biased;
                     result = &mut asked => Some(result),
-                    () = line.time_is_up() => None,
+                    () = line.slot_timeout() => None,
                 };
                 if let Some(next) = self.outbox.leave(line, clock::now()) {
                     Arc::clone(&self).send_there(next);
@@ -248,8 +248,8 @@ impl WatchDriver {
         let lane = self.polls.to(node, || forwarder(shared))?;
         let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
         // The other node answers after half of this time at the latest.
-        let patience = Duration::from_micros(poll.deadline_micros.into());
-        let remote = RemoteOperation { to: node, shard: poll.shard, user, call, patience, ends_at_silence: false };
+        let timeout = Duration::from_micros(poll.deadline_micros.into());
+        let remote = RemoteOperation { to: node, shard: poll.shard, user, call, timeout, ends_at_silence: false };
         // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
         let sent = if poll.changes().after.is_none() {
             remote.send(Epoch(0), shared, &lane).await
@@ -288,8 +288,8 @@ impl Source for OpenWatch {
                     let driver = &self.driver;
                     let user = self.reader.user;
                     driver.ask(user, &self.mailbox, watcher)?;
-                    for poll in std::mem::take(&mut self.again) {
-                        driver.send(user, poll.pause(), poll);
+                    for poll in std::mem::take(&mut self.polls_to_retry) {
+                        driver.send(user, poll.retry_delay(), poll);
                     }
                     self.mailbox.filled().await;
                 }
@@ -326,7 +326,7 @@ impl OpenWatch {
                     self.news = self.driver.answered(&self.mailbox, watcher, id, result)?.into_iter();
                     self.kept = Some(kept);
                 }
-                Some(Mail::Again(poll)) => self.again.push(poll),
+                Some(Mail::Retry(poll)) => self.polls_to_retry.push(poll),
                 None => match watcher.progress() {
                     news if news.is_empty() => return Ok(None),
                     news => self.news = news.into_iter(),

@@ -39,7 +39,7 @@ impl Line {
     }
 
     /// Ends when a poll that has no answer yet must give up its place.
-    pub(super) async fn time_is_up(self) {
+    pub(super) async fn slot_timeout(self) {
         // The answer to a poll that waits for changes says nothing about the load. Such a poll only lets other tasks run first.
         if self.waits_for_changes { yield_now().await } else { Box::pin(sleep(PLACE_KEPT_MAX)).await }
     }
@@ -121,7 +121,7 @@ mod tests {
         let request = ChangesRequest { range, arc, after, generation: None, unlisted: None, keys_only: false };
         let node = NodeId(node);
         let shard = ShardId(shard);
-        (UserId::NOBODY, Poll::new(mailbox, Ask { id: 1, pause_micros: 0, node, shard, deadline_micros: 1, request }))
+        (UserId::NOBODY, Poll::new(mailbox, Ask { id: 1, backoff_micros: 0, node, shard, deadline_micros: 1, request }))
     }
 
     #[test]

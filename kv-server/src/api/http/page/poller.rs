@@ -41,7 +41,7 @@ const PERIOD_PER_REPLICA: Duration = Duration::from_micros(600);
 /// Quick polls after a peer has gone or come. The elections are over by then.
 const QUICK_POLLS: u32 = 4;
 /// A poll waits so long for a node, so that one which hangs does not hide the others.
-const ANSWER_WAIT: Duration = Duration::from_millis(900);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Connections and curves outlast the last page for so long: a change of the screen opens a new stream.
 const LINGER: Duration = Duration::from_secs(2);
 
@@ -113,9 +113,9 @@ impl StatusPoller {
 
 async fn answer(shared: &Arc<Shared>, node: &NodeDescription, connection: &mut Option<Connection>) -> (NodeId, Answer) {
     let began = SystemTime::now();
-    let status = match timeout(ANSWER_WAIT, ask(shared, node, connection)).await {
+    let status = match timeout(RESPONSE_TIMEOUT, ask(shared, node, connection)).await {
         Ok(status) => status.inspect_err(|_| *connection = None),
-        Err(_) => Err(format!("timed out after {} ms", ANSWER_WAIT.as_millis())),
+        Err(_) => Err(format!("timed out after {} ms", RESPONSE_TIMEOUT.as_millis())),
     };
     (node.node, status.map(|status| (status, began..SystemTime::now())))
 }

@@ -15,8 +15,8 @@ use crate::{access::Caller, api::gateway::Gateway};
 /// Most topics on the page: the first by name.
 const TOPICS_MAX: usize = 100;
 /// A reading asks all shards. The pause after it lasts at least so long, and so many times as long as the reading.
-const PAUSE: Duration = Duration::from_secs(3);
-const PAUSE_FACTOR: u32 = 10;
+const POLL_INTERVAL_MIN: Duration = Duration::from_secs(3);
+const POLL_INTERVAL_FACTOR: u32 = 10;
 
 /// The result of a reading.
 #[derive(Default)]
@@ -33,7 +33,7 @@ pub(super) fn follow(gateway: Gateway, caller: Caller) -> watch::Receiver<Topics
         while !sender.is_closed() {
             let began = Instant::now();
             sender.send_replace(read(&gateway, &caller, &sender).await);
-            sleep(PAUSE.max(PAUSE_FACTOR * began.elapsed())).await;
+            sleep(POLL_INTERVAL_MIN.max(POLL_INTERVAL_FACTOR * began.elapsed())).await;
         }
     });
     receiver

@@ -17,7 +17,7 @@ use super::{
 use crate::output::{print_error, print_line};
 
 /// A change of members gives the prompt back after this time without news. It may wait for the next command.
-const STALLED_AFTER: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The cluster, with a client.
 pub(super) struct Session {
@@ -193,7 +193,7 @@ impl News {
     async fn follow<T>(&self, change: impl Future<Output = T>) -> Option<T> {
         let mut change = std::pin::pin!(change);
         loop {
-            let left = STALLED_AFTER.checked_sub(self.0.get().elapsed())?;
+            let left = STALL_TIMEOUT.checked_sub(self.0.get().elapsed())?;
             if let Ok(done) = tokio::time::timeout(left, &mut change).await {
                 return Some(done);
             }

@@ -37,7 +37,7 @@ impl GuardedFiles {
 
             // A closed file behind a broken link is not missing, so the call waits for the link's disk.
             let is_missing = found.is_none() && files.inventory.get(path).is_some();
-            if !is_missing || files.guard.make_directory(&place.parent()).is_ok() || !files.guard.pause() {
+            if !is_missing || files.guard.make_directory(&place.parent()).is_ok() || !files.guard.wait_before_retry() {
                 return Ok(found);
             }
             files.repair();
@@ -285,7 +285,7 @@ impl Files {
         };
         // A merge can't be abandoned after its rename, so the checkpoint thread waits for this one file.
         while self.lacks_any(&[&renamed])? {
-            if !self.guard.pause() {
+            if !self.guard.wait_before_retry() {
                 return Err(disturbed());
             }
             self.repair();

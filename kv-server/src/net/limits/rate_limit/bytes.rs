@@ -33,7 +33,7 @@ const CREDIT_BYTES: u64 = 256 * 1024;
 const EARNED_BYTES_MAX: u64 = PEER_MESSAGE_BYTES_MAX as u64;
 /// Pause of a connection without credit. It is long enough to avoid a wakeup for every packet, and short enough to
 /// notice when there is room again.
-const PAUSE: Duration = Duration::from_millis(50);
+const THROTTLE_DELAY: Duration = Duration::from_millis(50);
 
 /// Bytes that a connection has sent, and how many of them are forgiven.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl ByteLimiter {
     }
 
     /// How long to pause reading, if the connection owes more than its credit.
-    pub(crate) fn pause(&mut self, now: Instant, traffic: &Traffic) -> Option<Duration> {
+    pub(crate) fn throttle_delay(&mut self, now: Instant, traffic: &Traffic) -> Option<Duration> {
         let useless = self.data_bytes.saturating_sub(traffic.whole_bytes);
         self.forgiven_bytes = self.forgiven_bytes.min(useless);
         let credit = traffic.credit_bytes();
@@ -107,7 +107,7 @@ impl ByteLimiter {
         let forgiven = micros.saturating_mul(rate) / 1_000_000;
         self.forgiven_bytes = self.forgiven_bytes.saturating_add(forgiven).min(useless);
         self.is_throttled = useless - self.forgiven_bytes > credit;
-        self.is_throttled.then_some(PAUSE)
+        self.is_throttled.then_some(THROTTLE_DELAY)
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
         for piece in 1..=bytes / PIECE as u64 {
             let traffic = Traffic { held_bytes: if is_held { piece * PIECE as u64 } else { 0 }, ..*traffic };
             while !byte_limit.is_within(&traffic) {
-                match byte_limit.pause(*now, &traffic) {
+                match byte_limit.throttle_delay(*now, &traffic) {
                     Some(wait) => *now += wait,
                     None => break,
                 }

@@ -29,7 +29,7 @@ const CALL_EARNS: i64 = 4;
 /// Bytes of data, in either direction, that earn one frame.
 const BYTES_PER_FRAME: usize = 64;
 /// Shortest pause once the allowance is used up, so that the task does not wake for every frame.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
+const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(50);
 
 /// Frame counter of one connection.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl FrameLimiter {
     }
 
     /// Adds the allowance for the time that has passed. Returns how long to pause reading if there is none left.
-    pub(crate) fn pause(&mut self, now: Instant) -> Option<Duration> {
+    pub(crate) fn throttle_delay(&mut self, now: Instant) -> Option<Duration> {
         let micros = i64::try_from(now.duration_since(self.granted).as_micros()).unwrap_or(i64::MAX);
         let granted = micros.saturating_mul(FRAMES_PER_SECOND) / 1_000_000;
         if granted > 0 {
@@ -103,7 +103,7 @@ impl FrameLimiter {
             self.earn(granted);
         }
         let millis = (1 - self.allowance).max(0) * 1_000 / FRAMES_PER_SECOND;
-        let wait = Duration::from_millis(u64::try_from(millis).unwrap_or(0)).max(PAUSE_MIN);
+        let wait = Duration::from_millis(u64::try_from(millis).unwrap_or(0)).max(THROTTLE_DELAY_MIN);
         (self.allowance <= 0).then_some(wait)
     }
 
@@ -188,7 +188,7 @@ mod tests {
         let began = frame_limit.granted;
         let mut now = frame_limit.granted;
         for _ in 0..10_000 {
-            while let Some(wait) = frame_limit.pause(now) {
+            while let Some(wait) = frame_limit.throttle_delay(now) {
                 now += wait;
             }
             frame_limit.read(&ping);

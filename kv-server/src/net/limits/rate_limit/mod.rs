@@ -35,7 +35,7 @@ const PORTION_RESETS: usize = 32;
 /// Portions in a row that are no flood: a few rounds of all calls that a connection may have open.
 const BURST_PORTIONS_MAX: usize = 128;
 /// Pause between two portions, in which the connection's task accepts the calls.
-const PORTION_PAUSE: Duration = Duration::from_millis(1);
+const RESET_BATCH_DELAY: Duration = Duration::from_millis(1);
 
 /// Rate limits of an HTTP/2 connection.
 pub(crate) struct RateLimiter {
@@ -101,7 +101,7 @@ impl RateLimiter {
             }
 
             let now = Instant::now();
-            match self.frame_limit.pause(now).max(self.byte_limit.pause(now, &traffic)) {
+            match self.frame_limit.throttle_delay(now).max(self.byte_limit.throttle_delay(now, &traffic)) {
                 None => return Poll::Ready(()),
                 Some(pause) => {
                     self.slowed.inc();
@@ -153,7 +153,7 @@ impl RateLimiter {
         self.frame_limit.allow_resets(PORTION_RESETS);
         self.portions += 1;
 
-        let mut pause = PORTION_PAUSE;
+        let mut pause = RESET_BATCH_DELAY;
         if self.portions > BURST_PORTIONS_MAX {
             let port = self.connection.port_memory();
             self.throttled = Some(port.throttle());

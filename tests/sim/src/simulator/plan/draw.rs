@@ -15,7 +15,7 @@ use super::{
     Storage, Unaware, Workload,
     bursts::Bursts,
     mix,
-    parts::{clients::draw_session_bounds, members::draw_patience, operated::draw_nodes},
+    parts::{clients::draw_session_bounds, members::draw_membership_timeouts, operated::draw_nodes},
 };
 
 impl Plan {
@@ -35,7 +35,7 @@ impl Plan {
         let nodes = draw_nodes(seed, nodes);
         let replication = if nodes >= 5 && rng.bool() { 5 } else { nodes.min(3) };
 
-        let (raise_ticks, silence_ticks) = draw_patience(seed);
+        let (raise_ticks, silence_ticks) = draw_membership_timeouts(seed);
         let settings = Settings {
             waiting_requests_max: draw_waiting(seed),
             checkpoint_percent: draw_checkpoints(seed),

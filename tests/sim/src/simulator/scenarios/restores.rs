@@ -32,7 +32,7 @@ const NAME: &str = "a restore does no harm to clients that live on";
 /// The key that the client writes. It has the hash tag of the client's partition.
 const KEY: &str = "{survivor/0}key";
 /// How long the client waits for an answer, and how often it asks.
-const PATIENCE: (u64, u32) = (1_100_000, 20);
+const TIMEOUT_AND_ATTEMPTS: (u64, u32) = (1_100_000, 20);
 
 /// The way in which a cluster comes back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -218,7 +218,7 @@ impl World {
             let replica =
                 |world: &Self| Some((node, world.shards().into_iter().find(|shard| world.has_key(node, *shard))?));
             for place in [&survivor.place, &ahead] {
-                let answer = self.ask_patiently(replica, |_| changes_after(Some(place)));
+                let answer = self.ask_with_retries(replica, |_| changes_after(Some(place)));
                 if let Some(Answer::Changes(Some(changes))) = answer {
                     self.fail(NAME, format!("node {} lets a watch at {place:?} go on with {changes:?}", node + 1));
                 }
@@ -238,19 +238,19 @@ impl World {
             let shard = world.shards().into_iter().find(owns)?;
             Some((world.leader_of(shard)?, shard))
         };
-        self.ask_patiently(leader, operation)
+        self.ask_with_retries(leader, operation)
     }
 
     /// Asks until a replica answers, for the operation of each moment. The run fails if none does.
-    fn ask_patiently(
+    fn ask_with_retries(
         &mut self,
         whom: impl Fn(&Self) -> Option<(usize, ShardId)>,
         operation: impl Fn(u64) -> Operation,
     ) -> Option<Answer> {
         let mut last = None;
-        for _ in 0..PATIENCE.1 {
+        for _ in 0..TIMEOUT_AND_ATTEMPTS.1 {
             let asked = whom(self).map(|(node, shard)| self.ask_for_answer(node, shard, operation(self.now)));
-            self.run_until(self.now + PATIENCE.0);
+            self.run_until(self.now + TIMEOUT_AND_ATTEMPTS.0);
             match asked.and_then(|id| self.take_answer(id)) {
                 Some(Ok(answer)) => return Some(answer),
                 failed => last = failed,

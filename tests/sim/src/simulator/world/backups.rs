@@ -42,7 +42,7 @@ use crate::{
 /// An operator hears of a lost step after so many microseconds, and looks as often whether its node has stopped.
 const LOOK_MICROS: u64 = 200_000;
 /// An operator gives a cut up when no replica has done a step for so many microseconds.
-const PATIENCE_MICROS: u64 = 1_000_000;
+const CUT_TIMEOUT_MICROS: u64 = 1_000_000;
 
 /// An event of an operator.
 #[derive(Debug)]
@@ -235,7 +235,7 @@ impl World {
     fn begin_backup(&mut self) {
         let asked = self.backups.rng.choice(&self.machines).and_then(|machine| machine.process.as_ref());
         let Some(process) = asked else { return self.schedule_backup() };
-        let cut = Cut::new(process.node.map(), PATIENCE_MICROS);
+        let cut = Cut::new(process.node.map(), CUT_TIMEOUT_MICROS);
         let id = CutId(self.backups.rng.u64(..));
         let calls = cut.calls();
         let began = self.observer.own_moment();

@@ -68,7 +68,7 @@ fn a_state_is_not_given_up_for_an_index_that_can_not_be_used_for_now() {
         bench.store.fail_read_after(0);
         events.append(&mut bench.step().events);
     }
-    assert!(matches!(events[..], [CheckpointEvent::LoadPutOff { .. }]), "{events:?}");
+    assert!(matches!(events[..], [CheckpointEvent::LoadDeferred { .. }]), "{events:?}");
     let loaded = bench.load(at_least, None, None);
     assert_eq!(bench.check(&history, loaded), history.index(3), "nothing was wrong with its files");
 }

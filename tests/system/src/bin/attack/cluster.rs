@@ -13,7 +13,7 @@ use tempfile::TempDir;
 pub(crate) const NODES: usize = 3;
 const SHARDS: u32 = 12;
 /// Time until the preferred leaders lead. The run goes on without them after it.
-const SETTLE_WAIT: Duration = Duration::from_secs(40);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The program and the files of a run.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ pub(crate) async fn settle(client: &Client) -> Result<(), String> {
         Ok(detail) if detail.layout.is_placing_leaders() || !is_led(&detail.status) => Err(()),
         detail => Ok(detail.map(drop).map_err(|error| error.to_string())),
     };
-    until(SETTLE_WAIT, look).await.unwrap_or(Ok(()))
+    until(SETTLE_TIMEOUT, look).await.unwrap_or(Ok(()))
 }
 
 /// The sum of all shards' terms, which rises with each election.

@@ -39,7 +39,7 @@ const OUT_MAX: u32 = 512;
 /// Keys of the measuring client.
 const KEYS: u64 = 2_000;
 /// Pause between two newcomers.
-const NEWCOMER_PAUSE: Duration = Duration::from_millis(250);
+const NEWCOMER_INTERVAL: Duration = Duration::from_millis(250);
 /// Number of tasks of the judged clients.
 const JUDGED_TASKS: usize = 6;
 const JUDGED_PAUSE: Duration = Duration::from_millis(40);
@@ -154,7 +154,7 @@ impl Honest {
             async move {
                 for number in 0.. {
                     tokio::spawn(Arc::clone(&newcomers).come(address.clone(), number));
-                    sleep(NEWCOMER_PAUSE).await;
+                    sleep(NEWCOMER_INTERVAL).await;
                 }
             }
         });

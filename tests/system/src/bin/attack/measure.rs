@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Pause between two measurements of the attacked process.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The sum of all windows of one kind, quiet or attacked.
 #[derive(Debug, Default)]
@@ -105,7 +105,7 @@ impl Peak {
         loop {
             tokio::select! {
                 done = &mut what => return Ok(done),
-                () = sleep(LOOK_PAUSE) => { self.look(process)?; }
+                () = sleep(SAMPLE_INTERVAL) => { self.look(process)?; }
             }
         }
     }

@@ -27,19 +27,19 @@ use crate::{
 /// The attacked node.
 const ATTACKED: usize = 1;
 /// Maximum time until an attack has begun.
-const BEGIN_WAIT: Duration = Duration::from_secs(20);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 /// Time between the beginning of an attack and the first measurement. The kernel makes thousands of connections at
 /// first, which is not part of the test.
 const SETTLE_PAUSE: Duration = Duration::from_secs(1);
 /// With `--no-times`, an attack goes on for up to this time until a newcomer is served. A newcomer queues behind the
 /// attackers' first calls, which can take a slow build longer than a window. A much longer wait would prove nothing,
 /// because the server closes silent connections after 15 s.
-const NEWCOMER_WAIT: Duration = Duration::from_secs(10);
+const NEWCOMER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time until an attack's connections are closed. The server pings silent ones every 10 s, and waits 5 s for
 /// the answer.
-const BACK_WAIT: Duration = Duration::from_secs(30);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the attackers to end after they were told to.
-const END_WAIT: Duration = Duration::from_secs(10);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Makes a run. Returns whether all requirements held.
 pub(crate) async fn run(options: &Options, server: PathBuf) -> Result<bool, String> {
@@ -120,7 +120,7 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
             let awaits_newcomer = options.no_times && newcomers.took.is_empty();
             attacked.add(window, newcomers, peak.look(node)?.cpu.saturating_sub(cpu));
 
-            next_length = length.min(NEWCOMER_WAIT.saturating_sub(began.elapsed()));
+            next_length = length.min(NEWCOMER_TIMEOUT.saturating_sub(began.elapsed()));
             if !awaits_newcomer || next_length.is_zero() {
                 break;
             }
@@ -140,7 +140,7 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
             looked => Ok(looked.map(drop)),
         };
         // Files that are not back by then count against the node, in `Line::judge`.
-        until(BACK_WAIT, look).await.unwrap_or(Ok(()))?;
+        until(CLOSE_TIMEOUT, look).await.unwrap_or(Ok(()))?;
         back_secs = back_secs.max(ended.elapsed().as_secs_f64());
         if let Err(ended) = cluster.check_running() {
             broken.push(ended);
@@ -211,7 +211,7 @@ impl Attackers {
 
     /// Waits until the attack has begun.
     async fn begun(&mut self) -> Result<(), String> {
-        match self.line(BEGIN_WAIT).await?.trim() {
+        match self.line(START_TIMEOUT).await?.trim() {
             "ready" => Ok(()),
             other => Err(format!("the attackers said {other:?}")),
         }
@@ -224,7 +224,7 @@ impl Attackers {
     /// Tells them to end, and returns their summary.
     async fn end(mut self) -> Result<Tally, String> {
         drop(self.input.take());
-        let line = self.line(END_WAIT).await?;
+        let line = self.line(EXIT_TIMEOUT).await?;
         serde_json::from_str(&line).map_err(|error| format!("{line:?}: {error}"))
     }
 }

@@ -33,7 +33,7 @@ use crate::{
 /// With this variable the program is a keeper, and its arguments are the command.
 pub(crate) const VARIABLE: &str = "KV_TEST_KEEPER";
 /// The keeper leaves processes behind that it can't end within this time, such as those of `sudo`.
-const END_WAIT: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A command under its keeper. Dropping it kills all of the command's processes.
 pub(super) struct Kept {
@@ -139,7 +139,7 @@ fn keep(command: &[OsString]) -> io::Result<()> {
     let began = Instant::now();
     while !reaping.is_finished() {
         let left = processes::generations(std::process::id()).concat();
-        if began.elapsed() > END_WAIT {
+        if began.elapsed() > KILL_TIMEOUT {
             eprintln!("chaos: the processes {left:?} of the command can't be ended");
             break;
         }

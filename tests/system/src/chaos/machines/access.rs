@@ -26,9 +26,9 @@ use tonic::transport::Channel;
 use super::tools;
 
 /// Longest wait for a connection, with its handshake.
-const CONNECT_WAIT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Deadline of a change of users.
-const ADMIN_WAIT: Duration = Duration::from_secs(30);
+const ADMIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Clone)]
 pub(crate) enum Access {
@@ -73,7 +73,7 @@ impl Access {
     /// With TLS: switches authentication on, lets new nodes join, and returns the token of `app`.
     pub(crate) async fn add_users(&self, endpoints: &[String]) -> kv_client::Result<Option<String>> {
         let Self::Secure { hosts, .. } = self else { return Ok(None) };
-        let admin = self.admin().endpoints(endpoints).deadline(ADMIN_WAIT).connect().await?.admin();
+        let admin = self.admin().endpoints(endpoints).deadline(ADMIN_TIMEOUT).connect().await?.admin();
         admin.enable_authentication("admin", &[]).await?;
         for host in hosts {
             admin.invite_standing(host).await?;
@@ -91,7 +91,7 @@ impl Access {
                 Self::Secure { admin, .. } => transport::connect_tls(endpoint, admin.clone(), None).await,
             }
         };
-        let connected = timeout(CONNECT_WAIT, connect).await.map_err(|_| format!("{address} does not answer"))?;
+        let connected = timeout(CONNECT_TIMEOUT, connect).await.map_err(|_| format!("{address} does not answer"))?;
         connected.map_err(|error| format!("{address} does not answer: {error}"))
     }
 

@@ -29,7 +29,7 @@ const UNSYNCED: &[u8] = b"written, and not synced";
 /// How often the image is copied if it was written to during the copy.
 const COPY_ATTEMPTS: u32 = 20;
 /// Pause between two copies.
-const COPY_PAUSE: Duration = Duration::from_millis(100);
+const COPY_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The image of one node and where it is mounted. Dropping it unmounts it.
 #[derive(Clone, Debug)]
@@ -74,7 +74,7 @@ impl Disk {
             if self.writes()? == before {
                 return Ok(copy);
             }
-            thread::sleep(COPY_PAUSE);
+            thread::sleep(COPY_RETRY_DELAY);
         }
         Err(format!("{} was written to during each of {COPY_ATTEMPTS} copies", self.image.display()))
     }

@@ -28,7 +28,7 @@ use tokio::{
 /// buffers.
 const PIECE_BYTES: usize = 32 * 1024;
 /// Time to connect to the node behind the proxy.
-const CONNECT_WAIT: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of accepted connections that wait for a task. More wait in the kernel's queue.
 const WAITING_MAX: usize = 64;
 
@@ -134,7 +134,7 @@ fn enter(namespace: Option<&str>) -> io::Result<()> {
 fn accept_all(listener: &TcpListener, target: SocketAddr, accepted: &mpsc::Sender<(StdStream, StdStream)>) {
     for near in listener.incoming().flatten() {
         // If the node can't be reached, the dialling node learns it because the connection is dropped.
-        let Ok(far) = StdStream::connect_timeout(&target, CONNECT_WAIT) else { continue };
+        let Ok(far) = StdStream::connect_timeout(&target, CONNECT_TIMEOUT) else { continue };
         // Small messages are sent at once. The connection also works if this fails.
         let _ = near.set_nodelay(true);
         let _ = far.set_nodelay(true);

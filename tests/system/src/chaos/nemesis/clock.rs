@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::chaos::world::World;
 
 /// How often a node that was just started is checked for the library.
-const LOOKS: u32 = 50;
+const POLL_ATTEMPTS: u32 = 50;
 
 /// Maximum offset of a clock in seconds: a year.
 const OFF_SECS: i64 = 366 * 24 * 3600;
@@ -25,7 +25,7 @@ pub(super) async fn jump(world: &World, random: &mut fastrand::Rng) -> Result<bo
             None => return Ok(false),
             Some(true) => break,
             // A node that was just started may not have loaded it yet.
-            Some(false) if look < LOOKS => sleep(Duration::from_millis(100)).await,
+            Some(false) if look < POLL_ATTEMPTS => sleep(Duration::from_millis(100)).await,
             Some(false) => return Err(format!("node {node} runs without libfaketime: its clock can't be set")),
         }
     }

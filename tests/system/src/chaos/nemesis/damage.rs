@@ -26,9 +26,9 @@ use crate::{
 };
 
 /// How long a node may take to refuse its start.
-const REFUSAL_WAIT: Duration = Duration::from_secs(30);
+const REFUSAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a cluster may take to be whole after the damaged node was started.
-const REPAIR_WAIT: Duration = Duration::from_secs(60);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
 /// One flip in so many is one of the log, until there was one.
 const LOG_FLIPS: u8 = 6;
 /// How often a node with a damaged log is started: the first refusal must not have changed anything.
@@ -180,7 +180,7 @@ impl<'a> Victim<'a> {
         let node = self.taken.node;
         world.may_end.borrow_mut().insert(node);
         world.cluster.borrow_mut().spawn(node)?;
-        let ended = world.wait_ended(node, REFUSAL_WAIT).await;
+        let ended = world.wait_ended(node, REFUSAL_TIMEOUT).await;
         let said = world.cluster.borrow().last_words(node);
         if ended.and_then(|status| status.code()) != Some(code) || !said.contains(word) {
             world.kill(&[node]);
@@ -212,9 +212,9 @@ impl<'a> Victim<'a> {
         if !self.is_alone() {
             return Ok(());
         }
-        if let Err(lacks) = world.wait_whole(REPAIR_WAIT).await {
+        if let Err(lacks) = world.wait_whole(REPAIR_TIMEOUT).await {
             if self.is_alone() {
-                world.late(format!("not whole {} s after node {node} was back: {lacks}", REPAIR_WAIT.as_secs()));
+                world.late(format!("not whole {} s after node {node} was back: {lacks}", REPAIR_TIMEOUT.as_secs()));
             }
             return Ok(());
         }

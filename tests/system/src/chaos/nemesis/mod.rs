@@ -344,7 +344,7 @@ impl Need {
 }
 
 /// Pause before a nemesis looks again whether it can make its fault.
-const RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Repeats a nemesis' fault until the run's time is over.
 pub(crate) async fn repeat(
@@ -361,7 +361,7 @@ pub(crate) async fn repeat(
         if application::must_wait(nemesis, world) {
             // A whole pause between faults follows, in which the copies that are resumed do what they were about to.
             while application::must_wait(nemesis, world) {
-                sleep(RETRY_PAUSE).await;
+                sleep(RETRY_DELAY).await;
             }
             continue;
         }
@@ -374,7 +374,7 @@ pub(crate) async fn repeat(
             world.stops.set(true);
         }
         if !did.map_err(|error| format!("{nemesis}: {error}"))? {
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }

@@ -14,7 +14,7 @@ const HELD_MS: std::ops::Range<u64> = 1_000..10_000;
 /// Milliseconds that a leader is isolated: long enough for an election among the others.
 const ISOLATED_MS: std::ops::Range<u64> = 2_000..3_000;
 /// Longest wait for a whole cluster before that.
-const WHOLE_WAIT: Duration = Duration::from_secs(3);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Milliseconds between two changes of a flapping link.
 const FLAP_MS: std::ops::Range<u64> = 60..900;
 /// Number of changes.
@@ -69,7 +69,7 @@ pub(super) async fn partition(world: &World, random: &mut fastrand::Rng) -> Resu
 /// lacks them.
 pub(super) async fn isolate(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     // Without a healthy majority there is no successor, and the writes survive.
-    if world.wait_whole(WHOLE_WAIT).await.is_err() || world.stops.get() {
+    if world.wait_whole(HEALTHY_TIMEOUT).await.is_err() || world.stops.get() {
         return Ok(false);
     }
     let _reserved = world.take_all();

@@ -14,7 +14,7 @@ use crate::chaos::{
 /// Milliseconds without power.
 const DARK_MS: std::ops::Range<u64> = 100..3_000;
 /// How long the next cut waits for the cluster to be whole.
-const WHOLE_WAIT: Duration = Duration::from_secs(15);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Cuts the power of one node.
 pub(super) async fn one(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
@@ -30,7 +30,7 @@ pub(super) async fn all(world: &World, random: &mut fastrand::Rng) -> Result<boo
     }
     let did = cut(world, random, "power-all", taken).await;
     // The cluster should take some writes before the next cut.
-    let _whole = world.wait_whole(WHOLE_WAIT).await;
+    let _whole = world.wait_whole(HEALTHY_TIMEOUT).await;
     did
 }
 

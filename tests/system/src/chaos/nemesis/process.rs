@@ -22,7 +22,7 @@ use crate::{
 };
 
 /// How long the next kill of all nodes waits for the cluster to be whole.
-const WHOLE_WAIT: Duration = Duration::from_secs(15);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
 /// Milliseconds that a killed node stays away.
 const AWAY_MS: std::ops::Range<u64> = 500..4_000;
 /// Milliseconds that a node is stopped: up to eight times the longest election timeout.
@@ -30,9 +30,9 @@ const STOPPED_MS: std::ops::Range<u64> = 300..8_000;
 /// A stop of this length outlasts an election, so it shows the time of a failover.
 const FREEZE: Duration = Duration::from_secs(2);
 /// All threads of a stopped node must stand still within this time. A thread that waits for a disk stops afterwards.
-const STOP_WAIT: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two checks of the threads.
-const STOP_LOOK: Duration = Duration::from_millis(2);
+const STOP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 /// Milliseconds that a node is starved.
 const STARVED_MS: std::ops::Range<u64> = 3_000..10_000;
 /// Milliseconds for which a starved node is stopped at a time, and for which it runs in between.
@@ -94,7 +94,7 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
     }
     world.record("kill-all", from, &nodes, "SIGKILL of all".to_owned());
     // The cluster should take some writes before the next kill.
-    let _whole = world.wait_whole(WHOLE_WAIT).await;
+    let _whole = world.wait_whole(HEALTHY_TIMEOUT).await;
     Ok(true)
 }
 
@@ -133,12 +133,12 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
 /// The CPU time of a node once all of its threads stand still; `None` if they don't.
 async fn still(process: u32) -> Option<Duration> {
     let began = Instant::now();
-    while began.elapsed() < STOP_WAIT {
+    while began.elapsed() < STOP_TIMEOUT {
         let used = used_if_still(process);
         if used.is_some() {
             return used;
         }
-        sleep(STOP_LOOK).await;
+        sleep(STOP_POLL_INTERVAL).await;
     }
     None
 }

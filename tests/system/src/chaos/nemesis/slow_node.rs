@@ -16,7 +16,7 @@ const DELAY_MS: std::ops::Range<u64> = 80..200;
 /// A slow node that still leads after this time has failed.
 const LEADER_TRANSFER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Pause between two looks at the leaders.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Milliseconds for which the disk stays slow after the hand-overs.
 const STAYS_SLOW_MS: std::ops::Range<u64> = 500..5_000;
 
@@ -69,7 +69,7 @@ async fn wait_for_leader_transfers(world: &World, node: usize) -> Result<Option<
         if leaders.all(|leader| leader.is_some_and(|leader| leader != node)) {
             return Ok(Some(began.elapsed()));
         }
-        world.hold(LOOK_PAUSE).await;
+        world.hold(POLL_INTERVAL).await;
     }
     Ok(None)
 }

@@ -16,9 +16,9 @@ const LOG_SYNC: &str = "fdatasync";
 /// The exit code of a node whose disk failed.
 const EXIT_DISK: i32 = 6;
 /// How long a node may take to end after a sync that failed.
-const END_WAIT: Duration = Duration::from_secs(15);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time to end if a sync failed just before the last check.
-const LAST_WAIT: Duration = Duration::from_secs(5);
+const FINAL_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Milliseconds that syncs are slow.
 const SLOW_MS: std::ops::Range<u64> = 3_000..10_000;
 /// Additional milliseconds of each sync.
@@ -39,7 +39,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
 
     let began = Instant::now();
     let mut ended = None;
-    while ended.is_none() && began.elapsed() < END_WAIT {
+    while ended.is_none() && began.elapsed() < EXIT_TIMEOUT {
         sleep(Duration::from_millis(20)).await;
         ended = world.cluster.borrow_mut().has_ended(taken.node);
         if world.cluster.borrow().process(taken.node).is_none() {
@@ -49,7 +49,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     let failed = tampered.end(LOG_SYNC);
     if ended.is_none() && failed > 0 {
         // The last sync may have failed just now.
-        sleep(LAST_WAIT).await;
+        sleep(FINAL_EXIT_TIMEOUT).await;
         ended = world.cluster.borrow_mut().has_ended(taken.node);
     }
 

@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use crate::chaos::world::World;
 
 /// Longest wait for one transfer.
-const TRANSFER_WAIT: Duration = Duration::from_secs(2);
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Transfers several shards' leaderships to other replicas.
 pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
@@ -32,7 +32,7 @@ pub(super) async fn inject_faults(world: &World, random: &mut fastrand::Rng) -> 
         let request = TransferLeaderRequest { shard: shard.shard.0, to: to.0 };
         asked += 1;
         // The node rightly refuses if the leader has changed or the other replica lags.
-        if let Ok(Ok(())) = timeout(TRANSFER_WAIT, transfer_leadership(world, node, request)).await {
+        if let Ok(Ok(())) = timeout(TRANSFER_TIMEOUT, transfer_leadership(world, node, request)).await {
             done += 1;
         }
     }

@@ -10,11 +10,11 @@ use kv_core::level::Level;
 use crate::chaos::world::{World, changes::Change};
 
 /// A node that is told to end must have ended within this time.
-const END_WAIT: Duration = Duration::from_secs(30);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The cluster must be whole this long after a node was exchanged.
-const WHOLE_WAIT: Duration = Duration::from_secs(60);
+const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The cluster leaves this time to go back before it raises its level.
-const RAISE_PAUSE: Duration = Duration::from_secs(60);
+const LEVEL_RAISE_DELAY: Duration = Duration::from_secs(60);
 
 /// Exchanges the server of one node. Nothing is left to do once all nodes are upgraded.
 pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
@@ -41,10 +41,10 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     let detail = if goes_back { "back to the older version" } else { "to the newer version" };
     world.record("upgrade", from, &[node], detail.to_owned());
 
-    if let Err(lacks) = world.wait_whole(WHOLE_WAIT).await
+    if let Err(lacks) = world.wait_whole(HEALTHY_TIMEOUT).await
         && world.faults_now() == 1
     {
-        world.late(format!("not whole {} s after node {node} was exchanged: {lacks}", WHOLE_WAIT.as_secs()));
+        world.late(format!("not whole {} s after node {node} was exchanged: {lacks}", HEALTHY_TIMEOUT.as_secs()));
     }
 
     let is_done = !world.nodes().into_iter().any(|node| world.cluster.borrow().is_older(node));
@@ -61,7 +61,7 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
 
 /// Waits until the cluster has the level of this build.
 async fn until_raised(world: &World) -> Result<(), String> {
-    let mut change = Change::new(world).after(RAISE_PAUSE);
+    let mut change = Change::new(world).after(LEVEL_RAISE_DELAY);
     let aim = format!("the cluster has level {}", Level::NEWEST);
     while change.look(&aim).await?.level < Level::NEWEST.0 {}
     println!("upgraded    {aim} after {} s of the run", world.recorder.micros() / 1_000_000);
@@ -71,8 +71,8 @@ async fn until_raised(world: &World) -> Result<(), String> {
 /// Tells a node to end, and waits until it has.
 async fn end(world: &World, node: usize) {
     world.cluster.borrow_mut().tell_to_end(node);
-    if world.wait_ended(node, END_WAIT).await.is_none() {
-        world.late(format!("node {node} was told to end, and still runs after {} s", END_WAIT.as_secs()));
+    if world.wait_ended(node, EXIT_TIMEOUT).await.is_none() {
+        world.late(format!("node {node} was told to end, and still runs after {} s", EXIT_TIMEOUT.as_secs()));
         world.kill(&[node]);
     }
 }

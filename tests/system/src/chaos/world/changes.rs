@@ -1,6 +1,6 @@
 //! Sends operations to the cluster and follows them, for the nemeses that change members and shards.
 //!
-//! Other faults may delay a change for as long as they go on. It has failed once no fault was made for [`CALM_WAIT`],
+//! Other faults may delay a change for as long as they go on. It has failed once no fault was made for [`FAULT_FREE_TIMEOUT`],
 //! which is so at the end of a run at the latest.
 
 use std::{
@@ -22,11 +22,11 @@ use tokio::{
 use super::World;
 
 /// A change must be carried out within this time without a further fault.
-const CALM_WAIT: Duration = Duration::from_secs(90);
+const FAULT_FREE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Pause between two looks.
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Longest wait for an answer to an operation.
-const OPERATION_WAIT: Duration = Duration::from_secs(2);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The changes that are under way.
 #[derive(Default)]
@@ -45,7 +45,7 @@ pub(crate) struct Change<'a> {
     /// The number of faults of the run, and when it last grew.
     calm: (u64, Instant),
     /// The time that it may take without a further fault.
-    wait: Duration,
+    time_limit: Duration,
     /// The number of operations so far. Each goes to another node than the one before.
     operations: usize,
     /// The reason why the last operation was not taken.
@@ -100,12 +100,19 @@ pub(crate) async fn settle(world: &World) -> Result<(), String> {
 impl<'a> Change<'a> {
     /// A change that reserves no node.
     pub(crate) fn new(world: &'a World) -> Self {
-        Self { world, node: None, calm: (0, Instant::now()), wait: CALM_WAIT, operations: 0, refused: None }
+        Self {
+            world,
+            node: None,
+            calm: (0, Instant::now()),
+            time_limit: FAULT_FREE_TIMEOUT,
+            operations: 0,
+            refused: None,
+        }
     }
 
     /// Allows time for a pause that the cluster makes on purpose.
     pub(crate) fn after(mut self, pause: Duration) -> Self {
-        self.wait += pause;
+        self.time_limit += pause;
         self
     }
 
@@ -121,16 +128,16 @@ impl<'a> Change<'a> {
     /// # Errors
     /// The time for `aim` is over.
     pub(crate) async fn look(&mut self, aim: &str) -> Result<Layout, String> {
-        sleep(LOOK_PAUSE).await;
+        sleep(POLL_INTERVAL).await;
         let layout = self.world.layout().await?;
         let faults = self.world.faults.borrow().values().sum();
         if faults != self.calm.0 {
             self.calm = (faults, Instant::now());
         }
-        if self.calm.1.elapsed() > self.wait {
+        if self.calm.1.elapsed() > self.time_limit {
             let nodes = layout.nodes.iter().map(|node| format!("node {} is {}", node.node, node.standing.name()));
             let seen: Vec<_> = nodes.chain(layout.sentences()).chain(self.refused.take()).collect();
-            return Err(format!("waited {:?} without a fault until {aim}: {}", self.wait, seen.join("; ")));
+            return Err(format!("waited {:?} without a fault until {aim}: {}", self.time_limit, seen.join("; ")));
         }
         // An operation to drain that lay at a stopped node can take effect after it was cancelled.
         for node in layout.nodes.iter().filter(|node| node.standing == Standing::Draining) {
@@ -152,7 +159,7 @@ impl<'a> Change<'a> {
             let channel = self.world.channel(contact).await?;
             ClusterClient::new(channel).change_node(request).await.map_err(|status| status.message().to_owned())
         };
-        let answer = timeout(OPERATION_WAIT, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));
+        let answer = timeout(OPERATION_TIMEOUT, asked).await.unwrap_or_else(|_| Err("no answer".to_owned()));
         self.refused = answer.err().map(|why| format!("the last operation was not taken: {why}"));
         self.refused.is_none()
     }

@@ -48,13 +48,13 @@ use crate::{
 /// Deadline of a write that tests when a shard takes writes again.
 const PROBE_DEADLINE: Duration = Duration::from_secs(20);
 /// A fault is checked by itself only if the cluster is whole before it. This is the longest wait for that.
-const ALONE_WAIT: Duration = Duration::from_secs(15);
+const SOLE_FAULT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Replicas that each shard must have.
 pub(crate) const REPLICAS: usize = 3;
 /// Callers that do not belong to the load have numbers from here on.
 const PROBES_FROM: u64 = 100_000;
 /// Pause between two looks at the cluster.
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A run as nemeses see it.
 pub(crate) struct World {
@@ -218,7 +218,7 @@ impl World {
 
     /// Waits for a whole cluster if no other fault is at work, and notes whether it is whole.
     pub(crate) async fn alone(&self) -> Alone {
-        let wait = if self.faults_now() == 1 { ALONE_WAIT } else { Duration::ZERO };
+        let wait = if self.faults_now() == 1 { SOLE_FAULT_TIMEOUT } else { Duration::ZERO };
         Alone(self.wait_whole(wait).await.is_ok().then(|| self.faults_begun()))
     }
 
@@ -249,7 +249,7 @@ impl World {
     pub(crate) async fn hold(&self, time: Duration) {
         let began = Instant::now();
         while began.elapsed() < time && !self.stops.get() {
-            sleep(LOOK_PAUSE.min(time.saturating_sub(began.elapsed()))).await;
+            sleep(POLL_INTERVAL.min(time.saturating_sub(began.elapsed()))).await;
         }
     }
 

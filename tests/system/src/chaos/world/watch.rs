@@ -14,11 +14,11 @@ use tokio::time::sleep;
 use super::World;
 
 /// Pause between two looks.
-const LOOK_PAUSE: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that ended by itself this often is not started again.
 const DEATHS_MAX: u32 = 3;
 /// Pause between two lines of progress.
-const PROGRESS_PAUSE: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Watches until the future is dropped.
 pub(crate) async fn watch(world: &World) {
@@ -48,11 +48,11 @@ pub(crate) async fn watch(world: &World) {
             }
         }
 
-        if said.elapsed() > PROGRESS_PAUSE {
+        if said.elapsed() > PROGRESS_INTERVAL {
             said = Instant::now();
             progress(world);
         }
-        sleep(LOOK_PAUSE).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 

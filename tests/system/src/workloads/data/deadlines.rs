@@ -11,18 +11,18 @@ use futures_util::future::join_all;
 use kv_client::{Consistency, Durability, ErrorKind, Transaction};
 use tokio::time::{Instant, sleep};
 
-use super::{Finding, RETRY_PAUSE, Task, text};
+use super::{Finding, RETRY_DELAY, Task, text};
 
 /// Number of tasks. Each follows one key at a time.
 const TASKS: usize = 8;
 /// The times to live, in milliseconds.
 const TTL_MILLIS: std::ops::Range<u64> = 200..5_000;
 /// A task leaves a key that is still there this long after its time.
-const FOLLOWED: Duration = Duration::from_secs(2);
+const FOLLOW_TIMEOUT: Duration = Duration::from_secs(2);
 /// The nodes' clocks may run faster than the clients' by one part in so many.
 pub(super) const DRIFT_ONE_IN: u32 = 1_000;
 /// All keys must be gone this long after the last write. After a restart of all replicas a key may be a minute late.
-const GONE_WAIT: Duration = Duration::from_secs(90);
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug)]
 struct Record {
@@ -50,7 +50,7 @@ pub(super) async fn run(mut task: Task) -> Finding {
     let stopped = Instant::now();
     let left = loop {
         match task.scan().await {
-            Ok(left) if !left.is_empty() && stopped.elapsed() < GONE_WAIT => sleep(RETRY_PAUSE).await,
+            Ok(left) if !left.is_empty() && stopped.elapsed() < EXPIRY_TIMEOUT => sleep(RETRY_DELAY).await,
             left => break left.map(|left| left.iter().map(|entry| text(&entry.key)).collect()),
         }
     };
@@ -83,7 +83,7 @@ async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
 /// Reads a key until it is gone, also after the other tasks have stopped.
 async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
     let mut renewal = (task.random.u32(..3) == 0).then(|| lifetime.called + lifetime.ttl.mul_f64(task.random.f64()));
-    while lifetime.absent.is_none() && task.now() < lifetime.called + lifetime.ttl + FOLLOWED {
+    while lifetime.absent.is_none() && task.now() < lifetime.called + lifetime.ttl + FOLLOW_TIMEOUT {
         let client = task.client();
         let called = task.now();
         if renewal.take_if(|at| *at <= called).is_some() {
@@ -134,7 +134,7 @@ fn judge(record: &Record) -> Finding {
     match &record.left {
         Ok(left) => {
             for key in left {
-                finding.violated(format!("{key} was still there {GONE_WAIT:?} after the last write"));
+                finding.violated(format!("{key} was still there {EXPIRY_TIMEOUT:?} after the last write"));
             }
         }
         Err(error) => finding.unread = Some(error.clone()),

@@ -47,9 +47,9 @@ pub use self::{finding::Finding, publishes::Dialer};
 /// Longest pause of a task between two calls, in milliseconds. The mean is half of it.
 const PAUSE_MILLIS_MAX: u64 = 100;
 /// A call that must succeed is repeated for this long. The cluster is whole at such times.
-const PATIENCE: Duration = Duration::from_secs(30);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before such a call is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// The workloads, while they run.
 #[derive(Debug)]
@@ -244,17 +244,17 @@ impl Task {
         result
     }
 
-    /// Repeats a call until it succeeds, for at most [`PATIENCE`].
-    async fn insist<T>(&mut self, call: impl Fn(Client) -> kv_client::Call<kv_client::Result<T>>) -> Result<T, String> {
+    /// Repeats a call until it succeeds, for at most [`RETRY_TIMEOUT`].
+    async fn retry<T>(&mut self, call: impl Fn(Client) -> kv_client::Call<kv_client::Result<T>>) -> Result<T, String> {
         let began = Instant::now();
         loop {
             let result = call(self.client()).await;
             match self.noted(result) {
                 Ok(answer) => return Ok(answer),
-                Err(error) if began.elapsed() > PATIENCE => return Err(error.to_string()),
+                Err(error) if began.elapsed() > RETRY_TIMEOUT => return Err(error.to_string()),
                 Err(_) => {}
             }
-            sleep(RETRY_PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -262,7 +262,7 @@ impl Task {
     async fn scan(&mut self) -> Result<Vec<KeyEntry>, String> {
         let prefix = self.key("");
         let scan = |client: Client| client.scan_prefix(&prefix).consistency(Consistency::Linearizable).into_future();
-        self.insist(scan).await.map_err(|error| format!("no scan of {prefix} succeeded in the end: {error}"))
+        self.retry(scan).await.map_err(|error| format!("no scan of {prefix} succeeded in the end: {error}"))
     }
 
     /// Adds the failed calls to the finding of the workload's judge.

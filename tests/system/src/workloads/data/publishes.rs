@@ -17,7 +17,7 @@ use kv_proto::{
 use tokio::time::timeout;
 use tonic::{Request, Status, transport::Channel};
 
-use super::{Common, Finding, PATIENCE, Task, text};
+use super::{Common, Finding, RETRY_TIMEOUT, Task, text};
 
 const PUBLISHERS_PER_NODE: usize = 2;
 const PARTITIONS: u32 = 6;
@@ -44,7 +44,7 @@ pub(super) fn topic(common: &Common, client: &Client) -> Topic {
 
 pub(super) async fn create(task: &mut Task) -> Result<(), String> {
     let common = task.common.clone();
-    task.insist(|client| {
+    task.retry(|client| {
         let topic = topic(&common, &client);
         let options = TopicOptions::default().partitions(PARTITIONS).dedup_window(DEDUP_WINDOW);
         Box::pin(async move { topic.create_if_absent(options).await.map(drop) })
@@ -58,7 +58,7 @@ pub(super) async fn run(mut task: Task, dialers: Vec<Dialer>) -> Finding {
     let results = join_all(publishers).await.into_iter().flatten().collect();
 
     let common = task.common.clone();
-    let stored = timeout(2 * PATIENCE, task.insist(|client| Box::pin(read_all(topic(&common, &client))))).await;
+    let stored = timeout(2 * RETRY_TIMEOUT, task.retry(|client| Box::pin(read_all(topic(&common, &client))))).await;
     let finding = match stored.unwrap_or_else(|_| Err("the subscriber did not reach the end".to_owned())) {
         Ok(stored) => judge(&results, &stored),
         Err(error) => {

@@ -15,7 +15,7 @@ use kv_client::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Common, Finding, PATIENCE, RETRY_PAUSE, Task, deadlines::DRIFT_ONE_IN, number, text};
+use super::{Common, Finding, RETRY_DELAY, RETRY_TIMEOUT, Task, deadlines::DRIFT_ONE_IN, number, text};
 
 const PUBLISHERS: usize = 3;
 const PARTITIONS: usize = 3;
@@ -67,7 +67,7 @@ pub(super) async fn create(task: &mut Task) -> Result<(), String> {
     let mut queue = GROUPS.into_iter().fold(TopicOptions::queue(), TopicOptions::group);
     queue.max_attempts = None;
     for (topic, options) in any_topics(task).into_iter().zip([TopicOptions::default(), queue]) {
-        task.insist(move |_| {
+        task.retry(move |_| {
             let topic = topic.clone();
             let options = options.clone().partitions(PARTITIONS as u32);
             Box::pin(async move { topic.create_if_absent(options).await })
@@ -88,8 +88,8 @@ pub(super) async fn run(mut task: Task) -> Finding {
         let [_, queue] = any_topics(&mut task);
         let stopped = Instant::now();
         let mut is_empty = false;
-        while !is_empty && stopped.elapsed() < 3 * PATIENCE {
-            sleep(RETRY_PAUSE).await;
+        while !is_empty && stopped.elapsed() < 3 * RETRY_TIMEOUT {
+            sleep(RETRY_DELAY).await;
             is_empty = queue.describe().await.is_ok_and(|status| status.messages() == 0);
         }
         is_drained.store(true, Ordering::Relaxed);
@@ -140,7 +140,7 @@ async fn consume(mut task: Task, group: &str, is_drained: &AtomicBool) -> Vec<De
     while !is_drained.load(Ordering::Relaxed) {
         let [_, queue] = any_topics(&mut task);
         let called = task.now();
-        let claimed = task.noted(queue.consume(group).visibility(VISIBILITY).batch(4).claim(RETRY_PAUSE).await);
+        let claimed = task.noted(queue.consume(group).visibility(VISIBILITY).batch(4).claim(RETRY_DELAY).await);
         let answered = task.now();
         let stalls = !task.stops() && task.random.u32(..30) == 0;
         if stalls || claimed.is_err() {
@@ -164,7 +164,7 @@ async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool)
         let [log, _] = any_topics(&mut task);
         let read = async {
             let mut subscriber = log.subscribe().from(start.clone()).await?;
-            let quiet = if task.stops() { 4 * RETRY_PAUSE } else { RETRY_PAUSE / 2 };
+            let quiet = if task.stops() { 4 * RETRY_DELAY } else { RETRY_DELAY / 2 };
             while let Ok(Some(received)) = timeout(quiet, subscriber.next()).await {
                 match received? {
                     Received::Message(message) => {
@@ -181,13 +181,13 @@ async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool)
             Err(error) if matches!(error.kind(), ErrorKind::HistoryLost | ErrorKind::NotFound) => {
                 return record.faults.push(error.to_string());
             }
-            _ => sleep(RETRY_PAUSE).await,
+            _ => sleep(RETRY_DELAY).await,
         }
 
         if is_drained.load(Ordering::Relaxed) {
             let read: usize = record.log.iter().map(Vec::len).sum();
             if log.describe().await.is_ok_and(|status| status.messages() <= read as u64)
-                || drained_at.get_or_insert_with(Instant::now).elapsed() > PATIENCE
+                || drained_at.get_or_insert_with(Instant::now).elapsed() > RETRY_TIMEOUT
             {
                 return;
             }

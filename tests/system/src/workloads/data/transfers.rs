@@ -93,7 +93,7 @@ pub(super) async fn open_accounts(task: &mut Task, accounts: &[String]) -> Resul
             }
         })
     };
-    task.insist(open).await
+    task.retry(open).await
 }
 
 pub(super) async fn run(mut task: Task) -> Finding {

@@ -34,7 +34,7 @@ fn signals() -> Result<Signals, Exit> {
 }
 
 /// Reports an error that may pass, such as an outage, and returns any other.
-fn outlast(error: Error) -> Result<(), Error> {
+fn tolerate_transient(error: Error) -> Result<(), Error> {
     if !error.may_pass() {
         return Err(error);
     }

@@ -13,7 +13,7 @@ use kv_client::{
 use serde_json::json;
 use tokio::time::timeout;
 
-use super::{LAST_WRITE_MAX, add_message, outlast, signals};
+use super::{LAST_WRITE_MAX, add_message, signals, tolerate_transient};
 use crate::output::{Format, Output, exit::Exit, json_line};
 
 /// Messages that have come already are written together, up to about this many bytes.
@@ -85,7 +85,7 @@ impl Follower<'_> {
             }
 
             self.written = self.subscriber.position().clone();
-            gathered.or_else(outlast)?;
+            gathered.or_else(tolerate_transient)?;
         }
         Ok(())
     }

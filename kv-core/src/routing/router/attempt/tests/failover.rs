@@ -21,7 +21,7 @@ fn without_a_leader_the_wait_is_a_quarter_of_the_time_since_the_first_failure() 
     let no_leader = Error::not_applied(ErrorKind::NoQuorum, "no leader");
 
     for (now, wait) in
-        [(100_000, WAIT_MICROS_MIN), (110_000, WAIT_MICROS_MIN), (200_000, 25_000), (SECOND, WAIT_MICROS_MAX)]
+        [(100_000, BACKOFF_MICROS_MIN), (110_000, BACKOFF_MICROS_MIN), (200_000, 25_000), (SECOND, BACKOFF_MICROS_MAX)]
     {
         assert_eq!(round(&mut attempt, &mut router, Last::Nothing, &no_leader, now).1, wait, "at {now}");
     }
@@ -34,7 +34,7 @@ fn under_overload_the_wait_still_doubles() {
 
     // A router that remembered the refusals would hold the operation back for longer.
     let waits = [1, 2, 3].map(|now| round(&mut attempt, &mut router(), Last::Nothing, &overloaded, now).1);
-    assert_eq!(waits, [WAIT_MICROS_MIN, 2 * WAIT_MICROS_MIN, 4 * WAIT_MICROS_MIN]);
+    assert_eq!(waits, [BACKOFF_MICROS_MIN, 2 * BACKOFF_MICROS_MIN, 4 * BACKOFF_MICROS_MIN]);
 }
 
 #[test]
@@ -48,12 +48,12 @@ fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
         assert_eq!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(0), 0)), Some(frozen));
         assert!(attempt.ends_at_silence());
 
-        round(&mut attempt, &mut router, Last::NoAnswer, &still_leads, SILENCE_MICROS);
+        round(&mut attempt, &mut router, Last::NoAnswer, &still_leads, SILENCE_TIMEOUT_MICROS);
         assert!(!attempt.ends_at_silence(), "a slow node must get enough time once");
-        let (asked, _) = round(&mut attempt, &mut router, Last::Nothing, &still_leads, SILENCE_MICROS + 10_000);
+        let (asked, _) = round(&mut attempt, &mut router, Last::Nothing, &still_leads, SILENCE_TIMEOUT_MICROS + 10_000);
         assert_eq!(asked, nodes()[1..]);
 
-        let now = if has_answered { SILENCE_MICROS + 20_000 } else { 2 * SILENCE_MICROS };
+        let now = if has_answered { SILENCE_TIMEOUT_MICROS + 20_000 } else { 2 * SILENCE_TIMEOUT_MICROS };
         if has_answered {
             router.node_answered(frozen, Time(now));
         }
@@ -76,6 +76,6 @@ fn a_node_that_named_the_frozen_leader_is_asked_again_without_a_wait() {
 
     assert_eq!(asks(Last::Nothing, 0), Some(follower));
     assert_eq!(asks(Last::Refused(&led_by(frozen)), 0), Some(frozen));
-    assert_eq!(asks(Last::NoAnswer, SILENCE_MICROS), Some(follower));
-    assert_eq!(asks(Last::Refused(&led_by(other)), SILENCE_MICROS), Some(other));
+    assert_eq!(asks(Last::NoAnswer, SILENCE_TIMEOUT_MICROS), Some(follower));
+    assert_eq!(asks(Last::Refused(&led_by(other)), SILENCE_TIMEOUT_MICROS), Some(other));
 }

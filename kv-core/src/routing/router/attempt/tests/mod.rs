@@ -121,7 +121,9 @@ fn hints_in_a_circle_end_in_a_wait() {
         decision = attempt.next(&mut router, Last::Refused(&hint), Time(1), 0);
     }
     assert_eq!(asked.len(), 3, "each node once: {asked:?}");
-    assert!(matches!(decision, Decision::Wait { micros } if micros > WAIT_MICROS_MIN / 2 && micros <= WAIT_MICROS_MIN));
+    assert!(
+        matches!(decision, Decision::Wait { micros } if micros > BACKOFF_MICROS_MIN / 2 && micros <= BACKOFF_MICROS_MIN)
+    );
 }
 
 #[test]
@@ -165,7 +167,7 @@ fn a_node_that_is_down_is_passed_over_by_all_and_tried_by_one_when_due() {
     assert_eq!(sent_to(&first.next(&mut router, Last::NodeDown, Time(0), 0)), Some(nodes()[1]));
     let ask = |router: &mut Router, now| sent_to(&attempt(OperationKind::Read).next(router, Last::Nothing, now, 0));
     assert_eq!(ask(&mut router, Time(1)), Some(nodes()[1]));
-    let due = Time(super::super::NODE_PAUSE_MICROS_MIN);
+    let due = Time(super::super::NODE_BACKOFF_MICROS_MIN);
     assert_eq!(ask(&mut router, due), Some(nodes()[0]), "one tries it");
     assert_eq!(ask(&mut router, due), Some(nodes()[1]), "the others don't wait for that");
     router.node_answered(nodes()[0], due);
@@ -179,11 +181,11 @@ fn many_reports_of_one_failure_count_once() {
     for _ in 0..1_000 {
         router.node_failed(nodes()[0], Time(0), 0);
     }
-    assert_eq!(router.pause_micros(nodes()[0], Time(0)), super::super::NODE_PAUSE_MICROS_MIN);
+    assert_eq!(router.backoff_micros(nodes()[0], Time(0)), super::super::NODE_BACKOFF_MICROS_MIN);
     for _ in 0..100 {
-        let pause = router.pause_micros(nodes()[0], Time(0));
+        let pause = router.backoff_micros(nodes()[0], Time(0));
         router.node_failed(nodes()[0], Time(0).plus_micros(pause), 0);
-        assert!(router.pause_micros(nodes()[0], Time(0).plus_micros(pause)) <= super::super::NODE_PAUSE_MICROS_MAX);
+        assert!(router.backoff_micros(nodes()[0], Time(0).plus_micros(pause)) <= super::super::NODE_PAUSE_MICROS_MAX);
     }
 }
 
@@ -194,9 +196,9 @@ fn one_slow_operation_does_not_make_a_node_that_answers_pass_for_down() {
     let _ = slow.next(&mut router, Last::Nothing, Time(5), 0);
     router.node_answered(nodes()[0], Time(6));
     assert_eq!(sent_to(&slow.next(&mut router, Last::NoAnswer, Time(SECOND), 0)), Some(nodes()[1]));
-    assert_eq!(router.pause_micros(nodes()[0], Time(SECOND)), 0);
+    assert_eq!(router.backoff_micros(nodes()[0], Time(SECOND)), 0);
     let _ = slow.next(&mut router, Last::NoAnswer, Time(2 * SECOND), 0);
-    assert!(router.pause_micros(nodes()[1], Time(2 * SECOND)) > 0);
+    assert!(router.backoff_micros(nodes()[1], Time(2 * SECOND)) > 0);
 }
 
 #[test]

@@ -59,7 +59,7 @@ fn a_node_from_which_nothing_comes_is_passed_over_however_short_the_deadlines_ar
 fn a_trial_that_was_too_short_to_tell_leaves_it_to_the_next_caller() {
     let mut router = router();
     router.node_failed(nodes()[0], Time(0), 0);
-    let due = Time(super::super::super::NODE_PAUSE_MICROS_MIN);
+    let due = Time(super::super::super::NODE_BACKOFF_MICROS_MIN);
     assert_eq!(reads_in_vain(&mut router, Last::NotSent, due), Some(nodes()[0]));
     assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[0]), "it need not wait for another turn");
     assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[1]), "and one is enough");

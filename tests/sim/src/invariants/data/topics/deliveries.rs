@@ -38,7 +38,7 @@ pub(super) struct Rules<'a> {
 enum State {
     Open(Open),
     /// It waits in a timer, or in the return queue.
-    Aside(Open),
+    AwaitingRetry(Open),
     Dead,
 }
 
@@ -114,20 +114,20 @@ impl Deliveries {
 
     /// Whether the head need not name a message for this group.
     pub(super) fn can_do_without(&self, offset: u64) -> bool {
-        offset < self.next && matches!(self.states.get(&offset), None | Some(State::Aside(_)))
+        offset < self.next && matches!(self.states.get(&offset), None | Some(State::AwaitingRetry(_)))
     }
 
     pub(super) fn is_dead(&self, offset: u64) -> bool {
         matches!(self.states.get(&offset), Some(State::Dead))
     }
 
-    pub(super) fn is_aside(&self, offset: u64) -> bool {
-        matches!(self.states.get(&offset), Some(State::Aside(_)))
+    pub(super) fn is_awaiting_retry(&self, offset: u64) -> bool {
+        matches!(self.states.get(&offset), Some(State::AwaitingRetry(_)))
     }
 
     /// The offsets that must have a timer, or an entry in the return queue.
-    pub(super) fn aside(&self) -> impl Iterator<Item = u64> {
-        self.states.keys().copied().filter(|offset| self.is_aside(*offset) && !self.rewound.contains(offset))
+    pub(super) fn awaiting_retry(&self) -> impl Iterator<Item = u64> {
+        self.states.keys().copied().filter(|offset| self.is_awaiting_retry(*offset) && !self.rewound.contains(offset))
     }
 
     /// Whether a settlement names the last delivery of its message, and that has not ended.
@@ -137,8 +137,9 @@ impl Deliveries {
 
     /// The longest time, in microseconds, for which one of its messages is hidden.
     pub(super) fn longest_wait(&self) -> u64 {
-        let hidden =
-            |state: &State| if let State::Open(open) | State::Aside(open) = state { open.hidden.micros } else { 0 };
+        let hidden = |state: &State| {
+            if let State::Open(open) | State::AwaitingRetry(open) = state { open.hidden.micros } else { 0 }
+        };
         self.states.values().map(hidden).max().unwrap_or(0)
     }
 
@@ -162,7 +163,7 @@ impl Deliveries {
     pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &Times<'_>) {
         self.states.retain(|offset, state| match state {
             State::Open(open) if open.is_running(times) => true,
-            State::Aside(_) => true,
+            State::AwaitingRetry(_) => true,
             State::Open(_) | State::Dead => rules.listed.contains(offset),
         });
         if times.lists_retries && !rules.is_ordered && self.open().count() > PENDING_CROWDED {
@@ -273,7 +274,7 @@ impl Deliveries {
         if self.open().count() >= PENDING_MAX
             && let Some((offset, &open)) = idle.max_by_key(|(_, open)| open.due())
         {
-            self.states.insert(offset, State::Aside(open));
+            self.states.insert(offset, State::AwaitingRetry(open));
         }
     }
 
@@ -361,7 +362,7 @@ impl Deliveries {
             self.open().find(|(at, open)| *at >= offset && open.is_running(times)).map(|(at, open)| (at, *open));
         self.next = self.next.min(offset);
         let later = self.states.split_off(&self.next).into_iter();
-        for (offset, state) in later.filter(|(_, state)| matches!(state, State::Aside(_))) {
+        for (offset, state) in later.filter(|(_, state)| matches!(state, State::AwaitingRetry(_))) {
             self.states.insert(offset, state);
             self.rewound.insert(offset);
         }
@@ -382,7 +383,7 @@ impl Deliveries {
         self.states.retain(|offset, state| match state {
             _ if *offset >= end => true,
             State::Open(open) => open.is_running(times),
-            State::Aside(_) => *offset < self.next,
+            State::AwaitingRetry(_) => *offset < self.next,
             State::Dead => true,
         });
         self.next = self.next.max(end);
@@ -390,7 +391,7 @@ impl Deliveries {
 
     /// An operator has deleted a retry.
     pub(super) fn cancel(&mut self, offset: u64) {
-        if self.is_aside(offset) {
+        if self.is_awaiting_retry(offset) {
             self.states.remove(&offset);
         }
     }
@@ -406,7 +407,7 @@ impl Deliveries {
             && self.rewound.contains(&offset)
             && record.pending.contains(&Pending { offset, token: 0, due: times.shard, attempts })
         {
-            self.states.insert(offset, State::Aside(open));
+            self.states.insert(offset, State::AwaitingRetry(open));
         }
     }
 
@@ -429,15 +430,17 @@ impl Deliveries {
             demand(is_void || (may_leave && !open.is_running(times)), KEPT, || {
                 format!("the group forgets {offset}: {open:?}")
             })?;
-            self.states.insert(offset, State::Aside(open));
+            self.states.insert(offset, State::AwaitingRetry(open));
         }
-        self.states.retain(|offset, state| !matches!(state, State::Aside(_)) || stored.contains(offset));
+        self.states.retain(|offset, state| !matches!(state, State::AwaitingRetry(_)) || stored.contains(offset));
 
         for (offset, attempts) in in_record {
             let hidden = match self.states.get(&offset) {
                 Some(State::Open(_)) => continue,
-                None | Some(State::Aside(_)) if self.rewound.contains(&offset) => Hidden::default(),
-                Some(State::Aside(open)) if open.attempts == attempts && open.hidden.has_passed(times) => open.hidden,
+                None | Some(State::AwaitingRetry(_)) if self.rewound.contains(&offset) => Hidden::default(),
+                Some(State::AwaitingRetry(open)) if open.attempts == attempts && open.hidden.has_passed(times) => {
+                    open.hidden
+                }
                 state => {
                     return Err((
                         ONE_CONSUMER,

@@ -87,7 +87,7 @@ impl Ledger {
         let Some(group) = self.groups.get(group) else { return self.reachable().first().copied() };
         let is_new_or_open =
             |offset| self.reachable().contains(&offset) && !group.has_settled(offset) && !group.is_dead(offset);
-        self.stored.iter().copied().find(|offset| group.is_aside(*offset) || is_new_or_open(*offset))
+        self.stored.iter().copied().find(|offset| group.is_awaiting_retry(*offset) || is_new_or_open(*offset))
     }
 
     /// The messages that a new group must get.
@@ -410,7 +410,7 @@ impl Ledger {
     fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> Judged {
         let is_purged = matches!(action, Some(TopicAction::Purge(end)) if offset < *end);
         let is_abandoned =
-            !self.reachable().contains(&offset) && !self.groups.values().any(|group| group.is_aside(offset));
+            !self.reachable().contains(&offset) && !self.groups.values().any(|group| group.is_awaiting_retry(offset));
 
         if !(self.is_spent(offset) && !self.records.is_pinned(offset) || is_purged || is_abandoned) {
             let frees_capacity = self.limits.drops_oldest && !new.is_empty() && !self.has_capacity(new);
@@ -501,7 +501,7 @@ impl Ledger {
 
         for (name, group) in &self.groups {
             let retried = records.retried_by(name);
-            let lost = group.aside().find(|offset| self.stored.contains(offset) && !retried.contains(offset));
+            let lost = group.awaiting_retry().find(|offset| self.stored.contains(offset) && !retried.contains(offset));
             demand(lost.is_none(), KEPT, || format!("{name} has no retry for {lost:?}"))?;
 
             let waiting = group.needing_clock(&self.listed, times).filter(|_| !records.has_clock);

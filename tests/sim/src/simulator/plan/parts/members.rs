@@ -179,7 +179,7 @@ impl Plan {
 
 /// Draws for how long all nodes must have run a new build before the cluster's level is raised, and the length of the
 /// minutes in which the cluster counts how long a node is silent. Both are much shorter than in production.
-pub(crate) fn draw_patience(seed: u64) -> (u64, u64) {
+pub(crate) fn draw_membership_timeouts(seed: u64) -> (u64, u64) {
     let mut rng = Rng::with_seed(mix(seed, "patience"));
     ([2, 40, 200][rng.usize(..3)], [20, 100, 1_200][rng.usize(..3)])
 }

@@ -21,7 +21,7 @@ use kv_core::{
     command::SessionStamp,
     error::{Error, ErrorKind, Outcome},
     io::{Answer, Consistency, Operation, Request},
-    router::{Attempt, Decision, Last, OperationKind, Router, SILENCE_MICROS, Window},
+    router::{Attempt, Decision, Last, OperationKind, Router, SILENCE_TIMEOUT_MICROS, Window},
     types::{Durability, Key, NodeId, RequestId, SessionId, ShardId, Time, Token},
 };
 use kv_judge::history;
@@ -54,7 +54,7 @@ const ASKED_PERCENT: u32 = 70;
 const UNCERTAIN_MAX: u32 = 3;
 /// How long such a write waits for its answer, in microseconds. A node that is cut off gives none, and there must be
 /// time for another write.
-const ALONE_MICROS_MAX: u64 = 10_000_000;
+const SESSIONLESS_TIMEOUT_MICROS: u64 = 10_000_000;
 /// The number of request ids that each client has.
 const REQUESTS_PER_CLIENT: u64 = 1 << 32;
 
@@ -183,10 +183,10 @@ impl World {
 
     /// Writes a key in the quiet phase; the write must succeed.
     pub(crate) fn put_at_last(&mut self, client: usize, key: Key, deadline: u64) {
-        self.put_again_at_last(client, key, deadline, UNCERTAIN_MAX);
+        self.retry_final_put(client, key, deadline, UNCERTAIN_MAX);
     }
 
-    fn put_again_at_last(&mut self, client: usize, key: Key, deadline: u64, uncertain_max: u32) {
+    fn retry_final_put(&mut self, client: usize, key: Key, deadline: u64, uncertain_max: u32) {
         let here = &mut self.clients[client];
         let operation = here.workload.final_put(&mut here.rng, key);
         self.begin(client, operation, deadline, Some(uncertain_max));
@@ -223,7 +223,7 @@ impl World {
         let shard = shard_of(&here.router, &operation).filter(|_| wants_session);
 
         let is_alone = must_succeed.is_some() && kind == OperationKind::Write;
-        let attempt_ends = if is_alone { deadline.min(self.now + ALONE_MICROS_MAX) } else { deadline };
+        let attempt_ends = if is_alone { deadline.min(self.now + SESSIONLESS_TIMEOUT_MICROS) } else { deadline };
         let open = Open {
             attempt: Attempt::new(kind, destination, Time(attempt_ends)),
             operation,
@@ -290,11 +290,11 @@ impl World {
 
                 // A write outside of a session is never sent again, so impatience would gain nothing.
                 let is_impatient = self.plan.clients.answer_micros_max > 0 && may_be_sent_again && !self.quiet;
-                let patience = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
-                let waits = answer_micros_max.min(patience) + wait_micros(&request.operation);
+                let timeout = if is_impatient { self.plan.clients.answer_micros_max } else { u64::MAX };
+                let waits = answer_micros_max.min(timeout) + wait_micros(&request.operation);
                 self.queue.push(self.now + waits, Event::NoAnswer { client, request: id });
                 if ends_at_silence {
-                    self.queue.push(self.now + SILENCE_MICROS, Event::Silence { client, request: id });
+                    self.queue.push(self.now + SILENCE_TIMEOUT_MICROS, Event::Silence { client, request: id });
                 }
                 self.send_request(client, node, request, remaining_micros);
             }
@@ -441,14 +441,14 @@ impl World {
             // fault.
             let short =
                 !open.in_session && error.outcome() == Outcome::NotApplied && error.kind() != ErrorKind::Invalid;
-            let short = short && self.now < open.deadline.saturating_sub(ALONE_MICROS_MAX);
+            let short = short && self.now < open.deadline.saturating_sub(SESSIONLESS_TIMEOUT_MICROS);
 
             if expired || uncertain || short {
                 let uncertain_max = uncertain_max - u32::from(uncertain);
                 let key = key.clone();
                 let deadline = open.deadline;
                 self.told(client, open, record::failure(error));
-                return self.put_again_at_last(client, key, deadline, uncertain_max);
+                return self.retry_final_put(client, key, deadline, uncertain_max);
             }
         }
 

@@ -9,7 +9,7 @@ use kv_core::{shard_map::ShardMap, types::MapVersion};
 use crate::simulator::world::{Event, World, cluster::network::Fate};
 
 /// A client that got no map asks again after so many microseconds.
-const AGAIN_MICROS: u64 = 250_000;
+const RETRY_DELAY_MICROS: u64 = 250_000;
 
 /// An event in the transfer of a map.
 #[derive(Debug)]
@@ -19,7 +19,7 @@ pub(crate) enum MapEvent {
     /// A map arrives at a client.
     Arrives { client: usize, map: Box<ShardMap> },
     /// The client stops waiting for a map.
-    NoAnswer { client: usize },
+    Timeout { client: usize },
 }
 
 /// A map that is older than the cluster's first, in which every shard has another owner.
@@ -55,7 +55,7 @@ impl World {
         if let Fate::Arrives(at, _) = self.network.send(self.now, nodes + client, node, 0) {
             self.queue.push(at, Event::Map(MapEvent::Asked { client, node }));
         }
-        self.queue.push(self.now + AGAIN_MICROS, Event::Map(MapEvent::NoAnswer { client }));
+        self.queue.push(self.now + RETRY_DELAY_MICROS, Event::Map(MapEvent::Timeout { client }));
     }
 
     pub(crate) fn map_event(&mut self, event: MapEvent) {
@@ -67,7 +67,7 @@ impl World {
                     self.fail("a node's map can be right", error.to_string());
                 }
             }
-            MapEvent::NoAnswer { client } => {
+            MapEvent::Timeout { client } => {
                 self.clients[client].asks_for_map = false;
                 if !self.clients[client].is_idle() {
                     self.ask_for_map_if_wanted(client);

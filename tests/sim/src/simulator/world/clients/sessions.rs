@@ -126,7 +126,7 @@ impl World {
         session.opening = false;
         let waiting = std::mem::take(&mut session.waiting);
         for number in waiting {
-            self.again(client, number, shard);
+            self.retry_session(client, number, shard);
         }
     }
 
@@ -157,7 +157,7 @@ impl World {
         self.expired(client, shard, stamp_of(&open.operation));
         let shard = shard_of(&self.clients[client].router, &open.operation).unwrap_or(shard);
         let number = self.clients[client].add(open);
-        self.again(client, number, shard);
+        self.retry_session(client, number, shard);
     }
 
     /// Drops a session that the shard no longer knows, unless the client has replaced it already.
@@ -170,7 +170,7 @@ impl World {
     }
 
     /// Tries again to get a session for a write, if its deadline allows it.
-    fn again(&mut self, client: usize, number: u64, shard: ShardId) {
+    fn retry_session(&mut self, client: usize, number: u64, shard: ShardId) {
         if self.clients[client].open.get(&number).is_some_and(|open| open.deadline > self.now) {
             return self.in_session(client, number, shard);
         }

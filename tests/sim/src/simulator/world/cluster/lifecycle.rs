@@ -87,7 +87,7 @@ impl World {
             return;
         }
         if self.machines[node].has_forgotten_to_have_joined() {
-            return self.join_again(node);
+            return self.retry_join(node);
         }
 
         let mut outputs = std::mem::take(&mut self.outputs);

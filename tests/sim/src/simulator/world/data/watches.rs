@@ -113,7 +113,7 @@ impl World {
             self.data.last += 1;
             let id = RequestId(WATCHES | self.data.last);
             self.data.asked.insert(id, (number, ask.id));
-            self.queue.push(self.now + ask.pause_micros, Event::Data(DataEvent::Ask(id, Box::new(ask))));
+            self.queue.push(self.now + ask.backoff_micros, Event::Data(DataEvent::Ask(id, Box::new(ask))));
         }
     }
 

@@ -29,7 +29,7 @@ use crate::simulator::world::cluster::{
 };
 
 /// A machine that got no answer asks the next member after so many microseconds.
-const AGAIN_MICROS: u64 = 1_000_000;
+const RETRY_DELAY_MICROS: u64 = 1_000_000;
 
 /// A machine that joins.
 #[derive(Debug)]
@@ -107,7 +107,7 @@ impl World {
             return;
         }
         if here.host.is_some() && self.membership.map.members.level < Level::HOSTS {
-            return self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
+            return self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
         }
 
         here.asked += 1;
@@ -127,7 +127,7 @@ impl World {
         if let Fate::Arrives(at, _) = self.network.send(self.now, place, contact, 0) {
             self.push_operation(at - self.now, contact, operation);
         }
-        self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
+        self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
     }
 
     /// A machine that asks to join is refused for good if it or its host was removed meanwhile.
@@ -182,10 +182,10 @@ impl World {
     }
 
     /// A machine that has lost what it was told asks again, unless it does so already.
-    pub(crate) fn join_again(&mut self, node: usize) {
+    pub(crate) fn retry_join(&mut self, node: usize) {
         if let Some(joiner) = self.membership.joiners.iter().position(|joiner| joiner.node == Some(node)) {
             self.membership.joiners[joiner].node = None;
-            self.push_member_event(AGAIN_MICROS, MemberEvent::Join { joiner });
+            self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
         }
     }
 

@@ -13,7 +13,7 @@ use super::{MemberEvent, World, operator::AdminOperation};
 use crate::invariants::shards::splits_bounded;
 
 /// An operation that was not taken is sent again after so many microseconds.
-const AGAIN_MICROS: u64 = 500_000;
+const RETRY_DELAY_MICROS: u64 = 500_000;
 /// The operator looks so often whether the cluster waits for acceptance, in microseconds.
 const ACCEPT_MICROS: u64 = 4_000_000;
 
@@ -35,7 +35,7 @@ impl World {
         let rng = &mut self.membership.splits_rng;
         let rows: Vec<_> = map.shards.iter().filter(|row| row.shard != META_SHARD).collect();
         if map.members.level < Level::MEMBERS || rows.is_empty() {
-            return self.push_member_event(AGAIN_MICROS, MemberEvent::Split);
+            return self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Split);
         }
         let row = rows[rng.usize(..rows.len())];
         let node = rng.usize(..self.machines.len());
@@ -71,7 +71,7 @@ impl World {
 
     /// An operation to split a shard was not taken.
     pub(super) fn split_refused(&mut self) {
-        self.push_member_event(AGAIN_MICROS, MemberEvent::Split);
+        self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Split);
     }
 
     /// All shards that there are.

@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// A node without room for the table tries again after so many microseconds.
-const FULL_MICROS: u64 = 1_000_000;
+const DISK_FULL_RETRY_MICROS: u64 = 1_000_000;
 
 /// The operator's knowledge, and the judge.
 #[derive(Debug)]
@@ -139,7 +139,7 @@ impl World {
         match store_users(&mut self.machines[node].disk.files(), &users) {
             Ok(()) => self.membership.users.judge.confirmed(node, users.version()),
             Err(error) if error.kind == DiskErrorKind::Full => {
-                self.push_member_event(FULL_MICROS, MemberEvent::StoreUsers { node, start, users });
+                self.push_member_event(DISK_FULL_RETRY_MICROS, MemberEvent::StoreUsers { node, start, users });
             }
             Err(error) => self.fail_stop(node, &error.to_string()),
         }

@@ -146,10 +146,10 @@ impl World {
         let id = self.next_own_request();
         let deadline = self.machines[node].clock.at(self.now).plus_micros(DEADLINE_MICROS);
         let operation = Operation::Snapshot(Box::new(request.clone()));
-        let patience = if self.machines[node].process.is_some() { 2 * DEADLINE_MICROS } else { 0 };
+        let timeout = if self.machines[node].process.is_some() { 2 * DEADLINE_MICROS } else { 0 };
         self.trace.tell(self.now, || format!("a reader asks n{} as {id}: {request:?}", node + 1));
         self.readers.asked.insert(id, (reader, Asked { node, shard, request, at: self.now }));
-        self.queue.push(self.now + patience, Event::Reader(ReaderEvent::TimeOut(id)));
+        self.queue.push(self.now + timeout, Event::Reader(ReaderEvent::TimeOut(id)));
         self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
@@ -271,11 +271,9 @@ impl World {
         self.readers.last_obstacle = Some("the meta shard has no leader".to_owned());
         self.act_within(0, Box::new(reader));
 
-        let patience = self.plan.quiet_micros_max;
-        self.wait_for(self.now + patience, "in quiet, a snapshot succeeds", |world| {
-            world.readers.last_obstacle.clone()
-        });
-        self.wait_for(self.now + patience, "in quiet, no pin is left", Self::pin_left);
+        let timeout = self.plan.quiet_micros_max;
+        self.wait_for(self.now + timeout, "in quiet, a snapshot succeeds", |world| world.readers.last_obstacle.clone());
+        self.wait_for(self.now + timeout, "in quiet, no pin is left", Self::pin_left);
     }
 
     fn pin_left(&self) -> Option<String> {

@@ -16,7 +16,7 @@ use super::{
 /// The window of held connections.
 const WINDOW_BYTES: u32 = 65_535;
 /// Pause between two bytes.
-const BYTE_PAUSE: Duration = Duration::from_secs(1);
+const BYTE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum length of a frame that a server may send.
 const FRAME_BYTES_MAX: usize = 16 * 1024;
 
@@ -41,7 +41,7 @@ pub(super) async fn byte_by_byte(crowd: &Crowd, stream: TcpStream, bytes: &[u8])
         for byte in bytes.iter().cycle() {
             write.write_all(&[*byte]).await?;
             crowd.sent(1);
-            sleep(BYTE_PAUSE).await;
+            sleep(BYTE_INTERVAL).await;
         }
         Ok(())
     };

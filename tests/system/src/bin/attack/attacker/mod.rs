@@ -30,11 +30,11 @@ use crate::{
 /// second for their next try.
 const CONNECTING_MAX: usize = 64;
 /// Time to begin a connection.
-const CONNECT_WAIT: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The attack counts as begun after this time, even if the server accepted fewer connections.
-const READY_WAIT: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause before an ended connection is replaced. The kernel's work for new connections is not part of the test.
-const AGAIN_PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// A summary of the attackers' work.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
@@ -74,7 +74,7 @@ impl Crowd {
 
     async fn connect(&self) -> io::Result<TcpStream> {
         let _turn = self.connecting.acquire().await.map_err(io::Error::other)?;
-        let stream = timeout(CONNECT_WAIT, TcpSocket::new_v4()?.connect(self.target)).await??;
+        let stream = timeout(CONNECT_TIMEOUT, TcpSocket::new_v4()?.connect(self.target)).await??;
         stream.set_nodelay(true)?;
         Ok(stream)
     }
@@ -112,7 +112,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
                 }
             };
             // The server may accept fewer connections.
-            let _begun = timeout(READY_WAIT, all).await;
+            let _begun = timeout(READY_TIMEOUT, all).await;
             println!("ready");
             let end = tokio::task::spawn_blocking(|| io::copy(&mut io::stdin(), &mut io::sink()));
             end.await.map_err(|error| error.to_string())?.map_err(|error| error.to_string())
@@ -152,7 +152,7 @@ async fn one(crowd: Rc<Crowd>, attack: Attack, number: usize, mut random: fastra
                 crowd.count(|tally| tally.ended += 1);
             }
         }
-        sleep(AGAIN_PAUSE).await;
+        sleep(RECONNECT_DELAY).await;
     }
 }
 

@@ -9,7 +9,7 @@ use std::{
     ops::Bound,
 };
 
-use super::{CATCH_UP, Finding};
+use super::{CATCH_UP_TIMEOUT, Finding};
 
 #[derive(Debug)]
 pub(super) struct Record {
@@ -206,8 +206,10 @@ impl<'a> View<'a> {
     /// A put with an unknown outcome may take effect after the scan, so the watcher may be ahead.
     fn agrees_with(&self, entry: &Version) -> Result<(), String> {
         match self.last.get(entry.key.as_str()) {
-            None => Err(format!("it had no event of that key {CATCH_UP:?} later")),
-            Some(last) if last.revision < entry.revision => Err(format!("it was still at {last} {CATCH_UP:?} later")),
+            None => Err(format!("it had no event of that key {CATCH_UP_TIMEOUT:?} later")),
+            Some(last) if last.revision < entry.revision => {
+                Err(format!("it was still at {last} {CATCH_UP_TIMEOUT:?} later"))
+            }
             Some(last) if last.revision == entry.revision && last.number != entry.number => {
                 Err(format!("it got {last}"))
             }

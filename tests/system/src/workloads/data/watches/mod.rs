@@ -17,7 +17,7 @@ use kv_client::{Client, Durability, Event, KeyEntry, Outcome, WatchToken, Watchi
 use tokio::time::{Instant, sleep, timeout};
 
 use self::judge::{Fate, Record, Seen, Version, Watched};
-use super::{Finding, RETRY_PAUSE, Task, number, text};
+use super::{Finding, RETRY_DELAY, Task, number, text};
 
 /// Number of writers.
 const WRITERS: usize = 4;
@@ -30,7 +30,7 @@ const READING_MILLIS: std::ops::Range<u64> = 100..3_000;
 /// It stays away for at most so many milliseconds.
 const AWAY_MILLIS_MAX: u64 = 1_000;
 /// A watcher must reach the final scan within this time.
-const CATCH_UP: Duration = Duration::from_secs(60);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The entries of the final scan, once it has ended.
 type Goal = Arc<OnceLock<Vec<Version>>>;
@@ -84,7 +84,7 @@ async fn start(task: &mut Task, initial: bool) -> Option<Watching> {
         let watch = client.watch_prefix(&prefix);
         if initial { watch.initial() } else { watch }.into_future()
     };
-    task.insist(start).await.ok()
+    task.retry(start).await.ok()
 }
 
 /// Notes the events of a watch. Without one, it starts a watch that begins with the entries that exist.
@@ -106,7 +106,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
     loop {
         if let Some(goal) = goal.get() {
             let has_reached = goal.iter().all(|entry| reached.get(&entry.key) >= Some(&entry.revision));
-            if has_reached || catching_up.get_or_insert_with(Instant::now).elapsed() > CATCH_UP {
+            if has_reached || catching_up.get_or_insert_with(Instant::now).elapsed() > CATCH_UP_TIMEOUT {
                 return watched;
             }
         }
@@ -119,7 +119,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
             leaves = Instant::now() + Duration::from_millis(task.random.u64(READING_MILLIS));
         }
 
-        let Ok(next) = timeout(RETRY_PAUSE, watching.next()).await else { continue };
+        let Ok(next) = timeout(RETRY_DELAY, watching.next()).await else { continue };
         let Some(result) = next else {
             watched.seen.push(Seen::Wrong("the end of its watch".to_owned()));
             return watched;

@@ -29,7 +29,7 @@ pub(crate) struct Consume {
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = console::ttl)]
     visibility: Duration,
     /// The pause before the next attempt at a message whose command has failed; without it, the topic's backoff
-    #[arg(long, value_name = "DURATION", value_parser = pause)]
+    #[arg(long, value_name = "DURATION", value_parser = parse_retry_delay)]
     retry_after: Option<Duration>,
     /// Stop a command and its processes after this time, and count the attempt as failed
     #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = console::ttl)]
@@ -60,7 +60,7 @@ On Ctrl-C, or after SIGTERM and --drain, the commands get SIGTERM, and SIGKILL 2
 and exits with 0. With --limit or --wait, kv exits with 1 if an attempt has failed.";
 
 /// Reads a pause, so that one out of bounds is refused before any command runs.
-fn pause(typed: &str) -> Result<Duration, String> {
+fn parse_retry_delay(typed: &str) -> Result<Duration, String> {
     let pause = text::duration(typed)?;
     if pause < Duration::from_millis(1) {
         Ok(pause)

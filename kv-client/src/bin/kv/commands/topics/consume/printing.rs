@@ -13,14 +13,14 @@ use tokio::time::{sleep, timeout};
 
 use super::{Consume, handover::Pipe};
 use crate::{
-    commands::topics::{LAST_WRITE_MAX, Signals, add_message, outlast, signals},
+    commands::topics::{LAST_WRITE_MAX, Signals, add_message, signals, tolerate_transient},
     output::{Output, exit::Exit},
 };
 
 /// At the end a claim that is under way may take so long, so that its messages can be given back.
 const LAST_CLAIM_MAX: Duration = Duration::from_millis(250);
 /// The pause after a failed call.
-const PAUSE: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the number of batches that were written and may come again.
 pub(super) async fn run(topic: &Topic, wanted: &Consume, output: &Output) -> Result<u64, Exit> {
@@ -78,11 +78,11 @@ impl BatchSource {
                 None => self.consume.clone().batch(most).claim(self.wait.unwrap_or(Duration::MAX)).await,
             };
             match claimed {
-                Err(error) if self.wait.is_none() => outlast(error)?,
+                Err(error) if self.wait.is_none() => tolerate_transient(error)?,
                 Ok(none) if none.is_empty() && self.wait.is_none() && self.stream.is_none() => {}
                 claimed => return claimed,
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 }
@@ -142,7 +142,7 @@ impl Printer<'_> {
             {
                 Ok(late) if late.is_empty() => {}
                 Ok(_) => return Ok(()),
-                Err(error) => outlast(error)?,
+                Err(error) => tolerate_transient(error)?,
             }
         }
     }
@@ -160,7 +160,7 @@ impl Printer<'_> {
                 }
                 Err(error) => {
                     may_be_done |= error.outcome() == Outcome::Unknown;
-                    outlast(error)?;
+                    tolerate_transient(error)?;
                 }
             }
 
@@ -168,14 +168,14 @@ impl Printer<'_> {
                 report(deliveries, Trouble::Unsettled);
                 return Ok(false);
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Gives a verdict before `kv` ends.
     async fn settle_once(&self, deliveries: &[Delivery], verdict: Verdict) -> Result<(), Exit> {
         if let Err(error) = self.group.settle(deliveries.iter().map(Delivery::id), verdict).await {
-            outlast(error)?;
+            tolerate_transient(error)?;
             report(deliveries, Trouble::Unsettled);
         }
         Ok(())

@@ -36,7 +36,7 @@ pub(super) enum Style {
     /// A few messages are postponed for long.
     Patient,
     /// It gets large batches, and most attempts fail or are abandoned. So retries wait in timers.
-    Stormy,
+    RetryStorm,
     /// A stormy queue in which every other message keeps failing. So its head needs pages.
     Scattered,
 }
@@ -47,7 +47,7 @@ impl Style {
         match rng.u32(..10) {
             0 => Self::Ordered,
             1 => Self::Patient,
-            2..6 if can_storm => Self::Stormy,
+            2..6 if can_storm => Self::RetryStorm,
             6 if can_storm => Self::Scattered,
             _ => Self::Plain,
         }
@@ -58,7 +58,7 @@ impl Style {
         match self {
             Self::Ordered => 60,
             Self::Plain | Self::Patient | Self::Scattered => 900,
-            Self::Stormy => 1_400,
+            Self::RetryStorm => 1_400,
         }
     }
 }
@@ -96,7 +96,7 @@ impl Draw<'_> {
 
     /// Whether this call is one of the many in a stormy partition that are large, or fail.
     fn is_storming(&mut self) -> bool {
-        matches!(self.style, Style::Stormy | Style::Scattered) && !self.is_draining && self.rng.u32(..5) > 0
+        matches!(self.style, Style::RetryStorm | Style::Scattered) && !self.is_draining && self.rng.u32(..5) > 0
     }
 
     fn is_spread(&mut self) -> bool {

@@ -12,13 +12,13 @@ const RESERVE_PLAIN_MAX: Duration = Duration::from_secs(1);
 
 /// The deadline of a call, and the duration of its writes. The time that the application takes does not count for these.
 #[derive(Debug)]
-pub(crate) struct Rounds {
+pub(crate) struct RetryBudget {
     pub(crate) deadline: Instant,
     whole: Duration,
     slowest: Duration,
 }
 
-impl Rounds {
+impl RetryBudget {
     /// A call that begins now.
     pub(crate) fn within(whole: Duration) -> Self {
         let whole = whole.min(crate::api::backend::TIMEOUT_MAX);
@@ -47,14 +47,14 @@ impl Rounds {
 
 /// Time to wait after this number of conflicts: none after the first, then a random time that grows, so that many
 /// concurrent updates of a key do not all return at once.
-pub(crate) fn pause(conflicts: u32) -> Duration {
+pub(crate) fn conflict_backoff(conflicts: u32) -> Duration {
     match conflicts {
         0 => Duration::ZERO,
-        _ => Duration::from_micros(fastrand::u64(..=PAUSE_MICROS_MAX.min(500 << conflicts.min(10)))),
+        _ => Duration::from_micros(fastrand::u64(..=BACKOFF_MICROS_MAX.min(500 << conflicts.min(10)))),
     }
 }
 
-const PAUSE_MICROS_MAX: u64 = 50_000;
+const BACKOFF_MICROS_MAX: u64 = 50_000;
 
 #[cfg(test)]
 mod tests {
@@ -69,15 +69,15 @@ mod tests {
     #[test]
     fn the_reserve_grows_with_the_slowest_write_up_to_half_of_the_time() {
         let reserve = |whole, slowest| {
-            let rounds = Rounds::within(Duration::from_millis(whole));
-            Rounds { slowest: Duration::from_millis(slowest), ..rounds }.reserve().as_millis()
+            let budget = RetryBudget::within(Duration::from_millis(whole));
+            RetryBudget { slowest: Duration::from_millis(slowest), ..budget }.reserve().as_millis()
         };
         assert_eq!(
             [reserve(100, 1), reserve(5_000, 1), reserve(5_000, 500), reserve(5_000, 2_000)],
             [25, 1_000, 1_500, 2_500]
         );
-        assert!(Rounds::within(HOUR).has_time_after(HOUR / 2));
-        assert!(!Rounds::within(HOUR).has_time_after(HOUR - RESERVE_PLAIN_MAX));
+        assert!(RetryBudget::within(HOUR).has_time_after(HOUR / 2));
+        assert!(!RetryBudget::within(HOUR).has_time_after(HOUR - RESERVE_PLAIN_MAX));
     }
 
     #[tokio::test]
