@@ -336,7 +336,7 @@ points! {
     // Cuts and pins.
     CutShared: "several snapshots shared a cut",
     CutWaitedForARest: "a node refused a cut because it had held its writes too recently",
-    CutTookADetour: "a third node passed a message of a cut on",
+    CutRelayed: "a third node passed a message of a cut on",
     CutMetAGrownLog: "a cut failed because a log had grown since its hold",
     CutMetASplit: "a cut failed because its pins left a gap in the ring",
     CutLostALeader: "a cut failed because a leader was deposed after its hold",

@@ -57,15 +57,15 @@
 //!
 //! - [`transactions`] takes a client's transaction to its answer, by one [`attempt`] or several. [`sessions`] gives a
 //!   session to callers without one, and [`readers`] lets transactions that only read take turns.
-//! - [`step_sender`] gets a step to the leader of its shard: by [`own_requests`] if that is here, and by [`detours`] if
+//! - [`step_sender`] gets a step to the leader of its shard: by [`own_requests`] if that is here, and by [`relayed_steps`] if
 //!   it is cut off from this node.
 //! - [`lock_recovery`] ends what other coordinators have left.
 
 mod attempt;
-mod detours;
 mod lock_recovery;
 mod own_requests;
 mod readers;
+mod relayed_steps;
 mod sessions;
 mod step_sender;
 mod transactions;
@@ -130,7 +130,9 @@ impl Coordinator {
     ) {
         // A step that comes on a detour is passed on to the leader. Any other goes to the replica here like a client's
         // request, and its reply goes back to the peer.
-        if let Some((shard, step)) = self.sender.detours.pass_on(from, number, shard, step, shards.replicas, cx) {
+        if let Some((shard, step)) =
+            self.sender.relayed_steps.relay_step(from, number, shard, step, shards.replicas, cx)
+        {
             let asker = Asker::Peer(from, number);
             self.sender.own_requests.submit(asker, shard, Operation::Step(step), PEER_STEP_TIMEOUT_MICROS, shards, cx);
         }
@@ -205,7 +207,7 @@ impl Coordinator {
 
     /// Retries steps, answers callers whose deadline has passed, and looks for locks that were left behind.
     pub(super) fn tick(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
-        self.sender.detours.tick(cx.steady);
+        self.sender.relayed_steps.tick(cx.steady);
         self.retry_due_steps(shards, cx);
         self.transactions.tick(&mut self.sender, shards, cx);
         self.recovery.tick(&mut self.sender, shards, cx);

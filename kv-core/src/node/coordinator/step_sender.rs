@@ -7,8 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    detours::Detours,
     own_requests::{Asker, OwnRequests},
+    relayed_steps::RelayedSteps,
 };
 use crate::{
     model::{
@@ -35,7 +35,7 @@ pub(super) struct StepSender {
     /// silent one.
     leaders: BTreeMap<ShardId, NodeId>,
     pub(super) own_requests: OwnRequests,
-    pub(super) detours: Detours,
+    pub(super) relayed_steps: RelayedSteps,
 }
 
 /// A step under way. Its times are those of the node's steady clock.
@@ -50,7 +50,7 @@ struct PendingStep {
     /// The end of that wait or pause.
     due: Time,
     /// The node that it waits for was told to pass it on.
-    is_on_detour: bool,
+    is_relayed: bool,
 }
 
 /// The reason for sending a step.
@@ -83,7 +83,7 @@ impl Purpose {
 
 impl PendingStep {
     fn new(step: Step, purpose: Purpose, deadline: Time, relay: Option<Relay>, due: Time) -> Self {
-        Self { step, purpose, deadline, relay, sent_to: None, due, is_on_detour: false }
+        Self { step, purpose, deadline, relay, sent_to: None, due, is_relayed: false }
     }
 
     fn end(self, result: Result<StepAnswer, ErrorKind>) -> EndedStep {
@@ -186,7 +186,7 @@ impl StepSender {
     ) -> Option<EndedStep> {
         // An unknown number belongs to a step that this node has passed on for a peer, or to one that has ended.
         let Some(mut pending) = self.pending.remove(&number) else {
-            self.detours.answered(number, result, cx.outputs);
+            self.relayed_steps.relay_response(number, result, cx.outputs);
             return None;
         };
 
@@ -201,13 +201,14 @@ impl StepSender {
             }
             (Err(failure), Some(shard)) => {
                 // If the peer names a leader that this node can't reach, the peer is asked once to pass the step on.
-                let detour = Detours::marked(shard, from, failure.leader, shards.peers, NodeView::of(cx));
-                let Some(marked) = detour.filter(|_| !pending.is_on_detour) else {
+                let relay_shard =
+                    RelayedSteps::flagged_shard_id(shard, from, failure.leader, shards.peers, NodeView::of(cx));
+                let Some(marked) = relay_shard.filter(|_| !pending.is_relayed) else {
                     let retry = self.judge_failure(&mut pending, (from, shard), failure, shards, cx);
                     return self.retry(number, pending, retry, failure.kind, shards, cx);
                 };
                 cx.send(from, PeerMessage::Step { shard: marked, number, step: Box::new(pending.step.clone()) });
-                pending.is_on_detour = true;
+                pending.is_relayed = true;
             }
             // The failure of an earlier sending says nothing about the present one.
             (Err(_), None) => {}

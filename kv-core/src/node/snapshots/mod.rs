@@ -158,7 +158,7 @@ impl Snapshots {
         if message.to != scope.cx.node {
             // A message is passed on at most once.
             if sender == message.from && scope.peers.hears(message.to) {
-                point!(CutTookADetour);
+                point!(CutRelayed);
                 scope.cx.send(message.to, PeerMessage::Cut(Box::new(message)));
             }
             return;

@@ -78,14 +78,14 @@ impl Scope<'_> {
             return self.loopback.push_back(message);
         }
 
-        let through = if self.peers.hears(to) { to } else { self.third_node(to).unwrap_or(to) };
+        let through = if self.peers.hears(to) { to } else { self.pick_relay_node(to).unwrap_or(to) };
         if self.cx.map.node(through).is_some() {
             self.cx.send(through, PeerMessage::Cut(Box::new(message)));
         }
     }
 
     /// A random peer of a third host. Nodes of one host share their broken links.
-    fn third_node(&mut self, to: NodeId) -> Option<NodeId> {
+    fn pick_relay_node(&mut self, to: NodeId) -> Option<NodeId> {
         let map = self.cx.map.map();
         let ends = [to, self.cx.node];
         let others = map.nodes.iter().map(|node| node.node).filter(|node| !map.members.hosts.shares(*node, &ends));

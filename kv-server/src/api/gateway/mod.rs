@@ -1,6 +1,6 @@
 //! Calls, scans and watches for callers that have no map. gRPC and HTTP both serve them from here.
 //!
-//! * `route` finds the replica for a call or a page. `detour` reaches it through a third node. `session_token` has the numbers of sessions.
+//! * `route` finds the replica for a call or a page. `relay` reaches it through a third node. `session_token` has the numbers of sessions.
 //! * `reader` keeps the rights and the limits of a caller for as long as its scan or watch is open.
 //! * `scan` merges the pages of shards. `watch` follows their changes. `topics` runs the client's code for topics.
 //! * `snapshot` opens and reads snapshots, for single calls and for scans.
@@ -8,8 +8,8 @@
 //! Invariant: nothing but the start of a watch is asked for a scan or a watch while its stream is not polled. The answers that
 //! were under way count as unread responses of the caller's connection.
 
-mod detour;
 mod reader;
+mod relay;
 mod route;
 mod scan;
 mod session_token;
@@ -29,13 +29,13 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-use self::{detour::forwarder, route::Route, scan::Scans, watch::WatchDriver};
+use self::{relay::forwarder, route::Route, scan::Scans, watch::WatchDriver};
 #[cfg(feature = "traces")]
 use crate::telemetry::traces;
 use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
-pub(crate) use self::detour::{RemoteOperation, passed_on_to};
 pub(crate) use self::reader::{charge, revoked};
+pub(crate) use self::relay::{RemoteOperation, relay_target};
 pub(crate) use self::scan::ScanPages;
 
 /// The data of the cluster, as one node serves it. Clones share their connections to other nodes.
@@ -136,7 +136,7 @@ impl Gateway {
     }
 
     /// Passes an operation of another node on.
-    pub(crate) async fn pass_on(&self, remote: RemoteOperation) -> Result<v1::result::Result, Error> {
+    pub(crate) async fn relay_operation(&self, remote: RemoteOperation) -> Result<v1::result::Result, Error> {
         let shared = &self.shared;
         let to = remote.to;
         if !shared.peering.starts.is_answering(to) {

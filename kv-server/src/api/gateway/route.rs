@@ -18,7 +18,7 @@ use kv_core::{
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{detour::RemoteOperation, reader::revoked_with, session_token};
+use super::{reader::revoked_with, relay::RemoteOperation, session_token};
 use crate::{
     access::{Admission, Caller},
     convert::{

@@ -61,7 +61,7 @@ pub(crate) type News = (Option<Received>, String);
 impl Gateway {
     /// A client for one request of this caller. Each operation has this time.
     pub(crate) fn client(&self, caller: Caller, time: Duration) -> Client {
-        Client::relayed(Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: None }, time)
+        Client::relayed(GatewayRelay { gateway: self.clone(), caller, has_begun: false.into(), reader: None }, time)
     }
 
     /// Runs a publish of this caller's [client](Self::client), without a read if the topic's layout is known.
@@ -88,7 +88,8 @@ impl Gateway {
         })?;
         let unread = Mutex::new(Unread::new(caller.connection(), 0));
         let reader = Arc::new(TopicReader { unread, is_claim, _permit: permit });
-        let agent = Agent { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
+        let agent =
+            GatewayRelay { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
         Ok((Client::relayed(agent, time), reader))
     }
 
@@ -237,7 +238,7 @@ impl Subscription {
 }
 
 /// Runs the operations of one request.
-struct Agent {
+struct GatewayRelay {
     gateway: Gateway,
     caller: Caller,
     /// Whether one has succeeded.
@@ -245,7 +246,7 @@ struct Agent {
     reader: Option<Arc<TopicReader>>,
 }
 
-impl Agent {
+impl GatewayRelay {
     async fn call_once(&self, call: Operation, time: Duration) -> Result<Answered, Error> {
         let gateway = &self.gateway;
         let closing = &self.gateway.shared.lifecycle.closing;
@@ -294,7 +295,7 @@ fn is_claim(request: &v1::ExecuteRequest) -> bool {
     )
 }
 
-impl Relay for Agent {
+impl Relay for GatewayRelay {
     fn call(&self, call: Operation, time: Duration) -> BoxFuture<'_, Result<Answered, Error>> {
         let end = Instant::now() + time;
         Box::pin(async move {
@@ -348,7 +349,7 @@ impl Relay for Agent {
     }
 }
 
-impl fmt::Debug for Agent {
+impl fmt::Debug for GatewayRelay {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Agent").finish_non_exhaustive()
     }

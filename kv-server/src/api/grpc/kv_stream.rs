@@ -22,7 +22,7 @@ use tonic::{Status, Streaming};
 
 use crate::{
     access::{Admission, Caller},
-    api::gateway::{Gateway, RemoteOperation, passed_on_to},
+    api::gateway::{Gateway, RemoteOperation, relay_target},
     convert::{
         error_to_status, id_from_wire, id_to_wire, map_to_wire, map_to_wire_since, method_of, operation_from_wire,
     },
@@ -194,7 +194,7 @@ impl StreamReader {
         for op in batch.ops {
             let id = op.id;
             let method = Method::of_wire(op.operation.as_ref());
-            let detour = passed_on_to(op.epoch)
+            let relay = relay_target(op.epoch)
                 .filter(|_| self.caller.is_forwarded() || self.shared.security.tls.is_none())
                 .and_then(|to| Some((to, op.operation.clone()?)));
             let admitted = if self.sender.begin_operation() {
@@ -211,7 +211,7 @@ impl StreamReader {
                         ms => Duration::from_millis(u64::from(ms)).min(DEADLINE_MAX),
                     };
 
-                    if let Some((to, call)) = detour {
+                    if let Some((to, call)) = relay {
                         let user = if self.caller.is_forwarded() { UserId(op.user) } else { UserId::NOBODY };
                         // The caller can't reach the node `to`, so this node passes the call on.
                         let remote = RemoteOperation {
@@ -223,7 +223,7 @@ impl StreamReader {
                             ends_at_silence: false,
                         };
                         let gateway = self.gateway.clone();
-                        self.answer_later(id, charge, async move { gateway.pass_on(remote).await });
+                        self.answer_later(id, charge, async move { gateway.relay_operation(remote).await });
                         continue;
                     }
 

@@ -28,8 +28,8 @@ use tokio::{
 use self::turns::{Turn, Turns};
 use super::{
     Gateway,
-    detour::forwarder,
     reader::{self, RangeReader, Source},
+    relay::forwarder,
     route::Route,
     snapshot::{Snapshot, SnapshotRoute},
 };

@@ -13,7 +13,7 @@ use kv_proto::{convert::snapshot_answer_from_wire, limits::DEADLINE_MAX, v1};
 use tokio::time::sleep;
 
 use crate::{
-    api::gateway::{Gateway, detour::RemoteOperation, route::Reply},
+    api::gateway::{Gateway, relay::RemoteOperation, route::Reply},
     convert::{UNKNOWN_OPERATION, snapshot_request_to_wire},
     support::clock,
 };

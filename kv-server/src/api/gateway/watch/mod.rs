@@ -30,8 +30,8 @@ use self::{
     starts::Starts,
 };
 use super::{
-    detour::{RemoteOperation, forwarder},
     reader::{self, RangeReader, Source},
+    relay::{RemoteOperation, forwarder},
 };
 use crate::{
     access::Caller,

@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// The mark. No shard has an id with this bit.
-const PASS_ON: u64 = 1 << 63;
+const RELAY_FLAG: u64 = 1 << 63;
 
 /// The steps that this node has passed on, by its own numbers for them.
 #[derive(Default)]
-pub(super) struct Detours(BTreeMap<u64, PassedOn>);
+pub(super) struct RelayedSteps(BTreeMap<u64, RelayedStep>);
 
-struct PassedOn {
+struct RelayedStep {
     sender: NodeId,
     /// The sender's number for the step.
     number: u64,
@@ -34,10 +34,10 @@ struct PassedOn {
     until: Time,
 }
 
-impl Detours {
+impl RelayedSteps {
     /// The marked id under which to send a step again, if the node `from` has named a leader that this one does not
     /// hear.
-    pub(super) fn marked(
+    pub(super) fn flagged_shard_id(
         shard: ShardId,
         from: NodeId,
         leader: Option<NodeId>,
@@ -45,11 +45,11 @@ impl Detours {
         view: NodeView<'_>,
     ) -> Option<ShardId> {
         let is_cut_off = from != view.node && leader.is_some_and(|leader| !peers.hears(leader));
-        (is_cut_off && view.level() >= Level::DETOURS).then_some(ShardId(shard.0 | PASS_ON))
+        (is_cut_off && view.level() >= Level::DETOURS).then_some(ShardId(shard.0 | RELAY_FLAG))
     }
 
     /// Passes a marked step on to another leader. Gives back a step that is for the replica here.
-    pub(super) fn pass_on(
+    pub(super) fn relay_step(
         &mut self,
         sender: NodeId,
         number: u64,
@@ -58,19 +58,24 @@ impl Detours {
         replicas: &Replicas,
         cx: &mut Context<'_>,
     ) -> Option<(ShardId, Box<Step>)> {
-        let shard = ShardId(marked.0 & !PASS_ON);
+        let shard = ShardId(marked.0 & !RELAY_FLAG);
         let leader = replicas.get(shard).filter(|_| shard != marked).and_then(Replica::leader);
         let Some(to) = leader.filter(|leader| *leader != cx.node) else { return Some((shard, step)) };
         let own = cx.unique.next_number();
-        self.0.insert(own, PassedOn { sender, number, until: cx.steady.plus_micros(PEER_STEP_TIMEOUT_MICROS) });
+        self.0.insert(own, RelayedStep { sender, number, until: cx.steady.plus_micros(PEER_STEP_TIMEOUT_MICROS) });
         // The step goes on without the mark, so it is passed on at most once.
         cx.send(to, PeerMessage::Step { shard, number: own, step });
         None
     }
 
     /// Passes a leader's answer back, if it is for such a step.
-    pub(super) fn answered(&mut self, own: u64, result: Result<StepAnswer, StepFailure>, outputs: &mut Vec<Output>) {
-        if let Some(PassedOn { sender, number, .. }) = self.0.remove(&own) {
+    pub(super) fn relay_response(
+        &mut self,
+        own: u64,
+        result: Result<StepAnswer, StepFailure>,
+        outputs: &mut Vec<Output>,
+    ) {
+        if let Some(RelayedStep { sender, number, .. }) = self.0.remove(&own) {
             let message = PeerMessage::StepAnswer { number, result: Box::new(result) };
             outputs.push(Output::Send { to: sender, message });
         }

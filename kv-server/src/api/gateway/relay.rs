@@ -27,11 +27,11 @@ use crate::{
 };
 
 /// Marks an epoch that is the id of a node. No row has such an epoch.
-const THROUGH: u64 = 1 << 63;
+const RELAY_FLAG: u64 = 1 << 63;
 
 /// The node to which an operation with this epoch is to be passed on.
-pub(crate) fn passed_on_to(epoch: u64) -> Option<NodeId> {
-    epoch.checked_sub(THROUGH).map(NodeId)
+pub(crate) fn relay_target(epoch: u64) -> Option<NodeId> {
+    epoch.checked_sub(RELAY_FLAG).map(NodeId)
 }
 
 /// An operation for a replica at another node.
@@ -57,22 +57,23 @@ impl RemoteOperation {
     ) -> Result<v1::result::Result, Error> {
         let map = shared.view.known_map()?;
         let to = self.to;
-        let is_third = |node: &NodeId| {
+        let is_relay_candidate = |node: &NodeId| {
             !map.map().members.hosts.shares(*node, &[to, shared.identity.node()])
                 && shared.peering.starts.is_answering(*node)
         };
         // Older builds pass nothing on.
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::DETOURS);
-        let third = || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_third).collect::<Vec<_>>());
+        let relay_node =
+            || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_relay_candidate).collect::<Vec<_>>());
 
         let mut remote = self;
-        let through = match (!shared.peering.starts.is_answering(to)).then(third).flatten() {
+        let through = match (!shared.peering.starts.is_answering(to)).then(relay_node).flatten() {
             Some(through) => through,
             None => {
                 // A detour follows only if the call was never sent, so that it can't take effect twice.
                 let began = tokio::time::Instant::now();
                 let result = remote.clone().send_to(to, epoch, (shared, &map), forwarder).await;
-                match result.as_ref().is_err_and(was_not_sent).then(third).flatten() {
+                match result.as_ref().is_err_and(was_not_sent).then(relay_node).flatten() {
                     Some(through) if began.elapsed() < remote.timeout => {
                         remote.timeout = remote.timeout.saturating_sub(began.elapsed());
                         through
@@ -82,7 +83,7 @@ impl RemoteOperation {
             }
         };
 
-        remote.send_to(through, Epoch(THROUGH + to.0), (shared, &map), forwarder).await
+        remote.send_to(through, Epoch(RELAY_FLAG + to.0), (shared, &map), forwarder).await
     }
 
     /// Sends it on the stream to one node.
