@@ -213,7 +213,7 @@ pub(crate) fn check(shared: &Shared, origin: &Origin, attempt: Attempt<'_>) -> R
 fn turn_away(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refusal: &Status) {
     let (port, what) = match attempt {
         Attempt::Call(port, path) => (port, path),
-        Attempt::Greet(_) => (Port::Peers, EXCHANGE),
+        Attempt::Handshake(_) => (Port::Peers, EXCHANGE),
         Attempt::Join(_) => (Port::Peers, JOIN),
     };
     shared.security.note_denial(port, Line::new("", origin.address(), what), refusal.message());

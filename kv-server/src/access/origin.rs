@@ -20,7 +20,7 @@ pub(crate) enum Attempt<'a> {
     /// A call with this path.
     Call(Port, &'a str),
     /// To speak as this member.
-    Greet(NodeId),
+    Handshake(NodeId),
     /// To have a node admitted.
     Join(&'a v1::JoinRequest),
 }

@@ -43,8 +43,8 @@ pub(super) fn allowed_to_node(
         }
         Attempt::Call(..) => as_member(&shared.view, certificate),
 
-        Attempt::Greet(node) if is(node) => Ok(()),
-        Attempt::Greet(node) => Err(denied(&format!(
+        Attempt::Handshake(node) if is(node) => Ok(()),
+        Attempt::Handshake(node) => Err(denied(&format!(
             "the certificate of node {node} does not name the host under which the cluster knows it; a node that moves \
              needs one with both hosts"
         ))),

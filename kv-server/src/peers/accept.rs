@@ -5,7 +5,7 @@ use std::{fmt::Display, sync::Arc, time::Duration};
 use kv_client::admin::STILL_JOINING;
 use kv_core::{
     error::{Error, ErrorKind},
-    identity::{self, Admission, ClusterIncarnation, Greeted, Hello, Identity, Introduction, Refusal, Start},
+    identity::{self, Admission, ClusterIncarnation, Hello, Identity, Introduction, LocalNodeState, Refusal, Start},
     io::MessageRefusal,
     level::Level,
     shard_map::CheckedMap,
@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// Time for a caller to send its greeting. After that the connection is closed.
-const HELLO_WAIT: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A node's last process stops answering within 3 s. A second one that really runs ends after 10 s of refusals.
 const STILL_RUNNING_GRACE_MICROS: u64 = 6_000_000;
@@ -73,7 +73,7 @@ impl PeerService {
     ) -> Result<Response<ReceiverStream<Result<v1::Envelope, Status>>>, Status> {
         let origin = Origin::of(request.extensions());
         let mut inbound = request.into_inner();
-        let hello = match timeout(HELLO_WAIT, inbound.message()).await {
+        let hello = match timeout(HANDSHAKE_TIMEOUT, inbound.message()).await {
             Ok(Ok(Some(v1::Envelope { content: Some(Content::Hello(hello)) }))) => hello,
             Ok(Err(status)) if !is_refusal(&status) => return Err(status),
             Ok(other) => {
@@ -86,7 +86,7 @@ impl PeerService {
 
         let (answers, outgoing) = mpsc::channel(1);
         let shared = Arc::clone(&self.shared);
-        let (content, peer) = answer(&shared, &origin, &hello).await;
+        let (content, peer) = handshake_response(&shared, &origin, &hello).await;
         if let Some(peer) = peer {
             let open = answers.clone();
             tokio::spawn(async move {
@@ -96,8 +96,10 @@ impl PeerService {
             });
         }
 
-        let greeting = Ok(v1::Envelope { content: Some(content) });
-        answers.try_send(greeting).map_err(|_| Status::internal("a fresh connection has room for a greeting"))?;
+        let handshake_message = Ok(v1::Envelope { content: Some(content) });
+        answers
+            .try_send(handshake_message)
+            .map_err(|_| Status::internal("a fresh connection has room for a greeting"))?;
         Ok(Response::new(ReceiverStream::new(outgoing)))
     }
 
@@ -134,7 +136,7 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     if !takes_frames(&shared) || access::check(&shared, &origin, Attempt::Call(Port::Peers, EXCHANGE)).is_err() {
         return;
     }
-    let greeted = timeout(HELLO_WAIT, async {
+    let greeted = timeout(HANDSHAKE_TIMEOUT, async {
         let mut receiving = Receiving::open(connection, Arc::clone(&state)).await?;
         let first = receiving.next().await?.and_then(|first| first.content);
         Ok::<_, Status>((receiving, first))
@@ -148,7 +150,7 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     };
     // The connection counts as an open call, so that a full port does not close it to make room.
     let _call = state.call(0);
-    let (content, peer) = answer(&shared, &origin, &hello).await;
+    let (content, peer) = handshake_response(&shared, &origin, &hello).await;
     if let (Ok(()), Some(peer)) = (receiving.answer(&v1::Envelope { content: Some(content) }).await, peer) {
         shared.metrics.peer_framed();
         read(&shared, peer, Inbound::Frames(Box::new(receiving))).await;
@@ -161,7 +163,11 @@ fn takes_frames(shared: &Shared) -> bool {
 }
 
 /// The answer to a greeting, with the caller if it is accepted.
-async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Content, Option<AcceptedPeer>) {
+async fn handshake_response(
+    shared: &Shared,
+    origin: &Origin,
+    hello: &v1::PeerHello,
+) -> (Content, Option<AcceptedPeer>) {
     match handshake(shared, origin, hello).await {
         Ok(peer) => {
             let is_member = peer.admission == Admission::Member;
@@ -183,7 +189,7 @@ async fn answer(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> (Con
                 start: start.number,
                 run: start.run,
                 earlier: starts::earlier_to_wire(earlier),
-                level: level_to_wire(shared.peering.level_greeted()),
+                level: level_to_wire(shared.peering.advertised_level()),
                 takes_frames: takes_frames(shared),
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
@@ -240,7 +246,7 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
         && (shared.identity.has_peer_list || hello.to == shared.identity.node().0)
         && let Ok((Some(cluster), _)) = read_ids(hello)
     {
-        shared.inbox.push(Event::Greeted(cluster));
+        shared.inbox.push(Event::MemberHandshake(cluster));
         if shared.identity.has_peer_list && !hello.searches {
             shared.peering.taken_for_member.cancel();
         }
@@ -258,22 +264,22 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
     let own = shared.identity.cluster();
     let map = shared.view.map();
     let standing = match own {
-        None => Greeted::Unbootstrapped(shared.identity.node()),
+        None => LocalNodeState::Unbootstrapped(shared.identity.node()),
         Some(own) => {
             let node = shared.identity.node();
             let incarnation = shared.identity.incarnation();
             let cluster_incarnation = shared.peering.starts.cluster_incarnation();
             let identity = Identity { cluster: own.id, node, incarnation, cluster_incarnation };
             match map.as_deref().map(CheckedMap::map) {
-                Some(map) => Greeted::Informed { own: identity, record: &own.record, map },
-                None => Greeted::Bootstrapped { own: identity, record: &own.record },
+                Some(map) => LocalNodeState::WithMap { own: identity, record: &own.record, map },
+                None => LocalNodeState::Bootstrapped { own: identity, record: &own.record },
             }
         }
     };
 
-    let admission = judge(standing, hello)?;
+    let admission = check_handshake(standing, hello)?;
     // The caller's right is checked before its start is stored, so that a caller without it can't write to the disk.
-    access::check(shared, origin, Attempt::Greet(node))
+    access::check(shared, origin, Attempt::Handshake(node))
         .map_err(|denial| refusal(v1::RefusalReason::Protocol, denial.message().to_owned()))?;
     let say = |refused: Refusal| refusal(reason(&refused), refused.to_string());
 
@@ -299,7 +305,10 @@ async fn handshake(shared: &Shared, origin: &Origin, hello: &v1::PeerHello) -> R
 }
 
 /// Judges a greeting.
-pub(crate) fn judge(standing: Greeted<'_>, hello: &v1::PeerHello) -> Result<Admission, v1::PeerRefusal> {
+pub(crate) fn check_handshake(
+    standing: LocalNodeState<'_>,
+    hello: &v1::PeerHello,
+) -> Result<Admission, v1::PeerRefusal> {
     let (cluster, incarnation) = match read_ids(hello) {
         Ok(ids) => ids,
         // Another protocol version may encode ids differently.
@@ -310,11 +319,11 @@ pub(crate) fn judge(standing: Greeted<'_>, hello: &v1::PeerHello) -> Result<Admi
         Err(error) => return Err(refusal(v1::RefusalReason::Protocol, error.message().to_owned())),
     };
     let cluster_incarnation = ClusterIncarnation { number: hello.life, run: hello.life_run };
-    let greeting =
+    let handshake_message =
         Hello { protocol: hello.protocol, cluster, node: NodeId(hello.node), incarnation, cluster_incarnation };
-    let listed = if hello.listed { identity::check_listed(standing, &greeting) } else { Ok(()) };
+    let listed = if hello.listed { identity::check_listed(standing, &handshake_message) } else { Ok(()) };
     listed
-        .and_then(|()| identity::greet(standing, NodeId(hello.to), &greeting))
+        .and_then(|()| identity::check_handshake(standing, NodeId(hello.to), &handshake_message))
         .map_err(|refused| refusal(reason(&refused), refused.to_string()))
 }
 

@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{
     contact::Contact,
     frames::KEEPALIVE_TIMED_OUT,
-    greeting::{LARGE_PACKETS_LOST, greet, padded_hello},
-    link::{Greeted, Link},
+    handshake::{LARGE_PACKETS_LOST, handshake, padded_hello},
+    link::{HandshakeResult, Link},
     queue::LaneQueue,
-    refusals::{self, Refusals},
+    refusals::{self, HandshakeRefusals},
 };
 use crate::{
     convert::{id_to_wire, level_from_wire},
@@ -51,11 +51,11 @@ pub(super) struct LaneTask {
     lane: Lane,
     queue: Arc<LaneQueue>,
     shared: Arc<Shared>,
-    refusals: Arc<Refusals>,
+    refusals: Arc<HandshakeRefusals>,
 }
 
 /// The answer of a peer to the greeting.
-struct Welcomed {
+struct EstablishedLink {
     link: Link,
     takes_frames: bool,
     /// The start of its data directory; `None` if it is not founded.
@@ -86,7 +86,7 @@ impl LaneTask {
         lane: Lane,
         queue: &Arc<LaneQueue>,
         shared: &Arc<Shared>,
-        refusals: &Arc<Refusals>,
+        refusals: &Arc<HandshakeRefusals>,
     ) -> Self {
         Self { to, lane, queue: Arc::clone(queue), shared: Arc::clone(shared), refusals: Arc::clone(refusals) }
     }
@@ -164,22 +164,22 @@ impl LaneTask {
     /// Connects, and uses the connection until it breaks.
     async fn connect(&self, address: &str, contact: &mut Contact, loss: &mut Option<Loss>) -> Broken {
         let is_bootstrapped = self.shared.identity.cluster().is_some();
-        let round_trip = self.shared.peering.contacts.greeting_time(self.to).unwrap_or_default();
-        let welcomed = match contact.await_answer(round_trip, Box::pin(self.open_by_grpc(address))).await {
-            Ok(welcomed) => self.switch_to_frames(address, welcomed).await,
+        let round_trip = self.shared.peering.contacts.handshake_time(self.to).unwrap_or_default();
+        let established = match contact.await_handshake(round_trip, Box::pin(self.open_by_grpc(address))).await {
+            Ok(established) => self.switch_to_frames(address, established).await,
             Err(reason) => return Broken::NotMade(reason),
         };
 
         // The level that peers need may have risen during the handshake, so the queue checks it under its own lock.
-        if !self.queue.connected(welcomed.level) {
-            return Broken::NotMade(self.too_old(welcomed.level));
+        if !self.queue.connected(established.level) {
+            return Broken::NotMade(self.too_old(established.level));
         }
         tracing::debug!(peer = %self.to, lane = ?self.lane, %address, "connected");
         if self.lane == Lane::Main {
             self.shared.peering.contacts.reach(self.to, address);
         }
 
-        let run = welcomed.start.map(|start| start.run);
+        let run = established.start.map(|start| start.run);
         if let Some(loss) = loss.take()
             && run == Some(loss.run)
         {
@@ -187,22 +187,22 @@ impl LaneTask {
         }
 
         // Only the main connection tells whether the peer is alive.
-        let start = welcomed.start.filter(|_| self.lane == Lane::Main);
+        let start = established.start.filter(|_| self.lane == Lane::Main);
         // Keepalive pings prove every second that this start of the peer is running.
         let _answers = start.map(|start| self.shared.peering.starts.mark_answering(self.to, start));
         match start {
-            Some(start) => contact.connected(start.run, welcomed.level),
+            Some(start) => contact.connected(start.run, established.level),
             None => contact.end(),
         }
 
-        let broken = self.send_queue(welcomed, is_bootstrapped).await;
+        let broken = self.send_queue(established, is_bootstrapped).await;
         if let (Broken::Lost(reason), Some(run)) = (&broken, run) {
             *loss = Some(Loss { run, reason: reason.clone() });
         }
         broken
     }
 
-    async fn open_by_grpc(&self, address: &str) -> Result<Welcomed, String> {
+    async fn open_by_grpc(&self, address: &str) -> Result<EstablishedLink, String> {
         if address.is_empty() {
             return Err("no address is known".to_owned());
         }
@@ -210,20 +210,20 @@ impl LaneTask {
 
         let listed = self.shared.identity.is_listed_without_cluster().then(|| self.shared.identity.incarnation());
         let opening = async {
-            let greeted = greet(&self.shared, address, self.to, self.lane).await;
-            if let (Ok((_, Some(Content::Refusal(refusal)))), Some(incarnation)) = (&greeted, listed) {
+            let handshake_result = handshake(&self.shared, address, self.to, self.lane).await;
+            if let (Ok((_, Some(Content::Refusal(refusal)))), Some(incarnation)) = (&handshake_result, listed) {
                 refusals::check_listed(&self.shared, self.to, refusal, incarnation)?;
             }
-            self.welcomed(greeted).await
+            self.check_handshake_response(handshake_result).await
         };
 
-        let welcomed = timeout(2 * CONNECT_TIMEOUT, opening).await.map_err(|_| "no answer in time".to_owned())??;
+        let established = timeout(2 * CONNECT_TIMEOUT, opening).await.map_err(|_| "no answer in time".to_owned())??;
         self.refusals.accepted(self.to);
-        Ok(welcomed)
+        Ok(established)
     }
 
     /// Replaces a gRPC connection by one for frames, if that can be opened.
-    async fn switch_to_frames(&self, address: &str, by_grpc: Welcomed) -> Welcomed {
+    async fn switch_to_frames(&self, address: &str, by_grpc: EstablishedLink) -> EstablishedLink {
         if !by_grpc.takes_frames || by_grpc.start.is_none() || self.shared.identity.level < Level::MEMBERS {
             return by_grpc;
         }
@@ -231,12 +231,14 @@ impl LaneTask {
         // Commits wait for long appends too. With frames, no sign of life waits behind a long message.
         let pings = if self.lane == Lane::Snapshot { Pings::Rare } else { Pings::Frequent };
         let hello = || padded_hello(&self.shared, self.to, self.lane);
-        let opening = async { self.welcomed(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await };
+        let opening = async {
+            self.check_handshake_response(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await
+        };
 
         match timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
             Ok(framed) => {
                 if let Link::Frames(sending) = &framed.link {
-                    self.shared.peering.contacts.note_greeting_time(self.to, sending.greeting_time);
+                    self.shared.peering.contacts.record_handshake_time(self.to, sending.handshake_time);
                 }
                 framed
             }
@@ -265,13 +267,13 @@ impl LaneTask {
     }
 
     /// Judges the answer to the greeting.
-    async fn welcomed(&self, greeted: Greeted) -> Result<Welcomed, String> {
-        let (link, first) = greeted?;
+    async fn check_handshake_response(&self, handshake_result: HandshakeResult) -> Result<EstablishedLink, String> {
+        let (link, first) = handshake_result?;
         match first {
             Some(Content::Welcome(welcome)) if welcome.node == self.to.0 => {
                 let start = self.check_start(&welcome).await?;
                 let level = level_from_wire(welcome.level);
-                Ok(Welcomed { link, takes_frames: welcome.takes_frames, start, level })
+                Ok(EstablishedLink { link, takes_frames: welcome.takes_frames, start, level })
             }
             Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
             Some(Content::Refusal(refusal)) => Err(self.refusals.refused(&self.shared, self.to, refusal)),
@@ -297,8 +299,8 @@ impl LaneTask {
     }
 
     /// Sends the queue until the connection ends. Messages that have left the queue by then may be lost.
-    async fn send_queue(&self, welcomed: Welcomed, is_bootstrapped: bool) -> Broken {
-        let Welcomed { link, start, level, .. } = welcomed;
+    async fn send_queue(&self, established: EstablishedLink, is_bootstrapped: bool) -> Broken {
+        let EstablishedLink { link, start, level, .. } = established;
         let starts = &self.shared.peering.starts;
         // When this node raises the number of its start, an empty batch tells the peer, so that it can refuse a copy
         // from before.

@@ -14,7 +14,7 @@ use crate::shared::inbox::{Event, Inbox};
 /// The time that a peer gets to answer a new connection. A proxy may hold one for a peer that is dead.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(250);
 /// A distant peer gets these round trips on top: for TCP, TLS and the greeting.
-const ANSWER_ROUND_TRIPS: u32 = 3;
+const HANDSHAKE_ROUND_TRIPS: u32 = 3;
 /// Failed attempts after which the peer is lost. The reset that has ended the connection may hit the first one too.
 const FAILURES_MAX: u32 = 2;
 
@@ -50,9 +50,9 @@ impl Contact {
     }
 
     /// Waits for the answer to a greeting, and ends the contact if that takes long.
-    pub(super) async fn await_answer<T>(&mut self, round_trip: Duration, answer: impl Future<Output = T>) -> T {
+    pub(super) async fn await_handshake<T>(&mut self, round_trip: Duration, answer: impl Future<Output = T>) -> T {
         let mut answer = pin!(answer);
-        if let Ok(answer) = timeout(HANDSHAKE_TIMEOUT + ANSWER_ROUND_TRIPS * round_trip, &mut answer).await {
+        if let Ok(answer) = timeout(HANDSHAKE_TIMEOUT + HANDSHAKE_ROUND_TRIPS * round_trip, &mut answer).await {
             return answer;
         }
         self.end();
@@ -110,7 +110,9 @@ mod tests {
             ("a quick restart", 0, 0, 0, 2, true),
         ] {
             (0..failures).for_each(|_| contact.attempt_failed());
-            contact.await_answer(Duration::from_millis(round_trip_ms), sleep(Duration::from_millis(answer_ms))).await;
+            contact
+                .await_handshake(Duration::from_millis(round_trip_ms), sleep(Duration::from_millis(answer_ms)))
+                .await;
             contact.connected(run, Level::NEWEST);
             assert_eq!(was_lost(&inbox), expected, "{case}");
         }

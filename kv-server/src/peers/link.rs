@@ -25,7 +25,7 @@ pub(super) enum Link {
 }
 
 /// A link with the peer's first message, or the reason why there is none.
-pub(super) type Greeted = Result<(Link, Option<Content>), String>;
+pub(super) type HandshakeResult = Result<(Link, Option<Content>), String>;
 
 impl Link {
     /// Calls `Exchange`, which every version serves.
@@ -34,10 +34,12 @@ impl Link {
         address: &str,
         pings: Pings,
         hello: impl Fn() -> v1::PeerHello,
-    ) -> Greeted {
+    ) -> HandshakeResult {
         let channel = dialer.connect(address, address, pings).await.map_err(|error| error.to_string())?;
         let (envelopes, outgoing) = mpsc::channel(ENVELOPES_MAX);
-        envelopes.try_send(greeting(hello())).map_err(|_| "the connection has no room for a greeting".to_owned())?;
+        envelopes
+            .try_send(hello_envelope(hello()))
+            .map_err(|_| "the connection has no room for a greeting".to_owned())?;
         let mut client = PeerClient::new(channel)
             .max_decoding_message_size(PEER_MESSAGE_BYTES_MAX)
             .max_encoding_message_size(PEER_MESSAGE_BYTES_MAX);
@@ -52,9 +54,9 @@ impl Link {
         address: &str,
         pings: Pings,
         hello: impl Fn() -> v1::PeerHello,
-    ) -> Greeted {
+    ) -> HandshakeResult {
         let stream = dialer.connect_bare(address).await.map_err(|error| error.to_string())?;
-        let (sending, first) = Sending::greet(stream, pings, &greeting(hello())).await.map_err(reason)?;
+        let (sending, first) = Sending::handshake(stream, pings, &hello_envelope(hello())).await.map_err(reason)?;
         Ok((Self::Frames(Box::new(sending)), first.and_then(|first| first.content)))
     }
 
@@ -85,7 +87,7 @@ impl Link {
     }
 }
 
-fn greeting(hello: v1::PeerHello) -> v1::Envelope {
+fn hello_envelope(hello: v1::PeerHello) -> v1::Envelope {
     v1::Envelope { content: Some(Content::Hello(hello)) }
 }
 

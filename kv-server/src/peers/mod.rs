@@ -8,7 +8,7 @@
 //!
 //! Heartbeats must not pass where appends can't, or a leader would keep a shard that it can't serve. So long appends
 //! take the main connection while their own can't be restored. If the path loses them, they block that one too. It
-//! then stays down, because a [`greeting`] is long.
+//! then stays down, because a [`handshake`] is long.
 //!
 //! The log warns in three cases:
 //!
@@ -23,7 +23,7 @@ mod accept;
 mod connect;
 mod contact;
 mod frames;
-mod greeting;
+mod handshake;
 mod link;
 mod queue;
 mod refusals;
@@ -45,7 +45,7 @@ use kv_core::{
 use kv_proto::v1;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::{queue::LaneQueue, refusals::Refusals};
+use self::{queue::LaneQueue, refusals::HandshakeRefusals};
 use crate::{
     convert::{HeartbeatRow, bootstrap_to_wire, message_to_wire},
     shared::{Shared, inbox::Event},
@@ -53,7 +53,7 @@ use crate::{
 };
 
 #[cfg(test)]
-pub(crate) use self::accept::judge;
+pub(crate) use self::accept::check_handshake;
 pub(crate) use self::{
     accept::{PeerService, serve_frames},
     frames::PREFACE,
@@ -62,7 +62,7 @@ pub(crate) use self::{
 /// The connections to all peers.
 pub(crate) struct Peers {
     shared: Arc<Shared>,
-    refusals: Arc<Refusals>,
+    refusals: Arc<HandshakeRefusals>,
     lanes: BTreeMap<(NodeId, Lane), OpenLane>,
     fallback_warnings: LogRateLimit,
 }

@@ -22,11 +22,11 @@ use crate::{
 
 /// Collects the refusals of this node's handshakes. The core decides what follows from them.
 #[derive(Default)]
-pub(super) struct Refusals {
+pub(super) struct HandshakeRefusals {
     told: Mutex<identity::Refusals>,
 }
 
-impl Refusals {
+impl HandshakeRefusals {
     /// Handles a refused handshake, and returns why the peer is not reached.
     pub(super) fn refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
         // The peer's advice to upgrade this node would be wrong. The next greeting has the level of its build.

@@ -12,7 +12,7 @@ use kv_core::{level::Level, types::NodeId};
 use kv_proto::v1::{self, envelope::Content};
 use tokio::time::{sleep, timeout};
 
-use super::{greeting::search_hello, link::Link};
+use super::{handshake::search_hello, link::Link};
 use crate::{
     convert::id_to_wire,
     net::dial::{CONNECT_TIMEOUT, Pings},
@@ -36,16 +36,17 @@ pub(super) async fn find_moved_peers(shared: Arc<Shared>) {
     let mut backoff = BACKOFF_MIN;
     loop {
         sleep(backoff).await;
-        let mut addresses = Vec::from_iter(addresses_to_greet(&shared));
+        let mut addresses = Vec::from_iter(addresses_to_probe(&shared));
         backoff = if addresses.is_empty() { BACKOFF_MIN } else { (backoff * 2).min(BACKOFF_MAX) };
         fastrand::shuffle(&mut addresses);
-        let greetings = addresses.iter().take(ROUND_ADDRESSES_MAX).map(|(address, to)| greet(&shared, address, *to));
-        join_all(greetings).await;
+        let handshakes =
+            addresses.iter().take(ROUND_ADDRESSES_MAX).map(|(address, to)| probe_address(&shared, address, *to));
+        join_all(handshakes).await;
     }
 }
 
 /// Each address with the node that was there last, or node 0. Empty unless a peer is missing.
-fn addresses_to_greet(shared: &Shared) -> BTreeMap<String, NodeId> {
+fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
     let Ok(map) = shared.view.known_map() else { return BTreeMap::new() };
     let peers = || map.map().nodes.iter().map(|known| known.node).filter(|node| *node != shared.identity.node());
     // A link that was cut on request is no reason to search.
@@ -71,12 +72,12 @@ fn addresses_to_greet(shared: &Shared) -> BTreeMap<String, NodeId> {
 
 /// Greets whichever node has this address, and notes where it knows the missing peers. Older builds accept the greeting
 /// only if they are node `to`.
-async fn greet(shared: &Shared, address: &str, to: NodeId) {
+async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
     if transport::resolve(address).await.is_err() {
         return;
     }
-    let greeting = || search_hello(shared, to);
-    let answer = timeout(2 * CONNECT_TIMEOUT, Link::by_grpc(&shared.dialer, address, Pings::Rare, greeting)).await;
+    let handshake = || search_hello(shared, to);
+    let answer = timeout(2 * CONNECT_TIMEOUT, Link::by_grpc(&shared.dialer, address, Pings::Rare, handshake)).await;
     let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.view.known_map()) else { return };
     if welcome.cluster != id_to_wire(shared.identity.cluster_id().0) {
         return;

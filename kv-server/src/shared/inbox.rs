@@ -56,7 +56,7 @@ pub(crate) enum Event {
     /// The cluster has admitted this node.
     Admitted(Box<Admittance>),
     /// A member of this cluster has greeted the node, which has none yet.
-    Greeted(ClusterId),
+    MemberHandshake(ClusterId),
     /// A question for the node's status.
     Status(oneshot::Sender<Report>),
 }

@@ -110,7 +110,7 @@ struct Trouble {
     rounds: u32,
     denials: u32,
     /// The nodes with which a handshake has failed. One node's certificate may have expired, and the others serve.
-    distrusted: BTreeSet<NodeId>,
+    failed_handshakes: BTreeSet<NodeId>,
     /// Whether a node that knows watches has failed, or may have.
     is_supported: bool,
     /// Whether a node has given up the watch. News of a young call does not prove then that all shards serve it.
@@ -223,7 +223,7 @@ impl Follower {
     fn not_connected(&mut self, connection: &Connection, reason: &NotConnected) -> Error {
         connection.broke();
         // One node's certificate may be bad while the others serve, so the watch is denied only if all handshakes fail.
-        let distrusted = &mut self.trouble.distrusted;
+        let distrusted = &mut self.trouble.failed_handshakes;
         distrusted.extend(matches!(reason, NotConnected::Denied(_)).then_some(connection.node));
         let is_denied = distrusted.is_superset(&self.cluster.routing.members());
         let kind = if is_denied { ErrorKind::Denied } else { ErrorKind::Unavailable };

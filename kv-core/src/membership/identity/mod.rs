@@ -83,7 +83,7 @@ pub struct Hello {
 
 /// The state of a node that is greeted by another.
 #[derive(Clone, Copy, Debug)]
-pub enum Greeted<'a> {
+pub enum LocalNodeState<'a> {
     /// It has no founding record yet.
     Unbootstrapped(NodeId),
     /// It is founded, and knows no other members than those of the founding.
@@ -94,7 +94,7 @@ pub enum Greeted<'a> {
         record: &'a BootstrapRecord,
     },
     /// It is founded, and has a map that says who is a member now.
-    Informed {
+    WithMap {
         /// Its identity.
         own: Identity,
         /// The record.
@@ -117,11 +117,11 @@ pub enum Admission {
 ///
 /// # Errors
 /// The reason, if the connection is refused.
-pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
-    let (node, bootstrapped) = match standing {
-        Greeted::Unbootstrapped(node) => (node, None),
-        Greeted::Bootstrapped { own, record } => (own.node, Some((own, record, None))),
-        Greeted::Informed { own, record, map } => (own.node, Some((own, record, Some(map)))),
+pub fn check_handshake(local_state: LocalNodeState<'_>, meant: NodeId, hello: &Hello) -> Result<Admission, Refusal> {
+    let (node, bootstrapped) = match local_state {
+        LocalNodeState::Unbootstrapped(node) => (node, None),
+        LocalNodeState::Bootstrapped { own, record } => (own.node, Some((own, record, None))),
+        LocalNodeState::WithMap { own, record, map } => (own.node, Some((own, record, Some(map)))),
     };
 
     if meant != node {
@@ -134,7 +134,7 @@ pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admi
     let Some((own, record, map)) = bootstrapped else {
         return if hello.node == node { Err(Refusal::SameNode { node }) } else { Ok(Admission::BootstrapOnly) };
     };
-    match judge(record, map, &own, hello) {
+    match check_identity(record, map, &own, hello) {
         Ok(()) => Ok(Admission::Member),
         // A member is told by a founding message what to do. A node that is no member gets no connection on which it
         // could be told.
@@ -157,7 +157,12 @@ pub fn greet(standing: Greeted<'_>, meant: NodeId, hello: &Hello) -> Result<Admi
 /// # Errors
 /// The reason, if the other node is refused. After [`Refusal::Unfounded`] the two may still exchange founding messages,
 /// which say more.
-pub fn judge(record: &BootstrapRecord, map: Option<&ShardMap>, own: &Identity, hello: &Hello) -> Result<(), Refusal> {
+pub fn check_identity(
+    record: &BootstrapRecord,
+    map: Option<&ShardMap>,
+    own: &Identity,
+    hello: &Hello,
+) -> Result<(), Refusal> {
     if hello.protocol != PEER_PROTOCOL {
         return Err(Refusal::Protocol { theirs: hello.protocol });
     }
@@ -195,13 +200,15 @@ pub fn judge(record: &BootstrapRecord, map: Option<&ShardMap>, own: &Identity, h
     }
 }
 
-/// Judges, before [`greet`], an unfounded node whose id is its place in a list. After replacements the places say nothing
+/// Judges, before [`check_handshake`], an unfounded node whose id is its place in a list. After replacements the places say nothing
 /// about the members' ids, so it learns that it must join from whichever member it reaches.
 ///
 /// # Errors
 /// Unless it is a founder that still waits for the record.
-pub fn check_listed(standing: Greeted<'_>, hello: &Hello) -> Result<(), Refusal> {
-    let (Greeted::Bootstrapped { record, .. } | Greeted::Informed { record, .. }) = standing else { return Ok(()) };
+pub fn check_listed(local_state: LocalNodeState<'_>, hello: &Hello) -> Result<(), Refusal> {
+    let (LocalNodeState::Bootstrapped { record, .. } | LocalNodeState::WithMap { record, .. }) = local_state else {
+        return Ok(());
+    };
     let is_named = record.member(hello.node).is_some_and(|member| member.incarnation == hello.incarnation);
     if is_named || hello.cluster.is_some() { Ok(()) } else { Err(Refusal::Wiped { node: hello.node }) }
 }
@@ -243,7 +250,7 @@ mod tests {
             incarnation: record.members[1].incarnation,
             cluster_incarnation: ClusterIncarnation::default(),
         };
-        let judge = |hello| judge(&record, None, &own, &hello);
+        let judge = |hello| check_identity(&record, None, &own, &hello);
 
         assert_eq!(judge(hello), Ok(()));
         assert_eq!(judge(Hello { protocol: 2, ..hello }), Err(Refusal::Protocol { theirs: 2 }));
@@ -283,8 +290,12 @@ mod tests {
             cluster_incarnation: ClusterIncarnation::default(),
         };
         let greeted = |hello: &Hello, map: Option<&ShardMap>| {
-            let bootstrapped = Greeted::Bootstrapped { own, record: &record };
-            greet(map.map_or(bootstrapped, |map| Greeted::Informed { own, record: &record, map }), NodeId(1), hello)
+            let bootstrapped = LocalNodeState::Bootstrapped { own, record: &record };
+            check_handshake(
+                map.map_or(bootstrapped, |map| LocalNodeState::WithMap { own, record: &record, map }),
+                NodeId(1),
+                hello,
+            )
         };
 
         let newcomer = hello(&joined);
@@ -321,7 +332,7 @@ mod tests {
                 incarnation: member.incarnation,
                 cluster_incarnation: theirs,
             };
-            judge(&record, None, &own, &hello).map_err(|refusal| refusal.kind())
+            check_identity(&record, None, &own, &hello).map_err(|refusal| refusal.kind())
         };
 
         assert_eq!(told(cluster_incarnation(1, 7), cluster_incarnation(1, 7)), Ok(()));
@@ -361,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_greeting_is_judged_by_the_state_of_both_nodes() {
+    fn a_handshake_is_checked_against_the_state_of_both_nodes() {
         let record = record(3, 12, 3);
         let cluster = record.cluster_id();
         let incarnation = record.members[0].incarnation;
@@ -375,34 +386,35 @@ mod tests {
             cluster_incarnation: ClusterIncarnation::default(),
         };
         let unbootstrapped = Hello { cluster: None, incarnation: Incarnation(7), ..member };
-        let bootstrapped = Greeted::Bootstrapped { own, record: &record };
-        let waiting = Greeted::Unbootstrapped(NodeId(1));
+        let bootstrapped = LocalNodeState::Bootstrapped { own, record: &record };
+        let waiting = LocalNodeState::Unbootstrapped(NodeId(1));
 
-        assert_eq!(greet(bootstrapped, NodeId(1), &member), Ok(Admission::Member));
-        assert_eq!(greet(bootstrapped, NodeId(1), &unbootstrapped), Ok(Admission::BootstrapOnly));
+        assert_eq!(check_handshake(bootstrapped, NodeId(1), &member), Ok(Admission::Member));
+        assert_eq!(check_handshake(bootstrapped, NodeId(1), &unbootstrapped), Ok(Admission::BootstrapOnly));
         let wiped = Hello { incarnation: Incarnation(7), ..member };
-        assert_eq!(greet(bootstrapped, NodeId(1), &wiped), Err(Refusal::Wiped { node: NodeId(2) }));
+        assert_eq!(check_handshake(bootstrapped, NodeId(1), &wiped), Err(Refusal::Wiped { node: NodeId(2) }));
 
         for hello in [member, unbootstrapped, wiped, Hello { node: NodeId(77), ..member }] {
             // The unfounded node's own settings may be wrong, so it refuses no node for not being among them.
-            assert_eq!(greet(waiting, NodeId(1), &hello), Ok(Admission::BootstrapOnly));
+            assert_eq!(check_handshake(waiting, NodeId(1), &hello), Ok(Admission::BootstrapOnly));
         }
 
-        let stranger = greet(bootstrapped, NodeId(1), &Hello { node: NodeId(4), ..unbootstrapped }).unwrap_err();
+        let stranger =
+            check_handshake(bootstrapped, NodeId(1), &Hello { node: NodeId(4), ..unbootstrapped }).unwrap_err();
         assert!(
             stranger.to_string().contains("was founded with 3 members (1, 2, 3), and node 4 can't join"),
             "{stranger}"
         );
 
-        for standing in [bootstrapped, waiting] {
+        for local_state in [bootstrapped, waiting] {
             let refusal = Refusal::OtherNode { node: NodeId(1), meant: NodeId(3) };
-            assert_eq!(greet(standing, NodeId(3), &member), Err(refusal));
+            assert_eq!(check_handshake(local_state, NodeId(3), &member), Err(refusal));
             let theirs = PEER_PROTOCOL + 1;
             assert_eq!(
-                greet(standing, NodeId(1), &Hello { protocol: theirs, ..member }),
+                check_handshake(local_state, NodeId(1), &Hello { protocol: theirs, ..member }),
                 Err(Refusal::Protocol { theirs })
             );
-            let same = greet(standing, NodeId(1), &Hello { node: NodeId(1), ..member });
+            let same = check_handshake(local_state, NodeId(1), &Hello { node: NodeId(1), ..member });
             assert_eq!(same, Err(Refusal::SameNode { node: NodeId(1) }));
         }
     }

@@ -45,7 +45,7 @@ use crate::{
 };
 
 /// Time for a client to send its greeting. After that the stream is closed.
-const HELLO_WAIT: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between two looks at whether all is answered, after a client has finished sending.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause before the next message of a user with limits, after a refusal. Refusals cost the node time too.
@@ -131,7 +131,7 @@ impl StreamReader {
     }
 
     async fn handshake(&self, inbound: &mut Streaming<v1::BatchRequestMessage>) -> Result<(), Status> {
-        let hello = match timeout(HELLO_WAIT, inbound.message()).await {
+        let hello = match timeout(HANDSHAKE_TIMEOUT, inbound.message()).await {
             Ok(Ok(Some(v1::BatchRequestMessage { message: Some(Message::Hello(hello)) }))) => hello,
             Ok(Err(status)) => return Err(status),
             Ok(_) => return Err(Status::invalid_argument("the first message of a stream must be the greeting")),

@@ -10,7 +10,7 @@ use fastrand::Rng;
 use kv_core::{
     bootstrap::{BootstrapRecord, Member},
     error::Error,
-    identity::{Admission, ClusterIncarnation, Greeted, Identity},
+    identity::{Admission, ClusterIncarnation, Identity, LocalNodeState},
     message::PeerMessage,
     shard_map::NodeDescription,
     types::{Durability, Incarnation, NodeId},
@@ -33,7 +33,7 @@ use super::{
 };
 use crate::{
     admin::membership::{self, AdminOperation},
-    peers::judge,
+    peers::check_handshake,
 };
 
 const SPARE_BYTES: u64 = 64 * 1024;
@@ -76,7 +76,7 @@ fn a_peers_frame() {
         let heartbeats: Vec<_> = (0..50).map(|_| peers::heartbeat(answers, &mut random)).collect();
         seeds.push(envelope(vec![peers::gathered(&heartbeats)]));
     }
-    for hello in [greeting(), v1::PeerHello { cluster: Bytes::new(), ..greeting() }] {
+    for hello in [peer_hello(), v1::PeerHello { cluster: Bytes::new(), ..peer_hello() }] {
         seeds.push(v1::Envelope { content: Some(Content::Hello(hello)) }.encode_to_vec());
     }
 
@@ -90,7 +90,7 @@ fn a_peers_frame() {
             };
             let batch = match content {
                 Some(Content::Batch(batch)) => batch,
-                Some(Content::Hello(hello)) => return Err(greeted(&hello)),
+                Some(Content::Hello(hello)) => return Err(handshake_outcome(&hello)),
                 _ => return Err("no batch".to_owned()),
             };
             let mut messages = Vec::new();
@@ -122,12 +122,12 @@ fn a_peers_frame() {
 
 /// A caller is accepted only as the member that it is, of this cluster and with its own disk. Anybody else gets a
 /// reason, which is counted.
-fn greeted(hello: &v1::PeerHello) -> String {
+fn handshake_outcome(hello: &v1::PeerHello) -> String {
     let (own, record) = &*BOOTSTRAPPED;
-    match judge(Greeted::Bootstrapped { own: *own, record }, hello) {
+    match check_handshake(LocalNodeState::Bootstrapped { own: *own, record }, hello) {
         Ok(Admission::Member) => {
             // The other fields describe the caller's start and build. They are judged once it is known to be a member.
-            let v1::PeerHello { protocol, cluster, node, incarnation, to, .. } = greeting();
+            let v1::PeerHello { protocol, cluster, node, incarnation, to, .. } = peer_hello();
             let same = v1::PeerHello { protocol, cluster, node, incarnation, to, ..hello.clone() };
             assert_eq!(*hello, same, "a stranger is taken for node 2");
             "a member".to_owned()
@@ -167,7 +167,7 @@ static BOOTSTRAPPED: LazyLock<(Identity, BootstrapRecord)> = LazyLock::new(|| {
 });
 
 /// The greeting of node 2 to node 1.
-fn greeting() -> v1::PeerHello {
+fn peer_hello() -> v1::PeerHello {
     let (own, record) = &*BOOTSTRAPPED;
     v1::PeerHello {
         protocol: PROTOCOL,

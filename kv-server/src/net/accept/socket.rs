@@ -144,7 +144,7 @@ impl Opener {
         }
 
         let wait = if self.port == Port::Http { HTTP_HANDSHAKE_QUEUE_TIMEOUT } else { HANDSHAKE_QUEUE_TIMEOUT };
-        if timeout(wait, self.turn()).await.is_err() {
+        if timeout(wait, self.wait_for_handshake_slot()).await.is_err() {
             self.failed(state, "too many handshakes wait; clients should keep their connections");
             return Err(io::ErrorKind::TimedOut.into());
         }
@@ -170,7 +170,7 @@ impl Opener {
     }
 
     /// Waits until a handshake may begin.
-    async fn turn(&self) {
+    async fn wait_for_handshake_slot(&self) {
         let mut next = self.next.lock().await;
         let spent = self.spent_micros.swap(0, Ordering::Relaxed);
         *next += Duration::from_micros(HANDSHAKE_DELAY_FACTOR * spent).min(HANDSHAKE_DELAY_MAX);

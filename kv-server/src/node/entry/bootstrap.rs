@@ -73,8 +73,8 @@ impl BootstrapDriver {
         Ok(Self { bootstrapper, directory, shared: Arc::clone(shared), first, as_joiner })
     }
 
-    pub(super) fn greeted_by(&mut self, cluster: ClusterId) {
-        self.bootstrapper.greeted_by(cluster);
+    pub(super) fn on_member_handshake(&mut self, cluster: ClusterId) {
+        self.bootstrapper.record_handshake(cluster);
     }
 
     /// Gives up the node's id and begins to join, if the protocol says so.

@@ -116,9 +116,9 @@ impl Entry {
     }
 
     /// A member of this cluster has greeted the node.
-    pub(crate) fn greeted_by(&mut self, cluster: ClusterId) {
+    pub(crate) fn on_member_handshake(&mut self, cluster: ClusterId) {
         if let Self::Bootstrap(founding) = self {
-            founding.greeted_by(cluster);
+            founding.on_member_handshake(cluster);
         }
     }
 

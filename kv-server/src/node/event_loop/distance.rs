@@ -25,7 +25,7 @@ pub(super) fn is_distant(node: &Node, status: &NodeStatus, contacts: &PeerContac
         return true;
     }
 
-    let mut distances = contacts.greeting_times();
+    let mut distances = contacts.handshake_times();
     distances.retain(|peer, _| node.map().zone_of(*peer) != zone);
     explain(&distances, &status.round_trips, Duration::from_millis(settings.value(Setting::SlowMs)))
 }

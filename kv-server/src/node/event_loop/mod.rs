@@ -300,7 +300,7 @@ impl EventLoop {
                 let is_member = self.entry.admitted(*admittance);
                 self.entered(is_member);
             }
-            Event::Greeted(cluster) => self.entry.greeted_by(cluster),
+            Event::MemberHandshake(cluster) => self.entry.on_member_handshake(cluster),
 
             Event::Status(asked) => {
                 // The receiver may have stopped waiting.

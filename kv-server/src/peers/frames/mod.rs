@@ -161,12 +161,12 @@ pub(super) struct Sending<S> {
     stream: S,
     reader: FrameReader,
     /// The time from the greeting to its answer.
-    pub(super) greeting_time: Duration,
+    pub(super) handshake_time: Duration,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
     /// Sends the preface and a greeting, and returns the answer.
-    pub(super) async fn greet(
+    pub(super) async fn handshake(
         mut stream: S,
         pings: Pings,
         hello: &v1::Envelope,
@@ -176,7 +176,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
         write(&mut stream, &mut Vec::new(), hello).await?;
         let mut reader = FrameReader::new(KeepaliveTimeout::of(pings), EMPTY_FRAMES_MAX);
         let answer = reader.next(&mut stream).await?;
-        Ok((Self { stream, reader, greeting_time: began.elapsed() }, answer))
+        Ok((Self { stream, reader, handshake_time: began.elapsed() }, answer))
     }
 
     /// Sends envelopes until they end, the connection ends, or the callee sends one. Returns that one.

@@ -36,8 +36,8 @@ async fn pair(pipe_bytes: usize, pings: Pings) -> (Sending<DuplexStream>, Receiv
         receiving
     };
     let hello = batch(1);
-    let (greeted, receiving) = tokio::join!(Sending::greet(one, pings, &hello), callee);
-    let (sending, answer) = greeted.unwrap();
+    let (handshake, receiving) = tokio::join!(Sending::handshake(one, pings, &hello), callee);
+    let (sending, answer) = handshake.unwrap();
     assert_eq!(answer, Some(batch(2)));
     (sending, receiving)
 }

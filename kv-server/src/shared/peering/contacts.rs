@@ -91,7 +91,7 @@ pub(crate) struct PeerContacts {
     refused: Mutex<BTreeMap<u64, RefusedCaller>>,
     was_called: AtomicBool,
     /// The quickest answer of each peer to a greeting.
-    greeting_times: Mutex<BTreeMap<NodeId, Duration>>,
+    handshake_times: Mutex<BTreeMap<NodeId, Duration>>,
     rechecks: Mutex<BTreeMap<NodeId, Arc<Notify>>>,
 }
 
@@ -157,22 +157,22 @@ impl PeerContacts {
         lock(&self.rechecks).retain(|node, _| peers.contains(node));
         lock(&self.reached).retain(|node| peers.contains(node));
         lock(&self.refused_by).retain(|node, _| peers.contains(node));
-        lock(&self.greeting_times).retain(|node, _| peers.contains(node));
+        lock(&self.handshake_times).retain(|node, _| peers.contains(node));
     }
 
     /// Notes the time in which a peer has answered a greeting.
-    pub(crate) fn note_greeting_time(&self, peer: NodeId, time: Duration) {
-        lock(&self.greeting_times).entry(peer).and_modify(|least| *least = time.min(*least)).or_insert(time);
+    pub(crate) fn record_handshake_time(&self, peer: NodeId, time: Duration) {
+        lock(&self.handshake_times).entry(peer).and_modify(|least| *least = time.min(*least)).or_insert(time);
     }
 
     /// A peer's quickest answer to a greeting since this node's start.
-    pub(crate) fn greeting_time(&self, peer: NodeId) -> Option<Duration> {
-        lock(&self.greeting_times).get(&peer).copied()
+    pub(crate) fn handshake_time(&self, peer: NodeId) -> Option<Duration> {
+        lock(&self.handshake_times).get(&peer).copied()
     }
 
     /// The same for all peers.
-    pub(crate) fn greeting_times(&self) -> BTreeMap<NodeId, Duration> {
-        lock(&self.greeting_times).clone()
+    pub(crate) fn handshake_times(&self) -> BTreeMap<NodeId, Duration> {
+        lock(&self.handshake_times).clone()
     }
 
     /// Logs a peer's refusal that will not pass by itself, once for each reason.

@@ -24,7 +24,7 @@ impl LevelHold {
     }
 
     /// The level with which the node greets, in a cluster of this one.
-    pub(super) fn greeted(&self, present: Level) -> Level {
+    pub(super) fn advertised_level(&self, present: Level) -> Level {
         if self.holds() { present.min(self.build) } else { self.build }
     }
 
@@ -60,8 +60,8 @@ mod tests {
         let present = Level::MEMBERS;
         let refusal = |theirs, needed| check_level(own, theirs, needed).unwrap_err().to_string();
         hold.refused(own, present, &refusal(Level::FIRST, present));
-        assert_eq!(hold.greeted(present), present);
+        assert_eq!(hold.advertised_level(present), present);
         hold.refused(own, present, &refusal(present, Level::NEWEST));
-        assert_eq!(hold.greeted(present), Level::NEWEST);
+        assert_eq!(hold.advertised_level(present), Level::NEWEST);
     }
 }

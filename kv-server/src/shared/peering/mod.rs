@@ -50,8 +50,8 @@ impl Peering {
     }
 
     /// The level that this node tells its peers.
-    pub(crate) fn level_greeted(&self) -> Level {
-        self.hold.greeted(self.level_needed())
+    pub(crate) fn advertised_level(&self) -> Level {
+        self.hold.advertised_level(self.level_needed())
     }
 
     /// Requires this level from now on.

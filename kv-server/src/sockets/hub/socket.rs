@@ -17,7 +17,7 @@ use tokio_websockets::CloseCode;
 use super::{Hub, account::Account};
 
 /// The time for TLS, the upgrade and `hello` together.
-const ANONYMOUS_MAX: Duration = Duration::from_secs(5);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// No younger socket gives way. When a server dies, its clients come at once, and would otherwise push each other out.
 const ANONYMOUS_MIN: Duration = Duration::from_secs(1);
 
@@ -126,7 +126,7 @@ impl Hub {
 impl Admitted {
     /// Runs a step before `hello`. Returns `None` if the time is up, or the socket must give way.
     pub(crate) async fn while_anonymous<T>(&self, step: impl Future<Output = T>) -> Option<T> {
-        let mut step = pin!(timeout_at(self.socket.accepted + ANONYMOUS_MAX, step));
+        let mut step = pin!(timeout_at(self.socket.accepted + HANDSHAKE_TIMEOUT, step));
         poll_fn(|context| match self.socket.poll_ending(context) {
             Poll::Ready(_) => Poll::Ready(None),
             Poll::Pending => step.as_mut().poll(context).map(Result::ok),

@@ -26,7 +26,7 @@ const CONTROL_FRAMES_MAX: usize = 8;
 const MISSING: Ending = Ending::ByServer(CloseCode::POLICY_VIOLATION, "send hello first, within 5 seconds");
 
 /// Waits for `hello`, and answers it. Later messages stay unread meanwhile.
-pub(super) async fn greet(
+pub(super) async fn handshake(
     admitted: &Admitted,
     connection: &mut Connection,
     has_origin: bool,

@@ -60,8 +60,8 @@ type Job = LocalBoxFuture<'static, ()>;
 /// Serves a socket from its upgrade to its end. The first and last steps are boxed, so that an idle socket stays small.
 pub(super) async fn run(admitted: Admitted, io: Box<dyn Io>, has_origin: bool) {
     let mut connection = Connection::new(io, hello::BYTES_MAX);
-    let greeted = Box::pin(hello::greet(&admitted, &mut connection, has_origin)).await;
-    let ending = match greeted {
+    let handshake_result = Box::pin(hello::handshake(&admitted, &mut connection, has_origin)).await;
+    let ending = match handshake_result {
         Ok((caller, ticket)) => {
             let mut session = Session::new(caller, ticket);
             let ending = poll_fn(|context| session.poll(&mut connection, context)).await;

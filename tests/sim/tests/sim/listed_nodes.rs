@@ -8,7 +8,7 @@ use kv_core::{
         BootstrapMessage, BootstrapOutput, BootstrapParams, BootstrapRecord, BootstrapRefusal, BootstrapSettings,
         Bootstrapper, IdentityFile,
     },
-    identity::{ClusterIncarnation, Greeted, Hello, Identity, PEER_PROTOCOL, check_listed},
+    identity::{ClusterIncarnation, Hello, Identity, LocalNodeState, PEER_PROTOCOL, check_listed},
     level::Level,
     types::{ClusterId, Incarnation, NodeId},
 };
@@ -33,7 +33,7 @@ struct Run {
     under_way: Vec<(usize, usize, BootstrapMessage)>,
     cluster_id: Option<ClusterId>,
     /// The planted bug.
-    ignores_greetings: bool,
+    ignores_handshakes: bool,
     second_clusters: u32,
     replacements: u32,
 }
@@ -101,7 +101,7 @@ impl Run {
     }
 
     /// A member and a node without a cluster connect to each other.
-    fn meet(&mut self, member: usize, other: usize) {
+    fn handshake(&mut self, member: usize, other: usize) {
         let Some(record) = self.hosts[member].member_of.clone() else { return };
         let cluster = record.cluster_id();
         let host = &mut self.hosts[other];
@@ -112,15 +112,15 @@ impl Run {
         };
 
         host.told_of.get_or_insert(cluster);
-        if !self.ignores_greetings {
-            bootstrapper.greeted_by(cluster);
+        if !self.ignores_handshakes {
+            bootstrapper.record_handshake(cluster);
         }
 
         let incarnation = bootstrapper.identity().incarnation;
         let cluster_incarnation = ClusterIncarnation::default();
         let hello = Hello { protocol: PEER_PROTOCOL, cluster: None, node: id(other), incarnation, cluster_incarnation };
         let own = Identity { cluster, node: id(member), incarnation: Incarnation(0), cluster_incarnation };
-        if member < LISTED && check_listed(Greeted::Bootstrapped { own, record: &record }, &hello).is_err() {
+        if member < LISTED && check_listed(LocalNodeState::Bootstrapped { own, record: &record }, &hello).is_err() {
             let reason = BootstrapRefusal::NotNamed { cluster };
             self.under_way.push((member, other, BootstrapMessage::Refusal { incarnation, reason }));
         }
@@ -131,7 +131,7 @@ impl Run {
         let member = self.rng.usize(..=LISTED);
         let other = self.rng.usize(..=LISTED);
         if self.reaches(member, other) && self.hosts[other].member_of.is_none() {
-            self.meet(member, other);
+            self.handshake(member, other);
         }
         for (from, to, message) in std::mem::take(&mut self.under_way) {
             match self.rng.u32(..4) {
@@ -166,10 +166,10 @@ impl Run {
 }
 
 /// The numbers of second clusters and of replacements.
-fn run(seed: u64, ignores_greetings: bool) -> Result<(u32, u32), &'static str> {
+fn run(seed: u64, ignores_handshakes: bool) -> Result<(u32, u32), &'static str> {
     let (hosts, under_way, cluster_id, second_clusters, replacements) = Default::default();
     let rng = Rng::with_seed(seed);
-    let mut run = Run { rng, hosts, under_way, cluster_id, ignores_greetings, second_clusters, replacements };
+    let mut run = Run { rng, hosts, under_way, cluster_id, ignores_handshakes, second_clusters, replacements };
     (0..LISTED).try_for_each(|host| run.start(host))?;
     for _ in 0..10 {
         (0..run.rng.u32(..200)).try_for_each(|_| run.tick())?;
@@ -187,7 +187,7 @@ fn no_empty_disk_takes_an_old_id_and_only_nodes_that_know_of_no_cluster_found_on
 }
 
 #[test]
-fn the_judge_finds_nodes_that_ignore_greetings() {
+fn the_checker_finds_nodes_that_ignore_handshakes() {
     let found = (0..200).find_map(|seed| run(seed, true).err());
     assert_eq!(found, Some("a node that knows of a cluster founds another"));
 }

@@ -27,7 +27,7 @@ impl ListedNodeState {
         self.ticks_left = self.ticks_left.saturating_sub(1);
     }
 
-    pub(super) fn greeted_by(&mut self, cluster: ClusterId) {
+    pub(super) fn record_handshake(&mut self, cluster: ClusterId) {
         self.known.get_or_insert(cluster);
     }
 

@@ -15,12 +15,12 @@ const MULTI_MEMBER_WAIT_MICROS: u64 = 600_000;
 #[derive(Clone, Debug)]
 pub(super) struct ExistingClusterCheck {
     pub(super) ticks_left: u64,
-    pub(super) greeted_by: Option<ClusterId>,
+    pub(super) contacted_by: Option<ClusterId>,
 }
 
 impl ExistingClusterCheck {
     pub(super) fn new(initial_members: usize, tick_micros: u64) -> Self {
         let micros = if initial_members == 1 { SINGLE_MEMBER_WAIT_MICROS } else { MULTI_MEMBER_WAIT_MICROS };
-        Self { ticks_left: micros.div_ceil(tick_micros.max(1)), greeted_by: None }
+        Self { ticks_left: micros.div_ceil(tick_micros.max(1)), contacted_by: None }
     }
 }

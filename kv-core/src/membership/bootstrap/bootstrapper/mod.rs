@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 use self::{
     listed::ListedNodeState,
     listening::ExistingClusterCheck,
-    refusals::{check, greeted_sentence, refusal_sentence},
+    refusals::{check, existing_cluster_message, refusal_sentence},
 };
 use super::{
     Announcement, BootstrapMessage, BootstrapRecord, BootstrapRefusal, BootstrapSettings, ConfigurationDigest,
@@ -210,12 +210,12 @@ impl Bootstrapper {
     }
 
     /// A member of this cluster has greeted the node, whichever node it expected.
-    pub fn greeted_by(&mut self, cluster: ClusterId) {
+    pub fn record_handshake(&mut self, cluster: ClusterId) {
         if let Some(listed) = &mut self.listed {
-            listed.greeted_by(cluster);
+            listed.record_handshake(cluster);
         }
         if let Some(listening) = &mut self.listening {
-            listening.greeted_by = Some(cluster);
+            listening.contacted_by = Some(cluster);
         }
     }
 
@@ -430,8 +430,8 @@ impl Bootstrapper {
 
         // Greetings count only here, where no founder is left that could refuse this node with a better reason.
         match self.listening {
-            Some(ExistingClusterCheck { greeted_by: Some(cluster), .. }) => {
-                return self.stop(greeted_sentence(self.start.node, cluster), outputs);
+            Some(ExistingClusterCheck { contacted_by: Some(cluster), .. }) => {
+                return self.stop(existing_cluster_message(self.start.node, cluster), outputs);
             }
             Some(ExistingClusterCheck { ticks_left: 1.., .. }) => return,
             _ => {}

@@ -490,7 +490,7 @@ fn a_record_places_by_zones_only_if_all_initial_members_can_and_one_has_a_zone()
 }
 
 /// Runs listening founders with ticks of 100 ms. Returns the ticks until the lowest has a record, or why it has stopped.
-fn listen(count: u64, greeted: Option<NodeId>) -> Result<u64, String> {
+fn listen(count: u64, contacted: Option<NodeId>) -> Result<u64, String> {
     let mut bootstrappers = BTreeMap::new();
     let mut outputs = VecDeque::new();
     for node in (1..=count).map(NodeId) {
@@ -514,8 +514,8 @@ fn listen(count: u64, greeted: Option<NodeId>) -> Result<u64, String> {
         }
 
         for (node, bootstrapper) in &mut bootstrappers {
-            if ticks == 5 && greeted == Some(*node) {
-                bootstrapper.greeted_by(ClusterId(7));
+            if ticks == 5 && contacted == Some(*node) {
+                bootstrapper.record_handshake(ClusterId(7));
             }
             outputs.extend(bootstrapper.tick().into_iter().map(|output| (*node, output)));
         }

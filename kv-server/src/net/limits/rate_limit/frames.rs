@@ -171,7 +171,7 @@ mod tests {
         frame
     }
 
-    fn greeted() -> FrameLimiter {
+    fn after_preface() -> FrameLimiter {
         let mut frame_limit = FrameLimiter::new(Instant::now());
         frame_limit.read(&[0; PREFACE_BYTES]);
         frame_limit
@@ -179,7 +179,7 @@ mod tests {
 
     #[test]
     fn beyond_its_allowance_a_connection_is_limited_to_a_fixed_rate() {
-        let mut frame_limit = greeted();
+        let mut frame_limit = after_preface();
         let ping = frame(6, 8);
         frame_limit.read(&ping.repeat(FRAMES_BURST as usize - 1));
         assert!(frame_limit.has_allowance());
@@ -200,8 +200,8 @@ mod tests {
 
     #[test]
     fn frames_are_found_in_single_bytes_as_well() {
-        let mut whole = greeted();
-        let mut single = greeted();
+        let mut whole = after_preface();
+        let mut single = after_preface();
         let bytes = [frame(6, 8), frame(0, 0), frame(0, 1_000), frame(1, 20), frame(4, 6), frame(0, 10)].concat();
         whole.allowance = 100;
         single.allowance = 100;
@@ -216,7 +216,7 @@ mod tests {
 
     #[test]
     fn calls_and_sent_bytes_earn_allowance() {
-        let mut frame_limit = greeted();
+        let mut frame_limit = after_preface();
         // A call, its small message, and the windows that a simple client grants after each response.
         let call = [frame(1, 60), frame(0, 20), frame(8, 4), frame(8, 4)].concat();
         for _ in 0..100_000 {
@@ -235,7 +235,7 @@ mod tests {
     fn reading_stops_after_the_last_reset_that_may_be_read_and_goes_on_there() {
         let pair = [frame(1, 60), frame(3, 4)].concat();
         let bytes = pair.repeat(5);
-        let mut frame_limit = greeted();
+        let mut frame_limit = after_preface();
         frame_limit.allow_resets(2);
         let first = frame_limit.read(&bytes).bytes;
         assert_eq!((first, frame_limit.is_at_last_reset()), (2 * pair.len() - 4, true));
@@ -247,7 +247,7 @@ mod tests {
 
     #[test]
     fn calls_earn_the_allowance_for_their_resets() {
-        let mut frame_limit = greeted();
+        let mut frame_limit = after_preface();
         let pair = [frame(1, 60), frame(3, 4)].concat();
         for _ in 0..100_000 {
             frame_limit.read(&pair);

@@ -4,7 +4,7 @@
 //! A machine of such a run begins with an empty disk. Its start reads the identity file, opens or creates the log, and
 //! asks the core's `Bootstrapper` for the next steps. The founder's messages travel over the simulated network, and its file
 //! is written and synced on the simulated disk. The node begins when the founder reports that the cluster is founded.
-//! `greetings.rs` has the greetings between nodes, `faults.rs` the faults, and `restored_disks.rs` disks that are
+//! `handshakes.rs` has the greetings between nodes, `faults.rs` the faults, and `restored_disks.rs` disks that are
 //! replaced by older copies of themselves.
 //!
 //! `checks.rs` checks three properties: there is one record in force, whatever happens; a node that hears that its disk
@@ -15,7 +15,7 @@
 
 mod checks;
 mod faults;
-pub(crate) mod greetings;
+pub(crate) mod handshakes;
 mod restored_disks;
 pub mod steps;
 

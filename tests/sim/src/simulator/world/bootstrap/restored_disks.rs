@@ -107,7 +107,12 @@ impl World {
     }
 
     /// Introduces the start of another node to this one.
-    pub(crate) fn meet(&mut self, node: usize, other: usize, met: &Introduction) -> Result<(), Refusal> {
+    pub(crate) fn receive_introduction(
+        &mut self,
+        node: usize,
+        other: usize,
+        met: &Introduction,
+    ) -> Result<(), Refusal> {
         let id = NodeId(other as u64 + 1);
         let now = self.now;
         let known = self.member(node).starts.known(id);
@@ -134,12 +139,12 @@ impl World {
 
     /// Whether the sender has accepted the introduction of the process that a message is for. This is judged when the
     /// message arrives.
-    pub(crate) fn is_welcome(&mut self, from: usize, to: usize) -> bool {
+    pub(crate) fn is_introduction_accepted(&mut self, from: usize, to: usize) -> bool {
         if self.machines[from].process.is_none() || self.machines[to].process.is_none() {
             return true;
         }
         let met = self.member(to).starts.own().clone();
-        self.meet(from, to, &met).is_ok()
+        self.receive_introduction(from, to, &met).is_ok()
     }
 
     /// Stores the starts that a node remembers; returns false if there was no room, or if the failure stopped the node.

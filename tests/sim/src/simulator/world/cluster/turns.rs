@@ -258,10 +258,10 @@ impl World {
         mut messages: Vec<PeerMessage>,
         on: Option<Connection>,
     ) {
-        let is_greeted = on.is_none_or(|connection| {
-            self.is_welcome(from, to) && self.admit(from, to, &connection) == Some(Admission::Member)
+        let has_handshake = on.is_none_or(|connection| {
+            self.is_introduction_accepted(from, to) && self.admit(from, to, &connection) == Some(Admission::Member)
         });
-        let is_heard = is_greeted && self.machines[to].build == build && self.lets_in(from, to);
+        let is_heard = has_handshake && self.machines[to].build == build && self.lets_in(from, to);
         if self.machines[to].process.is_none() || !is_heard {
             let start = self.machines[from].start;
             let at = self.now + self.plan.links.delay_micros_min;

@@ -12,7 +12,7 @@ use super::{
     Crowd, floods,
     frames::{
         ACK, DATA, END_HEADERS, END_STREAM, HEADER_BYTES, HEADERS, SAME_CALL_HEADERS, SETTINGS, WINDOW_UPDATE,
-        call_headers, frame, greeting, header, indexed_call_headers, single, streaming,
+        call_headers, frame, handshake, header, indexed_call_headers, single, streaming,
     },
 };
 use crate::{honest::LARGE_KEY, kinds::Port};
@@ -44,7 +44,7 @@ fn prefix(length: u32) -> [u8; 5] {
 /// A call whose message is never complete, for attackers that send it byte by byte.
 pub(super) fn slow_call(port: Port) -> Vec<u8> {
     let headers = frame(HEADERS, END_HEADERS, 1, &call_headers(streaming(port)));
-    [greeting(WINDOW_BYTES), headers, frame(DATA, 0, 1, &prefix(1_000))].concat()
+    [handshake(WINDOW_BYTES), headers, frame(DATA, 0, 1, &prefix(1_000))].concat()
 }
 
 /// Opens the maximum number of calls without sending a message in any of them.
@@ -62,8 +62,8 @@ fn message_bytes_max(port: Port) -> usize {
 }
 
 /// A correct handshake. The server's windows apply only after its settings, its first frame, are acknowledged.
-async fn greet(mut stream: TcpStream) -> io::Result<TcpStream> {
-    stream.write_all(&greeting(WINDOW_BYTES)).await?;
+async fn complete_handshake(mut stream: TcpStream) -> io::Result<TcpStream> {
+    stream.write_all(&handshake(WINDOW_BYTES)).await?;
     let mut header = [0; HEADER_BYTES];
     stream.read_exact(&mut header).await?;
     stream.write_all(&frame(SETTINGS, ACK, 0, &[])).await?;
@@ -73,7 +73,7 @@ async fn greet(mut stream: TcpStream) -> io::Result<TcpStream> {
 /// Sends the longest allowed message on every stream, except for its last byte. The server's windows are ignored: the
 /// server extends them as it reads, and data that it does not accept waits here.
 pub(super) async fn unfinished(crowd: &Crowd, stream: TcpStream) -> io::Result<()> {
-    let (read, mut write) = greet(stream).await?.into_split();
+    let (read, mut write) = complete_handshake(stream).await?.into_split();
     let length = message_bytes_max(crowd.port) - 1024;
     let send = async {
         for stream in streams(streams_max(crowd.port)) {
@@ -101,7 +101,7 @@ pub(super) async fn unfinished(crowd: &Crowd, stream: TcpStream) -> io::Result<(
 
 /// Sends messages over the limit, and messages that claim 4 GiB, on one stream after the other.
 pub(super) async fn big_messages(crowd: &Crowd, stream: TcpStream, number: usize) -> io::Result<()> {
-    let (read, mut write) = greet(stream).await?.into_split();
+    let (read, mut write) = complete_handshake(stream).await?.into_split();
     let send = async {
         for stream in streams(100_000) {
             let claimed =
@@ -127,7 +127,7 @@ pub(super) async fn never_reads(crowd: &Crowd, stream: TcpStream) -> io::Result<
     let mut get = vec![0x0a, u8::try_from(LARGE_KEY.len()).unwrap_or(0)];
     get.extend(LARGE_KEY.as_bytes());
     let message = [&prefix(get.len() as u32)[..], &get].concat();
-    let mut bytes = greeting(WINDOW_BYTES);
+    let mut bytes = handshake(WINDOW_BYTES);
     bytes.extend(frame(WINDOW_UPDATE, 0, 0, &WINDOW_BYTES.to_be_bytes()));
     for stream in streams(UNREAD_ASKED) {
         bytes.extend(frame(HEADERS, END_HEADERS, stream, &call_headers("/kv.v1.Kv/Get")));

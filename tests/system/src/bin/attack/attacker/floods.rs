@@ -16,7 +16,7 @@ use super::{
     Crowd,
     frames::{
         CONTINUATION, DATA, END_HEADERS, END_STREAM, HEADERS, PING, RST_STREAM, SETTINGS, call_headers, frame,
-        greeting, header, literal, streaming,
+        handshake, header, literal, streaming,
     },
 };
 use crate::kinds::{Attack, Port};
@@ -33,7 +33,7 @@ pub(super) type Again = Box<dyn FnMut() -> Vec<u8>>;
 
 /// The beginning of a flood, and its continuation.
 pub(super) fn of(attack: Attack, port: Port) -> (Vec<u8>, Again) {
-    let mut begin = greeting(WINDOW_BYTES);
+    let mut begin = handshake(WINDOW_BYTES);
     let again: Again = match attack {
         Attack::Pings => the_same(&frame(PING, 0, 0, &[7; 8])),
         Attack::Settings => the_same(&frame(SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 100])),

@@ -35,7 +35,7 @@ pub(super) fn header(length: usize, kind: u8, flags: u8, stream: u32) -> [u8; HE
 }
 
 /// The preface with settings, which include the window of each stream for data from the server.
-pub(super) fn greeting(window_bytes: u32) -> Vec<u8> {
+pub(super) fn handshake(window_bytes: u32) -> Vec<u8> {
     let window = window_bytes.to_be_bytes();
     let settings = [0, 4, window[0], window[1], window[2], window[3]];
     [PREFACE, &frame(SETTINGS, 0, 0, &settings)].concat()

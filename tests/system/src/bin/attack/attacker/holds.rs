@@ -10,7 +10,7 @@ use tokio::{
 
 use super::{
     Crowd, floods,
-    frames::{ACK, HEADER_BYTES, PING, PREFACE, SETTINGS, frame, greeting},
+    frames::{ACK, HEADER_BYTES, PING, PREFACE, SETTINGS, frame, handshake},
 };
 
 /// The window of held connections.
@@ -53,8 +53,8 @@ pub(super) async fn byte_by_byte(crowd: &Crowd, stream: TcpStream, bytes: &[u8])
 
 /// Makes a full handshake, sends these frames, and then only keeps the connection alive: settings and pings are
 /// answered.
-pub(super) async fn greeted(crowd: &Crowd, mut stream: TcpStream, frames: &[u8]) -> io::Result<()> {
-    let begin = [greeting(WINDOW_BYTES), frames.to_vec()].concat();
+pub(super) async fn hold_after_handshake(crowd: &Crowd, mut stream: TcpStream, frames: &[u8]) -> io::Result<()> {
+    let begin = [handshake(WINDOW_BYTES), frames.to_vec()].concat();
     stream.write_all(&begin).await?;
     crowd.sent(begin.len());
     let mut header = [0; HEADER_BYTES];

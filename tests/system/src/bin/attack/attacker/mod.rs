@@ -166,11 +166,11 @@ async fn attack_on(
     match (attack, crowd.port) {
         (Attack::Idle, Port::Http) => holds::silent(stream).await,
         (Attack::Idle, _) if number.is_multiple_of(2) => holds::silent(stream).await,
-        (Attack::Idle, _) => holds::greeted(crowd, stream, &[]).await,
+        (Attack::Idle, _) => holds::hold_after_handshake(crowd, stream, &[]).await,
         (Attack::HalfOpen, _) => holds::half_open(crowd, stream).await,
         (Attack::Slow, Port::Http) => holds::byte_by_byte(crowd, stream, &http::slow_request()).await,
         (Attack::Slow, _) => holds::byte_by_byte(crowd, stream, &calls::slow_call(crowd.port)).await,
-        (Attack::Streams, _) => holds::greeted(crowd, stream, &calls::open_streams(crowd.port)).await,
+        (Attack::Streams, _) => holds::hold_after_handshake(crowd, stream, &calls::open_streams(crowd.port)).await,
         (Attack::Unfinished, _) => calls::unfinished(crowd, stream).await,
         (Attack::BigMessages, _) => calls::big_messages(crowd, stream, number).await,
         (Attack::NeverReads, _) => calls::never_reads(crowd, stream).await,

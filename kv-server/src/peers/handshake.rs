@@ -10,7 +10,7 @@ use kv_core::{message::Lane, types::NodeId};
 use kv_proto::{PROTOCOL, v1};
 use tokio::time::{sleep, timeout};
 
-use super::link::{Greeted, Link};
+use super::link::{HandshakeResult, Link};
 use crate::{
     convert::{id_to_wire, level_to_wire},
     net::dial::Pings,
@@ -20,19 +20,19 @@ use crate::{
 /// Longer than a jumbo frame. It fits into TCP's first window, so it costs no further round trip.
 static PADDING: [u8; 10_000] = [0; 10_000];
 /// After this time without an answer, a short greeting is tried beside the long one.
-const SHORT_GREETING_WAIT: Duration = Duration::from_secs(1);
+const SMALL_HANDSHAKE_DELAY: Duration = Duration::from_secs(1);
 /// The time that the long greeting still gets once the short one is answered. A busy peer answers both together.
-const LONG_GREETING_WAIT: Duration = Duration::from_secs(2);
+const PADDED_HANDSHAKE_GRACE: Duration = Duration::from_secs(2);
 
 /// The reason for which a greeting fails if only short ones are answered.
 pub(super) const LARGE_PACKETS_LOST: &str = "small packets arrive, but large ones are lost; check the MTU of the path";
 
 /// Greets a peer by gRPC. The error says so if only short greetings are answered. The caller limits the time.
-pub(super) async fn greet(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> Greeted {
+pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> HandshakeResult {
     let pings = if lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
     let mut long = pin!(Link::by_grpc(&shared.dialer, address, pings, || padded_hello(shared, to, lane)));
     let short = async {
-        sleep(SHORT_GREETING_WAIT).await;
+        sleep(SMALL_HANDSHAKE_DELAY).await;
         Box::pin(Link::by_grpc(&shared.dialer, address, pings, || search_hello(shared, to))).await.is_ok()
     };
 
@@ -41,7 +41,7 @@ pub(super) async fn greet(shared: &Shared, address: &str, to: NodeId, lane: Lane
         greeted = &mut long => return greeted,
         true = short, if lane != Lane::Snapshot => {}
     }
-    match timeout(LONG_GREETING_WAIT, long).await {
+    match timeout(PADDED_HANDSHAKE_GRACE, long).await {
         Ok(Ok(greeted)) => Ok(greeted),
         _ => Err(LARGE_PACKETS_LOST.to_owned()),
     }
@@ -75,7 +75,7 @@ fn hello(shared: &Shared, to: NodeId, lane: Lane) -> v1::PeerHello {
         start: own.start.number,
         run: own.start.run,
         earlier: starts::earlier_to_wire(own.earlier),
-        level: level_to_wire(shared.peering.level_greeted()),
+        level: level_to_wire(shared.peering.advertised_level()),
         life: cluster_incarnation.number,
         life_run: cluster_incarnation.run,
         address: shared.view.addresses.own.clone(),

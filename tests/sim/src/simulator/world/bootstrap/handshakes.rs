@@ -8,7 +8,7 @@ use std::rc::Rc;
 
 use kv_core::{
     bootstrap::BootstrapMessage,
-    identity::{self, Admission, Greeted, Hello, Identity, PEER_PROTOCOL, Refusal},
+    identity::{self, Admission, Hello, Identity, LocalNodeState, PEER_PROTOCOL, Refusal},
     types::NodeId,
 };
 
@@ -26,7 +26,7 @@ const LANE: usize = 0;
 
 impl Machine {
     /// The state in which the node receives a greeting; `None` if no process runs.
-    fn standing(&self) -> Option<Greeted<'_>> {
+    fn handshake_state(&self) -> Option<LocalNodeState<'_>> {
         let member = self.member.as_ref()?;
         let record = self.record();
         match &self.process {
@@ -35,9 +35,9 @@ impl Machine {
                 let incarnation = member.incarnation();
                 let life = member.starts.cluster_incarnation();
                 let own = Identity { cluster, node: self.id(), incarnation, cluster_incarnation: life };
-                Some(Greeted::Bootstrapped { own, record })
+                Some(LocalNodeState::Bootstrapped { own, record })
             }
-            None => member.bootstrapper.as_ref().map(|_| Greeted::Unbootstrapped(self.id())),
+            None => member.bootstrapper.as_ref().map(|_| LocalNodeState::Unbootstrapped(self.id())),
         }
     }
 
@@ -98,11 +98,12 @@ impl World {
             return None;
         }
 
-        let greeted = identity::greet(receiver.standing()?, NodeId(to as u64 + 1), &connection.hello);
-        let met = greeted.and_then(|admission| match admission {
+        let handshake_state =
+            identity::check_handshake(receiver.handshake_state()?, NodeId(to as u64 + 1), &connection.hello);
+        let met = handshake_state.and_then(|admission| match admission {
             // A message may arrive long after the greeting of its connection, which was judged at the time.
             Admission::Member if self.has_counted_since(to, from, &connection.introduction) => Ok(admission),
-            Admission::Member => self.meet(to, from, &connection.introduction).map(|()| admission),
+            Admission::Member => self.receive_introduction(to, from, &connection.introduction).map(|()| admission),
             Admission::BootstrapOnly => Ok(admission),
         });
 
