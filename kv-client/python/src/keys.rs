@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// `put_many` and `delete_many` have so many writes under way.
-const WRITES_AT_ONCE: usize = 1_024;
+const CONCURRENT_WRITES_MAX: usize = 1_024;
 
 #[pyfunction]
 pub(crate) fn get(client: &Client, key: Key, consistency: Option<Consistency>, timeout: Option<Time>) -> Result<Call> {
@@ -202,7 +202,7 @@ async fn write_all<What>(mut writes: impl Iterator<Item = Change<What>>) -> Resu
 
     loop {
         if failure.is_none() {
-            under_way.extend(writes.by_ref().take(WRITES_AT_ONCE - under_way.len()).map(Change::into_future));
+            under_way.extend(writes.by_ref().take(CONCURRENT_WRITES_MAX - under_way.len()).map(Change::into_future));
         }
         match under_way.next().await {
             Some(Ok(receipt)) => changed += u64::from(receipt.revision.is_none_or(|revision| revision.0 > 0)),

@@ -26,9 +26,9 @@ use super::{
 };
 
 /// So many batches of up to 128 puts are under way at once, from each shard that is read.
-const BATCHES_AT_ONCE: usize = 2;
+const CONCURRENT_BATCHES_MAX: usize = 2;
 /// So many gets are. Each may return 1 MiB.
-const GETS_AT_ONCE: usize = 32;
+const CONCURRENT_GETS_MAX: usize = 32;
 /// A preview names so many keys.
 const EXAMPLES_MAX: usize = 10;
 
@@ -231,7 +231,7 @@ async fn compare_batch(
 ) -> Result<()> {
     lock(preview).keys += batch.len() as u64;
     let comparisons = stream::iter(batch).map(|entry| compare(client, entry, only_missing, preview));
-    comparisons.buffer_unordered(GETS_AT_ONCE).try_collect().await
+    comparisons.buffer_unordered(CONCURRENT_GETS_MAX).try_collect().await
 }
 
 async fn compare(client: &Client, entry: KeyEntry, only_missing: bool, preview: &Mutex<Preview>) -> Result<()> {
@@ -291,7 +291,7 @@ impl Plan {
         };
         let import = Import::new(client, options);
         verified.store.tracker.begin("restoring", verified.backup.stored_bytes);
-        verified.each_batch(shards, &wants, BATCHES_AT_ONCE, |batch| put_batch(&import, batch)).await?;
+        verified.each_batch(shards, &wants, CONCURRENT_BATCHES_MAX, |batch| put_batch(&import, batch)).await?;
 
         let imported = import.finish().await?;
         Ok(Restored { written: imported.written, left_out: imported.left_out })

@@ -75,7 +75,7 @@ struct Gate {
 
 #[derive(Default)]
 struct State {
-    under_way: u32,
+    in_flight: u32,
     /// The time at which the last batch was written to its end.
     completed_at: Option<Instant>,
     /// Most batches under way; `None` before the first refusal.
@@ -98,10 +98,10 @@ impl Gate {
     fn try_enter(&self) -> Option<Place<'_>> {
         let mut state = lock(&self.state);
         let window = if state.probe_after.is_some() { Some(1.0) } else { state.window };
-        if window.is_some_and(|window| f64::from(state.under_way + 1) > window) {
+        if window.is_some_and(|window| f64::from(state.in_flight + 1) > window) {
             return None;
         }
-        state.under_way += 1;
+        state.in_flight += 1;
         Some(Place { gate: self, probe_after: state.probe_after })
     }
 }
@@ -126,14 +126,14 @@ impl Place<'_> {
         let mut state = lock(&self.gate.state);
         // The batches that were sent together are refused together, which counts once.
         if state.probe_after.replace(overload_pause(error)).is_none() {
-            state.window = Some(WINDOW_MIN.max(f64::from(state.under_way) / 2.0));
+            state.window = Some(WINDOW_MIN.max(f64::from(state.in_flight) / 2.0));
         }
     }
 }
 
 impl Drop for Place<'_> {
     fn drop(&mut self) {
-        lock(&self.gate.state).under_way -= 1;
+        lock(&self.gate.state).in_flight -= 1;
         self.gate.left.notify_one();
     }
 }

@@ -41,7 +41,7 @@ use super::{
 };
 
 /// So many notes are under way at once, and so many batches of entries from each shard that is read.
-const AT_ONCE: usize = 16;
+const CONCURRENCY_MAX: usize = 16;
 
 /// Checks that a cluster would take a whole backup now, which is quicker than to verify that. Changes nothing.
 ///
@@ -152,7 +152,7 @@ impl Verified {
             check_timers(nodes, &batch)?;
             put(nodes, pacing, restore, batch).await.map(|()| keys)
         };
-        let writes = self.batches(at, wants).map_ok(write).try_buffer_unordered(AT_ONCE);
+        let writes = self.batches(at, wants).map_ok(write).try_buffer_unordered(CONCURRENCY_MAX);
         writes.try_fold(0, |all, keys| ready(Ok(all + keys))).await
     }
 
@@ -312,7 +312,7 @@ async fn note_everywhere(nodes: &Nodes, restore: Restore, floor: u64) -> Result<
         let mut shards: Vec<_> = nodes.with_map(|map| Some(map.map().shards.iter().map(|row| row.shard).collect()))?;
         shards.retain(|shard| *shard != META_SHARD);
         let notes = stream::iter(shards).map(|shard| note(nodes, shard, restore, floor));
-        let noted: Vec<_> = notes.buffer_unordered(AT_ONCE).try_collect().await?;
+        let noted: Vec<_> = notes.buffer_unordered(CONCURRENCY_MAX).try_collect().await?;
         if cover_the_ring(noted.iter().filter_map(|(arc, _)| *arc)) {
             return Ok(noted.into_iter().map(|(_, restore)| restore).collect());
         }

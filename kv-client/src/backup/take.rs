@@ -51,7 +51,7 @@ use super::{
 /// The default of [`BackupOptions::bytes_per_second`].
 pub const BYTES_PER_SECOND_DEFAULT: u64 = 64 * 1024 * 1024;
 /// So many shards are copied at once, each with at most 25 MiB of memory.
-const SHARDS_AT_ONCE: usize = 4;
+const CONCURRENT_SHARDS_MAX: usize = 4;
 /// A backup fails after so many cuts of which none has added a shard to those that were copied whole.
 const FUTILE_CUTS_MAX: usize = 8;
 /// A read is sent so many times before the backup turns to another cut, and to other replicas.
@@ -351,7 +351,7 @@ impl Run<'_> {
         let copies = stream::iter(0..sources.len()).map(|at| self.copy_shard(&sources[at]));
         tokio::select! {
             never = renewals => never,
-            copied = copies.buffer_unordered(SHARDS_AT_ONCE).try_collect() => copied,
+            copied = copies.buffer_unordered(CONCURRENT_SHARDS_MAX).try_collect() => copied,
         }
     }
 

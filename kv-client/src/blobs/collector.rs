@@ -25,7 +25,7 @@ use crate::{
 };
 
 /// A collector has so many deletes under way.
-const DELETES_AT_ONCE: usize = 64;
+const CONCURRENT_DELETES_MAX: usize = 64;
 /// A writer looks at so many registrations. Its own commit adds at most one.
 const WRITER_REGISTRATIONS_MAX: u64 = 8;
 /// A writer deletes at most so many pieces, and two more for each that it has written.
@@ -304,7 +304,7 @@ impl<'a> Collect<'a> {
             client.delete(piece.key).durability(Durability::Sync).deadline(deadline).into_future()
         });
 
-        let mut deletes = deletes.try_buffer_unordered(DELETES_AT_ONCE).boxed();
+        let mut deletes = deletes.try_buffer_unordered(CONCURRENT_DELETES_MAX).boxed();
         while deletes.try_next().await?.is_some() {
             self.done.pieces += 1;
             (self.on_progress)(self.done.pieces);

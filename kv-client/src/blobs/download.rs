@@ -15,7 +15,7 @@ use futures_util::{FutureExt, Stream, StreamExt};
 use ring::digest;
 use tokio::task::JoinHandle;
 
-use super::{Blob, Bucket, PIECE_BYTES, PIECES_AT_ONCE};
+use super::{Blob, Bucket, CONCURRENT_PIECES_MAX, PIECE_BYTES};
 use crate::model::error::{Error, ErrorKind, Result, shown};
 
 const PIECE: u64 = PIECE_BYTES as u64;
@@ -122,7 +122,7 @@ impl Stream for Download {
             return Poll::Ready(None);
         }
         let numbers = this.left.start / PIECE..this.left.end.div_ceil(PIECE);
-        for number in numbers.take(PIECES_AT_ONCE).skip(this.reads.len()) {
+        for number in numbers.take(CONCURRENT_PIECES_MAX).skip(this.reads.len()) {
             this.reads.push_back(tokio::spawn(read(this.bucket.clone(), this.blob.clone(), number)));
         }
         let piece = ready!(this.reads[0].poll_unpin(context)).unwrap_or_else(|error| {

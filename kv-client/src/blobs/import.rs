@@ -17,7 +17,7 @@ use ring::digest::{SHA256, digest};
 use tokio::sync::OnceCell;
 
 use super::{
-    BLOBS, Blob, Bucket, PIECE_BYTES, PIECES_AT_ONCE, is_blob_name, is_bucket_name, is_conflict,
+    BLOBS, Blob, Bucket, CONCURRENT_PIECES_MAX, PIECE_BYTES, is_blob_name, is_bucket_name, is_conflict,
     layout::{UploadId, decode_manifest},
 };
 use crate::{
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// So many manifests are committed at once.
-const COMMITS_AT_ONCE: usize = 16;
+const CONCURRENT_COMMITS_MAX: usize = 16;
 
 /// The role of a key in its bucket.
 pub(crate) enum BlobKey {
@@ -138,7 +138,7 @@ impl BucketImport {
         let mut left_out = Vec::new();
 
         let commits = stream::iter(manifests.into_values()).map(|blob| self.commit(blob));
-        let mut commits = commits.buffered(COMMITS_AT_ONCE);
+        let mut commits = commits.buffered(CONCURRENT_COMMITS_MAX);
         while let Some((name, end, has_written)) = commits.try_next().await? {
             written += u64::from(has_written);
             if matches!(end, BlobEnd::LacksPieces | BlobEnd::Changed) {
@@ -187,7 +187,7 @@ impl BucketImport {
             let piece = self.bucket.client.ttl(self.bucket.piece_key(blob.upload, number));
             piece.consistency(Consistency::Linearizable).deadline(self.bucket.deadline()).into_future()
         };
-        let looks = stream::iter(0..blob.pieces()).map(look).buffer_unordered(PIECES_AT_ONCE);
+        let looks = stream::iter(0..blob.pieces()).map(look).buffer_unordered(CONCURRENT_PIECES_MAX);
         looks.try_all(|piece| ready(piece.is_some())).await
     }
 

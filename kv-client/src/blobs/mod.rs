@@ -74,7 +74,7 @@ pub(crate) const BLOBS: &str = "blobs/";
 /// The longest name of a bucket. A longer one is refused as `Invalid`.
 const BUCKET_BYTES_MAX: usize = 128;
 /// A transfer has so many pieces under way. The next one begins when one is done.
-const PIECES_AT_ONCE: usize = 16;
+const CONCURRENT_PIECES_MAX: usize = 16;
 /// Each step has so many times the client's deadline: it queues behind 8 MiB of pieces, and its failure wastes a whole transfer.
 const DEADLINES_PER_STEP: u32 = 6;
 

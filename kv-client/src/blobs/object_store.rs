@@ -16,14 +16,14 @@ use object_store::{
 };
 use tonic::async_trait;
 
-use super::{Blob, Bucket, Download, PIECES_AT_ONCE, PutBlob, is_conflict, upload::Upload};
+use super::{Blob, Bucket, CONCURRENT_PIECES_MAX, Download, PutBlob, is_conflict, upload::Upload};
 use crate::model::{
     error::{self, ErrorKind},
     types::Revision,
 };
 
 /// A stream of deletes has so many under way.
-const DELETES_AT_ONCE: usize = 16;
+const CONCURRENT_DELETES_MAX: usize = 16;
 /// A listing with a delimiter reads so many blobs of one directory. Then a new scan leaps behind the directory.
 const PASSED_MAX: usize = 1_000;
 /// A get of more bytes first reads [`SAMPLES`] random pieces.
@@ -79,7 +79,7 @@ impl ObjectStore for Bucket {
                 Ok(path)
             }
         });
-        deletes.buffered(DELETES_AT_ONCE).boxed()
+        deletes.buffered(CONCURRENT_DELETES_MAX).boxed()
     }
 
     fn list(&self, prefix: Option<&Path>) -> BoxStream<'static, Result<ObjectMeta>> {
@@ -195,7 +195,7 @@ impl MultipartUpload for Multipart {
         }
         Box::pin(
             stream::iter(writes)
-                .buffer_unordered(PIECES_AT_ONCE)
+                .buffer_unordered(CONCURRENT_PIECES_MAX)
                 .map_ok(drop)
                 .map_err(failed(&self.path))
                 .try_collect(),

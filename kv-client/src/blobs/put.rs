@@ -10,7 +10,7 @@ use futures_util::{
 };
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-use super::{Blob, Bucket, OnProgress, PIECE_BYTES, PIECES_AT_ONCE, invalid, upload::Upload};
+use super::{Blob, Bucket, CONCURRENT_PIECES_MAX, OnProgress, PIECE_BYTES, invalid, upload::Upload};
 use crate::model::{error::Result, types::Revision, value::IntoValue};
 
 impl Bucket {
@@ -93,14 +93,14 @@ impl<'a> PutBlob<'a> {
         let mut stored_bytes = 0;
 
         loop {
-            while writes.len() < PIECES_AT_ONCE
+            while writes.len() < CONCURRENT_PIECES_MAX
                 && let Some(write) = upload.cut(&mut chunk)
             {
                 writes.push(write);
             }
 
             // With room for a write, the chunk is used up. The writes go on while the source is silent.
-            let wants_chunk = has_more && writes.len() < PIECES_AT_ONCE;
+            let wants_chunk = has_more && writes.len() < CONCURRENT_PIECES_MAX;
             tokio::select! {
                 biased;
                 Some(written) = writes.next() => {

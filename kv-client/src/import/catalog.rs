@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// So many blobs are looked up at once.
-const LOOKUPS_AT_ONCE: usize = 64;
+const CONCURRENT_LOOKUPS_MAX: usize = 64;
 
 /// The topics and blobs of a source, some of whose keys are *selected*.
 #[derive(Debug, Default)]
@@ -149,7 +149,8 @@ impl Chosen {
         let look_up = |((bucket, _), blob): ((String, UploadId), Blob)| async move {
             client.blobs(&bucket).head(&blob.name).await.map(|present| (bucket, blob, present))
         };
-        let mut found = stream::iter(std::mem::take(&mut self.blobs)).map(look_up).buffer_unordered(LOOKUPS_AT_ONCE);
+        let mut found =
+            stream::iter(std::mem::take(&mut self.blobs)).map(look_up).buffer_unordered(CONCURRENT_LOOKUPS_MAX);
         while let Some((bucket, blob, present)) = found.try_next().await? {
             match present {
                 None => self.missing_keys += 1 + blob.pieces(),

@@ -190,7 +190,11 @@ impl Replica {
 
         // A replica that is still writing a checkpoint would skip the backup's mark, so Prepare waits until the last
         // mark is settled.
-        let is_ready = || !machine.is_busy() && !requests.has_mark() && machine.marks.is_last_mark_settled(consensus);
+        let is_ready = || {
+            !machine.is_checkpoint_in_progress()
+                && !requests.has_mark()
+                && machine.marks.is_last_mark_settled(consensus)
+        };
         let has_waited = backup.waiting.is_some_and(|(_, at)| cx.steady.micros_since(at) >= PREPARE_ANSWER_MICROS);
         let is_confirmed = backup.confirmation.is_some_and(|proof| requests.is_leadership_confirmed(proof, machine));
         match (backup.stage, backup.marked) {
@@ -202,7 +206,7 @@ impl Replica {
             (Stage::Mark, Some(marked)) => backup.answer(BackupAnswer::Applied(marked), cx),
             (Stage::Confirm, Some(marked)) if is_confirmed => {
                 backup.answer(BackupAnswer::Done, cx);
-                if !machine.is_busy() && machine.checkpoint_index() != Some(marked.index) {
+                if !machine.is_checkpoint_in_progress() && machine.checkpoint_index() != Some(marked.index) {
                     // The checkpoint of the mark is neither being written nor the newest one, so the backup would wait
                     // for it in vain.
                     self.end_backup("the leader has skipped the mark", cx);
@@ -252,7 +256,7 @@ impl Replica {
 
     /// Whether the checkpoint at a mark is the confirmed one here, or may still become it.
     pub(crate) fn may_confirm(&self, mark: LogIndex) -> bool {
-        let may_write = |applied| applied < mark || self.machine.is_busy();
+        let may_write = |applied| applied < mark || self.machine.is_checkpoint_in_progress();
         self.confirmed_index() <= Some(mark)
             && self
                 .machine

@@ -116,8 +116,8 @@ impl Replica {
     }
 
     /// Whether a caller waits for the outcome of its command.
-    pub(crate) fn has_open_commands(&self) -> bool {
-        self.requests.has_open_commands()
+    pub(crate) fn has_pending_commands(&self) -> bool {
+        self.requests.has_pending_commands()
     }
 
     pub(crate) fn leads(&self) -> bool {
@@ -201,7 +201,7 @@ impl Replica {
 
     /// Whether the key index has all that the state had at this index.
     pub(crate) fn has_inserted(&self, index: LogIndex) -> bool {
-        self.machine.checkpoint_index() >= Some(index) && !self.machine.is_busy()
+        self.machine.checkpoint_index() >= Some(index) && !self.machine.is_checkpoint_in_progress()
     }
 
     /// The index of the newest checkpoint with which a majority agrees.
@@ -274,12 +274,12 @@ impl Replica {
 
     /// Whether a checkpoint is being written, so that the replica would skip a mark.
     pub(crate) fn is_writing_checkpoint(&self) -> bool {
-        self.machine.is_busy()
+        self.machine.is_checkpoint_in_progress()
     }
 
     /// Whether a checkpoint is being written, or is not confirmed yet.
     pub(crate) fn is_checkpointing(&self) -> bool {
-        self.machine.is_busy() || self.confirmed_index() < self.machine.checkpoint_index()
+        self.machine.is_checkpoint_in_progress() || self.confirmed_index() < self.machine.checkpoint_index()
     }
 
     /// Bytes of entries kept in memory.

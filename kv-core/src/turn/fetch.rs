@@ -64,21 +64,21 @@ pub(crate) struct FetchNumber(u64);
 #[derive(Debug, Default)]
 pub(crate) struct ReadFetches {
     begun: u64,
-    under_way: usize,
+    in_flight: usize,
 }
 
 impl ReadFetches {
     /// The number of a further fetch; `None` if too many are under way.
     pub(crate) fn begin(&mut self) -> Option<FetchNumber> {
-        (self.under_way < READ_FETCHES_MAX).then(|| {
-            self.under_way += 1;
+        (self.in_flight < READ_FETCHES_MAX).then(|| {
+            self.in_flight += 1;
             self.begun += 1;
             FetchNumber(self.begun)
         })
     }
 
     pub(crate) fn end(&mut self, fetch: &Fetch) {
-        self.under_way -= usize::from(fetch.is_for_a_read());
+        self.in_flight -= usize::from(fetch.is_for_a_read());
     }
 }
 

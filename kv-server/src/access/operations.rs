@@ -28,7 +28,7 @@ use crate::{
     net::{limits::meter::Meter, replies::pending_charge::PendingCharge},
     shared::security::Security,
     telemetry::{
-        audit::{Audited, Line, OpenLine},
+        audit::{Audited, Line, PendingLine},
         metrics::Method,
     },
 };
@@ -121,7 +121,7 @@ impl<'a> Admission<'a> {
     }
 
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
-    pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<OpenLine>, Error> {
+    pub(crate) fn admit_range(&self, what: &str, range: &KeyRange) -> Result<Option<PendingLine>, Error> {
         let audit = &self.security.audit;
         let line = || self.range_line(self.user.as_ref(), what, range);
         self.begin(Need::ReadRange(range), range.bytes(), line)?;
@@ -191,7 +191,7 @@ impl<'a> Admission<'a> {
     }
 
     /// A line for each key that a transaction changes, and for each that it reads or requires if reads are audited.
-    fn transaction_lines(&self, transaction: &Transaction) -> Vec<OpenLine> {
+    fn transaction_lines(&self, transaction: &Transaction) -> Vec<PendingLine> {
         let audit = &self.security.audit;
         let line = |what, key: &Key| {
             audit.begin(Line { key: Some(key.as_bytes().to_vec()), ..self.caller.line_as(self.user.as_ref(), what) })

@@ -80,7 +80,7 @@ impl<'a> Group<'a> {
 
         let Some(plan) = &shard.plan else { return Some(unplanned(shard, layout)) };
         Some(match (self.leading, self.leader) {
-            (Some(leading), _) => under_way(shard, plan, leading, layout),
+            (Some(leading), _) => in_progress_reason(shard, plan, leading, layout),
             (None, leader) => Reason::Silent { nodes: leader.into_iter().collect() },
         })
     }
@@ -130,7 +130,7 @@ fn unreachable(layout: &Layout, leader: Option<NodeId>, nodes: &[NodeId]) -> Opt
 }
 
 /// The next step of a plan, by what the shard's leader says.
-fn under_way(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Layout) -> Reason {
+fn in_progress_reason(shard: &Shard, plan: &Plan, leading: &v1::ShardStatus, layout: &Layout) -> Reason {
     let follower = |replica: &Replica| leading.followers.iter().find(|follower| follower.replica == replica.id);
     let is_silent = |replica: &&Replica| follower(replica).is_some_and(|follower| !follower.active);
     let new = || plan.replicas.iter().filter(|replica| !shard.replicas.contains(replica));

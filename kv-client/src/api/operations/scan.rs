@@ -38,7 +38,7 @@ use crate::{
 };
 
 /// Most requests of one scan that run at once. The next one begins when one is answered.
-const REQUESTS_AT_ONCE: usize = 64;
+const CONCURRENT_REQUESTS_MAX: usize = 64;
 
 /// A read of a range of keys; made by [`Client::scan`](crate::Client::scan).
 #[derive(Clone, Debug)]
@@ -139,7 +139,7 @@ impl Scan {
         let requests = merge.requests();
         let has_asked = !requests.is_empty();
         let ask = |request| read_page(&this.backend, request, this.consistency, this.deadline);
-        let mut answers = stream::iter(requests).map(ask).buffer_unordered(REQUESTS_AT_ONCE);
+        let mut answers = stream::iter(requests).map(ask).buffer_unordered(CONCURRENT_REQUESTS_MAX);
         while let Some(page) = answers.try_next().await? {
             merge.take(page)?;
         }

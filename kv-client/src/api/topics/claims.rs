@@ -27,7 +27,7 @@ use tokio::{
 };
 
 use super::{
-    BATCH_MAX, Consume, Delivery, DeliveryId, Group, Message, READS_AT_ONCE, Verdict, invalid,
+    BATCH_MAX, CONCURRENT_READS_MAX, Consume, Delivery, DeliveryId, Group, Message, Verdict, invalid,
     lifecycle::Layout,
     name_of, time_of,
     turns::{BatchReader, Turns, ended},
@@ -342,7 +342,7 @@ impl Claimer {
         while !reading.unread.is_empty() {
             let usual_bytes = Some(self.usual_bytes.load(Ordering::Relaxed)).filter(|bytes| *bytes > 0);
             let fitting = self.bytes_max.saturating_sub(reading.bytes) / usual_bytes.unwrap_or(VALUE_BYTES_MAX);
-            let round = reading.unread.iter().take(fitting.clamp(1, READS_AT_ONCE));
+            let round = reading.unread.iter().take(fitting.clamp(1, CONCURRENT_READS_MAX));
             let keys: Vec<_> = round.map(|(id, _)| partition.message(id.offset)).collect();
             let entries = join_all(keys.iter().map(|key| self.group.topic.read(key, None))).await;
 

@@ -18,7 +18,7 @@ use kv_core::{
 };
 
 use super::{
-    BATCH_MAX, Group, Message, READS_AT_ONCE, invalid,
+    BATCH_MAX, CONCURRENT_READS_MAX, Group, Message, invalid,
     lifecycle::{Layout, unless},
     name_of, unfinished,
 };
@@ -51,7 +51,9 @@ impl Group {
                 Ok(Some(message))
             }
         });
-        Ok(DeadMessages(reads.buffered(READS_AT_ONCE).try_filter_map(|found| std::future::ready(Ok(found))).boxed()))
+        Ok(DeadMessages(
+            reads.buffered(CONCURRENT_READS_MAX).try_filter_map(|found| std::future::ready(Ok(found))).boxed(),
+        ))
     }
 
     /// Gives its dead messages new attempts, and returns their number. Those stay dead for which a partition has no room

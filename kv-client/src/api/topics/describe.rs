@@ -8,7 +8,7 @@ use kv_core::{
     topic::{self, Extra, Head, Index, Limits, Name, Offsets, Page, Partition},
 };
 
-use super::{HEADS_AT_ONCE, Message, Topic, TopicOptions};
+use super::{CONCURRENT_HEADS_MAX, Message, Topic, TopicOptions};
 use crate::model::error::Result;
 
 /// The state of a topic. Its numbers are read one after the other, and not at one moment.
@@ -100,7 +100,7 @@ impl Topic {
         let layout = self.read_layout(None).await?;
         let reads: Vec<_> =
             layout.partitions.iter().map(|partition| self.read_partition(partition, layout.id)).collect();
-        let read: Vec<_> = stream::iter(reads).buffered(HEADS_AT_ONCE).try_collect().await?;
+        let read: Vec<_> = stream::iter(reads).buffered(CONCURRENT_HEADS_MAX).try_collect().await?;
 
         let groups: BTreeSet<_> =
             read.iter().flat_map(|(status, ..)| &status.groups).map(|group| group.name.clone()).collect();

@@ -34,7 +34,7 @@ pub(super) const SETTINGS: &str = "settings";
 const FORMAT: &str = "topic/1 id=";
 /// A listing reads so many keys before it leaps to the next topic.
 const LISTED_KEYS: u64 = 256;
-const DELETIONS_AT_ONCE: usize = 8;
+const CONCURRENT_DELETIONS_MAX: usize = 8;
 /// One transaction writes the settings, and then two keys for each partition.
 const PARTITIONS_WITH_EXTRA_MAX: usize = (TRANSACTION_KEYS_MAX - 1) / 2;
 
@@ -230,7 +230,7 @@ impl Topic {
             let guarded = Transaction::new().require_absent(partition.head().as_bytes());
             self.client().transact(keys.into_iter().fold(guarded, |all, one| all.delete(one.key))).await.map(drop)
         };
-        keys.map_err(|failed| failed.1).try_for_each_concurrent(DELETIONS_AT_ONCE, delete).await
+        keys.map_err(|failed| failed.1).try_for_each_concurrent(CONCURRENT_DELETIONS_MAX, delete).await
     }
 
     /// Runs an action in all partitions, and returns the number of its changes.

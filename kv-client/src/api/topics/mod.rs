@@ -98,9 +98,9 @@ use crate::model::{
 /// Most messages of one publish, one claim or one transaction.
 pub const BATCH_MAX: usize = kv_core::topic::OFFSETS_MAX;
 /// Messages that one reader has under way. Each may have 1 MiB.
-const READS_AT_ONCE: usize = 32;
+const CONCURRENT_READS_MAX: usize = 32;
 /// Partitions whose heads one call holds at once. A forged head takes up to 8 MiB in memory.
-const HEADS_AT_ONCE: usize = 4;
+const CONCURRENT_HEADS_MAX: usize = 4;
 
 /// A topic; made by [`Client::topic`]. Keep it or clone it: it remembers the number of partitions.
 #[derive(Clone, Debug)]

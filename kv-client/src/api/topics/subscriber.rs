@@ -27,7 +27,7 @@ use kv_core::{
 use kv_proto::convert::message_from_value;
 
 use super::{
-    BATCH_MAX, HEADS_AT_ONCE, Message, Position, READS_AT_ONCE, Start, Topic, invalid,
+    BATCH_MAX, CONCURRENT_HEADS_MAX, CONCURRENT_READS_MAX, Message, Position, Start, Topic, invalid,
     lifecycle::Layout,
     message::date_of,
     turns::{BatchReader, Turns},
@@ -95,7 +95,7 @@ impl Subscribe {
         };
         let mut reads = Reads { topic, layout, cursors, turns: Turns::default() };
         let starts: Vec<_> = (0..count).map(|number| reads.start_in(number, &self.start)).collect();
-        let starts: Vec<_> = stream::iter(starts).buffered(HEADS_AT_ONCE).try_collect().await?;
+        let starts: Vec<_> = stream::iter(starts).buffered(CONCURRENT_HEADS_MAX).try_collect().await?;
         let end = starts.iter().map(|(_, stored)| stored.end).max().unwrap_or(0);
         if matches!(self.start, Start::Offset(offset) if offset > end) {
             return Err(invalid(format!("no partition has reached that offset; the highest next one is {end}")));
@@ -266,7 +266,7 @@ impl Reads {
         let offsets: Vec<_> = stored.offsets.iter().copied().take(count as usize).collect();
         let read =
             |offset| async move { Ok::<_, Error>((offset, topic.read(&partition.message(offset), None).await?)) };
-        let mut entries = stream::iter(offsets).map(read).buffered(READS_AT_ONCE);
+        let mut entries = stream::iter(offsets).map(read).buffered(CONCURRENT_READS_MAX);
         let mut items = Vec::new();
 
         let dropped = |from: u64, next: u64| {

@@ -14,7 +14,7 @@ pub(super) const HASHES: &str = "hashes";
 pub(super) const DAMAGED: &str = "damaged";
 /// A file's name begins with so many digits of its *source*.
 pub(super) const SOURCE_DIGITS: usize = 32;
-const LOOKUPS_AT_ONCE: usize = 32;
+const CONCURRENT_LOOKUPS_MAX: usize = 32;
 
 /// Where a backup looks for files that it need not send.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl Store {
 
     /// As [`Files::seems_whole`] for each of these files, without a listing of all others.
     pub(super) async fn all_seem_whole(&self, files: &[&File]) -> Result<bool> {
-        for some in files.chunks(LOOKUPS_AT_ONCE) {
+        for some in files.chunks(CONCURRENT_LOOKUPS_MAX) {
             let lookups: Vec<_> = some.iter().map(|file| self.has_with_its_size(file)).collect();
             if try_join_all(lookups).await?.contains(&false) {
                 return Ok(false);

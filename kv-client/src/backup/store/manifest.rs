@@ -40,7 +40,7 @@ const FIRST_FILE_HEAD: &[u8] = b"kvckpt\x01";
 /// A longer manifest counts as damaged. That of 16,384 shards with 64 files each is shorter.
 const BYTES_MAX: u64 = 384 * 1024 * 1024;
 /// So many manifests are read at once, or as many as have [`READ_BYTES_MAX`] together.
-const READS_AT_ONCE: u64 = 16;
+const CONCURRENT_READS_MAX: u64 = 16;
 const READ_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -118,8 +118,8 @@ impl Store {
     /// Reads several at once, and gives one result for each, in their order.
     pub(super) fn read_manifests(&self, all: &[Listed]) -> impl Stream<Item = Result<Result<Backup>>> + Send + Unpin {
         let longest_bytes = all.iter().map(|listed| listed.object.size).fold(1, u64::max);
-        let at_once = (READ_BYTES_MAX / longest_bytes).clamp(1, READS_AT_ONCE);
-        stream::iter(0..all.len()).map(move |at| self.read_manifest(&all[at])).buffered(at_once as usize)
+        let concurrency = (READ_BYTES_MAX / longest_bytes).clamp(1, CONCURRENT_READS_MAX);
+        stream::iter(0..all.len()).map(move |at| self.read_manifest(&all[at])).buffered(concurrency as usize)
     }
 
     /// Fails if a backup was removed. A prune removes the manifest first, so files that are missing without it are no damage.

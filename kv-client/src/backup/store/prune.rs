@@ -37,7 +37,7 @@ use crate::backup::{
 const PIN: &str = "pin-";
 /// A pin holds for so long, by the store's clock. It outlives its process, since an interrupted restore goes on later.
 const PIN_TIME: Duration = Duration::from_secs(48 * 3_600);
-const DELETES_AT_ONCE: usize = 16;
+const CONCURRENT_DELETES_MAX: usize = 16;
 /// A prune begins anew when its term has ended. It fails after so many terms.
 const TERMS_MAX: usize = 4;
 
@@ -380,7 +380,7 @@ impl Store {
             return Ok(false);
         }
         let delete = |object: Path| async move { if lock.is_in(term) { self.delete(&object).await } else { Ok(()) } };
-        stream::iter(objects).map(delete).buffer_unordered(DELETES_AT_ONCE).try_collect::<()>().await?;
+        stream::iter(objects).map(delete).buffer_unordered(CONCURRENT_DELETES_MAX).try_collect::<()>().await?;
 
         // Also without a delete: a manifest may have been removed by hand.
         self.in_directory("delete in", move |directory| directory.sync(folder)).await?;

@@ -36,7 +36,7 @@ use super::{
 /// So many bytes of changes stay in memory.
 const KEPT_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// So many keys of each shard that is worked on are read or written at once. Each may have 1 MiB.
-const KEYS_AT_ONCE: usize = 16;
+const CONCURRENT_KEYS_MAX: usize = 16;
 /// A report names so many keys.
 const EXAMPLES_MAX: usize = 10;
 
@@ -203,7 +203,8 @@ impl Undo {
     async fn each_of_pair<F: Future<Output = Result<()>>>(&self, at: usize, work: impl Fn(Change) -> F) -> Result<()> {
         let (pair, kept) = &self.pairs[at];
         let Some(kept) = kept else {
-            let work_on = |changes: ReceiverStream<Change>| changes.map(Ok).try_for_each_concurrent(KEYS_AT_ONCE, work);
+            let work_on =
+                |changes: ReceiverStream<Change>| changes.map(Ok).try_for_each_concurrent(CONCURRENT_KEYS_MAX, work);
             return self.comparison.read(*pair, work_on).await.map(drop);
         };
 
@@ -211,7 +212,7 @@ impl Undo {
             self.comparison.store.tracker.add(change.bytes());
             work(change)
         };
-        stream::iter(kept.iter().cloned()).map(Ok).try_for_each_concurrent(KEYS_AT_ONCE, tracked).await
+        stream::iter(kept.iter().cloned()).map(Ok).try_for_each_concurrent(CONCURRENT_KEYS_MAX, tracked).await
     }
 }
 

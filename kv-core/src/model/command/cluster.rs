@@ -183,7 +183,7 @@ pub enum NotChanged {
     /// The replicas that are asked for can't be planned: none, too many, or two on one host.
     Impossible,
     /// The shard is being split, or its replicas are being moved.
-    UnderWay,
+    InProgress,
     /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many
     /// shards.
     Indivisible,
@@ -232,7 +232,7 @@ impl fmt::Display for NotChanged {
             ),
             Self::TooManyInvited => f.write_str("the cluster has 64 standing invitations; withdraw one first"),
 
-            Self::UnderWay => f.write_str(
+            Self::InProgress => f.write_str(
                 "the shard is being split, or its replicas are being moved; `kv shard list` shows when that is done",
             ),
             Self::Indivisible => f.write_str(

@@ -310,7 +310,7 @@ impl StepSender {
     }
 
     /// Whether a step is under way for the transaction with this number.
-    pub(super) fn works_for(&self, transaction: u64) -> bool {
+    pub(super) fn has_step_in_flight_for(&self, transaction: u64) -> bool {
         self.pending.values().any(|pending| matches!(pending.purpose, Purpose::Transaction(of) if of == transaction))
     }
 

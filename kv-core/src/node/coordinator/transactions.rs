@@ -350,7 +350,7 @@ impl Transactions {
                 // The attempt goes on without its caller, so that its locks are freed.
                 Phase::Attempting(attempt) if is_late => {
                     debug_assert!(
-                        sender.works_for(*number),
+                        sender.has_step_in_flight_for(*number),
                         "an attempt always has a step under way, which will end it"
                     );
                     attempt.give_up(NotDone::Aborted);

@@ -39,7 +39,7 @@ use crate::{
 #[derive(Debug, Default)]
 pub(crate) struct Lifecycle {
     /// New replicas, with their first configurations. Each is created once the disk has nothing left of it.
-    coming: BTreeMap<ReplicaId, (ShardId, Configuration)>,
+    pending_creation: BTreeMap<ReplicaId, (ShardId, Configuration)>,
     /// Replicas of split children whose files the checkpoint thread is copying.
     copying: BTreeSet<ReplicaId>,
     /// Replicas whose files are being deleted, although the log does not have them, with the number of jobs for that.
@@ -47,7 +47,7 @@ pub(crate) struct Lifecycle {
     /// Replicas that were removed from this node for good.
     tombstones: BTreeSet<ReplicaId>,
     /// Those of them whose files are deleted once this block is synced.
-    leaving: Vec<(BatchNumber, ReplicaId)>,
+    pending_deletion: Vec<(BatchNumber, ReplicaId)>,
     /// Removed replicas of which the log knows nothing, and whose files were deleted since the start. They may have had
     /// some: a crash may have cut off their creation, but not the files that had come already.
     unlogged: BTreeSet<ReplicaId>,
@@ -61,8 +61,8 @@ impl Lifecycle {
     }
 
     /// Whether a replica is about to be created without a state, or files of it are being deleted.
-    pub(crate) fn is_coming(&self, replica: ReplicaId) -> bool {
-        self.coming.contains_key(&replica) || self.clearing.contains_key(&replica)
+    pub(crate) fn is_pending(&self, replica: ReplicaId) -> bool {
+        self.pending_creation.contains_key(&replica) || self.clearing.contains_key(&replica)
     }
 
     /// Whether a replica was removed from this node for good.
@@ -78,7 +78,7 @@ impl Lifecycle {
     /// Notes that such a copy begins; false if one is under way already.
     pub(crate) fn begin_copy(&mut self, replica: ReplicaId) -> bool {
         assert!(!self.has_tombstone(replica), "a removed replica gets no files again");
-        assert!(!self.is_coming(replica), "no copy begins while a deletion could take its files");
+        assert!(!self.is_pending(replica), "no copy begins while a deletion could take its files");
         self.copying.insert(replica)
     }
 
@@ -130,7 +130,7 @@ impl Lifecycle {
     ) {
         assert!(!self.has_tombstone(replica), "a replica with a tombstone is never created again");
         assert!(!self.is_copying(replica), "a replica is made by a copy or empty, never both");
-        if self.coming.insert(replica, (shard, configuration)).is_none() {
+        if self.pending_creation.insert(replica, (shard, configuration)).is_none() {
             self.delete_files(replica, outputs);
         }
     }
@@ -152,7 +152,7 @@ impl Lifecycle {
             }
             self.clearing.remove(&replica);
         }
-        let Some((shard, configuration)) = self.coming.remove(&replica) else { return };
+        let Some((shard, configuration)) = self.pending_creation.remove(&replica) else { return };
         // The map may have changed during the deletion.
         let is_named = cx.map.replicas_of(shard).any(|place| place.replica == replica);
         let is_removed = self.has_tombstone(replica) || cx.map.map().members.removed.contains_key(&replica);
@@ -173,8 +173,11 @@ impl Lifecycle {
 
             // The files stay until this block is synced: `synced` deletes them.
             let block = cx.outbox.batcher.push(vec![Record::Tombstone { shard, replica }]);
-            debug_assert!(self.leaving.last().is_none_or(|(last, _)| *last <= block), "blocks are written in order");
-            self.leaving.push((block, replica));
+            debug_assert!(
+                self.pending_deletion.last().is_none_or(|(last, _)| *last <= block),
+                "blocks are written in order"
+            );
+            self.pending_deletion.push((block, replica));
             self.tombstones.insert(replica);
             cx.notice(Notice::ReplicaRemoved { shard, replica });
         }
@@ -183,7 +186,7 @@ impl Lifecycle {
     /// The log has synced a block: deletes the files of the replicas whose tombstones it holds. Any earlier, and a
     /// crash would leave a log that names a replica whose files are gone.
     pub(crate) fn synced(&mut self, synced: BatchNumber, outputs: &mut Vec<Output>) {
-        self.leaving.retain(|(block, replica)| {
+        self.pending_deletion.retain(|(block, replica)| {
             let is_synced = *block <= synced;
             if is_synced {
                 assert!(self.tombstones.contains(replica), "only a replica with a tombstone loses its files");
@@ -220,8 +223,8 @@ impl Lifecycle {
         let is_gone = |replica: &ReplicaId| {
             replicas.shard_of(*replica).is_none()
                 && !self.is_copying(*replica)
-                && !self.is_coming(*replica)
-                && !self.leaving.iter().any(|(_, leaving)| leaving == replica)
+                && !self.is_pending(*replica)
+                && !self.pending_deletion.iter().any(|(_, leaving)| leaving == replica)
         };
         let gone = removed.map(|(replica, _)| *replica).filter(is_gone);
 

@@ -231,7 +231,7 @@ impl Planning {
 /// Whether the meta shard has answered the commands of all callers, and the map has followed it.
 fn map_shows_all_requests(replicas: &Replicas, view: NodeView<'_>) -> bool {
     let has_followed = replicas.state(META_SHARD).is_some_and(|meta| meta.revision().0 <= view.map.map().version.0);
-    has_followed && replicas.get(META_SHARD).is_some_and(|meta| !meta.has_open_commands())
+    has_followed && replicas.get(META_SHARD).is_some_and(|meta| !meta.has_pending_commands())
 }
 
 fn shards_max(view: NodeView<'_>) -> usize {

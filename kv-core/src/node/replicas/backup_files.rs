@@ -42,7 +42,7 @@ struct Kept {
     /// Its number at the checkpoint thread, once the checkpoint is confirmed.
     stream: Option<u64>,
     /// The last request for the offer and the time of its arrival, until it is answered.
-    asked: Option<(RequestId, Time)>,
+    pending_request: Option<(RequestId, Time)>,
     offer: Option<OfferedFiles>,
     /// In the order of their jobs, and so of their events.
     reads: VecDeque<RequestId>,
@@ -99,7 +99,7 @@ impl BackupFiles {
 
         // The caller has given an earlier request up.
         kept.answer(BackupAnswer::Pending, cx);
-        kept.asked = Some((request, cx.steady));
+        kept.pending_request = Some((request, cx.steady));
         if let Some(offer) = kept.offer.clone() {
             kept.answer(BackupAnswer::Offered(offer), cx);
         }
@@ -183,7 +183,7 @@ impl BackupFiles {
         }
 
         // The checkpoint may take longer than the caller's deadline, so the request is answered as pending in between.
-        if kept.asked.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= OFFER_ANSWER_MICROS) {
+        if kept.pending_request.is_some_and(|(_, asked)| cx.steady.micros_since(asked) >= OFFER_ANSWER_MICROS) {
             kept.answer(BackupAnswer::Pending, cx);
         }
     }
@@ -223,7 +223,7 @@ impl BackupFiles {
         }
 
         self.reads -= kept.reads.len();
-        for request in kept.asked.map(|(request, _)| request).into_iter().chain(kept.reads) {
+        for request in kept.pending_request.map(|(request, _)| request).into_iter().chain(kept.reads) {
             cx.reply(request, Err(gone()));
         }
     }
@@ -240,7 +240,7 @@ impl Kept {
 
     /// Answers the request for the offer, if one waits.
     fn answer(&mut self, with: BackupAnswer, cx: &mut Context<'_>) {
-        if let Some((request, _)) = self.asked.take() {
+        if let Some((request, _)) = self.pending_request.take() {
             answer(request, with, cx);
         }
     }

@@ -20,8 +20,8 @@ impl PieceWindow {
     pub(super) fn request(&mut self, (file, offset): (u32, u64), ahead: u32) {
         // A request for a piece that is already on its way only moves the window. Any other makes the sender go on from
         // that piece.
-        let is_under_way = file == self.wanted.0 && self.wanted.1 < offset && offset < self.sent;
-        if !is_under_way {
+        let is_in_flight = file == self.wanted.0 && self.wanted.1 < offset && offset < self.sent;
+        if !is_in_flight {
             self.next = Some(offset);
             self.sent = offset;
         }

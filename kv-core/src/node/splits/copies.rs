@@ -228,6 +228,6 @@ fn is_wanted(child: ShardId, replica: ReplicaId, replicas: &Replicas, lifecycle:
     is_named
         && replicas.get(child).is_none()
         && !lifecycle.has_tombstone(replica)
-        && !lifecycle.is_coming(replica)
+        && !lifecycle.is_pending(replica)
         && !map.map().members.removed.contains_key(&replica)
 }

@@ -49,7 +49,7 @@ use self::{
     leadership::Leadership,
     members::PlanProgress,
     promise::Promise,
-    ready::{Flights, SteppedSnapshot},
+    ready::{PendingReadies, SteppedSnapshot},
     stall::Stall,
 };
 pub(crate) use self::{leadership::RoleChange, log::LogStore, members::change_of};
@@ -78,7 +78,7 @@ pub(crate) struct Consensus {
     raft: RawNode<LogStore>,
     election: ElectionClock,
     /// The Readies that wait for the disk.
-    flights: Flights,
+    pending_readies: PendingReadies,
     /// A hard state that needs no sync of its own and goes with the next block.
     unwritten: Option<HardState>,
     /// The last index that raft handed out as committed and persisted.
@@ -179,7 +179,7 @@ impl Consensus {
             configuration,
             raft,
             election: ElectionClock::new(seed, settings.election_ticks),
-            flights: Flights::new(synced_term),
+            pending_readies: PendingReadies::new(synced_term),
             unwritten: None,
             handed_out,
             snapshot: None,
@@ -369,7 +369,7 @@ impl Consensus {
     pub(crate) fn take_out_of_service(&mut self) {
         self.is_out_of_service = true;
         self.snapshot = None;
-        self.flights.clear();
+        self.pending_readies.clear();
     }
 
     /// Whether a turn has nothing to do here: raft has no Ready, and role, term and leader are as they were last told.

@@ -7,7 +7,7 @@
 //! only if a replica never tells another what a crash could make it forget. So the order of these effects matters.
 //!
 //! A turn can't wait for the disk, and all shards of a node share one sync. So a Ready is handled in two halves, which
-//! are turns apart. In between it is a [`Flight`], and raft goes on: further Readies may follow before the first lands.
+//! are turns apart. In between it is a [`PendingReady`], and raft goes on: further Readies may follow before the first lands.
 //!
 //! ```text
 //!  take_ready (turn n)                                          release (a later turn)
@@ -86,7 +86,7 @@ use crate::{
 
 /// A Ready on its way to the disk.
 #[derive(Debug)]
-struct Flight {
+struct PendingReady {
     /// raft's number of the Ready.
     ready: u64,
     /// The block that holds the last of its records; `None` if it has none.
@@ -101,14 +101,14 @@ struct Flight {
 
 /// The Readies whose records are not known to be synced.
 #[derive(Debug)]
-pub(super) struct Flights {
+pub(super) struct PendingReadies {
     /// Oldest first.
-    queue: VecDeque<Flight>,
+    queue: VecDeque<PendingReady>,
     /// The highest term that is known to be on the disk.
     synced_term: Term,
 }
 
-impl Flights {
+impl PendingReadies {
     pub(super) fn new(synced_term: Term) -> Self {
         Self { queue: VecDeque::new(), synced_term }
     }
@@ -117,24 +117,24 @@ impl Flights {
         self.queue.clear();
     }
 
-    fn push(&mut self, flight: Flight) {
+    fn push(&mut self, pending: PendingReady) {
         if let Some(last) = self.queue.back() {
-            assert_eq!(last.ready + 1, flight.ready, "every Ready becomes a flight");
-            assert!(flight.batch.is_none() || last.batch <= flight.batch, "Readies reach the log in their order");
+            assert_eq!(last.ready + 1, pending.ready, "every Ready becomes a flight");
+            assert!(pending.batch.is_none() || last.batch <= pending.batch, "Readies reach the log in their order");
         }
-        point!(ReadyWaitedForEarlier if flight.batch.is_none() && !self.queue.is_empty());
-        self.queue.push_back(flight);
+        point!(ReadyWaitedForEarlier if pending.batch.is_none() && !self.queue.is_empty());
+        self.queue.push_back(pending);
     }
 
     /// Takes the oldest flight, if it needs no block above `synced`.
-    fn land(&mut self, synced: Option<BatchNumber>) -> Option<Flight> {
+    fn pop_synced(&mut self, synced: Option<BatchNumber>) -> Option<PendingReady> {
         // Votes and acknowledgements leave only after their block is synced. `None` sorts first.
         if self.queue.front()?.batch > synced {
             return None;
         }
-        let flight = self.queue.pop_front()?;
-        self.synced_term = self.synced_term.max(flight.term.unwrap_or_default());
-        Some(flight)
+        let pending = self.queue.pop_front()?;
+        self.synced_term = self.synced_term.max(pending.term.unwrap_or_default());
+        Some(pending)
     }
 }
 
@@ -162,12 +162,12 @@ impl Consensus {
 
     /// Whether Readies wait for the log.
     pub(crate) fn waits_for_log(&self) -> bool {
-        !self.flights.queue.is_empty()
+        !self.pending_readies.queue.is_empty()
     }
 
     /// Whether the replica's term is on its disk, so that a leader may speak.
     pub(super) fn may_speak(&self) -> bool {
-        self.flights.synced_term >= self.term()
+        self.pending_readies.synced_term >= self.term()
     }
 
     /// The first half of a Ready: sends what may leave at once, and puts its records into a block. Returns the snapshot
@@ -222,7 +222,7 @@ impl Consensus {
         // A Ready without records becomes a flight too, because its messages may depend on the blocks of earlier ones.
         let batch = if records.is_empty() { None } else { Some(cx.outbox.batcher.push(records)) };
         let snapshot = install.as_ref().map(|install| install.index);
-        self.flights.push(Flight { ready: ready.number(), batch, messages: held, snapshot, term });
+        self.pending_readies.push(PendingReady { ready: ready.number(), batch, messages: held, snapshot, term });
         // raft now reads the entries from the log in memory, but does not count them as persisted.
         self.raft.advance_append_async(ready);
         // To raft, "applied" means handed out: the machine follows at its own pace.
@@ -305,19 +305,19 @@ impl Consensus {
         cx: &mut Context<'_>,
         snapshots: &mut Vec<RaftMessage>,
     ) -> Option<Released> {
-        let flight = self.flights.land(synced)?;
-        for message in flight.messages {
+        let pending = self.pending_readies.pop_synced(synced)?;
+        for message in pending.messages {
             self.send(message, cx, snapshots);
         }
         // At a leader this may complete a majority. The next Ready then hands the entries out.
-        self.raft.on_persist_ready(flight.ready);
-        if let Some(index) = flight.snapshot {
+        self.raft.on_persist_ready(pending.ready);
+        if let Some(index) = pending.snapshot {
             debug_assert!(self.awaits_install(), "a snapshot is remembered until its install is synced");
             // Not earlier: raft accepts no applied index above the persisted one.
             self.raft.advance_apply_to(index.0);
             self.snapshot = None;
         }
-        Some(Released { is_install: flight.snapshot.is_some() })
+        Some(Released { is_install: pending.snapshot.is_some() })
     }
 
     /// Sends raft's messages if they are heartbeats or answers to them, and raft has nothing else ready. False if a
@@ -362,7 +362,7 @@ impl Consensus {
     fn send(&mut self, mut message: RaftMessage, cx: &mut Context<'_>, snapshots: &mut Vec<RaftMessage>) {
         assert!(!self.is_out_of_service, "a replica that is out of service sends nothing");
         assert!(
-            message.term <= self.flights.synced_term
+            message.term <= self.pending_readies.synced_term
                 || matches!(
                     message.kind,
                     RaftMessageKind::HeartbeatResponse

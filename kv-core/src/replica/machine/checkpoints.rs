@@ -210,7 +210,7 @@ impl Machine {
         let is_overdue = self.checkpointing.full_ticks >= OVERDUE_TICKS;
         self.checkpointing.is_due = is_due || is_full;
 
-        if self.is_busy() {
+        if self.is_checkpoint_in_progress() {
             point!(CheckpointWaited if is_due && is_changed);
             return false;
         }
@@ -229,7 +229,7 @@ impl Machine {
     pub(crate) fn pass_mark(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         debug_assert_eq!(self.applied(), Some(index), "all replicas freeze their state right behind the mark's entry");
         self.marks.note_applied();
-        if self.is_busy() {
+        if self.is_checkpoint_in_progress() {
             self.marks.skip(index, consensus, cx);
         } else {
             self.begin_checkpoint(cx);
@@ -238,7 +238,7 @@ impl Machine {
 
     /// Freezes the state as it is and has it written.
     fn begin_checkpoint(&mut self, cx: &mut Context<'_>) {
-        debug_assert!(!self.is_busy(), "a replica writes one checkpoint at a time");
+        debug_assert!(!self.is_checkpoint_in_progress(), "a replica writes one checkpoint at a time");
         let Phase::Live(state) = &mut self.phase else { return };
 
         // Entries are applied to a new memtable while the frozen one is written. So the counters for the next
@@ -374,7 +374,7 @@ impl Machine {
     }
 
     /// Whether a checkpoint is under way: a further one can't begin.
-    pub(crate) fn is_busy(&self) -> bool {
+    pub(crate) fn is_checkpoint_in_progress(&self) -> bool {
         self.checkpointing.is_writing || self.state().is_none_or(ShardState::has_frozen)
     }
 

@@ -252,7 +252,7 @@ impl Machine {
             && self.loads.is_idle()
             && self.retained.is_empty()
             && self.checkpointing.is_quiescent()
-            && !self.is_busy()
+            && !self.is_checkpoint_in_progress()
             && self.marks.is_quiescent(consensus);
         let ticks_left = self.checkpointing.ticks_left(cx.settings.checkpoint_ticks);
 

@@ -23,7 +23,7 @@ impl ClusterState {
         let row = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
         // Once a split is prepared, a leader may have proposed it. Only before that can a plan end the split.
         if self.is_splitting(shard) && self.splits.get(&shard).is_none_or(Split::is_prepared) {
-            return Err(NotChanged::UnderWay);
+            return Err(NotChanged::InProgress);
         }
 
         // The proposer chose the nodes by a row that may have changed since.

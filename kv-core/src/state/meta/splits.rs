@@ -34,7 +34,7 @@ impl ClusterState {
         let ClusterRow { row, plan, .. } = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
         // The child gets its replicas on the nodes of the row, so those must not change meanwhile.
         if self.is_splitting(shard) || plan.is_some() {
-            return Err(NotChanged::UnderWay);
+            return Err(NotChanged::InProgress);
         }
         if row.epoch != epoch {
             return Err(NotChanged::Outdated);

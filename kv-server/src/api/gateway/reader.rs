@@ -20,7 +20,7 @@ use crate::{
     access::{Admission, Caller},
     shared::{Shared, security::Security},
     support::stop::stopping,
-    telemetry::audit::OpenLine,
+    telemetry::audit::PendingLine,
 };
 
 /// A scan or a watch.
@@ -57,7 +57,7 @@ impl RangeReader {
         caller: Caller,
         what: &'static str,
         range: KeyRange,
-    ) -> Result<(Self, Revoked, Option<OpenLine>), Error> {
+    ) -> Result<(Self, Revoked, Option<PendingLine>), Error> {
         let revoked = Revoked(revoked(shared, &caller));
         let admission = Admission::new(&shared.security, &caller);
         let line = admission.admit_range(what, &range)?;

@@ -8,19 +8,19 @@ use kv_core::{
 };
 use kv_proto::v1::{self, result::Result as Answered, snapshot_result::State, transact_response::Outcome};
 
-use crate::{convert::read_bytes, net::limits::meter::Meter, telemetry::audit::OpenLine};
+use crate::{convert::read_bytes, net::limits::meter::Meter, telemetry::audit::PendingLine};
 
 /// Goes with an operation whose user has limits, or that is audited.
 pub(crate) struct PendingCharge {
     meter: Option<Arc<Meter>>,
     /// A transaction has a line for each key.
-    lines: Vec<OpenLine>,
+    lines: Vec<PendingLine>,
     opens_snapshot: bool,
 }
 
 impl PendingCharge {
     /// `None` if there is nothing to do.
-    pub(crate) fn new(meter: Option<Arc<Meter>>, lines: Vec<OpenLine>, opens_snapshot: bool) -> Option<Box<Self>> {
+    pub(crate) fn new(meter: Option<Arc<Meter>>, lines: Vec<PendingLine>, opens_snapshot: bool) -> Option<Box<Self>> {
         (meter.is_some() || !lines.is_empty()).then(|| Box::new(Self { meter, lines, opens_snapshot }))
     }
 

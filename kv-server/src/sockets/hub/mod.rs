@@ -38,7 +38,7 @@ const TICK: Duration = Duration::from_millis(500);
 /// It forgets idle users after so many ticks.
 const USER_TICKS: u64 = 20;
 /// So many sockets read older messages of rooms at once.
-const CATCH_UPS_AT_ONCE: usize = 64;
+const CONCURRENT_CATCH_UPS_MAX: usize = 64;
 /// The topics whose partitions the server remembers. A publish to another topic costs one more read.
 const TOPICS_KEPT: NonZeroUsize = NonZeroUsize::new(20_000).expect("it is not zero");
 
@@ -127,7 +127,7 @@ impl Hub {
             can_read_tickets: Cell::new(false),
             topics: RefCell::new(LruCache::new(TOPICS_KEPT)),
             feeds: RefCell::default(),
-            catch_up_turns: Semaphore::new(CATCH_UPS_AT_ONCE),
+            catch_up_turns: Semaphore::new(CONCURRENT_CATCH_UPS_MAX),
             streams: Rc::default(),
             unshared_streams: Rc::default(),
             feed_memory: memory.child(),

@@ -191,8 +191,8 @@ impl Audit {
     }
 
     /// Begins the line of an administrative operation, or of one on a key.
-    pub(crate) fn begin(self: &Arc<Self>, line: Line) -> OpenLine {
-        OpenLine { audit: Arc::clone(self), line: Some(line) }
+    pub(crate) fn begin(self: &Arc<Self>, line: Line) -> PendingLine {
+        PendingLine { audit: Arc::clone(self), line: Some(line) }
     }
 
     /// Notes a refusal.
@@ -250,12 +250,12 @@ impl Audit {
 }
 
 /// A line that waits for its outcome. If its caller goes away, the outcome is `unknown`.
-pub(crate) struct OpenLine {
+pub(crate) struct PendingLine {
     audit: Arc<Audit>,
     line: Option<Line>,
 }
 
-impl OpenLine {
+impl PendingLine {
     /// Ends it with a success or an error.
     pub(crate) fn end(mut self, error: Option<&Error>) {
         match error {
@@ -276,7 +276,7 @@ impl OpenLine {
     }
 }
 
-impl Drop for OpenLine {
+impl Drop for PendingLine {
     fn drop(&mut self) {
         self.push("unknown", "the call ended before its answer");
     }

@@ -43,7 +43,7 @@ enum Due {
     Call(u64),
 }
 
-struct Open {
+struct PendingOperation {
     id: u64,
     client: u64,
     call: Call,
@@ -75,7 +75,7 @@ pub fn run(shape: Shape) -> Run {
     let mut history = History::default();
     let mut queue: BinaryHeap<Reverse<(u64, Due)>> = BinaryHeap::new();
     queue.extend((0..shape.clients.max(1)).map(|client| Reverse((client * 7, Due::Call(client)))));
-    let mut opens: Vec<Open> = Vec::new();
+    let mut opens: Vec<PendingOperation> = Vec::new();
     let mut event = 0;
     let mut last_micros = 0;
 
@@ -98,7 +98,7 @@ pub fn run(shape: Shape) -> Run {
                 queue.push(Reverse((micros + until, Due::Answer(opens.len()))));
 
                 let shard = key as u64 % SHARDS;
-                opens.push(Open { id, client, call, shard, answer: None, takes_effect, is_unknown });
+                opens.push(PendingOperation { id, client, call, shard, answer: None, takes_effect, is_unknown });
             }
             Due::Effect(open) => {
                 if opens[open].takes_effect {
@@ -183,7 +183,7 @@ impl Store {
         }
     }
 
-    fn take_effect(&mut self, open: &Open, key: usize) -> Answer {
+    fn take_effect(&mut self, open: &PendingOperation, key: usize) -> Answer {
         let held = self.held[key].clone();
         let last = &mut self.revisions[open.shard as usize];
         let current = held.as_ref().map_or(Revision(0), |seen| seen.revision);

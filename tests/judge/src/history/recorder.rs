@@ -45,7 +45,7 @@ struct State {
 /// A call without an answer. If it is dropped, the call stays without one for ever.
 #[derive(Debug)]
 #[must_use = "an answer that is not recorded is taken for one that never came"]
-pub struct Recorded {
+pub struct PendingCall {
     id: u64,
 }
 
@@ -67,18 +67,18 @@ impl Recorder {
     }
 
     /// Records a call. Make the call right after this.
-    pub fn invoke(&self, client: u64, call: &Call) -> Recorded {
+    pub fn invoke(&self, client: u64, call: &Call) -> PendingCall {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let id = state.calls;
         state.calls += 1;
         let written = state.writer.invoke(id, client, call, at);
         state.note(written);
-        Recorded { id }
+        PendingCall { id }
     }
 
     /// Records the answer to a call. Do this right after it came.
-    pub fn complete(&self, call: Recorded, answer: &Answer, stamps: &[Stamp]) {
+    pub fn complete(&self, call: PendingCall, answer: &Answer, stamps: &[Stamp]) {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let written = state.writer.complete(call.id, answer, stamps, at);
@@ -86,18 +86,18 @@ impl Recorder {
     }
 
     /// Records the call of a transaction. Make the call right after this.
-    pub fn invoke_transaction(&self, client: u64, steps: &[Step]) -> Recorded {
+    pub fn invoke_transaction(&self, client: u64, steps: &[Step]) -> PendingCall {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let id = state.calls;
         state.calls += 1;
         let written = state.writer.invoke_transaction(id, client, steps, at);
         state.note(written);
-        Recorded { id }
+        PendingCall { id }
     }
 
     /// Records the end of a transaction, with the lists that it read.
-    pub fn complete_transaction(&self, call: Recorded, end: End, steps: &[Step]) {
+    pub fn complete_transaction(&self, call: PendingCall, end: End, steps: &[Step]) {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let written = state.writer.complete_transaction(call.id, end, steps, at);

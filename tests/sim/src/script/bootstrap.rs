@@ -31,7 +31,7 @@ use super::{
 #[derive(Debug)]
 pub struct BootstrapCluster {
     members: BTreeMap<NodeId, Member>,
-    under_way: Vec<(NodeId, NodeId, BootstrapMessage)>,
+    in_flight: Vec<(NodeId, NodeId, BootstrapMessage)>,
     cut: BTreeSet<(NodeId, NodeId)>,
     held_disks: BTreeSet<NodeId>,
     incarnations: Vec<Incarnation>,
@@ -54,7 +54,7 @@ impl BootstrapCluster {
     pub fn new(count: u64) -> Self {
         Self {
             members: (1..=count).map(|id| (NodeId(id), Member::default())).collect(),
-            under_way: Vec::new(),
+            in_flight: Vec::new(),
             cut: BTreeSet::new(),
             held_disks: BTreeSet::new(),
             incarnations: Vec::new(),
@@ -135,7 +135,7 @@ impl BootstrapCluster {
 
     fn run(&mut self) {
         loop {
-            let arriving = std::mem::take(&mut self.under_way);
+            let arriving = std::mem::take(&mut self.in_flight);
             let mut has_moved = !arriving.is_empty();
             for (from, to, message) in arriving {
                 let Some(bootstrapper) = self.members.get_mut(&to).and_then(|member| member.bootstrapper.as_mut())
@@ -173,7 +173,7 @@ impl BootstrapCluster {
                     let words = self.message(&message);
                     self.trace.push(format!("n{node} -> n{to} {words}{}", if is_cut { " (lost)" } else { "" }));
                     if !is_cut {
-                        self.under_way.push((node, to, message));
+                        self.in_flight.push((node, to, message));
                     }
                 }
                 BootstrapOutput::Persist(file) => {

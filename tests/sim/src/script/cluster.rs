@@ -55,7 +55,7 @@ pub struct Cluster {
     pub held_disks: BTreeSet<NodeId>,
     /// Nodes whose checkpoint worker is held.
     pub held_files: BTreeSet<NodeId>,
-    under_way: BTreeMap<(NodeId, NodeId), Vec<PeerMessage>>,
+    in_flight: BTreeMap<(NodeId, NodeId), Vec<PeerMessage>>,
     requests: u64,
     /// The nodes know of each other that they run this build.
     have_met: bool,
@@ -79,7 +79,7 @@ impl Cluster {
             held: BTreeSet::new(),
             held_disks: BTreeSet::new(),
             held_files: BTreeSet::new(),
-            under_way: BTreeMap::new(),
+            in_flight: BTreeMap::new(),
             requests: 0,
             have_met: false,
         }
@@ -170,7 +170,7 @@ impl Cluster {
             self.hosts.values_mut().for_each(|host| host.give(Input::Contact { peer: node, level: None }));
         }
         // Messages that the node had sent are still under way. Those to the node are lost.
-        self.under_way.retain(|(_, to), _| *to != node);
+        self.in_flight.retain(|(_, to), _| *to != node);
     }
 
     /// Gives a request to the next turn of a node.
@@ -223,10 +223,10 @@ impl Cluster {
 
     fn round(&mut self) -> bool {
         let mut has_moved = false;
-        for (from, to) in self.under_way.keys().copied().collect::<Vec<_>>() {
+        for (from, to) in self.in_flight.keys().copied().collect::<Vec<_>>() {
             if !self.held.contains(&(from, to)) {
                 has_moved = true;
-                let messages = self.under_way.remove(&(from, to)).unwrap_or_default();
+                let messages = self.in_flight.remove(&(from, to)).unwrap_or_default();
                 self.arrive(from, to, messages);
             }
         }
@@ -299,7 +299,7 @@ impl Cluster {
 
     /// Drops the messages that a link holds, and returns their number.
     pub fn lose(&mut self, link: (NodeId, NodeId)) -> usize {
-        self.under_way.remove(&link).map_or(0, |messages| messages.len())
+        self.in_flight.remove(&link).map_or(0, |messages| messages.len())
     }
 
     fn perform(&mut self, node: NodeId, outputs: Vec<Output>) {
@@ -360,7 +360,7 @@ impl Cluster {
             }
             self.trace.push(words);
         }
-        self.under_way.entry((from, to)).or_default().push(message);
+        self.in_flight.entry((from, to)).or_default().push(message);
     }
 
     fn tell(&mut self, node: NodeId, what: impl AsRef<str>) {

@@ -30,7 +30,7 @@ struct Host {
 struct Run {
     rng: Rng,
     hosts: [Host; LISTED + 1],
-    under_way: Vec<(usize, usize, BootstrapMessage)>,
+    in_flight: Vec<(usize, usize, BootstrapMessage)>,
     cluster_id: Option<ClusterId>,
     /// The planted bug.
     ignores_handshakes: bool,
@@ -67,7 +67,7 @@ impl Run {
     fn perform(&mut self, host: usize, outputs: Vec<BootstrapOutput>) -> Verdict {
         outputs.into_iter().try_for_each(|output| match output {
             BootstrapOutput::Send { to, message } => {
-                self.under_way.push((host, to.0 as usize - 1, message));
+                self.in_flight.push((host, to.0 as usize - 1, message));
                 Ok(())
             }
             BootstrapOutput::Persist(file) => {
@@ -122,7 +122,7 @@ impl Run {
         let own = Identity { cluster, node: id(member), incarnation: Incarnation(0), cluster_incarnation };
         if member < LISTED && check_listed(LocalNodeState::Bootstrapped { own, record: &record }, &hello).is_err() {
             let reason = BootstrapRefusal::NotNamed { cluster };
-            self.under_way.push((member, other, BootstrapMessage::Refusal { incarnation, reason }));
+            self.in_flight.push((member, other, BootstrapMessage::Refusal { incarnation, reason }));
         }
     }
 
@@ -133,9 +133,9 @@ impl Run {
         if self.reaches(member, other) && self.hosts[other].member_of.is_none() {
             self.handshake(member, other);
         }
-        for (from, to, message) in std::mem::take(&mut self.under_way) {
+        for (from, to, message) in std::mem::take(&mut self.in_flight) {
             match self.rng.u32(..4) {
-                0 | 1 => self.under_way.push((from, to, message)),
+                0 | 1 => self.in_flight.push((from, to, message)),
                 2 if self.reaches(from, to) => self.call(to, |bootstrapper| bootstrapper.message(id(from), message))?,
                 _ => {}
             }
@@ -167,9 +167,9 @@ impl Run {
 
 /// The numbers of second clusters and of replacements.
 fn run(seed: u64, ignores_handshakes: bool) -> Result<(u32, u32), &'static str> {
-    let (hosts, under_way, cluster_id, second_clusters, replacements) = Default::default();
+    let (hosts, in_flight, cluster_id, second_clusters, replacements) = Default::default();
     let rng = Rng::with_seed(seed);
-    let mut run = Run { rng, hosts, under_way, cluster_id, ignores_handshakes, second_clusters, replacements };
+    let mut run = Run { rng, hosts, in_flight, cluster_id, ignores_handshakes, second_clusters, replacements };
     (0..LISTED).try_for_each(|host| run.start(host))?;
     for _ in 0..10 {
         (0..run.rng.u32(..200)).try_for_each(|_| run.tick())?;

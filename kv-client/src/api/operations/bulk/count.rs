@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Most requests of one count that run at once. The next one begins when one is answered.
-const REQUESTS_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 
 /// A count of keys; made by [`Client::count`](crate::Client::count) or [`Client::count_by`](crate::Client::count_by).
 ///
@@ -87,7 +87,7 @@ impl<'a, T> Count<'a, T> {
         let mut count = self.backend.with_map(self.deadline, |map| parallel::Count::new(&range, grouping, map)).await?;
         let mut pages = FuturesUnordered::new();
         loop {
-            while pages.len() < REQUESTS_AT_ONCE
+            while pages.len() < CONCURRENT_REQUESTS_MAX
                 && let Some(request) = count.next_request()
             {
                 let page = read_page(&self.backend, request.clone(), self.consistency, self.deadline);

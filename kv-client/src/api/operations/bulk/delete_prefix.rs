@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// Most deletes that run at once. The next one begins when one is answered.
-const DELETES_AT_ONCE: usize = 256;
+const CONCURRENT_DELETES_MAX: usize = 256;
 
 /// The deletion of all keys with a prefix; made by [`Client::delete_prefix`](crate::Client::delete_prefix).
 ///
@@ -66,7 +66,7 @@ impl<'a> DeletePrefix<'a> {
         // After a failure the deletes under way still end, since they decide the outcome.
         loop {
             let step = tokio::select! {
-                Some(entry) = keys.next(), if failure.is_none() && deletes.len() < DELETES_AT_ONCE => entry.map(|entry| {
+                Some(entry) = keys.next(), if failure.is_none() && deletes.len() < CONCURRENT_DELETES_MAX => entry.map(|entry| {
                     deletes.push(Delete::new(self.backend.clone(), &entry.key).durability(Durability::Sync).into_future());
                 }),
                 Some(receipt) = deletes.next() => receipt.map(|receipt| {

@@ -264,7 +264,7 @@ impl Requests {
     }
 
     /// Whether a caller waits for the outcome of its command.
-    pub(crate) fn has_open_commands(&self) -> bool {
+    pub(crate) fn has_pending_commands(&self) -> bool {
         self.proposals.has_callers()
     }
 

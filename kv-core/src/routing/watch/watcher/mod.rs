@@ -94,7 +94,7 @@ pub struct Watcher {
 #[derive(Clone, Debug, Default)]
 struct RetryState {
     /// The request under way: its number, and where it went.
-    asked: Option<(u64, NodeId, ShardId)>,
+    in_flight: Option<(u64, NodeId, ShardId)>,
     /// The node that answered last, or that another has named as the leader.
     node: Option<NodeId>,
     /// Nodes that were asked in vain in this round.
@@ -158,7 +158,7 @@ impl Watcher {
         let mut listing = self.arcs_being_listed();
         for (place, retries) in self.token.places.iter().zip(&mut self.retries) {
             // An arc that has its place waits until all have one. The caller must hear `Started` before any event.
-            if retries.asked.is_some() || (!self.is_started && place.after.is_some()) {
+            if retries.in_flight.is_some() || (!self.is_started && place.after.is_some()) {
                 continue;
             }
 
@@ -174,7 +174,7 @@ impl Watcher {
             let shard = row.map_or(place.shard, |row| row.shard);
             let (node, backoff_micros) = retries.next_node(row, near, map);
             self.last_id += 1;
-            retries.asked = Some((self.last_id, node, shard));
+            retries.in_flight = Some((self.last_id, node, shard));
 
             let Place { arc, after, generation, unlisted, .. } = place.clone();
             // The answer comes at once unless it waits for changes. After a failure it comes soon, so that the watch
@@ -198,7 +198,7 @@ impl Watcher {
 
     fn arcs_being_listed(&self) -> usize {
         let places = self.token.places.iter().zip(&self.retries).filter(|(place, _)| place.unlisted.is_some());
-        places.filter(|(place, retries)| !place.awaits_listing() || retries.asked.is_some()).count()
+        places.filter(|(place, retries)| !place.awaits_listing() || retries.in_flight.is_some()).count()
     }
 
     /// The token, if it is news by itself. Call it when all answers that have come are taken, so that they share one.
@@ -240,7 +240,7 @@ impl Watcher {
     ) -> Result<Vec<(News, WatchToken)>, Error> {
         // Requests from before a loss of history are forgotten.
         let mut places = self.retries.iter_mut().enumerate();
-        let asked = places.find_map(|(at, retries)| Some((at, retries.asked.take_if(|asked| asked.0 == id)?)));
+        let asked = places.find_map(|(at, retries)| Some((at, retries.in_flight.take_if(|asked| asked.0 == id)?)));
         let Some((at, (_, node, shard))) = asked else { return Ok(Vec::new()) };
 
         let first = self.token.places[at].arc.first;

@@ -138,12 +138,12 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     let refused = |told, reason| assert_eq!(told, ClusterOutcome::NotChanged(reason));
     let split_command = ClusterCommand::Split { shard, epoch };
     assert_eq!(user_store.apply(&split_command), ClusterOutcome::Done);
-    refused(user_store.apply(&split_command), NotChanged::UnderWay);
+    refused(user_store.apply(&split_command), NotChanged::InProgress);
     for node in [NodeId(1), NodeId(2)] {
         user_store.apply(&ClusterCommand::Ready { shard, node });
     }
     let nodes = vec![NodeId(1)];
-    refused(user_store.apply(&ClusterCommand::Plan { shard, epoch, nodes }), NotChanged::UnderWay);
+    refused(user_store.apply(&ClusterCommand::Plan { shard, epoch, nodes }), NotChanged::InProgress);
     refused(user_store.apply(&ClusterCommand::Split { shard: META_SHARD, epoch: Epoch(1) }), NotChanged::Indivisible);
 
     let split = user_store.map().members.splits[&shard].clone();

@@ -38,11 +38,11 @@ use crate::{
     convert::{ScanConsistency, found_to_wire, page_request_to_wire, scan_from_wire},
     net::limits::{connection_state::Unread, memory::no_memory_for_value, permit_queue::QueuePermit},
     shared::Shared,
-    telemetry::{audit::OpenLine, metrics::Method},
+    telemetry::{audit::PendingLine, metrics::Method},
 };
 
 /// Most shards that one scan asks at the same time.
-const SHARDS_AT_ONCE: usize = 64;
+const CONCURRENT_SHARDS_MAX: usize = 64;
 /// Pause before an overloaded node is asked again, if it names none.
 const OVERLOAD_BACKOFF_MILLIS: u64 = 50;
 /// A scan fetches long entries ahead up to one part in so many of the memory for unread answers.
@@ -89,7 +89,7 @@ struct OpenScan {
     progress: Arc<Notify>,
     /// The entries in `merge`.
     unread: Unread,
-    line: Option<OpenLine>,
+    line: Option<PendingLine>,
     /// It is kept between pages, while the connection sends them.
     turn: Option<Turn>,
     _snapshot_permit: Option<QueuePermit>,
@@ -238,7 +238,7 @@ impl OpenScan {
         let mut pages = JoinSet::new();
         loop {
             // Tasks count their pages even if the stream is not polled in the middle of a round.
-            for request in requests.by_ref().take(SHARDS_AT_ONCE - pages.len()) {
+            for request in requests.by_ref().take(CONCURRENT_SHARDS_MAX - pages.len()) {
                 let page =
                     page(Arc::clone(&self.scans), self.is_here_only, self.reader.user, request, self.state.clone());
                 let mut unread = Unread::new(self.reader.caller.connection(), 0);

@@ -50,7 +50,7 @@ pub(super) type Outgoing = (UserId, Box<Poll>);
 
 #[derive(Default)]
 struct Window {
-    taken: usize,
+    in_flight: usize,
     waiting: VecDeque<Outgoing>,
 }
 
@@ -63,8 +63,8 @@ impl Outbox {
     pub(super) fn enter(&self, (user, poll): Outgoing, shards: usize, now: Time) -> Option<Outgoing> {
         let mut windows = lock(&self.0);
         let window = windows.entry(Line::of(&poll)).or_default();
-        if window.taken < (PLACES / shards.max(1)).clamp(WINDOW.0, WINDOW.1) {
-            window.taken += 1;
+        if window.in_flight < (PLACES / shards.max(1)).clamp(WINDOW.0, WINDOW.1) {
+            window.in_flight += 1;
             return Some((user, poll));
         }
         poll.mailbox.hold_back(now);
@@ -81,8 +81,8 @@ impl Outbox {
             poll.mailbox.let_go(now);
             return Some((user, poll));
         }
-        window.taken -= 1;
-        if window.taken == 0 {
+        window.in_flight -= 1;
+        if window.in_flight == 0 {
             windows.remove(&line);
         }
         None

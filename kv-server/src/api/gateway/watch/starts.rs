@@ -23,7 +23,7 @@ use tokio::sync::Semaphore;
 use crate::support::locks::lock;
 
 /// Most watches of one queue that start at a time.
-const STARTING_MAX: usize = 64;
+const CONCURRENT_STARTS_MAX: usize = 64;
 /// Most shards that they follow, added up. A watch that follows more starts alone.
 const SHARDS_MAX: usize = 768;
 
@@ -43,7 +43,8 @@ impl Starts {
         start: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let queue = self.queue(only);
-        let Ok(_turn) = queue.acquire_many(shards.clamp(SHARDS_MAX / STARTING_MAX, SHARDS_MAX) as u32).await else {
+        let Ok(_turn) = queue.acquire_many(shards.clamp(SHARDS_MAX / CONCURRENT_STARTS_MAX, SHARDS_MAX) as u32).await
+        else {
             let message = "a shard has not served the watches before this one for 10 seconds; watch again";
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         };
@@ -84,7 +85,7 @@ mod tests {
             assert!((&mut start).now_or_never().is_none());
             move |result| end.send(result).map(|()| start.now_or_never().unwrap()).unwrap()
         };
-        let mut running: Vec<_> = (0..STARTING_MAX).map(|_| slow()).collect();
+        let mut running: Vec<_> = (0..CONCURRENT_STARTS_MAX).map(|_| slow()).collect();
         let mut next = quick(None);
         assert!((&mut next).now_or_never().is_none());
         assert!(quick(Some(ShardId(1))).now_or_never().unwrap().is_ok(), "another queue");

@@ -26,7 +26,7 @@ use crate::invariants::facts::versions::{Version, Versions, count_before};
 pub struct Spread {
     calls: BTreeMap<Vec<u8>, Call>,
     /// The changes that are committed and not finished.
-    owed: BTreeMap<LockId, Event>,
+    unfinished: BTreeMap<LockId, Event>,
     versions: Versions,
 }
 
@@ -75,7 +75,7 @@ impl Spread {
     /// # Errors
     /// If the change of a transaction is still owed to it.
     pub fn changed(&mut self, at: Moment, change: &Event) -> Result<(), String> {
-        if let Some(owed) = self.owed.values().find(|owed| owed.key == change.key) {
+        if let Some(owed) = self.unfinished.values().find(|owed| owed.key == change.key) {
             return Err(format!("{change:?} comes before {owed:?}, which is committed"));
         }
         self.versions.add(at, change.clone());
@@ -131,7 +131,7 @@ impl Spread {
             let value = put.unwrap_or_default();
             let change = Event { kind, key, revision, place: revision, value };
             versions.add(at, change.clone());
-            self.owed.insert(lock.id(), change);
+            self.unfinished.insert(lock.id(), change);
         }
 
         call.committed = Some(outcome.clone());
@@ -143,15 +143,15 @@ impl Spread {
     /// # Errors
     /// If its change is not the one that was committed.
     pub fn freed(&mut self, lock: LockId, change: Option<&Event>) -> Result<(), String> {
-        let owed = self.owed.remove(&lock);
+        let owed = self.unfinished.remove(&lock);
         let made = change.map(|change| Event { place: change.revision, ..change.clone() });
         if owed == made { Ok(()) } else { Err(format!("{lock:?} is freed with {made:?}, and {owed:?} is committed")) }
     }
 
     /// A change that is committed and not finished.
     #[must_use]
-    pub fn owed(&self) -> Option<&Event> {
-        self.owed.values().next()
+    pub fn unfinished_change(&self) -> Option<&Event> {
+        self.unfinished.values().next()
     }
 
     /// A caller has its result.

@@ -60,7 +60,7 @@ pub(crate) enum BackupEvent {
 pub(crate) struct Backups {
     rng: Rng,
     running: BTreeMap<CutId, Running>,
-    asked: BTreeMap<RequestId, (CutId, Call)>,
+    in_flight: BTreeMap<RequestId, (CutId, Call)>,
     store: Store,
     /// The time at which the last complete backup began.
     last_began: u64,
@@ -149,13 +149,21 @@ fn lopsided_delay(call: Call, late_shard: Option<ShardId>, rng: &mut Rng) -> u64
 
 impl Backups {
     pub(crate) fn new(plan: &Plan) -> Self {
-        let (running, asked, store) = Default::default();
-        Self { rng: plan.stream("backups"), running, asked, store, last_began: 0, last_error: None, last_judged: None }
+        let (running, in_flight, store) = Default::default();
+        Self {
+            rng: plan.stream("backups"),
+            running,
+            in_flight,
+            store,
+            last_began: 0,
+            last_error: None,
+            last_judged: None,
+        }
     }
 
     /// Whether an operator waits for this request.
     pub(crate) fn awaits(&self, request: RequestId) -> bool {
-        self.asked.contains_key(&request)
+        self.in_flight.contains_key(&request)
     }
 }
 
@@ -257,8 +265,8 @@ impl World {
         for call in calls {
             let id = self.next_own_request();
             let delay_max = self.plan.backups.delay_micros_max;
-            let Backups { rng, asked, .. } = &mut self.backups;
-            asked.insert(id, (cut, call));
+            let Backups { rng, in_flight, .. } = &mut self.backups;
+            in_flight.insert(id, (cut, call));
             let arrive = BackupEvent::Arrive(id, cut, call);
             let (after, event) = match rng.u32(..500) {
                 _ if matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
@@ -275,8 +283,8 @@ impl World {
 
     /// A step has its result.
     pub(crate) fn backup_answered(&mut self, request: RequestId, result: Result<Answer, Error>) {
-        let Backups { rng, running, asked, store, .. } = &mut self.backups;
-        let Some((id, call)) = asked.remove(&request) else { return };
+        let Backups { rng, running, in_flight, store, .. } = &mut self.backups;
+        let Some((id, call)) = in_flight.remove(&request) else { return };
         let Some(backup) = running.get_mut(&id) else { return };
 
         let result =

@@ -35,7 +35,7 @@ const LARGE_BYTES: usize = 1024 * 1024;
 /// The deadline of honest calls. The client repeats a failed attempt within it, and its caller notices nothing.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Maximum number of outstanding calls of the measuring client.
-const OUT_MAX: u32 = 512;
+const IN_FLIGHT_MAX: u32 = 512;
 /// Keys of the measuring client.
 const KEYS: u64 = 2_000;
 /// Pause between two newcomers.
@@ -122,7 +122,7 @@ impl Honest {
 
         let target = Kv::from(cluster.client(DEADLINE).await?);
         let keys = Keys { prefix: "measured/".to_owned(), bytes: 16, count: KEYS, choice: load::Choice::Uniform };
-        let plan = Plan { keys, out: OUT_MAX, seed: options.seed, ..Plan::default() };
+        let plan = Plan { keys, out: IN_FLIGHT_MAX, seed: options.seed, ..Plan::default() };
         load::fill(std::slice::from_ref(&target), &Plan { out: 64, ..plan.clone() }).await?;
         let pace = Pace::Open { per_second: f64::from(options.rate) };
         let load = load::Load::start(vec![target], Plan { pace, ..plan })?;

@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::{
     maintenance::{Named, can_stop},
-    notes::{differs_from_host, lost_quorums, nodes_that, notes, under_way, version},
+    notes::{differs_from_host, in_progress_text, lost_quorums, nodes_that, notes, version},
 };
 use crate::{
     input,
@@ -201,7 +201,7 @@ async fn plan(admin: &Admin, accept: bool, output: &Output) -> Result<(), Exit> 
     let layout = admin.layout().await?;
     let Some(plan) = layout.plan() else {
         let cause = "there is no plan: the meta shard has no leader, or not all nodes are upgraded";
-        return Err(Exit::Failure(format!("{cause}{}", under_way(&layout))));
+        return Err(Exit::Failure(format!("{cause}{}", in_progress_text(&layout))));
     };
     if accept {
         admin.accept_plan().await.map_err(Exit::Admin)?;
@@ -300,7 +300,7 @@ fn as_table(layout: &Layout, by_member: bool) -> String {
         }
     }
 
-    text + &under_way(layout)
+    text + &in_progress_text(layout)
 }
 
 fn row(name: String, node: &Node) -> [String; 12] {

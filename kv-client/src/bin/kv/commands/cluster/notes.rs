@@ -199,7 +199,7 @@ fn of_node(layout: &Layout, node: &Node) -> Option<String> {
 }
 
 /// Paragraphs with the changes of replicas that are under way, and with the notes; empty if there are none.
-pub(crate) fn under_way(layout: &Layout) -> String {
+pub(crate) fn in_progress_text(layout: &Layout) -> String {
     paragraph(&layout.sentences()) + &paragraph(&notes(layout))
 }
 

@@ -9,7 +9,7 @@ use kv_client::{
 use kv_core::level::Level;
 use serde_json::{Value, json};
 
-use super::notes::{META, nodes_that, notes, shards_have, tolerance, under_way, version};
+use super::notes::{META, in_progress_text, nodes_that, notes, shards_have, tolerance, version};
 use crate::{
     options::{Common, typed},
     output::{Format, Output, bytes, exit::Exit, progress::Display, table},
@@ -214,7 +214,7 @@ fn as_table(detail: &ClusterDetail) -> String {
         table(["SHARD", "PREFERRED", "LEADER", "TERM", "COMMIT", "REPLICAS (node: entries behind)"], rows),
         tolerance(&detail.layout),
         backups(&detail.layout),
-        under_way(&detail.layout),
+        in_progress_text(&detail.layout),
     )
 }
 

@@ -48,7 +48,7 @@ struct Victim {
 }
 
 /// Gives one node so many troubles at a time.
-pub(super) fn troubles(stage: &mut Stage, at_once: usize) -> Reached {
+pub(super) fn troubles(stage: &mut Stage, concurrent_faults: usize) -> Reached {
     let world = &mut *stage.world;
     let mut rng = world.plan.stream("troubles");
     let mut victim = Victim { node: rng.usize(..world.plan.nodes as usize), rng: rng.fork() };
@@ -63,7 +63,7 @@ pub(super) fn troubles(stage: &mut Stage, at_once: usize) -> Reached {
         progress.watch(world, rng.u64(..2 * SECOND));
 
         let end = world.now + rng.u64(15 * SECOND..25 * SECOND);
-        let troubles = rng.choose_multiple(Trouble::ALL, at_once);
+        let troubles = rng.choose_multiple(Trouble::ALL, concurrent_faults);
         for trouble in &troubles {
             victim.begin(world, *trouble, end);
         }

@@ -72,7 +72,7 @@ pub struct Client {
     /// The open sequences of each session, including sessions that were replaced. An operation stays in the session in
     /// which it began, and the open operations of that session hold its floor, even when there is a newer session.
     pub(crate) windows: BTreeMap<(ShardId, SessionId), Window>,
-    pub(crate) open: BTreeMap<u64, Open>,
+    pub(crate) open: BTreeMap<u64, PendingOperation>,
     /// For each request under way: the operation that it belongs to, and the node that it went to.
     pub(super) requests: BTreeMap<RequestId, (u64, usize)>,
     /// The time of each node's last answer.
@@ -85,7 +85,7 @@ pub struct Client {
 
 /// An operation without a final answer.
 #[derive(Debug)]
-pub(crate) struct Open {
+pub(crate) struct PendingOperation {
     pub(crate) operation: Operation,
     /// The operation's number in the history; `None` for the opening of a session.
     pub(crate) recorded: Option<u64>,
@@ -224,7 +224,7 @@ impl World {
 
         let is_alone = must_succeed.is_some() && kind == OperationKind::Write;
         let attempt_ends = if is_alone { deadline.min(self.now + SESSIONLESS_TIMEOUT_MICROS) } else { deadline };
-        let open = Open {
+        let open = PendingOperation {
             attempt: Attempt::new(kind, destination, Time(attempt_ends)),
             operation,
             recorded,
@@ -379,7 +379,7 @@ impl World {
         }
     }
 
-    fn succeeded(&mut self, client: usize, open: Open, answer: Answer) {
+    fn succeeded(&mut self, client: usize, open: PendingOperation, answer: Answer) {
         let here = &mut self.clients[client];
         if let (Answer::SessionOpened(id), Some(shard)) = (&answer, open.shard) {
             return self.session_opened(client, shard, *id);
@@ -419,7 +419,7 @@ impl World {
         }
     }
 
-    pub(crate) fn failed(&mut self, client: usize, open: &Open, error: &Error) {
+    pub(crate) fn failed(&mut self, client: usize, open: &PendingOperation, error: &Error) {
         if let Some(number) = open.data {
             return self.data_answered(number, &open.operation, Err(error.clone()));
         }
@@ -459,7 +459,7 @@ impl World {
         self.told(client, open, record::failure(error));
     }
 
-    fn told(&mut self, client: usize, open: &Open, told: history::Answer) {
+    fn told(&mut self, client: usize, open: &PendingOperation, told: history::Answer) {
         let Some(recorded) = open.recorded else { return };
         self.note_latency(open, &told);
         let key = (record::asked(&open.operation), record::told(&told));
@@ -480,14 +480,14 @@ impl Client {
         self.open.values().next().map_or_else(String::new, |open| format!("{:?}", open.operation))
     }
 
-    pub(crate) fn add(&mut self, open: Open) -> u64 {
+    pub(crate) fn add(&mut self, open: PendingOperation) -> u64 {
         self.operations += 1;
         self.open.insert(self.operations, open);
         self.operations
     }
 
     /// Removes an operation that has ended, and closes its sequence in its session.
-    pub(crate) fn close(&mut self, number: u64) -> Open {
+    pub(crate) fn close(&mut self, number: u64) -> PendingOperation {
         let open = self.open.remove(&number).expect("an operation ends once");
         if let (Some(shard), Some(stamp)) = (open.shard, stamp_of(&open.operation))
             && let Some(window) = self.windows.get_mut(&(shard, stamp.session))

@@ -28,11 +28,11 @@ const DEADLINE_MICROS: u64 = 1_000_000;
 #[derive(Debug, Default)]
 pub(crate) struct DirectCallers {
     asked: u64,
-    waited: BTreeMap<RequestId, Waited>,
+    pending: BTreeMap<RequestId, PendingCall>,
 }
 
 #[derive(Debug)]
-struct Waited {
+struct PendingCall {
     spell: u64,
     recorded: u64,
     operation: Operation,
@@ -66,14 +66,14 @@ impl World {
         let recorded = self.observer.history.invoke(client as u64, call, moment);
         self.trace.note([now, id.0, recorded]);
         self.trace.tell(now, || format!("beside n{} {recorded} is asked as {id}: {operation:?}", node + 1));
-        self.direct_callers.waited.insert(id, Waited { spell, recorded, operation: operation.clone() });
+        self.direct_callers.pending.insert(id, PendingCall { spell, recorded, operation: operation.clone() });
         self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
     /// Records the answer to a direct caller.
     pub(crate) fn answered_directly(&mut self, request: RequestId, result: Result<Answer, Error>) {
-        let waited = self.direct_callers.waited.remove(&request);
-        let Waited { spell, recorded, operation } = waited.expect("a direct caller's request is answered once");
+        let pending = self.direct_callers.pending.remove(&request);
+        let PendingCall { spell, recorded, operation } = pending.expect("a direct caller's request is answered once");
         let told = match &result {
             Ok(answer) => record::answer(answer),
             Err(error) => record::failure(error),

@@ -17,7 +17,7 @@ use kv_core::{
 use kv_judge::history;
 
 use super::{
-    client::Open,
+    client::PendingOperation,
     operations::{set_stamp, stamp_of, written_key},
 };
 use crate::simulator::world::{Event, World};
@@ -61,7 +61,7 @@ impl World {
                 session.opening = true;
                 let deadline = now + OPENING_MICROS_MAX;
                 let attempt = Attempt::new(OperationKind::SessionWrite, Destination::Shard(shard), Time(deadline));
-                let open = Open {
+                let open = PendingOperation {
                     operation: Operation::OpenSession(user, None),
                     recorded: None,
                     deadline,

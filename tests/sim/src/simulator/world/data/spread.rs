@@ -112,7 +112,7 @@ impl World {
         }
 
         self.take_effects();
-        if let Some(owed) = self.data.spread.owed() {
+        if let Some(owed) = self.data.spread.unfinished_change() {
             self.fail(atomic::NAME, format!("{owed:?} is committed, and no lock is left to do it"));
         }
     }

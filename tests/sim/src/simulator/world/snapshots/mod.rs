@@ -62,7 +62,7 @@ pub(crate) struct Reader {
 
 /// A request under way.
 #[derive(Debug)]
-struct Asked {
+struct PendingRequest {
     node: usize,
     shard: ShardId,
     request: SnapshotRequest,
@@ -73,7 +73,7 @@ struct Asked {
 #[derive(Debug)]
 pub(crate) struct Readers {
     rng: Rng,
-    asked: BTreeMap<RequestId, (Box<Reader>, Asked)>,
+    pending: BTreeMap<RequestId, (Box<Reader>, PendingRequest)>,
     pub(crate) costs: Costs,
     /// Why the last snapshot has not succeeded yet.
     last_obstacle: Option<String>,
@@ -81,12 +81,12 @@ pub(crate) struct Readers {
 
 impl Readers {
     pub(crate) fn new(plan: &Plan) -> Self {
-        Self { rng: plan.stream("readers"), asked: BTreeMap::new(), costs: Costs::default(), last_obstacle: None }
+        Self { rng: plan.stream("readers"), pending: BTreeMap::new(), costs: Costs::default(), last_obstacle: None }
     }
 
     /// Whether a reader waits for this request.
     pub(crate) fn awaits(&self, request: RequestId) -> bool {
-        self.asked.contains_key(&request)
+        self.pending.contains_key(&request)
     }
 }
 
@@ -148,7 +148,7 @@ impl World {
         let operation = Operation::Snapshot(Box::new(request.clone()));
         let timeout = if self.machines[node].process.is_some() { 2 * DEADLINE_MICROS } else { 0 };
         self.trace.tell(self.now, || format!("a reader asks n{} as {id}: {request:?}", node + 1));
-        self.readers.asked.insert(id, (reader, Asked { node, shard, request, at: self.now }));
+        self.readers.pending.insert(id, (reader, PendingRequest { node, shard, request, at: self.now }));
         self.queue.push(self.now + timeout, Event::Reader(ReaderEvent::TimeOut(id)));
         self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
@@ -169,7 +169,7 @@ impl World {
 
     /// A reader's request has its result.
     pub(crate) fn reader_answered(&mut self, id: RequestId, result: Result<Answer, Error>) {
-        let Some((mut reader, asked)) = self.readers.asked.remove(&id) else { return };
+        let Some((mut reader, asked)) = self.readers.pending.remove(&id) else { return };
         self.trace.tell(self.now, || format!("a reader's {id} is answered: {result:?}"));
         if matches!(asked.request, SnapshotRequest::Close(..)) {
             self.count_snapshot("closed");
@@ -200,7 +200,7 @@ impl World {
     fn take_readers_answer(
         &mut self,
         reader: &mut Reader,
-        asked: &Asked,
+        asked: &PendingRequest,
         answer: Answer,
     ) -> Result<u64, (&'static str, String)> {
         let answer = match (answer, &mut reader.reading) {

@@ -27,7 +27,7 @@ struct Asked {
 #[derive(Default)]
 pub(super) struct Clients {
     last: u64,
-    open: BTreeMap<RequestId, Asked>,
+    pending: BTreeMap<RequestId, Asked>,
     /// All writes, by their number, which is also their value.
     writes: BTreeMap<RequestId, ShardId>,
     /// The acknowledged writes.
@@ -78,7 +78,7 @@ impl Clients {
         self.judged.insert(shard);
         // Earlier answers may have been lies.
         self.registers.remove(&shard);
-        self.open.retain(|_, asked| asked.shard != shard);
+        self.pending.retain(|_, asked| asked.shard != shard);
     }
 
     pub(super) fn next_id(&mut self) -> RequestId {
@@ -98,7 +98,7 @@ impl Clients {
             self.writes.insert(id, shard);
         }
         let known = self.registers.get(&shard).map_or(Revision(0), Register::known);
-        self.open.insert(id, Asked { shard, read, known });
+        self.pending.insert(id, Asked { shard, read, known });
         (id, operation(id))
     }
 
@@ -118,7 +118,7 @@ impl Clients {
 
     /// Handles the answer to a request.
     pub(super) fn answered(&mut self, id: RequestId, result: &Result<Answer, Error>, now: Time) {
-        let Some(asked) = self.open.remove(&id) else { return };
+        let Some(asked) = self.pending.remove(&id) else { return };
         let judged = self.judged.contains(&asked.shard);
         match (result, asked.read) {
             (Ok(Answer::Written { revision, .. }), None) => {
@@ -173,8 +173,8 @@ impl Clients {
     }
 
     /// The number of the shard's requests without an answer.
-    pub(super) fn open(&self, shard: ShardId) -> usize {
-        self.open.values().filter(|asked| asked.shard == shard).count()
+    pub(super) fn pending_count(&self, shard: ShardId) -> usize {
+        self.pending.values().filter(|asked| asked.shard == shard).count()
     }
 }
 

@@ -124,7 +124,7 @@ impl Spared {
         assert!(within(cluster, SPARED_TICKS, are_read), "shard {shard}, of which nobody lied, answers no reads");
 
         // A follower that was behind asks again if the answer has become too old in the meantime.
-        let are_answered = |cluster: &Cluster| cluster.driver.hooks.clients.open(shard) == 0;
+        let are_answered = |cluster: &Cluster| cluster.driver.hooks.clients.pending_count(shard) == 0;
         assert!(
             within(cluster, SPARED_TICKS, are_answered),
             "shard {shard}, of which nobody lied, leaves requests unanswered"

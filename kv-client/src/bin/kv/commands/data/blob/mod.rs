@@ -26,7 +26,7 @@ use crate::{
 };
 
 /// `ls` writes at most so many lines at once.
-const LINES_AT_ONCE: usize = 1_000;
+const LINES_PER_WRITE_MAX: usize = 1_000;
 
 /// The commands on blobs.
 #[derive(Debug, clap::Subcommand)]
@@ -260,7 +260,7 @@ async fn list(bucket: Bucket, prefix: &str, output: &Output) -> Result<(), Exit>
         |[modified, size, revision, name]: [&str; 4]| format!("{modified:20}  {size:>10}  {revision:>8}  {name}\n");
     let mut header = (output.format == Format::Table).then(|| row(["MODIFIED", "SIZE", "REVISION", "NAME"]));
     // No request is under way between two parts, so a slow reader lets no deadline pass.
-    let mut parts = bucket.list(prefix).chunks(LINES_AT_ONCE);
+    let mut parts = bucket.list(prefix).chunks(LINES_PER_WRITE_MAX);
     while let Some(part) = parts.next().await {
         let mut text = header.take().unwrap_or_default().into_bytes();
         for blob in part {

@@ -50,7 +50,7 @@ use crate::{
 };
 
 /// Most bytes of the keys and values that are read and not yet written. The reader then waits.
-const UNDER_WAY_BYTES_MAX: usize = 8 * 1024 * 1024;
+const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Most entries in the channel from the reader, which then waits. The writer holds as many again that it has taken out.
 const READ_AHEAD: usize = 32;
 
@@ -83,7 +83,7 @@ A dump of etcd is recognized and decoded:
   etcdctl get "" --prefix -w json > dump.json
   kv import dump.json"#;
 
-/// An entry with its share of [`UNDER_WAY_BYTES_MAX`].
+/// An entry with its share of [`IN_FLIGHT_BYTES_MAX`].
 type Queued = (Entry, OwnedSemaphorePermit);
 
 /// An input that is open, and checked if it is a file.
@@ -134,7 +134,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         let runtime = Handle::current();
         let has_dump = Arc::clone(&has_dump);
         move || {
-            let budget = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+            let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
             let report = entries::read(file, import.from_line, import.dump, |entry| {
                 has_dump.fetch_or(entry.is_from_etcd, Ordering::Relaxed);
                 runtime.block_on(enqueue(entry, &budget, &sender))
@@ -300,7 +300,7 @@ mod tests {
     /// Imports lines 1, 3, 5 and so on, each with its number as the value. Returns the line from which to go on.
     async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, Stop>) {
         let (sender, read) = mpsc::channel(keys.len());
-        let budget = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+        let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
         for (line, key) in (1..).step_by(2).zip(keys).filter(|(line, _)| *line >= from_line) {
             assert!(enqueue(entry(line, key, line.to_string()), &budget, &sender).await);
         }
@@ -328,13 +328,13 @@ mod tests {
     #[tokio::test]
     async fn large_entries_stop_the_reader_until_one_is_written() {
         let (sender, mut read) = mpsc::channel(READ_AHEAD);
-        let budget = Arc::new(Semaphore::new(UNDER_WAY_BYTES_MAX));
+        let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
         let offer = || enqueue(entry(1, "a", "v".repeat(1_000_000)), &budget, &sender).now_or_never();
         assert_eq!(std::iter::from_fn(offer).count(), 8);
 
-        let under_way = read.recv().await;
+        let in_flight = read.recv().await;
         assert_eq!(offer(), None);
-        drop(under_way);
+        drop(in_flight);
         assert_eq!(offer(), Some(true));
     }
 
