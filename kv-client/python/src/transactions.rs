@@ -154,7 +154,7 @@ struct Runs {
 struct Run {
     txn: Arc<Txn>,
     /// Takes whether the function has succeeded. Dropping it counts as a failure.
-    verdict: oneshot::Sender<bool>,
+    result_sender: oneshot::Sender<bool>,
 }
 
 /// At most one waits at a time, since each needs an answer or is the last.
@@ -185,7 +185,7 @@ impl Interactive {
         let runs = events.clone();
         let hand_over = move |txn| {
             let (verdict, has_succeeded) = oneshot::channel();
-            drop(runs.send(Event::Run(Run { txn: Arc::new(txn), verdict })));
+            drop(runs.send(Event::Run(Run { txn: Arc::new(txn), result_sender: verdict })));
             async { if has_succeeded.await == Ok(true) { Ok(()) } else { Err(Failed::Function) } }
         };
         let transaction = connection.client.try_transaction(hand_over);
@@ -206,7 +206,7 @@ impl Interactive {
         let runs = Arc::clone(self.0.get()?);
         Ok(Call::new(async move {
             if let Some(run) = locked(&runs.current).take() {
-                let _or_it_has_panicked = run.verdict.send(has_succeeded);
+                let _or_it_has_panicked = run.result_sender.send(has_succeeded);
             }
             match runs.events.lock().await.recv().await.ok_or_else(Error::panicked)? {
                 Event::Run(run) => *locked(&runs.current) = Some(run),

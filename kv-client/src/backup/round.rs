@@ -72,14 +72,14 @@ impl<'a> Rounds<'a> {
             awaited.remove(&node);
             for (call, result) in own {
                 if let Ok(answer) = &result {
-                    self.note(call, answer);
+                    self.record_response(call, answer);
                 }
                 results.push((call, result));
             }
         }
     }
 
-    fn note(&mut self, Call { node, shard, .. }: Call, answer: &BackupAnswer) {
+    fn record_response(&mut self, Call { node, shard, .. }: Call, answer: &BackupAnswer) {
         match answer {
             BackupAnswer::Applied(_) => _ = self.prepared.insert(shard),
             BackupAnswer::Offered(files) => {

@@ -167,7 +167,14 @@ impl Node {
                 read_rounds::asked(from, round, &leaderships, replicas, &mut surroundings.lend(outputs));
             }
             PeerMessage::LeadershipAnswer { round, shards, promise_micros } => {
-                read_rounds::answered(from, round, &shards, promise_micros, replicas, &mut surroundings.lend(outputs));
+                read_rounds::handle_response(
+                    from,
+                    round,
+                    &shards,
+                    promise_micros,
+                    replicas,
+                    &mut surroundings.lend(outputs),
+                );
             }
 
             PeerMessage::Step { shard, number, step } => {
@@ -176,7 +183,7 @@ impl Node {
             }
             PeerMessage::StepAnswer { number, result } => {
                 let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
-                coordinator.step_answered(from, number, *result, &mut shards, &mut cx);
+                coordinator.handle_step_response(from, number, *result, &mut shards, &mut cx);
             }
             PeerMessage::Cut(message) => {
                 let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
@@ -187,7 +194,7 @@ impl Node {
                 surroundings.health.space.note_grant(from, ping.timer_bytes);
                 self.pings.pinged(from, ping, &mut surroundings.lend(outputs));
             }
-            PeerMessage::Pong(pong) => self.pings.answered(from, pong, surroundings.clock.steady()),
+            PeerMessage::Pong(pong) => self.pings.handle_pong(from, pong, surroundings.clock.steady()),
 
             PeerMessage::MapAsk { have } => map_sync::map_asked(from, have, &surroundings.map, outputs),
             PeerMessage::MapTell(map) => {

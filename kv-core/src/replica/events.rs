@@ -47,7 +47,7 @@ impl Replica {
                 Ok(())
             }
             PeerMessage::ReadProbeAnswer { probe, index, .. } => {
-                requests.probe_answered(from, probe, index, cx);
+                requests.handle_probe_response(from, probe, index, cx);
                 Ok(())
             }
             _ => Ok(()),
@@ -151,8 +151,13 @@ impl Replica {
     ///
     /// # Errors
     /// If no honest node says so.
-    pub(crate) fn recognised(&mut self, from: NodeId, number: u64, lease_micros: u64) -> Result<bool, MessageRefusal> {
-        self.requests.recognised(from, number, lease_micros, &self.consensus)
+    pub(crate) fn record_round_ack(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        lease_micros: u64,
+    ) -> Result<bool, MessageRefusal> {
+        self.requests.record_round_ack(from, number, lease_micros, &self.consensus)
     }
 }
 

@@ -217,14 +217,14 @@ impl Draft<'_> {
 
     /// Takes the verdict on a delivery that has begun before a rewind, and returns whether it is such a one. However that
     /// delivery ends, the group goes on at the place of the rewind.
-    fn settle_placeholder(&self, change: &mut Change<'_>, token: u64, verdict: Verdict) -> bool {
+    fn settle_placeholder(&self, change: &mut Change<'_>, token: u64, disposition: Verdict) -> bool {
         let group = &mut change.group;
         let Some(at) = self.find_placeholder(group).filter(|at| group.pending[*at].token == token) else {
             return false;
         };
 
         let offset = group.pending[at].offset;
-        match verdict {
+        match disposition {
             Verdict::Extend(time) => group.pending[at].due = self.moment.after(time),
             // Only a skip takes the group further while a placeholder waits.
             _ if group.next > offset + 1 => change.settled.push(group.pending.remove(at).offset),

@@ -537,7 +537,7 @@ pub enum Notice {
     /// The log's disk has not answered for an election timeout. The node hands over its leaderships.
     LogStalled,
     /// The log's disk answers again.
-    LogAnswers,
+    LogResumed,
     /// Most of the node's partners find it slow. It hands over its leaderships.
     Slow(SlowReason),
     /// The node has kept up with its partners for long enough to lead again.

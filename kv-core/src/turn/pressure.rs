@@ -210,7 +210,7 @@ impl WritePressure {
     pub(crate) fn note_log_silence(&mut self, ticks: u64, settings: &Settings) -> Option<Notice> {
         let is_stalled = ticks >= settings.election_ticks;
         let was_stalled = std::mem::replace(&mut self.is_log_stalled, is_stalled);
-        (was_stalled != is_stalled).then_some(if is_stalled { Notice::LogStalled } else { Notice::LogAnswers })
+        (was_stalled != is_stalled).then_some(if is_stalled { Notice::LogStalled } else { Notice::LogResumed })
     }
 
     /// Notes the size of the log on disk, which the log reports with each sync.

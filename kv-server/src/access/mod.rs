@@ -125,7 +125,9 @@ pub(crate) fn guard_http(routes: Router, shared: &Arc<Shared>) -> Router {
             match passed {
                 Ok(()) => next.run(request).await,
                 // Under `HTTP_DATA` the port makes JSON of the refusal.
-                Err(refusal) => (Extension(refusal.clone()), page(&refusal, takes_tokens)).into_response(),
+                Err(refusal) => {
+                    (Extension(refusal.clone()), http_error_response(&refusal, takes_tokens)).into_response()
+                }
             }
         }
     }))
@@ -138,7 +140,7 @@ fn admit<B>(shared: &Shared, port: Port, request: &mut Request<B>) -> Result<(),
     Ok(())
 }
 
-fn page(refusal: &Status, takes_tokens: bool) -> Response {
+fn http_error_response(refusal: &Status, takes_tokens: bool) -> Response {
     let text = format!("{}\n", refusal.message());
     match refusal.code() {
         // 401 has to name a scheme, and certificates have none.

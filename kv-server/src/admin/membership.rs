@@ -449,7 +449,7 @@ pub(crate) async fn send_join(
 ///
 /// # Errors
 /// If the node can't begin with it.
-pub(crate) fn admittance(response: v1::JoinResponse, incarnation: Incarnation) -> Result<Admittance, Error> {
+pub(crate) fn parse_join_response(response: v1::JoinResponse, incarnation: Incarnation) -> Result<Admittance, Error> {
     let unusable = |what: &str| Error::unknown(ErrorKind::Internal, format!("its answer can't be used: {what}"));
     let record = BootstrapRecord::decode(&response.record).map_err(|error| unusable(&error.to_string()))?;
     let map = response.map.ok_or_else(|| unusable("it has no map"))?;

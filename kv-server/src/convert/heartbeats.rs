@@ -35,7 +35,7 @@ impl HeartbeatRow {
     pub(crate) fn begin(self) -> v1::PeerMessage {
         let column = || Vec::with_capacity(ROWS_LIKELY);
         let mut rows = v1::Heartbeats {
-            answers: self.heartbeat.is_answer,
+            answers: self.heartbeat.is_response,
             shards: column(),
             to: column(),
             from: column(),
@@ -50,7 +50,7 @@ impl HeartbeatRow {
     pub(crate) fn add_to(self, message: &mut v1::PeerMessage) -> bool {
         match &mut message.body {
             Some(Body::Heartbeats(rows))
-                if rows.answers == self.heartbeat.is_answer && rows.shards.len() < ROWS_MAX =>
+                if rows.answers == self.heartbeat.is_response && rows.shards.len() < ROWS_MAX =>
             {
                 self.push(rows);
                 true
@@ -68,7 +68,7 @@ impl HeartbeatRow {
     }
 
     fn push(self, rows: &mut v1::Heartbeats) {
-        let Heartbeat { is_answer: _, to, from, term, commit } = self.heartbeat;
+        let Heartbeat { is_response: _, to, from, term, commit } = self.heartbeat;
         rows.shards.push(self.shard.0);
         rows.to.push(to.0);
         rows.from.push(from.0);
@@ -95,7 +95,7 @@ pub(super) fn heartbeats_from_wire(
     }
     Ok((0..count).map(move |row| {
         let heartbeat = Heartbeat {
-            is_answer: answers,
+            is_response: answers,
             to: ReplicaId(to[row]),
             from: ReplicaId(from[row]),
             term: Term(terms[row]),

@@ -108,10 +108,10 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::Settings(settings) => Body::Settings(settings.encode().into()),
-        PeerMessage::Ping(Ping { sent, verdict, is_unfit, timer_bytes, has_healthy_partners, takes_entries }) => {
+        PeerMessage::Ping(Ping { sent, slow_reason, is_unfit, timer_bytes, has_healthy_partners, takes_entries }) => {
             Body::Ping(v1::Ping {
                 sent_micros: sent.0,
-                verdict: slow_reason_to_wire(verdict).into(),
+                verdict: slow_reason_to_wire(slow_reason).into(),
                 is_unfit,
                 timer_bytes,
                 has_healthy_partners,
@@ -262,11 +262,11 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             PeerMessage::UsersTell { users: users.into(), is_current }
         }
         Body::Ping(ping) => {
-            let verdict =
+            let slow_reason =
                 SlowReason::ALL.into_iter().find(|reason| slow_reason_to_wire(Some(*reason)) == ping.verdict());
             PeerMessage::Ping(Ping {
                 sent: Time(ping.sent_micros),
-                verdict,
+                slow_reason,
                 is_unfit: ping.is_unfit,
                 timer_bytes: ping.timer_bytes,
                 has_healthy_partners: ping.has_healthy_partners,

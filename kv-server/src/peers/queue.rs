@@ -262,9 +262,9 @@ mod tests {
         assert!(!bulk.falls_back_to(&main), "it may only have been reset");
     }
 
-    fn heartbeat(shard: u64, is_answer: bool) -> HeartbeatRow {
+    fn heartbeat(shard: u64, is_response: bool) -> HeartbeatRow {
         let heartbeat =
-            Heartbeat { is_answer, to: ReplicaId(1), from: ReplicaId(2), term: Term(3), commit: LogIndex(4) };
+            Heartbeat { is_response, to: ReplicaId(1), from: ReplicaId(2), term: Term(3), commit: LogIndex(4) };
         HeartbeatRow::of(&PeerMessage::Raft { shard: ShardId(shard), message: heartbeat.into() })
             .expect("it says nothing else")
     }

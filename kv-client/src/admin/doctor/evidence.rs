@@ -10,7 +10,7 @@ use crate::admin::{
     format::node_names,
     status::{
         layout::{Layout, Node, Shard},
-        report::{Asked, NodeAnswer},
+        report::{NodeQueryResult, NodeResponse},
     },
 };
 
@@ -19,13 +19,13 @@ pub(super) type Check = fn(&Evidence<'_>) -> Option<Finding>;
 
 pub(super) struct Evidence<'a> {
     pub(super) layout: &'a Layout,
-    pub(super) answers: BTreeMap<NodeId, &'a NodeAnswer>,
+    pub(super) answers: BTreeMap<NodeId, &'a NodeResponse>,
 }
 
 impl<'a> Evidence<'a> {
-    pub(super) fn new(layout: &'a Layout, told: &'a BTreeMap<NodeId, Asked>) -> Self {
+    pub(super) fn new(layout: &'a Layout, responses: &'a BTreeMap<NodeId, NodeQueryResult>) -> Self {
         let answers =
-            layout.nodes.iter().filter_map(|node| Some((node.node, told.get(&node.node)?.answer.as_ref().ok()?)));
+            layout.nodes.iter().filter_map(|node| Some((node.node, responses.get(&node.node)?.answer.as_ref().ok()?)));
         Self { layout, answers: answers.collect() }
     }
 

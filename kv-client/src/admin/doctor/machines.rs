@@ -11,7 +11,7 @@ use super::{
 use crate::{
     admin::{
         format::{size, span},
-        status::report::NodeAnswer,
+        status::report::NodeResponse,
     },
     text::shown,
 };
@@ -102,7 +102,7 @@ fn syncs(evidence: &Evidence<'_>) -> Option<Finding> {
 }
 
 /// The least and the most seconds by which a node's clock can be ahead of this machine's.
-fn offset(answer: &NodeAnswer) -> Option<(f64, f64)> {
+fn offset(answer: &NodeResponse) -> Option<(f64, f64)> {
     let told = answer.status.vitals.as_ref()?.clock_ms as f64 / 1_000.0;
     let ahead_of = |time: SystemTime| Some(told - time.duration_since(UNIX_EPOCH).ok()?.as_secs_f64());
     ahead_of(answer.during.end).zip(ahead_of(answer.during.start))

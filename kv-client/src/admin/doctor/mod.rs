@@ -33,8 +33,8 @@ pub use self::{
 use super::{
     handle::Admin,
     status::{
-        ClusterDetail, answers_of_all, detail,
-        report::{Asked, NodeAnswer},
+        ClusterDetail, detail, query_all_nodes,
+        report::{NodeQueryResult, NodeResponse},
     },
 };
 use crate::model::error::Result;
@@ -66,7 +66,9 @@ impl Admin {
     pub async fn checkup(&self) -> Result<Checkup> {
         let cluster = self.backend.cluster(self.backend.end_of_call(None)).await?;
         let look = || async {
-            answers_of_all(cluster).await.map(|(map, told)| Checkup::new(cluster.routing.cluster(), &map, &told))
+            query_all_nodes(cluster)
+                .await
+                .map(|(map, responses)| Checkup::new(cluster.routing.cluster(), &map, &responses))
         };
         let first = look().await?;
         if first.findings.iter().all(|finding| finding.id != "no-leader") {
@@ -82,16 +84,16 @@ impl Checkup {
     #[doc(hidden)]
     #[must_use]
     pub fn of(cluster: ClusterId, map: &ShardMap, answers: BTreeMap<NodeId, Answer>) -> Self {
-        let told = answers.into_iter().map(|(node, answer)| {
-            let answer = answer.map(|(status, during)| NodeAnswer { status, map: None, during });
-            (node, Asked { address: String::new(), answer, is_denied: false })
+        let responses = answers.into_iter().map(|(node, answer)| {
+            let answer = answer.map(|(status, during)| NodeResponse { status, map: None, during });
+            (node, NodeQueryResult { address: String::new(), answer, is_denied: false })
         });
-        Self::new(cluster, map, &told.collect())
+        Self::new(cluster, map, &responses.collect())
     }
 
-    fn new(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> Self {
-        let detail = detail(cluster, map, told);
-        let evidence = Evidence::new(&detail.layout, told);
+    fn new(cluster: ClusterId, map: &ShardMap, responses: &BTreeMap<NodeId, NodeQueryResult>) -> Self {
+        let detail = detail(cluster, map, responses);
+        let evidence = Evidence::new(&detail.layout, responses);
         let capacity = Capacity::new(&evidence);
         let checks = [availability::CHECKS, machines::CHECKS, stability::CHECKS, upkeep::CHECKS].concat();
         let mut findings: Vec<_> =

@@ -29,8 +29,8 @@ pub(crate) async fn invite(cluster: &Cluster, host: &str, deadline: Instant) -> 
         (node, timeout_at(deadline, tell(cluster, node, host)).await.unwrap_or_else(|_| Err(late())))
     });
     let mut invitation = Invitation { through: Vec::new(), missed: BTreeMap::new() };
-    for (node, told) in join_all(asked).await {
-        match told {
+    for (node, results) in join_all(asked).await {
+        match results {
             Ok(()) => invitation.through.push(node),
             Err(error) => drop(invitation.missed.insert(node, error)),
         }

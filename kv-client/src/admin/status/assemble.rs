@@ -17,21 +17,21 @@ use super::{
     diagnosis::Group,
     layout::{Layout, Node, Plan, Replica, Shard, Standing},
     outlook::Outlook,
-    report::{Asked, NodeAnswer, report},
+    report::{NodeQueryResult, NodeResponse, report},
     settings::Setting,
 };
 use crate::text::shown;
 
 impl Layout {
     /// The layout by this map and these answers.
-    pub(crate) fn new(map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> Self {
+    pub(crate) fn new(map: &ShardMap, responses: &BTreeMap<NodeId, NodeQueryResult>) -> Self {
         let answers: BTreeMap<_, _> =
-            told.iter().filter_map(|(node, told)| Some((*node, told.answer.as_ref().ok()?))).collect();
+            responses.iter().filter_map(|(node, responses)| Some((*node, responses.answer.as_ref().ok()?))).collect();
         let groups = Group::all(map.shards.iter().map(|row| row.shard), &answers);
 
         let nodes = map.nodes.iter().map(|node| {
             let answer = answers.get(&node.node);
-            let report = match told.get(&node.node).map(|told| &told.answer) {
+            let report = match responses.get(&node.node).map(|responses| &responses.answer) {
                 Some(Ok(answer)) => Ok(report(&answer.status)),
                 Some(Err(reason)) => Err(reason.clone()),
                 None => Err("the cluster has changed too often to ask it".to_owned()),
@@ -47,7 +47,7 @@ impl Layout {
                 standing: standing(map, node.node),
                 replicas: map.shards.iter().filter(|row| row.replica_on(node.node).is_some()).count(),
                 leads: groups.values().filter(|group| group.leader == Some(node.node)).count(),
-                asked_at: told.get(&node.node).map(|told| told.address.clone()).unwrap_or_default(),
+                asked_at: responses.get(&node.node).map(|responses| responses.address.clone()).unwrap_or_default(),
                 report,
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
                 is_heard: is_heard(node.node, groups.values()),
@@ -120,7 +120,7 @@ impl Layout {
     }
 
     /// A replica is live if its node takes part in the cluster, and tells of no trouble with it.
-    fn tolerance_by(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeAnswer>) -> Tolerance {
+    fn tolerance_by(&self, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> Tolerance {
         let troubled = answers.iter().flat_map(|(node, answer)| {
             let shards = answer.status.shards.iter().filter(|shard| !shard.trouble.is_empty());
             shards.map(|shard| (ShardId(shard.shard), *node))

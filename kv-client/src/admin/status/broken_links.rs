@@ -8,7 +8,7 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-use super::report::NodeAnswer;
+use super::report::NodeResponse;
 use crate::{admin::format::node_names, text::shown};
 
 /// The words with which a node refuses peers until it has the answer to its request to join.
@@ -32,7 +32,7 @@ pub struct BrokenLink {
 
 impl BrokenLink {
     /// All broken links that the nodes tell of. A node that does not answer is silent, and has none.
-    pub(crate) fn all(map: &ShardMap, answers: &BTreeMap<NodeId, &NodeAnswer>) -> Vec<Self> {
+    pub(crate) fn all(map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> Vec<Self> {
         let mut links: BTreeMap<(NodeId, &str), Self> = BTreeMap::new();
         for (from, answer) in answers {
             for peer in answer.status.unreached.iter().filter(|peer| answers.contains_key(&NodeId(peer.node))) {
@@ -60,7 +60,7 @@ impl fmt::Display for BrokenLink {
 }
 
 /// Whether a node answers, and most of the others that answer can't reach it.
-pub(crate) fn is_unreachable(node: NodeId, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeAnswer>) -> bool {
+pub(crate) fn is_unreachable(node: NodeId, map: &ShardMap, answers: &BTreeMap<NodeId, &NodeResponse>) -> bool {
     let failing = answers.iter().filter(|(from, answer)| {
         answer.status.unreached.iter().any(|peer| peer.node == node.0 && !is_part_of_a_join(map, **from, peer))
     });
@@ -89,7 +89,7 @@ mod tests {
         map.members.standings.insert(NodeId(2), Standing::Filling);
         let answer = |unreached| {
             let status = v1::StatusResponse { unreached, ..Default::default() };
-            NodeAnswer { status, map: None, during: UNIX_EPOCH..UNIX_EPOCH }
+            NodeResponse { status, map: None, during: UNIX_EPOCH..UNIX_EPOCH }
         };
 
         for (from, to, reason, is_broken) in [

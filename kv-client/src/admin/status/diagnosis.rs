@@ -12,7 +12,7 @@ use super::{
     broken_links::BrokenLink,
     layout::{Layout, Node, Plan, Replica, Shard, Standing},
     reason::{Reason, percent},
-    report::NodeAnswer,
+    report::NodeResponse,
 };
 
 /// A replica that lacks at most this many entries has caught up: under load a few are always on their way.
@@ -31,20 +31,21 @@ impl<'a> Group<'a> {
     /// The groups of these shards.
     pub(crate) fn all(
         shards: impl Iterator<Item = ShardId>,
-        answers: &BTreeMap<NodeId, &'a NodeAnswer>,
+        answers: &BTreeMap<NodeId, &'a NodeResponse>,
     ) -> BTreeMap<ShardId, Self> {
-        let mut said: BTreeMap<_, _> = shards.map(|shard| (shard, Vec::new())).collect();
+        let mut statuses: BTreeMap<_, _> = shards.map(|shard| (shard, Vec::new())).collect();
         for replica in answers.values().flat_map(|answer| &answer.status.shards) {
-            said.entry(ShardId(replica.shard)).and_modify(|said| said.push(replica));
+            statuses.entry(ShardId(replica.shard)).and_modify(|statuses| statuses.push(replica));
         }
-        said.into_iter().map(|(shard, said)| (shard, Self::new(&said))).collect()
+        statuses.into_iter().map(|(shard, statuses)| (shard, Self::new(&statuses))).collect()
     }
 
-    fn new(said: &[&'a v1::ShardStatus]) -> Self {
-        let said = said.iter().copied();
-        let newest = said.clone().max_by_key(|said| (said.term, said.leader));
-        let leading = said.filter(|said| said.role() == v1::ReplicaRole::Leader).max_by_key(|said| said.term);
-        Self { leader: newest.filter(|said| said.leader != 0).map(|said| NodeId(said.leader)), leading }
+    fn new(statuses: &[&'a v1::ShardStatus]) -> Self {
+        let statuses = statuses.iter().copied();
+        let newest = statuses.clone().max_by_key(|statuses| (statuses.term, statuses.leader));
+        let leading =
+            statuses.filter(|statuses| statuses.role() == v1::ReplicaRole::Leader).max_by_key(|statuses| statuses.term);
+        Self { leader: newest.filter(|statuses| statuses.leader != 0).map(|statuses| NodeId(statuses.leader)), leading }
     }
 
     /// The next step of a change of the shard, or the thing that it waits for. `None` if no change is due.

@@ -51,7 +51,7 @@ mod tests {
     use kv_proto::v1;
 
     use super::*;
-    use crate::admin::status::report::{Asked, NodeAnswer};
+    use crate::admin::status::report::{NodeQueryResult, NodeResponse};
 
     /// The status of a node of this build that knows node 1 as the leader of the meta shard.
     fn status() -> v1::StatusResponse {
@@ -78,9 +78,9 @@ mod tests {
                 zone: String::new(),
                 weight: 1,
             });
-            let answer = status.map(|status| NodeAnswer { status, map: None, during: UNIX_EPOCH..UNIX_EPOCH });
+            let answer = status.map(|status| NodeResponse { status, map: None, during: UNIX_EPOCH..UNIX_EPOCH });
             let answer = answer.ok_or_else(|| "it is silent".to_owned());
-            told.insert(node, Asked { address: String::new(), answer, is_denied: false });
+            told.insert(node, NodeQueryResult { address: String::new(), answer, is_denied: false });
         }
         Layout::new(&map, &told)
     }

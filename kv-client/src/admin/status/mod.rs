@@ -30,8 +30,8 @@ use tokio::time::timeout;
 use self::{
     layout::{ADDRESS_TAKEN, Layout},
     report::{
-        Asked, ClusterStatus, Followed, NodeAnswer, NodeDetail, NodeStatus, ReplicaReport, ReplicaStatus, Role,
-        ShardStatus, report,
+        ClusterStatus, Followed, NodeDetail, NodeQueryResult, NodeResponse, NodeStatus, ReplicaReport, ReplicaStatus,
+        Role, ShardStatus, report,
     },
 };
 use crate::{
@@ -106,17 +106,17 @@ const MAPS_MAX: usize = 4;
 /// # Errors
 /// `Denied` if a node denies the status, and none gives it.
 pub(crate) async fn ask_all(cluster: &Cluster) -> Result<ClusterDetail, Error> {
-    answers_of_all(cluster).await.map(|(map, told)| detail(cluster.routing.cluster(), &map, &told))
+    query_all_nodes(cluster).await.map(|(map, responses)| detail(cluster.routing.cluster(), &map, &responses))
 }
 
 /// The newest map and the answers for [`ask_all`].
-pub(super) async fn answers_of_all(cluster: &Cluster) -> Result<(ShardMap, BTreeMap<NodeId, Asked>), Error> {
+pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTreeMap<NodeId, NodeQueryResult>), Error> {
     let routing = &cluster.routing;
     let mut map = routing.router().map().cloned().unwrap_or_default();
-    let mut told = BTreeMap::new();
+    let mut responses = BTreeMap::new();
     for _ in 0..MAPS_MAX {
-        ask_nodes(cluster, &map, &mut told).await;
-        let maps = told.values().filter_map(|told| told.answer.as_ref().ok()?.map.as_ref());
+        ask_nodes(cluster, &map, &mut responses).await;
+        let maps = responses.values().filter_map(|responses| responses.answer.as_ref().ok()?.map.as_ref());
         let newest = maps.filter(|newer| newer.version > map.version.0).max_by_key(|newer| newer.version);
         let Some(newer) = newest.cloned() else { break };
         if let Err(error) = routing.take(newer.clone()) {
@@ -128,18 +128,18 @@ pub(super) async fn answers_of_all(cluster: &Cluster) -> Result<(ShardMap, BTree
 
     // Only now, since the newer map may have come from such a node.
     for node in &map.nodes {
-        if let Some(told) = told.get_mut(&node.node)
-            && told.answer.as_ref().is_ok_and(|answer| !is_from(node, &answer.status))
+        if let Some(responses) = responses.get_mut(&node.node)
+            && responses.answer.as_ref().is_ok_and(|answer| !is_from(node, &answer.status))
         {
-            told.answer = Err(ADDRESS_TAKEN.to_owned());
+            responses.answer = Err(ADDRESS_TAKEN.to_owned());
         }
     }
 
-    match told.values().find(|told| told.is_denied).map(|told| &told.answer) {
-        Some(Err(reason)) if told.values().all(|told| told.answer.is_err()) => {
+    match responses.values().find(|responses| responses.is_denied).map(|responses| &responses.answer) {
+        Some(Err(reason)) if responses.values().all(|responses| responses.answer.is_err()) => {
             Err(Error::not_applied(ErrorKind::Denied, reason.clone()))
         }
-        _ => Ok((map, told)),
+        _ => Ok((map, responses)),
     }
 }
 
@@ -151,10 +151,12 @@ fn is_from(member: &NodeDescription, status: &v1::StatusResponse) -> bool {
 }
 
 /// Asks the nodes of a map that were not asked yet, or did not answer at another address than their present one.
-async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId, Asked>) {
+async fn ask_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap<NodeId, NodeQueryResult>) {
     let addresses = map.nodes.iter().map(|node| (node.node, cluster.routing.address(node.node).unwrap_or_default()));
     let is_known = |node: &NodeId, address: &str| {
-        told.get(node).is_some_and(|told: &Asked| told.answer.is_ok() || told.address == address)
+        responses
+            .get(node)
+            .is_some_and(|responses: &NodeQueryResult| responses.answer.is_ok() || responses.address == address)
     };
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
         let answer = ask(&address, &cluster.dialer).await;
@@ -168,21 +170,25 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, told: &mut BTreeMap<NodeId
         {
             cluster.routing.node_failed_at(node, &address);
             cluster.routing.node_answered_at(node, &announced);
-            return (node, Asked { address: announced, answer: Ok(there), is_denied: false });
+            return (node, NodeQueryResult { address: announced, answer: Ok(there), is_denied: false });
         }
-        (node, Asked { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })
+        (node, NodeQueryResult { address, answer: answer.map_err(|reason| reason.to_string()), is_denied })
     });
     let answers = join_all(asked).await;
-    told.extend(answers);
+    responses.extend(answers);
 }
 
 /// The state of the cluster by this map and these answers.
-pub(super) fn detail(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId, Asked>) -> ClusterDetail {
+pub(super) fn detail(
+    cluster: ClusterId,
+    map: &ShardMap,
+    responses: &BTreeMap<NodeId, NodeQueryResult>,
+) -> ClusterDetail {
     let mut replicas: BTreeMap<(ShardId, NodeId), &v1::ShardStatus> = BTreeMap::new();
     let mut nodes = Vec::with_capacity(map.nodes.len());
     let mut details = BTreeMap::new();
-    for (node, told) in map.nodes.iter().filter_map(|node| Some((node, told.get(&node.node)?))) {
-        let report = told.answer.as_ref().map_err(Clone::clone).map(|NodeAnswer { status, .. }| {
+    for (node, responses) in map.nodes.iter().filter_map(|node| Some((node, responses.get(&node.node)?))) {
+        let report = responses.answer.as_ref().map_err(Clone::clone).map(|NodeResponse { status, .. }| {
             let commit = Some(status.commit.clone()).filter(|commit| !commit.is_empty());
             let host_members = (status.host_members > 0).then_some(status.host_members as usize);
             let snapshots = status.snapshots.map(|count| count as usize);
@@ -190,14 +196,14 @@ pub(super) fn detail(cluster: ClusterId, map: &ShardMap, told: &BTreeMap<NodeId,
             replicas.extend(status.shards.iter().map(|shard| ((ShardId(shard.shard), node.node), shard)));
             report(status)
         });
-        nodes.push(NodeStatus { node: node.node, address: told.address.clone(), zone: node.zone.clone(), report });
+        nodes.push(NodeStatus { node: node.node, address: responses.address.clone(), zone: node.zone.clone(), report });
     }
     let shards = map.shards.iter().map(|row| {
         let places: Vec<_> = row.replicas.iter().map(|place| place.node).collect();
         shard(row.shard, &places, &replicas)
     });
     let status = ClusterStatus { cluster, map_version: map.version, shards: shards.collect(), nodes };
-    ClusterDetail { status, nodes: details, layout: Layout::new(map, told) }
+    ClusterDetail { status, nodes: details, layout: Layout::new(map, responses) }
 }
 
 fn shard(shard: ShardId, places: &[NodeId], replicas: &BTreeMap<(ShardId, NodeId), &v1::ShardStatus>) -> ShardStatus {
@@ -247,7 +253,7 @@ fn replica(said: &v1::ShardStatus, commit: u64) -> ReplicaReport {
     }
 }
 
-async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, NotConnected> {
+async fn ask(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotConnected> {
     if address.is_empty() {
         return Err(NotConnected::Unreachable("it has not announced an address for clients".to_owned()));
     }
@@ -264,7 +270,7 @@ async fn ask(address: &str, dialer: &Dialer) -> Result<NodeAnswer, NotConnected>
         let status = status.map_err(|status| describe(&status))?.into_inner();
         // A node that is not founded yet has a status, and no map.
         let map = topology.ok().and_then(|topology| topology.into_inner().map);
-        Ok(NodeAnswer { status, map, during: began..SystemTime::now() })
+        Ok(NodeResponse { status, map, during: began..SystemTime::now() })
     };
     timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent()))
 }

@@ -172,18 +172,18 @@ pub enum Role {
 
 /// A node's answer, and the address at which it was asked.
 #[derive(Debug)]
-pub(crate) struct Asked {
+pub(crate) struct NodeQueryResult {
     /// The address at which it was asked; empty if none is known.
     pub(crate) address: String,
     /// Its answer, or the reason why there is none.
-    pub(crate) answer: Result<NodeAnswer, String>,
+    pub(crate) answer: Result<NodeResponse, String>,
     /// Whether the reason is that the caller lacks the right.
     pub(crate) is_denied: bool,
 }
 
 /// The answer of a node.
 #[derive(Debug)]
-pub(crate) struct NodeAnswer {
+pub(crate) struct NodeResponse {
     pub(crate) status: v1::StatusResponse,
     /// The map that it knows. Only one of a founded cluster has a map.
     pub(crate) map: Option<v1::ShardMap>,

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use kv_core::types::NodeId;
 
-use super::report::NodeAnswer;
+use super::report::NodeResponse;
 use crate::text::shown;
 
 /// A setting; changed by [`Admin::set`](crate::admin::Admin::set).
@@ -21,7 +21,7 @@ pub struct Setting {
 
 impl Setting {
     /// All settings, by the node that knows the newest change.
-    pub(super) fn all(answers: &BTreeMap<NodeId, &NodeAnswer>) -> Vec<Self> {
+    pub(super) fn all(answers: &BTreeMap<NodeId, &NodeResponse>) -> Vec<Self> {
         let told = answers.values().map(|answer| &answer.status);
         let newest = told.max_by_key(|status| (status.settings_version, status.settings.len()));
         let settings = newest.into_iter().flat_map(|status| &status.settings).map(|setting| {

@@ -209,7 +209,7 @@ async fn follow(near: Arc<NearCache>, first: Position, gaps_before: u64) {
                 let reply = near.ask(question).await;
                 let Guarded { state, clock, gaps, .. } = &mut *near.current();
                 if *gaps == gaps_before {
-                    state.answered(question, reply, clock.now());
+                    state.handle_reply(question, reply, clock.now());
                 }
             }
             Step::Wait(micros) => sleep(Duration::from_micros(micros)).await,

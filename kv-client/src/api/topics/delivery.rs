@@ -39,7 +39,7 @@ struct Lease {
     /// The visibility time has begun after this moment.
     since: Mutex<Instant>,
     /// Whether the application has begun to end the delivery. A worker must not take that for its loss.
-    has_verdict: AtomicBool,
+    is_settling: AtomicBool,
 }
 
 impl Deref for Delivery {
@@ -60,7 +60,7 @@ impl Delivery {
         visibility: Duration,
         since: Instant,
     ) -> Self {
-        let lease = Arc::new(Lease { visibility, since: Mutex::new(since), has_verdict: AtomicBool::new(false) });
+        let lease = Arc::new(Lease { visibility, since: Mutex::new(since), is_settling: AtomicBool::new(false) });
         Self { attempts, message, id, group, lease }
     }
 
@@ -168,21 +168,21 @@ impl Delivery {
 
     /// Whether its visibility time is nearly over, as after an outage.
     pub(super) fn is_running_out(&self) -> bool {
-        !self.has_verdict() && self.age() > self.lease.visibility / 4 * 3
+        !self.is_settling() && self.age() > self.lease.visibility / 4 * 3
     }
 
     async fn end(&self, ending: Ending) -> Result<()> {
-        self.lease.has_verdict.store(true, Ordering::Relaxed);
+        self.lease.is_settling.store(true, Ordering::Relaxed);
         self.group.end_together(&[self.id], &ending).await
     }
 
     pub(super) fn ack_part(&self) -> Result<TopicPart> {
-        self.lease.has_verdict.store(true, Ordering::Relaxed);
+        self.lease.is_settling.store(true, Ordering::Relaxed);
         self.group.command(&[self.id], &Ending::of(Verdict::Done)?)
     }
 
-    pub(super) fn has_verdict(&self) -> bool {
-        self.lease.has_verdict.load(Ordering::Relaxed)
+    pub(super) fn is_settling(&self) -> bool {
+        self.lease.is_settling.load(Ordering::Relaxed)
     }
 }
 

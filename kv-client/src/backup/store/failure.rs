@@ -51,7 +51,7 @@ impl Failure {
             text = format!("{text}: {deepest}");
         }
 
-        let (cause, what, advice) = if let Some(answer) = Answer::in_text(&text) {
+        let (cause, what, advice) = if let Some(answer) = ErrorResponse::in_text(&text) {
             let (cause, advice) = answer.advice();
             (cause, answer.to_string(), advice)
         } else if let Some(error) = chain().find_map(|error| error.downcast_ref::<HttpError>()) {
@@ -111,14 +111,14 @@ fn advice_on_file(error: &io::Error) -> (Cause, &'static str) {
 }
 
 /// The answer of an object store.
-struct Answer<'a> {
+struct ErrorResponse<'a> {
     /// Such as "403 Forbidden". S3 also reports some errors with 200.
     status: &'a str,
     code: &'a str,
     message: &'a str,
 }
 
-impl<'a> Answer<'a> {
+impl<'a> ErrorResponse<'a> {
     fn in_text(text: &'a str) -> Option<Self> {
         let between = |before: &str, after: &str| Some(text.split_once(before)?.1.split_once(after)?.0);
         let status = between("non-2xx status code: ", ":");
@@ -155,7 +155,7 @@ impl<'a> Answer<'a> {
     }
 }
 
-impl std::fmt::Display for Answer<'_> {
+impl std::fmt::Display for ErrorResponse<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "it answers {}", self.status)?;
         match (self.code, self.message) {

@@ -148,11 +148,11 @@ impl FirstAttempt {
 }
 
 impl Caller for FirstAttempt {
-    fn answered(&self, result: Option<v1::result::Result>) {
+    fn on_response(&self, result: Option<v1::result::Result>) {
         let mut state = lock(&self.state);
         let Some(call) = &mut state.call else { return };
         call.execution.expects_answer = false;
-        let Some(answer) = call.answered(result) else { return self.after_failure(state) };
+        let Some(answer) = call.handle_response(result) else { return self.after_failure(state) };
 
         // A get holds no stamp and no value. If its caller frees the key, the allocator has that memory at hand for
         // the caller's next key.

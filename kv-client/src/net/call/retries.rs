@@ -99,7 +99,7 @@ impl Call {
                 [] => self.execution.send(&sending, message).await,
                 claims => cluster.send_relying(&mut self.execution, &sending, message, claims).await?,
             };
-            if let Some(answer) = sent.and_then(|result| self.answered(result)) {
+            if let Some(answer) = sent.and_then(|result| self.handle_response(result)) {
                 return Ok(answer);
             }
         }
@@ -127,7 +127,7 @@ impl Call {
 
     /// Takes a node's result. `None` if it is a refusal; then the router decides how to go on.
     #[inline]
-    pub(super) fn answered(&mut self, result: Option<v1::result::Result>) -> Option<Answer> {
+    pub(super) fn handle_response(&mut self, result: Option<v1::result::Result>) -> Option<Answer> {
         match convert::answer(&self.operation, result) {
             Ok(answer) => {
                 self.execution.succeeded_at(self.execution.cluster.routing.heard_at());

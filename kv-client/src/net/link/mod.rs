@@ -155,7 +155,7 @@ impl Pending {
 /// A caller that acts on its result within the link's task. The link calls one method once, and holds no lock meanwhile.
 pub(crate) trait Caller: Send + Sync {
     /// Takes the node's result.
-    fn answered(&self, result: Option<v1::result::Result>);
+    fn on_response(&self, result: Option<v1::result::Result>);
     /// Learns why the node at this address gave no result.
     fn failed(&self, failure: LinkError, address: &str);
 }

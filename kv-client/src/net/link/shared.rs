@@ -291,7 +291,7 @@ impl Shared {
     pub(super) fn complete(&self, mut results: Vec<v1::Result>) {
         let mut state = self.lock();
         let replies: Vec<_> =
-            results.iter().map(|result| state.answered(KeyData::from_ffi(result.id).into())).collect();
+            results.iter().map(|result| state.take_answered(KeyData::from_ffi(result.id).into())).collect();
         state.heard_at = Some(Instant::now());
         state.first_part_at = None;
         state.pacing.release();
@@ -306,7 +306,7 @@ impl Shared {
                     self.fail(reply, LinkError::Denied(error.message.as_str().into()));
                 }
                 (Some(Reply::Channel(channel)), answer) => drop(channel.send(Ok(answer.take()))),
-                (Some(Reply::Caller(caller)), answer) => caller.answered(answer.take()),
+                (Some(Reply::Caller(caller)), answer) => caller.on_response(answer.take()),
             }
         }
         if is_something_held {
@@ -427,7 +427,7 @@ impl State {
     }
 
     /// Forgets a sent operation, and returns its caller. The key comes from the node, and may name any slot.
-    fn answered(&mut self, key: DefaultKey) -> Option<Reply> {
+    fn take_answered(&mut self, key: DefaultKey) -> Option<Reply> {
         let reply = self.slots.get_mut(key).filter(|slot| slot.queued.is_none())?.reply.take();
         self.slots.remove(key);
         self.outstanding -= 1;

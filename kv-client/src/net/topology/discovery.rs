@@ -14,7 +14,7 @@ use kv_core::types::{ClusterId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    refresh::{Found, ask},
+    refresh::{MapResponse, ask},
     routing::Routing,
 };
 use crate::{
@@ -32,7 +32,7 @@ const GRACE: Duration = Duration::from_millis(20);
 /// The same, if they are not the addresses that the nodes announce. Then only these answers show where the other nodes are.
 const GRACE_ELSEWHERE: Duration = Duration::from_millis(500);
 
-type Answer<'a> = (&'a str, std::result::Result<Found, NotConnected>);
+type Answer<'a> = (&'a str, std::result::Result<MapResponse, NotConnected>);
 
 /// Asks all addresses at once, and repeats that until one of them has a map. Nodes of another cluster than the `expected`
 /// one don't count.
@@ -73,7 +73,7 @@ pub(crate) async fn discover(
             match routing {
                 Ok((is_elsewhere, routing)) => {
                     let rest = Rest { first: endpoint, awaited, is_elsewhere, is_expected: expected.is_some() };
-                    return rest.hear(routing, asked, all.len(), dialer.timeout, deadline).await;
+                    return rest.collect_responses(routing, asked, all.len(), dialer.timeout, deadline).await;
                 }
                 Err(reason) => drop(reasons.insert(endpoint, reason)),
             }
@@ -109,7 +109,7 @@ struct Rest<'a> {
 
 impl<'a> Rest<'a> {
     /// Awaits the answers of the other addresses while they matter, and at most for half of the time that is left.
-    async fn hear(
+    async fn collect_responses(
         mut self,
         routing: Routing,
         mut asked: impl Stream<Item = Answer<'a>> + Unpin,

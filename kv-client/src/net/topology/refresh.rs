@@ -28,7 +28,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const SUBSCRIPTION_PAUSE: Duration = Duration::from_secs(1);
 
 /// The answer of a node.
-pub(crate) struct Found {
+pub(crate) struct MapResponse {
     pub(crate) cluster: ClusterId,
     pub(crate) node: NodeId,
     pub(crate) map: ShardMap,
@@ -78,7 +78,7 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
             Ok(found) if found.cluster == routing.cluster() => {
                 until = until.min(Instant::now() + REFRESH_PAUSE);
                 routing.node_answered_at(found.node, address);
-                if let Err(error) = routing.hear(found.node, found.map) {
+                if let Err(error) = routing.handle_map_response(found.node, found.map) {
                     tracing::warn!(error, address, "a node sent a map that can't be used");
                 }
             }
@@ -155,14 +155,14 @@ pub(crate) fn describe(status: &tonic::Status) -> NotConnected {
 }
 
 /// Asks the node at an address for its map, whichever cluster it belongs to.
-pub(crate) async fn ask(address: &str, changes_since: u64, dialer: &Dialer) -> Result<Found, NotConnected> {
+pub(crate) async fn ask(address: &str, changes_since: u64, dialer: &Dialer) -> Result<MapResponse, NotConnected> {
     let question = async {
         let channel = dialer.unchecked(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
         let answer = client.topology(dialer.request(TopologyRequest { changes_since })).await;
         let answer = answer.map_err(|status| describe(&status))?.into_inner();
         match (convert::cluster(&answer.cluster), answer.map) {
-            (Some(cluster), Some(map)) => Ok(Found { cluster, node: NodeId(answer.node), map }),
+            (Some(cluster), Some(map)) => Ok(MapResponse { cluster, node: NodeId(answer.node), map }),
             _ => Err(NotConnected::Unreachable(
                 "it has no map yet: the cluster is being founded, which needs all its members".to_owned(),
             )),

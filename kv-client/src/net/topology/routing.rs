@@ -176,7 +176,7 @@ impl Routing {
     ///
     /// # Errors
     /// As [`take`](Self::take).
-    pub(crate) fn hear(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
+    pub(crate) fn handle_map_response(&self, node: NodeId, map: v1::ShardMap) -> Result<(), String> {
         if let Some(base) = &map.base {
             // The node is behind the client's map. It lags or was restored, and only whole maps can tell which.
             if map.version < base.since {
@@ -188,7 +188,7 @@ impl Routing {
         // The count of restores is published under the router's lock, so that no call routes by the new map with an old
         // session.
         let mut router = self.router();
-        let taken = router.hear_map(node, &map_from_wire(map), self.time(Instant::now()));
+        let taken = router.handle_map_response(node, &map_from_wire(map), self.time(Instant::now()));
         let restores = router.restores();
         if self.restores.swap(restores, Ordering::AcqRel) != restores {
             tracing::warn!(

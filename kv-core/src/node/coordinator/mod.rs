@@ -139,7 +139,7 @@ impl Coordinator {
     }
 
     /// The result of a step comes, from a peer or from a replica here.
-    pub(super) fn step_answered(
+    pub(super) fn handle_step_response(
         &mut self,
         from: NodeId,
         number: u64,
@@ -147,7 +147,7 @@ impl Coordinator {
         shards: &mut LocalShards<'_>,
         cx: &mut Context<'_>,
     ) {
-        if let Some(ended) = self.sender.answered(from, number, result, shards, cx) {
+        if let Some(ended) = self.sender.handle_response(from, number, result, shards, cx) {
             self.step_ended(ended, shards, cx);
         }
     }
@@ -195,7 +195,7 @@ impl Coordinator {
         let submitted = self.sender.own_requests.submitted();
         for (asker, result) in self.sender.own_requests.drain_replies() {
             match asker {
-                Asker::Step(number) => self.step_answered(cx.node, number, step_result(result), shards, cx),
+                Asker::Step(number) => self.handle_step_response(cx.node, number, step_result(result), shards, cx),
                 Asker::Peer(to, number) => {
                     cx.send(to, PeerMessage::StepAnswer { number, result: Box::new(step_result(result)) });
                 }

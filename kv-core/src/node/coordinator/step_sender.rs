@@ -176,7 +176,7 @@ impl StepSender {
     }
 
     /// Takes the result of a step. Returns the step if it has ended, and `None` if it goes on.
-    pub(super) fn answered(
+    pub(super) fn handle_response(
         &mut self,
         from: NodeId,
         number: u64,
@@ -295,7 +295,7 @@ impl StepSender {
             debug_assert_ne!(node, cx.node, "a step for a replica here waits for its reply, however long");
             // A timeout would double the next wait. A lost peer has shown nothing about how long a step takes.
             let kind = if cx.health.is_lost(node) { ErrorKind::NoQuorum } else { ErrorKind::Timeout };
-            return self.answered(node, number, Err(StepFailure { kind, leader: None }), shards, cx);
+            return self.handle_response(node, number, Err(StepFailure { kind, leader: None }), shards, cx);
         }
         let paused = self.pending.remove(&number)?;
         if paused.deadline <= cx.steady {

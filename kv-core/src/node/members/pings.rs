@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use super::{
     peers::Peers,
     setting_sync::SettingSync,
-    slowness::{Slowness, Verdicts},
+    slowness::{SlowVotes, Slowness},
 };
 use crate::{
     model::{
@@ -85,8 +85,8 @@ impl Partner {
         self.told.is_some_and(|(ping, _)| ping.is_healthy())
     }
 
-    fn has_verdict(&self, reason: SlowReason) -> bool {
-        self.told.is_some_and(|(ping, _)| ping.verdict == Some(reason))
+    fn reports_slow(&self, reason: SlowReason) -> bool {
+        self.told.is_some_and(|(ping, _)| ping.slow_reason == Some(reason))
     }
 
     /// An idle disk is not a fast one, so it has no median.
@@ -153,7 +153,7 @@ impl Pings {
     }
 
     /// Takes a partner's answer.
-    pub(crate) fn answered(&mut self, from: NodeId, pong: Pong, steady: Time) {
+    pub(crate) fn handle_pong(&mut self, from: NodeId, pong: Pong, steady: Time) {
         let Some(partner) = self.partners.get_mut(&from).filter(|partner| partner.awaits_answer) else { return };
         partner.awaits_answer = false;
 
@@ -183,10 +183,10 @@ impl Pings {
         if margin_micros == 0 {
             self.slowness.reset();
         } else {
-            if self.partners.values().any(|partner| partner.has_verdict(SlowReason::Delay)) {
+            if self.partners.values().any(|partner| partner.reports_slow(SlowReason::Delay)) {
                 self.find_distant_partners(margin_micros);
             }
-            self.slowness.judge(self.verdicts(settings, view), cx.steady);
+            self.slowness.judge(self.count_slow_votes(settings, view), cx.steady);
             self.probe_disk(margin_micros, cx);
         }
 
@@ -211,18 +211,18 @@ impl Pings {
     }
 
     /// Counts the partners' verdicts on this node.
-    fn verdicts(&self, settings: &SettingSync, view: NodeView<'_>) -> Verdicts {
+    fn count_slow_votes(&self, settings: &SettingSync, view: NodeView<'_>) -> SlowVotes {
         let told = self.partners.values().filter_map(|partner| partner.told).map(|(ping, _)| ping);
         let near = self.partners.values().filter(|partner| !partner.is_distant);
-        let delay = near.filter(|partner| partner.has_verdict(SlowReason::Delay)).count();
+        let delay = near.filter(|partner| partner.reports_slow(SlowReason::Delay)).count();
 
         // The operator wants the leaders near the clients, however far that is from the other zones.
         let leader_zone = settings.of_cluster().get(Setting::LeaderZone);
         let is_in_leader_zone = leader_zone.is_some_and(|zone| zone == zone_hash(view.map.map().zone_of(view.node)));
 
-        Verdicts {
+        SlowVotes {
             partners: self.partners.len(),
-            disk: self.partners.values().filter(|partner| partner.has_verdict(SlowReason::Disk)).count(),
+            disk: self.partners.values().filter(|partner| partner.reports_slow(SlowReason::Disk)).count(),
             delay: if is_in_leader_zone { 0 } else { delay },
             has_unfit_partner: told.clone().any(|ping| ping.is_unfit),
         }
@@ -274,7 +274,7 @@ impl Pings {
         let unhealthy = self.partners.values().filter(|partner| !partner.is_healthy()).count();
 
         for (node, partner) in self.partners.iter_mut().filter(|(node, _)| peers.hears(**node)) {
-            let verdict = match margin_micros {
+            let slow_reason = match margin_micros {
                 0 => None,
                 _ if stands_out(*node, &syncs, margin_micros) => Some(SlowReason::Disk),
                 _ if stands_out(*node, &round_trips, margin_micros) => Some(SlowReason::Delay),
@@ -287,7 +287,7 @@ impl Pings {
                 *node,
                 PeerMessage::Ping(Ping {
                     sent: cx.steady,
-                    verdict,
+                    slow_reason,
                     is_unfit,
                     timer_bytes,
                     has_healthy_partners,
@@ -324,7 +324,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_verdict_needs_both_margins_and_another_partner() {
+    fn an_outlier_needs_both_margins_and_another_partner() {
         for (times, expected) in [
             (&[100_000, 1_000][..], true),
             (&[100_000, 40_000], false),
@@ -354,7 +354,7 @@ mod tests {
         let mut pings = Pings::default();
         pings.partners.insert(NodeId(2), Partner { awaits_answer: true, ..Partner::default() });
         for sent in 0..40 {
-            pings.answered(NodeId(2), Pong { sent: Time(sent), sync_micros: 0 }, Time(5_000_000));
+            pings.handle_pong(NodeId(2), Pong { sent: Time(sent), sync_micros: 0 }, Time(5_000_000));
         }
         assert_eq!(pings.partners[&NodeId(2)].samples.len(), 1);
     }

@@ -25,7 +25,7 @@ const BUSY_THOUSANDTHS: u32 = 333;
 
 /// The latest verdicts of a node's partners.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Verdicts {
+pub(super) struct SlowVotes {
     /// All partners, including those that have said nothing.
     pub(super) partners: usize,
     /// Those that find this node's disk slow.
@@ -57,8 +57,8 @@ impl Slowness {
     }
 
     /// Takes the partners' present verdicts.
-    pub(super) fn judge(&mut self, verdicts: Verdicts, steady: Time) {
-        let Some(reason) = self.majority(verdicts) else {
+    pub(super) fn judge(&mut self, votes: SlowVotes, steady: Time) {
+        let Some(reason) = self.majority(votes) else {
             if self.until.is_some_and(|until| until <= steady) {
                 self.reason = None;
             }
@@ -80,14 +80,14 @@ impl Slowness {
     }
 
     /// The reason for which most partners find this node slow, if they do.
-    fn majority(&self, verdicts: Verdicts) -> Option<SlowReason> {
+    fn majority(&self, votes: SlowVotes) -> Option<SlowReason> {
         // An overloaded node answers late too, and its leaderships would only overload the next one. So late answers
         // start no slowness then, although they prolong one.
-        let may_be_overloaded = verdicts.has_unfit_partner || self.busy_thousandths > BUSY_THOUSANDTHS;
-        let delay = if may_be_overloaded && self.reason.is_none() { 0 } else { verdicts.delay };
+        let may_be_overloaded = votes.has_unfit_partner || self.busy_thousandths > BUSY_THOUSANDTHS;
+        let delay = if may_be_overloaded && self.reason.is_none() { 0 } else { votes.delay };
 
-        let reason = if verdicts.disk >= delay { SlowReason::Disk } else { SlowReason::Delay };
-        (2 * (verdicts.disk + delay) > verdicts.partners).then_some(reason)
+        let reason = if votes.disk >= delay { SlowReason::Disk } else { SlowReason::Delay };
+        (2 * (votes.disk + delay) > votes.partners).then_some(reason)
     }
 }
 
@@ -96,12 +96,12 @@ mod tests {
     use super::*;
 
     const SECOND: u64 = 1_000_000;
-    const NONE: Verdicts = Verdicts { partners: 2, disk: 0, delay: 0, has_unfit_partner: false };
-    const DISK: Verdicts = Verdicts { disk: 2, ..NONE };
-    const DELAY: Verdicts = Verdicts { delay: 2, ..NONE };
+    const NONE: SlowVotes = SlowVotes { partners: 2, disk: 0, delay: 0, has_unfit_partner: false };
+    const DISK: SlowVotes = SlowVotes { disk: 2, ..NONE };
+    const DELAY: SlowVotes = SlowVotes { delay: 2, ..NONE };
 
-    fn judged(slowness: &mut Slowness, verdicts: Verdicts, seconds: u64) -> Option<SlowReason> {
-        slowness.judge(verdicts, Time(seconds * SECOND));
+    fn judged(slowness: &mut Slowness, votes: SlowVotes, seconds: u64) -> Option<SlowReason> {
+        slowness.judge(votes, Time(seconds * SECOND));
         slowness.reason()
     }
 
@@ -114,15 +114,15 @@ mod tests {
             (4, 1, 2, Some(SlowReason::Delay)),
             (0, 0, 0, None),
         ] {
-            let verdicts = Verdicts { partners, disk, delay, ..NONE };
-            assert_eq!(judged(&mut Slowness::default(), verdicts, 1), expected, "{verdicts:?}");
+            let votes = SlowVotes { partners, disk, delay, ..NONE };
+            assert_eq!(judged(&mut Slowness::default(), votes, 1), expected, "{votes:?}");
         }
     }
 
     #[test]
     fn overload_begins_no_slowness_and_ends_none() {
         let mut slowness = Slowness::default();
-        assert_eq!(judged(&mut slowness, Verdicts { has_unfit_partner: true, ..DELAY }, 1), None);
+        assert_eq!(judged(&mut slowness, SlowVotes { has_unfit_partner: true, ..DELAY }, 1), None);
         slowness.note_busy(400);
         assert_eq!(judged(&mut slowness, DELAY, 2), None);
 
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_counts_from_the_last_verdict_and_doubles_with_each_relapse() {
+    fn recovery_counts_from_the_last_slow_vote_and_doubles_with_each_relapse() {
         let mut slowness = Slowness::default();
         let mut now = 0;
         for (pause, recovery) in

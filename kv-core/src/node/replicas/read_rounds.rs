@@ -69,7 +69,7 @@ fn promise(shards: &[ShardId], replicas: &mut Replicas, cx: &Context<'_>) -> u64
 }
 
 /// A peer still knows this node as the leader of these shards.
-pub(crate) fn answered(
+pub(crate) fn handle_response(
     from: NodeId,
     round: LeadershipRound,
     shards: &[ShardId],
@@ -92,7 +92,7 @@ pub(crate) fn answered(
     let lease_micros = cx.settings.lease_micros_for(promise_micros);
     let mut lie = None;
     for shard in shards {
-        match replicas.get_mut(*shard).map(|replica| replica.recognised(from, round.number, lease_micros)) {
+        match replicas.get_mut(*shard).map(|replica| replica.record_round_ack(from, round.number, lease_micros)) {
             // A replica needs a pass only if the answer has completed a round, so that its reads can be answered.
             Some(Ok(true)) => replicas.touch(*shard),
             Some(Ok(false)) => {}

@@ -112,7 +112,12 @@ impl Attempt {
     }
 
     /// Takes an answer. Returns whether that completes the stage.
-    pub(super) fn take(&mut self, from: NodeId, answer: CutStep, scope: &mut Scope<'_>) -> Result<bool, CutRefusal> {
+    pub(super) fn handle_response(
+        &mut self,
+        from: NodeId,
+        answer: CutStep,
+        scope: &mut Scope<'_>,
+    ) -> Result<bool, CutRefusal> {
         let takes_part = self.stage == Stage::Ready || self.shards.contains_key(&from);
         match (self.stage, answer) {
             (_, CutStep::Refused(refusal)) if takes_part => return Err(refusal),

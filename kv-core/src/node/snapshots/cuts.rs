@@ -114,7 +114,7 @@ impl Cuts {
     }
 
     /// Takes a node's answer to a step.
-    pub(super) fn answered(
+    pub(super) fn handle_response(
         &mut self,
         cut: CutName,
         from: NodeId,
@@ -123,7 +123,7 @@ impl Cuts {
         scope: &mut Scope<'_>,
     ) {
         let Some(mut attempt) = self.attempt.take_if(|attempt| attempt.name == cut) else { return };
-        match attempt.take(from, answer, scope) {
+        match attempt.handle_response(from, answer, scope) {
             Ok(false) => self.attempt = Some(attempt),
             Ok(true) => self.go_on(attempt, tables, scope),
             Err(refusal) => self.fail(&attempt, refusal, scope),

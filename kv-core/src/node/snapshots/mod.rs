@@ -183,7 +183,7 @@ impl Snapshots {
             CutStep::Refused(CutRefusal::NoCapacity) if tables.depends_on(cut, from) => {
                 tables.end_abandoned_cut(cut, from, scope);
             }
-            answer => cuts.answered(cut, from, answer, tables, scope),
+            answer => cuts.handle_response(cut, from, answer, tables, scope),
         }
     }
 

@@ -27,7 +27,7 @@ fn tick_with_lies(cluster: &mut Cluster, ping: Ping, pong: Pong) {
 }
 
 #[test]
-fn extreme_times_and_verdicts_of_one_partner_make_no_other_node_slow() {
+fn extreme_times_and_slow_votes_of_one_partner_make_no_other_node_slow() {
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     cluster.raise_level();
     cluster.delay(|_, message| matches!(message, PeerMessage::Ping(_) | PeerMessage::Pong(_)));
@@ -40,7 +40,7 @@ fn extreme_times_and_verdicts_of_one_partner_make_no_other_node_slow() {
     ] {
         let ping = Ping {
             sent,
-            verdict: Some(reason),
+            slow_reason: Some(reason),
             is_unfit,
             timer_bytes: Some(sync_micros),
             has_healthy_partners: true,
@@ -69,7 +69,7 @@ fn a_partner_that_tells_of_a_hung_disk_is_no_spare() {
     cluster.delay(|_, message| matches!(message, PeerMessage::Pong(_)));
     let ping = Ping {
         sent: Time(0),
-        verdict: None,
+        slow_reason: None,
         is_unfit: false,
         timer_bytes: None,
         has_healthy_partners: true,

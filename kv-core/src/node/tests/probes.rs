@@ -242,7 +242,7 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
     let term = Term(place.cluster.nodes[&follower].shard_status(shard).unwrap().term.0 + 1);
     let mut answered = Vec::new();
     for _ in 0..4 {
-        let message = Heartbeat { is_answer: false, to: own, from: new.replica, term, commit: LogIndex(1) }.into();
+        let message = Heartbeat { is_response: false, to: own, from: new.replica, term, commit: LogIndex(1) }.into();
         let outputs = place.hear(follower, stranger, PeerMessage::Raft { shard, message });
         answered.push(outputs.iter().any(|output| {
             matches!(output, Output::Send { to, message: PeerMessage::Raft { message, .. } }

@@ -95,7 +95,7 @@ impl Heartbeats {
     pub(crate) fn hear(&mut self, from: NodeId, message: &RaftMessage) -> bool {
         let Some(heartbeat) = Heartbeat::of(message) else { return false };
         // A higher commit index or another term would change the replica, so raft must see such a heartbeat.
-        let is_expected = heartbeat.is_answer == self.leads
+        let is_expected = heartbeat.is_response == self.leads
             && heartbeat.to == self.own
             && heartbeat.term == self.term
             && heartbeat.commit <= self.commit;
@@ -129,7 +129,7 @@ impl Heartbeats {
         let Self { leads, own: from, term, commit, .. } = *self;
         for _ in 0..std::mem::take(&mut self.unsent) {
             for Other { replica: to, node, .. } in self.others.iter().flatten() {
-                let message = Heartbeat { is_answer: !leads, to: *to, from, term, commit }.into();
+                let message = Heartbeat { is_response: !leads, to: *to, from, term, commit }.into();
                 outputs.push(Output::Send { to: *node, message: PeerMessage::Raft { shard, message } });
             }
         }
@@ -141,7 +141,7 @@ impl Heartbeats {
     }
 
     fn heard_from(&self, other: &Other, commit: LogIndex) -> RaftMessage {
-        Heartbeat { is_answer: self.leads, to: self.own, from: other.replica, term: self.term, commit }.into()
+        Heartbeat { is_response: self.leads, to: self.own, from: other.replica, term: self.term, commit }.into()
     }
 
     /// Stands in for a replica that has nothing to handle but ticks and heartbeats; `None` for any other.

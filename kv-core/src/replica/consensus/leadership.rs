@@ -7,7 +7,7 @@ use super::{
     campaigns::Campaigns,
     convert::message_to_raft,
     election::Eagerness,
-    validate::{self, Verdict},
+    validate::{self, MessageAction},
 };
 use crate::{
     model::types::{LogIndex, NodeId, ReplicaId, Term, Time},
@@ -135,9 +135,9 @@ impl Consensus {
     ) -> Result<(), &'static str> {
         // raft panics on some messages that no honest peer sends, so each is judged before raft sees it.
         match validate::judge(self, from, message, cx.map) {
-            Verdict::Step => {}
-            Verdict::Drop => return Ok(()),
-            Verdict::Refuse(reason) => {
+            MessageAction::Step => {}
+            MessageAction::Drop => return Ok(()),
+            MessageAction::Refuse(reason) => {
                 cx.refuse_message(from, self.shard, reason);
                 // A heartbeat commits only what this replica has acknowledged, and so has synced.
                 if reason == MessageRefusal::CommitBeyondLog {
@@ -145,7 +145,7 @@ impl Consensus {
                 }
                 return Ok(());
             }
-            Verdict::Quarantine(reason) => return Err(reason),
+            MessageAction::Quarantine(reason) => return Err(reason),
         }
 
         point!(PreVoteRefused if message.reject && message.kind == RaftMessageKind::RequestPreVoteResponse);

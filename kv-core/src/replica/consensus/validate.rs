@@ -38,7 +38,7 @@ pub(crate) const TERMS_AHEAD_MAX: u64 = 1 << 32;
 
 /// The treatment of a message from a peer.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum MessageAction {
     /// Raft may see it.
     Step,
     /// It comes out of order, or at the wrong time: it is dropped silently, as a network would.
@@ -50,28 +50,28 @@ pub(crate) enum Verdict {
 }
 
 /// Judges a message that came from this node.
-pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, map: &CheckedMap) -> Verdict {
+pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, map: &CheckedMap) -> MessageAction {
     if message.to != consensus.id {
-        return Verdict::Refuse(MessageRefusal::OtherReplica);
+        return MessageAction::Refuse(MessageRefusal::OtherReplica);
     }
 
     // A node may speak only for its own replica. Otherwise one faulty node could cast the votes of a majority.
     if consensus.place_of(message.from, map) != Some(from) {
-        return Verdict::Refuse(MessageRefusal::SenderNotInGroup);
+        return MessageAction::Refuse(MessageRefusal::SenderNotInGroup);
     }
 
     // raft takes a message of term 0 for a local one, and skips its checks of the term.
     if message.term.0 == 0 {
-        return Verdict::Refuse(MessageRefusal::NoTerm);
+        return MessageAction::Refuse(MessageRefusal::NoTerm);
     }
     if !is_in_range(consensus, message) {
-        return Verdict::Refuse(MessageRefusal::OutOfRange);
+        return MessageAction::Refuse(MessageRefusal::OutOfRange);
     }
     if message.snapshot.is_some() != (message.kind == RaftMessageKind::Snapshot) {
-        return Verdict::Refuse(MessageRefusal::SnapshotMetadataMisplaced);
+        return MessageAction::Refuse(MessageRefusal::SnapshotMetadataMisplaced);
     }
     if message.request_snapshot != LogIndex(0) {
-        return Verdict::Refuse(MessageRefusal::SnapshotRequested);
+        return MessageAction::Refuse(MessageRefusal::SnapshotRequested);
     }
 
     match message.kind {
@@ -81,14 +81,14 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
         RaftMessageKind::Heartbeat if message.commit > consensus.last_index() => {
             if message.term.0 < consensus.raft.raft.term {
                 // It comes from an old leader. raft answers with the newer term, and ignores the commit index.
-                return Verdict::Step;
+                return MessageAction::Step;
             }
-            Verdict::Refuse(MessageRefusal::CommitBeyondLog)
+            MessageAction::Refuse(MessageRefusal::CommitBeyondLog)
         }
         // raft would campaign at once, and look for entries that the snapshot has replaced.
         RaftMessageKind::TimeoutNow if consensus.is_installing() => {
             point!(TimeoutNowWhileInstalling);
-            Verdict::Drop
+            MessageAction::Drop
         }
         // The leader would count entries that it does not have as replicated.
         RaftMessageKind::AppendResponse
@@ -97,23 +97,25 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
                 && !message.reject
                 && message.index > consensus.last_index() =>
         {
-            Verdict::Refuse(MessageRefusal::UnsentEntriesAcknowledged)
+            MessageAction::Refuse(MessageRefusal::UnsentEntriesAcknowledged)
         }
-        _ if !message.entries.is_empty() => Verdict::Refuse(MessageRefusal::EntriesWithoutAppend),
+        _ if !message.entries.is_empty() => MessageAction::Refuse(MessageRefusal::EntriesWithoutAppend),
         RaftMessageKind::Snapshot => judge_snapshot(consensus, message),
-        _ => Verdict::Step,
+        _ => MessageAction::Step,
     }
 }
 
 /// A snapshot stands for all entries that are committed up to its mark. raft compares terms only to see whether it
 /// needs the snapshot. One exactly at the commit index, with another term, it would put in the place of entries
 /// that were committed here.
-fn judge_snapshot(consensus: &Consensus, message: &RaftMessage) -> Verdict {
+fn judge_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
     let parted = message.snapshot.as_ref().is_some_and(|mark| has_parted(consensus, mark.index, mark.term));
     if parted && message.term.0 >= consensus.raft.raft.term {
-        return Verdict::Quarantine("a leader's snapshot differs from this log at an index that is committed here");
+        return MessageAction::Quarantine(
+            "a leader's snapshot differs from this log at an index that is committed here",
+        );
     }
-    Verdict::Step
+    MessageAction::Step
 }
 
 /// Whether another term than this stands at an index that is committed here.
@@ -124,10 +126,10 @@ pub(crate) fn has_parted(consensus: &Consensus, index: LogIndex, term: Term) -> 
     index <= consensus.commit() && own.is_ok_and(|own| own != 0 && own != term.0)
 }
 
-fn judge_append(consensus: &Consensus, message: &RaftMessage) -> Verdict {
+fn judge_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
     // raft takes the term of an index that is not in its log for 0, so that an append of term 0 would fit anywhere.
     if message.log_term == Term(0) {
-        return Verdict::Refuse(MessageRefusal::NoPreviousTerm);
+        return MessageAction::Refuse(MessageRefusal::NoPreviousTerm);
     }
 
     // raft trusts the entries of an append. They must follow each other without a gap, and their terms must neither
@@ -136,28 +138,28 @@ fn judge_append(consensus: &Consensus, message: &RaftMessage) -> Verdict {
     let mut term = message.log_term;
     for entry in &message.entries {
         if entry.index != index.next() {
-            return Verdict::Refuse(MessageRefusal::EntriesNotContiguous);
+            return MessageAction::Refuse(MessageRefusal::EntriesNotContiguous);
         }
         if entry.term < term || entry.term > message.term {
-            return Verdict::Refuse(MessageRefusal::EntryTermsInvalid);
+            return MessageAction::Refuse(MessageRefusal::EntryTermsInvalid);
         }
         let is_known = || consensus.level >= Level::MEMBERS && change_of(&entry.context, entry.kind).is_some();
         if entry.kind != EntryKind::Commands && !is_known() {
-            return Verdict::Refuse(MessageRefusal::UnknownConfigurationChange);
+            return MessageAction::Refuse(MessageRefusal::UnknownConfigurationChange);
         }
         (index, term) = (entry.index, entry.term);
     }
 
     // Only a current leader can prove that the logs have parted. raft ignores the entries of an older one.
     if message.term.0 < consensus.raft.raft.term {
-        return Verdict::Step;
+        return MessageAction::Step;
     }
     if has_parted(consensus, message.index, message.log_term)
         || message.entries.iter().any(|entry| has_parted(consensus, entry.index, entry.term))
     {
-        return Verdict::Quarantine("a leader's log differs from this one at an index that is committed here");
+        return MessageAction::Quarantine("a leader's log differs from this one at an index that is committed here");
     }
-    Verdict::Step
+    MessageAction::Step
 }
 
 /// Whether no number in the message could make another overflow. The entries' indexes follow from the message's,

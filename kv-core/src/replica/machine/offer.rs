@@ -6,7 +6,7 @@ use crate::{
     model::{shard_map::CheckedMap, types::NodeId},
     replica::consensus::{
         Consensus,
-        validate::{self, INDEX_MAX, Verdict},
+        validate::{self, INDEX_MAX, MessageAction},
     },
     turn::{io::MessageRefusal, message::RaftMessage},
 };
@@ -25,13 +25,13 @@ pub(crate) struct Offer {
 
 impl Offer {
     /// Decides whether the files may be fetched.
-    pub(super) fn check(&self, phase: &Phase, consensus: &Consensus, map: &CheckedMap) -> Verdict {
+    pub(super) fn check(&self, phase: &Phase, consensus: &Consensus, map: &CheckedMap) -> MessageAction {
         let Self { from, manifest, message, .. } = self;
         if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {
-            return Verdict::Refuse(MessageRefusal::OfferFileCount);
+            return MessageAction::Refuse(MessageRefusal::OfferFileCount);
         }
         if manifest.index.0 > INDEX_MAX || manifest.term > validate::term_max(consensus) || manifest.term.0 == 0 {
-            return Verdict::Refuse(MessageRefusal::OutOfRange);
+            return MessageAction::Refuse(MessageRefusal::OutOfRange);
         }
 
         // The names become paths in the staging directory.
@@ -41,28 +41,28 @@ impl Offer {
                 && name.bytes().all(|byte| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-')
         };
         if !manifest.files.iter().all(|file| is_plain(&file.name)) {
-            return Verdict::Refuse(MessageRefusal::OfferFileName);
+            return MessageAction::Refuse(MessageRefusal::OfferFileName);
         }
 
         let Some(message) = message else {
             if !matches!(phase, Phase::Stateless) {
-                return Verdict::Refuse(MessageRefusal::OfferNotRequested);
+                return MessageAction::Refuse(MessageRefusal::OfferNotRequested);
             }
             // Any peer may answer a request for a state, so a mismatch proves nothing about the group's log. The state
             // is only useless here.
             if validate::has_parted(consensus, manifest.index, manifest.term) {
-                return Verdict::Refuse(MessageRefusal::OfferConflictsWithLog);
+                return MessageAction::Refuse(MessageRefusal::OfferConflictsWithLog);
             }
-            return Verdict::Step;
+            return MessageAction::Step;
         };
 
         // raft decides by the message, and the replica installs the files. Both must describe the same checkpoint.
         let mark = message.snapshot.as_ref();
         if !mark.is_some_and(|mark| mark.index == manifest.index && mark.term == manifest.term) {
-            return Verdict::Refuse(MessageRefusal::OfferMismatch);
+            return MessageAction::Refuse(MessageRefusal::OfferMismatch);
         }
         if message.term < consensus.term() {
-            return Verdict::Refuse(MessageRefusal::OfferFromOldLeader);
+            return MessageAction::Refuse(MessageRefusal::OfferFromOldLeader);
         }
         validate::judge(consensus, *from, message, map)
     }

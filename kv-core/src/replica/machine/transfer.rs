@@ -20,7 +20,7 @@ use crate::{
     },
     replica::consensus::{
         Consensus,
-        validate::{self, Verdict},
+        validate::{self, MessageAction},
     },
     state::record::StateHeader,
     storage::log::record::{Install, StagingId},
@@ -128,14 +128,14 @@ impl Receiver {
     ) -> Result<(), Fault> {
         let Offer { from, stream, ref manifest, ref message } = offer;
         match offer.check(phase, consensus, cx.map) {
-            Verdict::Step | Verdict::Drop => {}
-            Verdict::Refuse(reason) => {
+            MessageAction::Step | MessageAction::Drop => {}
+            MessageAction::Refuse(reason) => {
                 point!(OfferRefused);
                 cx.refuse_message(from, self.shard, reason);
                 self.end_stream(from, stream, StreamEnd::Failed, cx);
                 return Ok(());
             }
-            Verdict::Quarantine(reason) => {
+            MessageAction::Quarantine(reason) => {
                 self.end_stream(from, stream, StreamEnd::Failed, cx);
                 return Err(Fault::BadLog(reason));
             }
@@ -334,12 +334,12 @@ impl Receiver {
 
         // The log went on while the files came: an entry that was committed meanwhile may differ from the snapshot.
         match validate::judge(consensus, from, &message, cx.map) {
-            Verdict::Quarantine(reason) => {
+            MessageAction::Quarantine(reason) => {
                 self.drop_transfer(StreamEnd::Failed, cx);
                 return Err(Fault::BadLog(reason));
             }
-            Verdict::Step => consensus.step_snapshot(&message, staging, digest, header.level),
-            Verdict::Drop | Verdict::Refuse(_) => self.drop_transfer(StreamEnd::Failed, cx),
+            MessageAction::Step => consensus.step_snapshot(&message, staging, digest, header.level),
+            MessageAction::Drop | MessageAction::Refuse(_) => self.drop_transfer(StreamEnd::Failed, cx),
         }
         Ok(None)
     }

@@ -350,14 +350,14 @@ impl Requests {
     ///
     /// # Errors
     /// If no honest node says so.
-    pub(crate) fn recognised(
+    pub(crate) fn record_round_ack(
         &mut self,
         from: NodeId,
         number: u64,
         lease_micros: u64,
         consensus: &Consensus,
     ) -> Result<bool, MessageRefusal> {
-        self.reads.recognised(from, number, lease_micros, self.proposals.acknowledged_up_to(), consensus)
+        self.reads.record_round_ack(from, number, lease_micros, self.proposals.acknowledged_up_to(), consensus)
     }
 
     /// Whether reads or watches need a newer proof of this follower's state.
@@ -404,8 +404,14 @@ impl Requests {
     }
 
     /// Takes the leader's answer to this replica's probe.
-    pub(crate) fn probe_answered(&mut self, from: NodeId, number: u64, index: Option<LogIndex>, cx: &mut Context<'_>) {
-        self.reads.follower.probe_answered(from, number, index, self.shard, cx);
+    pub(crate) fn handle_probe_response(
+        &mut self,
+        from: NodeId,
+        number: u64,
+        index: Option<LogIndex>,
+        cx: &mut Context<'_>,
+    ) {
+        self.reads.follower.handle_probe_response(from, number, index, self.shard, cx);
     }
 
     /// Whether this replica, or a follower while it led, was watched in the last minutes.

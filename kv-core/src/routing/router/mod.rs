@@ -164,7 +164,7 @@ impl Router {
     ///
     /// # Errors
     /// If the map is invalid. It is not taken then.
-    pub fn hear_map(&mut self, node: NodeId, map: &ShardMap, now: Time) -> Result<bool, MapError> {
+    pub fn handle_map_response(&mut self, node: NodeId, map: &ShardMap, now: Time) -> Result<bool, MapError> {
         let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.take_map(map) };
         if map.version > own.version {
             // A node that joined after the copy was made may still run, with the map that was dropped.

@@ -27,12 +27,12 @@ pub(super) struct Witnesses {
     /// The fingerprint of the map as it was taken, without rows from refusals.
     pub(super) own: u64,
     /// At most one entry for each node that has answered within [`DISSENT_MICROS_MAX`].
-    answers: BTreeMap<NodeId, Answer>,
+    answers: BTreeMap<NodeId, ReportedMap>,
 }
 
 /// The map that a node has told in all its answers from `first` to `last`.
 #[derive(Clone, Copy, Debug)]
-struct Answer {
+struct ReportedMap {
     fingerprint: u64,
     first: Time,
     last: Time,
@@ -65,13 +65,13 @@ impl Witnesses {
         // A node that changes its answer may only be catching up, so its time begins again.
         let same = self.answers.get(&node).filter(|answer| answer.fingerprint == fingerprint);
         let first = same.map_or(now, |answer| answer.first);
-        self.answers.insert(node, Answer { fingerprint, first, last: now });
+        self.answers.insert(node, ReportedMap { fingerprint, first, last: now });
     }
 
     /// Whether most nodes of a map have kept telling the map with this fingerprint.
     fn most_tell(&self, of: &ShardMap, fingerprint: u64) -> bool {
         let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
-        let lasts = |answer: &&Answer| answer.last.micros_since(answer.first) >= DISSENT_MICROS_MIN;
+        let lasts = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= DISSENT_MICROS_MIN;
         answers.filter(|answer| answer.fingerprint == fingerprint).filter(lasts).count() > of.nodes.len() / 2
     }
 }
@@ -113,7 +113,9 @@ mod tests {
 
     /// Whether the map is taken when these nodes tell it in this second.
     fn tell(router: &mut Router, nodes: &[u64], map: &ShardMap, second: u64) -> bool {
-        let taken = nodes.iter().filter(|node| router.hear_map(NodeId(**node), map, Time(second * 1_000_000)).unwrap());
+        let taken = nodes
+            .iter()
+            .filter(|node| router.handle_map_response(NodeId(**node), map, Time(second * 1_000_000)).unwrap());
         taken.count() > 0
     }
 

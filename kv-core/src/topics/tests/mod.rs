@@ -199,8 +199,8 @@ fn a_delivery_is_good_until_another_claim_takes_it() {
     shard.append(1, 1).unwrap();
     let next = shard.claim("g", 2);
     assert_eq!(next.deliveries, [(0, 2), (1, 1)]);
-    for verdict in [Verdict::Done, Verdict::Extend(second()), Verdict::RetryAfter(second())] {
-        assert_eq!(shard.ack("g", &slow, verdict), Err(Refusal::Late));
+    for disposition in [Verdict::Done, Verdict::Extend(second()), Verdict::RetryAfter(second())] {
+        assert_eq!(shard.ack("g", &slow, disposition), Err(Refusal::Late));
     }
     shard.ack("g", &next, Verdict::Release).unwrap();
     let next = shard.claim("g", 2);

@@ -60,7 +60,7 @@ impl RaftMessage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeat {
     /// Whether it is an answer.
-    pub is_answer: bool,
+    pub is_response: bool,
     /// The replica that it is for.
     pub to: ReplicaId,
     /// The replica that sends it.
@@ -98,21 +98,21 @@ impl Heartbeat {
             return None;
         };
 
-        let is_answer = match kind {
+        let is_response = match kind {
             RaftMessageKind::Heartbeat => false,
             RaftMessageKind::HeartbeatResponse => true,
             _ => return None,
         };
         let says_no_more = entries.is_empty() && context.is_empty();
-        says_no_more.then_some(Self { is_answer, to: *to, from: *from, term: *term, commit: *commit })
+        says_no_more.then_some(Self { is_response, to: *to, from: *from, term: *term, commit: *commit })
     }
 }
 
 impl From<Heartbeat> for RaftMessage {
     fn from(heartbeat: Heartbeat) -> Self {
-        let Heartbeat { is_answer, to, from, term, commit } = heartbeat;
+        let Heartbeat { is_response, to, from, term, commit } = heartbeat;
         Self {
-            kind: if is_answer { RaftMessageKind::HeartbeatResponse } else { RaftMessageKind::Heartbeat },
+            kind: if is_response { RaftMessageKind::HeartbeatResponse } else { RaftMessageKind::Heartbeat },
             to,
             from,
             term,

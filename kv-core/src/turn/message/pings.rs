@@ -39,7 +39,7 @@ pub struct Ping {
     /// The time on the sender's steady clock.
     pub sent: Time,
     /// The reason for which the sender finds the receiver slow, if it does.
-    pub verdict: Option<SlowReason>,
+    pub slow_reason: Option<SlowReason>,
     /// Whether the sender should not lead.
     pub is_unfit: bool,
     /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.

@@ -85,9 +85,9 @@ impl Gateway {
         if traces::Trace::current().is_some() {
             let routed = Route::new(&self.shared, self.forwarder(&call), timeout, self.is_here_only).call(caller, call);
             let name = (method.label(), opentelemetry::trace::SpanKind::Server);
-            return counted.answered(traces::span(name, self.shared.identity.node(), None, Box::pin(routed)).await);
+            return counted.finish(traces::span(name, self.shared.identity.node(), None, Box::pin(routed)).await);
         }
-        counted.answered(
+        counted.finish(
             Route::new(&self.shared, self.forwarder(&call), timeout, self.is_here_only).call(caller, call).await,
         )
     }
@@ -101,7 +101,7 @@ impl Gateway {
     ) -> Result<v1::SnapshotResponse, Error> {
         let call = v1::op::Operation::Snapshot(Box::new(request));
         let counted = self.shared.metrics.requests.call(Method::of_wire(Some(&call)));
-        counted.answered(snapshot::call(self, caller, timeout, call).await)
+        counted.finish(snapshot::call(self, caller, timeout, call).await)
     }
 
     /// Opens a scan. `timeout` is the time to open or find its snapshot, if it reads one.

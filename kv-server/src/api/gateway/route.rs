@@ -224,7 +224,7 @@ impl<'a> Route<'a> {
     /// Remembers which node answers as the leader of a shard, unless a replica here knows better.
     fn remember_leader(&self, kind: OperationKind, row: &ShardRow, node: NodeId, leads: bool) {
         if kind != OperationKind::ReadAnywhere && row.replica_on(self.shared.identity.node()).is_none() {
-            self.shared.view.leaders.node_answered(row.shard, node, leads);
+            self.shared.view.leaders.record_response(row.shard, node, leads);
         }
     }
 

@@ -35,7 +35,7 @@ pub(super) struct AccessService {
 impl AccessService {
     async fn counted<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
         let counted = self.shared.metrics.requests.call(Method::Other);
-        counted.answered(call.await).map(Response::new).map_err(|error| error_to_status(&error))
+        counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
     }
 }
 

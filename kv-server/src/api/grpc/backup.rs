@@ -121,7 +121,7 @@ impl BackupService {
 impl BackupService {
     async fn counted<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
         let counted = self.shared.metrics.requests.call(Method::Other);
-        counted.answered(call.await).map(Response::new).map_err(|error| error_to_status(&error))
+        counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
     }
 
     async fn note(&self, shard: ShardId, note: Note) -> Result<v1::NoteResponse, Error> {

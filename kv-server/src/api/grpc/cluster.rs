@@ -225,7 +225,7 @@ impl ClusterService {
             recorded.await
         } else {
             let counted = requests.call(Method::Other);
-            counted.answered(recorded.await)
+            counted.finish(recorded.await)
         };
         changed.map_err(|error| error_to_status(&error))
     }

@@ -66,14 +66,14 @@ impl KvService {
     }
 }
 
-fn transacted(answer: Answered) -> Result<Response<v1::TransactResponse>, Status> {
+fn transact_response(answer: Answered) -> Result<Response<v1::TransactResponse>, Status> {
     match answer {
         Answered::Transact(response) => Ok(Response::new(response)),
         _ => Err(mismatch()),
     }
 }
 
-fn written(answer: Answered) -> Result<Response<v1::WriteResponse>, Status> {
+fn write_response(answer: Answered) -> Result<Response<v1::WriteResponse>, Status> {
     match answer {
         Answered::Write(response) => Ok(Response::new(response)),
         _ => Err(mismatch()),
@@ -130,14 +130,14 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::PutRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        written(self.call(request.map(Operation::Put)).await?)
+        write_response(self.call(request.map(Operation::Put)).await?)
     }
 
     pub(super) async fn delete(
         self: Arc<Self>,
         request: Request<v1::DeleteRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        written(self.call(request.map(Operation::Delete)).await?)
+        write_response(self.call(request.map(Operation::Delete)).await?)
     }
 
     pub(super) async fn open_session(
@@ -175,14 +175,14 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::PutWithTtlRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        written(self.call(request.map(Operation::PutWithTtl)).await?)
+        write_response(self.call(request.map(Operation::PutWithTtl)).await?)
     }
 
     pub(super) async fn renew(
         self: Arc<Self>,
         request: Request<v1::RenewRequest>,
     ) -> Result<Response<v1::WriteResponse>, Status> {
-        written(self.call(request.map(Operation::Renew)).await?)
+        write_response(self.call(request.map(Operation::Renew)).await?)
     }
 
     pub(super) async fn get_ttl(
@@ -209,7 +209,7 @@ impl KvService {
         self: Arc<Self>,
         request: Request<v1::TransactRequest>,
     ) -> Result<Response<v1::TransactResponse>, Status> {
-        transacted(self.call(request.map(Operation::Transact)).await?)
+        transact_response(self.call(request.map(Operation::Transact)).await?)
     }
 
     pub(super) async fn execute(
@@ -220,6 +220,6 @@ impl KvService {
         if matches!(action, Some(v1::topic_command::Action::Publish(publish)) if !publish.id.is_empty()) {
             allow_retries(&request);
         }
-        transacted(self.call(request.map(|request| Operation::Execute(Box::new(request)))).await?)
+        transact_response(self.call(request.map(|request| Operation::Execute(Box::new(request)))).await?)
     }
 }

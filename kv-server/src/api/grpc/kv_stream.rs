@@ -288,7 +288,7 @@ impl StreamReader {
 
     fn refuse(&self, id: u64, method: Method, error: Error) {
         if !self.sender.is_from_node() {
-            self.shared.metrics.requests.answered(method, Duration::ZERO, Some(&error));
+            self.shared.metrics.requests.record_response(method, Duration::ZERO, Some(&error));
         }
         self.sender.answer(id, Err(error));
     }

@@ -39,9 +39,9 @@ use crate::{convert::refused_call, net::accept::call_accounting::Route};
 const REQUEST_BYTES_DEFAULT: usize = 4 * 1024 * 1024;
 
 /// The future of a method.
-pub(super) trait Answering<A>: Future<Output = Result<Response<A>, Status>> + Send + 'static {}
+pub(super) trait ResponseFuture<A>: Future<Output = Result<Response<A>, Status>> + Send + 'static {}
 
-impl<A, F: Future<Output = Result<Response<A>, Status>> + Send + 'static> Answering<A> for F {}
+impl<A, F: Future<Output = Result<Response<A>, Status>> + Send + 'static> ResponseFuture<A> for F {}
 
 /// A method that takes one request.
 type ErasedHandler<A> =
@@ -119,7 +119,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
     where
         Q: Frame,
         A: Message + 'static,
-        F: Answering<A>,
+        F: ResponseFuture<A>,
     {
         let handler = self.erase(handler, erase_response);
         let route = unary_route(handler, AnyCodec::of::<Q>(), self.limits);
@@ -131,7 +131,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
     where
         Q: Frame,
         A: Message + 'static,
-        F: Answering<BoxStream<'static, Result<A, Status>>>,
+        F: ResponseFuture<BoxStream<'static, Result<A, Status>>>,
     {
         let handler = self.erase(handler, |responses| responses.map_ok(erase_response).boxed());
         let route = server_streaming_route(handler, AnyCodec::of::<Q>(), self.limits);
@@ -144,7 +144,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
         Q: Frame,
         A: Message + 'static,
         R: Stream<Item = Result<A, Status>> + Send + 'static,
-        F: Answering<R>,
+        F: ResponseFuture<R>,
     {
         let service = Arc::clone(&self.service);
         let limits = self.limits;
@@ -168,7 +168,7 @@ impl<S: Send + Sync + 'static> ServiceRoutes<S> {
         self.router
     }
 
-    fn erase<Q: Frame, A: 'static, E: 'static, F: Answering<A>>(
+    fn erase<Q: Frame, A: 'static, E: 'static, F: ResponseFuture<A>>(
         &self,
         handler: fn(Arc<S>, Request<Q>) -> F,
         erase: fn(A) -> E,

@@ -48,7 +48,7 @@ async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response
         .streaming(Open { service, opened: &mut opened }, call)
         .await;
     match opened {
-        Some(watches) => response.map(|_| Body::new(Responses::Open(watches))),
+        Some(watches) => response.map(|_| Body::new(ResponseBody::Open(watches))),
         None => response,
     }
 }
@@ -73,13 +73,13 @@ impl StreamingService<v1::WatchRequest> for Open<'_> {
 }
 
 /// The body of the response: messages, and then the status as trailers.
-enum Responses<S> {
+enum ResponseBody<S> {
     Open(S),
     Ending(Status),
     Ended,
 }
 
-impl<S: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> http_body::Body for Responses<S> {
+impl<S: Stream<Item = Result<v1::WatchResponse, Status>> + Unpin> http_body::Body for ResponseBody<S> {
     type Data = Bytes;
     type Error = Status;
 
@@ -139,7 +139,7 @@ mod tests {
     /// Decodes the body for these items as a client does. Returns the ids of the responses, and the code at the end.
     async fn received(items: Vec<Result<v1::WatchResponse, Status>>) -> (Vec<u64>, Code) {
         let decoder = StreamCodec::<v1::WatchRequest, v1::WatchResponse>::default();
-        let body = Responses::Open(stream::iter(items));
+        let body = ResponseBody::Open(stream::iter(items));
         let mut responses = Streaming::new_response(decoder, body, http::StatusCode::OK, None, Some(usize::MAX));
         let mut ids = Vec::new();
         loop {

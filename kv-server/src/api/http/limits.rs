@@ -244,7 +244,7 @@ impl Slot {
 
     /// Returns the same body, which keeps the call open and is counted until it is written.
     pub(super) fn send(self, body: Body) -> Body {
-        Body::new(Answer { body, request: Arc::clone(&self.request) })
+        Body::new(ResponseBody { body, request: Arc::clone(&self.request) })
     }
 }
 
@@ -255,12 +255,12 @@ impl Drop for Slot {
 }
 
 /// The body of a response.
-struct Answer {
+struct ResponseBody {
     body: Body,
     request: Arc<OpenRequest>,
 }
 
-impl http_body::Body for Answer {
+impl http_body::Body for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 

@@ -224,7 +224,7 @@ fn an_admin_operation() {
     map.nodes.push(NodeDescription { node: NodeId(3), incarnation, ..map.nodes[0].clone() });
     let map = Some(map_to_wire(&map));
     let joined = v1::JoinResponse { node: 3, record: record.encode(), map, life: 1, life_run: 5, users: Bytes::new() };
-    assert!(membership::admittance(joined.clone(), incarnation).is_ok());
+    assert!(membership::parse_join_response(joined.clone(), incarnation).is_ok());
 
     let seeds = [
         join.encode_to_vec(),
@@ -247,9 +247,8 @@ fn an_admin_operation() {
                 4 => frame::decode(bytes).map(AdminOperation::SplitShard),
                 _ => {
                     let response = frame::decode::<v1::JoinResponse>(bytes)?;
-                    return Ok(
-                        membership::admittance(response, incarnation).map(|admitted| format!("{}", admitted.node))
-                    );
+                    return Ok(membership::parse_join_response(response, incarnation)
+                        .map(|admitted| format!("{}", admitted.node)));
                 }
             }?;
             Ok::<_, Status>(membership::command(&operation).map(|command| format!("{command:?}")))

@@ -55,7 +55,7 @@ pub(crate) struct CallMonitor {
     is_read: bool,
     is_retried_write: bool,
     /// When the call is answered at the latest, if it has a deadline.
-    answer_by: Option<Instant>,
+    response_deadline: Option<Instant>,
 }
 
 impl CallMonitor {
@@ -73,14 +73,14 @@ impl CallMonitor {
 
         let is_read = method.is_some_and(|method| method.effect() == Effect::Read);
         let is_retried_write = is_retried_write(method, request.headers());
-        let answer_by = shorten(request.headers_mut()).map(|left| Instant::now() + left);
-        Some(Self { closing: closing.clone(), call: Arc::clone(call), is_read, is_retried_write, answer_by })
+        let response_deadline = shorten(request.headers_mut()).map(|left| Instant::now() + left);
+        Some(Self { closing: closing.clone(), call: Arc::clone(call), is_read, is_retried_write, response_deadline })
     }
 
     /// Waits for the response, until the deadline is near or the connection is about to close.
     pub(crate) async fn run(&self, response: impl Future<Output = Response<Body>>) -> Response<Body> {
         let late = async {
-            match self.answer_by {
+            match self.response_deadline {
                 Some(last) => sleep_until(last).await,
                 None => std::future::pending().await,
             }

@@ -148,7 +148,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
         let is_refused = first.is_some() && answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::Invalid);
         let users = answer.as_ref().map(|told| told.users.clone()).unwrap_or_default();
 
-        match answer.and_then(|response| membership::admittance(response, shared.identity.incarnation())) {
+        match answer.and_then(|response| membership::parse_join_response(response, shared.identity.incarnation())) {
             // The admittance makes the node a member, so the users and the cluster's incarnation must be on disk before
             // it.
             Ok(admittance) => match store_first(shared, cluster_incarnation, users).await {

@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The open requests of a node, and the results that have not left yet.
-pub(super) struct Answers {
+pub(super) struct ResponseDispatcher {
     inbox: Arc<Inbox>,
     metrics: Arc<Metrics>,
     vitals: Arc<Vitals>,
@@ -30,18 +30,18 @@ pub(super) struct Answers {
     pending: PendingRequests,
     slow: SlowRequests,
     /// Streams with results that are not flushed yet.
-    answered: Vec<Arc<ResponseSender>>,
+    unflushed_streams: Vec<Arc<ResponseSender>>,
     /// Results of single calls. They leave after all other outputs, so that another member of the host sees the turn's map.
-    called: Vec<(CallSender, Result<Answer, Error>)>,
+    call_results: Vec<(CallSender, Result<Answer, Error>)>,
 }
 
-impl Answers {
+impl ResponseDispatcher {
     pub(super) fn new(shared: &Shared) -> Self {
-        let (pending, slow, answered, called) = Default::default();
+        let (pending, slow, unflushed_streams, call_results) = Default::default();
         let inbox = Arc::clone(&shared.inbox);
         let metrics = Arc::clone(&shared.metrics);
         let vitals = Arc::clone(&shared.vitals);
-        Self { inbox, metrics, vitals, gap: 0, pending, slow, answered, called }
+        Self { inbox, metrics, vitals, gap: 0, pending, slow, unflushed_streams, call_results }
     }
 
     /// Number of requests that wait for the core.
@@ -73,10 +73,10 @@ impl Answers {
 
     /// Sends all results that are kept.
     pub(super) fn send(&mut self) {
-        for sender in self.answered.drain(..) {
+        for sender in self.unflushed_streams.drain(..) {
             sender.flush();
         }
-        for (call, result) in self.called.drain(..) {
+        for (call, result) in self.call_results.drain(..) {
             // The receiver may have stopped waiting.
             let _gone = call.send(result);
         }
@@ -87,7 +87,7 @@ impl Answers {
         let result = result.map_err(|error| self.inbox.for_caller(error));
         if pending.is_counted_here() {
             let took = Duration::from_micros(now.micros_since(pending.since));
-            self.metrics.requests.answered(pending.method, took, result.as_ref().err());
+            self.metrics.requests.record_response(pending.method, took, result.as_ref().err());
         }
         self.slow.answered(&pending, now, result.is_ok(), &self.vitals);
 
@@ -98,10 +98,10 @@ impl Answers {
                 }
                 // The stream is flushed once, at the end of the turn, so that its results share a message.
                 if sender.answer(operation, result) {
-                    self.answered.push(sender);
+                    self.unflushed_streams.push(sender);
                 }
             }
-            ReplyTo::Call(call) => self.called.push((call, result)),
+            ReplyTo::Call(call) => self.call_results.push((call, result)),
             ReplyTo::Watch(poll) => poll.answer(result),
         }
     }

@@ -38,8 +38,8 @@ use kv_core::{
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::{
-    answers::Answers, busy::BusyMeter, description::OwnDescription, elections::Elections, pending_requests::Pending,
-    readiness::Readiness,
+    answers::ResponseDispatcher, busy::BusyMeter, description::OwnDescription, elections::Elections,
+    pending_requests::Pending, readiness::Readiness,
 };
 use crate::{
     convert::FromPeer,
@@ -132,7 +132,7 @@ pub(crate) struct EventLoop {
     description: OwnDescription,
     headroom_inputs: Vec<Input>,
     readiness: Readiness,
-    answers: Answers,
+    responses: ResponseDispatcher,
     slow_turns: SlowSteps,
     busy: BusyMeter,
     elections: Elections,
@@ -148,7 +148,7 @@ impl EventLoop {
     pub(crate) fn new(parts: EventLoopParts, node: Option<OpenedNode>) -> Self {
         let EventLoopParts { shared, entry, open, batches, jobs, index, tick, description, headroom_inputs } = parts;
         let peers = Peers::start(&shared);
-        let answers = Answers::new(&shared);
+        let responses = ResponseDispatcher::new(&shared);
 
         let mut this = Self {
             shared,
@@ -163,7 +163,7 @@ impl EventLoop {
             description,
             headroom_inputs,
             readiness: Readiness::new(clock::now()),
-            answers,
+            responses,
             slow_turns: SlowSteps::new(SLOW_TURN),
             busy: BusyMeter::default(),
             elections: Elections::default(),
@@ -206,7 +206,7 @@ impl EventLoop {
                 () = &mut abrupt => return,
                 () = &mut closing, if !is_closing => {
                     is_closing = true;
-                    self.answers.end_polls(self.now);
+                    self.responses.end_polls(self.now);
                 }
                 _ = ticks.tick() => {
                     // If turns last longer than ticks, the loop never sleeps, and only its yield lets other tasks run.
@@ -280,7 +280,7 @@ impl EventLoop {
             Event::Ask(reply_to, request, since) => self.ask(reply_to, request, since),
             Event::Late(reply_to, request, since) => {
                 let pending = Pending::new(reply_to, &request, since);
-                self.answers.answer(
+                self.responses.answer(
                     pending,
                     Err(self.shared.inbox.late(request.deadline.micros_since(since))),
                     self.now,
@@ -312,14 +312,14 @@ impl EventLoop {
     fn ask(&mut self, reply_to: ReplyTo, request: Request, since: Time) {
         let pending = Pending::new(reply_to, &request, since);
         if self.node.is_none() {
-            self.answers.answer(pending, Err(self.shared.lifecycle.not_bootstrapped()), self.now);
+            self.responses.answer(pending, Err(self.shared.lifecycle.not_bootstrapped()), self.now);
         } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {
             // `end_polls` has ended the earlier ones. A new one would hold up the shutdown again.
-            self.answers.answer(pending, Err(stopping()), self.now);
+            self.responses.answer(pending, Err(stopping()), self.now);
         } else if let Err(error) = lost_files::admit(&request.operation, &self.shared.guard) {
-            self.answers.answer(pending, Err(error), self.now);
+            self.responses.answer(pending, Err(error), self.now);
         } else {
-            self.inputs.push(Input::Request(self.answers.expect(pending, request)));
+            self.inputs.push(Input::Request(self.responses.expect(pending, request)));
         }
     }
 
@@ -432,7 +432,7 @@ impl EventLoop {
                 }
                 Output::Reply { request, result } => {
                     let result = result.and_then(|answer| lost_files::acknowledge(answer, &self.shared.guard));
-                    self.answers.reply(request, result, self.now);
+                    self.responses.reply(request, result, self.now);
                 }
                 Output::MapChanged(map) => self.take_map(map),
                 Output::EnforceUsers(users) => {
@@ -455,7 +455,7 @@ impl EventLoop {
 
         // The emptied vector goes back, so that the next turn reuses its memory.
         self.outputs = outputs;
-        self.answers.send();
+        self.responses.send();
     }
 
     /// Ends the node for good.
@@ -501,7 +501,7 @@ impl EventLoop {
             caught_up: self.node.as_ref().is_some_and(|node| node.lagging_shard().is_none()),
             loop_cores: self.busy.share_of_minute(),
             inbox_events: self.shared.inbox.len(),
-            requests_outstanding: self.answers.outstanding(),
+            requests_outstanding: self.responses.outstanding(),
             unread_bytes: self.shared.clients.memory.bytes(),
             request_bytes: self.shared.clients.memory.request_bytes(),
             peer_queue_messages: self.peers.queued(),

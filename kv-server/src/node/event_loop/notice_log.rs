@@ -95,7 +95,7 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         Notice::LogStalled => {
             tracing::error!("the log's disk does not answer; leaderships are handed over");
         }
-        Notice::LogAnswers => tracing::info!("the log's disk answers again"),
+        Notice::LogResumed => tracing::info!("the log's disk answers again"),
         Notice::Slow(reason) => {
             tracing::warn!(%reason, "most of its partners find this node slow; leaderships are handed over");
         }

@@ -27,7 +27,7 @@ impl KnownLeaders {
     }
 
     /// Notes whether a node answered as the leader of a shard that has no replica here.
-    pub(crate) fn node_answered(&self, shard: ShardId, node: NodeId, answered: bool) {
+    pub(crate) fn record_response(&self, shard: ShardId, node: NodeId, answered: bool) {
         let mut known = lock(&self.known);
         if answered {
             known.insert(shard, node);
@@ -63,10 +63,10 @@ mod tests {
     #[test]
     fn only_the_failed_leader_is_forgotten() {
         let leaders = KnownLeaders::default();
-        leaders.node_answered(SHARD, NodeId(2), true);
-        leaders.node_answered(SHARD, NodeId(3), false);
+        leaders.record_response(SHARD, NodeId(2), true);
+        leaders.record_response(SHARD, NodeId(3), false);
         assert_eq!(leaders.leader_of(SHARD), Some(NodeId(2)));
-        leaders.node_answered(SHARD, NodeId(2), false);
+        leaders.record_response(SHARD, NodeId(2), false);
         assert_eq!(leaders.leader_of(SHARD), None);
     }
 }

@@ -101,7 +101,7 @@ impl Requests {
     }
 
     /// Counts a response to a client, with its duration and error.
-    pub(crate) fn answered(&self, method: Method, took: Duration, error: Option<&Error>) {
+    pub(crate) fn record_response(&self, method: Method, took: Duration, error: Option<&Error>) {
         self.seconds[method as usize][End::of(error) as usize].observe(took.as_secs_f64());
         if let Some(error) = error {
             let kind = ErrorKind::ALL.iter().position(|kind| *kind == error.kind());
@@ -144,7 +144,7 @@ impl Requests {
     /// Counts a single call that is refused without being executed.
     pub(crate) fn refused(&self, method: Method, error: Error) -> Error {
         self.came(1, false);
-        self.answered(method, Duration::ZERO, Some(&error));
+        self.record_response(method, Duration::ZERO, Some(&error));
         error
     }
 
@@ -165,9 +165,9 @@ pub(crate) struct Call<'a> {
 
 impl Call<'_> {
     /// Counts the response.
-    pub(crate) fn answered<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
+    pub(crate) fn finish<T>(mut self, result: Result<T, Error>) -> Result<T, Error> {
         self.is_answered = true;
-        self.requests.answered(self.method, self.since.elapsed(), result.as_ref().err());
+        self.requests.record_response(self.method, self.since.elapsed(), result.as_ref().err());
         result
     }
 }
@@ -176,7 +176,7 @@ impl Drop for Call<'_> {
     fn drop(&mut self) {
         if !self.is_answered {
             let gone = Error::unknown(ErrorKind::Timeout, "the client stopped waiting");
-            self.requests.answered(self.method, self.since.elapsed(), Some(&gone));
+            self.requests.record_response(self.method, self.since.elapsed(), Some(&gone));
         }
     }
 }
@@ -211,11 +211,11 @@ mod tests {
             requests.came(4, false);
             requests.came(2, true);
             let took = Duration::from_micros(800);
-            requests.answered(Method::Put, took, None);
-            requests.answered(Method::Put, took, Some(&Error::conflict(kv_core::types::Revision(3))));
-            requests.answered(Method::Get, took, Some(&Error::unknown(ErrorKind::Timeout, "late")));
-            requests.answered(Method::Other, took, Some(&Error::invalid("what?")));
-            assert!(requests.call(Method::Delete).answered(Ok::<_, Error>(())).is_ok());
+            requests.record_response(Method::Put, took, None);
+            requests.record_response(Method::Put, took, Some(&Error::conflict(kv_core::types::Revision(3))));
+            requests.record_response(Method::Get, took, Some(&Error::unknown(ErrorKind::Timeout, "late")));
+            requests.record_response(Method::Other, took, Some(&Error::invalid("what?")));
+            assert!(requests.call(Method::Delete).finish(Ok::<_, Error>(())).is_ok());
             drop(requests.call(Method::Delete));
         });
 

@@ -153,7 +153,7 @@ fn two_scrapes_differ_in_values_only() {
     let shards: Vec<_> = (0..20).map(|id| ShardStatus { shard: ShardId(id), ..leader() }).collect();
     let before = names(metrics.render(&report(shards.clone())));
     metrics.turn(3, Duration::from_micros(60));
-    metrics.requests.answered(Method::Get, Duration::from_micros(60), None);
+    metrics.requests.record_response(Method::Get, Duration::from_micros(60), None);
     assert_eq!(names(metrics.render(&report(shards))), before);
     assert!(before.len() > 600, "{before:?}");
 }

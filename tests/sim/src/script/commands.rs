@@ -362,7 +362,7 @@ fn urge(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         |node: NodeId| cluster.formatter.replicas.iter().find(|(_, at)| **at == node).map(|(replica, _)| *replica);
     let (own, other) = (replica(from).ok_or("no replica")?, replica(to).ok_or("no replica")?);
     let term = cluster.status(from).ok_or("it is down")?.term;
-    let plain = Heartbeat { is_answer: false, to: other, from: own, term, commit: LogIndex(0) };
+    let plain = Heartbeat { is_response: false, to: other, from: own, term, commit: LogIndex(0) };
     let message = RaftMessage { kind: RaftMessageKind::TimeoutNow, ..plain.into() };
     let message = PeerMessage::Raft { shard: SHARD, message };
     cluster.trace.extend(cluster.formatter.message(from, to, &message));

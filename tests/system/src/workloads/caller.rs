@@ -46,7 +46,7 @@ pub struct Change {
 
 /// The result of a write, as far as the workloads depend on it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Told {
+pub enum WriteResult {
     /// It was done.
     Done,
     /// It was acknowledged asynchronously.
@@ -120,7 +120,7 @@ impl Caller {
     }
 
     /// Makes a write.
-    pub async fn write(&self, change: &Change) -> Told {
+    pub async fn write(&self, change: &Change) -> WriteResult {
         let call = Call::Write {
             key: Name::of(change.key.as_bytes()),
             value: change.value.as_deref().map(Name::whole),
@@ -130,13 +130,13 @@ impl Caller {
         };
         let recorded = self.recorder.invoke(self.number, &call);
         let result = self.send(change).await;
-        let (answer, told) = match &result {
+        let (answer, write_result) = match &result {
             Ok(receipt) => written(receipt),
-            Err(error) if error.kind() == ClientKind::Conflict => (failed(error), Told::Conflict),
-            Err(error) => (failed(error), Told::Failed),
+            Err(error) if error.kind() == ClientKind::Conflict => (failed(error), WriteResult::Conflict),
+            Err(error) => (failed(error), WriteResult::Failed),
         };
         self.recorder.complete(recorded, &answer, &[]);
-        told
+        write_result
     }
 
     async fn send(&self, change: &Change) -> kv_client::Result<Receipt> {
@@ -185,7 +185,7 @@ impl Caller {
     }
 }
 
-fn written(receipt: &Receipt) -> (Answer, Told) {
+fn written(receipt: &Receipt) -> (Answer, WriteResult) {
     match (receipt.revision, receipt.token) {
         (Some(revision), token) => {
             let previous = match &receipt.previous {
@@ -193,13 +193,14 @@ fn written(receipt: &Receipt) -> (Answer, Told) {
                 kv_client::Previous::Absent => Previous::Absent,
                 kv_client::Previous::Entry(entry) => Previous::Entry(seen(entry)),
             };
-            (Answer::Written { revision, previous, token }, Told::Done)
+            (Answer::Written { revision, previous, token }, WriteResult::Done)
         }
-        (None, Some(token)) => (Answer::Accepted { token }, Told::Accepted(token)),
+        (None, Some(token)) => (Answer::Accepted { token }, WriteResult::Accepted(token)),
         // An acknowledgement without a place in the log or a revision can't be judged, so it counts as unknown.
-        (None, None) => {
-            (Answer::Failed { kind: ErrorKind::Internal, outcome: Outcome::Unknown, current: None }, Told::Failed)
-        }
+        (None, None) => (
+            Answer::Failed { kind: ErrorKind::Internal, outcome: Outcome::Unknown, current: None },
+            WriteResult::Failed,
+        ),
     }
 }
 

@@ -36,7 +36,7 @@ use std::{
 use kv_client::Client;
 use tokio::task::JoinHandle;
 
-pub use caller::{Caller, Change, Told};
+pub use caller::{Caller, Change, WriteResult};
 
 use kv_judge::history::{Consistency, Name, recorder::Recorder, transactions::Step};
 
@@ -366,14 +366,14 @@ mod tests {
             return_previous: true,
             mode: Mode::Sync,
         };
-        assert_eq!(caller.write(&change).await, Told::Done);
+        assert_eq!(caller.write(&change).await, WriteResult::Done);
 
         let other = Change { value: Some(caller.unique()), ..change.clone() };
-        assert_eq!(caller.write(&other).await, Told::Conflict);
+        assert_eq!(caller.write(&other).await, WriteResult::Conflict);
 
         kv.fail_next(Fault::LoseAnswer);
         let delete = Change { value: None, condition: Condition::Always, return_previous: false, ..change };
-        assert_eq!(caller.write(&delete).await, Told::Failed);
+        assert_eq!(caller.write(&delete).await, WriteResult::Failed);
         assert_eq!(caller.get("k", Consistency::Linearizable).await, Some(None));
 
         let lines: Vec<_> = recorded(&recorder).history.operations().iter().map(ToString::to_string).collect();

@@ -10,7 +10,7 @@ use kv_core::{command::Condition, types::Revision};
 use kv_judge::history::{Consistency, Mode};
 use tokio::time::sleep;
 
-use super::{Caller, Change, Common, Told, Workload, lists};
+use super::{Caller, Change, Common, Workload, WriteResult, lists};
 
 /// Maximum number of elements in a list, since each append writes all of them.
 const LIST_ELEMENTS_MAX: usize = 60;
@@ -74,7 +74,7 @@ impl Task {
         self.caller.get(key, consistency).await
     }
 
-    async fn write(&mut self, change: Change) -> Told {
+    async fn write(&mut self, change: Change) -> WriteResult {
         self.common.written(&change.key);
         self.caller.write(&change).await
     }
@@ -90,7 +90,7 @@ impl Task {
     }
 
     /// Puts a value if the key still holds what was read.
-    async fn replace(&mut self, key: &str, read: Option<&Entry>, value: String) -> Told {
+    async fn replace(&mut self, key: &str, read: Option<&Entry>, value: String) -> WriteResult {
         let condition = Condition::RevisionIs(read.map_or(Revision(0), |entry| entry.revision));
         self.write(Change { value: Some(value), condition, ..self.plain(key) }).await
     }
@@ -208,7 +208,7 @@ impl Task {
             choice => {
                 let change = if choice == 3 { self.plain(&key) } else { self.put(&key) };
                 let told = self.write(Change { mode: Mode::Async, ..change }).await;
-                let Told::Accepted(token) = told else { return };
+                let WriteResult::Accepted(token) = told else { return };
                 if self.random.u8(0..3) == 0 {
                     self.caller.wait_durable(token).await;
                 } else {

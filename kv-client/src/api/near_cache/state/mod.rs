@@ -257,7 +257,7 @@ impl State {
     }
 
     /// Takes the result of a question.
-    pub(super) fn answered(&mut self, question: Question, reply: Reply, now: Time) {
+    pub(super) fn handle_reply(&mut self, question: Question, reply: Reply, now: Time) {
         let first = question.arc.first;
         let Some(mut arc) = self.arcs.remove(&first) else { return };
 

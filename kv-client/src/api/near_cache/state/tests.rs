@@ -126,7 +126,7 @@ impl World {
                 self.pending.push(Pending::Reply(question, reply));
             }
             Pending::Reply(question, reply) => {
-                self.cache.answered(question, reply, self.now);
+                self.cache.handle_reply(question, reply, self.now);
                 self.pending.push(Pending::Task(question.arc.first));
             }
             Pending::Read(key, read) => self.cache.fill(key.as_bytes(), &read),
@@ -191,7 +191,7 @@ fn no_hit_is_older_than_its_bound_in_whatever_order_things_happen() {
 /// Answers the next question of the whole ring, at once.
 fn answer(cache: &mut State, now: u64, reply: Reply) -> Option<Revision> {
     let Step::Ask(question) = cache.next(Position(0), Time(now)) else { panic!("nothing is asked at {now}") };
-    cache.answered(question, reply, Time(now));
+    cache.handle_reply(question, reply, Time(now));
     question.after
 }
 

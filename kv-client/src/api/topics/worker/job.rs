@@ -180,7 +180,7 @@ async fn keep(delivery: &Delivery, rules: &Rules) -> Result<()> {
     delivery.keep_and_report(&|error| (rules.report)(Trouble::Outage(error))).await?;
 
     // The handler has settled the message itself, and may have more to do.
-    if delivery.has_verdict() {
+    if delivery.is_settling() {
         std::future::pending::<()>().await;
     }
     Ok(())
@@ -191,7 +191,7 @@ async fn keep(delivery: &Delivery, rules: &Rules) -> Result<()> {
 async fn settle(delivery: &Delivery, ending: &Ending, end: End, rules: &Rules) -> Result<End> {
     let began = Instant::now();
     // After an unknown outcome, it may be this very verdict that makes the next try late.
-    let mut may_be_settled = delivery.has_verdict();
+    let mut may_be_settled = delivery.is_settling();
     loop {
         let error = match delivery.group.end_together(&[delivery.id()], ending).await {
             Ok(()) => return Ok(end),

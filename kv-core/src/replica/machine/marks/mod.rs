@@ -281,7 +281,7 @@ impl Marks {
 
         // Newest first: agreement on a later state settles all earlier ones.
         for own in self.reports.own.iter().rev().take_while(is_news) {
-            match self.reports.verdict(own, consensus.id(), configuration) {
+            match self.reports.agreement(own, consensus.id(), configuration) {
                 Agreement::Open => {}
                 Agreement::Split => split = split.or(Some(own.place.index)),
                 Agreement::Confirmed => {

@@ -110,7 +110,7 @@ impl Reports {
     }
 
     /// In a joint configuration a majority of each half of the voters is needed.
-    pub(super) fn verdict(&self, own: &OwnCheckpoint, me: ReplicaId, configuration: &Configuration) -> Agreement {
+    pub(super) fn agreement(&self, own: &OwnCheckpoint, me: ReplicaId, configuration: &Configuration) -> Agreement {
         let said = |voter: ReplicaId| self.others.get(&voter).and_then(|report| report.digest_at(own.place.index));
         let others: BTreeSet<Digest> = configuration
             .all_voters()

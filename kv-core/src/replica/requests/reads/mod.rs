@@ -91,7 +91,7 @@ pub(super) struct Reads {
     /// Under way, oldest first.
     rounds: VecDeque<Round>,
     /// The last round in which each other replica recognised this one.
-    recognised: BTreeMap<ReplicaId, u64>,
+    acked_rounds: BTreeMap<ReplicaId, u64>,
     lease: Lease,
     /// Ticks since the last round was sent.
     unanswered_ticks: u64,
@@ -193,7 +193,7 @@ impl Reads {
     pub(super) fn start_again(&mut self) {
         point!(ReadRetried if !self.rounds.is_empty());
         point!(ConfirmedReadRetried if !self.confirmed.is_empty());
-        self.recognised.clear();
+        self.acked_rounds.clear();
         self.lease.end();
         // The next leader is probed at once, and no read waits for an index that an earlier one has told.
         self.follower.forget_probe();
@@ -349,7 +349,7 @@ impl Reads {
     ///
     /// # Errors
     /// If no honest node says so.
-    pub(super) fn recognised(
+    pub(super) fn record_round_ack(
         &mut self,
         from: NodeId,
         number: u64,
@@ -369,7 +369,7 @@ impl Reads {
         if let Some(round) = self.rounds.iter().rfind(|round| round.number <= number) {
             self.lease.grant(replica, round.began_steady, lease_micros);
         }
-        let last = self.recognised.entry(replica).or_default();
+        let last = self.acked_rounds.entry(replica).or_default();
         *last = number.max(*last);
 
         Ok(self.settle_rounds(acknowledged, consensus))
@@ -385,7 +385,7 @@ impl Reads {
 
         // An answer counts for all earlier rounds too. So the first round without a majority ends the search.
         while let Some(round) = self.rounds.front() {
-            let recognised = &self.recognised;
+            let recognised = &self.acked_rounds;
             let is_confirmed = consensus.configuration().is_majority(|replica| {
                 replica == consensus.id() || recognised.get(&replica).is_some_and(|last| *last >= round.number)
             });

@@ -91,7 +91,7 @@ impl FollowerReads {
     }
 
     /// The leader's answer to this replica's probe.
-    pub(in crate::replica::requests) fn probe_answered(
+    pub(in crate::replica::requests) fn handle_probe_response(
         &mut self,
         from: NodeId,
         number: u64,

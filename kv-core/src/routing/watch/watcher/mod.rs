@@ -58,7 +58,7 @@ pub enum News {
     Synced,
 }
 
-/// A request to send. Its result must be given to [`Watcher::answered`], also if it could not be sent.
+/// A request to send. Its result must be given to [`Watcher::handle_response`], also if it could not be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Ask {
     /// Its number.
@@ -75,7 +75,7 @@ pub struct Ask {
     pub request: ChangesRequest,
 }
 
-/// One watch. The caller sends all [asks](Self::asks) and gives it each [answer](Self::answered), again and again. It
+/// One watch. The caller sends all [asks](Self::asks) and gives it each [answer](Self::handle_response), again and again. It
 /// asks for more only when its own caller has taken the news.
 #[derive(Debug)]
 pub struct Watcher {
@@ -231,7 +231,7 @@ impl Watcher {
     ///
     /// # Errors
     /// If the watch can't go on. Another one may go on after its last token.
-    pub fn answered(
+    pub fn handle_response(
         &mut self,
         id: u64,
         result: Result<Option<Changes>, Error>,

@@ -13,7 +13,7 @@ fn started() -> (Watcher, CheckedMap) {
     let revision = Revision(7);
     let changes =
         Changes { arc, shard, revision, generation: None, changes: Vec::new(), listed: Vec::new(), unlisted: None };
-    assert_eq!(watcher.answered(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
+    assert_eq!(watcher.handle_response(ask.id, Ok(Some(changes)), &map, Time(0)).unwrap()[0].0, News::Started);
     (watcher, map)
 }
 
@@ -23,7 +23,7 @@ fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u6
     let (mut watcher, map) = started();
     let said = (1..100).find_map(|count| {
         let ask = watcher.asks(&map, NodeId(1)).remove(0);
-        let news = watcher.answered(ask.id, answer(ask.node), &map, Time(count * 60_000_000));
+        let news = watcher.handle_response(ask.id, answer(ask.node), &map, Time(count * 60_000_000));
         Some((count, news.map(|news| news.into_iter().next().map(|(news, _)| news)).transpose()?))
     });
     said.unwrap()
@@ -56,7 +56,8 @@ fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
     for second in 1..100 {
         let ask = watcher.asks(&map, NodeId(1)).remove(0);
         let result = if ask.node == NodeId(3) { silent(ask.node) } else { Ok(None) };
-        if let Some((news, _)) = watcher.answered(ask.id, result, &map, Time(second * 1_000_000)).unwrap().pop() {
+        if let Some((news, _)) = watcher.handle_response(ask.id, result, &map, Time(second * 1_000_000)).unwrap().pop()
+        {
             return assert_eq!((news, second), (News::HistoryLost, 31));
         }
         told_at = if watcher.progress().is_empty() { told_at } else { second };
@@ -70,7 +71,7 @@ fn a_place_that_a_replica_renews_early_is_told() {
     let (mut watcher, map) = started();
     for (revision, is_told) in [(8, true), (8, false), (9, true)] {
         let ask = watcher.asks(&map, NodeId(1)).remove(0);
-        assert_eq!(watcher.answered(ask.id, nothing_up_to(revision, &ask, None), &map, Time(1)), Ok(Vec::new()));
+        assert_eq!(watcher.handle_response(ask.id, nothing_up_to(revision, &ask, None), &map, Time(1)), Ok(Vec::new()));
         let told = watcher.progress().pop().and_then(|(_, token)| token.first_place().0);
         assert_eq!(told, is_told.then_some(Revision(revision)));
     }
@@ -90,7 +91,9 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
                 (None, unlisted) => unlisted,
                 (_, unlisted) => unlisted.filter(Bytes::is_empty).map(|_| vec![7; 4_096].into()),
             };
-            for (news, token) in watcher.answered(ask.id, nothing_up_to(7, &ask, unlisted), &map, Time(0)).unwrap() {
+            for (news, token) in
+                watcher.handle_response(ask.id, nothing_up_to(7, &ask, unlisted), &map, Time(0)).unwrap()
+            {
                 assert!(token.encode().len() < (LISTING_MAX + 1) * 4_096);
                 last = Some(news);
             }
@@ -105,7 +108,7 @@ fn a_watch_that_is_referred_to_a_shard_which_never_serves_ends_with_an_error() {
         let ask = watcher.asks(&map, NodeId(1)).remove(0);
         let referral = nothing_up_to(7, &ask, None).unwrap().map(|changes| Changes { shard: ShardId(2), ..changes });
         let result = if ask.shard == ShardId(1) { Ok(referral) } else { silent(ask.node) };
-        watcher.answered(ask.id, result, &map, Time(count * 400_000)).err()
+        watcher.handle_response(ask.id, result, &map, Time(count * 400_000)).err()
     });
     assert_eq!(error.map(|error| error.kind()), Some(ErrorKind::NoQuorum));
 }
@@ -125,6 +128,6 @@ fn a_node_without_a_replica_asks_its_own_zone_first() {
     assert_eq!(ask.node, replicas[2]);
 
     let down = Error::not_applied(ErrorKind::NoQuorum, "it is down");
-    watcher.answered(ask.id, Err(down), &map, Time(0)).unwrap();
+    watcher.handle_response(ask.id, Err(down), &map, Time(0)).unwrap();
     assert_eq!(watcher.asks(&map, own)[0].node, replicas[0]);
 }

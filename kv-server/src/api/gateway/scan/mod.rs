@@ -199,7 +199,7 @@ impl Source for OpenScan {
                 self.wait_for_turn().await?;
                 self.round().await
             };
-            let entries = counted.answered(round.await)?;
+            let entries = counted.finish(round.await)?;
             if !entries.is_empty() {
                 return Ok(Some(v1::ScanResponse { entries: found_to_wire(entries) }));
             }

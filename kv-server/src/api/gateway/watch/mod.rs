@@ -164,7 +164,7 @@ impl WatchDriver {
         loop {
             match mailbox.take() {
                 Some(Mail::Answer(id, result, _)) => {
-                    let news = self.answered(mailbox, watcher, id, result)?;
+                    let news = self.handle_response(mailbox, watcher, id, result)?;
                     if !news.is_empty() {
                         return Ok(news);
                     }
@@ -179,7 +179,7 @@ impl WatchDriver {
     }
 
     /// Gives a watcher the result of its ask with this id.
-    fn answered(
+    fn handle_response(
         &self,
         mailbox: &Mailbox,
         watcher: &mut Watcher,
@@ -188,7 +188,7 @@ impl WatchDriver {
     ) -> Result<AllNews, Error> {
         // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
         let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
-        watcher.answered(id, result.map(|found| found.map(|boxed| *boxed)), &*self.shared.view.known_map()?, now)
+        watcher.handle_response(id, result.map(|found| found.map(|boxed| *boxed)), &*self.shared.view.known_map()?, now)
     }
 
     /// Sends a poll for each arc that has none.
@@ -298,7 +298,7 @@ impl Source for OpenWatch {
     }
 
     fn end(&mut self, error: Option<&Error>) {
-        self.count(error);
+        self.record_response(error);
     }
 }
 
@@ -314,7 +314,7 @@ impl OpenWatch {
                 let response = news_to_wire(self.id, news, &token);
                 let event_bytes: usize = response.events.iter().map(|event| event.key.len() + event.value.len()).sum();
                 self.reader.give(event_bytes + response.token.len())?;
-                self.count(None);
+                self.record_response(None);
                 return Ok(Some(response));
             }
 
@@ -323,7 +323,7 @@ impl OpenWatch {
             let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
                 Some(Mail::Answer(id, result, kept)) => {
-                    self.news = self.driver.answered(&self.mailbox, watcher, id, result)?.into_iter();
+                    self.news = self.driver.handle_response(&self.mailbox, watcher, id, result)?.into_iter();
                     self.kept = Some(kept);
                 }
                 Some(Mail::Retry(poll)) => self.polls_to_retry.push(poll),
@@ -336,16 +336,16 @@ impl OpenWatch {
     }
 
     /// Counts the request as answered, once.
-    fn count(&mut self, error: Option<&Error>) {
+    fn record_response(&mut self, error: Option<&Error>) {
         if let Some(since) = self.since.take() {
-            self.driver.shared.metrics.requests.answered(Method::Watch, since.elapsed(), error);
+            self.driver.shared.metrics.requests.record_response(Method::Watch, since.elapsed(), error);
         }
     }
 }
 
 impl Drop for OpenWatch {
     fn drop(&mut self) {
-        self.count(Some(&Error::not_applied(ErrorKind::Timeout, "the client stopped waiting")));
+        self.record_response(Some(&Error::not_applied(ErrorKind::Timeout, "the client stopped waiting")));
         self.mailbox.close();
     }
 }

@@ -5,7 +5,7 @@ use super::*;
 /// A heartbeat or its answer, without any optional fields.
 pub(in crate::convert::tests) fn heartbeat(answers: bool, random: &mut Rng) -> PeerMessage {
     let heartbeat = Heartbeat {
-        is_answer: answers,
+        is_response: answers,
         to: ReplicaId(number_of(random)),
         from: ReplicaId(number_of(random)),
         term: Term(number_of(random)),

@@ -195,11 +195,11 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             PeerMessage::Settings(Box::new(settings))
         }
         25 => {
-            let verdict = SlowReason::ALL.get(random.usize(..3)).copied();
+            let slow_reason = SlowReason::ALL.get(random.usize(..3)).copied();
             let timer_bytes = random.bool().then(|| number_of(random));
             PeerMessage::Ping(Ping {
                 sent: Time(number_of(random)),
-                verdict,
+                slow_reason,
                 is_unfit: random.bool(),
                 timer_bytes,
                 has_healthy_partners: random.bool(),

@@ -221,7 +221,7 @@ mod tests {
         (judge, decide, Transacted::Committed { revisions: vec![Revision(2)], reads: Some(Vec::new()), topic: None })
     }
 
-    fn told(transacted: Transacted) -> Result<Answer, Error> {
+    fn response(transacted: Transacted) -> Result<Answer, Error> {
         Ok(Answer::Transacted(Box::new(transacted)))
     }
 
@@ -235,12 +235,12 @@ mod tests {
         let (_, decide, outcome) = called();
         let put = event(EventKind::Put, "b", 2);
         let lock = decide.granted[0].id();
-        assert_eq!(committed().answered(&decide.transaction, &told(outcome.clone())), Ok(()));
+        assert_eq!(committed().answered(&decide.transaction, &response(outcome.clone())), Ok(()));
         assert_eq!(committed().freed(lock, Some(&put)), Ok(()));
         committed().freed(lock, None).expect_err("half a transaction");
         committed().changed(at(4), &event(EventKind::Put, "b", 3)).expect_err("a write passes the lock");
         committed().committed(at(4), &decide, &outcome).expect_err("twice");
-        committed().answered(&decide.transaction, &told(Transacted::Aborted)).expect_err("it has committed");
+        committed().answered(&decide.transaction, &response(Transacted::Aborted)).expect_err("it has committed");
         called().0.freed(lock, Some(&put)).expect_err("it has not committed");
     }
 
@@ -263,7 +263,7 @@ mod tests {
             judge.committed(at(3), &decide, &outcome).unwrap();
             assert_eq!(judge.freed(decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(), is_right, "{sum}");
         }
-        called().answered(&decide.transaction, &told(Transacted::Refused(Refusal::Overflow))).expect_err("7 fits");
+        called().answered(&decide.transaction, &response(Transacted::Refused(Refusal::Overflow))).expect_err("7 fits");
     }
 
     #[test]
@@ -271,13 +271,13 @@ mod tests {
         let (mut judge, decide, outcome) = called();
         judge.changed(at(3), &event(EventKind::Delete, "b", 3)).unwrap();
         judge.committed(at(4), &decide, &outcome).expect_err("its requirement does not hold any more");
-        let unmet = |current| told(Transacted::Unmet { requirement: 0, current: Revision(current) });
+        let unmet = |current| response(Transacted::Unmet { requirement: 0, current: Revision(current) });
         assert_eq!(judge.answered(&decide.transaction, &unmet(0)), Ok(()));
         judge.answered(&decide.transaction, &unmet(7)).expect_err("the key never had that revision");
 
         let (mut judge, decide, outcome) = called();
-        judge.answered(&decide.transaction, &told(outcome.clone())).expect_err("it has not committed");
-        assert_eq!(judge.answered(&decide.transaction, &told(Transacted::Aborted)), Ok(()));
+        judge.answered(&decide.transaction, &response(outcome.clone())).expect_err("it has not committed");
+        assert_eq!(judge.answered(&decide.transaction, &response(Transacted::Aborted)), Ok(()));
         judge.committed(at(4), &decide, &outcome).expect_err("its caller was told that it never will");
     }
 }

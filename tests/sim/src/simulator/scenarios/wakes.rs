@@ -29,10 +29,10 @@ use crate::{
 const PROPERTY: &str = "nothing that a caller waits for needs a tick";
 
 /// `Err` says who was left waiting.
-type Verdict = Result<(), String>;
+type RoundResult = Result<(), String>;
 
 /// A scenario: its name, and one of its rounds.
-type Scenario = (&'static str, fn(&mut Run) -> Verdict);
+type Scenario = (&'static str, fn(&mut Run) -> RoundResult);
 
 const SCENARIOS: &[Scenario] = &[
     ("watches wait for events", events),
@@ -70,7 +70,7 @@ pub fn run(seed: u64, mut trace: Trace) -> Played {
 }
 
 /// Each key is put and then deleted. A change must end exactly the waits whose range has its key.
-fn events(run: &mut Run) -> Verdict {
+fn events(run: &mut Run) -> RoundResult {
     let node = run.draw_past();
     let mut keys = KEYS.map(key);
 
@@ -94,7 +94,7 @@ fn events(run: &mut Run) -> Verdict {
     Ok(())
 }
 
-fn durability(run: &mut Run) -> Verdict {
+fn durability(run: &mut Run) -> RoundResult {
     let node = run.draw_past();
 
     run.hold_some();
@@ -108,7 +108,7 @@ fn durability(run: &mut Run) -> Verdict {
     run.expect(wait, &Answer::Durable, &format!("the wait for durability at node {node}"))
 }
 
-fn bounded_read(run: &mut Run) -> Verdict {
+fn bounded_read(run: &mut Run) -> RoundResult {
     let node = run.draw_past();
     run.release_in_turn();
     // Any proof is too old after this.
@@ -122,7 +122,7 @@ fn bounded_read(run: &mut Run) -> Verdict {
     run.answer(read, &format!("the bounded read at node {node}")).map(drop)
 }
 
-fn messages(run: &mut Run) -> Verdict {
+fn messages(run: &mut Run) -> RoundResult {
     let group = Name::new("g").expect("it is a name");
     let topic = Name::new(format!("t{}", run.rng.u64(..))).expect("it is a name");
     let partition = Partition::new(&topic, 0).expect("a topic has a first partition");
@@ -238,7 +238,7 @@ impl Run {
     }
 
     /// Has the leader commit a command while some disks and links are late.
-    fn call_with_delays(&mut self, operation: Operation) -> Verdict {
+    fn call_with_delays(&mut self, operation: Operation) -> RoundResult {
         self.hold_some();
         let request = self.ask(self.leader(), operation);
         self.release_in_turn();
@@ -283,7 +283,7 @@ impl Run {
         result.map_err(|error| format!("{caller} failed: {error}"))
     }
 
-    fn expect(&mut self, request: RequestId, expected: &Answer, caller: &str) -> Verdict {
+    fn expect(&mut self, request: RequestId, expected: &Answer, caller: &str) -> RoundResult {
         let answer = self.answer(request, caller)?;
         if answer == *expected { Ok(()) } else { Err(format!("{caller} got {answer:?}")) }
     }

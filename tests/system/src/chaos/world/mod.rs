@@ -40,7 +40,7 @@ use crate::{
     },
     harness::until,
     workloads::{
-        Caller, Change, Load, Told,
+        Caller, Change, Load, WriteResult,
         data::{DataLoad, Finding},
     },
 };
@@ -393,7 +393,7 @@ impl World {
             mode: Mode::Sync,
         };
         let began = Instant::now();
-        (caller.write(&change).await == Told::Done).then(|| began.elapsed())
+        (caller.write(&change).await == WriteResult::Done).then(|| began.elapsed())
     }
 
     fn key_in(&self, shard: ShardId) -> String {

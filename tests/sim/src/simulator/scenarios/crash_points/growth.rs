@@ -22,7 +22,7 @@ use crate::{
         scenarios::changes::stage::{CHILD, NEVER_MICROS, Reached, SECOND, SHARD, Stage},
         world::{
             World,
-            cluster::{machine::IDENTITY, member::Newcomer, tape::Promise},
+            cluster::{machine::IDENTITY, member::JoinResponse, tape::Promise},
         },
     },
 };
@@ -62,11 +62,11 @@ fn grow(stage: &mut Stage) -> Reached {
 }
 
 /// The answer that the machine got when it joined, with the first map that it stored.
-pub(super) fn newcomer(world: &World, moments: &[(Image, Promise)]) -> Option<Newcomer> {
+pub(super) fn join_response(world: &World, moments: &[(Image, Promise)]) -> Option<JoinResponse> {
     let machine = &world.machines[NODE];
     let stored =
         |(image, _): &(Image, Promise)| load_map(&mut image.disk().files(), machine.record().cluster_id()).ok()?;
-    Some(Newcomer { map: moments.iter().find_map(stored), ..machine.newcomer.clone()? })
+    Some(JoinResponse { map: moments.iter().find_map(stored), ..machine.join_response.clone()? })
 }
 
 /// The parts of the run, each up to the step at which the disk shows its result.

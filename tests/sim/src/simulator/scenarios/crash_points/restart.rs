@@ -65,7 +65,7 @@ impl<'a> Restarter<'a> {
         self.machine.refused = None;
         self.machine.disk = disk;
         // Only a machine without an identity asks to join again, and takes the map from this answer.
-        self.machine.newcomer.clone_from(&self.story.newcomer);
+        self.machine.join_response.clone_from(&self.story.newcomer);
         self.machine.store = promise.tree.fork();
         self.outputs.clear();
         self.inputs.clear();

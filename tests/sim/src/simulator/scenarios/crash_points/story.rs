@@ -25,7 +25,7 @@ use crate::{
         world::{
             World,
             cluster::{
-                member::Newcomer,
+                member::JoinResponse,
                 tape::{Note, Promise, Tape},
             },
         },
@@ -79,7 +79,7 @@ pub(super) struct Story {
     pub(super) plan: Plan,
     pub(super) parts: Vec<Part>,
     /// The cluster's answer to the recorded machine, if that joins.
-    pub(super) newcomer: Option<Newcomer>,
+    pub(super) newcomer: Option<JoinResponse>,
     /// The disk before each step, with the promises at that moment.
     pub(super) moments: Vec<(Image, Promise)>,
     /// The digest of each state that occurred, on any node.
@@ -190,7 +190,7 @@ impl Story {
 
         let (parts, newcomer) = match kind {
             Kind::Faults => (vec![Part { name: "faults", steps: 0..moments.len(), states: 0 }], None),
-            Kind::Growth => (growth::parts(&moments)?, growth::newcomer(&world, &moments)),
+            Kind::Growth => (growth::parts(&moments)?, growth::join_response(&world, &moments)),
         };
         Ok(Self { kind, parts, newcomer, plan, moments, digests: world.observer.digests(), looks })
     }

@@ -17,7 +17,7 @@ pub(crate) enum MapEvent {
     /// A client's request for a map arrives at a node.
     Asked { client: usize, node: usize },
     /// A map arrives at a client.
-    Arrives { client: usize, map: Box<ShardMap> },
+    Response { client: usize, map: Box<ShardMap> },
     /// The client stops waiting for a map.
     Timeout { client: usize },
 }
@@ -61,7 +61,7 @@ impl World {
     pub(crate) fn map_event(&mut self, event: MapEvent) {
         match event {
             MapEvent::Asked { client, node } => self.send_map(client, node),
-            MapEvent::Arrives { client, map } => {
+            MapEvent::Response { client, map } => {
                 self.counts.maps += 1;
                 if let Err(error) = self.clients[client].router.take_map(&map) {
                     self.fail("a node's map can be right", error.to_string());
@@ -91,7 +91,7 @@ impl World {
         let Some(process) = &self.machines[node].process else { return };
         let map = Box::new(process.node.map().clone());
         if let Fate::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
-            self.queue.push(at, Event::Map(MapEvent::Arrives { client, map }));
+            self.queue.push(at, Event::Map(MapEvent::Response { client, map }));
         }
     }
 }

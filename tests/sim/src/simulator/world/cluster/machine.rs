@@ -39,7 +39,7 @@ use kv_core::{
 use super::{
     clock::Clock,
     cold_store::ColdStore,
-    member::{Member, Newcomer},
+    member::{JoinResponse, Member},
 };
 use crate::{
     disk::{MemoryStore, SimDisk, SimLogDisk},
@@ -100,7 +100,7 @@ pub struct Machine {
     /// The process has no connections with builds below this level.
     pub(crate) required: Level,
     /// The answer that the machine got when it joined; `None` for a founding member, and before it joins.
-    pub(crate) newcomer: Option<Newcomer>,
+    pub(crate) join_response: Option<JoinResponse>,
     bootstrap_record: BootstrapRecord,
 }
 
@@ -223,7 +223,7 @@ impl Machine {
                 .then(|| Member::new(id, plan, plan.founding.cut_percent)),
             build: if id.0 <= plan.members.older { plan.members.older_build(id.0) } else { plan.members.newest() },
             required: Level::FIRST,
-            newcomer: None,
+            join_response: None,
             bootstrap_record: bootstrap_record(plan),
         }
     }

@@ -122,7 +122,7 @@ pub(crate) struct Silent {
 
 /// The answer to a machine that joins.
 #[derive(Clone, Debug)]
-pub(crate) struct Newcomer {
+pub(crate) struct JoinResponse {
     /// The node, with its new id.
     pub(crate) description: NodeDescription,
     /// The map at that time. It is gone with the process that has asked for it.

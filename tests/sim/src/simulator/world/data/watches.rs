@@ -148,7 +148,7 @@ impl World {
 
         let watching = &mut self.data.watches[number];
         let (Some(watcher), Some(map)) = (&mut watching.watcher, &watching.map) else { return };
-        match watcher.answered(id, result, map, Time(self.now)) {
+        match watcher.handle_response(id, result, map, Time(self.now)) {
             Ok(mut news) => {
                 news.extend(watcher.progress());
                 self.tell_watch(number, news);

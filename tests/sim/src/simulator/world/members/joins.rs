@@ -24,7 +24,7 @@ use super::{MemberEvent, World, maps::client_address, operator::AdminOperation};
 use crate::simulator::plan::Plan;
 use crate::simulator::world::cluster::{
     machine::{IDENTITY, Machine},
-    member::Newcomer,
+    member::JoinResponse,
     network::Fate,
 };
 
@@ -49,7 +49,7 @@ pub(super) struct Joiner {
 
 /// The answer to a machine that joins.
 #[derive(Debug)]
-pub(crate) struct Welcome {
+pub(crate) struct JoinAccepted {
     joiner: usize,
     node: NodeId,
     record: BootstrapRecord,
@@ -67,7 +67,7 @@ impl Joiner {
 impl Machine {
     /// Whether the machine has joined, and crashed before it had stored what it was told.
     pub(crate) fn has_forgotten_to_have_joined(&self) -> bool {
-        let has_no_map = self.newcomer.as_ref().is_some_and(|newcomer| newcomer.map.is_none());
+        let has_no_map = self.join_response.as_ref().is_some_and(|newcomer| newcomer.map.is_none());
         has_no_map && matches!(self.disk.files().size(IDENTITY), Ok(None))
     }
 }
@@ -75,7 +75,7 @@ impl Machine {
 impl World {
     /// The host on which a node really runs.
     pub(crate) fn host_of(&self, node: NodeId) -> NodeId {
-        let newcomer = self.machines.get(node.0 as usize - 1).and_then(|machine| machine.newcomer.as_ref());
+        let newcomer = self.machines.get(node.0 as usize - 1).and_then(|machine| machine.join_response.as_ref());
         let is_it = |joiner: &&Joiner| newcomer.is_some_and(|it| it.description.incarnation == joiner.incarnation);
         self.membership.joiners.iter().find(is_it).and_then(|joiner| joiner.host).unwrap_or(node)
     }
@@ -144,14 +144,14 @@ impl World {
         let place = self.plan.nodes as usize + joiner;
         if let (Some(map), Fate::Arrives(at, _)) = (map, self.network.send(self.now, from, place, 0)) {
             let record = self.machines[from].record().clone();
-            let welcome = Box::new(Welcome { joiner, node, record, map });
-            self.push_member_event(at - self.now, MemberEvent::Welcome(welcome));
+            let welcome = Box::new(JoinAccepted { joiner, node, record, map });
+            self.push_member_event(at - self.now, MemberEvent::JoinAccepted(welcome));
         }
     }
 
     /// A machine hears its id, and begins as that node.
-    pub(super) fn join(&mut self, welcome: Welcome) {
-        let Welcome { joiner, node: id, record, map } = welcome;
+    pub(super) fn join(&mut self, welcome: JoinAccepted) {
+        let JoinAccepted { joiner, node: id, record, map } = welcome;
         let here = &mut self.membership.joiners[joiner];
         let node = id.0 as usize - 1;
         if here.node.is_some() || here.was_removed {
@@ -166,13 +166,14 @@ impl World {
 
         here.node = Some(node);
         let machine = &mut self.machines[node];
-        let is_taken = machine.newcomer.as_ref().is_some_and(|known| known.description.incarnation != here.incarnation);
+        let is_taken =
+            machine.join_response.as_ref().is_some_and(|known| known.description.incarnation != here.incarnation);
         if is_taken || id.0 <= self.plan.nodes {
             return self.fail("who joins is a member", format!("node {id} is another machine already"));
         }
 
         machine.adopt_bootstrap_record(record);
-        machine.newcomer = Some(Newcomer { description, map: Some(map) });
+        machine.join_response = Some(JoinResponse { description, map: Some(map) });
         self.counts.joined += 1;
         self.trace.mark(self.now, Some(node), || "joins".to_owned());
         // It starts when it comes back.

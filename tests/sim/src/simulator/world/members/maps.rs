@@ -27,7 +27,7 @@ impl Machine {
     /// The node's addresses and attributes, as it announces them to the cluster.
     #[must_use]
     pub fn description(&self, plan: &Plan) -> NodeDescription {
-        if let Some(newcomer) = &self.newcomer {
+        if let Some(newcomer) = &self.join_response {
             return newcomer.description.clone();
         }
         let member = self.record().member(self.id()).expect("who has not joined is a founding member");
@@ -58,7 +58,7 @@ impl Machine {
 
     /// Stores the map that the machine was told when it joined, if it has just joined.
     pub(crate) fn store_first_map(&mut self) -> Result<(), DiskError> {
-        let first = self.newcomer.as_mut().and_then(|newcomer| newcomer.map.take());
+        let first = self.join_response.as_mut().and_then(|newcomer| newcomer.map.take());
         first.map_or(Ok(()), |map| self.store_map(&map))
     }
 

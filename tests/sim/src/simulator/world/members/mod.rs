@@ -33,7 +33,7 @@ use kv_core::{
 
 use self::{
     connections::Contacts,
-    joins::{Joiner, Welcome},
+    joins::{JoinAccepted, Joiner},
     operator::{AdminOperation, OperatorEvent},
     users::UserChanges,
 };
@@ -52,7 +52,7 @@ pub(crate) enum MemberEvent {
     /// A machine asks a member to join.
     Join { joiner: usize },
     /// A machine hears that it has joined.
-    Welcome(Box<Welcome>),
+    JoinAccepted(Box<JoinAccepted>),
     /// The operator has a shard split.
     Split,
     /// The operator lets an upgraded cluster change by itself.
@@ -132,7 +132,7 @@ impl World {
             MemberEvent::Closed { node, peer, start } => self.connection_closed(node, peer, start),
             MemberEvent::Build => self.change_build(),
             MemberEvent::Join { joiner } => self.ask_to_join(joiner),
-            MemberEvent::Welcome(welcome) => self.join(*welcome),
+            MemberEvent::JoinAccepted(welcome) => self.join(*welcome),
             MemberEvent::Accept => self.accept_plan(),
             MemberEvent::Users => self.request_users(),
             MemberEvent::StoreUsers { node, start, users } => self.store_users(node, start, users),
@@ -148,6 +148,6 @@ impl World {
 
     /// Whether a machine belongs to the cluster: a founding member, or one that has joined.
     pub(crate) fn is_member(&self, node: usize) -> bool {
-        (node as u64) < self.plan.nodes || self.machines[node].newcomer.is_some()
+        (node as u64) < self.plan.nodes || self.machines[node].join_response.is_some()
     }
 }

@@ -335,10 +335,10 @@ fn ping_or_pong(now: Time, script: &mut Script) -> PeerMessage {
         return PeerMessage::Pong(Pong { sent, sync_micros: script.number(0) });
     }
 
-    let verdict = [None, Some(SlowReason::Disk), Some(SlowReason::Delay)][script.below(3)];
+    let slow_reason = [None, Some(SlowReason::Disk), Some(SlowReason::Delay)][script.below(3)];
     PeerMessage::Ping(Ping {
         sent,
-        verdict,
+        slow_reason,
         is_unfit: flags & 2 == 0,
         timer_bytes: (flags & 4 == 0).then_some(sent.0),
         has_healthy_partners: flags & 8 == 0,

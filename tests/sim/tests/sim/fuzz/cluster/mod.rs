@@ -258,7 +258,7 @@ fn an_honest_cluster_refuses_nothing() {
 /// The heartbeat that the liar's replica would send to a node if it led.
 fn heartbeat(cluster: &Cluster, node: NodeId, shard: ShardId) -> RaftMessage {
     let (to, from, term, _, commit) = cluster.truth(node, shard);
-    Heartbeat { is_answer: false, to, from, term: Term(term), commit: LogIndex(commit) }.into()
+    Heartbeat { is_response: false, to, from, term: Term(term), commit: LogIndex(commit) }.into()
 }
 
 fn from_liar(shard: ShardId, message: RaftMessage) -> Input {

@@ -23,7 +23,7 @@ const FRAME_BYTES: usize = 16 * 1024;
 /// A window that never fills, for data from the server.
 const WINDOW_BYTES: u32 = 1 << 30;
 /// Number of answers per connection that are requested and not read.
-const UNREAD_ASKED: u32 = 200;
+const UNREAD_RESPONSES: u32 = 200;
 
 /// The number of streams that the server allows on a connection.
 fn streams_max(port: Port) -> u32 {
@@ -129,7 +129,7 @@ pub(super) async fn never_reads(crowd: &Crowd, stream: TcpStream) -> io::Result<
     let message = [&prefix(get.len() as u32)[..], &get].concat();
     let mut bytes = handshake(WINDOW_BYTES);
     bytes.extend(frame(WINDOW_UPDATE, 0, 0, &WINDOW_BYTES.to_be_bytes()));
-    for stream in streams(UNREAD_ASKED) {
+    for stream in streams(UNREAD_RESPONSES) {
         bytes.extend(frame(HEADERS, END_HEADERS, stream, &call_headers("/kv.v1.Kv/Get")));
         bytes.extend(frame(DATA, END_STREAM, stream, &message));
     }
