@@ -163,13 +163,13 @@ enum Event {
     End(Result<()>),
 }
 
-enum Failed {
+enum RunError {
     /// Python has the exception.
     Function,
     Client(kv_client::Error),
 }
 
-impl From<kv_client::Error> for Failed {
+impl From<kv_client::Error> for RunError {
     fn from(error: kv_client::Error) -> Self {
         Self::Client(error)
     }
@@ -186,15 +186,15 @@ impl Interactive {
         let hand_over = move |txn| {
             let (verdict, has_succeeded) = oneshot::channel();
             drop(runs.send(Event::Run(Run { txn: Arc::new(txn), result_sender: verdict })));
-            async { if has_succeeded.await == Ok(true) { Ok(()) } else { Err(Failed::Function) } }
+            async { if has_succeeded.await == Ok(true) { Ok(()) } else { Err(RunError::Function) } }
         };
         let transaction = connection.client.try_transaction(hand_over);
         let transaction = transaction.with(timeout, |transaction, timeout| transaction.deadline(timeout.0));
 
         connection.spawn(async move {
             let end = match transaction.await {
-                Ok(()) | Err(Failed::Function) => Ok(()),
-                Err(Failed::Client(error)) => Err(error.into()),
+                Ok(()) | Err(RunError::Function) => Ok(()),
+                Err(RunError::Client(error)) => Err(error.into()),
             };
             drop(events.send(Event::End(end)));
         });

@@ -44,7 +44,7 @@ const RETRY_TIMEOUT_MIN: Duration = Duration::from_secs(60);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The same while a node is overloaded, unless it asks for much more. A node that has caught up must not lie idle.
 const OVERLOAD_BACKOFF: Duration = Duration::from_millis(50);
-const SILENT: &str = "no answer in time";
+const TIMEOUT_MESSAGE: &str = "no answer in time";
 
 /// The nodes of a cluster.
 pub struct Nodes {
@@ -108,8 +108,9 @@ impl Nodes {
         let node = calls[0].node;
         let request = v1::RunStepsRequest { cut: cut.0, steps };
         let calling = self.call(node, request, |mut node, request| async move { node.run_steps(request).await });
-        let response =
-            timeout(wait, calling).await.unwrap_or_else(|_| Err(self.unreached(node, ErrorKind::Timeout, SILENT)));
+        let response = timeout(wait, calling)
+            .await
+            .unwrap_or_else(|_| Err(self.drop_connection(node, ErrorKind::Timeout, TIMEOUT_MESSAGE)));
 
         let mut results = response.map(|response| response.results.into_iter());
         let mut next = || {
@@ -136,12 +137,14 @@ impl Nodes {
 
         // A frozen leader must leave time to ask the others.
         let called = timeout(self.patience / 6, self.call(node, message, send)).await;
-        called.unwrap_or_else(|_| Err(self.unreached(node, ErrorKind::NoQuorum, SILENT))).inspect_err(|error| {
-            if Remedy::of(error.kind()) == Remedy::AnotherNode {
-                let next = nodes.iter().position(|other| *other == node).map_or(0, |at| (at + 1) % nodes.len());
-                lock(&self.leaders).insert(shard, error.leader().unwrap_or(nodes[next]));
-            }
-        })
+        called.unwrap_or_else(|_| Err(self.drop_connection(node, ErrorKind::NoQuorum, TIMEOUT_MESSAGE))).inspect_err(
+            |error| {
+                if Remedy::of(error.kind()) == Remedy::AnotherNode {
+                    let next = nodes.iter().position(|other| *other == node).map_or(0, |at| (at + 1) % nodes.len());
+                    lock(&self.leaders).insert(shard, error.leader().unwrap_or(nodes[next]));
+                }
+            },
+        )
     }
 
     async fn call<M, A, F: Future<Output = Result<Response<A>, Status>>>(
@@ -152,7 +155,7 @@ impl Nodes {
     ) -> Result<A, Error> {
         let Cluster { routing, dialer, .. } = &*self.cluster;
         let address = routing.address(node).unwrap_or_default();
-        let unreached = |reason: &str| self.unreached(node, ErrorKind::NoQuorum, reason);
+        let unreached = |reason: &str| self.drop_connection(node, ErrorKind::NoQuorum, reason);
         let channel = Arc::clone(lock(&self.channels).entry(node).or_default());
         let channel = channel.get_or_try_init(|| dialer.lasting_channel(&address)).await;
         let client = BackupClient::new(channel.map_err(|reason| unreached(&reason.to_string()))?.clone());
@@ -169,10 +172,10 @@ impl Nodes {
     }
 
     /// Gives the connection to a node up, and says why.
-    fn unreached(&self, node: NodeId, kind: ErrorKind, reason: &str) -> Error {
+    fn drop_connection(&self, node: NodeId, kind: ErrorKind, reason: &str) -> Error {
         lock(&self.channels).remove(&node);
         let address = self.cluster.routing.address(node).unwrap_or_default();
-        let reason = self.cluster.could_not_reach(node, &address, reason.into());
+        let reason = self.cluster.record_unreachable(node, &address, reason.into());
         Error::not_applied(kind, format!("node {node} at {address}: {reason}"))
     }
 }

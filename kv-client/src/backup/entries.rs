@@ -19,7 +19,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     error::{Error, Result},
-    verify::{Verified, damaged},
+    verify::{Verified, corruption_error},
 };
 
 /// A batch of entries ends once it has so many bytes. With one more entry it still fits into a transaction.
@@ -47,8 +47,8 @@ impl Verified {
             let primary = self.backup.manifest.shards[*primary].to_read();
             self.reader.keys_decided_by(&primary).any(|locked| locked.as_bytes() == key)
         };
-        if self.damaged.contains(&at) || self.damaged.iter().any(decides) {
-            return Err(damaged(&self.backup, &self.left_out().join("\n  ")));
+        if self.corrupt_shards.contains(&at) || self.corrupt_shards.iter().any(decides) {
+            return Err(corruption_error(&self.backup, &self.left_out().join("\n  ")));
         }
 
         self.store.tracker.begin("reading", self.backup.manifest.shards[at].stored_bytes());
@@ -72,7 +72,7 @@ impl Verified {
 
     /// The entries of a shard that a filter picks. A shard that is left out has none.
     pub(super) fn batches(&self, at: usize, wants: &Filter) -> BoxStream<'_, Result<Vec<KeyEntry>>> {
-        if self.damaged.contains(&at) || self.backup.manifest.shards[at].arc.is_none() {
+        if self.corrupt_shards.contains(&at) || self.backup.manifest.shards[at].arc.is_none() {
             self.store.tracker.add(self.backup.manifest.shards[at].stored_bytes() as usize);
             return stream::empty().boxed();
         }
@@ -94,7 +94,7 @@ impl Verified {
         });
         let failure = stream::once(reading).filter_map(|read| {
             ready(read.err().map(|error| match error {
-                Error::Damaged(what) => Err(damaged(&self.backup, &what)),
+                Error::Damaged(what) => Err(corruption_error(&self.backup, &what)),
                 other => Err(other),
             }))
         });

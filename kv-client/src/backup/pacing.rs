@@ -54,7 +54,7 @@ impl Pacing {
                     puts.drain(..count);
                     place.written();
                 }
-                Err(error) if error.kind() == ErrorKind::Overloaded && has_time() => place.refused(&error),
+                Err(error) if error.kind() == ErrorKind::Overloaded && has_time() => place.record_rejection(&error),
                 Err(error) => return Err(error),
             }
         }
@@ -122,7 +122,7 @@ impl Place<'_> {
         }
     }
 
-    fn refused(self, error: &Error) {
+    fn record_rejection(self, error: &Error) {
         let mut state = lock(&self.gate.state);
         // The batches that were sent together are refused together, which counts once.
         if state.probe_after.replace(overload_pause(error)).is_none() {

@@ -116,7 +116,7 @@ impl Verified {
     /// Has the meta shard note that so many shards are written, from the first on.
     async fn note_written(&self, nodes: &Nodes, restore: Restore, count: usize) -> Result<()> {
         // Somebody may repair the files, and go on with the whole backup. No note must tell that run to skip a shard.
-        if !self.damaged.is_empty() {
+        if !self.corrupt_shards.is_empty() {
             return Ok(());
         }
         advance(nodes, Restore { progress: Restore::WRITING + count as u64, ..restore }).await
@@ -128,7 +128,7 @@ impl Verified {
     /// # Errors
     /// If the store fails.
     pub async fn leave_out_torn_parts(&mut self) -> Result<()> {
-        if self.damaged.is_empty() || self.whole_parts.is_some() {
+        if self.corrupt_shards.is_empty() || self.whole_parts.is_some() {
             return Ok(());
         }
         self.store.tracker.begin("looking for topics and blobs", self.backup.stored_bytes);

@@ -31,7 +31,7 @@ pub struct Verified {
     pub(super) backup: Backup,
     pub(super) reader: Arc<BackupReader>,
     /// The places in the manifest of the shards that are left out.
-    pub(super) damaged: BTreeSet<usize>,
+    pub(super) corrupt_shards: BTreeSet<usize>,
     /// The topics and blobs that those shards leave whole, once they are known.
     pub(super) whole_parts: Option<Arc<Chosen>>,
     pub(super) left_out: Vec<String>,
@@ -44,7 +44,7 @@ impl fmt::Debug for Verified {
 }
 
 /// The place of each damaged shard in the manifest, with a line for each of its damaged files.
-type Damage = Vec<(usize, String)>;
+type CorruptShards = Vec<(usize, String)>;
 
 impl Store {
     /// Reads all of a backup, and proves the SHA-256 of each file and the digest of each shard. It notes damage in the
@@ -54,7 +54,7 @@ impl Store {
     /// `Damaged` names all damaged files. `Invalid` if the backup is encrypted and no identity fits.
     pub async fn verify(&self, backup: &Backup) -> Result<Verified> {
         let (reader, damage) = self.verify_shards(backup).await?;
-        check_none(backup, &damage)?;
+        check_no_corruption(backup, &damage)?;
         Ok(Verified::new(self, backup, reader, &damage))
     }
 
@@ -65,7 +65,7 @@ impl Store {
     pub async fn salvage(&self, backup: &Backup) -> Result<Verified> {
         let (reader, damage) = self.verify_shards(backup).await?;
         if reader.keys == 0 {
-            check_none(backup, &damage)?;
+            check_no_corruption(backup, &damage)?;
         }
         Ok(Verified::new(self, backup, reader, &damage))
     }
@@ -76,10 +76,10 @@ impl Store {
     /// `Damaged` names all damaged files.
     pub async fn verify_hashes(&self, backup: &Backup) -> Result<()> {
         let damage = self.run_verification(backup, |download, _| download.check_hashes(), drop).await?;
-        check_none(backup, &damage)
+        check_no_corruption(backup, &damage)
     }
 
-    async fn verify_shards(&self, backup: &Backup) -> Result<(BackupReader, Damage)> {
+    async fn verify_shards(&self, backup: &Backup) -> Result<(BackupReader, CorruptShards)> {
         let is_encrypted = backup.is_encrypted;
         let verify = move |download: &Download<'_>, shard: &Shard| {
             let mut reader = BackupReader::default();
@@ -97,7 +97,7 @@ impl Store {
         backup: &Backup,
         prove: impl Fn(&Download<'_>, &Shard) -> Result<T> + Copy + Send + 'static,
         mut take: impl FnMut(T),
-    ) -> Result<Damage> {
+    ) -> Result<CorruptShards> {
         self.tracker.begin("verifying", backup.stored_bytes);
         let verify_one = move |at| async move { (at, self.download(backup, at, prove).await) };
         let mut verifications =
@@ -153,26 +153,26 @@ impl Store {
     }
 }
 
-fn check_none(backup: &Backup, damage: &Damage) -> Result<()> {
+fn check_no_corruption(backup: &Backup, damage: &CorruptShards) -> Result<()> {
     let lines: Vec<_> = damage.iter().flat_map(|(_, lines)| lines.lines()).collect();
     match lines[..] {
         [] => Ok(()),
-        [only] => Err(damaged(backup, only)),
+        [only] => Err(corruption_error(backup, only)),
         _ => Err(Error::Damaged(format!("backup {} is damaged:\n  {}", backup.id, lines.join("\n  ")))),
     }
 }
 
-pub(super) fn damaged(backup: &Backup, what: &str) -> Error {
+pub(super) fn corruption_error(backup: &Backup, what: &str) -> Error {
     Error::Damaged(format!("backup {} is damaged: {what}", backup.id))
 }
 
 impl Verified {
-    fn new(store: &Store, backup: &Backup, reader: BackupReader, damage: &Damage) -> Self {
+    fn new(store: &Store, backup: &Backup, reader: BackupReader, damage: &CorruptShards) -> Self {
         let left_out = damage.iter().flat_map(|(at, lines)| losses(&backup.manifest.shards[*at], lines, &reader));
         Self {
             store: store.clone(),
             backup: backup.clone(),
-            damaged: damage.iter().map(|(at, _)| *at).collect(),
+            corrupt_shards: damage.iter().map(|(at, _)| *at).collect(),
             whole_parts: None,
             left_out: left_out.collect(),
             reader: Arc::new(reader),

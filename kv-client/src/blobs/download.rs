@@ -100,7 +100,7 @@ impl Download {
         if let Some(digest) = &mut self.digest {
             digest.update(piece);
             if is_last && digest.clone().finish().as_ref() != self.blob.sha256 {
-                return Err(damaged(&self.blob, "its SHA-256 differs"));
+                return Err(corruption_error(&self.blob, "its SHA-256 differs"));
             }
         }
 
@@ -159,7 +159,7 @@ async fn read(bucket: Bucket, blob: Blob, number: u64) -> Result<Bytes> {
     }
     match bucket.head(&blob.name).await? {
         Some(now) if now.upload == blob.upload => {
-            Err(damaged(&blob, &format!("piece {number} is missing or has the wrong size")))
+            Err(corruption_error(&blob, &format!("piece {number} is missing or has the wrong size")))
         }
         now => {
             let name = shown(blob.name.as_bytes());
@@ -169,7 +169,7 @@ async fn read(bucket: Bucket, blob: Blob, number: u64) -> Result<Bytes> {
     }
 }
 
-fn damaged(blob: &Blob, cause: &str) -> Error {
+fn corruption_error(blob: &Blob, cause: &str) -> Error {
     let name = shown(blob.name.as_bytes());
     Error::not_applied(ErrorKind::Corrupt, format!("the blob {name} is damaged: {cause}; write or restore it again"))
 }

@@ -153,7 +153,7 @@ impl Cluster {
 
     /// Records that a node could not be reached at this address, so that another known address is tried next. Returns
     /// the reason, with advice if the address is one that only the node itself has named.
-    pub(crate) fn could_not_reach(&self, node: NodeId, address: &str, reason: Arc<str>) -> Arc<str> {
+    pub(crate) fn record_unreachable(&self, node: NodeId, address: &str, reason: Arc<str>) -> Arc<str> {
         self.routing.node_failed_at(node, address);
         if self.endpoints.iter().any(|given| given == address) || self.routing.has_answered_at(node, address) {
             return reason;

@@ -145,17 +145,17 @@ impl Host for Member {
 
 fn error(node: NodeId, failure: LinkError) -> Error {
     match failure {
-        LinkError::NotSent(reason) | LinkError::TurnedAway(reason) => {
+        LinkError::NotSent(reason) | LinkError::StreamDenied(reason) => {
             Error::not_applied(ErrorKind::NoQuorum, format!("node {node}, which leads, can't be reached: {reason}"))
         }
         LinkError::Broken(reason) => {
             Error::unknown(ErrorKind::NoQuorum, format!("node {node} did not answer: {reason}"))
         }
         LinkError::Denied(reason) => Error::denied(reason.to_string()),
-        LinkError::TimedOut | LinkError::Silent { was_sent: true } => {
+        LinkError::TimedOut | LinkError::Unresponsive { was_sent: true } => {
             Error::unknown(ErrorKind::Timeout, format!("node {node} did not answer in time"))
         }
-        LinkError::Silent { was_sent: false } => {
+        LinkError::Unresponsive { was_sent: false } => {
             Error::not_applied(ErrorKind::Timeout, format!("the call could not be sent to node {node} in time"))
         }
         LinkError::Full | LinkError::Congested | LinkError::NewStream => {

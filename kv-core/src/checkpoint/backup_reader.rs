@@ -11,7 +11,7 @@ use twox_hash::XxHash3_128;
 
 use super::{
     format::{HASH_BYTES, merged_reader::MergedReader},
-    step::{Damaged, Slice},
+    step::{CorruptFile, Slice},
 };
 use crate::{
     model::{
@@ -240,7 +240,7 @@ struct Records {
 
 impl Records {
     fn open(files: &mut dyn FileSource, shard: &BackupShard) -> Result<Self, String> {
-        let merged = MergedReader::open(files, BACKUP_DIRECTORY, &shard.files).map_err(|Damaged(reason)| reason)?;
+        let merged = MergedReader::open(files, BACKUP_DIRECTORY, &shard.files).map_err(|CorruptFile(reason)| reason)?;
         if merged.footer().map(|footer| (footer.digest, footer.header.arc)) != Some((shard.digest, shard.arc)) {
             return Err("the files hold another checkpoint than the manifest names".to_owned());
         }
@@ -249,12 +249,12 @@ impl Records {
 
     fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Bytes)>, String> {
         while self.slice.is_empty() && !self.is_verified {
-            self.read_slice(files).map_err(|Damaged(reason)| reason)?;
+            self.read_slice(files).map_err(|CorruptFile(reason)| reason)?;
         }
         Ok(self.slice.pop())
     }
 
-    fn read_slice(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
+    fn read_slice(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
         if self.merged.slice(files, &mut Slice::default(), &mut self.slice)? {
             self.merged.verify()?;
             self.is_verified = true;

@@ -50,7 +50,7 @@ pub use self::{
     chain::{newest_checkpoints, newest_footers},
     format::compression::COMPRESSED_BLOCK_BYTES,
     offline::{
-        CheckpointVerification, begin_anew, confirm, is_confirmed, names_of, remove_damaged, stored_replicas,
+        CheckpointVerification, begin_anew, confirm, is_confirmed, names_of, remove_corrupt, stored_replicas,
         verify_checkpoints,
     },
     worker::Worker,

@@ -14,7 +14,7 @@ use crate::{
             file_writer::{FileWriter, file_name, parse_file_name},
             merged_reader::MergedReader,
         },
-        step::{Damaged, Slice, StepReport},
+        step::{CorruptFile, Slice, StepReport},
     },
     model::types::{LogIndex, ReplicaId},
     state::record::{Footer, StateHeader, digest::RecordSum},
@@ -30,7 +30,7 @@ pub struct CheckpointVerification {
     /// The newest of which all files are whole.
     pub whole: Option<Footer>,
     /// The path of the newest file of each damaged checkpoint that a start would prefer to it.
-    pub damaged: Vec<String>,
+    pub corrupt: Vec<String>,
     /// Whether a checkpoint lies above the log's end. Then the disk has lost synced entries.
     pub is_log_truncated: bool,
     /// One sentence for each file that is damaged, missing or of no use. Files that a merge has replaced don't count.
@@ -73,25 +73,26 @@ pub fn verify_checkpoints(
     let is_log_truncated = found.iter().any(|(chain, _)| chain.footer.header.index > last);
 
     let mut whole = None;
-    let mut damaged = Vec::new();
+    let mut corrupt = Vec::new();
     let mut skipped = Vec::new();
     for (chain, place) in found {
         let names = chain.names();
-        let Err(Damaged(reason)) = verify_files(files, place, &names, read) else {
+        let Err(CorruptFile(reason)) = verify_files(files, place, &names, read) else {
             whole = Some(chain.footer);
             break;
         };
         let Some(newest) = names.last() else { continue };
         skipped.push(format!("{place}/{newest} can't be used: {reason}"));
-        damaged.push(format!("{place}/{newest}"));
+        corrupt.push(format!("{place}/{newest}"));
     }
 
     let reached = whole.as_ref().map(|footer| footer.header.index);
     for (place, content) in contents {
         skipped.extend(describe_gaps(files, place, &content, reached)?);
-        skipped.extend(content.damaged.into_iter().map(|Damaged(reason)| format!("{reason} (the file is damaged)")));
+        skipped
+            .extend(content.corrupt.into_iter().map(|CorruptFile(reason)| format!("{reason} (the file is damaged)")));
     }
-    Ok(CheckpointVerification { whole, damaged, is_log_truncated, skipped })
+    Ok(CheckpointVerification { whole, corrupt, is_log_truncated, skipped })
 }
 
 /// Describes the checkpoints above `reached` that lack a file.
@@ -151,7 +152,7 @@ pub fn names_of(footer: &Footer) -> [String; 3] {
 ///
 /// # Errors
 /// If the disk fails.
-pub fn remove_damaged(files: &mut dyn FileDisk, replica: ReplicaId, paths: &[String]) -> Result<(), DiskError> {
+pub fn remove_corrupt(files: &mut dyn FileDisk, replica: ReplicaId, paths: &[String]) -> Result<(), DiskError> {
     paths.iter().try_for_each(|path| files.remove(path))?;
     // Also without paths: a recovery that was killed may have removed files and not synced that.
     match sets(&files.list(&directory(replica))?).last() {
@@ -189,7 +190,7 @@ fn verify_files(
     place: &str,
     names: &[String],
     read: &mut impl FnMut(usize),
-) -> Result<(), Damaged> {
+) -> Result<(), CorruptFile> {
     let mut reader = MergedReader::open(files, place, names)?;
     loop {
         let mut slice = Slice::default();

@@ -71,26 +71,26 @@ pub(crate) enum Progress {
 
 /// The error for a file that can't be read or is damaged, with the place, for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Damaged(pub(crate) String);
+pub(crate) struct CorruptFile(pub(crate) String);
 
 /// The reason why a task can't go on.
 #[derive(Debug)]
-pub(crate) enum Failure {
+pub(crate) enum TaskError {
     /// The disk failed.
     Disk(DiskError),
     /// The key index failed.
     Store(StoreError),
     /// Files are damaged or inconsistent.
-    Files(Damaged),
+    Files(CorruptFile),
 }
 
-impl Failure {
+impl TaskError {
     /// The description, for people. A failure of the disk is returned as an error, which stops the process.
     pub(crate) fn reason(self) -> Result<String, DiskError> {
         match self {
             Self::Disk(error) => Err(error),
             Self::Store(error) => Ok(error.to_string()),
-            Self::Files(Damaged(reason)) => Ok(reason),
+            Self::Files(CorruptFile(reason)) => Ok(reason),
         }
     }
 
@@ -103,20 +103,20 @@ impl Failure {
     }
 }
 
-impl From<DiskError> for Failure {
+impl From<DiskError> for TaskError {
     fn from(error: DiskError) -> Self {
         Self::Disk(error)
     }
 }
 
-impl From<StoreError> for Failure {
+impl From<StoreError> for TaskError {
     fn from(error: StoreError) -> Self {
         Self::Store(error)
     }
 }
 
-impl From<Damaged> for Failure {
-    fn from(damaged: Damaged) -> Self {
+impl From<CorruptFile> for TaskError {
+    fn from(damaged: CorruptFile) -> Self {
         Self::Files(damaged)
     }
 }

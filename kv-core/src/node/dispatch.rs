@@ -128,7 +128,7 @@ impl Node {
         );
         let (splits, mut scope) = self.lend_to_splits(outputs);
         splits.tick(&mut scope);
-        self.repair.tick(
+        self.failure_detector.tick(
             self.setting_sync.dead_minutes(),
             &self.peers,
             &mut self.replicas,
@@ -221,7 +221,7 @@ impl Node {
             PeerMessage::Settings(told) => {
                 self.setting_sync.told(from, &told, &surroundings.map, &mut surroundings.settings)
             }
-            PeerMessage::Unheard { nodes } => self.repair.unheard_told(from, nodes, replicas),
+            PeerMessage::Unheard { nodes } => self.failure_detector.handle_unreachable_report(from, nodes, replicas),
             PeerMessage::UsersVersion(version) => self.user_sync.version_told(from, version, replicas, outputs),
             PeerMessage::UsersTell { users, is_current } => {
                 self.user_sync.take(users, is_current, &mut self.levels, &mut surroundings.lend(outputs));

@@ -49,7 +49,7 @@ use self::{
     local_shards::LocalShards,
     members::{
         levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
-        repair::Repair, replacement::AddressClaims, user_sync::UserSync,
+        repair::FailureDetector, replacement::AddressClaims, user_sync::UserSync,
     },
     pacing::Pacer,
     replicas::{
@@ -102,7 +102,7 @@ pub struct Node {
     setting_sync: SettingSync,
     levels: Levels,
     lifecycle: Lifecycle,
-    repair: Repair,
+    failure_detector: FailureDetector,
     claims: AddressClaims,
     planning: Planning,
     splits: Splits,

@@ -7,7 +7,7 @@ use super::{
     coordinator::Coordinator,
     members::{
         levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
-        repair::Repair, setting_sync::SettingSync, user_sync::UserSync,
+        repair::FailureDetector, setting_sync::SettingSync, user_sync::UserSync,
     },
     pacing::Pacer,
     replicas::{Replicas, backup_files::BackupFiles, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
@@ -86,7 +86,7 @@ impl Opening {
 pub enum OpenError {
     /// Log and checkpoints contradict each other: something that was synced is gone. The node must not take part.
     #[error("log and checkpoints contradict each other: {what}")]
-    Damaged {
+    Corrupt {
         /// The damage, in words.
         what: String,
     },
@@ -145,7 +145,7 @@ impl Node {
             user_sync: UserSync::new(users),
             levels,
             lifecycle,
-            repair: Repair::default(),
+            failure_detector: FailureDetector::default(),
             claims: Default::default(),
             planning: Planning::new(&record),
             splits: Splits::default(),
@@ -204,7 +204,7 @@ fn open_replicas(
         // Until members can change, a node has no replicas but those of the founding.
         if bootstrapped.is_none() && log.level < Level::MEMBERS {
             let what = format!("shard {shard} is logged as replica {replica}, which the founding did not place here");
-            return Err(OpenError::Damaged { what });
+            return Err(OpenError::Corrupt { what });
         }
         let opening = ReplicaOpening {
             shard,
@@ -213,7 +213,7 @@ fn open_replicas(
             initial: bootstrapped.map(initial_header),
             seed: replica_seed(seed, shard),
         };
-        replicas.insert(shard, Replica::open(opening, settings).map_err(|bad| OpenError::Damaged { what: bad.0 })?);
+        replicas.insert(shard, Replica::open(opening, settings).map_err(|bad| OpenError::Corrupt { what: bad.0 })?);
     }
     Ok(replicas)
 }

@@ -172,7 +172,7 @@ impl Pacer {
         outputs: &mut Vec<Output>,
     ) -> Vec<Request> {
         let mut released = Vec::new();
-        let may_have_budget = std::mem::take(&mut self.may_have_budget) || node.pressure.is_troubled();
+        let may_have_budget = std::mem::take(&mut self.may_have_budget) || node.pressure.is_degraded();
 
         // All may be for one shard, and raft must be able to take them at once. Ordinary writes get those bytes first.
         let mut bytes_max = node.settings.uncommitted_bytes_max / 2;
@@ -345,7 +345,7 @@ impl Lane {
 /// The leader for whose room a write may wait. No checkpoint would help other callers, so they get their answer at once.
 #[inline]
 fn paced_leader<'a>(request: &Request, replicas: &'a Replicas, node: &Surroundings) -> Option<&'a Replica> {
-    replicas.leading(request.shard).filter(|_| !node.pressure.is_troubled())
+    replicas.leading(request.shard).filter(|_| !node.pressure.is_degraded())
 }
 
 /// A renewal never waits, since its caller could lose a lock. Nor does a step of a transaction that has begun, which

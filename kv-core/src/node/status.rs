@@ -158,7 +158,7 @@ impl Node {
     #[must_use]
     pub fn planner_status(&self) -> Option<PlannerStatus> {
         self.planning.status(
-            self.repair.hold(),
+            self.failure_detector.hold(),
             &self.setting_sync,
             &self.peers,
             &self.replicas,
@@ -235,7 +235,7 @@ impl Node {
     /// Damages a replica's state without an entry in its log; false if it has no proven state. For the simulator
     /// alone.
     #[doc(hidden)]
-    pub fn damage_state(&mut self, shard: ShardId, random: u64) -> bool {
-        self.replicas.damage_state(shard, random)
+    pub fn corrupt_state(&mut self, shard: ShardId, random: u64) -> bool {
+        self.replicas.corrupt_state(shard, random)
     }
 }

@@ -52,7 +52,7 @@ impl Replica {
             }
             _ => Ok(()),
         };
-        self.check(taken, cx);
+        self.handle_if_failed(taken, cx);
     }
 
     /// Takes a report of the checkpoint thread on a job for this replica. The node takes those about outgoing streams
@@ -83,7 +83,7 @@ impl Replica {
                 Ok(())
             }
         };
-        self.check(taken, cx);
+        self.handle_if_failed(taken, cx);
     }
 
     /// Takes a report that finds no fault.
@@ -120,7 +120,7 @@ impl Replica {
     fn checkpoint_durable(&mut self, footer: &Footer, cx: &mut Context<'_>) {
         if self.machine.checkpoint_durable(footer, &self.consensus) {
             let compared = self.machine.compare(&self.consensus, cx);
-            self.check(compared, cx);
+            self.handle_if_failed(compared, cx);
             self.machine.marks.report_checkpoint(&self.consensus, cx);
         }
     }
@@ -198,8 +198,8 @@ impl Replica {
 /// Loads, checkpoints and consistency checks.
 impl Replica {
     /// Damages the state without an entry in the log, for the simulator.
-    pub(crate) fn damage_state(&mut self, random: u64) -> bool {
-        self.machine.damage(random)
+    pub(crate) fn corrupt_state(&mut self, random: u64) -> bool {
+        self.machine.corrupt(random)
     }
 
     /// Forgets the oldest changes that are kept for watches, down to so many bytes.

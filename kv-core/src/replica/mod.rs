@@ -11,7 +11,7 @@
 //! 4. *apply*: committed entries change the state ([`Machine::apply_next`]);
 //! 5. *answer*: the request gets the outcome of its command ([`Requests::answer_applied`]).
 //!
-//! A [`Fault`] of the state concerns all three: [`Replica::handle`] is the one place that deals with it.
+//! A [`Fault`] of the state concerns all three: [`Replica::handle_fault`] is the one place that deals with it.
 //!
 //! This file has the turn. [`events`] has the replica's other inputs, [`status`] the queries on it, and
 //! [`quiescence`] its rest. [`expiry`] decides when a leader expires keys, [`cut`] is its part in a cut, and
@@ -109,7 +109,7 @@ impl Replica {
     /// Takes a request; it is answered now, or later, exactly once.
     pub(crate) fn request(&mut self, request: Request, default: Durability, cx: &mut Context<'_>) {
         let admitted = self.requests.admit(request, default, &mut self.consensus, &self.machine, cx);
-        self.check(admitted, cx);
+        self.handle_if_failed(admitted, cx);
     }
 
     /// Checks that this replica would take a transaction as its primary shard.
@@ -130,7 +130,7 @@ impl Replica {
         }
         let is_log_full = self.machine.is_log_full(&self.consensus, cx);
         let stepped = self.consensus.step(from, message, is_log_full, cx);
-        self.check(stepped.map_err(Fault::BadLog), cx);
+        self.handle_if_failed(stepped.map_err(Fault::BadLog), cx);
     }
 
     /// One tick of the logical clock.
@@ -162,7 +162,7 @@ impl Replica {
 
     fn queue_due(&mut self, cx: &mut Context<'_>) {
         let queued = expiry::queue_due(&mut self.search, &mut self.requests, &self.consensus, &mut self.machine, cx);
-        self.check(queued, cx);
+        self.handle_if_failed(queued, cx);
     }
 
     /// A fetch has ended: the work that waited for it goes on.
@@ -227,7 +227,7 @@ impl Replica {
     fn unblock(&mut self, cx: &mut Context<'_>) {
         if self.requests.can_unblock(&self.machine) {
             let answered = self.requests.unblock(&self.consensus, &self.machine, cx);
-            self.check(answered, cx);
+            self.handle_if_failed(answered, cx);
         }
     }
 
@@ -295,7 +295,7 @@ impl Replica {
         if Machine::may_apply(cx) {
             let applied = self.apply(cx);
             if applied.is_err() {
-                return self.check(applied, cx);
+                return self.handle_if_failed(applied, cx);
             }
         }
 
@@ -303,9 +303,9 @@ impl Replica {
         self.requests.settle_probe(&self.machine);
         if !self.machine.is_disputed() {
             let answered = self.requests.answer_waiting(&self.consensus, &self.machine, cx);
-            self.check(answered, cx);
+            self.handle_if_failed(answered, cx);
             let answered = self.requests.answer_ranges(&self.consensus, &mut self.machine, cx);
-            self.check(answered, cx);
+            self.handle_if_failed(answered, cx);
         }
     }
 
@@ -357,14 +357,14 @@ impl Replica {
 
 /// Faults.
 impl Replica {
-    fn check<E: Into<Fault>>(&mut self, result: Result<(), E>, cx: &mut Context<'_>) {
+    fn handle_if_failed<E: Into<Fault>>(&mut self, result: Result<(), E>, cx: &mut Context<'_>) {
         if let Err(fault) = result {
-            self.handle(fault.into(), cx);
+            self.handle_fault(fault.into(), cx);
         }
     }
 
     /// The replica can't go on with its state, or with its log.
-    fn handle(&mut self, fault: Fault, cx: &mut Context<'_>) {
+    fn handle_fault(&mut self, fault: Fault, cx: &mut Context<'_>) {
         match fault {
             // The state comes back from this node's own files, so requests may go on waiting for it.
             Fault::Distrusted(reason) => self.reload(reason, cx),

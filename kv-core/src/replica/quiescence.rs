@@ -60,7 +60,7 @@ impl Replica {
     /// [`Self::tick_checkpoints`], which may give it work.
     pub(crate) fn quiesce(&self, cx: &Context<'_>) -> Option<Quiescence> {
         // A leader that is unfit hands over in its ticks, which the stand-in can't do.
-        let must_stay_awake = cx.pressure.is_troubled() || (cx.pressure.is_slow() && self.leads());
+        let must_stay_awake = cx.pressure.is_degraded() || (cx.pressure.is_slow() && self.leads());
         if must_stay_awake || !self.has_no_work(cx) {
             return None;
         }

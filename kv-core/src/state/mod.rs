@@ -194,7 +194,7 @@ impl ShardState {
     /// Changes the state without a log entry, as a flipped bit in memory would: a record of the active memtable, or, if
     /// it has none, the last revision. Only for the simulator.
     #[doc(hidden)]
-    pub fn damage(&mut self, random: u64) {
+    pub fn corrupt(&mut self, random: u64) {
         let table = &mut self.memtables.active;
         let is_entry = |(key, value): &(&[u8], Option<&[u8]>)| {
             key.first() == Some(&record::SPACE_ENTRIES) && value.is_some_and(|value| !value.is_empty())
@@ -206,8 +206,8 @@ impl ShardState {
             return;
         };
         let key = key.to_vec();
-        let mut damaged = value.to_vec();
-        *damaged.last_mut().expect("only non-empty values are picked") ^= 1 << (random >> 32 & 7);
-        table.set(&key, Some(&damaged));
+        let mut corrupted = value.to_vec();
+        *corrupted.last_mut().expect("only non-empty values are picked") ^= 1 << (random >> 32 & 7);
+        table.set(&key, Some(&corrupted));
     }
 }

@@ -7,7 +7,7 @@ use super::{
     entries::due::{Due, Search},
     entries::{pages, writer},
     memtable::tables::Tree,
-    meta::silence::Silence,
+    meta::downtime::DowntimeHistory,
     record::{
         SplitChild, StateHeader,
         codec::Stored,
@@ -137,8 +137,8 @@ impl ShardState {
 
     /// The last hour of nodes that were silent in it, as recorded in the meta shard.
     #[must_use]
-    pub fn silences(&self) -> &BTreeMap<NodeId, Silence> {
-        self.meta.cluster.silences()
+    pub fn downtimes(&self) -> &BTreeMap<NodeId, DowntimeHistory> {
+        self.meta.cluster.downtimes()
     }
 
     /// Users and audit events, as recorded in the meta shard.

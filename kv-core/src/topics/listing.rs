@@ -28,7 +28,7 @@ pub(super) struct Pages {
     /// The pages among whose offsets the head may have gained ranges.
     scattered: BTreeSet<u64>,
     /// A page is missing or unreadable. It counts as empty, and the command is refused at its end.
-    is_damaged: bool,
+    is_corrupt: bool,
 }
 
 impl Draft<'_> {
@@ -122,7 +122,7 @@ impl Draft<'_> {
             if offsets.last().is_some_and(|last| Page::number_of(last) == number && last < self.head.next) {
                 self.pages.loaded.insert(number, offsets);
             } else {
-                self.pages.is_damaged = true;
+                self.pages.is_corrupt = true;
             }
         }
         self.pages.loaded.entry(number).or_default()
@@ -163,8 +163,8 @@ impl Draft<'_> {
     /// Ends a command with the writes of the pages and their index.
     pub(super) fn write_pages(&mut self) -> Planned<()> {
         self.relieve_head();
-        let Pages { mut index, old_index, mut loaded, changed, is_damaged, .. } = std::mem::take(&mut self.pages);
-        if is_damaged {
+        let Pages { mut index, old_index, mut loaded, changed, is_corrupt, .. } = std::mem::take(&mut self.pages);
+        if is_corrupt {
             return Err(Refusal::Damaged);
         }
 

@@ -131,7 +131,7 @@ impl PeerHealth {
     }
 
     /// Whether a peer has sent nothing for an election timeout.
-    pub(crate) fn is_silent(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_unresponsive(&self, peer: NodeId) -> bool {
         !self.silent_ticks.contains_key(&peer)
     }
 

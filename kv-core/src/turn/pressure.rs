@@ -111,16 +111,18 @@ impl WritePressure {
         match (self.disk.state, kind) {
             (DiskSpaceState::Enough, _) | (DiskSpaceState::DeletesOnly, WriteKind::Essential) => {}
             (DiskSpaceState::DeletesOnly, WriteKind::Grows) if self.disk.has_only_headroom => {
-                return Err(no_disk(
+                return Err(disk_full_error(
                     "the node's disk is nearly full: until space is freed it takes deletes only. A restart with \
                      `--merge-room false` gives puts the room for compaction, but deletes may then free nothing",
                 ));
             }
             (DiskSpaceState::DeletesOnly, WriteKind::Grows) => {
-                return Err(no_disk("the node's disk is nearly full: until space is freed it takes deletes only"));
+                return Err(disk_full_error(
+                    "the node's disk is nearly full: until space is freed it takes deletes only",
+                ));
             }
             (DiskSpaceState::Exhausted, _) => {
-                return Err(no_disk(
+                return Err(disk_full_error(
                     "the node's disk is full: it takes no writes and no deletes until space is freed by other means",
                 ));
             }
@@ -276,18 +278,18 @@ impl WritePressure {
 
     /// Whether no replica of the node should lead, if another can.
     pub(crate) fn is_unfit_to_lead(&self) -> bool {
-        self.is_troubled() || self.is_slow
+        self.is_degraded() || self.is_slow
     }
 
     /// Whether the node takes no writes, or no new clients. That is worse than being slow.
-    pub(crate) fn is_troubled(&self) -> bool {
+    pub(crate) fn is_degraded(&self) -> bool {
         self.must_transfer_immediately() || self.declines_leadership || self.is_disk_full() || self.is_log_full
     }
 
     /// Whether quiescent replicas may stay so: none has to hand its leadership over, or to make a checkpoint. A slow
     /// node has no CPU time to spare, and keeps only its leaders awake.
     pub(crate) fn lets_replicas_rest(&self) -> bool {
-        !self.is_troubled() && !self.needs_checkpoints()
+        !self.is_degraded() && !self.needs_checkpoints()
     }
 
     /// Whether the node gives its leaderships away without delay: it is about to stop, or its log is stalled.
@@ -341,7 +343,7 @@ pub(crate) fn scarce_budget(bytes: usize, bytes_max: usize) -> Option<usize> {
     Some(bytes_max.saturating_sub(bytes)).filter(|room| *room <= bytes_max / 4)
 }
 
-fn no_disk(message: &'static str) -> Error {
+fn disk_full_error(message: &'static str) -> Error {
     point!(RefusedForDisk);
     Error::not_applied(ErrorKind::DiskFull, message).with(|detail| detail.retry_after_ms = Some(RETRY_MUCH_LATER_MS))
 }

@@ -173,7 +173,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
     let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
     let Some(user) = caller.user_in(&users).filter(|user| is_named(&user.name)) else {
         let refusal = unauthenticated(&unknown(&caller.credential));
-        turn_away(shared, &caller.origin, attempt, &refusal);
+        reject_and_close(shared, &caller.origin, attempt, &refusal);
         return Err(refusal);
     };
 
@@ -206,13 +206,13 @@ pub(crate) fn check(shared: &Shared, origin: &Origin, attempt: Attempt<'_>) -> R
     let credentials = origin.credentials().ok_or_else(|| Status::internal("the connection has no state"))?;
     allowed(shared, credentials, attempt).inspect_err(|refusal| {
         if matches!(refusal.code(), Code::Unauthenticated | Code::PermissionDenied) {
-            turn_away(shared, origin, attempt, refusal);
+            reject_and_close(shared, origin, attempt, refusal);
         }
     })
 }
 
 /// Closes the connection of an unknown caller. That frees its slot, and a client reconnects with its newest certificate.
-fn turn_away(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refusal: &Status) {
+fn reject_and_close(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refusal: &Status) {
     let (port, what) = match attempt {
         Attempt::Call(port, path) => (port, path),
         Attempt::Handshake(_) => (Port::Peers, EXCHANGE),

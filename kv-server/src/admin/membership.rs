@@ -23,7 +23,7 @@ use kv_core::{
     router::{OperationKind, Relay, Retry},
     shard_map::{ADDRESS_BYTES_MAX, CheckedMap, NodeDescription, Standing},
     types::{Epoch, Incarnation, META_SHARD, NodeId, RequestId, ShardId, Time},
-    users::{Refused, UserStoreCommand},
+    users::{UserChangeError, UserStoreCommand},
 };
 use kv_proto::{
     CLUSTER,
@@ -355,7 +355,9 @@ async fn pass_on(
             _ if error.message() == UNKNOWN_CALL => Error::invalid(format!(
                 "node {node} leads the cluster and runs an older version that can't do this; upgrade it first"
             )),
-            _ if error.message() == Refused::NoAdministrator.to_string() => Error::denied(error.message().to_owned()),
+            _ if error.message() == UserChangeError::NoAdministrator.to_string() => {
+                Error::denied(error.message().to_owned())
+            }
             // The other node's own words say what to do.
             ErrorKind::Invalid | ErrorKind::NotLeader => error,
             kind => Error::not_applied(kind, named).with_outcome(error.outcome()).with(|detail| {
@@ -372,7 +374,7 @@ async fn pass_on(
     }
 
     let channel = shared.dialer.connect_member(shared.view.peer_addresses(node), address, Pings::Rare).await;
-    let passed = send(channel.map_err(not_reached).map_err(failed)?, operation);
+    let passed = send(channel.map_err(unreachable_error).map_err(failed)?, operation);
     match timeout(attempt_timeout.saturating_sub(began.elapsed()), passed).await {
         Ok(done) => done.map_err(|status| failed(error_from_status(&status))),
         Err(_) => Err(failed(no_answer())),
@@ -437,7 +439,7 @@ pub(crate) async fn send_join(
     {
         request.metadata_mut().insert(CLUSTER, id);
     }
-    let channel = shared.dialer.connect(address, address, Pings::Rare).await.map_err(not_reached)?;
+    let channel = shared.dialer.connect(address, address, Pings::Rare).await.map_err(unreachable_error)?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     match timeout(attempt_timeout, client.join(request)).await {
         Ok(answered) => answered.map(tonic::Response::into_inner).map_err(|status| error_from_status(&status)),
@@ -462,6 +464,6 @@ fn no_answer() -> Error {
     Error::unknown(ErrorKind::Timeout, "no answer in time")
 }
 
-fn not_reached(reason: NotConnected) -> Error {
+fn unreachable_error(reason: NotConnected) -> Error {
     Error::not_applied(ErrorKind::NoQuorum, reason.to_string())
 }

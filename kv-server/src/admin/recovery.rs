@@ -44,7 +44,7 @@ pub struct LeftCluster {
     survivors: Vec<SurvivingNode>,
     recovery: Recovery,
     /// Describes the damage of each log that can't be read.
-    log_damage: BTreeMap<NodeId, String>,
+    log_corruption: BTreeMap<NodeId, String>,
     leap: Leap,
 }
 
@@ -97,7 +97,7 @@ impl LeftCluster {
 
         for path in paths.iter().chain(&further) {
             let directory = OfflineDirectory::open(path).map_err(|error| match error {
-                DirectoryError::Damaged(message) => left_out(&message),
+                DirectoryError::Damaged(message) => corrupt_directory_failure(&message),
                 DirectoryError::Foreign(message) if further.contains(path) => {
                     DirectoryError::Foreign(format!("{message}. Move it out of its host to go on without it")).into()
                 }
@@ -125,7 +125,7 @@ impl LeftCluster {
         }
 
         let mut survivors = Vec::new();
-        let mut log_damage = BTreeMap::new();
+        let mut log_corruption = BTreeMap::new();
         for (path, directory) in &mut directories {
             let path = path.as_path();
             let mut reading = Reading { path, done: 0, all: directory.bytes };
@@ -135,7 +135,7 @@ impl LeftCluster {
             };
             let mut read = read_surviving_node(&mut directory.disks, &LogSettings::default(), &mut count);
             if let Err(RecoveryError::Log(error @ LogError::Corrupt { .. })) = &read {
-                log_damage.insert(directory.node, format!("{}: {error}", shown_path(path)));
+                log_corruption.insert(directory.node, format!("{}: {error}", shown_path(path)));
                 read = read_checkpoints(&mut directory.disks, &record, map, count);
             }
             survivors.push(read.map_err(|error| failure(error, path))?);
@@ -152,7 +152,7 @@ impl LeftCluster {
 
         let leap = leap()?;
         let recovery = Recovery::plan(&record, map, &survivors).at(leap);
-        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_damage, leap })
+        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_corruption, leap })
     }
 
     /// Checks that all directories have their logs.
@@ -160,7 +160,7 @@ impl LeftCluster {
     /// # Errors
     /// If a log is gone or damaged.
     pub fn check_logs(&self) -> Result<(), Failure> {
-        self.log_damage.values().next().map_or(Ok(()), |damage| Err(left_out(damage)))
+        self.log_corruption.values().next().map_or(Ok(()), |damage| Err(corrupt_directory_failure(damage)))
     }
 
     /// The nodes whose logs are gone or damaged.
@@ -184,7 +184,7 @@ impl LeftCluster {
     /// Why the log of a node can't be read.
     #[must_use]
     pub fn log_damage(&self, node: NodeId) -> Option<&str> {
-        self.log_damage.get(&node).map(|damage| damage.trim_end_matches(". Nothing was changed"))
+        self.log_corruption.get(&node).map(|damage| damage.trim_end_matches(". Nothing was changed"))
     }
 
     /// One sentence for each file or replica of a node that the recovery skips. Paths are below `checkpoints/`.
@@ -360,15 +360,15 @@ fn failure(error: RecoveryError, path: &Path) -> Failure {
     match error {
         RecoveryError::Disk(error) | RecoveryError::Starts(IdentityError::Disk(error)) => error.into(),
         RecoveryError::Log(error) => match Failure::from(error) {
-            Failure { trouble: Trouble::Damaged, .. } => left_out(&message),
+            Failure { trouble: Trouble::Damaged, .. } => corrupt_directory_failure(&message),
             failure => Failure { message, ..failure },
         },
-        RecoveryError::Starts(_) => left_out(&message),
+        RecoveryError::Starts(_) => corrupt_directory_failure(&message),
     }
 }
 
 /// Advice for a directory that is damaged.
-fn left_out(what: &str) -> Failure {
+fn corrupt_directory_failure(what: &str) -> Failure {
     let what = what.trim_end_matches(". Nothing was changed");
     let message = format!(
         "{what}. Nothing was changed. Leave this directory out to go on without it, and keep it as it is. \

@@ -23,7 +23,7 @@ use kv_client::text::shown_path;
 use kv_core::{
     error::Error,
     types::NodeId,
-    users::{NAME_BYTES_MAX, Refused, Rights, UserChange, is_name},
+    users::{NAME_BYTES_MAX, Rights, UserChange, UserChangeError, is_name},
 };
 use tokio::{
     io::{AsyncReadExt, AsyncWriteExt},
@@ -55,7 +55,7 @@ type Answer = Result<(String, Vec<u64>), String>;
 /// If no node with authentication runs there, or the meta shard has no leader.
 pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>), Failure> {
     if !is_name(name) {
-        return Err(Failure::new(Trouble::Configuration, Refused::Name.to_string()));
+        return Err(Failure::new(Trouble::Configuration, UserChangeError::Name.to_string()));
     }
     let mut stream = at_socket(data, |path| net::UnixStream::connect(path)).map_err(|error| {
         let advice = "the node must run with authentication on, and this command as its user";

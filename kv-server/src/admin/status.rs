@@ -22,7 +22,7 @@ use crate::{
 pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error> {
     let report = shared.inbox.report(&shared.stop).await?;
     let map_version = shared.view.map_version().0;
-    let unreached = shared.peering.contacts.unreached().into_iter();
+    let unreached = shared.peering.contacts.unreachable_peers().into_iter();
     let unreached =
         unreached.map(|peer| v1::UnreachedPeer { node: peer.node.0, address: peer.address, reason: peer.reason });
     let settings = report.settings.unwrap_or_default();
@@ -90,7 +90,7 @@ fn vitals(shared: &Shared, report: &Report) -> v1::Vitals {
         index_bytes_max: report.index_bytes_max,
         lacks_merge_room: report.node.as_ref().is_some_and(|node| node.lacks_compaction_headroom),
         lost_file: shared.guard.last_loss().unwrap_or_default(),
-        lacks_files: shared.guard.lacks_files(),
+        lacks_files: shared.guard.has_missing_files(),
         ..shared.vitals.to_wire()
     }
 }
@@ -115,7 +115,7 @@ fn outlook(planner: &PlannerStatus, settings: &SettingSync) -> v1::Outlook {
     }
 }
 
-fn trouble(shard: &ShardStatus) -> String {
+fn describe_problem(shard: &ShardStatus) -> String {
     if shard.quarantined {
         format!("out of service: {}", shard.quarantine_reason)
     } else if shard.has_lost_state {
@@ -164,7 +164,7 @@ fn shard_status(shard: &ShardStatus) -> v1::ShardStatus {
                 snapshot_sent_bytes: follower.snapshot_sent_bytes,
             })
             .collect(),
-        trouble: trouble(shard),
+        trouble: describe_problem(shard),
         data_bytes: Some(shard.data_bytes),
         restoring: shard.restoring,
     }

@@ -9,7 +9,7 @@ use futures_util::future::join_all;
 use kv_core::{
     error::{Error, ErrorKind, Outcome},
     types::NodeId,
-    users::{AuditEvent, Refused, UserChange, UserStoreCommand},
+    users::{AuditEvent, UserChange, UserChangeError, UserStoreCommand},
 };
 use kv_proto::{
     limits::CONFIRM_WAIT,
@@ -133,7 +133,7 @@ pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
 async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant) -> Result<(), Error> {
     let store = read(shared, caller, false).await?;
     if store.enabled {
-        return Err(Error::invalid(Refused::IsOn.to_string()));
+        return Err(Error::invalid(UserChangeError::IsOn.to_string()));
     }
     let others: Vec<_> =
         ask_members(shared, &store.members, 0, deadline).await.iter().map(|node| format!("node {node}")).collect();

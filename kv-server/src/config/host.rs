@@ -37,7 +37,7 @@ impl BoundMember {
 pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>, Failure> {
     host.check()?;
     if !(1..=HOST_MEMBERS_MAX).contains(&count) {
-        return Err(mistake(format!("{count} members can't work; it can be 1 to {HOST_MEMBERS_MAX}")));
+        return Err(config_error(format!("{count} members can't work; it can be 1 to {HOST_MEMBERS_MAX}")));
     }
     let stored = stored_members(&host.data)?;
     let further: Vec<_> = (2..=count).chain(stored.into_iter().filter(|number| *number > count)).collect();
@@ -57,7 +57,7 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
 fn divided(host: Config, count: usize) -> Result<Config, Failure> {
     let bytes = host.memory_bytes.unwrap_or_else(|| budget_bytes(1));
     if bytes / count < MEMORY_BYTES_LEAST {
-        return Err(mistake(format!(
+        return Err(config_error(format!(
             "{count} members need {MEMORY_BYTES_LEAST} bytes of memory each, and the budget is {bytes}; raise --memory-bytes"
         )));
     }
@@ -94,8 +94,9 @@ fn shifted(address: &str, by: u16) -> Result<String, Failure> {
         0 => Some(address.to_owned()),
         port => Some(format!("{host}:{}", port.checked_add(by)?)),
     });
-    shifted
-        .ok_or_else(|| mistake(format!("`{address}` has no port {by} above it for a further member; give a lower one")))
+    shifted.ok_or_else(|| {
+        config_error(format!("`{address}` has no port {by} above it for a further member; give a lower one"))
+    })
 }
 
 /// The address for others with the port that the system has chosen; `None` unless it was to choose.
@@ -104,7 +105,7 @@ fn announced(address: Option<&str>, listen: Option<&str>, listener: &TcpListener
     Some(format!("{}:{}", address?.rsplit_once(':')?.0, chosen.port()))
 }
 
-fn mistake(message: String) -> Failure {
+fn config_error(message: String) -> Failure {
     Failure::new(Trouble::Configuration, message)
 }
 

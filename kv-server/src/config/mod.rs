@@ -275,14 +275,14 @@ impl Config {
     /// # Errors
     /// `Configuration`, with what to change.
     pub fn check(&self) -> Result<(), Failure> {
-        let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
+        let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
         if !self.peers.is_empty() {
             peer_list::check(self)?;
         } else if !self.join.is_empty() {
             self.check_join()?;
         } else if !self.members.contains_key(&self.node) {
             let members: Vec<_> = self.members.keys().map(ToString::to_string).collect();
-            return mistake(format!(
+            return config_error(format!(
                 "node {} is not in the cluster, which has {}; add it to `cluster`, or change `node`",
                 self.node,
                 members.join(", ")
@@ -292,53 +292,57 @@ impl Config {
         if !self.members.is_empty()
             && let Err(error) = self.bootstrap_settings().check()
         {
-            return mistake(error.message().to_owned());
+            return config_error(error.message().to_owned());
         }
         if let Some(address) = &self.peer_address {
             check_peer_address(address)?;
         }
 
         if self.weight == 0 || self.weight > WEIGHT_MAX {
-            return mistake(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", self.weight));
+            return config_error(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", self.weight));
         }
         if self.zone.len() > ADDRESS_BYTES_MAX {
-            return mistake(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
+            return config_error(format!("the zone's name is longer than {ADDRESS_BYTES_MAX} bytes"));
         }
 
         if self.connections_max == 0 {
-            return mistake("0 connections can't work; it can be 1 at least".to_owned());
+            return config_error("0 connections can't work; it can be 1 at least".to_owned());
         }
         if let Some(connections) = self.http_connections_max.filter(|connections| *connections < 8) {
-            return mistake(format!("{connections} HTTP connections leave no room for health checks; allow 8 or more"));
+            return config_error(format!(
+                "{connections} HTTP connections leave no room for health checks; allow 8 or more"
+            ));
         }
         if let Some(bytes) = self.memory_bytes.filter(|bytes| *bytes < MEMORY_BYTES_LEAST) {
-            return mistake(format!("{bytes} bytes of memory can't work; it can be {MEMORY_BYTES_LEAST} at least"));
+            return config_error(format!(
+                "{bytes} bytes of memory can't work; it can be {MEMORY_BYTES_LEAST} at least"
+            ));
         }
         if (1..UNREAD_BYTES_LEAST).contains(&self.unread_bytes_max) {
-            return mistake(format!(
+            return config_error(format!(
                 "{} bytes of unread answers can't work; it can be {UNREAD_BYTES_LEAST} at least",
                 self.unread_bytes_max
             ));
         }
 
-        Sites::check(self).or_else(mistake)?;
-        self.traces.as_deref().map_or(Ok(()), check_collector).or_else(mistake)?;
+        Sites::check(self).or_else(config_error)?;
+        self.traces.as_deref().map_or(Ok(()), check_collector).or_else(config_error)?;
         self.check_settings()
     }
 
     fn check_settings(&self) -> Result<(), Failure> {
-        let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
+        let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
         let settings = &self.settings;
 
         if settings.election_ticks > ELECTION_TICKS_MAX {
-            return mistake(format!(
+            return config_error(format!(
                 "an election of {} ticks; it can be {ELECTION_TICKS_MAX} at most, so that a cluster whose leader is \
                  gone does not wait for hours",
                 settings.election_ticks
             ));
         }
         if settings.heartbeat_ticks == 0 || settings.election_ticks / 2 < settings.heartbeat_ticks {
-            return mistake(format!(
+            return config_error(format!(
                 "an election of {} ticks and a heartbeat of {} can't work; a heartbeat takes at least one tick, an \
                  election at least two heartbeats",
                 settings.election_ticks, settings.heartbeat_ticks
@@ -349,31 +353,35 @@ impl Config {
             [("move_bytes_per_second", settings.move_bytes_per_second), ("split_bytes", settings.split_bytes)]
         {
             if (1..MOVED_BYTES_MIN).contains(&bytes) {
-                return mistake(format!(
+                return config_error(format!(
                     "`{name}` is {bytes} bytes; it is {MOVED_BYTES_MIN} at least, or 0 for no limit"
                 ));
             }
         }
 
         if settings.checkpoint_ticks == 0 {
-            return mistake("a checkpoint after 0 ticks; it can be 1 at least".to_owned());
+            return config_error("a checkpoint after 0 ticks; it can be 1 at least".to_owned());
         }
         if !(1_000..=10_000_000).contains(&settings.tick_micros) {
-            return mistake(format!("a tick of {} us; it can be 1 ms to 10 s", settings.tick_micros));
+            return config_error(format!("a tick of {} us; it can be 1 ms to 10 s", settings.tick_micros));
         }
         Ok(())
     }
 
     fn check_join(&self) -> Result<(), Failure> {
-        let mistake = |message: &str| Err(Failure::new(Trouble::Configuration, message));
+        let config_error = |message: &str| Err(Failure::new(Trouble::Configuration, message));
         if !self.members.is_empty() {
-            return mistake("`cluster` founds a new cluster and `join` joins one that exists; give only one of them");
+            return config_error(
+                "`cluster` founds a new cluster and `join` joins one that exists; give only one of them",
+            );
         }
         let Some(own) = &self.peer_address else {
-            return mistake("a node that joins needs an address at which its peers reach it; pass --peer HOST:PORT");
+            return config_error(
+                "a node that joins needs an address at which its peers reach it; pass --peer HOST:PORT",
+            );
         };
         if self.join.iter().all(|address| address == own) {
-            return mistake("`join` names only this node itself; name some members of the cluster");
+            return config_error("`join` names only this node itself; name some members of the cluster");
         }
         Ok(())
     }
@@ -397,17 +405,17 @@ fn check_collector(url: &str) -> Result<(), String> {
 
 /// Checks the address that other nodes will be told.
 fn check_peer_address(address: &str) -> Result<(), Failure> {
-    let mistake = |message: String| Err(Failure::new(Trouble::Configuration, message));
+    let config_error = |message: String| Err(Failure::new(Trouble::Configuration, message));
     let host = address.rsplit_once(':').filter(|(_, port)| port.parse().is_ok_and(|port: u16| port > 0));
     let Some((host, port)) = host.filter(|(host, _)| !host.is_empty()) else {
-        return mistake(format!("the address for peers is `{address}`; it is HOST:PORT, such as 127.0.0.1:7204"));
+        return config_error(format!("the address for peers is `{address}`; it is HOST:PORT, such as 127.0.0.1:7204"));
     };
     if address.len() > ADDRESS_BYTES_MAX {
-        return mistake(format!("the address for peers is longer than {ADDRESS_BYTES_MAX} bytes"));
+        return config_error(format!("the address for peers is longer than {ADDRESS_BYTES_MAX} bytes"));
     }
     let ip: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     if ip.is_some_and(|ip| ip.is_unspecified()) {
-        return mistake(format!(
+        return config_error(format!(
             "other nodes can't connect to {address}; give them an address of this machine, such as HOST:{port}, and \
              listen on all of its addresses with --peer-listen {address}"
         ));

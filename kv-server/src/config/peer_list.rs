@@ -13,19 +13,19 @@ fn initial_members(config: &Config) -> BTreeMap<NodeId, String> {
 }
 
 pub(super) fn check(config: &Config) -> Result<(), Failure> {
-    let mistake = |message: &str| Err(Failure::new(Trouble::Configuration, message));
+    let config_error = |message: &str| Err(Failure::new(Trouble::Configuration, message));
     if config.node != NodeId(0) || !config.members.is_empty() || !config.join.is_empty() {
-        return mistake("`peers` stands for `node`, `cluster` and `join`; leave those out");
+        return config_error("`peers` stands for `node`, `cluster` and `join`; leave those out");
     }
     if config.peer_address.is_none() {
-        return mistake("`peers` needs this node's own address too; pass --peer HOST:PORT, spelt as in the list");
+        return config_error("`peers` needs this node's own address too; pass --peer HOST:PORT, spelt as in the list");
     }
     config.peers.iter().try_for_each(|address| check_peer_address(address))?;
     let members = initial_members(config);
     if members.len() < config.peers.len() {
-        return mistake("`peers` names an address twice");
+        return config_error("`peers` names an address twice");
     }
-    BootstrapSettings { members, ..config.bootstrap_settings() }.check().or_else(|error| mistake(error.message()))
+    BootstrapSettings { members, ..config.bootstrap_settings() }.check().or_else(|error| config_error(error.message()))
 }
 
 /// Fills in `node` and `members` for a listed node that may still found the cluster, and otherwise `join`.

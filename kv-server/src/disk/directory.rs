@@ -175,11 +175,11 @@ impl DataDirectory {
         let lock = lock(&root)?;
         let mut files = RealFiles::at(root.clone());
 
-        let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;
+        let stored = StoredIdentity::load(&mut files).map_err(|error| identity_error(path, error))?;
         let stored = stored.filter(|stored| !matches!(stored, StoredIdentity::InitialMember(file) if is_void(file)));
         let owner = stored.as_ref().and_then(StoredIdentity::node);
         if let Some(owner) = owner.filter(|owner| node != NodeId(0) && *owner != node) {
-            return Err(unusable(path, IdentityError::OtherNode { owner }));
+            return Err(identity_error(path, IdentityError::OtherNode { owner }));
         }
 
         let (identity, joiner) = match stored {
@@ -189,7 +189,7 @@ impl DataDirectory {
         };
 
         if identity.is_some() {
-            let starts = Starts::load(&mut files).map_err(|error| unusable_starts(path, error))?;
+            let starts = Starts::load(&mut files).map_err(|error| starts_error(path, error))?;
             check_starts(path, owner.unwrap_or(node), &starts.unwrap_or_default())?;
         }
 
@@ -404,14 +404,14 @@ fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), Direct
 }
 
 /// The error for a directory whose starts can't be read or stored.
-pub(crate) fn unusable_starts(path: &Path, error: IdentityError) -> DirectoryError {
+pub(crate) fn starts_error(path: &Path, error: IdentityError) -> DirectoryError {
     match error {
         IdentityError::Disk(error) => DirectoryError::Disk(error),
         _ => DirectoryError::Damaged(format!("{} is damaged", shown_path(path.join(STARTS_PATH)))),
     }
 }
 
-pub(super) fn unusable(path: &Path, error: IdentityError) -> DirectoryError {
+pub(super) fn identity_error(path: &Path, error: IdentityError) -> DirectoryError {
     let file = path.join(IDENTITY_PATH);
     match error {
         IdentityError::Disk(error) => DirectoryError::Disk(error),

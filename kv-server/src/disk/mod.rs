@@ -36,7 +36,7 @@ pub use kv_core::bootstrap::DATA_FORMAT;
 pub(crate) use self::{
     copies::open_unshared,
     data_path::{DataPath, FileId, Probe, Stat},
-    directory::{LIMITS_PATH, unusable_starts},
+    directory::{LIMITS_PATH, starts_error},
     file_store::KeyIndex,
     guard::{CHECK_INTERVAL, FileGuard, GuardedFiles, GuardedLog, Inventory},
     promises::keep_promises,
@@ -66,7 +66,7 @@ fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
         io::ErrorKind::NotADirectory | io::ErrorKind::AlreadyExists => {
             "; something else has that name: choose another path"
         }
-        _ if is_for_files(error) => "; too many files are open: allow the process more (ulimit -n)",
+        _ if is_too_many_open_files(error) => "; too many files are open: allow the process more (ulimit -n)",
         _ if error.raw_os_error() == Some(EIO) => "; look at the system's log, the disk may fail",
         _ => "",
     };
@@ -77,9 +77,9 @@ fn disk_error(what: &str, path: &Path, error: &io::Error) -> DiskError {
 const EIO: i32 = 5;
 
 /// Whether the same request may succeed later: the system lacked disk space, memory or open files.
-fn may_pass(error: &io::Error) -> bool {
+fn is_transient(error: &io::Error) -> bool {
     use io::ErrorKind::{OutOfMemory, QuotaExceeded, StorageFull};
-    matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory) || is_for_files(error)
+    matches!(error.kind(), StorageFull | QuotaExceeded | OutOfMemory) || is_too_many_open_files(error)
 }
 
 /// Checks whether an error means that the path does not exist.
@@ -97,7 +97,7 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Whether the process or the system has too many open files.
-fn is_for_files(error: &io::Error) -> bool {
+fn is_too_many_open_files(error: &io::Error) -> bool {
     [Errno::MFILE, Errno::NFILE].iter().any(|errno| error.raw_os_error() == Some(errno.raw_os_error()))
 }
 
@@ -110,7 +110,7 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_millis(100);
 fn retry_open<T>(mut call: impl FnMut() -> io::Result<T>) -> io::Result<T> {
     for _ in 0..OPEN_ATTEMPTS_MAX {
         match call() {
-            Err(error) if is_for_files(&error) => thread::sleep(OPEN_RETRY_DELAY),
+            Err(error) if is_too_many_open_files(&error) => thread::sleep(OPEN_RETRY_DELAY),
             done => return done,
         }
     }
@@ -148,7 +148,7 @@ mod tests {
             calls += 1;
             Err(Errno::NOSPC.into())
         });
-        assert!(refused.is_err_and(|error| may_pass(&error)));
+        assert!(refused.is_err_and(|error| is_transient(&error)));
         assert_eq!(calls, 1);
     }
 

@@ -51,7 +51,7 @@ impl LoopThread {
                 run(start, node);
             }
         });
-        let thread = thread.map_err(no_thread)?;
+        let thread = thread.map_err(spawn_failure)?;
 
         match has_opened.recv() {
             Ok(verdict) => verdict.map(|()| Self { start, thread }),
@@ -89,6 +89,6 @@ fn run(start: Start, node: Option<OpenedNode>) {
     after();
 }
 
-pub(super) fn no_thread(error: io::Error) -> Failure {
+pub(super) fn spawn_failure(error: io::Error) -> Failure {
     Failure::new(Trouble::Internal, format!("a thread can't be started: {error}"))
 }

@@ -156,7 +156,7 @@ struct ClosedPorts {
 async fn until_repaired(guard: &Arc<FileGuard>) {
     loop {
         let guard = Arc::clone(guard);
-        if !spawn_blocking(move || guard.has_short_segment() || guard.lacks_files()).await.unwrap_or(false) {
+        if !spawn_blocking(move || guard.has_short_segment() || guard.has_missing_files()).await.unwrap_or(false) {
             return;
         }
         sleep(STREAMS_POLL_INTERVAL).await;

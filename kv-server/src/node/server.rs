@@ -40,7 +40,7 @@ use crate::{
     node::{
         entry::{Entry, known_cluster::Membership},
         event_loop::{EventLoopParts, OpenNode, OpenedNode},
-        loop_thread::{LoopThread, OpenAtStart, no_thread},
+        loop_thread::{LoopThread, OpenAtStart, spawn_failure},
         threads::{checkpoint_jobs, checkpoint_thread, log_thread},
     },
     shared::{Shared, host::HostPlace, run_limits::RunLimits, security::Security},
@@ -181,7 +181,7 @@ impl Server {
             Ok(workers) => workers,
             Err(error) => {
                 loop_thread.abandon();
-                return Err(no_thread(error));
+                return Err(spawn_failure(error));
             }
         };
 
@@ -418,7 +418,7 @@ fn open_log(
 
 fn open_failure(error: OpenError) -> Failure {
     match error {
-        OpenError::Damaged { .. } => Failure::damaged(format!("{error}. Nothing was changed")),
+        OpenError::Corrupt { .. } => Failure::damaged(format!("{error}. Nothing was changed")),
         OpenError::NotMember => Failure::new(Trouble::DataDirectory, error.to_string()),
     }
 }

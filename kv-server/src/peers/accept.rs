@@ -205,7 +205,7 @@ async fn handshake_response(
             if refusal.reason() != v1::RefusalReason::Unspecified {
                 shared.metrics.peer_refused(refusal.reason().as_str_name());
                 let grace_micros = warning_grace_micros(shared, hello, refusal.reason());
-                shared.peering.contacts.refuse(hello.node, &refusal.message, grace_micros, clock::now());
+                shared.peering.contacts.record_refused_caller(hello.node, &refusal.message, grace_micros, clock::now());
             }
             (Content::Refusal(refusal), None)
         }

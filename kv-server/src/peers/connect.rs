@@ -34,7 +34,7 @@ use crate::{
     shared::{
         Shared,
         inbox::Event,
-        peering::{contacts::Unreached, directory_starts as starts},
+        peering::{contacts::UnreachablePeer, directory_starts as starts},
     },
     support::clock,
     telemetry::vitals::disruptions::Cause,
@@ -65,9 +65,9 @@ struct EstablishedLink {
 }
 
 /// Why a connection ended or could not be opened.
-enum Broken {
+enum DisconnectReason {
     /// The peer was not reached or did not complete the handshake.
-    NotMade(String),
+    ConnectFailed(String),
     /// The peer or the network has ended it. Messages may be lost.
     Lost(String),
     /// This node has ended it. Messages may be lost.
@@ -75,7 +75,7 @@ enum Broken {
 }
 
 /// The end of the last connection. It was the network's doing if the same process answers again.
-struct Loss {
+struct ConnectionLoss {
     run: u64,
     reason: String,
 }
@@ -104,7 +104,7 @@ impl LaneTask {
             let address = addresses.get(address_index % addresses.len().max(1)).map_or("", String::as_str);
             if !self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
                 contact.end();
-                self.miss(address, &addresses, "the link is cut by request".to_owned());
+                self.record_connect_failure(address, &addresses, "the link is cut by request".to_owned());
                 self.shared.peering.links.until(self.shared.identity.node(), self.to, true).await;
             }
 
@@ -113,12 +113,12 @@ impl LaneTask {
             let broken = self.connect(address, &mut contact, &mut loss).await;
             let lost = self.queue.fail();
             let (was_up, reason) = match broken {
-                Broken::NotMade(reason) => {
+                DisconnectReason::ConnectFailed(reason) => {
                     contact.attempt_failed();
                     (false, reason)
                 }
-                Broken::Lost(reason) => (true, reason),
-                Broken::Closed(reason) => {
+                DisconnectReason::Lost(reason) => (true, reason),
+                DisconnectReason::Closed(reason) => {
                     contact.end();
                     (true, reason)
                 }
@@ -140,7 +140,7 @@ impl LaneTask {
 
             // A connection that breaks and is restored at once is not logged.
             if !was_up && self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
-                self.miss(address, &addresses, reason);
+                self.record_connect_failure(address, &addresses, reason);
                 address_index += 1;
             }
 
@@ -151,10 +151,15 @@ impl LaneTask {
     }
 
     /// Notes why the peer is not reached at one of its addresses. The main connection stands for all.
-    fn miss(&self, address: &str, addresses: &[String], reason: String) {
+    fn record_connect_failure(&self, address: &str, addresses: &[String], reason: String) {
         if self.lane == Lane::Main {
-            let missed = Unreached { node: self.to, address: address.to_owned(), reason };
-            self.shared.peering.contacts.miss(&missed, addresses, self.shared.view.may_be_off(self.to), clock::now());
+            let missed = UnreachablePeer { node: self.to, address: address.to_owned(), reason };
+            self.shared.peering.contacts.record_connect_failure(
+                &missed,
+                addresses,
+                self.shared.view.may_be_off(self.to),
+                clock::now(),
+            );
         } else if reason == LARGE_PACKETS_LOST {
             // A leader that has stepped down sends nothing long any more, so the main connection would never notice.
             self.shared.peering.contacts.recheck(self.to).notify_waiters();
@@ -162,17 +167,22 @@ impl LaneTask {
     }
 
     /// Connects, and uses the connection until it breaks.
-    async fn connect(&self, address: &str, contact: &mut Contact, loss: &mut Option<Loss>) -> Broken {
+    async fn connect(
+        &self,
+        address: &str,
+        contact: &mut Contact,
+        loss: &mut Option<ConnectionLoss>,
+    ) -> DisconnectReason {
         let is_bootstrapped = self.shared.identity.cluster().is_some();
         let round_trip = self.shared.peering.contacts.handshake_time(self.to).unwrap_or_default();
         let established = match contact.await_handshake(round_trip, Box::pin(self.open_by_grpc(address))).await {
             Ok(established) => self.switch_to_frames(address, established).await,
-            Err(reason) => return Broken::NotMade(reason),
+            Err(reason) => return DisconnectReason::ConnectFailed(reason),
         };
 
         // The level that peers need may have risen during the handshake, so the queue checks it under its own lock.
         if !self.queue.connected(established.level) {
-            return Broken::NotMade(self.too_old(established.level));
+            return DisconnectReason::ConnectFailed(self.too_old(established.level));
         }
         tracing::debug!(peer = %self.to, lane = ?self.lane, %address, "connected");
         if self.lane == Lane::Main {
@@ -196,8 +206,8 @@ impl LaneTask {
         }
 
         let broken = self.send_queue(established, is_bootstrapped).await;
-        if let (Broken::Lost(reason), Some(run)) = (&broken, run) {
-            *loss = Some(Loss { run, reason: reason.clone() });
+        if let (DisconnectReason::Lost(reason), Some(run)) = (&broken, run) {
+            *loss = Some(ConnectionLoss { run, reason: reason.clone() });
         }
         broken
     }
@@ -299,7 +309,7 @@ impl LaneTask {
     }
 
     /// Sends the queue until the connection ends. Messages that have left the queue by then may be lost.
-    async fn send_queue(&self, established: EstablishedLink, is_bootstrapped: bool) -> Broken {
+    async fn send_queue(&self, established: EstablishedLink, is_bootstrapped: bool) -> DisconnectReason {
         let EstablishedLink { link, start, level, .. } = established;
         let starts = &self.shared.peering.starts;
         // When this node raises the number of its start, an empty batch tells the peer, so that it can refuse a copy
@@ -325,14 +335,14 @@ impl LaneTask {
 
         let recheck = self.shared.peering.contacts.recheck(self.to);
         let reason = tokio::select! {
-            reason = link.send(envelopes) => return Broken::Lost(reason),
-            () = recheck.notified(), if self.lane == Lane::Main => return Broken::Lost(LARGE_PACKETS_LOST.to_owned()),
+            reason = link.send(envelopes) => return DisconnectReason::Lost(reason),
+            () = recheck.notified(), if self.lane == Lane::Main => return DisconnectReason::Lost(LARGE_PACKETS_LOST.to_owned()),
             () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
             () = is_over => "the peer was started again".to_owned(),
             () = self.shared.peering.until_too_old(level) => self.too_old(level),
             // A handshake without a cluster id is valid for the founding only.
             () = self.shared.identity.until_bootstrapped(), if !is_bootstrapped => "the cluster is founded".to_owned(),
         };
-        Broken::Closed(reason)
+        DisconnectReason::Closed(reason)
     }
 }

@@ -68,7 +68,7 @@ impl HandshakeRefusals {
                 {
                     shared.stop.retire(failure);
                 } else {
-                    shared.stop.failed(failure);
+                    shared.stop.fail_with(failure);
                 }
             }
             // After a restart a peer needs seconds to notice that the last process is gone, if no packet told it.
@@ -77,7 +77,7 @@ impl HandshakeRefusals {
             }
             // Another member may have the address now. That counts as not reached.
             None if refusal.reason() == v1::RefusalReason::WrongNode => {}
-            None => shared.peering.contacts.refused_by(by, &refusal.message),
+            None => shared.peering.contacts.log_refusal_by_peer(by, &refusal.message),
         }
         refusal.message
     }

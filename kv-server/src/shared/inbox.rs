@@ -230,7 +230,7 @@ impl Inbox {
 
     /// The error for a request that has waited for too long, and had so much time when it came. The last retry before a
     /// deadline has almost none, and must not report an outage as an overload.
-    pub(crate) fn late(&self, had_micros: u64) -> Error {
+    pub(crate) fn expired_error(&self, had_micros: u64) -> Error {
         if had_micros < RETRY_MILLIS * 1_000 {
             return Error::not_applied(ErrorKind::Timeout, "the deadline passed before the node began the request");
         }

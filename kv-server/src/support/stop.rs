@@ -77,12 +77,12 @@ impl Failure {
     /// The message never recommends an older copy of the directory. A node that starts from one has forgotten votes and
     /// acknowledgements, and could help to lose acknowledged writes.
     pub(crate) fn damaged(what: impl fmt::Display) -> Self {
-        Self::new(Trouble::Damaged, format!("{what}. {STAYS_OUT}. {}", how_to_replace(&"ID")))
+        Self::new(Trouble::Damaged, format!("{what}. {CORRUPTION_ADVICE}. {}", how_to_replace(&"ID")))
     }
 }
 
 /// Advice for a node whose data is damaged.
-const STAYS_OUT: &str = "Keep the directory as it is, and check the disk. The node stays out, and an older copy of the \
+const CORRUPTION_ADVICE: &str = "Keep the directory as it is, and check the disk. The node stays out, and an older copy of the \
                          directory must never be started, since it has forgotten what the node acknowledged. \
                          If most nodes are damaged, empty no directory, and run `kv-server recover`. If not, replace \
                          this node";
@@ -163,11 +163,11 @@ impl Stop {
 
     /// Ends the node with a failure.
     pub(crate) fn fail(&self, trouble: Trouble, message: impl Into<String>) {
-        self.failed(Failure::new(trouble, message));
+        self.fail_with(Failure::new(trouble, message));
     }
 
     /// The same, with an existing [`Failure`].
-    pub(crate) fn failed(&self, failure: Failure) {
+    pub(crate) fn fail_with(&self, failure: Failure) {
         if !self.is_abrupt() {
             tracing::error!(error = %failure, "the node stops");
         }

@@ -240,7 +240,7 @@ impl TestCluster {
         let ids = |nodes: &[u64]| nodes.iter().copied().map(NodeId).collect::<Vec<_>>();
         let (one, other) = (ids(one), ids(other));
         if let Some(unknown) = one.iter().chain(&other).find(|node| !self.nodes.contains_key(node)) {
-            return Err(self.unknown(*unknown));
+            return Err(self.unknown_node(*unknown));
         }
         self.links.partition(&one, &other);
         Ok(())
@@ -253,7 +253,7 @@ impl TestCluster {
     pub fn cut_one_way(&self, from: u64, to: u64) -> Result<(), Failure> {
         let (from, to) = (NodeId(from), NodeId(to));
         if let Some(unknown) = [from, to].into_iter().find(|node| !self.nodes.contains_key(node)) {
-            return Err(self.unknown(unknown));
+            return Err(self.unknown_node(unknown));
         }
         self.links.cut_one_way(from, to);
         Ok(())
@@ -265,11 +265,11 @@ impl TestCluster {
     }
 
     pub(super) fn slot(&mut self, node: u64) -> Result<&mut Slot, Failure> {
-        let unknown = self.unknown(NodeId(node));
+        let unknown = self.unknown_node(NodeId(node));
         self.nodes.get_mut(&NodeId(node)).ok_or(unknown)
     }
 
-    pub(super) fn unknown(&self, node: NodeId) -> Failure {
+    pub(super) fn unknown_node(&self, node: NodeId) -> Failure {
         let nodes: Vec<_> = self.nodes.keys().map(ToString::to_string).collect();
         Failure::new(Trouble::Configuration, format!("there is no node {node}; nodes are {}", nodes.join(", ")))
     }

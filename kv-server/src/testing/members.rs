@@ -134,7 +134,7 @@ impl TestCluster {
     /// Changes the standing of a node, and retries while the cluster refuses for now.
     async fn change_node(&self, node: u64, standing: v1::Standing, tell: &mut impl FnMut(&str)) -> Result<(), Failure> {
         if !self.nodes.contains_key(&NodeId(node)) {
-            return Err(self.unknown(NodeId(node)));
+            return Err(self.unknown_node(NodeId(node)));
         }
         let mut told = None;
         let request = v1::ChangeNodeRequest { node, standing: standing.into(), forwarded: false };

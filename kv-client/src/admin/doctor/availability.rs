@@ -21,7 +21,7 @@ use crate::{
 
 /// Causes come before their effects.
 pub(super) const CHECKS: &[Check] =
-    &[leaders, restore, silent_nodes, unready_nodes, links, damage, tolerance, zones, stuck];
+    &[leaders, restore, unresponsive_nodes, unready_nodes, links, corrupt_replicas, tolerance, zones, stuck];
 
 fn leaders(Evidence { layout, .. }: &Evidence<'_>) -> Option<Finding> {
     let unserved: Vec<_> = layout.shards.iter().filter(|shard| !layout.is_served(shard)).collect();
@@ -47,7 +47,7 @@ fn restore(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::critical("restore", what, "If `kv restore` has stopped, run it again, or with `--cancel`."))
 }
 
-fn silent_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
+fn unresponsive_nodes(evidence: &Evidence<'_>) -> Option<Finding> {
     let is_needed = |node: &Node| node.replicas > 0 || node.standing != Standing::Draining;
     let (nodes, (is_silent, reason)) = evidence
         .nodes_with(|node| Some((node.is_silent(), node.report.as_ref().err().filter(|_| is_needed(node))?)))?;
@@ -76,7 +76,7 @@ fn links(evidence: &Evidence<'_>) -> Option<Finding> {
     Some(Finding::warning("links", format!("{broken}: {worst}"), advice))
 }
 
-fn damage(evidence: &Evidence<'_>) -> Option<Finding> {
+fn corrupt_replicas(evidence: &Evidence<'_>) -> Option<Finding> {
     let troubled = |node: &Node| {
         let replicas = evidence.answers.get(&node.node).copied().into_iter().flat_map(|answer| &answer.status.shards);
         replicas.filter(|replica| !replica.trouble.is_empty())

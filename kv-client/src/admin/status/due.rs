@@ -58,8 +58,11 @@ impl Layout {
 
     fn due(&self) -> Vec<String> {
         let Some(outlook) = &self.outlook else { return Vec::new() };
-        let mut due: Vec<_> =
-            self.nodes.iter().filter_map(|node| outlook.silence(node.node, node.standing.takes_replicas())).collect();
+        let mut due: Vec<_> = self
+            .nodes
+            .iter()
+            .filter_map(|node| outlook.describe_unresponsive(node.node, node.standing.takes_replicas()))
+            .collect();
         if let Some(bytes) = outlook.split_bytes.filter(|_| !outlook.oversized.is_empty()) {
             due.push(format!(
                 "{}: past the {} at which shards are split",

@@ -272,5 +272,5 @@ async fn ask(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotConnecte
         let map = topology.ok().and_then(|topology| topology.into_inner().map);
         Ok(NodeResponse { status, map, during: began..SystemTime::now() })
     };
-    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.silent()))
+    timeout(dialer.timeout, question).await.unwrap_or_else(|_| Err(dialer.timeout_error()))
 }

@@ -65,7 +65,7 @@ impl Outlook {
     }
 
     /// A sentence about a node that has been silent.
-    pub(super) fn silence(&self, node: NodeId, takes_replicas: bool) -> Option<String> {
+    pub(super) fn describe_unresponsive(&self, node: NodeId, takes_replicas: bool) -> Option<String> {
         let minutes = self.silent.get(&node)?;
         let fate = match self.hold {
             _ if !takes_replicas => "",

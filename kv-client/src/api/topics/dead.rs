@@ -20,7 +20,7 @@ use kv_core::{
 use super::{
     BATCH_MAX, CONCURRENT_READS_MAX, Group, Message, invalid,
     lifecycle::{Layout, unless},
-    name_of, unfinished,
+    name_of, partial_failure,
 };
 use crate::model::error::{ErrorKind, Result};
 
@@ -96,7 +96,7 @@ impl Group {
             for offsets in offsets.chunks(BATCH_MAX) {
                 let action = action(name_of(self.name())?, offsets.to_vec());
                 let done = self.topic.run_and_sweep(partition, layout.id, action).await;
-                changed += done.map_err(|error| unfinished(error, changed > 0))?;
+                changed += done.map_err(|error| partial_failure(error, changed > 0))?;
             }
         }
         Ok(changed)
@@ -123,7 +123,7 @@ impl Group {
         }
 
         if dead.iter().all(Option::is_none) {
-            return Err(self.topic.refused(Refusal::NoGroup));
+            return Err(self.topic.refusal_error(Refusal::NoGroup));
         }
         Ok((layout, dead.into_iter().map(Option::unwrap_or_default).collect()))
     }
@@ -149,7 +149,7 @@ impl Group {
 
     async fn reasons(&self, partition: &Partition, topic_id: u64) -> Result<Reasons> {
         let entry = self.topic.read(&partition.reasons(&name_of(self.name())?), None).await?;
-        let found = entry.map(Reasons::decode).transpose().map_err(|_| self.topic.refused(Refusal::Damaged))?;
+        let found = entry.map(Reasons::decode).transpose().map_err(|_| self.topic.refusal_error(Refusal::Damaged))?;
         Ok(found.filter(|(id, _)| *id == topic_id).map(|(_, reasons)| reasons).unwrap_or_default())
     }
 }

@@ -119,7 +119,7 @@ impl Topic {
 
     pub(super) async fn status_of(&self, partition: &Partition, head: &Head, extra: &Extra) -> Result<PartitionStatus> {
         let index = if extra.parked.count > 0 { self.read(&partition.index(), None).await? } else { None };
-        let index = Index::of_topic(head.topic_id, index).map_err(|_| self.refused(Refusal::Damaged))?;
+        let index = Index::of_topic(head.topic_id, index).map_err(|_| self.refusal_error(Refusal::Damaged))?;
         let groups: Vec<_> =
             head.groups.iter().map(|name| self.group_status(partition, name, head, extra, &index)).collect();
 
@@ -174,11 +174,11 @@ impl Topic {
     async fn page(&self, partition: &Partition, head: &Head, number: Option<u64>) -> Result<Offsets> {
         let Some(number) = number else { return Ok(Offsets::default()) };
         let entry = self.read(&partition.page(number), None).await?;
-        Ok(Page::of_topic(head.topic_id, entry).map_err(|_| self.refused(Refusal::Damaged))?.0)
+        Ok(Page::of_topic(head.topic_id, entry).map_err(|_| self.refusal_error(Refusal::Damaged))?.0)
     }
 
     pub(super) async fn read_group(&self, partition: &Partition, name: &Name) -> Result<topic::Group> {
         let group = self.read(&partition.group(name), None).await?.map(topic::Group::decode).transpose();
-        Ok(group.map_err(|_| self.refused(Refusal::Damaged))?.unwrap_or_default())
+        Ok(group.map_err(|_| self.refusal_error(Refusal::Damaged))?.unwrap_or_default())
     }
 }

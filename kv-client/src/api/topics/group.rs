@@ -12,7 +12,7 @@ use kv_core::{
     types::Ttl,
 };
 
-use super::{BATCH_MAX, Nack, Start, Topic, TopicPart, invalid, lifecycle::unless, name_of, time_of, unfinished};
+use super::{BATCH_MAX, Nack, Start, Topic, TopicPart, invalid, lifecycle::unless, name_of, partial_failure, time_of};
 use crate::{
     api::operations::transaction::Transaction,
     model::error::{Error, ErrorKind, Result},
@@ -129,7 +129,7 @@ impl Group {
         for partition in &layout.partitions {
             if !self.topic.head(partition, layout.id).await?.groups.contains(&name) {
                 let claim = TopicAction::Claim { group: name.clone(), count: 0, visibility: Ttl::clamped(1) };
-                self.topic.run(partition, layout.id, claim).await.map_err(|error| unfinished(error, is_new))?;
+                self.topic.run(partition, layout.id, claim).await.map_err(|error| partial_failure(error, is_new))?;
                 is_new = true;
             }
         }
@@ -171,10 +171,10 @@ impl Group {
                     Direction::Back => self.rewind_in(&partition, topic_id, &name, cursor.next).await,
                     Direction::Forward => self.skip_in(&partition, topic_id, &name, cursor.next).await,
                 };
-                moved = Some(moved.unwrap_or(0) + done.map_err(|error| unfinished(error, moved.is_some()))?);
+                moved = Some(moved.unwrap_or(0) + done.map_err(|error| partial_failure(error, moved.is_some()))?);
             }
         }
-        moved.ok_or_else(|| self.topic.refused(Refusal::NoGroup))
+        moved.ok_or_else(|| self.topic.refusal_error(Refusal::NoGroup))
     }
 
     async fn rewind_in(&self, partition: &Partition, topic_id: u64, name: &Name, offset: u64) -> Result<u64> {
@@ -196,7 +196,7 @@ impl Group {
             self.topic
                 .cancel_retries(partition, topic_id, &is_replaced)
                 .await
-                .map_err(|error| unfinished(error, true))?;
+                .map_err(|error| partial_failure(error, true))?;
         }
         Ok(again)
     }
@@ -216,7 +216,7 @@ impl Group {
             // Retries may have come back into the group's record meanwhile.
             Ok(skipped + self.topic.run_and_sweep(partition, topic_id, skip).await?)
         };
-        rest.await.map_err(|error| unfinished(error, true))
+        rest.await.map_err(|error| partial_failure(error, true))
     }
 
     /// Removes the group, and returns whether it existed. A queue deletes all that its other groups have settled. Stop the
@@ -229,7 +229,7 @@ impl Group {
     /// `NotFound` without the topic.
     pub async fn remove(&self) -> Result<bool> {
         let has_existed = self.topic.run_everywhere(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0;
-        self.topic.cancel_retries_of_removed_groups().await.map_err(|error| unfinished(error, has_existed))?;
+        self.topic.cancel_retries_of_removed_groups().await.map_err(|error| partial_failure(error, has_existed))?;
         Ok(has_existed)
     }
 
@@ -252,10 +252,10 @@ impl Group {
         // One late delivery makes the shard refuse its whole batch.
         let mut late = Vec::new();
         for (done, batch) in batches.into_iter().enumerate() {
-            if self.is_late(batch, ending).await.map_err(|error| unfinished(error, done > 0))? {
+            if self.is_late(batch, ending).await.map_err(|error| partial_failure(error, done > 0))? {
                 let each = try_join_all(batch.chunks(1).map(|one| self.is_late(one, ending)))
                     .await
-                    .map_err(|error| unfinished(error, true))?;
+                    .map_err(|error| partial_failure(error, true))?;
                 late.extend(batch.iter().zip(each).filter(|(_, is_late)| *is_late).map(|(id, _)| *id));
             }
         }

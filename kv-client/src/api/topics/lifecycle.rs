@@ -14,7 +14,7 @@ use kv_core::{
     topic::{Extra, GROUPS_MAX, Head, Name, PARTITIONS_MAX, Partition, TOPICS, TopicAction, Tuning},
 };
 
-use super::{Topic, TopicOptions, invalid, name_of, unfinished};
+use super::{Topic, TopicOptions, invalid, name_of, partial_failure};
 use crate::{
     api::{
         client::Client,
@@ -188,7 +188,10 @@ impl Topic {
         if is_tuned {
             self.run_everywhere(TopicAction::Tune(tuning)).await?;
         }
-        self.run_everywhere(TopicAction::Configure(limits)).await.map(drop).map_err(|error| unfinished(error, is_tuned))
+        self.run_everywhere(TopicAction::Configure(limits))
+            .await
+            .map(drop)
+            .map_err(|error| partial_failure(error, is_tuned))
     }
 
     /// Deletes the topic with its messages and groups. Its consumers and subscribers end with `NotFound`.
@@ -199,9 +202,9 @@ impl Topic {
         let layout = self.read_layout(None).await?;
         for (done, partition) in layout.partitions.iter().enumerate() {
             unless(ErrorKind::NotFound, self.run(partition, layout.id, TopicAction::Close).await)
-                .map_err(|error| unfinished(error, done > 0))?;
+                .map_err(|error| partial_failure(error, done > 0))?;
         }
-        self.delete_rest(&layout).await.map_err(|error| unfinished(error, true))
+        self.delete_rest(&layout).await.map_err(|error| partial_failure(error, true))
     }
 
     async fn delete_rest(&self, layout: &Layout) -> Result<()> {
@@ -240,7 +243,7 @@ impl Topic {
         let results = join_all(runs).await;
         let has_changed =
             results.iter().any(|result| result.as_ref().err().is_none_or(|error| error.outcome() == Outcome::Unknown));
-        results.into_iter().sum::<Result<u64>>().map_err(|error| unfinished(error, has_changed))
+        results.into_iter().sum::<Result<u64>>().map_err(|error| partial_failure(error, has_changed))
     }
 
     pub(super) async fn read_layout(&self, deadline: Option<Duration>) -> Result<Arc<Layout>> {

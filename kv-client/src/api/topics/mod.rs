@@ -156,13 +156,13 @@ impl Topic {
 
     async fn head(&self, partition: &Partition, topic_id: u64) -> Result<Head> {
         let head = self.read(partition.head(), None).await?.map(Head::decode).transpose();
-        let head = head.map_err(|_| self.refused(Refusal::Damaged))?;
-        head.filter(|head| head.topic_id == topic_id).ok_or_else(|| self.refused(Refusal::NoTopic))
+        let head = head.map_err(|_| self.refusal_error(Refusal::Damaged))?;
+        head.filter(|head| head.topic_id == topic_id).ok_or_else(|| self.refusal_error(Refusal::NoTopic))
     }
 
     async fn extra(&self, partition: &Partition, topic_id: u64) -> Result<Extra> {
         Extra::of_topic(topic_id, self.read(&partition.extra(), None).await?)
-            .map_err(|_| self.refused(Refusal::Damaged))
+            .map_err(|_| self.refusal_error(Refusal::Damaged))
     }
 
     async fn run(&self, partition: &Partition, topic_id: u64, action: TopicAction) -> Result<TopicResult> {
@@ -177,7 +177,8 @@ impl Topic {
         let mut repeats = repeats::Repeats::default();
         loop {
             let has_begun = action == TopicAction::Sweep;
-            let result = self.run(partition, topic_id, action).await.map_err(|error| unfinished(error, has_begun))?;
+            let result =
+                self.run(partition, topic_id, action).await.map_err(|error| partial_failure(error, has_begun))?;
             let TopicResult::Done { count, needs_sweep } = result else {
                 return Err(unexpected_result());
             };
@@ -204,7 +205,7 @@ fn unexpected_result() -> Error {
 }
 
 /// The error of a step, as that of a call whose other steps may have changed something.
-fn unfinished(error: Error, has_changed: bool) -> Error {
+fn partial_failure(error: Error, has_changed: bool) -> Error {
     if !has_changed || error.outcome() == Outcome::Unknown {
         return error;
     }

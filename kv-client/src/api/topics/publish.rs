@@ -91,7 +91,7 @@ impl Topic {
             return Ok(false);
         }
         let entry = Box::pin(self.read(&layout.partitions[0].extra(), deadline)).await?;
-        Ok(!Extra::of_topic(layout.id, entry).map_err(|_| self.refused(Refusal::Damaged))?.is_ordered)
+        Ok(!Extra::of_topic(layout.id, entry).map_err(|_| self.refusal_error(Refusal::Damaged))?.is_ordered)
     }
 }
 
@@ -262,7 +262,7 @@ impl TopicStep for TopicPart {
         matches!(self, Self::Command(_, command) if error.key() == Some(command.partition.head().as_bytes()))
     }
 
-    fn refused<'a>(
+    fn handle_rejection<'a>(
         &'a self,
         command: &'a TopicCommand,
         refusal: Refusal,
@@ -271,7 +271,7 @@ impl TopicStep for TopicPart {
     ) -> BoxFuture<'a, Result<()>> {
         Box::pin(async move {
             let (Self::Publish(Publish { topic, .. }) | Self::Command(topic, _)) = self;
-            let error = topic.refused(refusal);
+            let error = topic.refusal_error(refusal);
 
             match refusal {
                 Refusal::Again if Instant::now() < deadline => Ok(()),

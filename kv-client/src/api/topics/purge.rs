@@ -3,7 +3,7 @@
 use futures_util::{TryStreamExt, future::join_all};
 use kv_core::topic::{KeyKind, Partition, Slot, TopicAction, TopicResult};
 
-use super::{BATCH_MAX, Topic, repeats::Repeats, unexpected_result, unfinished};
+use super::{BATCH_MAX, Topic, partial_failure, repeats::Repeats, unexpected_result};
 use crate::model::error::Result;
 
 impl Topic {
@@ -26,7 +26,7 @@ impl Topic {
 
         let results = join_all(purges.iter_mut().map(Purge::run)).await;
         let deleted = purges.iter().map(|purge| purge.deleted).sum();
-        results.into_iter().collect::<Result<()>>().map_err(|error| unfinished(error, deleted > 0))?;
+        results.into_iter().collect::<Result<()>>().map_err(|error| partial_failure(error, deleted > 0))?;
         Ok(deleted)
     }
 }

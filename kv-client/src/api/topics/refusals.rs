@@ -10,7 +10,7 @@ use crate::model::{
 
 impl Topic {
     /// The error for a refusal. After a deletion the next call looks for a new topic of this name.
-    pub(super) fn refused(&self, refusal: Refusal) -> Error {
+    pub(super) fn refusal_error(&self, refusal: Refusal) -> Error {
         lock(&self.0.layout).take_if(|_| refusal == Refusal::NoTopic);
         Error::of_refusal(refusal, self.name())
     }

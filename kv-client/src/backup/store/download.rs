@@ -35,7 +35,7 @@ pub(crate) struct Download<'a> {
     /// The store's failure, which the reader would take for damage.
     failure: RefCell<Option<Error>>,
     /// A sentence for each file that can't be used, by its name.
-    damage: RefCell<BTreeMap<&'a str, String>>,
+    corrupt_files: RefCell<BTreeMap<&'a str, String>>,
 }
 
 struct Object<'a> {
@@ -78,7 +78,7 @@ impl<'a> Download<'a> {
             let range_bytes = (file.stored_bytes / shrink).clamp(RANGE_BYTES_MIN, RANGE_BYTES_MAX);
             objects.push(Object { file, range_bytes, hashed: RefCell::new((0, Context::new(&SHA256))) });
         }
-        Ok(Self { store, objects, is_wanted, failure: RefCell::default(), damage: RefCell::new(damage) })
+        Ok(Self { store, objects, is_wanted, failure: RefCell::default(), corrupt_files: RefCell::new(damage) })
     }
 
     /// For one of two downloads that make up one job.
@@ -96,7 +96,7 @@ impl<'a> Download<'a> {
         read: impl FnOnce(&mut PlainFiles<'_>) -> std::result::Result<(), String>,
     ) -> Result<()> {
         let mut result = Ok(());
-        if self.damage.borrow().is_empty() {
+        if self.corrupt_files.borrow().is_empty() {
             result = self.open(is_encrypted).and_then(|mut files| read(&mut files).map_err(Error::Damaged));
         }
         match self.failure.take() {
@@ -108,7 +108,7 @@ impl<'a> Download<'a> {
         self.check_hashes()?;
         if matches!(result, Err(Error::Damaged(_))) {
             // The files were wrong before they were stored, and nothing tells which.
-            self.objects.iter().for_each(|object| self.note_damage(object));
+            self.objects.iter().for_each(|object| self.record_corruption(object));
         }
         result
     }
@@ -116,13 +116,13 @@ impl<'a> Download<'a> {
     /// Reads what is left of each file, and checks its hash. An error has a line for each damaged file.
     pub(crate) fn check_hashes(&self) -> Result<()> {
         for object in &self.objects {
-            let is_damaged = self.damage.borrow().contains_key(object.file.name.as_str());
+            let is_damaged = self.corrupt_files.borrow().contains_key(object.file.name.as_str());
             match if is_damaged { Ok(()) } else { self.check_hash(object) } {
                 Ok(()) | Err(Error::Damaged(_)) => {}
                 Err(failure) => return Err(failure),
             }
         }
-        let lines: Vec<_> = self.damage.borrow().values().cloned().collect();
+        let lines: Vec<_> = self.corrupt_files.borrow().values().cloned().collect();
         if lines.is_empty() { Ok(()) } else { Err(Error::Damaged(lines.join("\n"))) }
     }
 
@@ -134,18 +134,18 @@ impl<'a> Download<'a> {
         if kv_core::codec::hex(object.hashed.borrow().1.clone().finish().as_ref()) == object.file.sha256 {
             return Ok(());
         }
-        self.note_damage(object);
-        Err(self.damaged(object, "is altered"))
+        self.record_corruption(object);
+        Err(self.corruption_error(object, "is altered"))
     }
 
     /// Tells later backups. They see by themselves that a file is missing, cut short or archived.
-    fn note_damage(&self, object: &Object<'_>) {
-        Handle::current().block_on(self.store.note_damage(&object.file.name));
+    fn record_corruption(&self, object: &Object<'_>) {
+        Handle::current().block_on(self.store.record_corruption(&object.file.name));
     }
 
-    fn damaged(&self, object: &Object<'a>, how: &str) -> Error {
+    fn corruption_error(&self, object: &Object<'a>, how: &str) -> Error {
         let what = format!("{BACKUP_DIRECTORY}/{} {how}", object.file.name);
-        self.damage.borrow_mut().insert(&object.file.name, what.clone());
+        self.corrupt_files.borrow_mut().insert(&object.file.name, what.clone());
         Error::Damaged(what)
     }
 
@@ -174,13 +174,13 @@ impl<'a> Download<'a> {
         let range = start..(start + object.range_bytes).min(object.file.stored_bytes);
         let bytes = match Handle::current().block_on(self.store.read(&path, Some(range))) {
             Ok(Some(bytes)) => bytes,
-            Ok(None) => return Err(self.damaged(object, "is missing")),
+            Ok(None) => return Err(self.corruption_error(object, "is missing")),
             Err(failure) if failure.cause == Cause::Archived => {
-                return Err(self.damaged(object, "is archived; have the store fetch it back"));
+                return Err(self.corruption_error(object, "is archived; have the store fetch it back"));
             }
             Err(failure) if failure.cause == Cause::Disk => {
-                self.note_damage(object);
-                return Err(self.damaged(object, "can't be read from its disk"));
+                self.record_corruption(object);
+                return Err(self.corruption_error(object, "can't be read from its disk"));
             }
             Err(failure) => return Err(failure.into()),
         };

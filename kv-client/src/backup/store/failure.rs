@@ -25,7 +25,7 @@ pub(crate) struct Failure {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     /// No answer came in time.
-    Silent,
+    TimedOut,
     /// The store has only said that it is busy.
     Unavailable,
     /// The connection failed, or the store has lost an upload.
@@ -56,7 +56,7 @@ impl Failure {
             (cause, answer.to_string(), advice)
         } else if let Some(error) = chain().find_map(|error| error.downcast_ref::<HttpError>()) {
             if error.kind() == HttpErrorKind::Timeout {
-                return Self::silent(doing, timeout);
+                return Self::timed_out(doing, timeout);
             }
             (Cause::Broken, deepest, "check the endpoint, the network, and that this machine has credentials")
         } else if let Some(error) = chain().filter_map(|error| error.downcast_ref::<io::Error>()).last() {
@@ -73,20 +73,20 @@ impl Failure {
         Self { cause, text: format!("can't {doing}: {what}{separator}{advice}") }
     }
 
-    pub(super) fn silent(doing: &str, timeout: Duration) -> Self {
+    pub(super) fn timed_out(doing: &str, timeout: Duration) -> Self {
         let time = humantime::format_duration(timeout);
         let text = format!("can't {doing}: no answer within {time}; if the link is slow, raise --store-timeout");
-        Self { cause: Cause::Silent, text }
+        Self { cause: Cause::TimedOut, text }
     }
 
     /// Whether the request or its answer was lost.
     pub(crate) fn is_loss(&self) -> bool {
-        matches!(self.cause, Cause::Silent | Cause::Broken)
+        matches!(self.cause, Cause::TimedOut | Cause::Broken)
     }
 
     /// Whether the store has answered, and would answer the same again.
     pub(super) fn is_refusal(&self) -> bool {
-        !matches!(self.cause, Cause::Silent | Cause::Unavailable | Cause::Broken)
+        !matches!(self.cause, Cause::TimedOut | Cause::Unavailable | Cause::Broken)
     }
 }
 

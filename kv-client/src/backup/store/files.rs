@@ -70,7 +70,7 @@ impl Store {
     }
 
     /// Keeps later backups from building on a file. Credentials that only read can't.
-    pub(super) async fn note_damage(&self, file: &str) {
+    pub(super) async fn record_corruption(&self, file: &str) {
         if let Err(failure) = self.put(DAMAGED, file, "").await {
             self.tracker.warn(format!(
                 "the damage is not noted in the store, so take the next backup with --full: {}",

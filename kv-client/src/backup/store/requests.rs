@@ -59,7 +59,7 @@ impl Store {
         let failure = match timeout(time, work).await {
             Ok(Ok(answer)) => return Ok(answer),
             Ok(Err(error)) => Failure::new(&format!("{verb} {}", self.url), &error, self.timeout),
-            Err(_) => Failure::silent(&format!("{verb} {}", self.url), self.timeout),
+            Err(_) => Failure::timed_out(&format!("{verb} {}", self.url), self.timeout),
         };
         self.place.was_full.fetch_or(failure.cause == Cause::Full, Ordering::Relaxed);
         Err(failure)
@@ -132,7 +132,7 @@ impl Store {
 
         // A slow link brings a chunk now and then. A connection that brings none is given up.
         let stalled =
-            || Failure { cause: Cause::Broken, ..Failure::silent(&format!("read {}", self.url), self.timeout) };
+            || Failure { cause: Cause::Broken, ..Failure::timed_out(&format!("read {}", self.url), self.timeout) };
         let mut chunks = answer.into_stream();
         let mut bytes = Vec::new();
         loop {
@@ -209,7 +209,7 @@ pub(super) async fn on_disk<T: Send + 'static>(
 ) -> Asked<T> {
     match timeout(time, async { spawn_blocking(work).await? }).await {
         Ok(worked) => worked.map_err(|error| Failure::new(doing, &error, time)),
-        Err(_) => Err(Failure::silent(doing, time)),
+        Err(_) => Err(Failure::timed_out(doing, time)),
     }
 }
 

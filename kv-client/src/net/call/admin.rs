@@ -129,14 +129,14 @@ impl Execution {
         let node = sending.node;
         let until = (Instant::now() + sending.response_timeout).min(self.deadline);
         let Some(address) = self.cluster.routing.address(node) else {
-            self.not_reached("it has not announced an address for clients yet".into());
+            self.record_unreachable("it has not announced an address for clients yet".into());
             return None;
         };
         let channel = match timeout_at(until, self.cluster.dialer.channel(&address)).await {
             Ok(Ok(channel)) => channel,
             Ok(Err(reason)) => {
                 let reason = format!("{address}: {reason}").into();
-                self.not_reached(self.cluster.could_not_reach(node, &address, reason));
+                self.record_unreachable(self.cluster.record_unreachable(node, &address, reason));
                 return None;
             }
             // A timeout does not prove the node unreachable: the attempt may have had too little time.
@@ -161,7 +161,7 @@ impl Execution {
                 return Some(Err(self.failure(ErrorKind::Denied, format!("{address}: {}", status.message()))));
             }
             Ok(Err(status)) if kv_proto::status::from_details(status.details()).is_some() => {
-                self.refused(convert::status(&status));
+                self.record_rejection(convert::status(&status));
             }
             // These codes come from the transport, which enforces the deadline too, and are no answer of the node.
             Ok(Err(status)) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded) => {
@@ -177,7 +177,7 @@ impl Execution {
         None
     }
 
-    fn not_reached(&mut self, reason: Arc<str>) {
+    fn record_unreachable(&mut self, reason: Arc<str>) {
         self.cluster.routing.map_wanted.notify_one();
         self.unreachable = Some(reason);
         self.leaderless = None;

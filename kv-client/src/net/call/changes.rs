@@ -56,7 +56,7 @@ impl Cluster {
                     if error.kind() == ErrorKind::Timeout && told < deadline {
                         timeout *= 2;
                     }
-                    execution.refused(error);
+                    execution.record_rejection(error);
                 }
             }
         }

@@ -163,7 +163,7 @@ impl Caller for FirstAttempt {
         wake(state);
     }
 
-    fn failed(&self, failure: LinkError, address: &str) {
+    fn on_failure(&self, failure: LinkError, address: &str) {
         let mut state = lock(&self.state);
         let State { stage: Stage::Sent(sending), call: Some(call), .. } = &mut *state else { return };
         call.execution.end_wait(sending, Err(failure), Some(address));

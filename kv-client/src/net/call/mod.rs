@@ -244,11 +244,11 @@ impl Execution {
         address: Option<&str>,
     ) -> Option<Option<v1::result::Result>> {
         self.expects_answer = false;
-        result.map_err(|failure| self.failed(sending, failure, address)).ok()
+        result.map_err(|failure| self.record_failure(sending, failure, address)).ok()
     }
 
     /// Records why an attempt has no result.
-    fn failed(&mut self, sending: &Sending, failure: LinkError, address: Option<&str>) {
+    fn record_failure(&mut self, sending: &Sending, failure: LinkError, address: Option<&str>) {
         self.cluster.check_runtime();
 
         // When a short deadline has ended before the sending, that says nothing about the node. The reason of an
@@ -264,7 +264,7 @@ impl Execution {
         self.last = Some(match failure {
             LinkError::NotSent(reason) => {
                 self.unreachable = Some(match address {
-                    Some(address) => self.cluster.could_not_reach(sending.node, address, reason),
+                    Some(address) => self.cluster.record_unreachable(sending.node, address, reason),
                     None => reason,
                 });
                 Failure::NodeDown
@@ -274,16 +274,16 @@ impl Execution {
                 Failure::ConnectionLost
             }
             // One node may have missed a change of the users, so the operation gets a second attempt.
-            LinkError::TurnedAway(reason) if !self.was_turned_away => {
+            LinkError::StreamDenied(reason) if !self.was_turned_away => {
                 self.was_turned_away = true;
                 self.unreachable = Some(reason);
                 Failure::NodeDown
             }
-            LinkError::TurnedAway(reason) | LinkError::Denied(reason) => {
+            LinkError::StreamDenied(reason) | LinkError::Denied(reason) => {
                 Failure::Refused(CoreError::denied(reason.to_string()))
             }
-            LinkError::TimedOut | LinkError::Silent { was_sent: true } => Failure::NoAnswer,
-            LinkError::Silent { was_sent: false } => Failure::NotSent,
+            LinkError::TimedOut | LinkError::Unresponsive { was_sent: true } => Failure::NoAnswer,
+            LinkError::Unresponsive { was_sent: false } => Failure::NotSent,
             LinkError::NewStream => Failure::NewStream,
             LinkError::Full => Failure::HeldHere(congested("too many operations wait for one node")),
             LinkError::Congested => Failure::HeldHere(congested("the operation waited in the queue for too long")),
@@ -291,7 +291,7 @@ impl Execution {
     }
 
     /// Records that the node answered with an error.
-    fn refused(&mut self, error: CoreError) {
+    fn record_rejection(&mut self, error: CoreError) {
         let no_leader = matches!(error.kind(), CoreKind::NoQuorum | CoreKind::NotLeader | CoreKind::StaleEpoch);
         self.leaderless = no_leader.then(|| error.message().into());
         if !no_leader {

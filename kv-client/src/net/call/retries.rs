@@ -139,7 +139,7 @@ impl Call {
                     self.forget_session();
                 }
                 self.execution.current_entry = error.current_entry().cloned().map(Entry::of).map(Box::new);
-                self.execution.refused(error);
+                self.execution.record_rejection(error);
                 None
             }
         }
@@ -244,7 +244,7 @@ impl Cluster {
                     execution.succeeded();
                     return Ok(self.sessions.of(shard).opened(session, self.routing.restores()));
                 }
-                Err(error) => execution.refused(error),
+                Err(error) => execution.record_rejection(error),
             }
         }
     }

@@ -62,7 +62,7 @@ impl Cluster {
                     is_at_tag = false;
                     execution = at(Destination::Shard(META_SHARD));
                 }
-                Ok(_) => execution.refused(convert::mismatch()),
+                Ok(_) => execution.record_rejection(convert::mismatch()),
                 // The router would slow down all of this client's calls to the node, although only snapshots are at a limit.
                 Err(error) if error.kind() == CoreKind::Overloaded => {
                     refusal = Some(error.message().to_owned());
@@ -72,7 +72,7 @@ impl Cluster {
                     if error.kind() == CoreKind::NoQuorum {
                         refusal = Some(error.message().to_owned());
                     }
-                    execution.refused(error);
+                    execution.record_rejection(error);
                 }
             }
         }
@@ -122,12 +122,12 @@ impl Cluster {
         let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
         let answered = link.call(Pending::new(UserId::NOBODY, (shard, Epoch(0)), request, deadline), timeout).await;
         answered.map_err(|failure| match failure {
-            LinkError::NotSent(reason) => unreachable(&self.could_not_reach(node, link.address(), reason)),
+            LinkError::NotSent(reason) => unreachable(&self.record_unreachable(node, link.address(), reason)),
             LinkError::Broken(reason) => unreachable(&reason),
-            LinkError::Denied(reason) | LinkError::TurnedAway(reason) => {
+            LinkError::Denied(reason) | LinkError::StreamDenied(reason) => {
                 Error::not_applied(ErrorKind::Denied, reason.to_string())
             }
-            LinkError::TimedOut | LinkError::Silent { .. } => {
+            LinkError::TimedOut | LinkError::Unresponsive { .. } => {
                 let message = format!("node {node}, which keeps the snapshot, did not answer in time");
                 Error::of_snapshot(ErrorKind::Timeout, message)
             }

@@ -139,7 +139,7 @@ impl Dialer {
         let mut client = ClusterClient::new(channel.clone()).max_decoding_message_size(MESSAGE_BYTES_MAX);
         // No map has changed since this version, so the answer is short.
         let asked = client.topology(self.request(TopologyRequest { changes_since: u64::MAX }));
-        let answer = timeout(self.timeout, asked).await.map_err(|_| self.silent())?;
+        let answer = timeout(self.timeout, asked).await.map_err(|_| self.timeout_error())?;
 
         match answer.map(|answer| convert::cluster(&answer.get_ref().cluster)) {
             Ok(Some(found)) if found == expected => Ok(None),
@@ -182,17 +182,17 @@ impl Dialer {
         };
         let config = newest(tls.clone(), last).await;
         let connecting = Box::pin(transport::connect_tls_observed(endpoint, config, None, on_data));
-        timeout(self.timeout, connecting).await.unwrap_or_else(|_| Err(self.silent()))
+        timeout(self.timeout, connecting).await.unwrap_or_else(|_| Err(self.timeout_error()))
     }
 
     /// The error for a node that does not answer in time.
-    pub(crate) fn silent(&self) -> NotConnected {
+    pub(crate) fn timeout_error(&self) -> NotConnected {
         NotConnected::Unreachable(format!("no answer within {:?}", self.timeout))
     }
 }
 
 /// Why an address gave no answer within this time.
-pub(crate) async fn why_silent(address: &str, waited: Duration) -> String {
+pub(crate) async fn explain_timeout(address: &str, waited: Duration) -> String {
     unresolved(address).await.unwrap_or_else(|| format!("no answer within {waited:?}"))
 }
 

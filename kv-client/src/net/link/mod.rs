@@ -108,7 +108,7 @@ pub(crate) enum LinkError {
     /// The caller lacks the right. The operation was not run.
     Denied(Arc<str>),
     /// The node denies the stream to this caller. The operation was not sent.
-    TurnedAway(Arc<str>),
+    StreamDenied(Arc<str>),
     /// The queue is full. The operation was not sent.
     Full,
     /// The time was up. The operation may have reached the node.
@@ -116,7 +116,7 @@ pub(crate) enum LinkError {
     /// The time was up while the operation was still in the queue. It was not sent.
     Congested,
     /// The node has sent nothing for a while, so the caller should ask another.
-    Silent {
+    Unresponsive {
         /// Whether the operation may have reached the node.
         was_sent: bool,
     },
@@ -157,7 +157,7 @@ pub(crate) trait Caller: Send + Sync {
     /// Takes the node's result.
     fn on_response(&self, result: Option<v1::result::Result>);
     /// Learns why the node at this address gave no result.
-    fn failed(&self, failure: LinkError, address: &str);
+    fn on_failure(&self, failure: LinkError, address: &str);
 }
 
 /// The receiver of an operation's result.

@@ -317,19 +317,19 @@ impl Shared {
     }
 
     /// Fails the callers that wait, because the node denies the stream.
-    pub(super) fn denied(&self, reason: &str) {
-        self.fail_all(reason, LinkError::TurnedAway);
+    pub(super) fn fail_denied(&self, reason: &str) {
+        self.fail_all(reason, LinkError::StreamDenied);
     }
 
     /// Fails all callers, because the stream broke or could not be opened.
-    pub(super) fn broken(&self, reason: &str) {
+    pub(super) fn fail_broken(&self, reason: &str) {
         self.fail_all(reason, LinkError::NotSent);
     }
 
     /// Closes the link permanently.
     pub(super) fn close(&self) {
         self.lock().closed = true;
-        self.broken(CLOSED);
+        self.fail_broken(CLOSED);
     }
 
     fn fail_all(&self, reason: &str, not_sent: fn(Arc<str>) -> LinkError) {
@@ -357,7 +357,7 @@ impl Shared {
         match reply {
             // The send fails if the caller has just stopped waiting.
             Reply::Channel(channel) => drop(channel.send(Err(failure))),
-            Reply::Caller(caller) => caller.failed(failure, &self.address),
+            Reply::Caller(caller) => caller.on_failure(failure, &self.address),
         }
     }
 
@@ -473,7 +473,7 @@ impl State {
     fn time_out(&mut self, key: DefaultKey, is_silent: bool, address: &str) -> Option<(Reply, LinkError)> {
         let was_sent = self.slots.get(key)?.queued.is_none();
         let failure = match (was_sent, self.outstanding_max) {
-            _ if is_silent => LinkError::Silent { was_sent },
+            _ if is_silent => LinkError::Unresponsive { was_sent },
             (true, _) => LinkError::TimedOut,
             (false, Some(_)) => LinkError::Congested,
             (false, None) => LinkError::NotSent(format!("{address}: no connection in time").into()),

@@ -20,7 +20,7 @@ use tonic::{Extensions, Request, Streaming, transport::Channel};
 use super::{Host, Ordinal, codec::open_batch, outgoing::Outgoing, shared::Shared};
 use crate::net::{
     convert,
-    dial::dialer::why_silent,
+    dial::dialer::explain_timeout,
     transport::{Dial, OnData},
 };
 
@@ -69,10 +69,10 @@ impl Task {
             let reason = match timeout(self.connect_timeout, self.open(stream)).await {
                 Ok(Ok(open)) => self.read(open).await,
                 Ok(Err(reason)) => reason,
-                Err(_) => why_silent(&self.address, self.connect_timeout).await,
+                Err(_) => explain_timeout(&self.address, self.connect_timeout).await,
             };
             tracing::debug!(node = %self.node, address = self.address, reason, "no stream");
-            self.shared.broken(&format!("{}: {reason}", self.address));
+            self.shared.fail_broken(&format!("{}: {reason}", self.address));
         }
     }
 
@@ -109,7 +109,7 @@ impl Task {
         let request = Request::from_parts(self.dialer.metadata(), Extensions::new(), outgoing);
         let opened = open_batch(Channel::clone(&channel), request).await;
         if let Some(denial) = opened.as_ref().err().filter(|status| convert::is_denial(status)) {
-            self.shared.denied(denial.message());
+            self.shared.fail_denied(denial.message());
         }
         let mut incoming = opened.map_err(|status| describe(&status))?.into_inner();
 

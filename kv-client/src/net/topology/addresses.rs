@@ -38,7 +38,7 @@ impl NodeAddresses {
 
     /// Records that a node could not be reached at this address. Returns whether the choice of address may have
     /// changed.
-    pub(crate) fn failed(&mut self, node: NodeId, address: &str) -> bool {
+    pub(crate) fn record_failure(&mut self, node: NodeId, address: &str) -> bool {
         let known = self.nodes.entry(node).or_default();
         if known.failed.as_deref() == Some(address) {
             return false;
@@ -91,15 +91,15 @@ mod tests {
     fn a_node_that_fails_is_looked_for_at_its_other_address() {
         let mut addresses = NodeAddresses::default();
         addresses.answered(NODE, "old:1");
-        assert!(addresses.failed(NODE, "old:1"));
+        assert!(addresses.record_failure(NODE, "old:1"));
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("new:1"), "it has moved");
-        assert!(!addresses.failed(NODE, "old:1"), "that is known");
-        assert!(addresses.failed(NODE, "new:1"));
+        assert!(!addresses.record_failure(NODE, "old:1"), "that is known");
+        assert!(addresses.record_failure(NODE, "new:1"));
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("old:1"), "it has only been restarted");
-        addresses.failed(NODE, "old:1");
+        addresses.record_failure(NODE, "old:1");
         assert!(addresses.answered(NODE, "new:1"));
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("new:1"));
-        addresses.failed(NODE, "new:1");
+        addresses.record_failure(NODE, "new:1");
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("new:1"), "there is no other");
     }
 }

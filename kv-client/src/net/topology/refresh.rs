@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 use super::routing::Routing;
 use crate::net::{
     convert,
-    dial::dialer::{Dialer, why_silent},
+    dial::dialer::{Dialer, explain_timeout},
     transport::NotConnected,
 };
 
@@ -170,6 +170,6 @@ pub(crate) async fn ask(address: &str, changes_since: u64, dialer: &Dialer) -> R
     };
     match timeout(dialer.timeout, question).await {
         Ok(answer) => answer,
-        Err(_) => Err(NotConnected::Unreachable(why_silent(address, dialer.timeout).await)),
+        Err(_) => Err(NotConnected::Unreachable(explain_timeout(address, dialer.timeout).await)),
     }
 }

@@ -98,7 +98,7 @@ impl Routing {
 
     /// Records that a node could not be reached at this address.
     pub(crate) fn node_failed_at(&self, node: NodeId, address: &str) {
-        if self.addresses().failed(node, address) {
+        if self.addresses().record_failure(node, address) {
             self.addresses_version.fetch_add(1, Ordering::AcqRel);
         }
     }

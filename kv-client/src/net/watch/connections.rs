@@ -51,7 +51,7 @@ pub(super) struct Connection {
 
 impl Connection {
     /// No further watch will use it.
-    pub(super) fn broke(&self) {
+    pub(super) fn mark_broken(&self) {
         self.is_broken.store(true, Ordering::Relaxed);
     }
 }

@@ -52,18 +52,24 @@ pub(crate) async fn follow(
         token.check(cluster.routing.cluster(), &subscription.range)?;
     }
 
-    let mut follower =
-        Follower { cluster, connections, subscription, call: None, has_started: false, trouble: Trouble::default() };
+    let mut follower = Follower {
+        cluster,
+        connections,
+        subscription,
+        call: None,
+        has_started: false,
+        failures: FailureState::default(),
+    };
     let Ok(started) = timeout_at(deadline, follower.next()).await else {
         let message = "the watch did not start before the deadline";
-        return Err(match follower.trouble.last {
+        return Err(match follower.failures.last {
             Some(last) => told(message, &last),
             None => Error::not_applied(ErrorKind::Timeout, message),
         });
     };
     let (_, token) = started?;
 
-    follower.trouble = Trouble::default();
+    follower.failures = FailureState::default();
     let feed = stream::unfold(Some(follower), |follower| async {
         let mut follower = follower?;
         let news = follower.next().await;
@@ -90,7 +96,7 @@ struct Follower {
     subscription: Subscription,
     call: Option<Call>,
     has_started: bool,
-    trouble: Trouble,
+    failures: FailureState,
 }
 
 struct Call {
@@ -101,7 +107,7 @@ struct Call {
 
 /// The failures since the watch last worked.
 #[derive(Default)]
-struct Trouble {
+struct FailureState {
     /// The first failure that the application has not been told of.
     since: Option<Instant>,
     last: Option<Error>,
@@ -125,7 +131,7 @@ impl Follower {
                 Some(call) => (call.connection.clone(), timeout(SILENCE_MAX, self.read(call)).await),
                 None => {
                     let connection = self.connection().await?;
-                    let start_timeout = (START_TIMEOUT * (1 << self.trouble.rounds.min(3))).min(SILENCE_MAX);
+                    let start_timeout = (START_TIMEOUT * (1 << self.failures.rounds.min(3))).min(SILENCE_MAX);
                     (connection.clone(), timeout(start_timeout, self.begin(connection)).await)
                 }
             };
@@ -137,11 +143,11 @@ impl Follower {
                     return Ok((news, token));
                 }
                 Ok(Err(error)) => error,
-                Err(_) => broke(&connection, "no answer in time"),
+                Err(_) => broken_connection_error(&connection, "no answer in time"),
             };
             tracing::debug!(node = %connection.node, %error, "a watch has failed at a node");
-            self.trouble.tried.insert(connection.node);
-            self.failed(error)?;
+            self.failures.tried.insert(connection.node);
+            self.record_failure(error)?;
         }
     }
 
@@ -149,19 +155,19 @@ impl Follower {
     ///
     /// # Errors
     /// If the application must hear of it.
-    fn failed(&mut self, error: Error) -> Result<()> {
-        let trouble = &mut self.trouble;
-        trouble.denials += u32::from(error.kind() == ErrorKind::Denied);
-        trouble.is_supported |= error.kind() != ErrorKind::Unsupported;
+    fn record_failure(&mut self, error: Error) -> Result<()> {
+        let failures = &mut self.failures;
+        failures.denials += u32::from(error.kind() == ErrorKind::Denied);
+        failures.is_supported |= error.kind() != ErrorKind::Unsupported;
         // One node may have missed a change of the users, so a denial gets a second attempt.
-        if error.kind() == ErrorKind::Invalid || trouble.denials > 1 {
+        if error.kind() == ErrorKind::Invalid || failures.denials > 1 {
             return Err(error);
         }
 
         self.cluster.routing.map_wanted.notify_one();
-        let last = trouble.last.insert(error);
-        if self.has_started && trouble.since.get_or_insert_with(Instant::now).elapsed() >= FAILING_MAX {
-            trouble.since = Some(Instant::now());
+        let last = failures.last.insert(error);
+        if self.has_started && failures.since.get_or_insert_with(Instant::now).elapsed() >= FAILING_MAX {
+            failures.since = Some(Instant::now());
             return Err(told("the watch has failed for 30 seconds; it tries on, and no event is lost", last));
         }
         Ok(())
@@ -170,19 +176,20 @@ impl Follower {
     /// A connection to the next node. Waits first if all nodes have failed.
     async fn connection(&mut self) -> Result<Arc<Connection>> {
         loop {
-            if let Some(connection) = self.connections.take(&self.cluster, &self.trouble.tried) {
+            if let Some(connection) = self.connections.take(&self.cluster, &self.failures.tried) {
                 return Ok(connection);
             }
             // All nodes were tried, and none of them knows watches. Another round would not help.
-            if let Some(last) = self.trouble.last.as_ref().filter(|_| !self.has_started && !self.trouble.is_supported) {
+            if let Some(last) = self.failures.last.as_ref().filter(|_| !self.has_started && !self.failures.is_supported)
+            {
                 return Err(last.clone());
             }
 
-            let has_no_node = std::mem::take(&mut self.trouble.tried).is_empty();
-            sleep((INITIAL_BACKOFF * (1 << self.trouble.rounds.min(5))).mul_f64(0.5 + fastrand::f64() / 2.0)).await;
-            self.trouble.rounds = self.trouble.rounds.saturating_add(1);
+            let has_no_node = std::mem::take(&mut self.failures.tried).is_empty();
+            sleep((INITIAL_BACKOFF * (1 << self.failures.rounds.min(5))).mul_f64(0.5 + fastrand::f64() / 2.0)).await;
+            self.failures.rounds = self.failures.rounds.saturating_add(1);
             if has_no_node {
-                self.failed(Error::not_applied(
+                self.record_failure(Error::not_applied(
                     ErrorKind::Unavailable,
                     "no node has announced an address for clients",
                 ))?;
@@ -195,61 +202,68 @@ impl Follower {
         let Subscription { range, start, keys_only } = &self.subscription;
         let request = self.cluster.dialer.request(stream::iter([watch_to_wire(range, start, *keys_only)]));
         let opened = KvClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX).watch(request).await;
-        let responses = opened.map_err(|status| refused(&connection, &status))?.into_inner();
+        let responses = opened.map_err(|status| status_error(&connection, &status))?.into_inner();
 
         let (news, token) =
             self.read(Call { responses, connection: connection.clone(), began: Instant::now() }).await?;
         let is_ours = token.check(self.cluster.routing.cluster(), &self.subscription.range).is_ok();
         if news != News::Started || !is_ours {
             self.call = None;
-            return Err(broke(&connection, "it does not answer as a node of this cluster does"));
+            return Err(broken_connection_error(&connection, "it does not answer as a node of this cluster does"));
         }
         Ok((news, token))
     }
 
     /// Reads one response. The call is kept only if it goes on.
     async fn read(&mut self, mut call: Call) -> Result<(News, WatchToken)> {
-        let response = call.responses.message().await.map_err(|status| refused(&call.connection, &status))?;
-        let response = response.ok_or_else(|| broke(&call.connection, "the node closed the watch"))?;
-        let (news, token) = convert::news(response).inspect_err(|_| self.trouble.was_given_up = true)?;
+        let response = call.responses.message().await.map_err(|status| status_error(&call.connection, &status))?;
+        let response =
+            response.ok_or_else(|| broken_connection_error(&call.connection, "the node closed the watch"))?;
+        let (news, token) = convert::news(response).inspect_err(|_| self.failures.was_given_up = true)?;
         // A node starts a watch behind a token without asking any shard, so that alone proves nothing.
-        if news != News::Started && (!self.trouble.was_given_up || call.began.elapsed() >= SERVER_CANCEL_TIMEOUT) {
-            self.trouble = Trouble::default();
+        if news != News::Started && (!self.failures.was_given_up || call.began.elapsed() >= SERVER_CANCEL_TIMEOUT) {
+            self.failures = FailureState::default();
         }
         self.call = Some(call);
         Ok((news, token))
     }
 
     fn not_connected(&mut self, connection: &Connection, reason: &NotConnected) -> Error {
-        connection.broke();
+        connection.mark_broken();
         // One node's certificate may be bad while the others serve, so the watch is denied only if all handshakes fail.
-        let distrusted = &mut self.trouble.failed_handshakes;
+        let distrusted = &mut self.failures.failed_handshakes;
         distrusted.extend(matches!(reason, NotConnected::Denied(_)).then_some(connection.node));
         let is_denied = distrusted.is_superset(&self.cluster.routing.members());
         let kind = if is_denied { ErrorKind::Denied } else { ErrorKind::Unavailable };
         let reason = format!("{}: {reason}", connection.address).into();
-        Error::not_applied(kind, self.cluster.could_not_reach(connection.node, &connection.address, reason).to_string())
+        Error::not_applied(
+            kind,
+            self.cluster.record_unreachable(connection.node, &connection.address, reason).to_string(),
+        )
     }
 }
 
 /// The error for a call that has ended with a status.
-fn refused(connection: &Connection, status: &Status) -> Error {
+fn status_error(connection: &Connection, status: &Status) -> Error {
     if status.code() == Code::Unimplemented {
         let message = format!("node {} runs an older version, which has no watches; upgrade it first", connection.node);
         Error::not_applied(ErrorKind::Unsupported, message)
     } else if convert::is_denial(status) {
         // A new connection shows the certificate anew.
-        connection.broke();
+        connection.mark_broken();
         Error::not_applied(ErrorKind::Denied, format!("{}: {}", connection.address, status.message()))
     } else if kv_proto::status::from_details(status.details()).is_some() {
         convert::status(status).with_outcome(kv_core::error::Outcome::NotApplied).into()
     } else {
-        broke(connection, if status.message().is_empty() { status.code().description() } else { status.message() })
+        broken_connection_error(
+            connection,
+            if status.message().is_empty() { status.code().description() } else { status.message() },
+        )
     }
 }
 
 /// The error for a connection that no further watch should use.
-fn broke(connection: &Connection, reason: &str) -> Error {
-    connection.broke();
+fn broken_connection_error(connection: &Connection, reason: &str) -> Error {
+    connection.mark_broken();
     Error::not_applied(ErrorKind::Unavailable, format!("{}: {reason}", connection.address))
 }

@@ -20,7 +20,7 @@ use crate::{
             stored_index::StateSize,
         },
         job::FileDescription,
-        step::Damaged,
+        step::CorruptFile,
     },
     model::types::{Digest, LogIndex, ReplicaId},
     state::record::Footer,
@@ -126,12 +126,12 @@ pub(crate) struct SetContent {
     /// Names of unfinished files.
     pub(crate) unfinished: Vec<String>,
     /// The errors of files whose ends can't be read.
-    pub(crate) damaged: Vec<Damaged>,
+    pub(crate) corrupt: Vec<CorruptFile>,
 }
 
 /// Lists the content of a set. Reads only the ends of its files.
 pub(crate) fn chains(files: &mut dyn FileDisk, directory: &str) -> Result<SetContent, DiskError> {
-    let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), damaged: Vec::new() };
+    let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), corrupt: Vec::new() };
     let mut ends = Vec::new();
     for name in files.list(directory)? {
         let Some(meant) = parse_file_name(&name) else {
@@ -142,8 +142,8 @@ pub(crate) fn chains(files: &mut dyn FileDisk, directory: &str) -> Result<SetCon
         };
         match read_end(files, directory, &name) {
             Ok(end) if (end.footer.kind(), end.footer.index()) == meant => ends.push(end),
-            Ok(_) => content.damaged.push(Damaged(format!("{directory}/{name} holds another file"))),
-            Err(damaged) => content.damaged.push(damaged),
+            Ok(_) => content.corrupt.push(CorruptFile(format!("{directory}/{name} holds another file"))),
+            Err(damaged) => content.corrupt.push(damaged),
         }
         content.names.push(name);
     }

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     checkpoint::{
         job::FileDescription,
-        step::{Damaged, Slice, StepReport},
+        step::{CorruptFile, Slice, StepReport},
     },
     model::types::ReplicaId,
     storage::{
@@ -84,7 +84,7 @@ impl ClosingFile {
             Some(Close::ReadBack) => {
                 // If synced data does not read back, the disk can't be trusted at all. But if another program is to
                 // blame, the file is begun again later.
-                let is_end = self.read_back(files, step).map_err(|Damaged(what)| {
+                let is_end = self.read_back(files, step).map_err(|CorruptFile(what)| {
                     let is_disturbed = files.is_disturbed(&self.writer.unfinished_path());
                     let kind = if is_disturbed { DiskErrorKind::Full } else { DiskErrorKind::Io };
                     DiskError::new(kind, format!("a file just written does not read back: {what}"))
@@ -101,7 +101,7 @@ impl ClosingFile {
         Ok(self.steps.is_empty().then(|| self.description.clone()))
     }
 
-    fn read_back(&mut self, files: &mut dyn FileDisk, step: &mut StepReport) -> Result<bool, Damaged> {
+    fn read_back(&mut self, files: &mut dyn FileDisk, step: &mut StepReport) -> Result<bool, CorruptFile> {
         if self.reader.is_none() {
             let path = self.writer.unfinished_path();
             let name = path.rsplit('/').next().unwrap_or_default();
@@ -110,7 +110,7 @@ impl ClosingFile {
             // The reader checks the file only against the hash in its tail, so that hash must be the writer's.
             let found = &reader.end().description;
             if (found.bytes, found.hash) != (self.description.bytes, self.description.hash) {
-                return Err(Damaged(format!("{path} is another file")));
+                return Err(CorruptFile(format!("{path} is another file")));
             }
             self.reader = Some(Box::new(reader));
         }

@@ -14,7 +14,7 @@ use crate::{
             stored_index::{StateSize, StoredIndex},
         },
         job::FileDescription,
-        step::{Damaged, Slice},
+        step::{CorruptFile, Slice},
     },
     model::codec::{CodecError, Reader},
     storage::{
@@ -40,11 +40,11 @@ pub(crate) struct FileEnd {
 }
 
 /// Reads the end of a file.
-pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) -> Result<FileEnd, Damaged> {
+pub(crate) fn read_end(files: &mut dyn FileSource, directory: &str, name: &str) -> Result<FileEnd, CorruptFile> {
     let path = format!("{directory}/{name}");
-    let damaged = |what: CodecError| Damaged(format!("{path}: {what}"));
+    let damaged = |what: CodecError| CorruptFile(format!("{path}: {what}"));
     let size = files.size_of(&path).map_err(|error| unreadable(&path, &error))?;
-    let size = size.ok_or_else(|| Damaged(format!("{path} is missing")))?;
+    let size = size.ok_or_else(|| CorruptFile(format!("{path} is missing")))?;
     let Some(tail_offset) = size.checked_sub(TAIL_BYTES as u64) else {
         return Err(damaged(CodecError("a tail")));
     };
@@ -90,7 +90,7 @@ impl FileReader {
         directory: &str,
         name: &str,
         plan: Option<IndexPlan>,
-    ) -> Result<Self, Damaged> {
+    ) -> Result<Self, CorruptFile> {
         let end = read_end(files, directory, name)?;
         let states = (end.footer.based_on.map(|(index, _)| index), end.footer.index());
         let index =
@@ -112,7 +112,7 @@ impl FileReader {
 
         let head = reader.take(files, HEAD_BYTES)?;
         let footer = &reader.end.footer;
-        check_head(&head, footer.kind(), footer.footer.header.level).map_err(|what| reader.damaged(what))?;
+        check_head(&head, footer.kind(), footer.footer.header.level).map_err(|what| reader.corruption_error(what))?;
         reader.advance(files)?;
         Ok(reader)
     }
@@ -128,7 +128,7 @@ impl FileReader {
     }
 
     /// Passes the next records, up to the bound of the slice. Returns `true` at the end, when the file is verified.
-    pub(crate) fn skip(&mut self, files: &mut dyn FileSource, slice: &mut Slice) -> Result<bool, Damaged> {
+    pub(crate) fn skip(&mut self, files: &mut dyn FileSource, slice: &mut Slice) -> Result<bool, CorruptFile> {
         while !slice.is_full() {
             let Some((key, value)) = self.advance(files)? else { return Ok(true) };
             slice.count(&key, value.as_deref());
@@ -142,7 +142,10 @@ impl FileReader {
     }
 
     /// Returns the next record, and reads the one after it.
-    pub(crate) fn advance(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
+    pub(crate) fn advance(
+        &mut self,
+        files: &mut dyn FileSource,
+    ) -> Result<Option<(Bytes, Option<Bytes>)>, CorruptFile> {
         if self.is_verified {
             return Ok(None);
         }
@@ -157,30 +160,31 @@ impl FileReader {
             self.next_block(files)?;
         }
 
-        let record = read_record(&mut self.block).map_err(|what| self.damaged(what))?;
+        let record = read_record(&mut self.block).map_err(|what| self.corruption_error(what))?;
         self.records += 1;
 
         // Merges and indexes rely on the order of the keys. A checksum shows only that the bytes are as they were
         // written.
         if self.head.as_ref().is_some_and(|(last, _)| *last >= record.0) {
-            return Err(self.damaged(CodecError("keys that rise")));
+            return Err(self.corruption_error(CodecError("keys that rise")));
         }
         if record.1.is_none() && self.end.footer.kind() == Kind::Base {
-            return Err(self.damaged(CodecError("a base without tombstones")));
+            return Err(self.corruption_error(CodecError("a base without tombstones")));
         }
         Ok(self.head.replace(record))
     }
 
-    fn next_block(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
+    fn next_block(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
         let at = self.at();
         if at > self.end.footer_offset {
-            return Err(self.damaged(CodecError("blocks that end at the footer")));
+            return Err(self.corruption_error(CodecError("blocks that end at the footer")));
         }
 
         // The bytes that the footer says compression has saved bound how far a block may expand.
-        let head = BlockHead::decode(self.take(files, BLOCK_HEAD_BYTES)?).map_err(|what| self.damaged(what))?;
+        let head =
+            BlockHead::decode(self.take(files, BLOCK_HEAD_BYTES)?).map_err(|what| self.corruption_error(what))?;
         let payload = self.take(files, head.payload_bytes)?;
-        let records = head.records(at, payload, self.saved_bytes_left).map_err(|what| self.damaged(what))?;
+        let records = head.records(at, payload, self.saved_bytes_left).map_err(|what| self.corruption_error(what))?;
         if head.is_compressed {
             self.saved_bytes_left -= (records.len() - head.block_bytes()) as u64;
         }
@@ -191,22 +195,22 @@ impl FileReader {
             None => Ok(()),
         };
         self.block = Reader::new(records);
-        indexed.map_err(|what| self.damaged(what))
+        indexed.map_err(|what| self.corruption_error(what))
     }
 
     /// Reads the rest of the file from the footer on, and checks the hash of the file and the footer's counts.
-    fn verify(&mut self, files: &mut dyn FileSource) -> Result<(), Damaged> {
+    fn verify(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
         let rest = self.end.description.bytes - HASH_BYTES as u64 - self.at();
-        let rest = usize::try_from(rest).map_err(|_| self.damaged(CodecError("a footer")))?;
+        let rest = usize::try_from(rest).map_err(|_| self.corruption_error(CodecError("a footer")))?;
         self.take(files, rest)?;
         if self.hasher.finish_128() != self.end.description.hash {
-            return Err(self.damaged(CodecError("the hash of the file")));
+            return Err(self.corruption_error(CodecError("the hash of the file")));
         }
         if self.records != self.end.footer.records {
-            return Err(self.damaged(CodecError("the number of records")));
+            return Err(self.corruption_error(CodecError("the number of records")));
         }
         if self.saved_bytes_left > 0 {
-            return Err(self.damaged(CodecError("the bytes that compression has saved")));
+            return Err(self.corruption_error(CodecError("the bytes that compression has saved")));
         }
         self.is_verified = true;
         Ok(())
@@ -218,7 +222,7 @@ impl FileReader {
     }
 
     /// Takes the next bytes of the file, and adds them to the hash.
-    fn take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, Damaged> {
+    fn take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
         let taken = if self.buffer.len() < count { self.read_on(files, count)? } else { self.buffer.split_to(count) };
         self.hasher.write(&taken);
         Ok(taken)
@@ -227,11 +231,11 @@ impl FileReader {
     /// Takes the rest of the buffer and the first of the bytes behind it, and keeps the others as the new buffer.
     ///
     /// Only this piece is copied. No byte is read twice, since a backup's store would download it again.
-    fn read_on(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, Damaged> {
+    fn read_on(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
         let missing = count - self.buffer.len();
         let left = usize::try_from(self.end.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);
         if left < missing {
-            return Err(self.damaged(CodecError("more bytes")));
+            return Err(self.corruption_error(CodecError("more bytes")));
         }
 
         let length = missing.max(READ_BYTES).min(left);
@@ -243,16 +247,16 @@ impl FileReader {
         Ok(if beginning.is_empty() { end } else { [&beginning[..], &end[..]].concat().into() })
     }
 
-    fn damaged(&self, what: CodecError) -> Damaged {
-        Damaged(format!("{} near byte {}: {what}", self.path, self.at()))
+    fn corruption_error(&self, what: CodecError) -> CorruptFile {
+        CorruptFile(format!("{} near byte {}: {what}", self.path, self.at()))
     }
 }
 
-fn read_exactly(files: &mut dyn FileSource, path: &str, offset: u64, count: usize) -> Result<Bytes, Damaged> {
+fn read_exactly(files: &mut dyn FileSource, path: &str, offset: u64, count: usize) -> Result<Bytes, CorruptFile> {
     let bytes = files.read_at(path, offset, count).map_err(|error| unreadable(path, &error))?;
-    if bytes.len() == count { Ok(bytes) } else { Err(Damaged(format!("{path} is shorter than it was"))) }
+    if bytes.len() == count { Ok(bytes) } else { Err(CorruptFile(format!("{path} is shorter than it was"))) }
 }
 
-fn unreadable(path: &str, error: &DiskError) -> Damaged {
-    Damaged(format!("{path}: {error}"))
+fn unreadable(path: &str, error: &DiskError) -> CorruptFile {
+    CorruptFile(format!("{path}: {error}"))
 }

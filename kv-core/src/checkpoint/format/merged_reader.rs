@@ -12,7 +12,7 @@ use crate::{
             file_reader::FileReader,
             stored_index::{StateSize, StoredIndex},
         },
-        step::{Damaged, Slice},
+        step::{CorruptFile, Slice},
     },
     model::types::Digest,
     state::record::{Footer, StateHeader, digest::RecordSum},
@@ -30,7 +30,7 @@ pub(crate) struct MergedReader {
 
 impl MergedReader {
     /// Opens all files.
-    pub(crate) fn open(files: &mut dyn FileSource, directory: &str, names: &[String]) -> Result<Self, Damaged> {
+    pub(crate) fn open(files: &mut dyn FileSource, directory: &str, names: &[String]) -> Result<Self, CorruptFile> {
         Self::open_to_index(files, directory, names, None)
     }
 
@@ -40,7 +40,7 @@ impl MergedReader {
         directory: &str,
         names: &[String],
         plan: Option<IndexPlan>,
-    ) -> Result<Self, Damaged> {
+    ) -> Result<Self, CorruptFile> {
         let readers = names.iter().map(|name| FileReader::open_to_index(files, directory, name, plan));
         let readers = readers.collect::<Result<_, _>>()?;
         let mut merged = Self { readers, order: Vec::new(), sum: RecordSum::default(), size: StateSize::default() };
@@ -62,10 +62,10 @@ impl MergedReader {
     }
 
     /// Checks that a whole chain, which was read to its end, holds the state of its newest footer.
-    pub(crate) fn verify(&self) -> Result<(), Damaged> {
+    pub(crate) fn verify(&self) -> Result<(), CorruptFile> {
         match self.footer() {
             Some(footer) if self.digest(&footer.header) != footer.digest => {
-                Err(Damaged(format!("the files of checkpoint {} do not add up to its digest", footer.header.index)))
+                Err(CorruptFile(format!("the files of checkpoint {} do not add up to its digest", footer.header.index)))
             }
             _ => Ok(()),
         }
@@ -88,7 +88,7 @@ impl MergedReader {
         files: &mut dyn FileSource,
         slice: &mut Slice,
         live: &mut Vec<(Bytes, Bytes)>,
-    ) -> Result<bool, Damaged> {
+    ) -> Result<bool, CorruptFile> {
         let mut records = Vec::new();
         let is_end = self.slice_with_tombstones(files, slice, &mut records)?;
         live.extend(records.into_iter().filter_map(|(key, value)| Some((key, value?))));
@@ -101,7 +101,7 @@ impl MergedReader {
         files: &mut dyn FileSource,
         slice: &mut Slice,
         records: &mut Vec<(Bytes, Option<Bytes>)>,
-    ) -> Result<bool, Damaged> {
+    ) -> Result<bool, CorruptFile> {
         while !slice.is_full() {
             let Some((key, value)) = self.next(files)? else { return Ok(true) };
 
@@ -126,7 +126,7 @@ impl MergedReader {
     }
 
     /// The next key with its newest record, which may be a tombstone.
-    fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, Damaged> {
+    fn next(&mut self, files: &mut dyn FileSource) -> Result<Option<(Bytes, Option<Bytes>)>, CorruptFile> {
         let Some(newest) = self.order.pop() else { return Ok(None) };
 
         // The newest record hides those of the same key in older files, so their readers pass it too.

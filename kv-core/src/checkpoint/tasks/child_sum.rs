@@ -8,7 +8,7 @@ use super::{confirmed_reader::ConfirmedReader, context::WorkerContext};
 use crate::{
     checkpoint::{
         job::CheckpointEvent,
-        step::{Damaged, Progress, StepReport},
+        step::{CorruptFile, Progress, StepReport},
     },
     model::{
         shard_map::DroppedChild,
@@ -48,7 +48,7 @@ impl ChildSumTask {
         match self.read(cx, step) {
             Ok(Progress::More) => return Progress::More,
             Ok(Progress::Done) => {}
-            Err(Damaged(reason)) => {
+            Err(CorruptFile(reason)) => {
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
             }
@@ -57,7 +57,7 @@ impl ChildSumTask {
         Progress::Done
     }
 
-    fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Damaged> {
+    fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, CorruptFile> {
         // The first step opens the checkpoint. The sum starts over if a load or a merge has replaced its files since.
         let Some(Reading { reader, sum, child }) = self.reading.as_mut().filter(|it| it.reader.is_current(cx)) else {
             let Some((reader, header)) = ConfirmedReader::open(self.replica, cx)? else { return Ok(Progress::Done) };

@@ -21,7 +21,7 @@ use crate::{
         format::{
             Kind, closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader, stored_index::StateSize,
         },
-        step::{Damaged, Failure, Progress, StepReport},
+        step::{CorruptFile, Progress, StepReport, TaskError},
         tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId},
@@ -89,7 +89,7 @@ impl CompactionTask {
         (oldest..newest).contains(&checkpoint)
     }
 
-    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         match &mut self.phase {
             Phase::Open => {
                 let merged_reader = MergedReader::open(cx.files.as_mut(), &self.directory, &names(&self.inputs))?;
@@ -98,11 +98,13 @@ impl CompactionTask {
                 // digest that would show it. So the files must be the ones that the worker knows.
                 let found = merged_reader.readers().iter().map(|reader| &reader.end().description);
                 if !found.eq(self.inputs.iter().map(|file| &file.description)) {
-                    return Err(Damaged(format!("files in {} have changed", self.directory)).into());
+                    return Err(CorruptFile(format!("files in {} have changed", self.directory)).into());
                 }
 
-                let newest =
-                    merged_reader.readers().last().ok_or_else(|| Damaged("there is nothing to merge".to_owned()))?;
+                let newest = merged_reader
+                    .readers()
+                    .last()
+                    .ok_or_else(|| CorruptFile("there is nothing to merge".to_owned()))?;
                 self.footer = newest.end().footer.footer.clone();
                 let writer = FileWriter::new(
                     self.directory.clone(),
@@ -122,7 +124,7 @@ impl CompactionTask {
     }
 
     /// Puts the new file in the place of its sources.
-    fn replace_inputs(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+    fn replace_inputs(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Close(closing) = &mut self.phase else { return Ok(()) };
 
         // Other threads read the sources until the tree has the new file, and the rename may take the name of the
@@ -170,7 +172,7 @@ impl CompactionTask {
         Ok(cx.offers.remove_unless_offered(cx.files.as_mut(), old)?)
     }
 
-    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Records(merged_reader, writer) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();

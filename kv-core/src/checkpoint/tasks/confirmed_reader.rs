@@ -7,7 +7,7 @@ use crate::{
     checkpoint::{
         chain::{ChainFile, names},
         format::merged_reader::MergedReader,
-        step::{Damaged, StepReport},
+        step::{CorruptFile, StepReport},
     },
     model::types::{LogIndex, ReplicaId},
     state::record::StateHeader,
@@ -22,14 +22,14 @@ pub(crate) struct ConfirmedReader {
 
 impl ConfirmedReader {
     /// Opens the checkpoint, and returns its header too. `None` if the replica has none.
-    pub(crate) fn open(replica: ReplicaId, cx: &mut WorkerContext) -> Result<Option<(Self, StateHeader)>, Damaged> {
+    pub(crate) fn open(replica: ReplicaId, cx: &mut WorkerContext) -> Result<Option<(Self, StateHeader)>, CorruptFile> {
         let Some(known) = cx.replicas.get(&replica).filter(|known| known.is_loaded) else { return Ok(None) };
         let files = known.confirmed_files().to_vec();
         let reader = MergedReader::open(cx.files.as_mut(), &known.directory(replica), &names(&files))?;
 
         let Some(footer) = reader.footer() else { return Ok(None) };
         if files.last().is_some_and(|newest| newest.digest != footer.digest) {
-            return Err(Damaged("another file is in the place of the confirmed checkpoint".to_owned()));
+            return Err(CorruptFile("another file is in the place of the confirmed checkpoint".to_owned()));
         }
         let header = footer.header.clone();
         Ok(Some((Self { replica, set: known.set, files, reader }, header)))
@@ -52,7 +52,7 @@ impl ConfirmedReader {
         cx: &mut WorkerContext,
         step: &mut StepReport,
         records: &mut Vec<(Bytes, Bytes)>,
-    ) -> Result<bool, Damaged> {
+    ) -> Result<bool, CorruptFile> {
         let mut slice = cx.slice();
         let is_end = self.reader.slice(cx.files.as_mut(), &mut slice, records)?;
         slice.report(step);

@@ -13,7 +13,7 @@ use crate::{
             set_directory, sets,
         },
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
-        step::{Failure, SLICE_RECORDS_MAX, Slice, StepReport},
+        step::{SLICE_RECORDS_MAX, Slice, StepReport, TaskError},
         transfer::{offers::Offers, staging::Stagings},
     },
     model::types::{Digest, LogIndex, ReplicaId},
@@ -150,7 +150,7 @@ impl WorkerContext {
     ///
     /// # Errors
     /// The damage that was found.
-    pub(crate) fn scrub(&mut self, replica: ReplicaId, step: &mut StepReport) -> Result<(), Failure> {
+    pub(crate) fn scrub(&mut self, replica: ReplicaId, step: &mut StepReport) -> Result<(), TaskError> {
         let Some(known) = self.replicas.get_mut(&replica).filter(|known| known.is_loaded) else {
             self.scrubs.remove(&replica);
             return Ok(());
@@ -165,7 +165,7 @@ impl WorkerContext {
         }
         point!(ScrubPassed if matches!(end, Ok(true)));
         end.map(drop).inspect_err(|_| {
-            point!(ScrubFoundDamage);
+            point!(ScrubFoundCorruption);
             known.is_loaded = false;
         })
     }

@@ -27,7 +27,7 @@ use crate::{
         },
         format::{file_reader::FileReader, merged_reader::MergedReader, stored_index::StoredIndex},
         job::CheckpointEvent,
-        step::{Damaged, Failure, Progress, SLICE_BYTES_MAX, StepReport},
+        step::{CorruptFile, Progress, SLICE_BYTES_MAX, StepReport, TaskError},
         tasks::context::WorkerContext,
     },
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
@@ -119,11 +119,11 @@ impl LoadTask {
         }
     }
 
-    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         match self.work(cx, step) {
             // An older checkpoint may be intact. `Next` itself fails only when no candidate is left, which ends the
             // load.
-            Err(Failure::Files(Damaged(reason))) if !matches!(self.phase, Phase::Next) => {
+            Err(TaskError::Files(CorruptFile(reason))) if !matches!(self.phase, Phase::Next) => {
                 point!(OlderCheckpointTried if !self.candidates.is_empty());
                 self.reasons.push(reason);
                 self.trust = Trust::None;
@@ -131,7 +131,7 @@ impl LoadTask {
                 Ok(Progress::More)
             }
             // A wrong stored index may be the cause, so the tree is rebuilt from the files themselves.
-            Err(Failure::Store(_)) if self.rebuilds < REBUILDS_MAX => {
+            Err(TaskError::Store(_)) if self.rebuilds < REBUILDS_MAX => {
                 point!(TreeFailed);
                 self.rebuilds += 1;
                 self.trust = Trust::None;
@@ -151,7 +151,7 @@ impl LoadTask {
         CheckpointEvent::LoadFailed { shard, replica, reason: reasons.join("; ") }
     }
 
-    fn work(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
+    fn work(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         match &mut self.phase {
             Phase::Begin => self.begin(cx)?,
             Phase::Next => self.try_next(cx)?,
@@ -175,7 +175,7 @@ impl LoadTask {
     }
 
     /// Switches to the files of an install if that has not been done yet, and lists the checkpoints.
-    fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
+    fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         let replica = self.wanted.replica;
 
         // Offers and the scrub refer to files that this load may remove.
@@ -213,14 +213,14 @@ impl LoadTask {
             }
         }
 
-        self.reasons.extend(content.damaged.into_iter().map(|Damaged(reason)| reason));
+        self.reasons.extend(content.corrupt.into_iter().map(|CorruptFile(reason)| reason));
         self.confirmed = read_confirmed(cx.files.as_mut(), &set_directory(replica, self.set))?;
         self.candidates = content.chains.into();
         self.phase = Phase::Next;
         Ok(())
     }
 
-    fn try_next(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
+    fn try_next(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         while let Some(mut chain) = self.candidates.pop_front() {
             let header = &chain.footer.header;
             // The log no longer has the entries that follow this checkpoint, and the other candidates are older still.
@@ -267,14 +267,14 @@ impl LoadTask {
             return Ok(());
         }
 
-        Err(Failure::Files(Damaged(format!("no checkpoint at or above index {at_least} can be read"))))
+        Err(TaskError::Files(CorruptFile(format!("no checkpoint at or above index {at_least} can be read"))))
     }
 
     fn directory(&self) -> String {
         set_directory(self.wanted.replica, self.set)
     }
 
-    fn reset(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
+    fn reset(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         // The old tree gives its memory back before the new one is planned.
         cx.store.reset(self.wanted.replica)?;
         self.resident.clear();
@@ -296,7 +296,7 @@ impl LoadTask {
         Ok(())
     }
 
-    fn verify(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+    fn verify(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Verify(merge) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let is_end = merge.slice(cx.files.as_mut(), &mut slice, &mut Vec::new())?;
@@ -314,7 +314,7 @@ impl LoadTask {
         Ok(())
     }
 
-    fn attach_stored(&mut self, cx: &mut WorkerContext, number: usize) -> Result<(), Failure> {
+    fn attach_stored(&mut self, cx: &mut WorkerContext, number: usize) -> Result<(), TaskError> {
         let file = &self.chain.files[number].description;
         let stored = StoredIndex::load(cx.store.as_ref(), self.wanted.replica, file.hash);
         let size = stored.as_ref().and_then(|stored| stored.size);
@@ -340,7 +340,7 @@ impl LoadTask {
         Ok(())
     }
 
-    fn reindex(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+    fn reindex(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let &mut Phase::Reindex(number, ref mut reader) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         reader.skip(cx.files.as_mut(), &mut slice)?;
@@ -351,11 +351,11 @@ impl LoadTask {
     }
 
     /// Gives a file to the tree, and goes on with the next.
-    fn attach(&mut self, store: &dyn FileTrees, number: usize, stored: StoredIndex) -> Result<(), Failure> {
+    fn attach(&mut self, store: &dyn FileTrees, number: usize, stored: StoredIndex) -> Result<(), TaskError> {
         let file = &self.chain.files[number].description;
         let path = format!("{}/{}", self.directory(), file.name);
         if stored.file_hash != file.hash {
-            return Err(Damaged(format!("{path} has changed while it was loaded")).into());
+            return Err(CorruptFile(format!("{path} has changed while it was loaded")).into());
         }
         store.attach(self.wanted.replica, &path, stored.index)?;
         self.chain.files[number].size = stored.size;
@@ -364,7 +364,7 @@ impl LoadTask {
     }
 
     /// Locks and sessions come from the files, since a store of indexes could lose one of them without a sign.
-    fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+    fn read_resident(&mut self, cx: &WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let mut slice = cx.slice();
 
         // Locks, the meta shard's records, the commit list and sessions are adjacent in key order, so one span covers
@@ -393,7 +393,7 @@ impl LoadTask {
 
     /// Removes all files of the replica except those of the loaded checkpoint, and staging directories that are not in
     /// use.
-    fn clean(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
+    fn clean(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         let replica = self.wanted.replica;
         let root = directory(replica);
         let set = format!("set-{}", self.set);

@@ -19,7 +19,7 @@ use crate::{
         chain::known::ReplicaFiles,
         format::HASH_BYTES,
         job::FileDescription,
-        step::{Damaged, Failure, SLICE_BYTES_MAX, StepReport},
+        step::{CorruptFile, SLICE_BYTES_MAX, StepReport, TaskError},
     },
     model::types::ReplicaId,
     storage::{
@@ -68,7 +68,7 @@ impl Scrub {
         replica: ReplicaId,
         known: &ReplicaFiles,
         step: &mut StepReport,
-    ) -> Result<bool, Failure> {
+    ) -> Result<bool, TaskError> {
         if !self.files.is_empty() {
             self.read_files(files, replica, known, step)?;
             return Ok(false);
@@ -83,7 +83,7 @@ impl Scrub {
         replica: ReplicaId,
         known: &ReplicaFiles,
         step: &mut StepReport,
-    ) -> Result<(), Damaged> {
+    ) -> Result<(), CorruptFile> {
         let directory = known.directory(replica);
         let mut left = SLICE_BYTES_MAX;
         for _ in 0..SLICE_FILES_MAX {
@@ -115,8 +115,8 @@ impl Part {
         path: &str,
         file: &FileDescription,
         bytes_max: usize,
-    ) -> Result<usize, Damaged> {
-        let unreadable = |error: DiskError| Damaged(format!("{path}: {error}"));
+    ) -> Result<usize, CorruptFile> {
+        let unreadable = |error: DiskError| CorruptFile(format!("{path}: {error}"));
         // Otherwise the system would return pages from its cache, which say nothing about the disk.
         files.forget_cached_part(path, self.offset, bytes_max as u64).map_err(unreadable)?;
         let bytes = files.read(path, self.offset, bytes_max).map_err(unreadable)?;
@@ -133,7 +133,7 @@ impl Part {
         let is_whole =
             self.offset == file.bytes && self.hasher.finish_128() == file.hash && self.tail == file.hash.to_le_bytes();
         if is_over && !is_whole {
-            return Err(Damaged(format!("{path} has changed since it was written")));
+            return Err(CorruptFile(format!("{path} has changed since it was written")));
         }
         Ok(bytes.len())
     }

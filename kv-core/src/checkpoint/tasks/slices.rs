@@ -4,7 +4,7 @@ use super::{confirmed_reader::ConfirmedReader, context::WorkerContext};
 use crate::{
     checkpoint::{
         job::{CheckpointEvent, Slices},
-        step::{Damaged, Progress, StepReport},
+        step::{CorruptFile, Progress, StepReport},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
     state::record::{data_bytes, position_of},
@@ -34,7 +34,7 @@ impl SlicesTask {
         let slices = match self.read(cx, step) {
             Ok(Progress::More) => return Progress::More,
             Ok(Progress::Done) => self.reading.take().map(|(_, slices)| Box::new(slices)),
-            Err(Damaged(reason)) => {
+            Err(CorruptFile(reason)) => {
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
                 None
@@ -44,7 +44,7 @@ impl SlicesTask {
         Progress::Done
     }
 
-    fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Damaged> {
+    fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, CorruptFile> {
         // The first step opens the checkpoint. The sums start over if a load or a merge has replaced its files since.
         let Some((reader, slices)) = self.reading.as_mut().filter(|(reader, _)| reader.is_current(cx)) else {
             let opened = ConfirmedReader::open(self.replica, cx)?;

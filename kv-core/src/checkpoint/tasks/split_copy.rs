@@ -24,7 +24,7 @@ use crate::{
         chain::{confirmed::note_confirmed, names, set_directory, sync_names},
         format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
         job::CheckpointEvent,
-        step::{Damaged, Failure, Progress, StepReport},
+        step::{CorruptFile, Progress, StepReport, TaskError},
         tasks::{
             context::{CopiedState, WorkerContext},
             write::LOOKUP_RECORDS_MAX,
@@ -115,7 +115,7 @@ impl SplitCopyTask {
         }
     }
 
-    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         match &mut self.phase {
             Phase::Begin => return self.begin(cx, step),
             Phase::Copy(copy) => {
@@ -143,11 +143,11 @@ impl SplitCopyTask {
         cx.remove_directory(self.to)
     }
 
-    fn begin(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
+    fn begin(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         let shard = self.shard();
         let replica = self.to;
         let known = cx.replicas.get(&self.from).filter(|known| known.is_loaded);
-        let Some(known) = known else { return Err(Damaged("the state is not loaded".to_owned()).into()) };
+        let Some(known) = known else { return Err(CorruptFile("the state is not loaded".to_owned()).into()) };
 
         // Only confirmed files are copied. A damaged parent must not pass its state on to a child that nobody has
         // compared yet.
@@ -177,7 +177,7 @@ impl SplitCopyTask {
                 step.events.push(CheckpointEvent::Prepared { shard, replica });
                 return Ok(Progress::Done);
             }
-            return Err(Damaged("there is no confirmed checkpoint since the split".to_owned()).into());
+            return Err(CorruptFile("there is no confirmed checkpoint since the split".to_owned()).into());
         }
 
         let base = cx.prepared.get(&self.to).filter(|base| match &self.goal {
@@ -212,12 +212,12 @@ impl SplitCopyTask {
         let split_child = match &self.goal {
             Goal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
             // The job has waited for so long that the parent may have discarded the records.
-            Goal::First(_) => return Err(Damaged("the split is settled already".to_owned()).into()),
+            Goal::First(_) => return Err(CorruptFile("the split is settled already".to_owned()).into()),
             Goal::Base(split) => {
                 // The split is only planned, so the child gets the header that it would have if the cut were at this
                 // checkpoint.
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
-                    return Err(Damaged("the shard is split already".to_owned()).into());
+                    return Err(CorruptFile("the shard is split already".to_owned()).into());
                 };
                 SplitChild::of(split, arc.last, &header)
             }
@@ -244,7 +244,7 @@ impl SplitCopyTask {
         made: CopiedState,
         cx: &mut WorkerContext,
         step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    ) -> Result<Progress, TaskError> {
         let shard = self.shard();
         let replica = self.to;
         let footer = made.footer.clone();
@@ -271,7 +271,12 @@ impl SplitCopyTask {
 
 impl Copy {
     /// Copies the next records. Returns the next phase after the last one.
-    fn step(&mut self, to: ReplicaId, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Option<Phase>, Failure> {
+    fn step(
+        &mut self,
+        to: ReplicaId,
+        cx: &mut WorkerContext,
+        step: &mut StepReport,
+    ) -> Result<Option<Phase>, TaskError> {
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();
         let is_end = self.reader.slice_with_tombstones(cx.files.as_mut(), &mut slice, &mut records)?;

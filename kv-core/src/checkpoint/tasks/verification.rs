@@ -8,7 +8,7 @@ use crate::{
     checkpoint::{
         chain::{known::ReplicaFiles, names},
         format::merged_reader::MergedReader,
-        step::{Failure, Progress, StepReport},
+        step::{Progress, StepReport, TaskError},
     },
     model::types::{LogIndex, ReplicaId},
 };
@@ -30,7 +30,7 @@ impl LoadVerificationTask {
         Self { replica, directory, names: names(&known.files), index, reader: None }
     }
 
-    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         let reader = match &mut self.reader {
             Some(reader) => reader,
             None => self.reader.insert(MergedReader::open(cx.files.as_mut(), &self.directory, &self.names)?),

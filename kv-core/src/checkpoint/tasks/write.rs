@@ -16,7 +16,7 @@ use crate::{
         },
         format::{Kind, closing::ClosingFile, file_writer::FileWriter, stored_index::StateSize},
         job::{CheckpointEvent, FileDescription},
-        step::{Damaged, Failure, Progress, StepReport},
+        step::{CorruptFile, Progress, StepReport, TaskError},
         tasks::context::WorkerContext,
     },
     model::{
@@ -100,7 +100,7 @@ impl WriteTask {
         self.replica
     }
 
-    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, Failure> {
+    pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         match &mut self.phase {
             Phase::Begin => self.begin(cx)?,
             Phase::Records { .. } => self.records(cx, step)?,
@@ -144,12 +144,12 @@ impl WriteTask {
         CheckpointEvent::TreeFailed { shard: self.shard, replica: self.replica, reason }
     }
 
-    fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), Failure> {
+    fn begin(&mut self, cx: &mut WorkerContext) -> Result<(), TaskError> {
         let Some(known) = cx.replicas.get_mut(&self.replica).filter(|known| known.is_loaded) else {
-            return Err(Damaged("the state was not loaded".to_owned()).into());
+            return Err(CorruptFile("the state was not loaded".to_owned()).into());
         };
         if self.header.index <= known.footer.header.index {
-            return Err(Damaged("the checkpoint is not above the one before".to_owned()).into());
+            return Err(CorruptFile("the checkpoint is not above the one before".to_owned()).into());
         }
 
         // The first checkpoint creates the directories. Closing the file syncs only the innermost one, so the names
@@ -195,7 +195,7 @@ impl WriteTask {
         })
     }
 
-    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), Failure> {
+    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
         let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
 

@@ -47,7 +47,7 @@ struct Reading {
 
 /// An offered file that has been damaged since it was loaded.
 #[derive(Debug)]
-pub(crate) struct DamagedFile {
+pub(crate) struct CorruptOfferedFile {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
     pub(crate) reason: String,
@@ -124,12 +124,12 @@ impl Offers {
         stream: u64,
         file: u32,
         offset: u64,
-    ) -> (CheckpointEvent, Option<DamagedFile>) {
+    ) -> (CheckpointEvent, Option<CorruptOfferedFile>) {
         let chunk_bytes_max = self.chunk_bytes_max;
         let offer = self.offers.get_mut(&stream);
         let read = offer.and_then(|offer| offer.read(files, (file, offset), chunk_bytes_max));
-        let (bytes, damage) = read.unwrap_or_default();
-        (CheckpointEvent::PieceRead { stream, file, offset, bytes }, damage)
+        let (bytes, corruption) = read.unwrap_or_default();
+        (CheckpointEvent::PieceRead { stream, file, offset, bytes }, corruption)
     }
 
     /// Sets or ends the pin of a replica that outlives its offers.
@@ -192,14 +192,14 @@ impl Offer {
         files: &mut dyn FileDisk,
         (file, offset): (u32, u64),
         bytes_max: usize,
-    ) -> Option<(Bytes, Option<DamagedFile>)> {
+    ) -> Option<(Bytes, Option<CorruptOfferedFile>)> {
         let path = self.paths.get(file as usize)?;
-        let damage = |what: &str| {
+        let corruption = |what: &str| {
             let reason = format!("{path} {what}");
-            Some(DamagedFile { shard: self.shard, replica: self.replica, reason })
+            Some(CorruptOfferedFile { shard: self.shard, replica: self.replica, reason })
         };
         let (Ok(Some(size)), Ok(bytes)) = (files.size(path), files.read(path, offset, bytes_max)) else {
-            return Some((Bytes::new(), damage("was offered and can't be read")));
+            return Some((Bytes::new(), corruption("was offered and can't be read")));
         };
 
         // The hash needs the pieces in order from the file's start. A piece that is sent again leaves it as it is, and
@@ -221,8 +221,8 @@ impl Offer {
         // A file ends with the hash of all its other bytes.
         let stated = files.read(path, size.saturating_sub(HASH_BYTES), HASH_BYTES as usize).unwrap_or_default();
         let is_whole = stated[..] == reading.hasher.finish_128().to_le_bytes();
-        let damage = if is_whole { None } else { damage("was offered and is damaged") };
-        Some((bytes, damage))
+        let corruption = if is_whole { None } else { corruption("was offered and is damaged") };
+        Some((bytes, corruption))
     }
 }
 

@@ -27,7 +27,7 @@ use crate::{
         chain::{known::ReplicaFiles, staging_directory, staging_name},
         format::{HASH_BYTES, Kind, file_writer::parse_file_name},
         job::{CheckpointEvent, MANIFEST_FILES_MAX, Manifest},
-        step::{Damaged, Failure, Progress, SLICE_BYTES_MAX, StepReport},
+        step::{CorruptFile, Progress, SLICE_BYTES_MAX, StepReport, TaskError},
     },
     model::types::{LogIndex, ReplicaId},
     storage::{
@@ -55,16 +55,16 @@ pub(super) struct Staging {
 
 /// Converts a disk error. If there is no room for a peer's files, only the staging directory is given up; an I/O error
 /// stops the process.
-pub(super) fn stage_failure(error: DiskError) -> Failure {
+pub(super) fn stage_failure(error: DiskError) -> TaskError {
     match error.kind {
         // A full disk must not stop the process because of a peer's files.
-        DiskErrorKind::Full | DiskErrorKind::NotFound => Failure::Files(Damaged(error.message)),
-        DiskErrorKind::Io => Failure::Disk(error),
+        DiskErrorKind::Full | DiskErrorKind::NotFound => TaskError::Files(CorruptFile(error.message)),
+        DiskErrorKind::Io => TaskError::Disk(error),
     }
 }
 
 /// A file that is lost before its sync ends only the stream. Any other failure of a sync ends the process.
-pub(super) fn lost_or_fatal(error: DiskError) -> Failure {
+pub(super) fn lost_or_fatal(error: DiskError) -> TaskError {
     if error.kind == DiskErrorKind::NotFound { stage_failure(error) } else { error.into() }
 }
 
@@ -123,8 +123,8 @@ impl Stagings {
         (replica, id): (ReplicaId, StagingId),
         (file, offset): (u32, u64),
         bytes: &Bytes,
-    ) -> Result<CheckpointEvent, Failure> {
-        let unknown = || Failure::Files(Damaged("no such file is being gathered".to_owned()));
+    ) -> Result<CheckpointEvent, TaskError> {
+        let unknown = || TaskError::Files(CorruptFile("no such file is being gathered".to_owned()));
         let staging =
             self.directories.get_mut(&(replica, id)).filter(|staging| !staging.is_verified).ok_or_else(unknown)?;
         let description = staging.manifest.files.get(file as usize).ok_or_else(unknown)?;
@@ -135,7 +135,7 @@ impl Stagings {
         if offset == *received {
             let end = offset + bytes.len() as u64;
             if end > description.bytes {
-                return Err(Damaged(format!("{} has more bytes than were offered", description.name)).into());
+                return Err(CorruptFile(format!("{} has more bytes than were offered", description.name)).into());
             }
 
             let path = format!("{}/{}", staging_directory(replica, id), description.name);
@@ -194,7 +194,7 @@ impl StageTask {
         stagings: &mut Stagings,
         known: Option<&ReplicaFiles>,
         step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    ) -> Result<Progress, TaskError> {
         if !self.has_begun {
             // The manifest comes from a peer and its names become paths, so it is checked before anything is created.
             check_manifest(&self.manifest)?;
@@ -244,7 +244,7 @@ impl StageTask {
 
     /// Makes the directory, with the files that an earlier stream of the same checkpoint has left. It is registered at
     /// once, so that a load, which removes unused directories, leaves it alone.
-    fn begin(&mut self, files: &mut dyn FileDisk, stagings: &mut Stagings) -> Result<(), Failure> {
+    fn begin(&mut self, files: &mut dyn FileDisk, stagings: &mut Stagings) -> Result<(), TaskError> {
         let directory = staging_directory(self.replica, self.staging);
 
         // Only this process knows how much of each file has arrived. Without that record the directory's content is
@@ -287,7 +287,7 @@ impl StageTask {
         files: &mut dyn FileDisk,
         stagings: &mut Stagings,
         other: (ReplicaId, StagingId),
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TaskError> {
         let Some(old) = stagings.directories.get(&other) else { return Ok(()) };
         let (from, to) = (staging_directory(other.0, other.1), staging_directory(self.replica, self.staging));
 
@@ -316,7 +316,7 @@ impl StageTask {
         Ok(stagings.discard(files, other.0, other.1)?)
     }
 
-    fn continue_copy(&mut self, files: &mut dyn FileDisk, step: &mut StepReport) -> Result<(), Failure> {
+    fn continue_copy(&mut self, files: &mut dyn FileDisk, step: &mut StepReport) -> Result<(), TaskError> {
         let (Some(copy), Some(file)) = (&mut self.copy, self.manifest.files.get(self.next)) else { return Ok(()) };
 
         // A read error counts as the end of the file. The check below then fails, and the file is fetched from the
@@ -342,7 +342,7 @@ impl StageTask {
         if is_whole {
             self.received[self.next] = file.bytes;
         } else if bytes.is_empty() || copy.offset >= file.bytes {
-            point!(FileHereWasRotten);
+            point!(LocalFileCorrupt);
             files.remove(&copy.to)?;
         } else {
             return Ok(());
@@ -363,8 +363,8 @@ impl StageTask {
 }
 
 /// Checks that the manifest lists a base, then deltas with rising indexes, up to the index of the checkpoint.
-fn check_manifest(manifest: &Manifest) -> Result<(), Damaged> {
-    let bad = |what: &str| Err(Damaged(format!("the list of files {what}")));
+fn check_manifest(manifest: &Manifest) -> Result<(), CorruptFile> {
+    let bad = |what: &str| Err(CorruptFile(format!("the list of files {what}")));
     if manifest.files.is_empty() || manifest.files.len() > MANIFEST_FILES_MAX {
         return bad("is empty or too long");
     }

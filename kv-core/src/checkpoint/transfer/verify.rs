@@ -13,7 +13,7 @@ use crate::{
         chain::{chains, confirmed::note_confirmed, known::ReplicaFiles, staging_directory},
         format::{merged_reader::MergedReader, stored_index::StateSize},
         job::{CheckpointEvent, Manifest},
-        step::{Damaged, Failure, Progress, Slice, StepReport},
+        step::{CorruptFile, Progress, Slice, StepReport, TaskError},
     },
     model::types::ReplicaId,
     state::record::digest::RecordSum,
@@ -59,9 +59,9 @@ impl StagingVerificationTask {
         known: Option<&ReplicaFiles>,
         mut slice: Slice,
         step: &mut StepReport,
-    ) -> Result<Progress, Failure> {
+    ) -> Result<Progress, TaskError> {
         let Some(staging) = stagings.directories.get_mut(&self.id()) else {
-            return Err(Damaged("no such files are being gathered".to_owned()).into());
+            return Err(CorruptFile("no such files are being gathered".to_owned()).into());
         };
         let Some(reader) = &mut self.reader else {
             self.prepare(files, store, staging, known)?;
@@ -118,11 +118,11 @@ impl StagingVerificationTask {
         store: &dyn FileTrees,
         staging: &Staging,
         known: Option<&ReplicaFiles>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), TaskError> {
         let offered = &staging.manifest.files;
         let directory = staging_directory(self.replica, self.staging);
         if !offered.iter().map(|file| &file.bytes).eq(&staging.received) {
-            return Err(Damaged("files are lacking".to_owned()).into());
+            return Err(CorruptFile("files are lacking".to_owned()).into());
         }
 
         // Each step syncs only one file, so that the other lanes get their turns.
@@ -180,12 +180,12 @@ impl Increment {
 }
 
 /// Checks that the files are exactly those of the manifest, each based on the one before.
-fn check_as_offered(files: &mut dyn FileDisk, staging: &str, manifest: &Manifest) -> Result<(), Failure> {
+fn check_as_offered(files: &mut dyn FileDisk, staging: &str, manifest: &Manifest) -> Result<(), TaskError> {
     let chain = chains(files, staging)?.chains.into_iter().next();
-    let chain = chain.ok_or_else(|| Damaged("the files do not stand on each other".to_owned()))?;
+    let chain = chain.ok_or_else(|| CorruptFile("the files do not stand on each other".to_owned()))?;
     let header = &chain.footer.header;
     let is_offered = chain.files.iter().map(|file| &file.description).eq(&manifest.files)
         && (header.index, header.term) == (manifest.index, manifest.term)
         && chain.footer.digest == manifest.digest;
-    if is_offered { Ok(()) } else { Err(Damaged("the files are not those that were offered".to_owned()).into()) }
+    if is_offered { Ok(()) } else { Err(CorruptFile("the files are not those that were offered".to_owned()).into()) }
 }

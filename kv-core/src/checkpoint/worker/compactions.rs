@@ -18,7 +18,7 @@ use crate::{
             known::ReplicaFiles,
         },
         job::CheckpointEvent,
-        step::{Failure, Progress, StepReport},
+        step::{Progress, StepReport, TaskError},
         tasks::{compaction::CompactionTask, context::WorkerContext, verification::LoadVerificationTask},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
@@ -291,7 +291,7 @@ impl CompactionLane {
             }
             // Without room the files stay as they are. A small merge is tried again after the next checkpoint. A base merge
             // waits for a while, since each attempt fills the disk.
-            Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
+            Err(TaskError::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 point!(CompactionHadNoSpace);
                 let no_space = NoSpaceRetry::of(running);
                 slot.abandon(cx.files.as_mut(), replica)?;

@@ -29,7 +29,7 @@ use super::{
     job::{CheckpointEvent, CheckpointJob},
     step::{SLICE_RECORDS_MAX, StepReport},
     tasks::{context::WorkerContext, scrub::slices_due},
-    transfer::offers::{CHUNK_BYTES_MAX, DamagedFile},
+    transfer::offers::{CHUNK_BYTES_MAX, CorruptOfferedFile},
 };
 use crate::{
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
@@ -318,7 +318,7 @@ impl Worker {
                 step.events.push(cx.offers.offer(cx.files.as_mut(), stream, (shard, replica), known, is_for_peer));
             }
             CheckpointJob::ReadPiece { stream, file, offset } => {
-                let (event, damage) = cx.offers.read(cx.files.as_mut(), stream, file, offset);
+                let (event, corruption) = cx.offers.read(cx.files.as_mut(), stream, file, offset);
                 if let CheckpointEvent::PieceRead { bytes, .. } = &event {
                     step.bytes += bytes.len();
                 }
@@ -326,10 +326,10 @@ impl Worker {
 
                 // A receiver would refuse this file on every attempt, so the replica has to be loaded again. A replica
                 // that is not loaded has been told already.
-                if let Some(DamagedFile { shard, replica, reason }) = damage
+                if let Some(CorruptOfferedFile { shard, replica, reason }) = corruption
                     && let Some(known) = cx.replicas.get_mut(&replica).filter(|known| known.is_loaded)
                 {
-                    point!(OfferedFileRotten);
+                    point!(OfferedFileCorrupt);
                     known.is_loaded = false;
                     step.events.push(CheckpointEvent::TreeFailed { shard, replica, reason });
                 }

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use crate::{
     checkpoint::{
         job::{CheckpointEvent, CheckpointJob},
-        step::{Failure, Progress, StepReport},
+        step::{Progress, StepReport, TaskError},
         tasks::{
             child_sum::ChildSumTask,
             context::WorkerContext,
@@ -79,7 +79,7 @@ impl SplitLane {
 
         let result = match task {
             Task::SplitCopy(task) => task.step(cx, step),
-            Task::Leftovers(task) => task.step(cx, step).map_err(Failure::from),
+            Task::Leftovers(task) => task.step(cx, step).map_err(TaskError::from),
         };
         match result {
             Ok(Progress::More) => return Ok(true),

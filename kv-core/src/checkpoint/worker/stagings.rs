@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use crate::{
     checkpoint::{
         job::{CheckpointEvent, CheckpointJob},
-        step::{Failure, Progress, StepReport},
+        step::{Progress, StepReport, TaskError},
         tasks::context::WorkerContext,
         transfer::{staging::StageTask, verify::StagingVerificationTask},
     },
@@ -89,7 +89,7 @@ impl StagingLane {
         cx: &mut WorkerContext,
         job: CheckpointJob,
         step: &mut StepReport,
-    ) -> ((ReplicaId, StagingId), Result<(), Failure>) {
+    ) -> ((ReplicaId, StagingId), Result<(), TaskError>) {
         match job {
             CheckpointJob::Stage { replica, manifest } => {
                 // The new stream takes over or removes the directory that a paused verification was reading.
@@ -113,7 +113,7 @@ impl StagingLane {
             }
             CheckpointJob::Discard { replica, staging } => {
                 self.paused.remove(&replica);
-                ((replica, staging), cx.stagings.discard(cx.files.as_mut(), replica, staging).map_err(Failure::from))
+                ((replica, staging), cx.stagings.discard(cx.files.as_mut(), replica, staging).map_err(TaskError::from))
             }
             _ => unreachable!("submit puts only these here"),
         }

@@ -11,7 +11,7 @@ use crate::{
     checkpoint::{
         chain::known::ReplicaFiles,
         job::{CheckpointEvent, CheckpointJob},
-        step::{Failure, Progress, StepReport},
+        step::{Progress, StepReport, TaskError},
         tasks::{
             context::WorkerContext,
             load::{LoadTask, Wanted},
@@ -106,8 +106,8 @@ impl StateLane {
             }
             // These two failures say nothing about the files, and a peer's checkpoint would meet them too. So the load
             // is repeated later.
-            Err(Failure::Store(error)) => step.events.push(defer_load(cx, *loading, error.to_string())),
-            Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
+            Err(TaskError::Store(error)) => step.events.push(defer_load(cx, *loading, error.to_string())),
+            Err(TaskError::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 step.events.push(defer_load(cx, *loading, error.message));
             }
             Err(failure) => step.events.push(task.failed(cx, &failure.reason()?)),
@@ -127,7 +127,7 @@ impl StateLane {
             Ok(Progress::More) => return Ok(true),
             Ok(Progress::Done) => others.compactions.queue_if_due(cx, others.splits, task.shard(), task.replica()),
             // No acknowledgement depends on an unfinished checkpoint.
-            Err(Failure::Disk(error)) if error.kind == DiskErrorKind::Full => {
+            Err(TaskError::Disk(error)) if error.kind == DiskErrorKind::Full => {
                 task.abandon(cx.files.as_mut())?;
                 step.events.push(task.no_space_event());
             }

@@ -149,11 +149,11 @@ impl Tolerance {
 
             // The worst case loses the largest zones first, and `sizes` is in that order.
             let mut lost = 0;
-            let borne = zones.sizes(&live).into_iter().take_while(|size| {
+            let tolerated = zones.sizes(&live).into_iter().take_while(|size| {
                 lost += size;
                 lost <= spare
             });
-            zone_failures = lower(zone_failures, borne.count());
+            zone_failures = lower(zone_failures, tolerated.count());
             node_failures = lower(node_failures, spare);
 
             // Three replicas of the meta shard can be right in a cluster whose other shards have five.

@@ -36,7 +36,7 @@ pub struct PlannerInput {
     /// Shards that have been too large for a while.
     pub oversized: BTreeSet<ShardId>,
     /// Nodes that have been silent for long enough to be declared dead, whether or not a hold prevents that.
-    pub long_silent: BTreeSet<NodeId>,
+    pub long_unreachable: BTreeSet<NodeId>,
     /// An administrator has set the number of replicas, so a shard with more gives them up.
     pub lowers_replicas: bool,
     /// Shards are split until there are so many.

@@ -205,12 +205,13 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
         let is_lost = |node: &NodeId| {
             matches!(map.members.standing(*node), Standing::Dead | Standing::Leaving)
-                || (goes_first && planner_input.long_silent.contains(node))
+                || (goes_first && planner_input.long_unreachable.contains(node))
         };
         let (left, silent): (Vec<_>, Vec<_>) =
             row.replicas.iter().map(|place| place.node).partition(|node| is_reached(*node));
-        let bears_more = left.len() > silent.len() && left.len() % 2 == 1 && left.len() / 2 < row.replicas.len() / 2;
-        (bears_more && silent.iter().all(is_lost) && !map.members.plans.contains_key(&row.shard)).then_some(left)
+        let tolerates_more =
+            left.len() > silent.len() && left.len() % 2 == 1 && left.len() / 2 < row.replicas.len() / 2;
+        (tolerates_more && silent.iter().all(is_lost) && !map.members.plans.contains_key(&row.shard)).then_some(left)
     }
 
     /// The nodes that a shard should have its replicas on, if something is to change.
@@ -254,7 +255,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             nodes.get_mut(1..).unwrap_or_default().sort_by_key(|node| self.load(*node));
         }
 
-        let (wanted, to_bear) = self.aim(row.shard, before, &going);
+        let (wanted, to_tolerate) = self.aim(row.shard, before, &going);
         self.shrink(&mut nodes, wanted);
         while nodes.len() < wanted
             && let Some(node) = self.successor(row, &nodes)
@@ -265,7 +266,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         // If no other node can take its replica, a draining node keeps it where the shard would otherwise bear fewer
         // failures. A node that is dead or leaves gives it up in any case.
         let mut kept = going.iter().filter(|node| members.standing(**node) == Standing::Draining);
-        while (nodes.len() < before.min(2) || borne(nodes.len()) < to_bear)
+        while (nodes.len() < before.min(2) || tolerated_failures(nodes.len()) < to_tolerate)
             && let Some(node) = kept.find(|node| !members.hosts.shares(**node, &nodes))
         {
             nodes.push(*node);
@@ -283,7 +284,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
         // Only an operator's removal of a node may leave the shard bearing fewer failures.
         let is_removal = going.iter().any(|node| members.standing(*node) == Standing::Leaving);
-        if borne(nodes.len()) < to_bear && !is_removal {
+        if tolerated_failures(nodes.len()) < to_tolerate && !is_removal {
             return None;
         }
 
@@ -306,15 +307,15 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     fn aim(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
             // A shard with more replicas than it should have keeps all that let it bear more failures.
-            return (self.wanted(shard, before).max(2 * borne(before) + 1), borne(before));
+            return (self.wanted(shard, before).max(2 * tolerated_failures(before) + 1), tolerated_failures(before));
         }
         if going.is_empty() {
-            return (self.wanted(shard, before), borne(before));
+            return (self.wanted(shard, before), tolerated_failures(before));
         }
         let wanted = self.wanted(shard, before).min(self.zones.meta_replicas_max(&self.active_hosts));
         let drains = going.iter().any(|node| self.situation.map.members.standing(*node) == Standing::Draining);
         let enough = if drains { wanted.min(self.situation.replication) } else { wanted };
-        (wanted, borne(before.min(enough)))
+        (wanted, tolerated_failures(before.min(enough)))
     }
 
     /// Whether a shard has a single replica, and should have more once there are nodes for them.
@@ -416,7 +417,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 }
 
 /// The number of failures that so many replicas bear.
-fn borne(replicas: usize) -> usize {
+fn tolerated_failures(replicas: usize) -> usize {
     replicas.saturating_sub(1) / 2
 }
 

@@ -15,7 +15,7 @@ use crate::model::{
         rows::{decode_places, encode_places},
     },
     types::{Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
-    users::{Refused, UserStoreCommand},
+    users::{UserChangeError, UserStoreCommand},
 };
 
 /// A change of the members, or of the plans for replicas.
@@ -190,7 +190,7 @@ pub enum NotChanged {
     /// The cluster has as many standing invitations as it can have.
     TooManyInvited,
     /// The user store has refused.
-    Users(Refused),
+    Users(UserChangeError),
 }
 
 impl NotChanged {

@@ -28,7 +28,7 @@ pub enum UserChange {
 
 /// The reason why the table was not changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Refused {
+pub enum UserChangeError {
     /// The caller is no administrator, or none any more.
     NoAdministrator,
     /// The name is not allowed.
@@ -49,7 +49,7 @@ pub enum Refused {
     Overlaps,
 }
 
-impl fmt::Display for Refused {
+impl fmt::Display for UserChangeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::NoAdministrator => "the caller is no administrator of this cluster",
@@ -83,7 +83,7 @@ impl UserChange {
     ///
     /// # Errors
     /// If a name or the rights are not allowed.
-    pub fn check(&self) -> Result<(), Refused> {
+    pub fn check(&self) -> Result<(), UserChangeError> {
         let (name, kept) = match self {
             Self::Add(user) | Self::NewAdministrator(user) => (&user.name, &[][..]),
             Self::Enable(user, kept) => (&user.name, &kept[..]),
@@ -93,10 +93,10 @@ impl UserChange {
         };
 
         if !kept.iter().chain([name]).all(|name| is_name(name)) {
-            return Err(Refused::Name);
+            return Err(UserChangeError::Name);
         }
         if kept.len() > USERS_MAX {
-            return Err(Refused::Full);
+            return Err(UserChangeError::Full);
         }
 
         let fits = |rights: &Rights| {
@@ -104,7 +104,7 @@ impl UserChange {
                 && rights.read.len() + rights.write.len() <= PREFIXES_MAX
                 && rights.read.iter().chain(&rights.write).all(|prefix| prefix.len() <= KEY_BYTES_MAX)
         };
-        if self.rights().is_none_or(fits) { Ok(()) } else { Err(Refused::Rights) }
+        if self.rights().is_none_or(fits) { Ok(()) } else { Err(UserChangeError::Rights) }
     }
 }
 
@@ -132,14 +132,14 @@ impl fmt::Display for UserChange {
 
 impl User {
     /// A second rotation keeps the first token too, because the answer with the second one may have been lost.
-    fn rotated(mut self, token: TokenHash, seconds: u64, overlap: u64) -> Result<Self, Refused> {
+    fn rotated(mut self, token: TokenHash, seconds: u64, overlap: u64) -> Result<Self, UserChangeError> {
         // The overlap also shortens the validity of older tokens, so an overlap of 0 ends them all.
         self.former.push((self.token, u64::MAX));
         self.former.retain_mut(|(_, until)| {
             *until = seconds.saturating_add(overlap).min(*until);
             seconds < *until
         });
-        if self.former.len() > FORMER_MAX { Err(Refused::Overlaps) } else { Ok(Self { token, ..self }) }
+        if self.former.len() > FORMER_MAX { Err(UserChangeError::Overlaps) } else { Ok(Self { token, ..self }) }
     }
 }
 
@@ -148,15 +148,15 @@ impl Users {
     ///
     /// # Errors
     /// If the change is refused.
-    pub fn after(&self, change: &UserChange, seconds: u64) -> Result<Self, Refused> {
+    pub fn after(&self, change: &UserChange, seconds: u64) -> Result<Self, UserChangeError> {
         change.check()?;
 
         let mut users = self.by_name.clone();
-        let known = |name: &String| self.by_name.get(name).map(|user| User::clone(user)).ok_or(Refused::NoUser);
+        let known = |name: &String| self.by_name.get(name).map(|user| User::clone(user)).ok_or(UserChangeError::NoUser);
         let changed = match change {
-            UserChange::Add(user) if users.contains_key(&user.name) => return Err(Refused::Exists),
+            UserChange::Add(user) if users.contains_key(&user.name) => return Err(UserChangeError::Exists),
             UserChange::Add(user) | UserChange::NewAdministrator(user) => Some(user.clone()),
-            UserChange::Revoke(name) => users.remove(name).map(|_| None).ok_or(Refused::NoUser)?,
+            UserChange::Revoke(name) => users.remove(name).map(|_| None).ok_or(UserChangeError::NoUser)?,
             UserChange::Rights(name, rights) => Some(User { rights: rights.clone(), ..known(name)? }),
             UserChange::Limit(name, [operations, bytes, connections]) => {
                 let mut user = known(name)?;
@@ -166,7 +166,7 @@ impl Users {
                 Some(user)
             }
             UserChange::Rotate(name, token, overlap) => Some(known(name)?.rotated(*token, seconds, *overlap)?),
-            UserChange::Enable(..) if self.is_on => return Err(Refused::IsOn),
+            UserChange::Enable(..) if self.is_on => return Err(UserChangeError::IsOn),
             UserChange::Enable(administrator, kept) => {
                 users = kept.iter().map(|name| Ok((name.clone(), Arc::new(known(name)?)))).collect::<Result<_, _>>()?;
                 Some(administrator.clone())
@@ -177,13 +177,13 @@ impl Users {
         let is_on = self.is_on || matches!(change, UserChange::Enable(..) | UserChange::NewAdministrator(_));
         let next = Self::new(self.version.saturating_add(1), is_on, users);
         if is_on && !next.iter().any(|user| user.rights.admin) {
-            return Err(Refused::LastAdministrator);
+            return Err(UserChangeError::LastAdministrator);
         }
 
         // A rotation adds a few bytes, and must work in a full table too.
         let adds_prefixes = matches!(change, UserChange::Add(_) | UserChange::Rights(..));
         if next.by_name.len() > USERS_MAX || (adds_prefixes && next.encode().len() > TABLE_BYTES_MAX) {
-            return Err(Refused::Full);
+            return Err(UserChangeError::Full);
         }
         Ok(next)
     }

@@ -17,7 +17,7 @@ mod user_store;
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 pub use self::{
-    change::{Refused, UserChange},
+    change::{UserChange, UserChangeError},
     rights::{Need, PREFIXES_MAX, Rights},
     user_store::{AUDIT_EVENT_BYTES_MAX, AUDIT_EVENTS_MAX, AuditEvent, UserStore, UserStoreCommand},
 };

@@ -14,7 +14,7 @@ fn writes(prefix: &'static str) -> Rights {
 }
 
 /// Applies a change at second 100, as it comes out of its encoding.
-fn change(user_store: &mut UserStore, by: u8, change: UserChange) -> Result<(), Refused> {
+fn change(user_store: &mut UserStore, by: u8, change: UserChange) -> Result<(), UserChangeError> {
     let command =
         UserStoreCommand::Record(token(by), AuditEvent { seconds: 100, ..AuditEvent::default() }, Some(change));
     assert_eq!(UserStoreCommand::decode(&mut Reader::new(command.encode().into())).as_ref(), Ok(&command));
@@ -60,18 +60,18 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
     for nobody in
         [Credential::None, Credential::Certificate(String::new()), Credential::Forwarded(UserId::NOBODY), token(2)]
     {
-        assert_eq!(user_store.apply(&UserStoreCommand::Read(nobody, 0)), Err(Refused::NoAdministrator));
+        assert_eq!(user_store.apply(&UserStoreCommand::Read(nobody, 0)), Err(UserChangeError::NoAdministrator));
     }
 
     for (by, wanted, refused) in [
-        (3, UserChange::Revoke("app".into()), Refused::NoAdministrator),
-        (1, UserChange::Revoke("admin".into()), Refused::LastAdministrator),
-        (1, UserChange::Rights("admin".into(), writes("")), Refused::LastAdministrator),
-        (1, UserChange::Rights("app".into(), Rights::default()), Refused::Rights),
-        (1, UserChange::Limit("ap".into(), [None, Some(1), None]), Refused::NoUser),
-        (1, UserChange::Add(user(5, "", writes("a"))), Refused::Name),
-        (1, UserChange::Add(user(5, "app", writes("a"))), Refused::Exists),
-        (1, UserChange::Enable(user(5, "other", Rights::all()), Vec::new()), Refused::IsOn),
+        (3, UserChange::Revoke("app".into()), UserChangeError::NoAdministrator),
+        (1, UserChange::Revoke("admin".into()), UserChangeError::LastAdministrator),
+        (1, UserChange::Rights("admin".into(), writes("")), UserChangeError::LastAdministrator),
+        (1, UserChange::Rights("app".into(), Rights::default()), UserChangeError::Rights),
+        (1, UserChange::Limit("ap".into(), [None, Some(1), None]), UserChangeError::NoUser),
+        (1, UserChange::Add(user(5, "", writes("a"))), UserChangeError::Name),
+        (1, UserChange::Add(user(5, "app", writes("a"))), UserChangeError::Exists),
+        (1, UserChange::Enable(user(5, "other", Rights::all()), Vec::new()), UserChangeError::IsOn),
     ] {
         assert_eq!(change(&mut user_store, by, wanted), Err(refused));
     }
@@ -86,7 +86,7 @@ fn an_old_token_holds_until_the_overlap_ends() {
     change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([7; 32]), 50)).unwrap();
     assert_eq!([known(&user_store, 149), known(&user_store, 150)], [vec![1, 2, 7], vec![1, 7]]);
     let again = |number| change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([number; 32]), 90));
-    assert_eq!([3, 4, 5, 6].map(again), [Ok(()), Ok(()), Ok(()), Err(Refused::Overlaps)]);
+    assert_eq!([3, 4, 5, 6].map(again), [Ok(()), Ok(()), Ok(()), Err(UserChangeError::Overlaps)]);
     assert_eq!([known(&user_store, 149), known(&user_store, 150)], [vec![1, 2, 3, 4, 5, 7], vec![1, 3, 4, 5, 7]]);
     change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([8; 32]), 0)).unwrap();
     assert_eq!(known(&user_store, 0), [1, 8]);
@@ -97,7 +97,7 @@ fn the_table_and_the_acts_stay_within_their_bounds() {
     let mut user_store = user_store();
     let long = Rights { read: vec![vec![0; 4_096].into(); PREFIXES_MAX], ..Rights::default() };
     change(&mut user_store, 1, UserChange::Add(user(5, "one", long.clone()))).unwrap();
-    assert_eq!(change(&mut user_store, 1, UserChange::Add(user(6, "two", long))), Err(Refused::Full));
+    assert_eq!(change(&mut user_store, 1, UserChange::Add(user(6, "two", long))), Err(UserChangeError::Full));
     for attempt in 0..2 * AUDIT_EVENTS_MAX {
         let audit_event = AuditEvent { what: format!("event {}", attempt / 2), ..AuditEvent::default() };
         user_store.apply(&UserStoreCommand::Record(token(1), audit_event, None)).unwrap();

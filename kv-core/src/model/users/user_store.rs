@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use super::{Credential, Need, Refused, UserChange, Users};
+use super::{Credential, Need, UserChange, UserChangeError, Users};
 use crate::model::{level::Level, types::NodeId};
 
 /// Most audit events that the user store keeps. Past it the oldest one goes.
@@ -82,7 +82,7 @@ impl UserStore {
     ///
     /// # Errors
     /// If it is refused. Then nothing has changed.
-    pub fn apply(&mut self, command: &UserStoreCommand) -> Result<Vec<u64>, Refused> {
+    pub fn apply(&mut self, command: &UserStoreCommand) -> Result<Vec<u64>, UserChangeError> {
         match command {
             UserStoreCommand::Read(credential, seconds) => self.judge(credential, *seconds)?,
             UserStoreCommand::Restore(users) if users.version > self.users.version && users.is_on => {
@@ -125,8 +125,8 @@ impl UserStore {
         gone.map(|(oldest, _)| oldest).into_iter().chain([number]).collect()
     }
 
-    fn judge(&self, credential: &Credential, seconds: u64) -> Result<(), Refused> {
+    fn judge(&self, credential: &Credential, seconds: u64) -> Result<(), UserChangeError> {
         let may = self.users.identify(credential, seconds).is_some_and(|user| user.rights.allow(Need::Admin));
-        if may || !self.users.is_on { Ok(()) } else { Err(Refused::NoAdministrator) }
+        if may || !self.users.is_on { Ok(()) } else { Err(UserChangeError::NoAdministrator) }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
         surroundings::{refusal::refuse, view::NodeView},
     },
     replica::Replica,
-    state::meta::silence::Silence,
+    state::meta::downtime::DowntimeHistory,
     turn::{
         io::{MessageRefusal, Output},
         message::PeerMessage,
@@ -86,6 +86,6 @@ pub(crate) fn reported(
 }
 
 /// The minutes in which nodes were silent, as far as a replica of the meta shard here has applied them.
-pub(super) fn silences(replicas: &Replicas) -> BTreeMap<NodeId, Silence> {
-    replicas.state(META_SHARD).map(|state| state.silences().clone()).unwrap_or_default()
+pub(super) fn silences(replicas: &Replicas) -> BTreeMap<NodeId, DowntimeHistory> {
+    replicas.state(META_SHARD).map(|state| state.downtimes().clone()).unwrap_or_default()
 }

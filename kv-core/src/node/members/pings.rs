@@ -257,7 +257,7 @@ impl Pings {
         let has_slow_partner = self.partners.values().any(|partner| {
             partner.told.is_some_and(|(ping, _)| ping.is_unfit) && partner.sync_micros() > Some(margin_micros)
         });
-        if (has_slow_partner || self.slow_reason() == Some(SlowReason::Disk)) && !cx.pressure.is_troubled() {
+        if (has_slow_partner || self.slow_reason() == Some(SlowReason::Disk)) && !cx.pressure.is_degraded() {
             cx.outbox.batcher.push(Vec::new());
         }
     }
@@ -265,7 +265,7 @@ impl Pings {
     fn send_pings(&mut self, margin_micros: u64, peers: &Peers, cx: &mut Context<'_>) {
         let syncs = self.medians(Partner::sync_micros);
         let round_trips = self.medians(Partner::round_trip_micros);
-        let is_unfit = cx.pressure.is_troubled() || self.slowness.reason().is_some();
+        let is_unfit = cx.pressure.is_degraded() || self.slowness.reason().is_some();
         let takes_entries = !cx.pressure.must_transfer_immediately() && !cx.pressure.is_log_full();
 
         // Each partner may lead a shard of this node, and so may the node itself.

@@ -182,7 +182,7 @@ impl Planning {
                 .filter(|(_, since)| has_lasted(**since))
                 .map(|(shard, _)| *shard)
                 .collect(),
-            long_silent: dead.map(|(node, _)| *node).collect(),
+            long_unreachable: dead.map(|(node, _)| *node).collect(),
             lowers_replicas: settings.of_cluster().get(Setting::Replication).is_some(),
             shards_min: self.shards_min(peers, view),
             shards_max: shards_max(view),
@@ -214,9 +214,11 @@ impl Planning {
             return None;
         }
         let silences = meta::silences(replicas);
-        let unheard = view.nodes().filter(|node| !peers.hears(*node));
+        let unreachable = view.nodes().filter(|node| !peers.hears(*node));
         Some(PlannerStatus {
-            silent: unheard.map(|node| (node, silences.get(&node).map_or(0, |silence| silence.minutes()))).collect(),
+            silent: unreachable
+                .map(|node| (node, silences.get(&node).map_or(0, |silence| silence.minutes())))
+                .collect(),
             hold,
             split_bytes: view.settings.split_bytes,
             oversized: self.oversized.keys().copied().collect(),

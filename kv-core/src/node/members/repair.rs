@@ -30,7 +30,7 @@ const REPORT_TICKS: u64 = 5 * CHECK_TICKS;
 
 /// All that the leader of the meta shard has heard about silent nodes.
 #[derive(Debug, Default)]
-pub(crate) struct Repair {
+pub(crate) struct FailureDetector {
     ticks: u64,
     /// For each peer: the tick of its last report, and the members that it doesn't hear.
     reports: BTreeMap<NodeId, (u64, Vec<NodeId>)>,
@@ -55,7 +55,7 @@ pub enum RepairHold {
     Paused,
 }
 
-impl Repair {
+impl FailureDetector {
     /// Reports the members that this node doesn't hear, when that is due. At the leader of the meta shard, judges them.
     pub(crate) fn tick(
         &mut self,
@@ -70,17 +70,17 @@ impl Repair {
             return;
         }
 
-        let unheard: Vec<NodeId> = view.nodes().filter(|node| !peers.hears(*node)).collect();
+        let unreachable: Vec<NodeId> = view.nodes().filter(|node| !peers.hears(*node)).collect();
         if !meta::is_led_here(replicas) {
             // Only the leader counts, so a node that has lost the leadership forgets its counts.
             *self = Self { ticks: self.ticks, ..Self::default() };
-            if !unheard.is_empty() {
-                meta::send_to_leader(&PeerMessage::Unheard { nodes: unheard }, replicas, view, outputs);
+            if !unreachable.is_empty() {
+                meta::send_to_leader(&PeerMessage::Unheard { nodes: unreachable }, replicas, view, outputs);
             }
             return;
         }
 
-        let silent = self.silent(view.node, &unheard, view.map.map());
+        let silent = self.unreachable_by_majority(view.node, &unreachable, view.map.map());
         debug_assert!(!silent.contains(&view.node), "the leader does not hold itself to be silent");
         self.checks += 1;
         for node in &silent {
@@ -94,7 +94,7 @@ impl Repair {
     }
 
     /// A peer tells which members it doesn't hear.
-    pub(crate) fn unheard_told(&mut self, from: NodeId, nodes: Vec<NodeId>, replicas: &Replicas) {
+    pub(crate) fn handle_unreachable_report(&mut self, from: NodeId, nodes: Vec<NodeId>, replicas: &Replicas) {
         if meta::is_led_here(replicas) {
             self.reports.insert(from, (self.ticks, nodes));
         }
@@ -105,16 +105,17 @@ impl Repair {
     }
 
     /// Those of the nodes that this one doesn't hear which a majority of the others doesn't hear either.
-    fn silent(&mut self, own: NodeId, unheard: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
+    fn unreachable_by_majority(&mut self, own: NodeId, unreachable: &[NodeId], map: &ShardMap) -> BTreeSet<NodeId> {
         self.reports.retain(|_, (at, _)| self.ticks - *at <= REPORT_TICKS);
         let hosts = &map.members.hosts;
 
         // Witnesses are counted by host, since the members of a host share its links. This node is a witness against
         // each node that it does not hear.
-        let mut witnesses = BTreeMap::from_iter(unheard.iter().map(|node| (*node, BTreeSet::from([hosts.of(own)]))));
+        let mut witnesses =
+            BTreeMap::from_iter(unreachable.iter().map(|node| (*node, BTreeSet::from([hosts.of(own)]))));
         let answering =
-            hosts.of_all(map.nodes.iter().map(|node| node.node).filter(|node| !unheard.contains(node))).len();
-        for (by, (_, nodes)) in self.reports.iter().filter(|(by, _)| !unheard.contains(by)) {
+            hosts.of_all(map.nodes.iter().map(|node| node.node).filter(|node| !unreachable.contains(node))).len();
+        for (by, (_, nodes)) in self.reports.iter().filter(|(by, _)| !unreachable.contains(by)) {
             let host = hosts.of(*by);
             for node in nodes {
                 witnesses.entry(*node).and_modify(|hosts| _ = hosts.insert(host));

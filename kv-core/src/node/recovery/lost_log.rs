@@ -61,7 +61,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
         let hard_state = first_hard_state(&boundary);
         recovered.shards.insert(shard, RecoveredShard { hard_state, boundary, ..unlogged });
         checkpoints.insert(replica, footer);
-        damaged.insert(replica, verified.damaged);
+        damaged.insert(replica, verified.corrupt);
     }
 
     for replica in stored_replicas(&mut disks.checkpoints)? {

@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::{Recovery, SurvivingNode, arcs::commands_for_plan, lost_log::rebuild_log};
 use crate::{
-    checkpoint::{begin_anew, newest_footers, remove_damaged, stored_replicas, verify_checkpoints},
+    checkpoint::{begin_anew, newest_footers, remove_corrupt, stored_replicas, verify_checkpoints},
     membership::{
         bootstrap::IdentityError,
         identity::{ClusterIncarnation, Starts, store_map},
@@ -109,7 +109,7 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
         }
 
         checkpoints.extend(verified.whole.map(|footer| (shard.replica, footer)));
-        damaged.insert(shard.replica, verified.damaged);
+        damaged.insert(shard.replica, verified.corrupt);
         truncated.extend(verified.is_log_truncated.then_some(*id));
         skipped.insert(shard.replica, verified.skipped);
     }
@@ -168,7 +168,7 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
         let Disks { files, mut checkpoints, log, .. } = disks;
         for replica in recovery.shards.iter().map(|shard| shard.place.replica) {
             if let Some(paths) = survivor.damaged.get(&replica) {
-                remove_damaged(&mut checkpoints, replica, paths)?;
+                remove_corrupt(&mut checkpoints, replica, paths)?;
             }
         }
         for (replica, header) in recovery.first_states(survivor.node) {

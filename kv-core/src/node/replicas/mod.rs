@@ -209,10 +209,10 @@ impl Replicas {
     }
 
     /// Injects a fault into a replica's state. The memtable grows if a pin has sealed the damaged record.
-    pub(super) fn damage_state(&mut self, shard: ShardId, random: u64) -> bool {
+    pub(super) fn corrupt_state(&mut self, shard: ShardId, random: u64) -> bool {
         let Some(replica) = self.get_mut(shard) else { return false };
         let bytes_before = replica.table_bytes();
-        let is_damaged = replica.damage_state(random);
+        let is_damaged = replica.corrupt_state(random);
         let bytes_after = replica.table_bytes();
 
         self.tables_bytes = self.tables_bytes + bytes_after - bytes_before;

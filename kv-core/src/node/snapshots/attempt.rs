@@ -229,7 +229,7 @@ impl Attempt {
         if self.stage == Stage::Ready {
             return is_late.then_some(CutRefusal::NoLeader);
         }
-        (is_late || self.awaited.iter().any(|node| scope.cx.health.is_lost(*node))).then_some(CutRefusal::Silent)
+        (is_late || self.awaited.iter().any(|node| scope.cx.health.is_lost(*node))).then_some(CutRefusal::Unresponsive)
     }
 
     /// Ends the holds and the pins of an attempt that has failed.

@@ -146,7 +146,7 @@ impl Holds {
                 point!(HoldLapsed);
                 self.stop_holding(scope);
             }
-            Some(Stage::Lapsed | Stage::Released) => self.fail(CutRefusal::Silent, pins, scope),
+            Some(Stage::Lapsed | Stage::Released) => self.fail(CutRefusal::Unresponsive, pins, scope),
             None => {}
         }
     }

@@ -143,7 +143,7 @@ impl Consensus {
 
         // A lone voter would lead at once, and raft requires that a new leader's log is synced.
         let can_win = self.raft.raft.promotable() && self.other_voters() > 0;
-        if can_win && has_state && !self.is_installing() && !cx.pressure.is_troubled() {
+        if can_win && has_state && !self.is_installing() && !cx.pressure.is_degraded() {
             point!(LeaderLost);
             let ticks_left = cx.settings.election_ticks;
             let is_slow = cx.pressure.is_slow();

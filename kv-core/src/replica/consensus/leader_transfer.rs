@@ -432,7 +432,7 @@ impl Consensus {
         let (unfit, fit): (Vec<_>, Vec<_>) = caught_up.partition(|replica| self.is_on_unfit_node(*replica, cx));
 
         // A slow leader still serves, which a successor with a full disk would not.
-        let takes_unfit = !has_state || cx.pressure.is_troubled();
+        let takes_unfit = !has_state || cx.pressure.is_degraded();
         let mut choice = if fit.is_empty() && takes_unfit { unfit } else { fit };
         let count = choice.len().max(1) as u64;
         choice.rotate_left((self.term().0 % count) as usize);

@@ -100,7 +100,7 @@ impl Consensus {
         let is_current_leader = self.leads() && self.has_committed_in_term() && applied >= Some(self.commit());
         self.catch_up.tick(applied, is_current || is_current_leader);
 
-        let is_fit = applied.is_some() && !cx.pressure.is_troubled();
+        let is_fit = applied.is_some() && !cx.pressure.is_degraded();
         let leads = self.leads();
         self.transfers.note_fitness(is_fit, leads, cx.settings.election_ticks);
         if leads {

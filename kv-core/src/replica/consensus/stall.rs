@@ -107,11 +107,12 @@ impl Consensus {
     fn have_others_quorum(&self, cx: &Context<'_>) -> bool {
         // A follower that is silent here may only have lost its link to this node. Another follower knows that.
         let vouches = |replica| self.last_ping_of(replica, cx).is_some_and(|ping| ping.has_healthy_partners);
-        let are_silent_ones_healthy = self.configuration.all_voters().any(vouches);
+        let are_unresponsive_peers_healthy = self.configuration.all_voters().any(vouches);
 
         self.configuration.is_majority(|replica| {
-            let is_silent = replica != self.id && self.node_of(replica).is_some_and(|node| cx.health.is_silent(node));
-            self.is_healthy_follower(replica, cx) || (is_silent && are_silent_ones_healthy)
+            let is_unresponsive =
+                replica != self.id && self.node_of(replica).is_some_and(|node| cx.health.is_unresponsive(node));
+            self.is_healthy_follower(replica, cx) || (is_unresponsive && are_unresponsive_peers_healthy)
         })
     }
 

@@ -394,7 +394,7 @@ impl Machine {
         let is_shrinking = checkpointing.is_writing || is_recent;
 
         // A node that takes no writes may write no further block, and so may not call again.
-        checkpointing.is_wanted |= !is_shrinking || cx.pressure.is_troubled();
+        checkpointing.is_wanted |= !is_shrinking || cx.pressure.is_degraded();
         // An ordinary checkpoint must leave some log for a follower that is just behind it.
         checkpointing.is_pinned &= was_pinned || checkpointing.is_wanted;
     }

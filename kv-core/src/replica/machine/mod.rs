@@ -215,9 +215,9 @@ impl Machine {
     }
 
     /// Damages the state without an entry in the log, for the simulator.
-    pub(crate) fn damage(&mut self, random: u64) -> bool {
+    pub(crate) fn corrupt(&mut self, random: u64) -> bool {
         let Phase::Live(state) = &mut self.phase else { return false };
-        state.damage(random);
+        state.corrupt(random);
         true
     }
 

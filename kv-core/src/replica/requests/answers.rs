@@ -15,7 +15,7 @@ use crate::{
         command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
         error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         types::{Entry, Revision, Time, Token},
-        users::Refused,
+        users::UserChangeError,
     },
     replica::{
         consensus::Consensus,
@@ -489,9 +489,9 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         | CommandOutcome::Recovered
         | CommandOutcome::Divided => Ok(Answer::Durable),
 
-        CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Users(reason @ Refused::NoAdministrator))) => {
-            Err(Error::denied(reason.to_string()))
-        }
+        CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Users(
+            reason @ UserChangeError::NoAdministrator,
+        ))) => Err(Error::denied(reason.to_string())),
         CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(Error::invalid(reason.to_string())),
         CommandOutcome::Cluster(outcome) => Ok(Answer::ClusterChanged(outcome)),
 

@@ -153,12 +153,12 @@ impl Requests {
             point!(ReadMovedToTheLeader if !waiting.is_empty());
             self.reads.waiting.extend(waiting.into_iter().map(Waiter::Read));
         } else {
-            self.refuse_what_needs_a_leader(consensus, cx);
+            self.reject_leader_requests(consensus, cx);
             debug_assert!(!self.has_uncommitted_async(), "only a leader has writes that it acknowledged early");
         }
     }
 
-    fn refuse_what_needs_a_leader(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
+    fn reject_leader_requests(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         // These commands are in no log, or have met a lock and done nothing. So they can be refused as not applied.
         let queued = self.proposals.take_queued();
         let mut requests: Vec<RequestId> =

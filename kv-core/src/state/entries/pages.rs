@@ -117,18 +117,18 @@ fn totals(
     arc: Arc,
 ) -> Result<(Page, usize), StoreError> {
     let mut tally = Tally::new(grouping);
-    let mut is_damaged = false;
+    let mut is_corrupt = false;
     let (last, cost) = visit_entries(memtables, tree, span, |visited| {
         if let ([_space, key @ ..], Some(record)) = visited.get()
             && arc.contains(ring::position(key))
         {
             match value_in_record(record) {
                 Some(value) => tally.count(key, value),
-                None => is_damaged = true,
+                None => is_corrupt = true,
             }
         }
     })?;
-    if is_damaged {
+    if is_corrupt {
         return Err(StoreError("the record of an entry is cut short".to_owned()));
     }
     let next = last.map(|last| successor(&last[1..]));

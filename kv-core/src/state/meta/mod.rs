@@ -10,12 +10,12 @@
 //! Invariant: a replica is listed as removed only after its group has removed it. Its node deletes it for no other
 //! reason. An id that a plan has dropped before the group had it is listed too: the replica may exist on its node.
 
+pub mod downtime;
 mod members;
 mod plans;
 mod policy;
 mod recovery;
 pub(super) mod shard;
-pub mod silence;
 mod splits;
 
 use std::{
@@ -39,7 +39,7 @@ use crate::{
         users::{AuditEvent, UserStore, UserStoreCommand, Users},
     },
     state::{
-        meta::silence::Silence,
+        meta::downtime::DowntimeHistory,
         record::{RecordKey, SPACE_NODES},
     },
 };
@@ -54,7 +54,7 @@ pub struct ClusterState {
     /// Replicas that were removed from their groups and may still be on their nodes.
     removed: BTreeMap<ReplicaId, NodeId>,
     /// The last hour of nodes that were silent in it.
-    silences: BTreeMap<NodeId, Silence>,
+    downtimes: BTreeMap<NodeId, DowntimeHistory>,
     /// Splits that are under way, by the shard that is split.
     splits: BTreeMap<ShardId, Split>,
     /// Shards whose preferred leader an operator has chosen.
@@ -88,7 +88,7 @@ const KIND_COUNTERS: u8 = 1;
 const KIND_STANDING: u8 = 2;
 const KIND_ROW: u8 = 3;
 const KIND_REMOVED: u8 = 4;
-const KIND_SILENCE: u8 = 5;
+const KIND_DOWNTIME: u8 = 5;
 const KIND_SPLIT: u8 = 6;
 const KIND_ACCEPTANCE: u8 = 7;
 const KIND_USERS: u8 = 8;
@@ -156,7 +156,7 @@ impl ClusterState {
             KIND_REMOVED => drop(self.removed.insert(ReplicaId(id), NodeId(reader.varint()?))),
             KIND_HOST => drop(self.hosts.0.insert(NodeId(id), NodeId(reader.varint()?))),
             KIND_CHOSEN if reader.bool()? => drop(self.chosen.insert(ShardId(id))),
-            KIND_SILENCE => drop(self.silences.insert(NodeId(id), Silence::decode(&mut reader)?)),
+            KIND_DOWNTIME => drop(self.downtimes.insert(NodeId(id), DowntimeHistory::decode(&mut reader)?)),
             KIND_SPLIT => drop(self.splits.insert(ShardId(id), Split::decode(&mut reader)?)),
             _ => return Err(CodecError("a known record of the cluster")),
         }
@@ -185,8 +185,8 @@ impl ClusterState {
     }
 
     /// The last hour of nodes that were silent in it.
-    pub(super) fn silences(&self) -> &BTreeMap<NodeId, Silence> {
-        &self.silences
+    pub(super) fn downtimes(&self) -> &BTreeMap<NodeId, DowntimeHistory> {
+        &self.downtimes
     }
 
     fn standing(&self, node: NodeId) -> Standing {
@@ -331,23 +331,28 @@ impl ClusterState {
         }
     }
 
-    fn note_minute(&mut self, silent: &[NodeId], nodes: &BTreeMap<NodeId, NodeDescription>, changes: &mut Changes) {
+    fn note_minute(
+        &mut self,
+        unresponsive: &[NodeId],
+        nodes: &BTreeMap<NodeId, NodeDescription>,
+        changes: &mut Changes,
+    ) {
         let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;
         // Nodes that answer again are aged too, until their last silent minute has left the hour.
         let known: BTreeSet<NodeId> =
-            self.silences.keys().copied().chain(silent.iter().copied().filter(is_member)).collect();
+            self.downtimes.keys().copied().chain(unresponsive.iter().copied().filter(is_member)).collect();
 
         for node in known {
-            let minute = silent.contains(&node) && self.standing(node) != Standing::Removed;
-            let silence = self.silences.get(&node).copied().unwrap_or_default().after(minute);
-            let record = if silence == Silence::default() {
-                self.silences.remove(&node);
+            let minute = unresponsive.contains(&node) && self.standing(node) != Standing::Removed;
+            let downtime = self.downtimes.get(&node).copied().unwrap_or_default().after(minute);
+            let record = if downtime == DowntimeHistory::default() {
+                self.downtimes.remove(&node);
                 None
             } else {
-                self.silences.insert(node, silence);
-                Some(silence.encode())
+                self.downtimes.insert(node, downtime);
+                Some(downtime.encode())
             };
-            changes.push((key(KIND_SILENCE, node.0), record));
+            changes.push((key(KIND_DOWNTIME, node.0), record));
         }
     }
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    Changes, ClusterRow, ClusterState, KIND_HOST, KIND_REMOVED, KIND_ROW, KIND_SILENCE, KIND_SPLIT,
+    Changes, ClusterRow, ClusterState, KIND_DOWNTIME, KIND_HOST, KIND_REMOVED, KIND_ROW, KIND_SPLIT,
     RECOVERY_LEAP_OF_NODES, key,
 };
 use crate::model::{
@@ -37,8 +37,8 @@ impl ClusterState {
         for replica in std::mem::take(&mut self.removed).into_keys() {
             changes.push((key(KIND_REMOVED, replica.0), None));
         }
-        for node in std::mem::take(&mut self.silences).into_keys() {
-            changes.push((key(KIND_SILENCE, node.0), None));
+        for node in std::mem::take(&mut self.downtimes).into_keys() {
+            changes.push((key(KIND_DOWNTIME, node.0), None));
         }
         for shard in std::mem::take(&mut self.splits).into_keys() {
             changes.push((key(KIND_SPLIT, shard.0), None));

@@ -182,9 +182,9 @@ mod tests {
         assert_eq!(decompress_all(8, block.clone().into(), 100).unwrap(), RECORDS[..]);
 
         for bit in 0..block.len() * 8 {
-            let mut rotten = block.clone();
-            rotten[bit / 8] ^= 1 << (bit % 8);
-            let CodecError(expected) = decompress_all(8, rotten.into(), 100).unwrap_err();
+            let mut corrupt = block.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            let CodecError(expected) = decompress_all(8, corrupt.into(), 100).unwrap_err();
             assert!(!expected.contains("frame"), "bit {bit}: {expected}");
         }
         assert_eq!(decompress_all(9, block.into(), 100), Err(CodecError("the checksum of a block")));

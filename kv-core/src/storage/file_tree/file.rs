@@ -52,7 +52,8 @@ pub trait OpenFile {
         if !extent.is_compressed() {
             return Ok(stored);
         }
-        decompress_all(extent.offset, stored, extent.record_bytes).map_err(|_| has_changed(self.path(), extent.offset))
+        decompress_all(extent.offset, stored, extent.record_bytes)
+            .map_err(|_| corruption_error(self.path(), extent.offset))
     }
 
     /// Reads the records of a section, and announces those that follow it.
@@ -114,13 +115,13 @@ impl<F: OpenFile> IndexedFile<F> {
     pub(super) fn check(&self, number: usize, bytes: Bytes) -> Result<Section, StoreError> {
         let place = self.index.place(number);
         if crc32fast::hash(&bytes) != place.crc {
-            return Err(has_changed(self.file.path(), place.offset));
+            return Err(corruption_error(self.file.path(), place.offset));
         }
         Ok(Section::new(bytes))
     }
 }
 
-fn has_changed(path: &str, offset: u64) -> StoreError {
-    point!(SectionRotten);
+fn corruption_error(path: &str, offset: u64) -> StoreError {
+    point!(SectionCorrupt);
     StoreError(format!("{path} has changed near byte {offset} since it was written"))
 }

@@ -188,7 +188,7 @@ pub(crate) enum BlockRead {
     /// torn.
     Torn,
     /// All sectors have the block's stamp, but the content is damaged.
-    Damaged(&'static str),
+    Corrupt(&'static str),
     /// A block of an unknown version.
     Version(u16),
 }
@@ -197,20 +197,20 @@ pub(crate) enum BlockRead {
 /// that is understood.
 pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max: Level) -> BlockRead {
     let Some(first) = segment.get(offset..offset + SECTOR_BYTES) else {
-        return BlockRead::Damaged("no room is left for the block that closes the segment");
+        return BlockRead::Corrupt("no room is left for the block that closes the segment");
     };
 
     // A sector is written whole or not at all. So a bad header under the right stamp is damage, and no torn write.
     let header = match read_header(first, stamp, level_max) {
         Ok(Some(header)) => header,
-        Ok(None) if Stamp::read(first) == Some(stamp) => return BlockRead::Damaged("the header of a block is damaged"),
+        Ok(None) if Stamp::read(first) == Some(stamp) => return BlockRead::Corrupt("the header of a block is damaged"),
         Ok(None) => return BlockRead::Torn,
         Err(version) => return BlockRead::Version(version),
     };
 
     let bytes = block_bytes(header.payload_bytes);
     let Some(block) = segment.get(offset..offset + bytes) else {
-        return BlockRead::Damaged("a block is longer than its segment");
+        return BlockRead::Corrupt("a block is longer than its segment");
     };
     if payload_crc(block, stamp) == header.payload_crc {
         return BlockRead::Good { header, bytes };
@@ -221,7 +221,7 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max:
     if block.chunks_exact(SECTOR_BYTES).any(|sector| Stamp::read(sector) != Some(stamp)) {
         return BlockRead::Torn;
     }
-    BlockRead::Damaged("the content of a block is damaged")
+    BlockRead::Corrupt("the content of a block is damaged")
 }
 
 /// The payload of a good block, without the stamps.
@@ -342,7 +342,7 @@ mod tests {
             assert_eq!(read_block(&block, 0, other, Level::NEWEST), BlockRead::Torn);
             let mut moved = block.clone();
             restamp(&mut moved, other);
-            assert!(matches!(read_block(&moved, 0, other, Level::NEWEST), BlockRead::Damaged(_)));
+            assert!(matches!(read_block(&moved, 0, other, Level::NEWEST), BlockRead::Corrupt(_)));
         }
     }
 
@@ -350,7 +350,7 @@ mod tests {
     fn an_unknown_version_is_told_from_damage() {
         let mut block = block(b"content");
         block[STAMP_BYTES + 4] = 9;
-        assert!(matches!(read_block(&block, 0, STAMP, Level::NEWEST), BlockRead::Damaged(_)));
+        assert!(matches!(read_block(&block, 0, STAMP, Level::NEWEST), BlockRead::Corrupt(_)));
         let mut hasher = STAMP.seed();
         hasher.update(&block[STAMP_BYTES..PAYLOAD_START - 4]);
         block[PAYLOAD_START - 4..PAYLOAD_START].copy_from_slice(&hasher.finalize().to_le_bytes());

@@ -175,7 +175,7 @@ impl<D: LogDisk> Log<D> {
     pub fn open(mut disk: D, settings: LogSettings) -> Result<(Self, Recovered), LogError> {
         check(&settings)?;
         let read = recover::read(&mut disk, &settings);
-        point!(DamagedLogRefused if matches!(read, Err(LogError::Corrupt { .. })));
+        point!(CorruptLogRefused if matches!(read, Err(LogError::Corrupt { .. })));
         let (recovery, recovered) = read?;
         recover::repair(&mut disk, &recovery, settings.segment_bytes)?;
 

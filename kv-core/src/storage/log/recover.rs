@@ -223,7 +223,7 @@ impl Recovery {
             match block::read_block(segment, self.offset, stamp, self.level_max) {
                 BlockRead::Good { header, bytes } => {
                     let block = &segment[self.offset..self.offset + bytes];
-                    point!(RottenStampStands if !block::is_stamped(block, stamp));
+                    point!(CorruptStampTolerated if !block::is_stamped(block, stamp));
                     let closed = self.read_good_block(block, &header)?;
 
                     if closed {
@@ -246,7 +246,7 @@ impl Recovery {
                     }
                     return Ok(false);
                 }
-                BlockRead::Damaged(what) => return Err(self.corrupt(what)),
+                BlockRead::Corrupt(what) => return Err(self.corrupt(what)),
                 BlockRead::Version(version) => return Err(LogError::Format { segment: self.current, version }),
             }
         }

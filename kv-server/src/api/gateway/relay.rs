@@ -44,7 +44,7 @@ pub(crate) struct RemoteOperation {
     /// The time to wait for the answer.
     pub(crate) timeout: Duration,
     /// Whether the wait ends sooner if the node sends nothing at all.
-    pub(crate) ends_at_silence: bool,
+    pub(crate) fails_if_unresponsive: bool,
 }
 
 impl RemoteOperation {
@@ -107,8 +107,8 @@ impl RemoteOperation {
 
         #[cfg(feature = "traces")]
         if crate::telemetry::traces::Trace::current().is_some() {
-            let Self { user, shard, call, timeout, ends_at_silence, .. } = self;
-            let timeout = (timeout, ends_at_silence);
+            let Self { user, shard, call, timeout, fails_if_unresponsive, .. } = self;
+            let timeout = (timeout, fails_if_unresponsive);
             return Box::pin(super::traced::forward(shared, user, (node, address), (shard, epoch), call, timeout))
                 .await;
         }
@@ -120,7 +120,7 @@ impl RemoteOperation {
                 (node, address),
                 (self.shard, epoch),
                 self.call,
-                (self.timeout, self.ends_at_silence),
+                (self.timeout, self.fails_if_unresponsive),
             )
             .await
     }

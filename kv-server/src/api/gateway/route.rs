@@ -158,8 +158,8 @@ impl<'a> Route<'a> {
                 let shard = row.shard;
                 let user = self.user;
                 let call = call.as_ref().clone();
-                let ends_at_silence = wait_millis == 0 && relay.ends_at_silence();
-                let remote = RemoteOperation { to: node, shard, user, call, timeout, ends_at_silence };
+                let fails_if_unresponsive = wait_millis == 0 && relay.ends_at_silence();
+                let remote = RemoteOperation { to: node, shard, user, call, timeout, fails_if_unresponsive };
                 remote.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
             };
             let error = match tried {
@@ -175,7 +175,7 @@ impl<'a> Route<'a> {
                 self.shared.view.failed_reads.record(node, clock::now());
             }
             match error.kind() {
-                _ if relay.is_silent(node) => self.remember_leader(kind, row, node, false),
+                _ if relay.is_unresponsive(node) => self.remember_leader(kind, row, node, false),
                 ErrorKind::Conflict | ErrorKind::SessionExpired | ErrorKind::Overloaded => {
                     self.remember_leader(kind, row, node, true);
                 }

@@ -220,7 +220,7 @@ impl StreamReader {
                             user,
                             call,
                             timeout: deadline,
-                            ends_at_silence: false,
+                            fails_if_unresponsive: false,
                         };
                         let gateway = self.gateway.clone();
                         self.answer_later(id, charge, async move { gateway.relay_operation(remote).await });

@@ -113,7 +113,7 @@ impl TreeFile {
         bytes.into()
     }
 
-    fn failed(&self, error: &io::Error) -> StoreError {
+    fn read_error(&self, error: &io::Error) -> StoreError {
         StoreError(self.share.files.root.join(&self.path).error("read", error).message)
     }
 }
@@ -121,7 +121,7 @@ impl TreeFile {
 impl OpenFile for TreeFile {
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
         let read = self.open().and_then(|file| read_waiting(&file, offset, count));
-        Ok(self.counted(read.map_err(|error| self.failed(&error))?))
+        Ok(self.counted(read.map_err(|error| self.read_error(&error))?))
     }
 
     fn read_ahead(&self, bytes: Range<u64>) {
@@ -140,7 +140,7 @@ impl OpenFile for TreeFile {
                 all[at] = file.decompress(extent, bytes)?;
             } else {
                 let handle =
-                    handles.entry(file.number).or_insert_with(|| file.open().map_err(|error| file.failed(&error)));
+                    handles.entry(file.number).or_insert_with(|| file.open().map_err(|error| file.read_error(&error)));
                 cold.push((at, handle.clone()?, extent.offset, extent.bytes));
             }
         }
@@ -163,7 +163,7 @@ impl OpenFile for TreeFile {
         drop(done);
         for (at, read) in results.into_iter().flatten() {
             let (file, extent) = &extents[at];
-            let stored = file.counted(read.map_err(|error| file.failed(&error))?);
+            let stored = file.counted(read.map_err(|error| file.read_error(&error))?);
             all[at] = file.decompress(extent, stored)?;
         }
         Ok(all)

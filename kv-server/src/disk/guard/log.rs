@@ -25,7 +25,7 @@ pub(crate) struct GuardedLog {
 struct Segment {
     bytes: u64,
     /// Whether some of its content is gone.
-    is_damaged: bool,
+    is_corrupt: bool,
     /// The start of its last write. An older copy that was written over the file has the same inode and length, but
     /// lacks this.
     sample: Option<Sample>,
@@ -48,7 +48,7 @@ impl Sample {
 
 impl Segment {
     fn new(bytes: u64, sample: Option<Sample>) -> Self {
-        Self { bytes, is_damaged: false, sample, postponed: None }
+        Self { bytes, is_corrupt: false, sample, postponed: None }
     }
 
     /// Checks the sample of the last write, before a new write at `offset`. It does not wait for a page that has left
@@ -63,7 +63,7 @@ impl Segment {
 
         let mut found = [0; SAMPLE_BYTES];
         match page_cache::read_cached(file, &mut found, last.offset) {
-            Ok(true) => self.is_damaged |= found != last.bytes,
+            Ok(true) => self.is_corrupt |= found != last.bytes,
             Ok(false) => {
                 // The write could give a shortened file its length back.
                 self.check_length(file)?;
@@ -81,7 +81,7 @@ impl Segment {
 
     fn check_sample(&mut self, file: &File, sample: Option<Sample>) -> io::Result<()> {
         let Some(sample) = sample else { return Ok(()) };
-        self.is_damaged |= match Sample::read(file, sample.offset) {
+        self.is_corrupt |= match Sample::read(file, sample.offset) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => true,
             now => now?.bytes != sample.bytes,
         };
@@ -89,17 +89,17 @@ impl Segment {
     }
 
     fn check_length(&mut self, file: &File) -> io::Result<()> {
-        self.is_damaged |= file.metadata()?.len() != self.bytes;
+        self.is_corrupt |= file.metadata()?.len() != self.bytes;
         Ok(())
     }
 
     /// Checks the content of the open file, and whether `path` still leads to it.
     fn probe(&mut self, file: &File, path: &DataPath) -> io::Result<Probe> {
-        if !self.is_damaged {
+        if !self.is_corrupt {
             self.check_length(file)?;
             self.check_sample(file, self.sample)?;
         }
-        if self.is_damaged { Ok(Probe::Changed) } else { path.probe(file) }
+        if self.is_corrupt { Ok(Probe::Changed) } else { path.probe(file) }
     }
 }
 
@@ -150,7 +150,7 @@ impl GuardedLog {
 
         let is_in_use = |number| self.current.is_none_or(|current| number <= current);
         let (damaged, repairable): (Vec<_>, Vec<_>) =
-            lost.into_iter().partition(|number| self.segments[number].is_damaged && is_in_use(*number));
+            lost.into_iter().partition(|number| self.segments[number].is_corrupt && is_in_use(*number));
 
         // The strangers go first, because the node counts as whole after the last copy.
         self.set_strangers_aside();
@@ -160,14 +160,14 @@ impl GuardedLog {
 
     fn write_back(&mut self, number: SegmentNumber) {
         let Some(segment) = self.segments.get_mut(&number) else { return };
-        let source = if segment.is_damaged { Source::Zeros } else { Source::Open(&self.log.open[&number]) };
+        let source = if segment.is_corrupt { Source::Zeros } else { Source::Open(&self.log.open[&number]) };
         let path = self.log.path(number);
         let file = match self.guard.write_back(&path, source, segment.bytes, 0) {
             Ok(file) => file,
             Err(error) => return self.guard.log_failure(&path, &error),
         };
 
-        if segment.is_damaged {
+        if segment.is_corrupt {
             *segment = Segment::new(segment.bytes, Sample::read(&file, 0).ok());
         }
         self.log.open.insert(number, file);
@@ -259,7 +259,7 @@ impl GuardedLog {
     ) -> Result<(), DiskError> {
         let Some(segment) = self.segments.get_mut(&number) else { return Ok(()) };
         let checked = check(segment, &self.log.open[&number]);
-        if segment.is_damaged {
+        if segment.is_corrupt {
             self.guard.record(&self.log.path(number), Probe::Changed);
         }
         checked.map_err(|error| self.log.path(number).error("read", &error))
@@ -282,7 +282,7 @@ impl LogDisk for GuardedLog {
             match self.log.next.take(bytes) {
                 Err(error) if error.kind == DiskErrorKind::Full && self.current.is_some() => {
                     self.check();
-                    if !(self.guard.lacks_files() && self.guard.wait_before_retry()) {
+                    if !(self.guard.has_missing_files() && self.guard.wait_before_retry()) {
                         break self.log.next.take(bytes)?;
                     }
                 }
@@ -370,7 +370,7 @@ mod tests {
     const BLOCK_BYTES: u64 = 8_192;
 
     /// Whether a write at this offset finds damage, if the block before it was harmed and has left the cache.
-    fn finds_damage(offset: u64, harm: impl Fn(&File)) -> bool {
+    fn detects_corruption(offset: u64, harm: impl Fn(&File)) -> bool {
         let file = tempfile::tempfile().unwrap();
         file.write_all_at(&[1; 2 * BLOCK_BYTES as usize], 0).unwrap();
         let mut segment = Segment::new(2 * BLOCK_BYTES, Sample::read(&file, 0).ok());
@@ -382,19 +382,19 @@ mod tests {
         segment.before_write(&file, offset).unwrap();
         file.write_all_at(&block, offset).unwrap();
         segment.check_postponed(&file).unwrap();
-        segment.is_damaged
+        segment.is_corrupt
     }
 
     #[test]
     fn damage_to_a_cold_page_is_found_before_the_next_write_is_acknowledged() {
-        assert!(finds_damage(BLOCK_BYTES, |file| file.write_all_at(b"older", 0).unwrap()));
-        assert!(finds_damage(BLOCK_BYTES, |file| file.set_len(0).unwrap()));
-        assert!(finds_damage(0, |file| file.set_len(0).unwrap()));
+        assert!(detects_corruption(BLOCK_BYTES, |file| file.write_all_at(b"older", 0).unwrap()));
+        assert!(detects_corruption(BLOCK_BYTES, |file| file.set_len(0).unwrap()));
+        assert!(detects_corruption(0, |file| file.set_len(0).unwrap()));
     }
 
     #[test]
     fn a_cold_page_is_no_damage() {
-        assert!(!finds_damage(BLOCK_BYTES, |_| {}));
-        assert!(!finds_damage(0, |_| {}), "the first block of a spare replaces its sample");
+        assert!(!detects_corruption(BLOCK_BYTES, |_| {}));
+        assert!(!detects_corruption(0, |_| {}), "the first block of a spare replaces its sample");
     }
 }

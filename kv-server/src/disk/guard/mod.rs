@@ -81,7 +81,7 @@ pub(crate) struct FileGuard {
     locks: Mutex<Locks>,
     losses: Mutex<Losses>,
     /// Whether a loss is not repaired yet. Every write reads it.
-    lacks_files: AtomicBool,
+    has_missing_files: AtomicBool,
     /// Whether the event loop has ended, so that no thread may wait for a repair any more.
     is_ending: AtomicBool,
     stop: Arc<Stop>,
@@ -114,7 +114,7 @@ impl FileGuard {
             locks: Mutex::new(Locks { first, successor: None }),
             is_ending: AtomicBool::new(false),
             losses: Mutex::default(),
-            lacks_files: AtomicBool::new(false),
+            has_missing_files: AtomicBool::new(false),
             stop: Arc::clone(stop),
             failures: LogRateLimit::default(),
             lost_total: metrics
@@ -129,8 +129,8 @@ impl FileGuard {
     }
 
     /// Whether the node lacks a file that its next start would need.
-    pub(crate) fn lacks_files(&self) -> bool {
-        self.lacks_files.load(Ordering::Relaxed)
+    pub(crate) fn has_missing_files(&self) -> bool {
+        self.has_missing_files.load(Ordering::Relaxed)
     }
 
     /// Whether the log thread is about to find a shortened segment. It waits for the disk.
@@ -201,7 +201,7 @@ impl FileGuard {
     /// A supervisor must not take the end of a node that lacks a file for a clean stop.
     fn fail_if_unrepaired(&self) {
         let Some(loss) = self.unrepaired() else { return };
-        self.stop.failed(match check_links(&self.root().shown()) {
+        self.stop.fail_with(match check_links(&self.root().shown()) {
             Ok(()) => Failure::damaged(format!("{loss}, and the node was stopped before it had repaired that")),
             Err(dangling) => dangling.into(),
         });
@@ -220,7 +220,7 @@ impl FileGuard {
         if losses.unrepaired.insert(path.relative().to_owned(), fate).is_some() {
             return;
         }
-        self.lacks_files.store(true, Ordering::Relaxed);
+        self.has_missing_files.store(true, Ordering::Relaxed);
         self.lost_total.inc();
         self.missing.inc();
 
@@ -250,7 +250,7 @@ impl FileGuard {
         }
         self.missing.dec();
         if losses.unrepaired.is_empty() {
-            self.lacks_files.store(false, Ordering::Relaxed);
+            self.has_missing_files.store(false, Ordering::Relaxed);
             tracing::warn!("no data file is waiting to be written back any more");
         }
     }
@@ -273,7 +273,7 @@ impl FileGuard {
     fn log_failure(&self, path: &DataPath, error: &io::Error) {
         let Some(unsaid) = self.failures.check() else { return };
         let path = shown_path(path.shown());
-        if self.lacks_files() {
+        if self.has_missing_files() {
             tracing::error!(
                 %path, %error, unsaid,
                 "a lost data file can't be written back; remove the cause, and do not stop this node"
@@ -297,7 +297,7 @@ impl FileGuard {
             let reason = io::Error::new(io::ErrorKind::ResourceBusy, error.to_string());
             // The directory now belongs to that process, whose files must stay as they are.
             if matches!(error, DirectoryError::InUse(_)) {
-                self.stop.failed(error.into());
+                self.stop.fail_with(error.into());
             }
             reason
         })?;
@@ -333,7 +333,7 @@ impl FileGuard {
         use io::ErrorKind::{AlreadyExists, DirectoryNotEmpty, IsADirectory, PermissionDenied, ResourceBusy};
         is_absent(error)
             || matches!(error.kind(), AlreadyExists | DirectoryNotEmpty | IsADirectory | ResourceBusy)
-            || (error.kind() == PermissionDenied && self.lacks_files())
+            || (error.kind() == PermissionDenied && self.has_missing_files())
     }
 
     /// Converts a system error. After a disturbance the core is to try again later, as it does on a full disk.

@@ -23,7 +23,7 @@ use kv_core::{
 use self::owner::Owner;
 use super::{
     RealFiles, RealLog, bytes_below,
-    directory::{DirectoryError, DirectoryLock, check_link, exists, lock, unusable},
+    directory::{DirectoryError, DirectoryLock, check_link, exists, identity_error, lock},
     disk_error,
     set_aside::SET_ASIDE,
 };
@@ -70,7 +70,7 @@ impl OfflineDirectory {
         }
 
         let mut files = RealFiles::at(path);
-        let stored = StoredIdentity::load(&mut files).map_err(|error| unusable(path, error))?;
+        let stored = StoredIdentity::load(&mut files).map_err(|error| identity_error(path, error))?;
         let bootstrapped = stored.and_then(|stored| {
             Some(match stored {
                 StoredIdentity::InitialMember(file) => (file.node, file.record?, None),

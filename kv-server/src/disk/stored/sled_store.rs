@@ -23,7 +23,7 @@ use sled::Db;
 
 use super::directories::{directory, empty, newest_generation, remove_all};
 use crate::{
-    disk::{may_pass, open_unshared},
+    disk::{is_transient, open_unshared},
     support::{caught_panic, locks::lock},
 };
 
@@ -132,7 +132,7 @@ impl IndexStore {
         let mut state = lock(&self.state);
         let reason = match catch_unwind(AssertUnwindSafe(|| call(state.database()?))) {
             Ok(Ok(result)) => return Ok(result),
-            Ok(Err(sled::Error::Io(error))) if may_pass(&error) => {
+            Ok(Err(sled::Error::Io(error))) if is_transient(&error) => {
                 let _closed = catch_unwind(AssertUnwindSafe(|| state.database = None));
                 return Err(StoreError(error.to_string()));
             }

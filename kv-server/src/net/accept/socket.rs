@@ -145,7 +145,7 @@ impl Opener {
 
         let wait = if self.port == Port::Http { HTTP_HANDSHAKE_QUEUE_TIMEOUT } else { HANDSHAKE_QUEUE_TIMEOUT };
         if timeout(wait, self.wait_for_handshake_slot()).await.is_err() {
-            self.failed(state, "too many handshakes wait; clients should keep their connections");
+            self.record_failure(state, "too many handshakes wait; clients should keep their connections");
             return Err(io::ErrorKind::TimedOut.into());
         }
 
@@ -159,7 +159,7 @@ impl Opener {
         let mut accepting = Box::pin(TlsAcceptor::from(Arc::clone(config)).accept(stream));
         let accepted = poll_fn(|context| self.timed(|| accepting.as_mut().poll(context))).await;
         let stream = accepted.inspect_err(|error| match tls_error(error) {
-            Some(error) => self.failed(state, &explain("the caller's certificate", error)),
+            Some(error) => self.record_failure(state, &explain("the caller's certificate", error)),
             None => self.hung_up(state),
         })?;
 
@@ -195,7 +195,7 @@ impl Opener {
         }
     }
 
-    fn failed(&self, state: &ConnectionState, reason: &str) {
+    fn record_failure(&self, state: &ConnectionState, reason: &str) {
         self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.failures.check() {
             let from = state.address().map(tracing::field::display);
@@ -225,7 +225,7 @@ impl Socket {
         if let Some(opener) = self.unheard.take()
             && bytes.first() == Some(&HANDSHAKE_RECORD)
         {
-            opener.failed(state, "the caller speaks TLS, and this node runs without; see --tls-cert");
+            opener.record_failure(state, "the caller speaks TLS, and this node runs without; see --tls-cert");
         }
     }
 }

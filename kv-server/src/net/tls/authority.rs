@@ -66,39 +66,44 @@ impl Authority {
     /// If the files can't be used or written, or the directory is within a node's data.
     pub fn open(directory: impl Into<PathBuf>) -> Result<Self, Failure> {
         let directory = directory.into();
-        let whole = std::path::absolute(&directory).map_err(mistake)?;
+        let whole = std::path::absolute(&directory).map_err(config_error)?;
         if let Some(data) =
             whole.ancestors().find(|above| ["log", "checkpoints"].iter().all(|part| above.join(part).is_dir()))
         {
             let data = shown_path(data);
-            return Err(mistake(format!("{data} is a node's data directory; keep the authority's key somewhere else")));
+            return Err(config_error(format!(
+                "{data} is a node's data directory; keep the authority's key somewhere else"
+            )));
         }
 
         let certificate = directory.join("ca.pem");
         let key = directory.join("ca.key");
-        let is_new = !exists(&certificate).map_err(mistake)? && !exists(&key).map_err(mistake)?;
+        let is_new = !exists(&certificate).map_err(config_error)? && !exists(&key).map_err(config_error)?;
         if is_new {
             create(&directory)?;
         }
 
-        let certificates = Pem::read(&certificate).map_err(mistake)?;
-        let key = Pem::read(&key).map_err(mistake)?;
-        let pair = KeyPair::try_from(&key.key().map_err(mistake)?)
-            .map_err(|_| mistake(format!("{key:?} can't sign; convert it to PKCS #8 with `openssl pkey`")))?;
+        let certificates = Pem::read(&certificate).map_err(config_error)?;
+        let key = Pem::read(&key).map_err(config_error)?;
+        let pair = KeyPair::try_from(&key.key().map_err(config_error)?)
+            .map_err(|_| config_error(format!("{key:?} can't sign; convert it to PKCS #8 with `openssl pkey`")))?;
 
         // While an authority is being replaced, the file has several.
         let is_own = |certificate: &CertificateDer<'_>| {
             x509_parser::parse_x509_certificate(certificate)
                 .is_ok_and(|(_, parsed)| parsed.public_key().raw == pair.subject_public_key_info())
         };
-        let own = certificates.certificates().map_err(mistake)?.into_iter().filter(is_own).max_by_key(expiry);
+        let own = certificates.certificates().map_err(config_error)?.into_iter().filter(is_own).max_by_key(expiry);
         let own = own.ok_or_else(|| {
-            mistake(format!("{key:?} is not the key of {certificates:?}; a new authority needs both of its files here"))
+            config_error(format!(
+                "{key:?} is not the key of {certificates:?}; a new authority needs both of its files here"
+            ))
         })?;
 
         let expires = expiry(&own).filter(|expires| *expires > SystemTime::now());
-        let expires = expires.ok_or_else(|| mistake(format!("{certificates:?} has expired; use a new directory")))?;
-        Ok(Self { issuer: Issuer::new(&own, pair).map_err(mistake)?, directory, expires, is_new })
+        let expires =
+            expires.ok_or_else(|| config_error(format!("{certificates:?} has expired; use a new directory")))?;
+        Ok(Self { issuer: Issuer::new(&own, pair).map_err(config_error)?, directory, expires, is_new })
     }
 
     /// Whether [`Authority::open`] has made it.
@@ -119,7 +124,8 @@ impl Authority {
     /// If one of them is no host, or the files can't be written.
     pub fn node(&self, hosts: &[&str]) -> Result<Issued, Failure> {
         let mut names = hosts.iter().map(|host| Self::hosts(host)).collect::<Result<Vec<_>, _>>()?;
-        let first = names.first().ok_or_else(|| mistake("a node's certificate needs a host"))?.replace([':', '*'], "_");
+        let first =
+            names.first().ok_or_else(|| config_error("a node's certificate needs a host"))?.replace([':', '*'], "_");
         names.extend(OWN_MACHINE.into_iter().chain([NODE_NAME]).map(str::to_owned));
         names.sort();
         names.dedup();
@@ -145,7 +151,7 @@ impl Authority {
             Ok(name) => Ok(name.to_str().to_ascii_lowercase()),
             Err(_) => {
                 let text: String = text.chars().take(255).collect();
-                Err(mistake(format!("{text:?} is no host; write a DNS name or an IP address, without a port")))
+                Err(config_error(format!("{text:?} is no host; write a DNS name or an IP address, without a port")))
             }
         }
     }
@@ -159,7 +165,7 @@ impl Authority {
         // webpki matches a wildcard only before at least two labels.
         match Self::host(domain)? {
             domain if domain.contains('.') && domain.parse::<IpAddr>().is_err() => Ok(format!("*.{domain}")),
-            _ => Err(mistake("a wildcard needs a domain of at least two labels, as in *.kv.example")),
+            _ => Err(config_error("a wildcard needs a domain of at least two labels, as in *.kv.example")),
         }
     }
 
@@ -171,7 +177,7 @@ impl Authority {
         if is_name(name) && name != NODE_NAME {
             return Ok(name);
         }
-        Err(mistake(format!(
+        Err(config_error(format!(
             "{name:?} is no user; write 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 - _ . @, a letter or digit first, and not {NODE_NAME}"
         )))
     }
@@ -183,8 +189,8 @@ impl Authority {
         params.extended_key_usages.push(ExtendedKeyUsagePurpose::ClientAuth);
         // OpenSSL's strict checks need it, which Python makes from 3.13 on.
         params.use_authority_key_identifier_extension = true;
-        let key = new_key().map_err(mistake)?;
-        let certificate = self.issuer.sign(&params, &key).map_err(mistake)?;
+        let key = new_key().map_err(config_error)?;
+        let certificate = self.issuer.sign(&params, &key).map_err(config_error)?;
         store(&self.directory, stem, &params, &certificate, &key)
     }
 }
@@ -194,8 +200,8 @@ fn create(directory: &Path) -> Result<Issued, Failure> {
     let mut params = params(&format!("kv authority {:016x}", fastrand::u64(..)), Vec::new(), AUTHORITY_DAYS)?;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = new_key().map_err(mistake)?;
-    store(directory, "ca", &params, &params.self_signed(&key).map_err(mistake)?.pem(), &key)
+    let key = new_key().map_err(config_error)?;
+    store(directory, "ca", &params, &params.self_signed(&key).map_err(config_error)?.pem(), &key)
 }
 
 /// A key on P-256. With P-384, a handshake takes ring several times as long.
@@ -204,7 +210,7 @@ fn new_key() -> Result<KeyPair, rcgen::Error> {
 }
 
 fn params(common_name: &str, hosts: Vec<String>, days: u32) -> Result<CertificateParams, Failure> {
-    let mut params = CertificateParams::new(hosts).map_err(mistake)?;
+    let mut params = CertificateParams::new(hosts).map_err(config_error)?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, common_name);
     // It begins a day early, for clocks that are behind.
@@ -255,6 +261,6 @@ fn store(
     }
 }
 
-fn mistake(cause: impl fmt::Display) -> Failure {
+fn config_error(cause: impl fmt::Display) -> Failure {
     Failure::new(Trouble::Configuration, cause.to_string())
 }

@@ -73,7 +73,7 @@ impl NodeTls {
     }
 
     /// Why callers refuse the node's certificate now; `None` if it is valid.
-    pub(crate) fn why_refused(&self) -> Option<String> {
+    pub(crate) fn invalid_reason(&self) -> Option<String> {
         let valid = self.keys().valid.clone();
         let now = SystemTime::now();
         let (what, time, advice) = match now {
@@ -156,7 +156,7 @@ impl NodeTls {
                 warned = Some(Instant::now());
             }
 
-            let refused = self.why_refused();
+            let refused = self.invalid_reason();
             let is_first = !std::mem::replace(&mut was_refused, refused.is_some());
             if is_first && let Some(reason) = refused {
                 tracing::error!(reason, "the node is not ready, and hands its leaderships over");

@@ -86,7 +86,7 @@ impl BootstrapDriver {
         self.shared.identity.set_node(NodeId(0));
         let (config, own, entropy) = &*self.as_joiner;
         let joining = Joining::begin(config, self.directory.successor(), *entropy, &self.shared, own);
-        joining.map_err(|failure| self.shared.stop.failed(failure)).ok()
+        joining.map_err(|failure| self.shared.stop.fail_with(failure)).ok()
     }
 
     pub(super) fn membership(&self) -> Result<Option<Membership>, Failure> {
@@ -123,7 +123,7 @@ impl BootstrapDriver {
                     BootstrapOutput::Persist(file) => {
                         // This blocks the event loop, but the file is small and nothing else is running yet.
                         if let Err(error) = self.directory.write_identity(file) {
-                            self.shared.stop.failed(error.into());
+                            self.shared.stop.fail_with(error.into());
                             return false;
                         }
                         self.shared.identity.set_incarnation(self.bootstrapper.identity().incarnation);

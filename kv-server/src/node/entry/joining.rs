@@ -111,7 +111,7 @@ impl Joining {
         match self.directory.write_joiner(self.file.clone()) {
             Ok(()) => true,
             Err(error) => {
-                self.shared.stop.failed(error.into());
+                self.shared.stop.fail_with(error.into());
                 false
             }
         }
@@ -157,7 +157,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
                     return shared.inbox.push(Event::Admitted(Box::new(admittance)));
                 }
                 Ok(false) => drop(reasons.insert(address, "it has answered, but this node's disk is full".to_owned())),
-                Err(failure) => return shared.stop.failed(failure),
+                Err(failure) => return shared.stop.fail_with(failure),
             },
             Err(error) if has_peer_list && NotChanged::is_address_in_use(error.message()) => {
                 let reason = "a member has this address; the cluster replaces it once it is silent, its peers reach this \

@@ -44,7 +44,7 @@ impl Membership {
         let admitted_at = admitted.as_ref().map(|map| map.version);
         let map = stored.into_iter().chain(admitted).max_by_key(|map| map.version);
         if map.as_ref().is_some_and(|map| map.members.standing(node) == Standing::Removed) {
-            return Err(removed(node));
+            return Err(removed_failure(node));
         }
         Ok(Self { node, record, map, admitted: admitted_at })
     }
@@ -80,12 +80,12 @@ impl Membership {
 }
 
 /// The end of a node that was removed from its cluster.
-pub(crate) fn removed(node: NodeId) -> Failure {
+pub(crate) fn removed_failure(node: NodeId) -> Failure {
     Failure::new(Trouble::DataDirectory, Refusal::Removed { node }.to_string())
 }
 
-/// Whether a start has failed with [`removed`], for whichever node.
+/// Whether a start has failed with [`removed_failure`], for whichever node.
 pub(crate) fn is_removal(failure: &Failure) -> bool {
     let words = |failure: &Failure| failure.message.replace(|letter: char| letter.is_ascii_digit(), "");
-    words(failure) == words(&removed(NodeId(0)))
+    words(failure) == words(&removed_failure(NodeId(0)))
 }

@@ -13,14 +13,14 @@ const RETRY_MS: u64 = 200;
 /// Refuses a new write.
 pub(super) fn admit(operation: &Operation, guard: &FileGuard) -> Result<(), Error> {
     let writes = matches!(operation, Operation::Write { .. } | Operation::Transact(_));
-    if writes && guard.lacks_files() { Err(refusal()) } else { Ok(()) }
+    if writes && guard.has_missing_files() { Err(refusal()) } else { Ok(()) }
 }
 
 /// Withholds the success of a write that was under way at the discovery. A retry in its session gets the outcome.
 pub(super) fn acknowledge(answer: Answer, guard: &FileGuard) -> Result<Answer, Error> {
     use Answer::{Accepted, Counted, Durable, Transacted, Written};
     let promises = matches!(answer, Written { .. } | Accepted { .. } | Counted { .. } | Transacted(_) | Durable);
-    if promises && guard.lacks_files() { Err(refusal().with_outcome(Outcome::Unknown)) } else { Ok(answer) }
+    if promises && guard.has_missing_files() { Err(refusal().with_outcome(Outcome::Unknown)) } else { Ok(answer) }
 }
 
 fn refusal() -> Error {

@@ -48,7 +48,7 @@ use crate::{
     node::{
         entry::{
             Entry,
-            known_cluster::{Membership, removed},
+            known_cluster::{Membership, removed_failure},
         },
         threads::checkpoint_jobs::JobSender,
     },
@@ -282,7 +282,7 @@ impl EventLoop {
                 let pending = Pending::new(reply_to, &request, since);
                 self.responses.answer(
                     pending,
-                    Err(self.shared.inbox.late(request.deadline.micros_since(since))),
+                    Err(self.shared.inbox.expired_error(request.deadline.micros_since(since))),
                     self.now,
                 );
             }
@@ -356,7 +356,7 @@ impl EventLoop {
         match self.entry.membership().map(|membership| membership.map(open)) {
             Ok(Some(Ok(node))) => self.begin_node(node),
             Ok(None) => {}
-            Ok(Some(Err(failure))) | Err(failure) => self.shared.stop.failed(failure),
+            Ok(Some(Err(failure))) | Err(failure) => self.shared.stop.fail_with(failure),
         }
     }
 
@@ -394,7 +394,7 @@ impl EventLoop {
         map_log::log_changes(own, self.shared.view.map().as_deref(), &map);
 
         if map.members.standing(own) == Standing::Removed {
-            self.shared.stop.retire(removed(own));
+            self.shared.stop.retire(removed_failure(own));
         }
         if let Some(recorded) = map.nodes.iter().find(|known| known.node == own) {
             self.inputs.extend(self.description.update(recorded, self.shared.identity.incarnation()));
@@ -436,7 +436,7 @@ impl EventLoop {
                 }
                 Output::MapChanged(map) => self.take_map(map),
                 Output::EnforceUsers(users) => {
-                    self.shared.security.enforce(users).unwrap_or_else(|failure| self.shared.stop.failed(failure))
+                    self.shared.security.enforce(users).unwrap_or_else(|failure| self.shared.stop.fail_with(failure))
                 }
                 Output::StoreUsers(users) => self.shared.security.users.store(users),
                 Output::RequireLevel(level) => self.need_level(level),

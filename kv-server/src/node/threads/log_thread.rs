@@ -44,7 +44,7 @@ pub(crate) fn start(
             Ok(Ok(())) => {}
             Ok(Err(error)) => {
                 let failure = Failure::from(error);
-                shared.stop.failed(Failure { message: format!("the log can't go on: {failure}"), ..failure });
+                shared.stop.fail_with(Failure { message: format!("the log can't go on: {failure}"), ..failure });
             }
             Err(panic) => shared.stop.panicked("the log thread", panic.as_ref()),
         }

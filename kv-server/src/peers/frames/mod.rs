@@ -115,7 +115,7 @@ impl FrameReader {
                 biased;
                 read = from.read_buf(&mut self.buffer) => {
                     self.silent_ticks = 0;
-                    return read.map_err(broken);
+                    return read.map_err(io_error_status);
                 }
                 _ = self.ticker.tick() => self.silent_ticks += 1,
             }
@@ -148,11 +148,11 @@ async fn write(
     // The other end refuses a frame of this length too.
     let length = u32::try_from(buffer.len() - LENGTH_BYTES).unwrap_or(u32::MAX);
     buffer[..LENGTH_BYTES].copy_from_slice(&length.to_be_bytes());
-    to.write_all(buffer).await.map_err(broken)?;
-    to.flush().await.map_err(broken)
+    to.write_all(buffer).await.map_err(io_error_status)?;
+    to.flush().await.map_err(io_error_status)
 }
 
-fn broken(error: io::Error) -> Status {
+fn io_error_status(error: io::Error) -> Status {
     Status::unavailable(error.to_string())
 }
 
@@ -172,7 +172,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
         hello: &v1::Envelope,
     ) -> Result<(Self, Option<v1::Envelope>), Status> {
         let began = Instant::now();
-        stream.write_all(PREFACE).await.map_err(broken)?;
+        stream.write_all(PREFACE).await.map_err(io_error_status)?;
         write(&mut stream, &mut Vec::new(), hello).await?;
         let mut reader = FrameReader::new(KeepaliveTimeout::of(pings), EMPTY_FRAMES_MAX);
         let answer = reader.next(&mut stream).await?;
@@ -228,7 +228,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiving<S> {
     /// Reads the preface.
     pub(super) async fn open(mut stream: S, state: Arc<ConnectionState>) -> Result<Self, Status> {
         let mut preface = [0; PREFACE.len()];
-        stream.read_exact(&mut preface).await.map_err(broken)?;
+        stream.read_exact(&mut preface).await.map_err(io_error_status)?;
         if preface != PREFACE {
             return Err(Status::invalid_argument("the connection begins neither with HTTP/2 nor with frames"));
         }

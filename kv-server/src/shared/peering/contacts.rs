@@ -28,7 +28,7 @@ const APART_MICROS_MAX: u64 = 5_000_000;
 
 /// A peer that this node does not reach at one of its addresses.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Unreached {
+pub(crate) struct UnreachablePeer {
     pub(crate) node: NodeId,
     pub(crate) address: String,
     pub(crate) reason: String,
@@ -36,12 +36,12 @@ pub(crate) struct Unreached {
 
 /// A time in which the same trouble comes again and again.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Streak {
+pub(super) struct FailureStreak {
     since: Time,
     last: Time,
 }
 
-impl Streak {
+impl FailureStreak {
     pub(super) fn new(now: Time) -> Self {
         Self { since: now, last: now }
     }
@@ -57,7 +57,7 @@ impl Streak {
 
 /// All that is known of a peer since its main connection was last up.
 #[derive(Debug)]
-struct Absence {
+struct PeerOutage {
     since: Time,
     /// The last reason at each address.
     reasons: BTreeMap<String, String>,
@@ -68,7 +68,7 @@ struct Absence {
 #[derive(Debug)]
 struct RefusedCaller {
     reason: String,
-    streak: Streak,
+    streak: FailureStreak,
     has_warned: bool,
 }
 
@@ -83,7 +83,7 @@ enum Loudness {
 /// The connections of all peers.
 #[derive(Debug, Default)]
 pub(crate) struct PeerContacts {
-    absent: Mutex<BTreeMap<NodeId, Absence>>,
+    outages: Mutex<BTreeMap<NodeId, PeerOutage>>,
     reached: Mutex<BTreeSet<NodeId>>,
     /// The last refusal of this node by each peer that was logged as an error.
     refused_by: Mutex<BTreeMap<NodeId, String>>,
@@ -104,16 +104,22 @@ impl PeerContacts {
     /// Notes that the main connection to a peer is up.
     pub(crate) fn reach(&self, peer: NodeId, address: &str) {
         lock(&self.refused_by).remove(&peer);
-        let was_absent = lock(&self.absent).remove(&peer).is_some();
+        let was_absent = lock(&self.outages).remove(&peer).is_some();
         if lock(&self.reached).insert(peer) || was_absent {
             tracing::info!(%peer, address, "a peer is reached");
         }
     }
 
     /// Notes that the main connection to a peer could not be opened. An absence that `is_expected` never warns.
-    pub(crate) fn miss(&self, missed: &Unreached, addresses: &[String], is_expected: bool, now: Time) {
-        let Unreached { node: peer, address, reason } = missed;
-        match self.note_miss(missed, addresses, is_expected, now) {
+    pub(crate) fn record_connect_failure(
+        &self,
+        failure: &UnreachablePeer,
+        addresses: &[String],
+        is_expected: bool,
+        now: Time,
+    ) {
+        let UnreachablePeer { node: peer, address, reason } = failure;
+        match self.update_outage(failure, addresses, is_expected, now) {
             Loudness::Silent => {}
             Loudness::News => tracing::info!(%peer, address, reason, "a peer is not reached; the node keeps trying"),
             Loudness::Warning => {
@@ -122,38 +128,38 @@ impl PeerContacts {
         }
     }
 
-    fn note_miss(&self, missed: &Unreached, addresses: &[String], is_expected: bool, now: Time) -> Loudness {
-        let mut absent = lock(&self.absent);
-        let absence = absent.entry(missed.node).or_insert_with(|| Absence {
+    fn update_outage(&self, failure: &UnreachablePeer, addresses: &[String], is_expected: bool, now: Time) -> Loudness {
+        let mut absent = lock(&self.outages);
+        let outage = absent.entry(failure.node).or_insert_with(|| PeerOutage {
             since: now,
             reasons: BTreeMap::new(),
             logged: BTreeSet::new(),
             has_warned: false,
         });
-        absence.reasons.retain(|address, _| addresses.contains(address));
-        absence.reasons.insert(missed.address.clone(), missed.reason.clone());
+        outage.reasons.retain(|address, _| addresses.contains(address));
+        outage.reasons.insert(failure.address.clone(), failure.reason.clone());
         if is_expected {
-            absence.since = now;
+            outage.since = now;
         }
-        if now.micros_since(absence.since) >= OUTAGE_GRACE_MICROS && !std::mem::replace(&mut absence.has_warned, true) {
+        if now.micros_since(outage.since) >= OUTAGE_GRACE_MICROS && !std::mem::replace(&mut outage.has_warned, true) {
             return Loudness::Warning;
         }
-        let is_news = absence.logged.len() < REASONS_MAX
-            && absence.logged.insert(format!("{} {}", missed.address, missed.reason));
+        let is_news = outage.logged.len() < REASONS_MAX
+            && outage.logged.insert(format!("{} {}", failure.address, failure.reason));
         if is_news { Loudness::News } else { Loudness::Silent }
     }
 
     /// The peers to which this node has no connection, once for each address that it has tried.
-    pub(crate) fn unreached(&self) -> Vec<Unreached> {
-        let absent = lock(&self.absent);
-        let all = absent.iter().flat_map(|(node, absence)| absence.reasons.iter().map(move |reason| (*node, reason)));
-        all.map(|(node, (address, reason))| Unreached { node, address: address.clone(), reason: reason.clone() })
+    pub(crate) fn unreachable_peers(&self) -> Vec<UnreachablePeer> {
+        let absent = lock(&self.outages);
+        let all = absent.iter().flat_map(|(node, outage)| outage.reasons.iter().map(move |reason| (*node, reason)));
+        all.map(|(node, (address, reason))| UnreachablePeer { node, address: address.clone(), reason: reason.clone() })
             .collect()
     }
 
     /// Forgets the nodes that are no peers any more.
     pub(crate) fn retain(&self, peers: &BTreeSet<NodeId>) {
-        lock(&self.absent).retain(|node, _| peers.contains(node));
+        lock(&self.outages).retain(|node, _| peers.contains(node));
         lock(&self.rechecks).retain(|node, _| peers.contains(node));
         lock(&self.reached).retain(|node| peers.contains(node));
         lock(&self.refused_by).retain(|node, _| peers.contains(node));
@@ -176,27 +182,27 @@ impl PeerContacts {
     }
 
     /// Logs a peer's refusal that will not pass by itself, once for each reason.
-    pub(crate) fn refused_by(&self, peer: NodeId, reason: &str) {
+    pub(crate) fn log_refusal_by_peer(&self, peer: NodeId, reason: &str) {
         if lock(&self.refused_by).insert(peer, reason.to_owned()).is_none_or(|before| before != reason) {
             tracing::error!(%peer, reason, "a peer refuses this node");
         }
     }
 
     /// Logs a refused caller once for each reason, as soon as that has lasted for `grace_micros`.
-    pub(crate) fn refuse(&self, from: u64, reason: &str, grace_micros: u64, now: Time) {
-        if self.is_refusal_due(from, reason, grace_micros, now) {
+    pub(crate) fn record_refused_caller(&self, from: u64, reason: &str, grace_micros: u64, now: Time) {
+        if self.should_log_refusal(from, reason, grace_micros, now) {
             tracing::warn!(from, reason, "a node is refused");
         } else {
             tracing::debug!(from, reason, "a greeting is not accepted");
         }
     }
 
-    fn is_refusal_due(&self, from: u64, reason: &str, grace_micros: u64, now: Time) -> bool {
+    fn should_log_refusal(&self, from: u64, reason: &str, grace_micros: u64, now: Time) -> bool {
         let mut refused = lock(&self.refused);
         if refused.len() >= REFUSED_MAX && !refused.contains_key(&from) {
             refused.clear();
         }
-        let first = || RefusedCaller { reason: reason.to_owned(), streak: Streak::new(now), has_warned: false };
+        let first = || RefusedCaller { reason: reason.to_owned(), streak: FailureStreak::new(now), has_warned: false };
         let caller = refused.entry(from).or_insert_with(first);
         if caller.reason != reason {
             *caller = first();
@@ -224,21 +230,21 @@ mod tests {
         Time(number * 1_000_000)
     }
 
-    fn missed(address: &str, reason: &str) -> Unreached {
-        Unreached { node: NodeId(2), address: address.to_owned(), reason: reason.to_owned() }
+    fn unreachable_peer(address: &str, reason: &str) -> UnreachablePeer {
+        UnreachablePeer { node: NodeId(2), address: address.to_owned(), reason: reason.to_owned() }
     }
 
     #[test]
     fn an_absence_is_news_once_for_each_reason_and_a_warning_once_it_lasts() {
         let contacts = PeerContacts::default();
         let addresses = ["a:1".to_owned()];
-        let said = |reason, at| contacts.note_miss(&missed("a:1", reason), &addresses, false, second(at));
+        let said = |reason, at| contacts.update_outage(&unreachable_peer("a:1", reason), &addresses, false, second(at));
         assert_eq!([said("refused", 0), said("refused", 1)], [Loudness::News, Loudness::Silent]);
         assert_eq!([said("no answer", 2), said("refused", 29)], [Loudness::News, Loudness::Silent]);
         assert_eq!([said("refused", 30), said("refused", 90)], [Loudness::Warning, Loudness::Silent]);
         contacts.reach(NodeId(2), "a:1");
         assert_eq!(said("refused", 91), Loudness::News);
-        let expected = contacts.note_miss(&missed("a:1", "refused"), &addresses, true, second(900));
+        let expected = contacts.update_outage(&unreachable_peer("a:1", "refused"), &addresses, true, second(900));
         assert_eq!(expected, Loudness::Silent, "a drained node may be off");
     }
 
@@ -247,19 +253,19 @@ mod tests {
         let contacts = PeerContacts::default();
         let addresses = ["a:1", "b:1"].map(str::to_owned);
         for (address, reason) in [("a:1", "one"), ("b:1", "two"), ("a:1", "three")] {
-            contacts.miss(&missed(address, reason), &addresses, false, second(0));
+            contacts.record_connect_failure(&unreachable_peer(address, reason), &addresses, false, second(0));
         }
-        assert_eq!(contacts.unreached(), [missed("a:1", "three"), missed("b:1", "two")]);
-        contacts.miss(&missed("b:1", "two"), &addresses[1..], false, second(0));
-        assert_eq!(contacts.unreached(), [missed("b:1", "two")]);
+        assert_eq!(contacts.unreachable_peers(), [unreachable_peer("a:1", "three"), unreachable_peer("b:1", "two")]);
+        contacts.record_connect_failure(&unreachable_peer("b:1", "two"), &addresses[1..], false, second(0));
+        assert_eq!(contacts.unreachable_peers(), [unreachable_peer("b:1", "two")]);
         contacts.retain(&BTreeSet::new());
-        assert_eq!(contacts.unreached(), []);
+        assert_eq!(contacts.unreachable_peers(), []);
     }
 
     #[test]
     fn a_refused_stranger_is_logged_once_for_each_reason() {
         let contacts = PeerContacts::default();
-        let is_due = |from, reason| contacts.is_refusal_due(from, reason, 0, second(0));
+        let is_due = |from, reason| contacts.should_log_refusal(from, reason, 0, second(0));
         assert!(is_due(7, "one reason"));
         assert!(!is_due(7, "one reason"));
         assert!(is_due(7, "another"));
@@ -272,7 +278,7 @@ mod tests {
     #[test]
     fn a_refusal_that_may_pass_is_logged_once_it_has_lasted() {
         let contacts = PeerContacts::default();
-        let due = [0, 3, 20, 23, 26, 27].map(|at| contacts.is_refusal_due(7, "still runs", 6_000_000, second(at)));
+        let due = [0, 3, 20, 23, 26, 27].map(|at| contacts.should_log_refusal(7, "still runs", 6_000_000, second(at)));
         assert_eq!(due, [false, false, false, false, true, false]);
     }
 }

@@ -16,7 +16,7 @@ use kv_proto::v1;
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    disk::{DataDirectory, DirectoryError, unusable_starts},
+    disk::{DataDirectory, DirectoryError, starts_error},
     shared::{small_files::SmallFiles, view::ClusterView},
     support::{locks::lock, stop::Stop},
 };
@@ -58,8 +58,7 @@ impl DirectoryStarts {
     pub(crate) fn count_start(&self, directory: &DataDirectory, run: u64) -> Result<(), DirectoryError> {
         let mut files = self.files.at_start();
         let is_used = directory.identity().is_some();
-        let starts =
-            Starts::start(&mut files, is_used, run).map_err(|error| unusable_starts(directory.path(), error))?;
+        let starts = Starts::start(&mut files, is_used, run).map_err(|error| starts_error(directory.path(), error))?;
         if starts.own().start.number == 0 {
             tracing::warn!("the starts of this data directory are not counted until its disk has free space");
         }
@@ -173,7 +172,7 @@ impl DirectoryStarts {
                 Ok(_) => drop(self.known.send_replace(starts)),
                 Err(error) => {
                     // Until it ends, the node listens to no peer whose start it may have forgotten by then.
-                    stop.failed(error.into());
+                    stop.fail_with(error.into());
                     return std::future::pending().await;
                 }
             }
@@ -191,7 +190,7 @@ impl DirectoryStarts {
             match self.store(&starts).await {
                 Ok(true) => drop(self.known.send_replace(starts)),
                 Ok(false) => {}
-                Err(error) => stop.failed(error.into()),
+                Err(error) => stop.fail_with(error.into()),
             }
         }
     }

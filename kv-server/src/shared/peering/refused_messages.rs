@@ -7,7 +7,7 @@ use kv_core::{
     types::{MapVersion, NodeId, Time},
 };
 
-use super::contacts::{OUTAGE_GRACE_MICROS, Streak};
+use super::contacts::{FailureStreak, OUTAGE_GRACE_MICROS};
 use crate::{
     support::{clock, locks::lock, log_rate_limit::LogRateLimit},
     telemetry::metrics::Metrics,
@@ -18,7 +18,7 @@ use crate::{
 pub(crate) struct RefusedMessages {
     log_limit: LogRateLimit,
     /// The members whose messages don't fit this version of the map. A new version forgets them.
-    mismatches: Mutex<(MapVersion, BTreeMap<NodeId, Streak>)>,
+    mismatches: Mutex<(MapVersion, BTreeMap<NodeId, FailureStreak>)>,
 }
 
 impl RefusedMessages {
@@ -54,7 +54,7 @@ impl RefusedMessages {
         if mismatches.0 != map {
             *mismatches = (map, BTreeMap::new());
         }
-        mismatches.1.entry(from).or_insert(Streak::new(now)).again(now) >= OUTAGE_GRACE_MICROS
+        mismatches.1.entry(from).or_insert(FailureStreak::new(now)).again(now) >= OUTAGE_GRACE_MICROS
     }
 }
 

@@ -105,7 +105,7 @@ impl KnownUsers {
                 Some(users) => match self.store_now(users).await {
                     Ok(true) => {}
                     Ok(false) => sleep(DISK_FULL_RETRY_DELAY).await,
-                    Err(error) => return stop.failed(error.into()),
+                    Err(error) => return stop.fail_with(error.into()),
                 },
                 None => drop(tables.changed().await),
             }

@@ -167,7 +167,7 @@ impl ClusterView {
                 match self.files.write(move |files| store_map(files, cluster, map.map())).await {
                     Ok(true) => stored = version,
                     Ok(false) => is_disk_full = true,
-                    Err(error) => return stop.failed(error.into()),
+                    Err(error) => return stop.fail_with(error.into()),
                 }
             }
             tokio::select! {

@@ -28,7 +28,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A feed starts where its first socket does, if that is at most so many messages before the end.
 const START_BEHIND_MAX: u64 = 128;
 /// A feed reports at most one temporary error in this time.
-const TROUBLE_PAUSE: Duration = Duration::from_secs(5);
+const ERROR_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The name and the id of a topic. A topic that is created anew has another feed.
 pub(super) type Room = (String, u64);
@@ -37,9 +37,9 @@ pub(super) type Room = (String, u64);
 pub(crate) struct Feed {
     pub(crate) buffer: RefCell<Buffer>,
     /// The last temporary error, with its time.
-    pub(crate) trouble: RefCell<Option<(Instant, Failure)>>,
+    pub(crate) last_error: RefCell<Option<(Instant, Failure)>>,
     /// The error that has ended the feed.
-    pub(crate) end: OnceCell<Failure>,
+    pub(crate) fatal_error: OnceCell<Failure>,
     /// Wakes the followers when one of the fields above changes.
     pub(crate) changed: Notify,
     followers: Cell<usize>,
@@ -115,7 +115,7 @@ impl Hub {
     fn join(&self, room: &Room) -> Option<Follower> {
         let feeds = self.feeds.borrow();
         let feed = &feeds.get(room)?.feed;
-        feed.end.get().is_none().then(|| Follower::of(feed))
+        feed.fatal_error.get().is_none().then(|| Follower::of(feed))
     }
 
     fn start_feed(self: &Rc<Self>, room: Room, subscriber: Subscriber) -> Result<Follower> {
@@ -132,8 +132,8 @@ impl Hub {
 
         let feed = Rc::new(Feed {
             buffer: RefCell::new(Buffer::new(cursor_of(&subscriber), self.feed_memory.charge(0))),
-            trouble: RefCell::new(None),
-            end: OnceCell::new(),
+            last_error: RefCell::new(None),
+            fatal_error: OnceCell::new(),
             changed: Notify::new(),
             followers: Cell::new(0),
             last_left: Cell::new(Instant::now()),
@@ -154,14 +154,14 @@ impl Hub {
                     feed.buffer.borrow_mut().push(event, cursor_of(&subscriber), self.feed_share());
                 }
                 Err(error) if error.may_pass() => {
-                    let mut trouble = feed.trouble.borrow_mut();
-                    if trouble.as_ref().is_some_and(|(time, _)| time.elapsed() < TROUBLE_PAUSE) {
+                    let mut last_error = feed.last_error.borrow_mut();
+                    if last_error.as_ref().is_some_and(|(time, _)| time.elapsed() < ERROR_REPORT_INTERVAL) {
                         continue;
                     }
-                    self.log_trouble("a room can't be read", &error);
-                    *trouble = Some((Instant::now(), error.into()));
+                    self.log_error("a room can't be read", &error);
+                    *last_error = Some((Instant::now(), error.into()));
                 }
-                Err(error) => _ = feed.end.set(error.into()),
+                Err(error) => _ = feed.fatal_error.set(error.into()),
             }
             feed.changed.notify_waiters();
 
@@ -184,7 +184,7 @@ impl Hub {
     fn end_feeds_idle_for(&self, time: Duration) {
         self.feeds.borrow_mut().retain(|_, Running { feed, .. }| {
             let is_needed = feed.followers.get() > 0 || feed.last_left.get().elapsed() < time;
-            is_needed && feed.end.get().is_none()
+            is_needed && feed.fatal_error.get().is_none()
         });
     }
 }

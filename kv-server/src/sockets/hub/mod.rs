@@ -108,7 +108,7 @@ pub(crate) struct Hub {
     /// Strangers have a log limit of their own, so that they can't hide the refusals of users.
     stranger_log: LogRateLimit,
     user_log: LogRateLimit,
-    trouble_log: LogRateLimit,
+    error_log: LogRateLimit,
 }
 
 impl Hub {
@@ -141,7 +141,7 @@ impl Hub {
             refusals: Cell::new(0),
             stranger_log: LogRateLimit::default(),
             user_log: LogRateLimit::default(),
-            trouble_log: LogRateLimit::default(),
+            error_log: LogRateLimit::default(),
         });
 
         spawn_local(hub.clone().watch_tickets());
@@ -223,8 +223,8 @@ impl Hub {
         }
     }
 
-    pub(super) fn log_trouble(&self, message: &str, error: &dyn Display) {
-        if let Some(suppressed) = self.trouble_log.check() {
+    pub(super) fn log_error(&self, message: &str, error: &dyn Display) {
+        if let Some(suppressed) = self.error_log.check() {
             tracing::warn!(%error, suppressed, "{message}");
         }
     }

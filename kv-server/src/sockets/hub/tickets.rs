@@ -85,7 +85,7 @@ impl Ticket {
         let asked = Instant::now();
         let entry = registration.read().await.map_err(|error| {
             // The error names nodes and their addresses, which a stranger must not learn.
-            hub.log_trouble("a ticket can't be read", &error);
+            hub.log_error("a ticket can't be read", &error);
             Failure::new(ErrorKind::Unavailable, "the server can't read tickets now, and its log says why; try again")
         })?;
         let entry = entry.ok_or_else(|| match text.starts_with("kv_") {
@@ -131,7 +131,7 @@ impl Ticket {
                     next_read = self.valid_until.min(Instant::now() + RETRY_DELAY * fastrand::u32(1..=10));
                 }
                 Err(error) => {
-                    self.registration.hub.log_trouble("a ticket can't be read", &error);
+                    self.registration.hub.log_error("a ticket can't be read", &error);
                     return socket
                         .close(CloseCode::SERVICE_OVERLOAD, "the server can't check the ticket; connect again");
                 }
@@ -178,7 +178,7 @@ impl Hub {
                     }
                 }
                 Err(error) => {
-                    self.log_trouble("the watch of the tickets can't start", &error);
+                    self.log_error("the watch of the tickets can't start", &error);
                     self.can_read_tickets.set(self.reads_some_ticket().await);
                 }
             }
@@ -213,7 +213,7 @@ impl Hub {
             Ok(Event::HistoryLost | Event::Synced) => self.alert_all(),
             Ok(_) => {}
             Err(error) => {
-                self.log_trouble("the watch of the tickets fails", &error);
+                self.log_error("the watch of the tickets fails", &error);
                 self.alert_all();
             }
         }

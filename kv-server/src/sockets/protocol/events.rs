@@ -66,7 +66,7 @@ pub(crate) fn of_watch(event: &Event, token: &WatchToken, keys_only: bool) -> Bo
 }
 
 /// Reports an error after which the stream goes on.
-pub(crate) fn trouble(failure: &Failure) -> Box<str> {
+pub(crate) fn transient_error(failure: &Failure) -> Box<str> {
     text("trouble", Object::default().with("error", failure.json()))
 }
 

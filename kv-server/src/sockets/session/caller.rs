@@ -163,7 +163,7 @@ impl Caller {
             ErrorKind::Unavailable | ErrorKind::Overloaded | ErrorKind::Timeout => "the cluster can't serve this now",
             _ => "the cluster has failed to serve this; the socket server's log says why",
         };
-        self.hub.log_trouble("the cluster has failed a call", &failure.message);
+        self.hub.log_error("the cluster has failed a call", &failure.message);
         failure.message = cause.to_owned();
         failure
     }

@@ -11,7 +11,7 @@ use kv_client::{
 };
 use tokio::time::{Instant, timeout};
 
-use super::streams::{BATCH_BYTES, Batch, Interruption, Source, Stream};
+use super::streams::{BATCH_BYTES, Batch, Source, SourceError, Stream};
 use crate::sockets::{
     hub::{
         buffer::Place,
@@ -43,7 +43,7 @@ impl Reader {
         let cursor = cursor_of(&subscriber);
         let shared_from = subscriber.stored_at_start()[0].start;
         let feed = stream.caller.hub.follow(&topic, subscriber).await?;
-        let reported = feed.trouble.borrow().as_ref().map(|(time, _)| *time);
+        let reported = feed.last_error.borrow().as_ref().map(|(time, _)| *time);
         Ok(Self { stream, topic, topic_id, feed, cursor, shared_from, reported })
     }
 
@@ -57,7 +57,7 @@ impl Reader {
 
     async fn step(&mut self) -> Result<()> {
         let place = self.feed.buffer.borrow().place_of(self.cursor);
-        match (place, self.feed.end.get()) {
+        match (place, self.feed.fatal_error.get()) {
             (Place::Inside(_), _) if self.cursor.next >= self.shared_from => self.copy().await,
             (Place::Inside(_) | Place::Outside, None) => Box::pin(self.catch_up()).await?,
             (Place::End | Place::Ahead, None) => self.wait().await,
@@ -86,7 +86,8 @@ impl Reader {
     }
 
     async fn wait(&mut self) {
-        let unreported = self.feed.trouble.borrow().as_ref().filter(|(time, _)| Some(*time) != self.reported).cloned();
+        let unreported =
+            self.feed.last_error.borrow().as_ref().filter(|(time, _)| Some(*time) != self.reported).cloned();
         let Some((time, failure)) = unreported else { return self.feed.changed.notified().await };
         self.reported = Some(time);
         self.stream.report(failure).await;
@@ -97,7 +98,7 @@ impl Reader {
         // The subscriber starts before any turn is taken, so that the rooms of a dead shard hold up no others.
         let subscriber = match self.subscriber().await {
             Ok(subscriber) => subscriber,
-            Err(error) => return self.stream.interrupt(error.into()).await,
+            Err(error) => return self.stream.handle_error(error.into()).await,
         };
         let started = Instant::now();
 
@@ -107,7 +108,7 @@ impl Reader {
         let server_turn = caller.hub.catch_up_turns.acquire().await;
         caller.hub.wait_for_memory().await;
         let reservation = caller.reserve(Read::Page).await;
-        if self.feed.trouble.borrow().as_ref().is_some_and(|(time, _)| *time > started) {
+        if self.feed.last_error.borrow().as_ref().is_some_and(|(time, _)| *time > started) {
             return Ok(());
         }
 
@@ -116,7 +117,7 @@ impl Reader {
         drop(server_turn);
         match batch {
             Ok(batch) => self.stream.send_batch(batch).await,
-            Err(_) => self.stream.interrupt(Interruption::Trouble(Failure::timeout())).await,
+            Err(_) => self.stream.handle_error(SourceError::Transient(Failure::timeout())).await,
         }
     }
 

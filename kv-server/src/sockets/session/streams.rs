@@ -197,16 +197,16 @@ impl Stream {
         }
 
         match batch.interruption {
-            Some(interruption) => self.interrupt(interruption).await,
+            Some(interruption) => self.handle_error(interruption).await,
             None => Ok(()),
         }
     }
 
     /// Reports a temporary error and pauses, or fails with a final one.
-    pub(super) async fn interrupt(&self, interruption: Interruption) -> Result<()> {
+    pub(super) async fn handle_error(&self, interruption: SourceError) -> Result<()> {
         match interruption {
-            Interruption::Trouble(failure) => self.report(failure).await,
-            Interruption::End(failure) => return Err(failure),
+            SourceError::Transient(failure) => self.report(failure).await,
+            SourceError::Fatal(failure) => return Err(failure),
         }
         sleep(ERROR_BACKOFF).await;
         Ok(())
@@ -215,7 +215,7 @@ impl Stream {
     /// Tells the client of a temporary error.
     pub(super) async fn report(&self, failure: Failure) {
         let turn = self.caller.outbox.turn().await;
-        let (notification, count) = self.notification(&[events::trouble(&self.caller.redact(failure))]);
+        let (notification, count) = self.notification(&[events::transient_error(&self.caller.redact(failure))]);
         self.send(turn, notification, count);
     }
 
@@ -233,19 +233,19 @@ impl Stream {
 pub(super) struct Batch {
     events: Vec<Box<str>>,
     bytes: Charge,
-    interruption: Option<Interruption>,
+    interruption: Option<SourceError>,
 }
 
 /// An error of a source.
-pub(super) enum Interruption {
+pub(super) enum SourceError {
     /// The source goes on.
-    Trouble(Failure),
-    End(Failure),
+    Transient(Failure),
+    Fatal(Failure),
 }
 
-impl From<kv_client::Error> for Interruption {
+impl From<kv_client::Error> for SourceError {
     fn from(error: kv_client::Error) -> Self {
-        if error.may_pass() { Self::Trouble(error.into()) } else { Self::End(error.into()) }
+        if error.may_pass() { Self::Transient(error.into()) } else { Self::Fatal(error.into()) }
     }
 }
 
@@ -263,7 +263,7 @@ impl Source {
         partitions.any(|(cursor, stored)| cursor.next < stored.end)
     }
 
-    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<std::result::Result<Box<str>, Interruption>> {
+    fn poll_event(&mut self, context: &mut Context<'_>) -> Poll<std::result::Result<Box<str>, SourceError>> {
         let event = match self {
             Self::Topic(subscriber) => {
                 let received = ready!(subscriber.poll_next_unpin(context)).transpose()?;
@@ -274,7 +274,7 @@ impl Source {
                 event.map(|event| events::of_watch(&event, &watching.token(), *keys_only))
             }
         };
-        let ended = || Interruption::End(Failure::new(ErrorKind::Unavailable, "the stream has ended; open it again"));
+        let ended = || SourceError::Fatal(Failure::new(ErrorKind::Unavailable, "the stream has ended; open it again"));
         Poll::Ready(event.ok_or_else(ended))
     }
 }

@@ -39,7 +39,7 @@ struct State {
     events: u64,
     calls: u64,
     /// The first error of the file. The run is worth nothing after it, so `finish` returns it.
-    fault: Option<io::Error>,
+    write_error: Option<io::Error>,
 }
 
 /// A call without an answer. If it is dropped, the call stays without one for ever.
@@ -56,7 +56,7 @@ impl Recorder {
     /// If the file can't be made or written.
     pub fn start(path: &Path, about: &About) -> io::Result<Self> {
         let writer = Writer::new(BufWriter::with_capacity(1 << 20, File::create(path)?), about)?;
-        let state = Mutex::new(State { writer, events: 0, calls: 0, fault: None });
+        let state = Mutex::new(State { writer, events: 0, calls: 0, write_error: None });
         Ok(Self { shared: Arc::new(Shared { began: Instant::now(), path: path.to_owned(), state }) })
     }
 
@@ -127,7 +127,7 @@ impl Recorder {
     /// The first error of the file since the start.
     pub fn finish(&self) -> io::Result<PathBuf> {
         let mut state = self.lock();
-        if let Some(fault) = state.fault.take() {
+        if let Some(fault) = state.write_error.take() {
             return Err(fault);
         }
         state.writer.flush()?;
@@ -147,7 +147,7 @@ impl Recorder {
 impl State {
     fn note(&mut self, written: io::Result<()>) {
         if let Err(fault) = written {
-            self.fault.get_or_insert(fault);
+            self.write_error.get_or_insert(fault);
         }
     }
 }

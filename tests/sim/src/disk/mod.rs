@@ -253,23 +253,23 @@ impl SimDisk {
 
     /// Damages a file: it has these bytes, as if it had always had them.
     pub fn replace(&self, path: &str, bytes: Vec<u8>) {
-        self.damage(path, |file| file.replace(bytes));
+        self.corrupt_file(path, |file| file.replace(bytes));
     }
 
     /// Damages a file: flips one bit.
     pub fn flip_bit(&self, path: &str, bit: u64) {
         let offset = usize::try_from(bit / 8).unwrap_or(usize::MAX);
-        self.damage(path, |file| file.flip(offset, 1 << (bit % 8)));
+        self.corrupt_file(path, |file| file.flip(offset, 1 << (bit % 8)));
     }
 
     /// Damages a file: zeroes one sector.
     pub fn zero_sector(&self, path: &str, sector: u64) {
-        self.damage(path, |file| file.misplace(sector, &[0; SECTOR_BYTES]));
+        self.corrupt_file(path, |file| file.misplace(sector, &[0; SECTOR_BYTES]));
     }
 
     /// Damages a file: one sector holds these bytes, which belong elsewhere or are older.
     pub fn misplace_sector(&self, path: &str, sector: u64, bytes: &[u8]) {
-        self.damage(path, |file| file.misplace(sector, bytes));
+        self.corrupt_file(path, |file| file.misplace(sector, bytes));
     }
 
     /// Damages the disk: removes a file.
@@ -285,7 +285,7 @@ impl SimDisk {
 
     /// Flips a random bit or zeroes a random sector in a file whose path begins with `prefix`. Returns the path of the
     /// file, if there was one to damage.
-    pub fn damage_any(&self, prefix: &str, random: &mut fastrand::Rng) -> Option<String> {
+    pub fn corrupt_any(&self, prefix: &str, random: &mut fastrand::Rng) -> Option<String> {
         let mut paths = self.paths();
         paths.retain(|path| path.starts_with(prefix) && self.content(path).is_some_and(|bytes| !bytes.is_empty()));
         let path = random.choice(paths)?;
@@ -298,7 +298,7 @@ impl SimDisk {
         Some(path)
     }
 
-    fn damage(&self, path: &str, how: impl FnOnce(&mut SimFile)) {
+    fn corrupt_file(&self, path: &str, how: impl FnOnce(&mut SimFile)) {
         if let Some(file) = self.inner.borrow_mut().tree.file_mut(path) {
             how(file);
         }

@@ -118,7 +118,7 @@ impl MemoryStore {
     }
 
     /// Silently alters or removes a stored index. Returns its replica, if there was one.
-    pub fn flip(&self, random: &mut fastrand::Rng) -> Option<ReplicaId> {
+    pub fn corrupt_stored_index(&self, random: &mut fastrand::Rng) -> Option<ReplicaId> {
         let mut inner = self.inner.borrow_mut();
         let (&file, bytes) = random.choice(&inner.stored)?;
         let mut bytes = bytes.to_vec();

@@ -187,7 +187,7 @@ pub fn command_of(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         "urge" => urge(cluster, words),
         "tick" | "stall" | "crash" | "restart" | "image" | "rollback" | "free" | "leave" => happen(cluster, words),
         "cut" | "heal" | "hold" | "release" | "lose" | "sync" | "work" => hold(cluster, words),
-        "losetree" | "lietree" | "spoil" | "differ" => damage(cluster, words),
+        "losetree" | "lietree" | "spoil" | "differ" => corrupt(cluster, words),
         "files" | "status" | "heartbeats" => tell(cluster, words),
         other => Err(format!("there is no command {other}")),
     }
@@ -455,7 +455,7 @@ fn links(nodes: &[NodeId], text: &str) -> Result<Vec<(NodeId, NodeId)>, String> 
     Ok(others.flat_map(|other| [(one, other), (other, one)]).collect())
 }
 
-fn damage(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
+fn corrupt(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let node = node(words, 1)?;
     let directory = directory(cluster, node)?;
     let host = cluster.host(node);
@@ -467,7 +467,7 @@ fn damage(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             }
         }
         "lietree" => {
-            let lied = host.store.flip(&mut fastrand::Rng::with_seed(1));
+            let lied = host.store.corrupt_stored_index(&mut fastrand::Rng::with_seed(1));
             lied.ok_or("there is no stored index")?;
         }
         _ => {

@@ -139,7 +139,7 @@ impl Host {
 
     /// Alters a replica's state without a log entry; returns false if there is none.
     pub fn differ(&mut self, shard: ShardId) -> bool {
-        self.process.as_mut().is_some_and(|process| process.node.damage_state(shard, 0))
+        self.process.as_mut().is_some_and(|process| process.node.corrupt_state(shard, 0))
     }
 
     /// Gives the next turn an input, if the process runs.

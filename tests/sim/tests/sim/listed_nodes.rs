@@ -24,7 +24,7 @@ struct Host {
     member_of: Option<BootstrapRecord>,
     /// The cluster that this process was told of first, by its command line or by a greeting.
     told_of: Option<ClusterId>,
-    is_cut_off: bool,
+    is_partitioned: bool,
 }
 
 struct Run {
@@ -97,7 +97,7 @@ impl Run {
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
-        self.hosts[from].is_cut_off == self.hosts[to].is_cut_off
+        self.hosts[from].is_partitioned == self.hosts[to].is_partitioned
     }
 
     /// A member and a node without a cluster connect to each other.
@@ -154,12 +154,12 @@ impl Run {
                 0..0
             }
             _ => {
-                self.hosts.iter_mut().for_each(|host| host.is_cut_off = self.rng.u32(..4) == 0);
+                self.hosts.iter_mut().for_each(|host| host.is_partitioned = self.rng.u32(..4) == 0);
                 0..0
             }
         };
         wiped.try_for_each(|host| {
-            self.hosts[host] = Host { is_cut_off: self.hosts[host].is_cut_off, ..Host::default() };
+            self.hosts[host] = Host { is_partitioned: self.hosts[host].is_partitioned, ..Host::default() };
             self.start(host)
         })
     }

@@ -8,7 +8,7 @@ use kv_sim::{
         report::trace::Trace,
         scenarios::{
             changes::{self, Played},
-            digraphs, every_network, limits, overload, pauses, troubles, wakes,
+            digraphs, every_network, limits, overload, pauses, sustained_faults, wakes,
         },
     },
     sweep,
@@ -79,12 +79,12 @@ fn failed_and_slow_nodes_cause_no_long_pause_and_leaders_go_where_they_belong() 
 
 #[test]
 #[ignore = "slow"]
-fn shards_commit_and_keys_expire_while_troubles_last() {
+fn shards_commit_and_keys_expire_while_faults_last() {
     // A leader loses long messages. Its disk hangs too in the first of these, and it misses a slow follower in the second.
     // In the third, delayed writes make one long entry. In the fourth, a retry from before a rewind comes due.
     let kept = [146, 182, 12, 15];
-    for seed in (1..=troubles::SEEDS_FOR_ALL).chain(kept) {
-        let played = troubles::run(seed, Trace::new(None));
+    for seed in (1..=sustained_faults::SEEDS_FOR_ALL).chain(kept) {
+        let played = sustained_faults::run(seed, Trace::new(None));
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
     }
 }

@@ -224,7 +224,7 @@ impl Transaction {
                 }
                 Answer::Transacted(Transacted::Refused(refusal)) => {
                     let (part, command) = on_topic.ok_or_else(|| Error::of_refusal(refusal, ""))?;
-                    part.refused(&command, refusal, &mut full, deadline).await?;
+                    part.handle_rejection(&command, refusal, &mut full, deadline).await?;
                     continue;
                 }
                 Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),

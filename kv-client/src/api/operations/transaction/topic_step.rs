@@ -26,7 +26,7 @@ pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
     fn command<'a>(&'a self, full: &'a [Partition], deadline: Instant) -> BoxFuture<'a, Result<TopicCommand>>;
 
     /// Takes the refusal of its command. `Ok` if the transaction is to be sent again.
-    fn refused<'a>(
+    fn handle_rejection<'a>(
         &'a self,
         command: &'a TopicCommand,
         refusal: Refusal,

@@ -32,7 +32,7 @@ use xxhash_rust::xxh3::xxh3_128_with_seed;
 use self::{
     listed::ListedNodeState,
     listening::ExistingClusterCheck,
-    refusals::{check, existing_cluster_message, refusal_sentence},
+    refusals::{check, existing_cluster_message, refusal_message},
 };
 use super::{
     Announcement, BootstrapMessage, BootstrapRecord, BootstrapRefusal, BootstrapSettings, ConfigurationDigest,
@@ -248,7 +248,7 @@ impl Bootstrapper {
                     return outputs;
                 }
                 self.is_misconfigured = !matches!(reason, BootstrapRefusal::Wiped { .. });
-                let sentence = refusal_sentence(self.start.node, from, reason);
+                let sentence = refusal_message(self.start.node, from, reason);
                 self.stop(sentence, &mut outputs);
             }
             (Phase::Persisting | Phase::Joining | Phase::Stopped | Phase::Bootstrapped | Phase::Unbootstrapped, _) => {}

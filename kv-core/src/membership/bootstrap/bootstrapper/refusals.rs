@@ -69,7 +69,7 @@ pub(super) fn existing_cluster_message(own: NodeId, cluster: ClusterId) -> Strin
     )
 }
 
-pub(super) fn refusal_sentence(own: NodeId, from: NodeId, reason: BootstrapRefusal) -> String {
+pub(super) fn refusal_message(own: NodeId, from: NodeId, reason: BootstrapRefusal) -> String {
     match reason {
         BootstrapRefusal::Wiped { .. } => format!(
             "the cluster knows node {own} with another data directory (says node {from}): the disk was wiped or \

@@ -88,7 +88,7 @@ fn the_meta_shard_drops_two_silent_voters_of_five_but_not_one_of_three() {
     for (nodes, silent, voters) in [(5, 2, 3), (5, 1, 5), (3, 1, 3), (5, 4, 5)] {
         let mut cluster = Cluster::new(nodes, 4, 3);
         cluster.silent = (1..=silent).map(NodeId).collect();
-        cluster.planner_input.long_silent = cluster.silent.clone();
+        cluster.planner_input.long_unreachable = cluster.silent.clone();
         cluster.settle();
         assert_eq!(cluster.map().shards[0].replicas.len(), voters, "{silent} of {nodes}");
         cluster.silent.clear();

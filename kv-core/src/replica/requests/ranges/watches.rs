@@ -173,7 +173,7 @@ impl Watches {
     ) {
         // A replica that is cut off would report for ever that nothing changes.
         if !consensus.hears_leader() {
-            return cx.reply(range.read.request, Err(cut_off()));
+            return cx.reply(range.read.request, Err(isolated_error()));
         }
         let Target::Changes(request) = &mut range.read.target else { unreachable!("only a watch waits for changes") };
         if state.header().fit(request.generation, request.after.unwrap_or_default()) == Fit::Yes {
@@ -260,14 +260,14 @@ impl Watches {
             if is_recent {
                 queue.push_back(range);
             } else {
-                cx.reply(range.read.request, Err(cut_off()));
+                cx.reply(range.read.request, Err(isolated_error()));
             }
         }
     }
 }
 
-fn cut_off() -> Error {
-    point!(WatchCutOff);
+fn isolated_error() -> Error {
+    point!(WatchReplicaIsolated);
     Error::not_applied(ErrorKind::NoQuorum, "the replica hears no leader, or lags behind it")
         .with(|detail| detail.retry_after_ms = Some(NO_LEADER_RETRY_MS))
 }

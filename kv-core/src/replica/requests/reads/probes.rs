@@ -37,7 +37,7 @@ struct Probe {
     index: Option<LogIndex>,
     /// That node knows no index: it does not lead any more, or too many wait there. The probe is resent at
     /// the next tick, or the two would exchange probes and refusals as fast as the network allows.
-    in_vain: bool,
+    is_rejected: bool,
 }
 
 impl FollowerReads {
@@ -69,8 +69,8 @@ impl FollowerReads {
         probe.ticks += 1;
 
         // A probe that has its index does not time out: it only waits until the state has applied that far.
-        if probe.in_vain || (probe.index.is_none() && probe.ticks >= election_ticks) {
-            point!(ProbeRetried if !probe.in_vain);
+        if probe.is_rejected || (probe.index.is_none() && probe.ticks >= election_ticks) {
+            point!(ProbeRetried if !probe.is_rejected);
             self.probe = None;
         }
     }
@@ -86,7 +86,7 @@ impl FollowerReads {
         let Some(leader) = consensus.leader() else { return };
         self.waiting.iter_mut().for_each(|read| read.asked = true);
         let number = cx.unique.next_number();
-        self.probe = Some(Probe { number, of: leader, asked_at: cx.now, ticks: 0, index: None, in_vain: false });
+        self.probe = Some(Probe { number, of: leader, asked_at: cx.now, ticks: 0, index: None, is_rejected: false });
         cx.send(leader, PeerMessage::ReadProbe { shard: consensus.shard(), probe: number, is_watched });
     }
 
@@ -113,7 +113,7 @@ impl FollowerReads {
             Some(index) => probe.index = Some(index),
             None => {
                 point!(ProbeNotConfirmed);
-                probe.in_vain = true;
+                probe.is_rejected = true;
             }
         }
     }

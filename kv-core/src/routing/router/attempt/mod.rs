@@ -133,9 +133,9 @@ pub struct Attempt {
     unanswered: u32,
     first_failure: Option<Time>,
     /// The last node that left an attempt unanswered for long, and the end of that attempt.
-    silent: Option<(NodeId, Time)>,
+    unresponsive: Option<(NodeId, Time)>,
     /// The last failure, for the error at the deadline.
-    problem: Option<Error>,
+    last_error: Option<Error>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -168,8 +168,8 @@ impl Attempt {
             doublings: 0,
             unanswered: 0,
             first_failure: None,
-            silent: None,
-            problem: None,
+            unresponsive: None,
+            last_error: None,
         }
     }
 
@@ -186,7 +186,7 @@ impl Attempt {
             (_, None) => Reaction::Retry,
             (Last::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
             (Last::HeldHere(error), Some(_)) => {
-                self.problem = Some(error.clone());
+                self.last_error = Some(error.clone());
                 Reaction::Wait { micros_min: micros(error) }
             }
             // A caller that reports nothing after an attempt does not know its result.
@@ -262,7 +262,7 @@ impl Attempt {
         }
 
         self.note(error.outcome());
-        self.problem = Some(error.clone());
+        self.last_error = Some(error.clone());
         let may_retry = self.may_resend();
 
         // The router takes the hints even if this operation ends here, because later operations need them too.
@@ -331,7 +331,7 @@ impl Attempt {
         } else {
             self.unanswered = self.unanswered.saturating_add(1);
             if now.micros_since(sent.at) >= SILENCE_TIMEOUT_MICROS {
-                self.silent = Some((node, now));
+                self.unresponsive = Some((node, now));
                 self.reset_tried_after_first_timeout(now);
             }
             router.record_timeout(node, sent.at, now, random)
@@ -358,7 +358,7 @@ impl Attempt {
             point!(UncertainWriteGivenUp);
             return Reaction::GiveUp(self.with_operations_outcome(problem));
         }
-        self.problem = Some(problem);
+        self.last_error = Some(problem);
         Reaction::Retry
     }
 
@@ -421,7 +421,7 @@ impl Attempt {
 
     /// Whether a node has just left this operation unanswered, and has sent nothing since.
     fn skips(&self, node: NodeId, router: &Router, now: Time) -> bool {
-        self.silent.is_some_and(|(silent, since)| {
+        self.unresponsive.is_some_and(|(silent, since)| {
             silent == node && now.micros_since(since) < SILENCE_TIMEOUT_MICROS && !router.answered_since(node, since)
         })
     }
@@ -435,7 +435,7 @@ impl Attempt {
     ) -> Decision {
         if router.holds_back(node, now, random) {
             let what = format!("node {node} is overloaded, and is asked less for a while");
-            self.problem = Some(Error::overloaded(what, NO_WAIT_MS));
+            self.last_error = Some(Error::overloaded(what, NO_WAIT_MS));
             return self.back_off(THROTTLED_BACKOFF_MICROS, now, random);
         }
 
@@ -494,7 +494,7 @@ impl Attempt {
     }
 
     fn deadline_error(&self) -> Error {
-        let error = match &self.problem {
+        let error = match &self.last_error {
             // These errors say more than that the time ran out.
             Some(error) if matches!(error.kind(), ErrorKind::Overloaded | ErrorKind::DiskFull | ErrorKind::Corrupt) => {
                 error.clone()

@@ -56,7 +56,7 @@ pub struct Relay {
     unknown: bool,
     hint: Option<NodeId>,
     /// The last node that did not answer, and the time until which it is skipped.
-    silent: Option<(NodeId, Time)>,
+    unresponsive: Option<(NodeId, Time)>,
 }
 
 impl Relay {
@@ -75,7 +75,7 @@ impl Relay {
             unanswered: 0,
             unknown: false,
             hint: None,
-            silent: None,
+            unresponsive: None,
         }
     }
 
@@ -127,20 +127,20 @@ impl Relay {
         // A node that has taken long counts as silent whatever its error, so that the next attempts try the others
         // first.
         let waited = now.micros_since(self.asked_at);
-        let is_silent =
+        let is_unresponsive =
             node != self.own && (error.kind() == ErrorKind::Timeout || waited >= RESPONSE_TIMEOUT_MICROS_MIN);
-        if is_silent {
+        if is_unresponsive {
             self.unanswered = self.unanswered.saturating_add(1);
-            self.silent = Some((node, now.plus_micros(SILENCE_TIMEOUT_MICROS)));
+            self.unresponsive = Some((node, now.plus_micros(SILENCE_TIMEOUT_MICROS)));
         }
         // The others may have elected a leader during that silence, so the search for it begins only now.
-        if is_silent && self.unanswered == 1 {
+        if is_unresponsive && self.unanswered == 1 {
             self.first_failure = Some(now);
         }
         let pause = leaderless_backoff_micros(now.micros_since(*self.first_failure.get_or_insert(now)));
 
         // The call could not be sent, because too many others wait for the silent node. That is not an overload.
-        let is_stuck = is_silent && error.kind() == ErrorKind::Overloaded;
+        let is_stuck = is_unresponsive && error.kind() == ErrorKind::Overloaded;
         let elsewhere = is_stuck || matches!(Remedy::of(error.kind()), Remedy::AnotherNode | Remedy::FreshMap);
         let is_harmless = !(self.unknown && self.kind == OperationKind::Write);
         let is_in_time = now.plus_micros(pause) < self.deadline;
@@ -179,12 +179,12 @@ impl Relay {
 
     /// Whether this is the last node that did not answer in time.
     #[must_use]
-    pub fn is_silent(&self, node: NodeId) -> bool {
-        self.silent.is_some_and(|(silent, _)| silent == node)
+    pub fn is_unresponsive(&self, node: NodeId) -> bool {
+        self.unresponsive.is_some_and(|(silent, _)| silent == node)
     }
 
     fn is_skipped(&self, node: NodeId, now: Time) -> bool {
-        self.silent.is_some_and(|(silent, until)| silent == node && now < until)
+        self.unresponsive.is_some_and(|(silent, until)| silent == node && now < until)
     }
 }
 

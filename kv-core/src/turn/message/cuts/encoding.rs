@@ -89,7 +89,7 @@ fn put_step(out: &mut Vec<u8>, step: &CutStep) {
         CutStep::Refused(CutRefusal::Lapsed) => put_u8(out, 15),
         CutStep::Refused(CutRefusal::NoLeader) => put_u8(out, 16),
         CutStep::Refused(CutRefusal::TooManyLocks) => put_u8(out, 17),
-        CutStep::Refused(CutRefusal::Silent) => put_u8(out, 18),
+        CutStep::Refused(CutRefusal::Unresponsive) => put_u8(out, 18),
     }
 }
 
@@ -114,7 +114,7 @@ fn step(reader: &mut Reader) -> Decoded<CutStep> {
         15 => CutStep::Refused(CutRefusal::Lapsed),
         16 => CutStep::Refused(CutRefusal::NoLeader),
         17 => CutStep::Refused(CutRefusal::TooManyLocks),
-        18 => CutStep::Refused(CutRefusal::Silent),
+        18 => CutStep::Refused(CutRefusal::Unresponsive),
         _ => return Err(CodecError("a step of a cut")),
     })
 }

@@ -129,7 +129,7 @@ pub enum CutRefusal {
     /// The locks or the commit lists don't fit into a message.
     TooManyLocks,
     /// A node has not answered in time.
-    Silent,
+    Unresponsive,
 }
 
 impl fmt::Display for CutRefusal {
@@ -142,7 +142,7 @@ impl fmt::Display for CutRefusal {
             Self::Lapsed => "writes had to go on before all nodes had answered; links are slow, or writes are large",
             Self::NoLeader => "a shard has no leader, is changing it, or is being split or restored",
             Self::TooManyLocks => "too many transactions over shards are unfinished",
-            Self::Silent => "a node did not answer in time",
+            Self::Unresponsive => "a node did not answer in time",
         })
     }
 }

@@ -113,7 +113,7 @@ impl SnapshotRoute {
         let call = snapshot_request_to_wire(&request);
         let forwarder = self.gateway.forwarder(&call);
         let timeout = Duration::from_micros(self.deadline.micros_since(clock::now()));
-        let remote = RemoteOperation { to: node, shard, user: self.user, call, timeout, ends_at_silence: false };
+        let remote = RemoteOperation { to: node, shard, user: self.user, call, timeout, fails_if_unresponsive: false };
         match remote.send(epoch.unwrap_or(Epoch(0)), shared, forwarder).await {
             Ok(v1::result::Result::Snapshot(state)) => snapshot_answer_from_wire(state).map(SnapshotReply::State),
             Ok(read) => Ok(SnapshotReply::Read(Reply::There(read))),

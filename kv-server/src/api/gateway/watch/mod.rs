@@ -249,7 +249,7 @@ impl WatchDriver {
         let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
         // The other node answers after half of this time at the latest.
         let timeout = Duration::from_micros(poll.deadline_micros.into());
-        let remote = RemoteOperation { to: node, shard: poll.shard, user, call, timeout, ends_at_silence: false };
+        let remote = RemoteOperation { to: node, shard: poll.shard, user, call, timeout, fails_if_unresponsive: false };
         // Any replica has the changes, and only the leader the beginning. A detour shares its stream with calls, so no poll waits there.
         let sent = if poll.changes().after.is_none() {
             remote.send(Epoch(0), shared, &lane).await

@@ -6,11 +6,11 @@ use clap::Args;
 use kv_client::text::shown_path;
 use kv_server::Failure;
 
-use super::keys::{Keys, mistake};
+use super::keys::{Keys, config_error};
 
 /// Reads a file.
 pub(super) fn read(path: &Path) -> Result<Keys, Failure> {
-    let named = |message: String| mistake(format!("{}: {message}", shown_path(path)));
+    let named = |message: String| config_error(format!("{}: {message}", shown_path(path)));
     let bytes = std::fs::read(path).map_err(|error| named(format!("can't be read: {error}")))?;
     parse_bytes(&bytes).map_err(named)
 }

@@ -111,7 +111,7 @@ pub(super) struct Open {
 struct Draft {
     statements: Vec<Statement>,
     /// A line was refused. The rest of a pasted block must not run without it.
-    has_mistake: bool,
+    has_error: bool,
 }
 
 impl Open {
@@ -177,7 +177,7 @@ impl Open {
         let mut draft = self.transaction.take().unwrap_or_default();
         match line.to_ascii_lowercase().as_str() {
             "abort" => print_line("nothing was changed"),
-            "commit" if draft.has_mistake => {
+            "commit" if draft.has_error => {
                 return Ok(refuse("a line was wrong, so nothing was changed; begin again"));
             }
             "commit" => {
@@ -190,7 +190,7 @@ impl Open {
             }
             _ => {
                 let added = Statement::parse(line).map(|statement| draft.statements.extend(statement));
-                draft.has_mistake |= added.is_err();
+                draft.has_error |= added.is_err();
                 self.transaction = Some(draft);
                 return Ok(added.map_or_else(|why| refuse(format!("{why}; `abort` ends the transaction")), |()| 0));
             }

@@ -225,7 +225,7 @@ impl Files {
     fn open_to_write(&mut self, path: &str) -> io::Result<()> {
         let place = self.at(path);
         self.guard.make_directory(&place.parent())?;
-        if self.lacks_any(&[path])? {
+        if self.is_any_missing(&[path])? {
             self.repair();
         }
 
@@ -276,15 +276,19 @@ impl Files {
             return Ok(());
         }
         let paths: Vec<_> = self.inventory.names(directory).iter().map(|name| child(directory, name)).collect();
-        if self.lacks_any(&paths)? {
+        if self.is_any_missing(&paths)? {
             self.repair();
         }
 
         let Some(renamed) = self.renamed.take_if(|renamed| paths.contains(renamed)) else {
-            return if self.guard.lacks_files() && self.lacks_any(&paths)? { Err(disturbed()) } else { Ok(()) };
+            return if self.guard.has_missing_files() && self.is_any_missing(&paths)? {
+                Err(disturbed())
+            } else {
+                Ok(())
+            };
         };
         // A merge can't be abandoned after its rename, so the checkpoint thread waits for this one file.
-        while self.lacks_any(&[&renamed])? {
+        while self.is_any_missing(&[&renamed])? {
             if !self.guard.wait_before_retry() {
                 return Err(disturbed());
             }

@@ -19,13 +19,13 @@ impl Files {
         self.next_check = due.get(FILES_PER_CHECK - 1).cloned().unwrap_or_default();
 
         // The repair probes again, and logs the error of a failed probe.
-        if self.guard.lacks_files() || !matches!(self.lacks_any(&due), Ok(false)) {
+        if self.guard.has_missing_files() || !matches!(self.is_any_missing(&due), Ok(false)) {
             self.repair();
         }
     }
 
     /// Checks whether any of these files is lost, although the next start needs it.
-    pub(super) fn lacks_any(&self, paths: &[impl AsRef<str>]) -> io::Result<bool> {
+    pub(super) fn is_any_missing(&self, paths: &[impl AsRef<str>]) -> io::Result<bool> {
         for path in paths.iter().map(AsRef::as_ref).filter(|path| is_needed(path)) {
             if let Some(own) = self.inventory.get(path)
                 && own.probe(&self.at(path))? != Probe::Mine

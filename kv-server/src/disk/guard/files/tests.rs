@@ -173,7 +173,7 @@ fn a_closed_file_behind_a_dangling_link_is_waited_for() {
     fs::rename(&disk, &unmounted).unwrap();
 
     let reader = thread::spawn(move || paths.iter().map(|path| files.size(path).unwrap()).collect::<Vec<_>>());
-    while !guard.lacks_files() && !reader.is_finished() {
+    while !guard.has_missing_files() && !reader.is_finished() {
         thread::yield_now();
     }
     fs::rename(&unmounted, &disk).unwrap();

@@ -23,7 +23,7 @@ use clap::Parser;
 use kv_sim::simulator::{
     plan::{Options, Plan},
     report::{Report, points_reached::Reach, trace::Trace},
-    scenarios::{changes, limits, pauses, troubles, wakes},
+    scenarios::{changes, limits, pauses, sustained_faults, wakes},
 };
 
 use self::{
@@ -193,7 +193,7 @@ fn main() -> ExitCode {
         return scenarios::play_all(&arguments, "--pauses", pauses::run);
     }
     if arguments.troubles {
-        return scenarios::play_all(&arguments, "--troubles", troubles::run);
+        return scenarios::play_all(&arguments, "--troubles", sustained_faults::run);
     }
     if arguments.wakes {
         return scenarios::play_all(&arguments, "--wakes", wakes::run);

@@ -15,7 +15,7 @@ use std::{
 
 use kv_sim::{
     planted::{self, Bug, SEARCHES, VARIABLE, search_arguments},
-    simulator::scenarios::{changes, limits, pauses, troubles, wakes},
+    simulator::scenarios::{changes, limits, pauses, sustained_faults, wakes},
 };
 
 use super::out::say;
@@ -193,7 +193,7 @@ impl Variant {
             "changes" => changes::SEEDS_FOR_ALL,
             "limits" => limits::SEEDS_FOR_ALL,
             "pauses" => pauses::SEEDS_FOR_ALL,
-            "troubles" => troubles::SEEDS_FOR_ALL,
+            "troubles" => sustained_faults::SEEDS_FOR_ALL,
             "wakes" => wakes::SEEDS_FOR_ALL,
             _ => 1,
         };

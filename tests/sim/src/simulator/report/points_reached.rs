@@ -24,7 +24,7 @@ pub const RARE: &[Point] = &[
     Point::AsyncWaitedForCommands,
     Point::AsyncWaitedForTwo,
     Point::DeltasCompacted,
-    Point::FileHereWasRotten,
+    Point::LocalFileCorrupt,
     Point::LeaderTransferLogFull,
     Point::LogKeptLongEnough,
     Point::LogWrittenToShrink,
@@ -179,7 +179,7 @@ mod tests {
         let mut reach = Reach::default();
         reach.add(&report);
         reach.add(&report);
-        assert!(reach.missing(Required::Day).contains(&Point::DamagedLogRefused), "nothing is damaged in a light run");
+        assert!(reach.missing(Required::Day).contains(&Point::CorruptLogRefused), "nothing is damaged in a light run");
         let reached = Point::LeaderTransferToPreferredLeader;
         let count = report.points.of(reached);
         assert_eq!(count > 0, !reach.missing(Required::Runs).contains(&reached));

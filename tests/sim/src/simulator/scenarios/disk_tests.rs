@@ -17,7 +17,7 @@ use crate::{
         report::trace::Trace,
         world::{
             World,
-            faults::disks::rot::{Damage, ends_in_the_hole, judge_damage},
+            faults::disks::corruption::{CorruptionEffect, classify_corruption, ends_in_the_hole},
         },
     },
 };
@@ -128,16 +128,16 @@ fn only_damage_of_all_that_stands_behind_makes_a_block_look_torn() {
     let damaged = |sectors: &[u64]| {
         let after = disk.fork();
         sectors.iter().for_each(|sector| after.zero_sector(&path, *sector));
-        judge_damage(&disk, &after, &settings)
+        classify_corruption(&disk, &after, &settings)
     };
-    assert_eq!(damaged(&[used - 1]), Damage::InTheHole);
-    assert_eq!(damaged(&[used / 2]), Damage::Refused);
-    assert_eq!(damaged(&(used / 2..used).collect::<Vec<_>>()), Damage::InTheHole);
-    assert_eq!(damaged(&(used / 2..used - 1).collect::<Vec<_>>()), Damage::Refused);
-    assert_eq!(damaged(&[]), Damage::Harmless);
+    assert_eq!(damaged(&[used - 1]), CorruptionEffect::InTheHole);
+    assert_eq!(damaged(&[used / 2]), CorruptionEffect::Refused);
+    assert_eq!(damaged(&(used / 2..used).collect::<Vec<_>>()), CorruptionEffect::InTheHole);
+    assert_eq!(damaged(&(used / 2..used - 1).collect::<Vec<_>>()), CorruptionEffect::Refused);
+    assert_eq!(damaged(&[]), CorruptionEffect::Harmless);
     let rotten = disk.fork();
     rotten.flip_bit(&path, (used - 1) * 512 * 8 + 3);
-    assert_eq!(judge_damage(&disk, &rotten, &settings), Damage::Harmless);
+    assert_eq!(classify_corruption(&disk, &rotten, &settings), CorruptionEffect::Harmless);
 }
 
 #[test]
@@ -149,24 +149,31 @@ fn damage_that_leaves_the_stamps_excuses_no_end_of_the_log() {
     let flipped = |byte: u64| {
         let after = disk.fork();
         after.flip_bit(&path, ((used - 1) * 512 + byte) * 8);
-        (ends_in_the_hole(&disk, &after).len(), judge_damage(&disk, &after, &settings))
+        (ends_in_the_hole(&disk, &after).len(), classify_corruption(&disk, &after, &settings))
     };
-    assert_eq!(flipped(15), (1, Damage::Harmless), "a stamp: the log might end there, and does not");
+    assert_eq!(flipped(15), (1, CorruptionEffect::Harmless), "a stamp: the log might end there, and does not");
     for byte in [16, 47, 48, 511] {
-        assert_eq!(flipped(byte), (0, Damage::Refused), "byte {byte}: to end the log there would be wrong");
+        assert_eq!(flipped(byte), (0, CorruptionEffect::Refused), "byte {byte}: to end the log there would be wrong");
     }
 }
 
 #[test]
 fn a_log_that_says_something_else_without_such_damage_is_found() {
     let (disk, settings, says) = log();
-    assert_eq!(judge_damage(&disk, &SimDisk::new(), &settings), Damage::Refused, "no log at all");
+    assert_eq!(classify_corruption(&disk, &SimDisk::new(), &settings), CorruptionEffect::Refused, "no log at all");
     let other = disk.fork();
     let (mut log, _) = Log::open(other.log(), settings.clone()).unwrap();
     let (shard, found) = says.shards.iter().next().unwrap();
     let hard_state = HardState { term: found.hard_state.term.next(), ..found.hard_state };
     let records = vec![Record::HardState { shard: *shard, hard_state }];
     log.append(&LogBatch { records, ..LogBatch::default() }).unwrap();
-    assert!(matches!(judge_damage(&disk, &other, &settings), Damage::Wrong(_)), "a term that was never written");
-    assert_eq!(judge_damage(&other, &disk, &settings), Damage::InTheHole, "its whole last block is lost");
+    assert!(
+        matches!(classify_corruption(&disk, &other, &settings), CorruptionEffect::Wrong(_)),
+        "a term that was never written"
+    );
+    assert_eq!(
+        classify_corruption(&other, &disk, &settings),
+        CorruptionEffect::InTheHole,
+        "its whole last block is lost"
+    );
 }

@@ -12,5 +12,5 @@ pub mod overload;
 pub mod pauses;
 pub mod recovery;
 pub mod restores;
-pub mod troubles;
+pub mod sustained_faults;
 pub mod wakes;

@@ -41,7 +41,7 @@ use crate::{
     simulator::{
         plan::{Members, Options, Plan},
         report::trace::Trace,
-        world::{World, cluster::machine::IDENTITY, faults::disks::rot::ANY_REPLICA},
+        world::{World, cluster::machine::IDENTITY, faults::disks::corruption::ANY_REPLICA},
     },
 };
 
@@ -165,7 +165,7 @@ fn recovered_after(seed: u64, future: u64, trace: Trace, lose_logs: LoseLogs) ->
     // A running node soon repairs rot, so a recovery would hardly ever meet any.
     if world.plan.stream("recovery of rotten files").u32(..3) == 0 {
         for node in &left {
-            let what = world.damage_file(*node, ANY_REPLICA, false);
+            let what = world.corrupt_file(*node, ANY_REPLICA, false);
             world.trace.tell(world.now, || format!("rot on node {}: {what:?}", node + 1));
         }
     }
@@ -239,7 +239,7 @@ impl World {
             self.stop(node, power, "stops with all others");
             self.machines[node].start += 1;
             let is_used = matches!(self.machines[node].disk.files().size(IDENTITY), Ok(Some(_)));
-            let is_whole = self.machines[node].refused.is_none() && !self.injector.may_be_damaged(node);
+            let is_whole = self.machines[node].refused.is_none() && !self.injector.may_be_corrupt(node);
             if self.is_member(node) && is_whole && is_used {
                 left.push(node);
             }

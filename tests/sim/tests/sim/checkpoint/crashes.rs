@@ -29,10 +29,10 @@ fn load_and_check(bench: &mut Bench, history: &History, durable: Option<LogIndex
     index
 }
 
-fn wrong_the_tree(bench: &Bench, random: &mut fastrand::Rng) {
+fn corrupt_tree(bench: &Bench, random: &mut fastrand::Rng) {
     match random.u8(0..4) {
         0 => bench.store.lose(),
-        1 => drop(bench.store.flip(random)),
+        1 => drop(bench.store.corrupt_stored_index(random)),
         2 => bench.store.fail_read_after(random.u64(0..4)),
         _ => {}
     }
@@ -51,7 +51,7 @@ pub(crate) fn a_checkpoint_that_is_durable_outlives_a_crash_at_any_step_after_it
         bench.disk.crash(&mut random);
 
         let mut bench = bench.restart();
-        wrong_the_tree(&bench, &mut random);
+        corrupt_tree(&bench, &mut random);
         let index = load_and_check(&mut bench, &history, written.durable);
 
         // The worker continues from there: the next checkpoints build on the loaded one.
@@ -84,7 +84,7 @@ fn what_was_loaded_after_a_kill_outlives_a_loss_of_power() {
         let index = load_and_check(&mut bench, &history, written.durable);
         bench.disk.crash_keeping(|| false, |_, _| false);
         let mut bench = bench.restart();
-        wrong_the_tree(&bench, &mut random);
+        corrupt_tree(&bench, &mut random);
         load_and_check(&mut bench, &history, Some(index).filter(|index| *index > LogIndex(1)));
     }
 }

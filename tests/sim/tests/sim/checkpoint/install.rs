@@ -215,7 +215,7 @@ pub(crate) fn refetched_unverified_files_are_not_mistaken_for_those_that_the_log
     assert_eq!(receiver.check(&history, loaded), manifest.index);
 
     // A file rots, and the same files are fetched again, under the name that the log's install still has.
-    receiver.disk.damage_any("files/r7/set-1/delta", &mut fastrand::Rng::with_seed(1)).unwrap();
+    receiver.disk.corrupt_any("files/r7/set-1/delta", &mut fastrand::Rng::with_seed(1)).unwrap();
     let mut receiver = receiver.restart();
     assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), Load::Failed(_)));
     assert!(send(&mut sender, &mut receiver, &manifest, |_, _| {}).is_ok());

@@ -56,7 +56,7 @@ impl Round {
         assert_eq!(self.receiver.check(&self.history, loaded), self.second.index);
     }
 
-    fn rot_base(&self, byte: u64) {
+    fn corrupt_base(&self, byte: u64) {
         self.receiver.disk.flip_bit("files/r7/set-1/base-11", byte * 8);
     }
 }
@@ -134,7 +134,7 @@ fn a_new_delta_with_right_checksums_and_a_wrong_record_is_refused() {
 #[test]
 fn a_kept_file_whose_rot_fails_a_round_is_fetched_in_the_next() {
     let mut round = Round::second(Bench::new());
-    round.rot_base(30);
+    round.corrupt_base(30);
     assert!(matches!(round.gather(), Gathered::Failed(_)));
     round.finish(4);
 }
@@ -143,7 +143,7 @@ fn a_kept_file_whose_rot_fails_a_round_is_fetched_in_the_next() {
 fn a_replica_that_has_caught_up_checks_the_files_that_it_keeps() {
     let mut round = Round::second(Bench::new());
     round.receiver.worker.submit(CheckpointJob::Pin { replica: REPLICA, index: None });
-    round.rot_base(150_000);
+    round.corrupt_base(150_000);
     round.finish(4);
 }
 

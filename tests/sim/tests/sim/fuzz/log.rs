@@ -227,7 +227,7 @@ fn seal(segment: SegmentNumber, bytes: &mut [u8], previous: &mut Option<u32>) {
 }
 
 /// Changes one byte of a block that is followed by others, and checks that the log is refused.
-fn damage(disk: &Segments) {
+fn check_corruption_detected(disk: &Segments) {
     // The first segment is the oldest. Others may be spares, whose bytes are ignored.
     let damaged = disk.0.borrow_mut().values_mut().next().and_then(|segment| {
         let length = u32::from_le_bytes(*segment.get(24..28)?.first_chunk()?) as usize;
@@ -291,7 +291,7 @@ fn log_recovery() {
                     "a log says something else when it is read again"
                 );
                 if appended.is_ok() {
-                    damage(&disk);
+                    check_corruption_detected(&disk);
                 }
                 begin(recovered)
             }

@@ -35,10 +35,10 @@ const RELEASE_GAP: Duration = Duration::from_millis(200);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Effect {
     /// Nothing passes. The bytes arrive when the fault ends, as after a partition.
-    CutOff,
+    Partitioned,
     /// Requests pass. A connection on which an answer comes is silent, and is closed when the fault ends.
     AnswersLost,
-    /// Like `CutOff`, but connections that are opened during the fault work.
+    /// Like `Partitioned`, but connections that are opened during the fault work.
     Stall,
 }
 
@@ -127,8 +127,8 @@ async fn carry(mut client: TcpStream, target: SocketAddr, faults: watch::Receive
     let (from_client, to_client) = client.split();
     let (from_node, to_node) = node.split();
     tokio::select! {
-        ended = connection.pass(from_client, to_node, &[Effect::CutOff, Effect::Stall]) => ended,
-        ended = connection.pass(from_node, to_client, &[Effect::AnswersLost, Effect::CutOff, Effect::Stall]) => ended,
+        ended = connection.pass(from_client, to_node, &[Effect::Partitioned, Effect::Stall]) => ended,
+        ended = connection.pass(from_node, to_client, &[Effect::AnswersLost, Effect::Partitioned, Effect::Stall]) => ended,
     }
 }
 
@@ -206,12 +206,12 @@ mod tests {
             }
         };
 
-        let of_another = proxies.begin(u32::MAX, Effect::CutOff);
+        let of_another = proxies.begin(u32::MAX, Effect::Partitioned);
         near.write_u8(1).await.unwrap();
         assert_eq!(far.read_u8().await.unwrap(), 1);
         assert_eq!(proxies.end(&of_another), 0);
 
-        let cut = proxies.begin(parent_id(), Effect::CutOff);
+        let cut = proxies.begin(parent_id(), Effect::Partitioned);
         near.write_u8(2).await.unwrap();
         has_held(&cut).await;
         proxies.end(&cut);

@@ -18,7 +18,7 @@ use crate::chaos::{
 /// Milliseconds that a killed copy stays away.
 const AWAY_MS: std::ops::Range<u64> = 100..1_500;
 /// Milliseconds that a copy is cut off.
-const CUT_OFF_MS: std::ops::Range<u64> = 1_000..7_000;
+const PARTITIONED_MS: std::ops::Range<u64> = 1_000..7_000;
 /// Milliseconds for which its answers are lost. A client repeats a write by itself for 5 s, and only then tells its caller.
 const ANSWERS_LOST_MS: std::ops::Range<u64> = 5_500..7_000;
 /// Time for which each generation of a paused copy's processes runs before its parents do.
@@ -140,7 +140,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
 pub(super) async fn disconnect(world: &World, random: &mut fastrand::Rng, effect: Effect) -> Result<bool, String> {
     let Some((copy, keeper)) = awake(world, random).pop() else { return Ok(false) };
     let (name, millis) = match effect {
-        Effect::CutOff | Effect::Stall => ("app-cut", CUT_OFF_MS),
+        Effect::Partitioned | Effect::Stall => ("app-cut", PARTITIONED_MS),
         Effect::AnswersLost => ("app-answers", ANSWERS_LOST_MS),
     };
 

@@ -6,7 +6,7 @@
 mod application;
 mod backup;
 mod clock;
-mod damage;
+mod corruption;
 mod disk;
 mod members;
 mod network;
@@ -301,10 +301,10 @@ impl Nemesis {
             Self::Clock => clock::jump(world, random).await,
             Self::Transfer => transfer::inject_faults(world, random).await,
 
-            Self::Flip => damage::flip(world, random).await,
-            Self::LogFlip => damage::log_flip(world, random).await,
-            Self::Wipe => damage::wipe(world, random).await,
-            Self::IndexLost => damage::index_lost(world, random).await,
+            Self::Flip => corruption::flip(world, random).await,
+            Self::LogFlip => corruption::log_flip(world, random).await,
+            Self::Wipe => corruption::wipe(world, random).await,
+            Self::IndexLost => corruption::index_lost(world, random).await,
 
             Self::Upgrade => upgrade::exchange(world, random).await,
             Self::Replace => members::replace(world, random).await,
@@ -316,7 +316,7 @@ impl Nemesis {
             Self::Isolate => network::isolate(world, random).await,
             Self::AppPause => application::pause(world, random).await,
             Self::AppKill => application::kill(world, random).await,
-            Self::AppCut => application::disconnect(world, random, Effect::CutOff).await,
+            Self::AppCut => application::disconnect(world, random, Effect::Partitioned).await,
             Self::AppAnswers => application::disconnect(world, random, Effect::AnswersLost).await,
         }
     }

@@ -64,7 +64,7 @@ impl Series<'_> {
 
             let result = self.session.follow(self.take_one(recent.is_some(), has_cluster_failed)).await;
             let has_failed = result.is_err();
-            has_cluster_failed = matches!(result, Err(Failed::Other(Error::Cluster(_))));
+            has_cluster_failed = matches!(result, Err(RunError::Other(Error::Cluster(_))));
             match result {
                 Ok(taken) => {
                     has_succeeded = true;
@@ -80,11 +80,11 @@ impl Series<'_> {
                         Err(failure) => _ = failure.report(),
                     }
                 }
-                Err(Failed::Other(Error::Interrupted)) => return Ok(()),
-                Err(Failed::Setup(error)) if !has_succeeded || is_abandoned(&error) => {
+                Err(RunError::Other(Error::Interrupted)) => return Ok(()),
+                Err(RunError::Setup(error)) if !has_succeeded || is_abandoned(&error) => {
                     return Err(stopped(NOT_MADE)(error));
                 }
-                Err(Failed::Setup(error) | Failed::Other(error)) => {
+                Err(RunError::Setup(error) | RunError::Other(error)) => {
                     stopped("No backup was made. Earlier ones are whole, and this command tries again.")(error)
                         .report();
                 }
@@ -98,13 +98,13 @@ impl Series<'_> {
         }
     }
 
-    async fn take_one(&self, is_quick: bool, has_cluster_failed: bool) -> Result<Taken, Failed> {
+    async fn take_one(&self, is_quick: bool, has_cluster_failed: bool) -> Result<Taken, RunError> {
         let connected = tokio::select! {
             connected = self.common.builder().connect() => connected,
             () = signals::interrupted() => return Err(Error::Interrupted.into()),
         };
         let client = connected.map_err(|error| match error.kind() {
-            ErrorKind::Invalid => Failed::Setup(error.into()),
+            ErrorKind::Invalid => RunError::Setup(error.into()),
             _ => Error::Cluster(error).into(),
         })?;
 
@@ -144,13 +144,13 @@ impl LastPrune {
 }
 
 /// A run that has made no backup.
-enum Failed {
+enum RunError {
     /// Wrong usage, or a denial by the cluster.
     Setup(Error),
     Other(Error),
 }
 
-impl From<Error> for Failed {
+impl From<Error> for RunError {
     fn from(error: Error) -> Self {
         match &error {
             Error::Invalid(_) => Self::Setup(error),

@@ -1,9 +1,9 @@
 //! Commands that read and write keys.
 
 pub(crate) mod blob;
-pub(crate) mod count;
 #[cfg(test)]
-mod damaged;
+mod corrupt;
+pub(crate) mod count;
 pub(crate) mod export;
 pub(crate) mod import;
 pub(crate) mod keys;

@@ -200,7 +200,7 @@ mod tests {
     use kv_judge::fuzz::{Target, unquoted};
 
     use super::*;
-    use crate::commands::data::damaged;
+    use crate::commands::data::corrupt;
 
     const LINES: &str =
         "# a move\nrequire {a}x 7\nrequire-absent {a}y\n\nget {a}x\nput {a}y \"ü\\n\" --ttl 1.5s\ndel {a}x";
@@ -268,7 +268,7 @@ mod tests {
         // JSON may go on in the next line, so its mistake may show later.
         for (text, later) in [(LINES, 0), (&objects, OBJECTS.len()), (&array, OBJECTS.len())] {
             let mut refused = 0;
-            for (bytes, line) in damaged::in_one_line(text) {
+            for (bytes, line) in corrupt::in_one_line(text) {
                 let Some(told) = place(&bytes) else { continue };
                 assert!((line..=line + later).contains(&told), "{told} for {line}: {}", bytes.escape_ascii());
                 refused += 1;

@@ -327,10 +327,10 @@ impl Keys {
             Some(node) => NodeId(node),
             None if has_no_id => NodeId(0),
             None if self.cluster.is_some() => {
-                return Err(mistake("no node id is given; pass --node ID, or set `node` in the file"));
+                return Err(config_error("no node id is given; pass --node ID, or set `node` in the file"));
             }
             None => {
-                return Err(mistake(
+                return Err(config_error(
                     "no cluster is given; pass `--peers HOST:PORT --peer HOST:PORT --data DIR`, with the same list in \
                      --peers at every node. To choose ids yourself, pass --node ID and --cluster, or later --join",
                 ));
@@ -340,7 +340,9 @@ impl Keys {
         let members = match &self.cluster {
             Some(cluster) => parse_cluster(cluster)?,
             None if has_no_id => BTreeMap::new(),
-            None => return Err(mistake("no cluster is given; pass --cluster 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT")),
+            None => {
+                return Err(config_error("no cluster is given; pass --cluster 1=HOST:PORT,2=HOST:PORT,3=HOST:PORT"));
+            }
         };
 
         let data = match &self.data {
@@ -348,7 +350,7 @@ impl Keys {
             // A default would depend on the working directory. Started from another one, the node would be empty, and
             // would replace the real member or found a second cluster.
             None if node == NodeId(0) => {
-                return Err(mistake(
+                return Err(config_error(
                     "no data directory is given; with --peers or --join, pass `--data DIR`. If this node has run with \
                      --node ID and without --data, its directory is data/ID",
                 ));
@@ -383,13 +385,13 @@ impl Keys {
         config.durability = match self.durability.as_deref() {
             None | Some("sync") => Durability::Sync,
             Some("async") => Durability::Async,
-            Some(other) => return Err(mistake(format!("durability is `{other}`; it is sync or async"))),
+            Some(other) => return Err(config_error(format!("durability is `{other}`; it is sync or async"))),
         };
         match self.engine.as_deref() {
             None => {}
             Some("files") => config.index_on_files = true,
             Some(name) => {
-                let unknown = || mistake(format!("the engine is `{name}`; it is files, sled or redb"));
+                let unknown = || config_error(format!("the engine is `{name}`; it is files, sled or redb"));
                 config.engine = Engine::named(name).ok_or_else(unknown)?;
             }
         }
@@ -429,7 +431,8 @@ fn parse_list(text: Option<&str>) -> Vec<String> {
 
 fn parse_cluster_id(text: &str) -> Result<ClusterId, Failure> {
     let id = u128::from_str_radix(text, 16).ok().filter(|_| text.len() == 32);
-    id.map(ClusterId).ok_or_else(|| mistake("`cluster_id` is not the 32 hexadecimal digits that `kv status` shows"))
+    id.map(ClusterId)
+        .ok_or_else(|| config_error("`cluster_id` is not the 32 hexadecimal digits that `kv status` shows"))
 }
 
 fn parse_addresses(key: &str, text: Option<&str>) -> Result<Vec<String>, Failure> {
@@ -438,7 +441,7 @@ fn parse_addresses(key: &str, text: Option<&str>) -> Result<Vec<String>, Failure
     let addresses = parts.map(|part| {
         let (host, port) = part.rsplit_once(':').unwrap_or_default();
         if host.is_empty() || host.contains('=') || !port.parse::<u16>().is_ok_and(|port| port > 0) {
-            return Err(mistake(format!(
+            return Err(config_error(format!(
                 "`{part}` in `{key}` is not HOST:PORT, such as 127.0.0.1:7201; no id goes before it"
             )));
         }
@@ -446,7 +449,7 @@ fn parse_addresses(key: &str, text: Option<&str>) -> Result<Vec<String>, Failure
     });
     let addresses = addresses.collect::<Result<Vec<_>, _>>()?;
     if addresses.is_empty() {
-        return Err(mistake(format!(
+        return Err(config_error(format!(
             "`{key}` names nobody; pass --{key} HOST:PORT, the address for peers of any member"
         )));
     }
@@ -462,15 +465,15 @@ fn parse_cluster(text: &str) -> Result<BTreeMap<NodeId, String>, Failure> {
             is_address.then_some((NodeId(id.trim().parse().ok()?), address.trim().to_owned()))
         });
         let Some((id, address)) = member else {
-            return Err(mistake(format!("`{part}` in the cluster is not ID=HOST:PORT, such as 1=127.0.0.1:7201")));
+            return Err(config_error(format!("`{part}` in the cluster is not ID=HOST:PORT, such as 1=127.0.0.1:7201")));
         };
         if members.insert(id, address).is_some() {
-            return Err(mistake(format!("the cluster names node {id} twice")));
+            return Err(config_error(format!("the cluster names node {id} twice")));
         }
     }
     Ok(members)
 }
 
-pub(super) fn mistake(message: impl Into<String>) -> Failure {
+pub(super) fn config_error(message: impl Into<String>) -> Failure {
     Failure::new(Trouble::Configuration, message)
 }

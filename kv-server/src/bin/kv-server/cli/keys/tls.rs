@@ -5,16 +5,18 @@ use kv_server::{
     tls::{ClientCertificates, TlsConfig, TlsMode},
 };
 
-use super::{Keys, mistake};
+use super::{Keys, config_error};
 
 impl Keys {
     pub(super) fn audit_log(&self) -> Result<Option<AuditLog>, Failure> {
         let audited = match self.audit.as_deref() {
-            Some(_) if self.audit_log.is_none() => return Err(mistake("--audit needs --audit-log")),
+            Some(_) if self.audit_log.is_none() => return Err(config_error("--audit needs --audit-log")),
             None | Some("acts") => Audited::Acts,
             Some("writes") => Audited::Writes,
             Some("reads") => Audited::Reads,
-            Some(other) => return Err(mistake(format!("the audit is of `{other}`; it is of acts, writes or reads"))),
+            Some(other) => {
+                return Err(config_error(format!("the audit is of `{other}`; it is of acts, writes or reads")));
+            }
         };
         let log = self.audit_log.clone();
         Ok(log.map(|file| AuditLog::new(Some(file).filter(|file| file.as_os_str() != "stdout"), audited)))
@@ -28,7 +30,9 @@ impl Keys {
             Some("off") => return Ok(None),
             Some("accept") => Some(TlsMode::Accept),
             Some("require") => Some(TlsMode::Require),
-            Some(other) => return Err(mistake(format!("the TLS mode is `{other}`; it is off, accept or require"))),
+            Some(other) => {
+                return Err(config_error(format!("the TLS mode is `{other}`; it is off, accept or require")));
+            }
         };
 
         let clients = match self.client_certificates.as_deref() {
@@ -38,7 +42,7 @@ impl Keys {
             Some("optional") => Some(ClientCertificates::Optional),
             Some("off") => Some(ClientCertificates::Off),
             Some(other) => {
-                return Err(mistake(format!(
+                return Err(config_error(format!(
                     "client certificates are `{other}`; they are or-token, required, optional or off"
                 )));
             }
@@ -52,7 +56,7 @@ impl Keys {
                 Ok(Some(tls))
             }
             (None, None, None) if mode.is_none() && matches!(clients, None | Some(ClientCertificates::Off)) => Ok(None),
-            _ => Err(mistake(
+            _ => Err(config_error(
                 "TLS needs all of --tls-cert, --tls-key and --tls-ca; `kv-server certificates` makes these files",
             )),
         }

@@ -34,10 +34,10 @@ type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
 
 const SCENARIOS: &[Scenario] = &[
     ("a leader is cut off at each step", usual, moves::leaders_cut_off),
-    ("a new replica never comes", usual, moves::silent_successor),
-    ("a fourth replica never comes", usual, moves::silent_addition),
-    ("a live voter is to go, a silent one to stay", usual, moves::silent_survivor),
-    ("a silent voter is replaced", usual, moves::silent_voter),
+    ("a new replica never comes", usual, moves::unresponsive_successor),
+    ("a fourth replica never comes", usual, moves::unresponsive_addition),
+    ("a live voter is to go, a silent one to stay", usual, moves::unresponsive_survivor),
+    ("a silent voter is replaced", usual, moves::unresponsive_voter),
     ("the leader is replaced", busy, moves::leader_goes),
     ("the old majority is cut off", usual, moves::old_quorum_isolated),
     ("the old majority restarts", usual, moves::old_quorum_restarts),
@@ -48,7 +48,7 @@ const SCENARIOS: &[Scenario] = &[
     ("a replica of the meta shard is removed while cut off", usual, moves::removed_unawares),
     ("the power goes while a replica comes and goes", short_log, moves::crashes_at_both_ends),
     ("the log outruns a snapshot", short_log, moves::slow_installs),
-    ("a third of the nodes is silent", short_minutes, moves::many_silent),
+    ("a third of the nodes is silent", short_minutes, moves::many_unresponsive),
     ("a voter is to go while the others disagree", frequent_marks, moves::witness_goes),
     ("two of five voters are lost while the others disagree", frequent_marks, moves::dispute_among_five),
     ("a split stays uncommitted", busy, splits::uncommitted),

@@ -39,7 +39,7 @@ pub(super) fn leaders_cut_off(stage: &mut Stage) -> Reached {
 }
 
 /// One of two new replicas never comes. The old voters have to stay, and bear a failure; the learner counts for nothing.
-pub(super) fn silent_successor(stage: &mut Stage) -> Reached {
+pub(super) fn unresponsive_successor(stage: &mut Stage) -> Reached {
     let [a, _, _, d, e, _] = stage.nodes(SHARD);
     stage.lose(e);
     stage.request_move(SHARD, &[a, d, e])?;
@@ -49,7 +49,7 @@ pub(super) fn silent_successor(stage: &mut Stage) -> Reached {
 }
 
 /// With a vote for a fourth replica that never came, the shard would bear no failure.
-pub(super) fn silent_addition(stage: &mut Stage) -> Reached {
+pub(super) fn unresponsive_addition(stage: &mut Stage) -> Reached {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.lose(d);
     stage.request_move(SHARD, &[a, b, c, d])?;
@@ -59,7 +59,7 @@ pub(super) fn silent_addition(stage: &mut Stage) -> Reached {
 }
 
 /// The operation has to wait, since the voters that it leaves have no majority.
-pub(super) fn silent_survivor(stage: &mut Stage) -> Reached {
+pub(super) fn unresponsive_survivor(stage: &mut Stage) -> Reached {
     let [a, _, c, ..] = stage.nodes(SHARD);
     stage.lose(c);
     stage.pass(2 * SECOND);
@@ -67,7 +67,7 @@ pub(super) fn silent_survivor(stage: &mut Stage) -> Reached {
 }
 
 /// A silent voter is replaced, and then the leader. The second learner is newer than the checkpoint that there is.
-pub(super) fn silent_voter(stage: &mut Stage) -> Reached {
+pub(super) fn unresponsive_voter(stage: &mut Stage) -> Reached {
     let [a, b, c, d, e, _] = stage.nodes(SHARD);
     stage.lose(c);
     stage.move_to(SHARD, &[a, b, d])?;
@@ -216,7 +216,7 @@ pub(super) fn slow_installs(stage: &mut Stage) -> Reached {
 }
 
 /// Two of six nodes are silent for twenty of the cluster's minutes. Only when one is back may the other be replaced.
-pub(super) fn many_silent(stage: &mut Stage) -> Reached {
+pub(super) fn many_unresponsive(stage: &mut Stage) -> Reached {
     let [_, b, c, ..] = stage.nodes(META_SHARD);
     stage.crash(b);
     stage.crash(c);

@@ -138,7 +138,7 @@ impl World {
     pub(crate) fn all_are_bootstrapped(&self) -> bool {
         let waits = |(node, machine): (usize, &Machine)| {
             machine.member.is_some()
-                && !self.injector.may_be_damaged(node)
+                && !self.injector.may_be_corrupt(node)
                 && machine.on_disk().is_none_or(|file| file.record.is_none())
         };
         !self.machines.iter().enumerate().any(waits)

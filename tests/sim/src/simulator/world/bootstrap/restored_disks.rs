@@ -11,7 +11,7 @@
 //! refused, and only in passing.
 //!
 //! *Never produced here*: two processes at once; copies that no node, or not every node, can distinguish from the
-//! directory that went on. These are a known limit, which `faults/disks/rot.rs` explains: a copy that was made after
+//! directory that went on. These are a known limit, which `faults/disks/corruption.rs` explains: a copy that was made after
 //! the last count of the node's starts, or whose later starts were met only by nodes that are down.
 
 use kv_core::{
@@ -23,7 +23,7 @@ use kv_core::{
 use super::BootstrapEvent;
 use crate::simulator::world::{
     Event, World,
-    cluster::member::{Member, Silent},
+    cluster::member::{Member, UndetectedExit},
     faults::injector::Fix,
 };
 
@@ -89,14 +89,14 @@ impl World {
     }
 
     /// Notes that a node's process has ended, which the other nodes may notice only later.
-    pub(crate) fn falls_silent(&mut self, node: usize, power: bool) {
+    pub(crate) fn record_undetected_exit(&mut self, node: usize, power: bool) {
         let now = self.now;
         if let Some(member) = &mut self.machines[node].member
             && member.starts.own().start.number > 0
         {
             let is_seen = !power && member.starts_rng.u8(..4) > 0;
             let until = if is_seen { now } else { now + member.starts_rng.u64(..=SEEMS_UP_MICROS) };
-            member.silent = Some(Silent { run: member.starts.own().start.run, until });
+            member.undetected_exit = Some(UndetectedExit { run: member.starts.own().start.run, until });
         }
     }
 
@@ -116,7 +116,7 @@ impl World {
         let id = NodeId(other as u64 + 1);
         let now = self.now;
         let known = self.member(node).starts.known(id);
-        let silent = self.member(other).silent;
+        let silent = self.member(other).undetected_exit;
         let answers =
             silent.is_some_and(|silent| now < silent.until && Some(silent.run) == known.map(|start| start.run));
         let mut starts = self.member(node).starts.clone();

@@ -47,7 +47,7 @@ impl World {
         self.trace.mark(self.now, Some(node), || why.to_owned());
         let was_up = self.machines[node].process.is_some();
         self.note_writing(node);
-        self.falls_silent(node, power);
+        self.record_undetected_exit(node, power);
         self.machines[node].stop(power);
         self.readers.costs.process_ended(node, self.now);
         self.let_tree_go_back(node, power);
@@ -101,7 +101,7 @@ impl World {
                 self.counts.refused_starts += 1;
                 self.trace.tell(self.now, || format!("n{} refuses to start: {reason}", node + 1));
                 self.trace.mark(self.now, Some(node), || "refuses to start".to_owned());
-                if !self.injector.may_be_damaged(node) {
+                if !self.injector.may_be_corrupt(node) {
                     self.fail("a whole log is never refused", format!("node {} refused to start: {reason}", node + 1));
                 }
             }

@@ -76,7 +76,7 @@ pub struct Machine {
     /// Why the node refuses to start, if it does.
     pub refused: Option<String>,
     /// The disk as it was before its log was damaged, until a start has found the log good.
-    pub(crate) before_damage: Option<SimDisk>,
+    pub(crate) before_corruption: Option<SimDisk>,
     /// The machine's threads stand still until this time.
     pub paused_until: u64,
     /// The disk answers no call until this time.
@@ -210,7 +210,7 @@ impl Machine {
             start: 0,
             process: None,
             refused: None,
-            before_damage: None,
+            before_corruption: None,
             paused_until: 0,
             stalled_until: 0,
             slow_factor: 1,
@@ -257,7 +257,7 @@ impl Machine {
         // Removes a countdown to a loss of power that the start did not reach.
         self.disk.kill();
         match &opened {
-            Ok(_) => self.before_damage = None,
+            Ok(_) => self.before_corruption = None,
             Err(StartError::Corrupt(reason)) => self.refused = Some(reason.clone()),
             Err(_) => {}
         }
@@ -295,7 +295,7 @@ impl Machine {
         let has_checkpoints = !names.iter().all(is_beside);
         let settings = LogSettings { level_max: self.build, ..settings };
         node::open_log(|| Ok(self.disk.log()), settings, has_identity, has_checkpoints).map_err(|error| match error {
-            OpenLogError::Log(error) => refusal(error),
+            OpenLogError::Log(error) => start_error(error),
             other => StartError::Corrupt(other.to_string()),
         })
     }
@@ -493,7 +493,7 @@ impl Process {
     }
 }
 
-pub(crate) fn refusal(error: LogError) -> StartError {
+pub(crate) fn start_error(error: LogError) -> StartError {
     match error {
         LogError::Disk(error) => StartError::Disk(error.to_string()),
         LogError::Format { version, .. } if u32::from(version) <= Level::NEWEST.0 => StartError::Older,

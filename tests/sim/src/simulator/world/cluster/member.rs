@@ -30,7 +30,7 @@ pub struct Member {
     /// Draws the random choices about starts.
     pub(crate) starts_rng: Rng,
     /// The previous process, for as long as the other nodes can't tell that it has ended.
-    pub(crate) silent: Option<Silent>,
+    pub(crate) undetected_exit: Option<UndetectedExit>,
     /// A copy of the disk from an earlier moment.
     pub(crate) copy: Option<SimDisk>,
     /// Whether the disk was replaced by an older copy, so that the node may take no part.
@@ -81,7 +81,7 @@ impl Member {
             ended: None,
             starts: Starts::default(),
             starts_rng: plan.stream(&format!("starts {id}")),
-            silent: None,
+            undetected_exit: None,
             copy: None,
             is_put_back: false,
             wiped: Vec::new(),
@@ -115,7 +115,7 @@ impl Member {
 
 /// A process that has ended and still seems alive.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Silent {
+pub(crate) struct UndetectedExit {
     pub(crate) run: u64,
     pub(crate) until: u64,
 }

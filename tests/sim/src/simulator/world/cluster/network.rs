@@ -105,10 +105,10 @@ impl Network {
         let link = from * self.ends + to;
         let turn = self.weather.turn(&mut self.weather_rng);
         let lost =
-            self.cuts[link] > 0 || self.chance(self.links.drop_ppm) || matches!(turn, Turn::Lost | Turn::Damaged);
+            self.cuts[link] > 0 || self.chance(self.links.drop_ppm) || matches!(turn, Turn::Lost | Turn::Corrupted);
         if lost {
             self.counts.lost += 1;
-            let reported = self.rng.u32(..100) < self.links.reported_percent || turn == Turn::Damaged;
+            let reported = self.rng.u32(..100) < self.links.reported_percent || turn == Turn::Corrupted;
             return Fate::Lost(reported.then(|| now + 2 * self.links.delay_micros_min + self.jitter()));
         }
 

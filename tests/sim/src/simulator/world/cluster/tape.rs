@@ -32,7 +32,7 @@ pub(crate) enum Note {
     /// A checkpoint was reported as durable.
     Durable(ReplicaId, LogIndex),
     /// Files of the machine are about to be damaged, so that any state may be lost.
-    Damaged,
+    Corrupted,
     /// The present key index.
     Tree(MemoryStore),
 }
@@ -124,7 +124,7 @@ impl Promise {
             Note::Durable(replica, index) => {
                 Rc::make_mut(&mut self.durable).insert(replica, index);
             }
-            Note::Damaged => Rc::make_mut(&mut self.lost).extend(shards),
+            Note::Corrupted => Rc::make_mut(&mut self.lost).extend(shards),
             Note::Tree(tree) => self.tree = tree,
         }
         Ok(())

@@ -33,7 +33,7 @@ pub enum Turn {
     /// The envelope is lost; the plan decides whether its sender hears of it.
     Lost,
     /// The envelope is lost, and its sender hears of it.
-    Damaged,
+    Corrupted,
     /// The envelope arrives later by so much, outside its connection's order.
     Later(u64),
 }
@@ -46,7 +46,7 @@ impl Weather {
             return Turn::Lost;
         }
         if happens(self.corrupt_ppm) {
-            return Turn::Damaged;
+            return Turn::Corrupted;
         }
         if happens(self.minutes_ppm) {
             return Turn::Later(rng.u64(MINUTES_MICROS_MIN..=MINUTES_MICROS_MAX));

@@ -19,7 +19,7 @@ impl World {
         rng.shuffle(&mut nodes);
         for node in nodes {
             let here = &self.machines[node];
-            let is_fit = here.refused.is_none() && !self.injector.may_be_damaged(node) && self.is_member(node);
+            let is_fit = here.refused.is_none() && !self.injector.may_be_corrupt(node) && self.is_member(node);
             if (self.away.len() as u64) < self.plan.operated.away && is_fit && self.atlas().admits_log(node) {
                 self.away.insert(node);
                 self.counts.away += 1;

@@ -73,14 +73,14 @@ impl Atlas {
 
     /// Whether a replica had damaged files when it was removed.
     #[must_use]
-    pub fn was_removed_damaged(&self, replica: ReplicaId) -> bool {
+    pub fn was_removed_corrupt(&self, replica: ReplicaId) -> bool {
         self.removed.contains(&replica)
     }
 
     /// Whether this node's log may be damaged. If so, it counts as damaged from now on.
     pub fn admits_log(&mut self, node: usize) -> bool {
         let added = self.logs.insert(node);
-        let admitted = self.shards.keys().all(|shard| self.admits_damage(node, *shard));
+        let admitted = self.shards.keys().all(|shard| self.admits_corruption(node, *shard));
         if !admitted && added {
             self.logs.remove(&node);
         }
@@ -92,7 +92,7 @@ impl Atlas {
     pub fn admits_files(&mut self, node: usize, shard: ShardId, start: u64) -> bool {
         let before = self.files.get(&(node, shard)).copied();
         self.files.insert((node, shard), before.map_or(start, |before| before.max(start)));
-        let admitted = self.admits_damage(node, shard);
+        let admitted = self.admits_corruption(node, shard);
         if !admitted && before.is_none() {
             self.files.remove(&(node, shard));
         }
@@ -139,13 +139,13 @@ impl Atlas {
 
     /// Whether the node's log was ever damaged. If so, the node may refuse to start.
     #[must_use]
-    pub fn has_damaged_log(&self, node: usize) -> bool {
+    pub fn has_corrupt_log(&self, node: usize) -> bool {
         self.logs.contains(&node)
     }
 
     /// Whether files of the replica may be damaged. If so, it may find no usable checkpoint.
     #[must_use]
-    pub fn has_damaged_files(&self, node: usize, shard: ShardId) -> bool {
+    pub fn has_corrupt_files(&self, node: usize, shard: ShardId) -> bool {
         self.files.contains_key(&(node, shard))
     }
 
@@ -156,7 +156,7 @@ impl Atlas {
     }
 
     /// Whether all sets of the shard's voters to which this node belongs keep a majority.
-    fn admits_damage(&self, node: usize, shard: ShardId) -> bool {
+    fn admits_corruption(&self, node: usize, shard: ShardId) -> bool {
         let sets = self.shards.get(&shard).map_or(&[][..], |group| &group.voters);
         !self.is_closed
             && sets.iter().filter(|voters| voters.contains(&node)).all(|voters| self.keeps_quorum(shard, voters))
@@ -184,8 +184,8 @@ mod tests {
         assert!(atlas.admits_log(1));
         assert!(atlas.admits_log(1));
         assert!(!atlas.admits_log(2));
-        assert!(atlas.has_damaged_log(1));
-        assert!(!atlas.has_damaged_log(2));
+        assert!(atlas.has_corrupt_log(1));
+        assert!(!atlas.has_corrupt_log(2));
         assert!(!atlas.admits_files(0, ShardId(1), 1));
         assert!(atlas.admits_files(1, ShardId(1), 1));
     }
@@ -218,12 +218,12 @@ mod tests {
         let mut atlas = atlas(3, 3);
         assert!(atlas.admits_files(0, ShardId(1), 4));
         atlas.record_verified(0, ShardId(1), 4);
-        assert!(atlas.has_damaged_files(0, ShardId(1)));
-        assert!(!atlas.has_damaged_files(0, ShardId(2)));
+        assert!(atlas.has_corrupt_files(0, ShardId(1)));
+        assert!(!atlas.has_corrupt_files(0, ShardId(2)));
         assert!(!atlas.admits_files(1, ShardId(1), 9));
-        assert!(!atlas.has_damaged_files(1, ShardId(1)));
+        assert!(!atlas.has_corrupt_files(1, ShardId(1)));
         atlas.record_verified(0, ShardId(1), 5);
-        assert!(!atlas.has_damaged_files(0, ShardId(1)));
+        assert!(!atlas.has_corrupt_files(0, ShardId(1)));
         assert!(atlas.admits_files(1, ShardId(1), 9));
     }
 
@@ -248,7 +248,7 @@ mod tests {
         atlas.take_groups(group(&[&[0, 3, 4]]), false);
         assert!(!atlas.admits_log(0));
         assert!(!atlas.admits_log(3));
-        assert!(atlas.has_damaged_log(0));
+        assert!(atlas.has_corrupt_log(0));
 
         atlas.take_groups(group(&[&[0, 1, 2]]), false);
         assert!(atlas.admits_log(0));

@@ -140,8 +140,8 @@ impl Injector {
 
     /// Whether a node's log may have been damaged.
     #[must_use]
-    pub fn may_be_damaged(&self, node: usize) -> bool {
-        self.atlas.has_damaged_log(node)
+    pub fn may_be_corrupt(&self, node: usize) -> bool {
+        self.atlas.has_corrupt_log(node)
     }
 
     /// Draws how long a fault lasts, in microseconds, from an exponential distribution.
@@ -210,8 +210,8 @@ impl World {
                 self.machines[node].bound_free_bytes(Some(free));
                 self.fix_later(Fix::DiskFull(node));
             }
-            Kind::RotLog | Kind::RotFile => self.rot(node, kind),
-            Kind::StoreLost | Kind::StoreAltered => self.damage_store(node, kind),
+            Kind::RotLog | Kind::RotFile => self.inject_corruption(node, kind),
+            Kind::StoreLost | Kind::StoreAltered => self.corrupt_store(node, kind),
 
             Kind::Transfer => {
                 let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));

@@ -30,7 +30,7 @@ use crate::disk::{COMPRESSED_FORMAT, checkpoint_format};
 /// How often a node looks at its connections, in microseconds.
 const LOOK_MICROS: u64 = 250_000;
 /// A connection without a sign of life is given up after so many looks, as the shell does after three seconds.
-const SILENT_LOOKS_MAX: u32 = 12;
+const MISSED_POLLS_MAX: u32 = 12;
 /// A peer hears of the end of a process within so many microseconds.
 const CLOSE_MICROS_MAX: u64 = 5_000;
 
@@ -48,7 +48,7 @@ pub(super) struct Contacts {
 struct Contact {
     /// The processes at both ends.
     starts: (u64, u64),
-    silent_looks: u32,
+    missed_polls: u32,
 }
 
 impl Contacts {
@@ -147,9 +147,9 @@ impl World {
 
         let contact = self.membership.contacts.of(node, other);
         if let Some(known) = contact {
-            known.silent_looks = if answers { 0 } else { known.silent_looks + 1 };
+            known.missed_polls = if answers { 0 } else { known.missed_polls + 1 };
             let seems_open = known.starts.0 == starts.0 && (is_dark || (known.starts.1 == starts.1 && is_let_in));
-            if seems_open && known.silent_looks <= SILENT_LOOKS_MAX {
+            if seems_open && known.missed_polls <= MISSED_POLLS_MAX {
                 return;
             }
             // The contacts of an earlier process of this node are unknown to the present one.
@@ -161,7 +161,7 @@ impl World {
         }
 
         if answers {
-            *self.membership.contacts.of(node, other) = Some(Contact { starts, silent_looks: 0 });
+            *self.membership.contacts.of(node, other) = Some(Contact { starts, missed_polls: 0 });
             self.give(node, Input::Contact { peer, level: Some(self.machines[other].build) });
         }
     }

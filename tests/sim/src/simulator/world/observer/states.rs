@@ -54,7 +54,7 @@ impl World {
             CheckpointEvent::LoadFailed { shard, replica, reason } => {
                 // Crashes, full disks and installs never cost a replica its state; only damage does.
                 let atlas = &self.injector.atlas;
-                if !atlas.has_damaged_files(node, *shard) && !atlas.was_removed_damaged(*replica) {
+                if !atlas.has_corrupt_files(node, *shard) && !atlas.was_removed_corrupt(*replica) {
                     let what = format!("node {} finds none of shard {shard}: {reason}", node + 1);
                     self.fail("a checkpoint that nothing damaged can be loaded", what);
                 }

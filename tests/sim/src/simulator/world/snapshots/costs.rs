@@ -74,7 +74,7 @@ impl World {
         holds.entry(node).or_default().turn(machine.last_turn.1);
 
         let core = &machine.process.as_ref().expect("it takes a turn").node;
-        let is_damaged = core.map().shards.iter().any(|row| self.injector.atlas.has_damaged_files(node, row.shard));
+        let is_damaged = core.map().shards.iter().any(|row| self.injector.atlas.has_corrupt_files(node, row.shard));
         if is_damaged || machine.store.is_about_to_fail() {
             causes.insert(Loss::Replica, self.now);
         }

@@ -77,7 +77,7 @@ fn load_from(disk: &Files) -> Vec<CheckpointEvent> {
 }
 
 /// Changes one byte of the newest file, and checks that the result is not loaded as before.
-fn damage(disk: &Files, loaded: &Footer) {
+fn check_corruption_detected(disk: &Files, loaded: &Footer) {
     let newest = format!("-{}", loaded.header.index.0);
     let damaged = disk.0.borrow_mut().iter_mut().find(|(name, _)| name.ends_with(&newest)).map(|(_, file)| {
         let at = xxh3_128(file) as usize % file.len();
@@ -102,7 +102,7 @@ fn load(files: Vec<(String, Vec<u8>)>) -> String {
     let loaded = bounded(TIMES, bytes, || load_from(&disk));
     match &loaded[..] {
         [CheckpointEvent::Loaded { footer, sessions, resident, .. }] => {
-            damage(&disk, footer);
+            check_corruption_detected(&disk, footer);
             let state = ShardState::from_header(footer.header.clone(), sessions.clone(), resident.clone());
             format!("loaded, {:?}", state.map(drop))
         }

@@ -144,7 +144,7 @@ mod large {
 
     #[test]
     #[ignore = "has millions of states"]
-    fn snapshots_and_backups_hold_when_troubles_combine() {
+    fn snapshots_and_backups_hold_when_faults_combine() {
         for modes in [[Snapshot; 3], [Backup; 3]] {
             check(Scenario { modes, shards: &[&[X], &[Y], &[Z]], ..PUTS }, &[]);
             check(Scenario { modes, reads: &[&[X], &[Y]], ..PUTS }, &[]);

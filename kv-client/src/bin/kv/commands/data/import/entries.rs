@@ -9,7 +9,7 @@ use serde_json::Deserializer;
 
 use super::{
     etcd::{Dump, DumpOptions, Report},
-    objects::{Mistake, Object, Objects, Part, Quotes},
+    objects::{InputError, Object, Objects, Part, Quotes},
 };
 use crate::commands::data::record::{self, NO_VALUE, Record};
 
@@ -32,11 +32,11 @@ pub(super) fn read(
     from_line: u64,
     options: DumpOptions,
     mut take: impl FnMut(Entry) -> bool,
-) -> Result<Report, Mistake> {
+) -> Result<Report, InputError> {
     let mut objects = Objects::new(input, from_line)?;
     let mut dump = Dump::new(options);
     while let Some(object) = objects.next()? {
-        let goes_on = match recognize(&object).map_err(|cause| Mistake { line: object.line, cause })? {
+        let goes_on = match recognize(&object).map_err(|cause| InputError { line: object.line, cause })? {
             Recognized::Etcd(part) => dump.take(part, &object)?.all(&mut take),
             Recognized::Entry(entry) => {
                 dump.pass(&entry)?;
@@ -119,17 +119,17 @@ mod tests {
     use kv_judge::fuzz::{Target, mode, unquoted, with_mode};
 
     use super::*;
-    use crate::commands::data::damaged;
+    use crate::commands::data::corrupt;
 
     const GOOD: &str = r#"{"key":"a","value":"1"}"#;
     const DUMP: &str = r#"{"header":{"revision":2},"kvs" : [{"key":"YQ=="},
         {"key":"Yg==","mod_revision":2,"value":"MQ=="}],"count":2}"#;
 
-    fn read(input: impl Read, from_line: u64, take: impl FnMut(Entry) -> bool) -> Result<(), Mistake> {
+    fn read(input: impl Read, from_line: u64, take: impl FnMut(Entry) -> bool) -> Result<(), InputError> {
         super::read(input, from_line, DumpOptions::default(), take).map(drop)
     }
 
-    fn lines(text: &str, from_line: u64) -> Result<Vec<u64>, Mistake> {
+    fn lines(text: &str, from_line: u64) -> Result<Vec<u64>, InputError> {
         let mut lines = Vec::new();
         let take = |entry: Entry| {
             lines.push(entry.line);
@@ -228,13 +228,13 @@ mod tests {
             [r#"{"key64":"/wA=","ttl_ms":30000,"value":"ü\n"}"#, r#"{"key_hex":"00ff","value64":"","revision":7}"#];
         let text = [GOOD, others[0], others[1], GOOD].join("\n");
         let mut refused = 0;
-        for (bytes, line) in damaged::in_one_line(&text) {
+        for (bytes, line) in corrupt::in_one_line(&text) {
             let mut taken = 0;
             let take = |_| {
                 taken += 1;
                 true
             };
-            let Err(Mistake { line: told, cause }) = read(&bytes[..], 1, take) else { continue };
+            let Err(InputError { line: told, cause }) = read(&bytes[..], 1, take) else { continue };
             assert_eq!((told, taken + 1), (line as u64, line), "{}: {cause}", bytes.escape_ascii());
             refused += 1;
         }
@@ -242,7 +242,7 @@ mod tests {
     }
 
     /// The entries of an input, and how it ends.
-    fn outcome(input: impl Read, from_line: u64) -> (Vec<Entry>, Result<(), Mistake>) {
+    fn outcome(input: impl Read, from_line: u64) -> (Vec<Entry>, Result<(), InputError>) {
         let mut entries = Vec::new();
         let end = read(input, from_line, |entry| {
             entries.push(entry);
@@ -330,7 +330,7 @@ mod tests {
             assert!(entries.is_sorted_by(|one, next| one.next_line <= next.line), "a resumed import skips an entry");
             entries.iter().for_each(check_export);
 
-            let Err(Mistake { line, cause }) = end else { return format!("{} entries", entries.len()) };
+            let Err(InputError { line, cause }) = end else { return format!("{} entries", entries.len()) };
             let lines = 1 + file.iter().filter(|byte| b"\r\n".contains(byte)).count() as u64;
             // A file that ends before `from_line` is refused at the line after its last.
             assert!((1..=lines.max(from_line - 1)).contains(&line), "line {line}: {cause}");
@@ -375,7 +375,7 @@ mod tests {
             let (entries, end) = outcome(&file[..], 1);
             assert_eq!(entries.len(), 1);
             assert_eq!(entries[0].value, value);
-            assert_eq!(end, Err(Mistake { line: 2, cause: "column 24: trailing characters".to_owned() }));
+            assert_eq!(end, Err(InputError { line: 2, cause: "column 24: trailing characters".to_owned() }));
         }
     }
 
@@ -393,7 +393,7 @@ mod tests {
         for file in as_editors_save(&format!("{GOOD}\n{GOOD}\n")) {
             let (entries, end) = outcome(file.as_slice().chain(Stalled), 1);
             assert_eq!(entries.len(), 2, "{}", file.escape_ascii());
-            assert_eq!(end, Err(Mistake { line: 3, cause: "it can't be read: it would wait".to_owned() }));
+            assert_eq!(end, Err(InputError { line: 3, cause: "it can't be read: it would wait".to_owned() }));
         }
     }
 }

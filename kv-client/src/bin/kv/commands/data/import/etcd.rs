@@ -19,7 +19,7 @@ use serde::{Deserialize, de::IgnoredAny};
 
 use super::{
     entries::Entry,
-    objects::{Mistake, Object, Part},
+    objects::{InputError, Object, Part},
 };
 use crate::output::shown;
 
@@ -139,15 +139,17 @@ impl Dump {
     }
 
     /// Takes the next object. Returns the entries that may be written now.
-    pub(super) fn take(&mut self, part: Part, object: &Object) -> Result<Drain<'_, Entry>, Mistake> {
+    pub(super) fn take(&mut self, part: Part, object: &Object) -> Result<Drain<'_, Entry>, InputError> {
         let taken = match part {
             Part::KeyValue => parse(object).and_then(|pair| self.take_pair(pair, object)),
             Part::RangeResponse => {
                 parse(object).map(|range: RangeResponse| self.is_limited |= range.more == Some(true))
             }
         };
-        taken
-            .map_err(|cause| Mistake { line: object.line, cause: format!("column {}: {cause}", object.offset + 1) })?;
+        taken.map_err(|cause| InputError {
+            line: object.line,
+            cause: format!("column {}: {cause}", object.offset + 1),
+        })?;
 
         // Another dump may follow, which needs values of its own.
         if matches!(part, Part::RangeResponse) {
@@ -195,7 +197,7 @@ impl Dump {
     }
 
     /// Looks at an entry of kv's own format. A dump with only `key` and `value` has that format, and can't be told apart.
-    pub(super) fn pass(&mut self, entry: &Entry) -> Result<(), Mistake> {
+    pub(super) fn pass(&mut self, entry: &Entry) -> Result<(), InputError> {
         if !self.has_plain_entry {
             let texts = [&entry.key, &entry.value];
             self.has_plain_entry = texts.iter().any(|text| STANDARD.decode(text).is_err());
@@ -217,14 +219,14 @@ impl Dump {
     }
 
     /// Fails if keys are still held back.
-    pub(super) fn check_values(&self) -> Result<(), Mistake> {
+    pub(super) fn check_values(&self) -> Result<(), InputError> {
         let Some(first) = self.held.first() else { return Ok(()) };
         let cause = format!(
             "this dump of etcd has no value in {}; make it without --keys-only. If the values are really empty, add \
              --empty-values",
             counted(self.held.len() as u64)
         );
-        Err(Mistake { line: first.line, cause })
+        Err(InputError { line: first.line, cause })
     }
 
     pub(super) fn report(self) -> Report {

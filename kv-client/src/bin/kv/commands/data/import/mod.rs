@@ -41,7 +41,7 @@ use tokio::{
 use self::{
     entries::Entry,
     etcd::{DumpOptions, Report},
-    objects::Mistake,
+    objects::InputError,
 };
 use crate::{
     input,
@@ -98,7 +98,7 @@ pub(crate) struct Source {
 /// The reason for which an import ends early.
 #[derive(Debug)]
 enum Stop {
-    Mistake(Mistake),
+    InvalidInput(InputError),
     Failed(Error),
     Interrupted,
 }
@@ -116,7 +116,7 @@ pub(crate) fn open(import: &Import) -> Result<Source, Exit> {
         bar.inc(1);
         true
     };
-    entries::read(&file, import.from_line, import.dump, count).map_err(|Mistake { line, cause }| {
+    entries::read(&file, import.from_line, import.dump, count).map_err(|InputError { line, cause }| {
         Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written."))
     })?;
     file.seek(SeekFrom::Start(begin)).map_err(unreadable)?;
@@ -162,14 +162,14 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         false => format!("The lines before line {next_line} are written. Go on with --from-line {next_line}"),
     };
     match written {
-        Err(Stop::Mistake(Mistake { line, cause })) if imported == 0 => {
+        Err(Stop::InvalidInput(InputError { line, cause })) if imported == 0 => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written.")))
         }
         // A new export has another moment and other lines, so --from-line would mix two snapshots.
-        Err(Stop::Mistake(Mistake { line, cause })) if cause.ends_with(super::record::INCOMPLETE) => {
+        Err(Stop::InvalidInput(InputError { line, cause })) if cause.ends_with(super::record::INCOMPLETE) => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Keys of earlier lines are written.")))
         }
-        Err(Stop::Mistake(Mistake { line, cause })) => {
+        Err(Stop::InvalidInput(InputError { line, cause })) => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    {resume}")))
         }
         Err(Stop::Failed(error)) => Err(Exit::stopped(error, resume)),
@@ -186,7 +186,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
 }
 
 /// Hands an entry to the writer once there is room for it. Returns false if the writer has stopped.
-async fn enqueue(entry: Entry, budget: &Arc<Semaphore>, writer: &mpsc::Sender<Result<Queued, Mistake>>) -> bool {
+async fn enqueue(entry: Entry, budget: &Arc<Semaphore>, writer: &mpsc::Sender<Result<Queued, InputError>>) -> bool {
     let bytes = u32::try_from(entry.key.len() + entry.value.len()).expect("the sizes of an entry are checked");
     let share = Arc::clone(budget).acquire_many_owned(bytes).await.expect("the semaphore is never closed");
     writer.send(Ok((entry, share))).await.is_ok()
@@ -214,7 +214,7 @@ fn tell(Imported { written, mut left_out }: Imported, report: Report, output: &O
 /// none of them lands behind those of the next import. All lines before `next_line` are written.
 async fn write(
     client: &Client,
-    mut read: mpsc::Receiver<Result<Queued, Mistake>>,
+    mut read: mpsc::Receiver<Result<Queued, InputError>>,
     parallel: usize,
     next_line: &mut u64,
     bar: &ProgressBar,
@@ -257,13 +257,13 @@ async fn write(
             }
             next = receive(&mut read, &mut taken), if end.is_none() && waiting.is_none() => match next {
                 Some(Ok(entry)) => waiting = Some(entry),
-                Some(Err(mistake)) => end = Some(Err(Stop::Mistake(mistake))),
+                Some(Err(mistake)) => end = Some(Err(Stop::InvalidInput(mistake))),
                 None => end = Some(Ok(())),
             },
         }
     }
 
-    if let Some(Err(Stop::Mistake(mistake))) = &end {
+    if let Some(Err(Stop::InvalidInput(mistake))) = &end {
         *next_line = mistake.line;
     }
     *next_line = first_part_line.unwrap_or(u64::MAX).min(*next_line);

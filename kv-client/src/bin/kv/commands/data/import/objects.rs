@@ -42,7 +42,7 @@ pub(super) enum Part {
 
 /// A line that can't be read. All objects of earlier lines have been given out.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Mistake {
+pub(super) struct InputError {
     pub(super) line: u64,
     pub(super) cause: String,
 }
@@ -79,14 +79,14 @@ impl OpenObject {
 }
 
 impl<R: Read> Objects<R> {
-    pub(super) fn new(input: R, from_line: u64) -> Result<Self, Mistake> {
-        let text = Text::new(input).map_err(|cause| Mistake { line: 1, cause })?;
+    pub(super) fn new(input: R, from_line: u64) -> Result<Self, InputError> {
+        let text = Text::new(input).map_err(|cause| InputError { line: 1, cause })?;
         Ok(Self { text, from_line, line: 1, offset: 0, is_in_array: false, dump: None })
     }
 
     /// The next object. It is given out at the end of its line or the beginning of the next object, so a pipe may stall
     /// behind a line.
-    pub(super) fn next(&mut self) -> Result<Option<Object>, Mistake> {
+    pub(super) fn next(&mut self) -> Result<Option<Object>, InputError> {
         loop {
             self.skip_gap(None)?;
             match self.peek()? {
@@ -96,7 +96,7 @@ impl<R: Read> Objects<R> {
                 Some(byte) => {
                     let mut object = self.dump.take_if(|_| byte == b']').unwrap_or_else(|| self.open_object());
                     let read = self.read_object(&mut object)?;
-                    read.map_err(|cause| Mistake { line: object.line, cause: cause.to_owned() })?;
+                    read.map_err(|cause| InputError { line: object.line, cause: cause.to_owned() })?;
                     if !object.is_at_kvs() {
                         return self.close_object(object).map(Some);
                     }
@@ -106,7 +106,7 @@ impl<R: Read> Objects<R> {
         }
     }
 
-    fn skip_object(&mut self) -> Result<(), Mistake> {
+    fn skip_object(&mut self) -> Result<(), InputError> {
         let mut skipped = self.open_object();
         let read = self.read_object(&mut skipped)?;
 
@@ -118,7 +118,7 @@ impl<R: Read> Objects<R> {
             Ok(()) if skipped.is_at_kvs() => "a dump of etcd is imported whole; leave --from-line out".to_owned(),
             _ => return Ok(()),
         };
-        Err(Mistake { line, cause })
+        Err(InputError { line, cause })
     }
 
     fn open_object(&self) -> OpenObject {
@@ -126,8 +126,8 @@ impl<R: Read> Objects<R> {
         OpenObject { line: self.line, offset: self.offset, part, bytes: Vec::new(), brackets: Brackets::new() }
     }
 
-    fn close_object(&mut self, OpenObject { line, offset, part, bytes, .. }: OpenObject) -> Result<Object, Mistake> {
-        let text = self.text.checked(&bytes).map_err(|cause| Mistake { line, cause })?.to_owned();
+    fn close_object(&mut self, OpenObject { line, offset, part, bytes, .. }: OpenObject) -> Result<Object, InputError> {
+        let text = self.text.checked(&bytes).map_err(|cause| InputError { line, cause })?.to_owned();
         self.skip_gap(Some(line))?;
         let ends_line = matches!(self.peek()?, None | Some(b'\n'));
         let next_line = self.line + u64::from(ends_line);
@@ -135,7 +135,7 @@ impl<R: Read> Objects<R> {
     }
 
     /// Reads up to the closing brace, or up to the keys of a dump. The inner error says why neither comes.
-    fn read_object(&mut self, object: &mut OpenObject) -> Result<Result<(), &'static str>, Mistake> {
+    fn read_object(&mut self, object: &mut OpenObject) -> Result<Result<(), &'static str>, InputError> {
         loop {
             let arrived = self.arrived()?;
             if arrived.is_empty() {
@@ -160,7 +160,7 @@ impl<R: Read> Objects<R> {
 
     /// Passes all that may stand between objects, up to an object, or the end of the line or of a dump's keys. Anything else
     /// is a mistake of the object that began in the line `behind`, or of this line.
-    fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), Mistake> {
+    fn skip_gap(&mut self, behind: Option<u64>) -> Result<(), InputError> {
         let mut strange = Vec::new();
         let mut column = 0;
         while let Some(byte) = self.peek()?.filter(|byte| *byte != b'\n') {
@@ -200,17 +200,20 @@ impl<R: Read> Objects<R> {
                     .to_owned()
             }
         };
-        Err(Mistake { line: behind.unwrap_or(self.line), cause })
+        Err(InputError { line: behind.unwrap_or(self.line), cause })
     }
 
-    fn end(&self) -> Result<(), Mistake> {
+    fn end(&self) -> Result<(), InputError> {
         // An import that was interrupted behind its last line goes on at the line after it.
         let line = self.line + u64::from(self.offset > 0);
         if line < self.from_line {
-            return Err(Mistake { line, cause: format!("the input ends here, before --from-line {}", self.from_line) });
+            return Err(InputError {
+                line,
+                cause: format!("the input ends here, before --from-line {}", self.from_line),
+            });
         }
         if self.is_in_array || self.dump.is_some() {
-            return Err(Mistake {
+            return Err(InputError {
                 line: self.line,
                 cause: "the array has no end; the input may be cut short".to_owned(),
             });
@@ -218,12 +221,12 @@ impl<R: Read> Objects<R> {
         Ok(())
     }
 
-    fn arrived(&mut self) -> Result<&[u8], Mistake> {
+    fn arrived(&mut self) -> Result<&[u8], InputError> {
         let line = self.line;
-        self.text.arrived().map_err(|cause| Mistake { line, cause })
+        self.text.arrived().map_err(|cause| InputError { line, cause })
     }
 
-    fn peek(&mut self) -> Result<Option<u8>, Mistake> {
+    fn peek(&mut self) -> Result<Option<u8>, InputError> {
         Ok(self.arrived()?.first().copied())
     }
 

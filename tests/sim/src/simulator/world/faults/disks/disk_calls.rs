@@ -4,12 +4,12 @@
 //! Each seed leaves out each kind two times in three. The atlas decides which disks may be damaged. A stalled disk
 //! answers no call for 10 to 30 seconds, neither for the log nor for checkpoints.
 //!
-//! *Never produced*: the cases that [`super::rot`] lists; a disk that stays slow or fails again and again for longer
+//! *Never produced*: the cases that [`super::corruption`] lists; a disk that stays slow or fails again and again for longer
 //! than a run.
 
 use fastrand::Rng;
 
-use super::rot::{ANY_REPLICA, damage_log_badly};
+use super::corruption::{ANY_REPLICA, corrupt_log_repeatedly};
 use crate::{
     disk::SimDisk,
     simulator::{
@@ -95,31 +95,31 @@ impl World {
             DiskFault::TreeFails => machine.store.fail_read_after(rng.u64(..20)),
 
             DiskFault::RotRunning => {
-                let what = self.damage_file(node, ANY_REPLICA, true);
+                let what = self.corrupt_file(node, ANY_REPLICA, true);
                 self.trace.tell(self.now, || format!("rot on running node {}: {what:?}", node + 1));
             }
             DiskFault::RotDown => {
                 self.stop(node, true, "crashed before its files rot");
                 for _ in 0..self.disk_injector.rng.u8(1..4) {
-                    let what = self.damage_file(node, ANY_REPLICA, true);
+                    let what = self.corrupt_file(node, ANY_REPLICA, true);
                     self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
                 }
                 let after = self.restart_delay();
                 self.schedule_start(node, after);
             }
-            DiskFault::RotBadly => self.rot_log_badly(node),
+            DiskFault::RotBadly => self.corrupt_log_heavily(node),
         }
 
         self.schedule_disk_fault();
     }
 
-    fn rot_log_badly(&mut self, node: usize) {
+    fn corrupt_log_heavily(&mut self, node: usize) {
         let older = self.disk_injector.older[node].replace(self.machines[node].disk.fork());
         if !self.all_are_bootstrapped() || !self.atlas().admits_log(node) {
             return;
         }
         self.stop(node, true, "crashed before its log rots");
-        self.rot_log(node, |disk, rng| damage_log_badly(disk, older.as_ref(), rng));
+        self.corrupt_log_and_check(node, |disk, rng| corrupt_log_repeatedly(disk, older.as_ref(), rng));
         let after = self.restart_delay();
         self.schedule_start(node, after);
     }

@@ -141,7 +141,7 @@ impl World {
     pub(crate) fn alter(&mut self, node: usize, shard: ShardId, random: u64) -> bool {
         let Some(process) = &mut self.machines[node].process else { return false };
         let Some(status) = process.node.shard_status(shard) else { return false };
-        if !process.node.damage_state(shard, random) {
+        if !process.node.corrupt_state(shard, random) {
             return false;
         }
         self.counts.diverged += 1;

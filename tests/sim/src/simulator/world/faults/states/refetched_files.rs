@@ -32,7 +32,7 @@ enum Stage {
     /// The replica uses the files; one may rot.
     Switched,
     /// A file has rotted, and all must arrive again.
-    Rotten { kills: u32 },
+    Corrupt { kills: u32 },
     /// The replica has loaded a state again.
     Loaded,
 }
@@ -64,7 +64,7 @@ impl Refetches {
             (Stage::Taken, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
                 self.stage = Stage::Switched;
             }
-            (Stage::Rotten { .. }, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
+            (Stage::Corrupt { .. }, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
                 self.stage = Stage::Loaded;
             }
             _ => {}
@@ -94,20 +94,20 @@ impl World {
         let (next, power) = match *stage {
             Stage::Waits | Stage::Taken => return,
             Stage::Switched => {
-                let is_rotten = self.damage_file(node, &format!("{own}set-"), false).is_some();
-                if is_rotten {
+                let is_corrupt = self.corrupt_file(node, &format!("{own}set-"), false).is_some();
+                if is_corrupt {
                     // Without stored indexes the next start finds the rot, and loads nothing before the files are back.
                     self.machines[node].store.lose();
                 }
-                (if is_rotten { Stage::Rotten { kills: 0 } } else { Stage::Waits }, false)
+                (if is_corrupt { Stage::Corrupt { kills: 0 } } else { Stage::Waits }, false)
             }
-            Stage::Rotten { kills } => {
+            Stage::Corrupt { kills } => {
                 let comes =
                     self.machines[node].disk.paths().iter().any(|path| path.starts_with(&format!("{own}staging-")));
                 if !comes || kills >= KILLS_MAX || rng.u32(..100) >= KILL_PERCENT {
                     return;
                 }
-                (Stage::Rotten { kills: kills + 1 }, false)
+                (Stage::Corrupt { kills: kills + 1 }, false)
             }
             Stage::Loaded if rng.u32(..100) < POWER_PERCENT => {
                 *left -= 1;

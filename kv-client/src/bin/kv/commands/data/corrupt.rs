@@ -16,13 +16,13 @@ pub(crate) fn in_one_line(text: &str) -> impl Iterator<Item = (Vec<u8>, usize)> 
     (0..INPUTS).map(move |_| {
         let mut lines: Vec<_> = text.lines().map(|line| line.as_bytes().to_vec()).collect();
         let at = rng.usize(1..lines.len());
-        damage(&mut lines[at], &mut rng);
+        corrupt_bytes(&mut lines[at], &mut rng);
         lines[at].retain(|byte| !b"\r\n".contains(byte));
         (lines.join(&b"\r\n"[..]), at + 1)
     })
 }
 
-fn damage(bytes: &mut Vec<u8>, rng: &mut Rng) {
+fn corrupt_bytes(bytes: &mut Vec<u8>, rng: &mut Rng) {
     let pieces: Vec<_> = PIECES.split(|byte| *byte == b'|').collect();
     for _ in 0..rng.usize(1..4) {
         let from = rng.usize(..=bytes.len());

@@ -68,7 +68,7 @@ pub(crate) const ANY_REPLICA: &str = "files/r";
 impl World {
     /// Stops the node, flips a bit or loses a sector, and starts it again. The node must repair the damage or refuse to
     /// start.
-    pub(crate) fn rot(&mut self, node: usize, kind: Kind) {
+    pub(crate) fn inject_corruption(&mut self, node: usize, kind: Kind) {
         if !self.all_are_bootstrapped() {
             // The damage would count for members that have no data yet.
             return;
@@ -79,9 +79,9 @@ impl World {
         }
         self.stop(node, true, "crashed before a bit of it rots");
         if is_log {
-            self.rot_log(node, damage_log);
+            self.corrupt_log_and_check(node, corrupt_log);
         } else {
-            let what = self.damage_file(node, ANY_REPLICA, false);
+            let what = self.corrupt_file(node, ANY_REPLICA, false);
             self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
         }
         let after = self.restart_delay();
@@ -89,7 +89,11 @@ impl World {
     }
 
     /// Damages the log of a node that is down, and judges what the next start will find.
-    pub(crate) fn rot_log(&mut self, node: usize, damage: impl FnOnce(&SimDisk, &mut Rng) -> Option<String>) {
+    pub(crate) fn corrupt_log_and_check(
+        &mut self,
+        node: usize,
+        damage: impl FnOnce(&SimDisk, &mut Rng) -> Option<String>,
+    ) {
         if self.machines[node].refused.is_some() {
             return;
         }
@@ -97,18 +101,18 @@ impl World {
         let disk = self.machines[node].disk.clone();
         // Damage accumulates until a start checks the log: two flipped bits may look like a torn block where each alone
         // would be refused.
-        let before = self.machines[node].before_damage.get_or_insert_with(|| disk.fork()).fork();
+        let before = self.machines[node].before_corruption.get_or_insert_with(|| disk.fork()).fork();
         let what = damage(&disk, &mut self.injector.rng);
         self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
 
         let settings = self.plan.log_settings();
-        match judge_damage(&before, &disk, &settings) {
-            Damage::Harmless | Damage::Refused => {}
-            Damage::InTheHole => {
+        match classify_corruption(&before, &disk, &settings) {
+            CorruptionEffect::Harmless | CorruptionEffect::Refused => {}
+            CorruptionEffect::InTheHole => {
                 self.trace.tell(self.now, || format!("n{} would forget what it acknowledged", node + 1));
                 self.machines[node].refused = Some("its log looks torn by damage to its last blocks".to_owned());
             }
-            Damage::Wrong(what) => {
+            CorruptionEffect::Wrong(what) => {
                 self.fail("damage of a log is refused, or costs nothing", format!("node {}: {what}", node + 1));
             }
         }
@@ -116,7 +120,7 @@ impl World {
 
     /// Damages or loses a checkpoint file whose path begins with `prefix`, if the atlas allows it for the file's
     /// replica.
-    pub(crate) fn damage_file(&mut self, node: usize, prefix: &str, may_lose: bool) -> Option<String> {
+    pub(crate) fn corrupt_file(&mut self, node: usize, prefix: &str, may_lose: bool) -> Option<String> {
         self.atlas();
         let machine = &self.machines[node];
         let rng = &mut self.injector.rng;
@@ -134,7 +138,7 @@ impl World {
             disk.lose_file(&path);
             return Some(format!("{path} is lost"));
         }
-        disk.damage_any(&path, rng)
+        disk.corrupt_any(&path, rng)
     }
 
     /// Tells the atlas of the loaded states whose files the checkpoint thread has now read. Until then they may be rotten.
@@ -163,12 +167,12 @@ impl World {
         })
     }
 
-    pub(crate) fn damage_store(&mut self, node: usize, kind: Kind) {
+    pub(crate) fn corrupt_store(&mut self, node: usize, kind: Kind) {
         self.stop(node, true, "crashed before its key index is damaged");
         if kind == Kind::StoreLost {
             self.machines[node].store.lose();
         } else {
-            let _altered = self.machines[node].store.flip(&mut self.injector.rng);
+            let _altered = self.machines[node].store.corrupt_stored_index(&mut self.injector.rng);
         }
         let after = self.restart_delay();
         self.schedule_start(node, after);
@@ -177,7 +181,7 @@ impl World {
 
 /// Damages a log where it holds data. Flips a bit, often in the stamp or header at the beginning of a sector and often
 /// at the very end, or loses a whole sector of the newest segment.
-pub(crate) fn damage_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
+pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
     let mut written = written(disk);
     if rng.u32(..3) == 0 {
         // A recycled segment still has its old contents behind the newest block.
@@ -197,7 +201,7 @@ pub(crate) fn damage_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
 }
 
 /// Damages a log several times, in all possible ways; `older` is an earlier state of the disk.
-pub(crate) fn damage_log_badly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mut Rng) -> Option<String> {
+pub(crate) fn corrupt_log_repeatedly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mut Rng) -> Option<String> {
     let mut told = Vec::new();
     for _ in 0..rng.u32(1..6) {
         let written = written(disk);
@@ -205,7 +209,7 @@ pub(crate) fn damage_log_badly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mu
         let (other, from, _) = rng.choice(&written)?.clone();
 
         told.push(match rng.u32(..12) {
-            0..5 => damage_log(disk, rng)?,
+            0..5 => corrupt_log(disk, rng)?,
             5..8 => {
                 let bytes = sector_of(disk, &other, from)?;
                 disk.misplace_sector(&path, sector as u64, &bytes);
@@ -242,7 +246,7 @@ fn sector_of(disk: &SimDisk, path: &str, sector: usize) -> Option<Vec<u8>> {
 
 /// The effect of damage to a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Damage {
+pub enum CorruptionEffect {
     /// The log returns all that it returned before.
     Harmless,
     /// The log is refused.
@@ -255,21 +259,21 @@ pub enum Damage {
 
 /// Judges the damage of a log by opening copies of the disk as it was before and after.
 #[must_use]
-pub fn judge_damage(before: &SimDisk, after: &SimDisk, settings: &LogSettings) -> Damage {
+pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSettings) -> CorruptionEffect {
     let open = |disk: &SimDisk| Log::open(disk.fork().log(), settings.clone()).map(|(_, recovered)| recovered);
-    let Ok(said) = open(before) else { return Damage::Refused };
+    let Ok(said) = open(before) else { return CorruptionEffect::Refused };
     let says = match open(after) {
         Ok(says) => says,
-        Err(LogError::Corrupt { .. } | LogError::Format { .. }) => return Damage::Refused,
-        Err(error) => return Damage::Wrong(format!("its start fails: {error}")),
+        Err(LogError::Corrupt { .. } | LogError::Format { .. }) => return CorruptionEffect::Refused,
+        Err(error) => return CorruptionEffect::Wrong(format!("its start fails: {error}")),
     };
     if says == said {
-        return Damage::Harmless;
+        return CorruptionEffect::Harmless;
     }
     if ends_in_the_hole(before, after).iter().any(|end| open(end).is_ok_and(|shorter| shorter == says)) {
-        return Damage::InTheHole;
+        return CorruptionEffect::InTheHole;
     }
-    Damage::Wrong(format!("the log says {} instead of {}", in_short(&says), in_short(&said)))
+    CorruptionEffect::Wrong(format!("the log says {} instead of {}", in_short(&says), in_short(&said)))
 }
 
 /// Copies of the undamaged disk, cut in each way that the gap in the log's rule allows: at a block of which a sector

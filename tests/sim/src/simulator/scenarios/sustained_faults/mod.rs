@@ -27,8 +27,8 @@ use crate::{
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
 
 const SCENARIOS: &[Scenario] = &[
-    ("one node has one trouble after the other", honest_users, |stage| one_node::troubles(stage, 1)),
-    ("one node has two troubles at a time", changing_members, |stage| one_node::troubles(stage, 2)),
+    ("one node has one trouble after the other", honest_users, |stage| one_node::inject_faults(stage, 1)),
+    ("one node has two troubles at a time", changing_members, |stage| one_node::inject_faults(stage, 2)),
     ("busy clients meet keys that are due", busy_clients, no_faults),
     ("delayed messages come due while some disks are nearly full", full_disks::small_log, full_disks::due_messages),
 ];

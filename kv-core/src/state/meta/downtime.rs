@@ -7,13 +7,13 @@ const MINUTES: u32 = 60;
 
 /// A bit for each of the last 60 minutes, the last one lowest. It is set if the node was silent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Silence(u64);
+pub struct DowntimeHistory(u64);
 
-impl Silence {
+impl DowntimeHistory {
     /// One more minute.
     #[must_use]
-    pub fn after(self, is_silent: bool) -> Self {
-        Self(((self.0 << 1) | u64::from(is_silent)) & ((1 << MINUTES) - 1))
+    pub fn after(self, is_unresponsive: bool) -> Self {
+        Self(((self.0 << 1) | u64::from(is_unresponsive)) & ((1 << MINUTES) - 1))
     }
 
     /// The number of silent minutes.
@@ -53,16 +53,16 @@ impl Silence {
 mod tests {
     use super::*;
 
-    fn minutes(mut silence: Silence, number: u32, is_silent: bool) -> Silence {
+    fn minutes(mut downtime: DowntimeHistory, number: u32, is_unresponsive: bool) -> DowntimeHistory {
         for _ in 0..number {
-            silence = silence.after(is_silent);
+            downtime = downtime.after(is_unresponsive);
         }
-        silence
+        downtime
     }
 
     #[test]
     fn ten_minutes_of_the_last_hour_are_too_many() {
-        let nine = minutes(Silence::default(), 9, true);
+        let nine = minutes(DowntimeHistory::default(), 9, true);
         assert!(!nine.is_dead(10));
         assert!(minutes(nine, 1, true).is_dead(10));
         // A node that comes and goes is found too, but only while it is away.
@@ -70,14 +70,14 @@ mod tests {
         assert!(!flapping.is_dead(10));
         assert!(flapping.after(true).is_dead(10));
         // Older silence is forgotten.
-        assert_eq!(minutes(nine, 60, false), Silence::default());
+        assert_eq!(minutes(nine, 60, false), DowntimeHistory::default());
     }
 
     #[test]
     fn a_node_is_back_after_as_long_as_it_was_away() {
-        let away = minutes(Silence::default(), 20, true);
+        let away = minutes(DowntimeHistory::default(), 20, true);
         assert!(!minutes(away, 19, false).is_back());
         assert!(minutes(away, 20, false).is_back());
-        assert!(Silence::default().is_back());
+        assert!(DowntimeHistory::default().is_back());
     }
 }

@@ -24,7 +24,7 @@ fn small() -> (History, SimDisk) {
 
 /// Checks that a damaged disk returns the newest state or none if only the newest is useful, an older one otherwise,
 /// and never a wrong one.
-fn check_damaged(history: &History, disk: &SimDisk) {
+fn check_corrupt_disk(history: &History, disk: &SimDisk) {
     let paths = disk.paths();
     let newest = history.index(3);
     let mut bench = Bench::on(disk.fork(), MemoryStore::default());
@@ -51,7 +51,7 @@ fn a_flipped_bit_anywhere_is_found() {
         for bit in (0..bits).step_by(3) {
             let damaged = disk.fork();
             damaged.flip_bit(&path, bit);
-            check_damaged(&history, &damaged);
+            check_corrupt_disk(&history, &damaged);
             let mut bench = Bench::on(damaged, MemoryStore::default());
             failed += u32::from(matches!(bench.load(history.index(3), None, None), Load::Failed(_)));
         }
@@ -71,11 +71,11 @@ fn a_file_cut_anywhere_is_found() {
         for length in 0..bytes.len() {
             let damaged = disk.fork();
             damaged.replace(&path, bytes[..length].to_vec());
-            check_damaged(&history, &damaged);
+            check_corrupt_disk(&history, &damaged);
         }
         let damaged = disk.fork();
         damaged.replace(&path, [&bytes[..], b"x"].concat());
-        check_damaged(&history, &damaged);
+        check_corrupt_disk(&history, &damaged);
     }
 }
 
@@ -85,11 +85,11 @@ fn files_that_are_lost_or_exchanged_are_found() {
     for path in disk.paths() {
         let lost = disk.fork();
         lost.lose_file(&path);
-        check_damaged(&history, &lost);
+        check_corrupt_disk(&history, &lost);
         for other in disk.paths() {
             let exchanged = disk.fork();
             exchanged.replace(&path, disk.content(&other).unwrap());
-            check_damaged(&history, &exchanged);
+            check_corrupt_disk(&history, &exchanged);
         }
     }
 }
@@ -153,7 +153,7 @@ fn while_the_log_has_all_damaged_files_cost_nothing() {
 }
 
 #[test]
-fn a_tree_that_is_wrong_is_made_anew() {
+fn a_corrupt_tree_is_rebuilt() {
     let history = History::new(7, 6, 20, 30);
     let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=6);
@@ -161,10 +161,10 @@ fn a_tree_that_is_wrong_is_made_anew() {
     for round in 0..200 {
         match round % 3 {
             0 => bench.store.fail_read_after(random.u64(0..30)),
-            1 => drop(bench.store.flip(&mut random)),
+            1 => drop(bench.store.corrupt_stored_index(&mut random)),
             _ => {
                 for _ in 0..random.u8(1..20) {
-                    bench.store.flip(&mut random);
+                    bench.store.corrupt_stored_index(&mut random);
                 }
             }
         }

@@ -36,7 +36,7 @@ const REFUSALS: u32 = 2;
 /// The exit code of a node whose data directory is not its own any more.
 const EXIT_DATA_DIRECTORY: i32 = 3;
 /// The exit code of a node whose data is damaged.
-const EXIT_DAMAGED: i32 = 4;
+const EXIT_CORRUPT: i32 = 4;
 
 /// A node of the minority that was killed, so that its files can be changed.
 struct Victim<'a> {
@@ -74,7 +74,7 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let short = flip.path.strip_prefix(&victim.data).unwrap_or(&flip.path).display().to_string();
     if wants_log {
         world.out.borrow_mut().insert(victim.taken.node);
-        victim.refuses(EXIT_DAMAGED, "log").await?;
+        victim.refuses(EXIT_CORRUPT, "log").await?;
         world.record_until(
             "flip",
             victim.from,
@@ -98,7 +98,7 @@ pub(super) async fn log_flip(world: &World, random: &mut fastrand::Rng) -> Resul
     };
     let what = format!("one bit of log/{}, until it had refused to start", flip.name());
     for _ in 0..REFUSALS {
-        victim.refuses(EXIT_DAMAGED, "log").await?;
+        victim.refuses(EXIT_CORRUPT, "log").await?;
     }
     victim.others_serve().await;
     flip.undo()?;

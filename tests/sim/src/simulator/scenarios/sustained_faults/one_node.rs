@@ -12,7 +12,7 @@ use crate::{
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Trouble {
+enum SustainedFault {
     /// Its links lose long messages.
     LongLoss,
     /// Its links lose all messages.
@@ -27,7 +27,7 @@ enum Trouble {
     Slow,
 }
 
-impl Trouble {
+impl SustainedFault {
     const ALL: [Self; 9] = [
         Self::LongLoss,
         Self::Cut,
@@ -48,7 +48,7 @@ struct Victim {
 }
 
 /// Gives one node so many troubles at a time.
-pub(super) fn troubles(stage: &mut Stage, concurrent_faults: usize) -> Reached {
+pub(super) fn inject_faults(stage: &mut Stage, concurrent_faults: usize) -> Reached {
     let world = &mut *stage.world;
     let mut rng = world.plan.stream("troubles");
     let mut victim = Victim { node: rng.usize(..world.plan.nodes as usize), rng: rng.fork() };
@@ -63,16 +63,16 @@ pub(super) fn troubles(stage: &mut Stage, concurrent_faults: usize) -> Reached {
         progress.watch(world, rng.u64(..2 * SECOND));
 
         let end = world.now + rng.u64(15 * SECOND..25 * SECOND);
-        let troubles = rng.choose_multiple(Trouble::ALL, concurrent_faults);
-        for trouble in &troubles {
-            victim.begin(world, *trouble, end);
+        let active_faults = rng.choose_multiple(SustainedFault::ALL, concurrent_faults);
+        for fault in &active_faults {
+            victim.begin(world, *fault, end);
         }
 
         // A forged timer may claim a megabyte, which takes up the trickle of a full node for over half a minute.
-        progress.is_disk_full = troubles.contains(&Trouble::FullDisk) && world.plan.data.forge_millis > 0;
+        progress.is_disk_full = active_faults.contains(&SustainedFault::FullDisk) && world.plan.data.forge_millis > 0;
         while world.now < end && world.failure.is_none() {
-            for trouble in &troubles {
-                victim.repeat(world, *trouble);
+            for fault in &active_faults {
+                victim.repeat(world, *fault);
             }
             progress.watch(world, LOOK_MICROS);
         }
@@ -108,38 +108,38 @@ impl Victim {
         links
     }
 
-    fn begin(&mut self, world: &mut World, trouble: Trouble, end: u64) {
+    fn begin(&mut self, world: &mut World, fault: SustainedFault, end: u64) {
         let node = self.node;
-        world.trace.tell(world.now, || format!("TROUBLE {trouble:?} of n{} until {end}", node + 1));
+        world.trace.tell(world.now, || format!("TROUBLE {fault:?} of n{} until {end}", node + 1));
 
-        match trouble {
-            Trouble::LongLoss => {
+        match fault {
+            SustainedFault::LongLoss => {
                 let links = self.draw_links(world);
                 world.network.limit_length(&links, 1_400);
             }
-            Trouble::Cut => {
+            SustainedFault::Cut => {
                 let links = self.draw_links(world);
                 world.network.cut_all(&links);
             }
-            Trouble::PowerCut => {
+            SustainedFault::PowerCut => {
                 world.stop(node, true, "crashed");
                 world.schedule_start(node, end - world.now);
             }
-            Trouble::Frozen => world.machines[node].paused_until = end,
-            Trouble::HungDisk => world.machines[node].stalled_until = end,
-            Trouble::FullDisk => {
+            SustainedFault::Frozen => world.machines[node].paused_until = end,
+            SustainedFault::HungDisk => world.machines[node].stalled_until = end,
+            SustainedFault::FullDisk => {
                 let free_bytes = self.rng.u64(..world.plan.settings.disk_reserve_bytes);
                 world.machines[node].bound_free_bytes(Some(free_bytes));
             }
-            Trouble::Slow => world.set_slow(node, Slow::ALL[self.rng.usize(..Slow::ALL.len())], true),
-            Trouble::Resets | Trouble::CrashLoop => {}
+            SustainedFault::Slow => world.set_slow(node, Slow::ALL[self.rng.usize(..Slow::ALL.len())], true),
+            SustainedFault::Resets | SustainedFault::CrashLoop => {}
         }
     }
 
     /// Between two looks of the judge: the troubles that strike again and again.
-    fn repeat(&mut self, world: &mut World, trouble: Trouble) {
-        match trouble {
-            Trouble::Resets => {
+    fn repeat(&mut self, world: &mut World, fault: SustainedFault) {
+        match fault {
+            SustainedFault::Resets => {
                 for (from, to) in world.peer_links_of(self.node) {
                     match self.rng.u32(..4) {
                         0 => world.reset_connection(from, to),
@@ -148,7 +148,7 @@ impl Victim {
                     }
                 }
             }
-            Trouble::CrashLoop if world.machines[self.node].runs() && self.rng.u32(..6) == 0 => {
+            SustainedFault::CrashLoop if world.machines[self.node].runs() && self.rng.u32(..6) == 0 => {
                 world.stop(self.node, false, "killed");
                 world.schedule_start(self.node, self.rng.u64(..SECOND));
             }

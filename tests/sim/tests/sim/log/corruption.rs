@@ -75,7 +75,7 @@ pub(crate) fn every_flipped_bit_is_harmless_or_refused() {
 }
 
 #[test]
-fn every_rotten_stamp_is_seen_through() {
+fn every_corrupt_stamp_is_tolerated() {
     let sample = Sample::new();
     let last = sample.segments().pop().unwrap();
     let used = sample.ends.last().unwrap().0;
