@@ -66,13 +66,13 @@ impl Caller {
     }
 
     /// Whether the caller, whom the guard has let in, may also see something. A member decides for its own callers.
-    pub(crate) fn may(&self, security: &Security, need: Need<'_>) -> bool {
-        let has_right = |users: Arc<Users>| self.user_in(&users).is_some_and(|user| user.rights.allow(need));
-        self.is_forwarded() || security.users.table().is_none_or(has_right)
+    pub(crate) fn is_permitted(&self, security: &Security, need: Need<'_>) -> bool {
+        let has_permission = |users: Arc<Users>| self.user_in(&users).is_some_and(|user| user.rights.allow(need));
+        self.is_forwarded() || security.users.table().is_none_or(has_permission)
     }
 
     /// The prefixes of all keys that the caller may read now.
-    pub(crate) fn readable(&self, security: &Security) -> Vec<Bytes> {
+    pub(crate) fn readable_prefixes(&self, security: &Security) -> Vec<Bytes> {
         let Some(users) = security.users.table() else { return vec![Bytes::new()] };
         self.user_in(&users).map(|user| [&user.rights.read[..], &user.rights.write].concat()).unwrap_or_default()
     }
@@ -100,14 +100,14 @@ impl Caller {
                 "the caller's certificate names the host of no member any more"
             }
             _ => {
-                self.until_rights_shrink(security).await;
+                self.until_permissions_shrink(security).await;
                 "the caller has lost rights while the call was open"
             }
         };
         Error::unknown(ErrorKind::NoQuorum, reason)
     }
 
-    async fn until_rights_shrink(&self, security: &Security) {
+    async fn until_permissions_shrink(&self, security: &Security) {
         let mut tables = security.users.subscribe();
         let mut held = None::<Arc<User>>;
         loop {

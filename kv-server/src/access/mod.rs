@@ -46,8 +46,8 @@ pub(crate) use self::{
     peers::EXCHANGE,
 };
 use self::{
-    peers::{JOIN, allowed_to_node, peers_of},
-    refusals::{denied, lacks, unauthenticated, unknown},
+    peers::{JOIN, allowed_peers, allowed_to_node},
+    refusals::{denied, missing_permission_reason, unauthenticated, unknown},
 };
 use crate::{
     convert::{error_to_status, unknown_call},
@@ -70,7 +70,7 @@ pub(crate) const PAGE_FILES: [&str; 5] = ["/", "/ui/page.css", "/ui/page.js", "/
 pub(crate) const PAGE_EVENTS: &str = "/ui/events";
 
 /// The right that a call needs before its body is read.
-fn need_of(path: &str) -> Need<'static> {
+fn required_permission(path: &str) -> Need<'static> {
     match path {
         "/metrics" | PAGE_EVENTS => Need::Monitor,
         _ if path.starts_with(HTTP_DATA) => Need::Any,
@@ -135,7 +135,8 @@ pub(crate) fn guard_http(routes: Router, shared: &Arc<Shared>) -> Router {
 
 /// Adds the caller to a request that may pass.
 fn admit<B>(shared: &Shared, port: Port, request: &mut Request<B>) -> Result<(), Status> {
-    let caller = enter(shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers())?;
+    let caller =
+        authorize_call(shared, Origin::of(request.extensions()), port, request.uri().path(), request.headers())?;
     request.extensions_mut().insert(caller);
     Ok(())
 }
@@ -154,7 +155,13 @@ fn http_error_response(refusal: &Status, takes_tokens: bool) -> Response {
 }
 
 /// Decides on a call: by its connection, then by its user.
-fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &HeaderMap) -> Result<Caller, Status> {
+fn authorize_call(
+    shared: &Shared,
+    origin: Origin,
+    port: Port,
+    path: &str,
+    headers: &HeaderMap,
+) -> Result<Caller, Status> {
     let attempt = Attempt::Call(port, path);
     check(shared, &origin, attempt)?;
     let caller = Caller::new(origin, port, headers);
@@ -177,10 +184,10 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
         return Err(refusal);
     };
 
-    let need = need_of(path);
+    let need = required_permission(path);
     let line = || Line::new(&user.name, caller.origin.address(), path);
     if !user.rights.allow(need) {
-        let reason = lacks(&user.name, need);
+        let reason = missing_permission_reason(&user.name, need);
         shared.security.note_denial(port, line(), &reason);
         return Err(denied(&reason));
     }
@@ -204,7 +211,7 @@ fn enter(shared: &Shared, origin: Origin, port: Port, path: &str, headers: &Head
 /// Decides by the certificate of a connection.
 pub(crate) fn check(shared: &Shared, origin: &Origin, attempt: Attempt<'_>) -> Result<(), Status> {
     let credentials = origin.credentials().ok_or_else(|| Status::internal("the connection has no state"))?;
-    allowed(shared, credentials, attempt).inspect_err(|refusal| {
+    check_credentials(shared, credentials, attempt).inspect_err(|refusal| {
         if matches!(refusal.code(), Code::Unauthenticated | Code::PermissionDenied) {
             reject_and_close(shared, origin, attempt, refusal);
         }
@@ -224,7 +231,7 @@ fn reject_and_close(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refu
     }
 }
 
-fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> Result<(), Status> {
+fn check_credentials(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> Result<(), Status> {
     let Some(tls) = shared.security.tls.as_ref().map(|tls| &tls.config) else { return Ok(()) };
     let is_for_clients = matches!(attempt, Attempt::Call(Port::Clients | Port::Http, _));
 
@@ -239,7 +246,7 @@ fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> 
         (Credentials::Plain, _) if tls.mode == TlsMode::Require => {
             Err(unauthenticated("this node requires TLS, and the connection has none"))
         }
-        (Credentials::Plain, Attempt::Call(Port::Peers, path)) if peers_of(path) != Peers::AnyNode => {
+        (Credentials::Plain, Attempt::Call(Port::Peers, path)) if allowed_peers(path) != Peers::AnyNode => {
             Err(unknown_call())
         }
         (Credentials::Plain, _) => Ok(()),
@@ -256,7 +263,7 @@ fn allowed(shared: &Shared, credentials: &Credentials, attempt: Attempt<'_>) -> 
             "this is the port for peers, and the caller's certificate lacks the name {NODE_NAME}; clients have another port"
         ))),
 
-        (Credentials::Node(_), Attempt::Call(Port::Clients, path)) if peers_of(path) == Peers::AnyNode => {
+        (Credentials::Node(_), Attempt::Call(Port::Clients, path)) if allowed_peers(path) == Peers::AnyNode => {
             Err(denied(&format!(
                 "this is the port for clients; --peers, --join and --cluster need the address for peers, which is {}",
                 shared.view.addresses.own

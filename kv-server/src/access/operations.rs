@@ -21,7 +21,7 @@ use kv_core::{
 
 use super::{
     caller::Caller,
-    refusals::{lacks, unknown},
+    refusals::{missing_permission_reason, unknown},
 };
 use crate::{
     convert::method_of,
@@ -73,7 +73,9 @@ impl<'a> Admission<'a> {
             let credential = Credential::Forwarded(said);
             operation.set_user(said);
             let user = self.users.as_ref().and_then(|users| users.identify(&credential, 0));
-            return self.allowed(user, &credential, operation.need(), || self.line(user, operation)).map(|()| None);
+            return self
+                .check_permission(user, &credential, operation.need(), || self.line(user, operation))
+                .map(|()| None);
         }
         operation.set_user(self.user());
         if let Operation::AwaitMessages(wait) = operation
@@ -110,14 +112,14 @@ impl<'a> Admission<'a> {
     /// Checks only the right to an operation, for a call that is counted already.
     pub(crate) fn check(&self, operation: &Operation) -> Result<(), Error> {
         let user = self.user.as_ref();
-        self.allowed(user, &self.caller.credential, operation.need(), || self.line(user, operation))
+        self.check_permission(user, &self.caller.credential, operation.need(), || self.line(user, operation))
     }
 
     /// Checks only the right to write a key, for a call whose operations follow.
     pub(crate) fn check_write(&self, what: &str, key: &[u8]) -> Result<(), Error> {
         let user = self.user.as_ref();
         let line = || Line { key: Some(key.to_vec()), ..self.caller.line_as(user, what) };
-        self.allowed(user, &self.caller.credential, Need::Write(key), line)
+        self.check_permission(user, &self.caller.credential, Need::Write(key), line)
     }
 
     /// Admits a scan or a watch as one operation. Returns its line, if reads are audited.
@@ -131,7 +133,9 @@ impl<'a> Admission<'a> {
     /// Decides whether an open scan or watch may give out so many bytes more. The user owes them.
     pub(crate) fn read_on(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
         let user = self.user.as_ref();
-        self.allowed(user, &self.caller.credential, Need::ReadRange(range), || self.range_line(user, what, range))?;
+        self.check_permission(user, &self.caller.credential, Need::ReadRange(range), || {
+            self.range_line(user, what, range)
+        })?;
         self.meter.iter().for_each(|meter| meter.owe(bytes));
         Ok(())
     }
@@ -141,10 +145,10 @@ impl<'a> Admission<'a> {
         if let Some(meter) = &self.meter {
             meter.take(bytes).inspect_err(|error| self.security.audit.refused(&line, "limited", error.message()))?;
         }
-        self.allowed(self.user.as_ref(), &self.caller.credential, need, line)
+        self.check_permission(self.user.as_ref(), &self.caller.credential, need, line)
     }
 
-    fn allowed(
+    fn check_permission(
         &self,
         user: Option<&Arc<User>>,
         credential: &Credential,
@@ -154,7 +158,7 @@ impl<'a> Admission<'a> {
         let reason = match user {
             _ if self.users.is_none() => return Ok(()),
             Some(user) if user.rights.allow(need) => return Ok(()),
-            Some(user) => lacks(&user.name, need),
+            Some(user) => missing_permission_reason(&user.name, need),
             None => unknown(credential),
         };
         self.security.note_denial(self.caller.port, line(), &reason);

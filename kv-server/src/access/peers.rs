@@ -21,7 +21,7 @@ pub(crate) const EXCHANGE: &str = Method::Exchange.path().expect("it is a call")
 pub(super) const JOIN: &str = Method::Join.path().expect("it is a call");
 
 /// Which nodes may make the call with this path.
-pub(super) fn peers_of(path: &str) -> Peers {
+pub(super) fn allowed_peers(path: &str) -> Peers {
     Method::of_path(path).unwrap_or(Method::Other).peers()
 }
 
@@ -35,8 +35,8 @@ pub(super) fn allowed_to_node(
     let is = |node| is_of(&shared.view, certificate, node);
 
     match attempt {
-        Attempt::Call(_, path) if peers_of(path) == Peers::AnyNode => Ok(()),
-        Attempt::Call(_, path) if peers_of(path) == Peers::Never => Err(unknown_call()),
+        Attempt::Call(_, path) if allowed_peers(path) == Peers::AnyNode => Ok(()),
+        Attempt::Call(_, path) if allowed_peers(path) == Peers::Never => Err(unknown_call()),
         // The port for peers closes later than that for clients.
         Attempt::Call(..) if shared.lifecycle.closing.is_cancelled() => {
             Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, "the node stops; ask another")))

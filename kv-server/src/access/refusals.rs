@@ -20,7 +20,7 @@ pub(super) fn unknown(credential: &Credential) -> String {
 }
 
 /// The reason for a denial to a user. It names no key, because it goes into the log.
-pub(super) fn lacks(name: &str, need: Need<'_>) -> String {
+pub(super) fn missing_permission_reason(name: &str, need: Need<'_>) -> String {
     match need {
         Need::Any => format!("user {name} has no rights"),
         Need::Read(_) => format!("user {name} may not read this key"),

@@ -65,7 +65,7 @@ impl Directory {
 
     /// Closes the files to other users, also those that an older `kv` has written. Returns a warning if it changes a mode,
     /// or can't.
-    pub(super) fn close_files(&self) -> Option<String> {
+    pub(super) fn restrict_permissions(&self) -> Option<String> {
         let files = self.path.join(BACKUP_DIRECTORY);
         let is_open = || files.metadata().is_ok_and(|metadata| metadata.mode() & OTHERS_ENTER != 0);
         if !self.is_open_to_others() || !is_open() {

@@ -86,7 +86,7 @@ impl<'a> Uploads<'a> {
                 directory.remove_halves()?;
             }
             directory.make_folder(BACKUP_DIRECTORY)?;
-            Ok(directory.close_files())
+            Ok(directory.restrict_permissions())
         });
         preparing.await?.flatten().into_iter().for_each(|warning| self.store.tracker.warn(warning));
         Ok(())

@@ -15,7 +15,7 @@ pub enum UserChange {
     /// Removes the user with this name.
     Revoke(String),
     /// Replaces the rights of the user with this name.
-    Rights(String, Rights),
+    SetPermissions(String, Rights),
     /// Sets those limits of a user that are given: operations, bytes, connections.
     Limit(String, [Option<u32>; 3]),
     /// Gives a user a new token. Earlier ones stay valid for at most so many seconds.
@@ -34,7 +34,7 @@ pub enum UserChangeError {
     /// The name is not allowed.
     Name,
     /// There are no rights, or too many.
-    Rights,
+    InvalidPermissions,
     /// A user has this name.
     Exists,
     /// No user has this name.
@@ -56,7 +56,7 @@ impl fmt::Display for UserChangeError {
             Self::Name => {
                 "a user's name has 1 to 64 letters, digits, `.`, `_`, `-` or `@`, and begins with a letter or digit"
             }
-            Self::Rights => "a user needs at least one right, and has at most 64 prefixes of at most 4 KiB",
+            Self::InvalidPermissions => "a user needs at least one right, and has at most 64 prefixes of at most 4 KiB",
             Self::Exists => "a user has this name; `kv user rights` changes its rights, and `kv user rotate` its token",
             Self::NoUser => "there is no such user; `kv user list` shows all",
             Self::LastAdministrator => "this is the last administrator; add another one first",
@@ -71,10 +71,10 @@ impl fmt::Display for UserChangeError {
 
 impl UserChange {
     /// The rights that it grants.
-    pub(super) fn rights(&self) -> Option<&Rights> {
+    pub(super) fn permissions(&self) -> Option<&Rights> {
         match self {
             Self::Add(user) | Self::NewAdministrator(user) | Self::Enable(user, _) => Some(&user.rights),
-            Self::Rights(_, rights) => Some(rights),
+            Self::SetPermissions(_, rights) => Some(rights),
             Self::Revoke(_) | Self::Limit(..) | Self::Rotate(..) => None,
         }
     }
@@ -87,7 +87,7 @@ impl UserChange {
         let (name, kept) = match self {
             Self::Add(user) | Self::NewAdministrator(user) => (&user.name, &[][..]),
             Self::Enable(user, kept) => (&user.name, &kept[..]),
-            Self::Rights(name, _) | Self::Revoke(name) | Self::Limit(name, _) | Self::Rotate(name, ..) => {
+            Self::SetPermissions(name, _) | Self::Revoke(name) | Self::Limit(name, _) | Self::Rotate(name, ..) => {
                 (name, &[][..])
             }
         };
@@ -104,7 +104,7 @@ impl UserChange {
                 && rights.read.len() + rights.write.len() <= PREFIXES_MAX
                 && rights.read.iter().chain(&rights.write).all(|prefix| prefix.len() <= KEY_BYTES_MAX)
         };
-        if self.rights().is_none_or(fits) { Ok(()) } else { Err(UserChangeError::Rights) }
+        if self.permissions().is_none_or(fits) { Ok(()) } else { Err(UserChangeError::InvalidPermissions) }
     }
 }
 
@@ -114,7 +114,7 @@ impl fmt::Display for UserChange {
         match self {
             Self::Add(user) => write!(f, "add user {}: {}", user.name, user.rights),
             Self::Revoke(name) => write!(f, "revoke user {name}"),
-            Self::Rights(name, rights) => write!(f, "set the rights of user {name}: {rights}"),
+            Self::SetPermissions(name, rights) => write!(f, "set the rights of user {name}: {rights}"),
             Self::Limit(name, limits) => {
                 let named = ["operations", "bytes", "connections"].into_iter().zip(limits);
                 let set: Vec<_> = named.filter_map(|(what, limit)| Some(format!("{what} {}", (*limit)?))).collect();
@@ -157,7 +157,7 @@ impl Users {
             UserChange::Add(user) if users.contains_key(&user.name) => return Err(UserChangeError::Exists),
             UserChange::Add(user) | UserChange::NewAdministrator(user) => Some(user.clone()),
             UserChange::Revoke(name) => users.remove(name).map(|_| None).ok_or(UserChangeError::NoUser)?,
-            UserChange::Rights(name, rights) => Some(User { rights: rights.clone(), ..known(name)? }),
+            UserChange::SetPermissions(name, rights) => Some(User { rights: rights.clone(), ..known(name)? }),
             UserChange::Limit(name, [operations, bytes, connections]) => {
                 let mut user = known(name)?;
                 user.limits.operations = operations.unwrap_or(user.limits.operations);
@@ -181,7 +181,7 @@ impl Users {
         }
 
         // A rotation adds a few bytes, and must work in a full table too.
-        let adds_prefixes = matches!(change, UserChange::Add(_) | UserChange::Rights(..));
+        let adds_prefixes = matches!(change, UserChange::Add(_) | UserChange::SetPermissions(..));
         if next.by_name.len() > USERS_MAX || (adds_prefixes && next.encode().len() > TABLE_BYTES_MAX) {
             return Err(UserChangeError::Full);
         }

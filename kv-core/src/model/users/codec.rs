@@ -150,9 +150,9 @@ fn put_change(out: &mut Vec<u8>, change: &UserChange) {
             put_list(out, kept);
         }
         UserChange::Revoke(name) => put_named(out, 4, name),
-        UserChange::Rights(name, rights) => {
+        UserChange::SetPermissions(name, permissions) => {
             put_named(out, 5, name);
-            put_rights(out, rights);
+            put_permissions(out, permissions);
         }
         UserChange::Limit(name, limits) => {
             put_named(out, 6, name);
@@ -173,7 +173,7 @@ fn change(reader: &mut Reader) -> Decoded<UserChange> {
         2 => UserChange::NewAdministrator(user(reader)?),
         3 => UserChange::Enable(user(reader)?, list(reader, USERS_MAX, name)?),
         4 => UserChange::Revoke(name(reader)?),
-        5 => UserChange::Rights(name(reader)?, rights(reader)?),
+        5 => UserChange::SetPermissions(name(reader)?, permissions(reader)?),
         6 => UserChange::Limit(name(reader)?, [limit(reader)?, limit(reader)?, limit(reader)?]),
         7 => UserChange::Rotate(name(reader)?, token(reader)?, reader.varint()?),
         _ => return Err(CodecError("a known change of users")),
@@ -208,7 +208,7 @@ fn credential(reader: &mut Reader) -> Decoded<Credential> {
 fn put_user(out: &mut Vec<u8>, user: &User) {
     put_u64(out, user.id.0);
     put_bytes(out, user.name.as_bytes());
-    put_rights(out, &user.rights);
+    put_permissions(out, &user.rights);
     let Limits { operations, bytes, connections } = user.limits;
     [operations, bytes, connections].into_iter().for_each(|limit| put_u32(out, limit));
     out.extend(user.token.0);
@@ -223,7 +223,7 @@ fn user(reader: &mut Reader) -> Decoded<User> {
     Ok(User {
         id: UserId::decode(reader)?,
         name: name(reader)?,
-        rights: rights(reader)?,
+        rights: permissions(reader)?,
         limits: Limits { operations: reader.u32()?, bytes: reader.u32()?, connections: reader.u32()? },
         token: token(reader)?,
         former: list(reader, FORMER_MAX, |reader| Ok((token(reader)?, reader.varint()?)))?,
@@ -237,13 +237,13 @@ impl UserId {
     }
 }
 
-fn put_rights(out: &mut Vec<u8>, rights: &Rights) {
-    put_list(out, &rights.read);
-    put_list(out, &rights.write);
-    out.extend([u8::from(rights.monitor) | u8::from(rights.backup) << 1, u8::from(rights.admin)]);
+fn put_permissions(out: &mut Vec<u8>, permissions: &Rights) {
+    put_list(out, &permissions.read);
+    put_list(out, &permissions.write);
+    out.extend([u8::from(permissions.monitor) | u8::from(permissions.backup) << 1, u8::from(permissions.admin)]);
 }
 
-fn rights(reader: &mut Reader) -> Decoded<Rights> {
+fn permissions(reader: &mut Reader) -> Decoded<Rights> {
     // A copy, so that a prefix does not keep a whole message alive.
     let mut prefixes = || list(reader, PREFIXES_MAX, |reader| Ok(Bytes::copy_from_slice(&reader.bytes()?)));
     let read = prefixes()?;

@@ -9,7 +9,7 @@
 
 mod change;
 mod codec;
-mod rights;
+mod permissions;
 #[cfg(test)]
 mod tests;
 mod user_store;
@@ -18,7 +18,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 
 pub use self::{
     change::{UserChange, UserChangeError},
-    rights::{Need, PREFIXES_MAX, Rights},
+    permissions::{Need, PREFIXES_MAX, Rights},
     user_store::{AUDIT_EVENT_BYTES_MAX, AUDIT_EVENTS_MAX, AuditEvent, UserStore, UserStoreCommand},
 };
 use crate::model::types::UserId;

@@ -5,8 +5,8 @@ fn token(number: u8) -> Credential {
     Credential::Token(TokenHash([number; 32]))
 }
 
-fn user(number: u8, name: &str, rights: Rights) -> User {
-    User::new(UserId(number.into()), name, rights, TokenHash([number; 32]))
+fn user(number: u8, name: &str, permissions: Rights) -> User {
+    User::new(UserId(number.into()), name, permissions, TokenHash([number; 32]))
 }
 
 fn writes(prefix: &'static str) -> Rights {
@@ -40,15 +40,18 @@ fn known(user_store: &UserStore, seconds: u64) -> Vec<u8> {
 
 #[test]
 fn a_right_ends_at_its_prefix() {
-    let rights = Rights { read: vec!["r/".into()], admin: true, ..writes("w/") };
+    let permissions = Rights { read: vec!["r/".into()], admin: true, ..writes("w/") };
     for (key, expected) in [("w/", [true; 2]), ("r/1", [true, false]), ("w", [false; 2]), ("{w/}", [false; 2])] {
-        assert_eq!([Need::Read(key.as_bytes()), Need::Write(key.as_bytes())].map(|need| rights.allow(need)), expected);
+        assert_eq!(
+            [Need::Read(key.as_bytes()), Need::Write(key.as_bytes())].map(|need| permissions.allow(need)),
+            expected
+        );
     }
-    assert!(Rights::all().include(&rights));
-    assert!(rights.include(&writes("w/1")));
-    assert!(!rights.include(&writes("r/")));
-    assert!(!rights.include(&writes("w")));
-    assert!(!writes("").include(&rights));
+    assert!(Rights::all().include(&permissions));
+    assert!(permissions.include(&writes("w/1")));
+    assert!(!permissions.include(&writes("r/")));
+    assert!(!permissions.include(&writes("w")));
+    assert!(!writes("").include(&permissions));
     assert_eq!(writes("\x1b[2J\n").to_string(), r#"write "\u{1b}[2J\n""#);
 }
 
@@ -66,8 +69,8 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
     for (by, wanted, refused) in [
         (3, UserChange::Revoke("app".into()), UserChangeError::NoAdministrator),
         (1, UserChange::Revoke("admin".into()), UserChangeError::LastAdministrator),
-        (1, UserChange::Rights("admin".into(), writes("")), UserChangeError::LastAdministrator),
-        (1, UserChange::Rights("app".into(), Rights::default()), UserChangeError::Rights),
+        (1, UserChange::SetPermissions("admin".into(), writes("")), UserChangeError::LastAdministrator),
+        (1, UserChange::SetPermissions("app".into(), Rights::default()), UserChangeError::InvalidPermissions),
         (1, UserChange::Limit("ap".into(), [None, Some(1), None]), UserChangeError::NoUser),
         (1, UserChange::Add(user(5, "", writes("a"))), UserChangeError::Name),
         (1, UserChange::Add(user(5, "app", writes("a"))), UserChangeError::Exists),

@@ -56,15 +56,15 @@ impl UserStoreCommand {
     /// The level that a build needs to read it.
     #[must_use]
     pub fn level(&self) -> Level {
-        let has_backup_right = match self {
+        let has_backup_permission = match self {
             Self::Read(..) => false,
             Self::Record(_, _, change) => {
-                change.as_ref().and_then(UserChange::rights).is_some_and(|rights| rights.backup)
+                change.as_ref().and_then(UserChange::permissions).is_some_and(|rights| rights.backup)
             }
             Self::Restore(users) => users.iter().any(|user| user.rights.backup),
             Self::Event(_) => return Level::CLUSTER_EVENTS,
         };
-        if has_backup_right { Level::BACKUP_RIGHT } else { Level::MEMBERS }
+        if has_backup_permission { Level::BACKUP_RIGHT } else { Level::MEMBERS }
     }
 }
 
@@ -84,7 +84,7 @@ impl UserStore {
     /// If it is refused. Then nothing has changed.
     pub fn apply(&mut self, command: &UserStoreCommand) -> Result<Vec<u64>, UserChangeError> {
         match command {
-            UserStoreCommand::Read(credential, seconds) => self.judge(credential, *seconds)?,
+            UserStoreCommand::Read(credential, seconds) => self.check_admin(credential, *seconds)?,
             UserStoreCommand::Restore(users) if users.version > self.users.version && users.is_on => {
                 self.users = Arc::clone(users);
             }
@@ -93,7 +93,7 @@ impl UserStore {
                 // The owner of a node's data directory needs no proof. That is the way back in when all tokens are
                 // lost.
                 if !matches!(change, Some(UserChange::NewAdministrator(_))) {
-                    self.judge(credential, audit_event.seconds)?;
+                    self.check_admin(credential, audit_event.seconds)?;
                 }
                 if let Some(change) = change {
                     self.users = Arc::new(self.users.after(change, audit_event.seconds)?);
@@ -125,7 +125,7 @@ impl UserStore {
         gone.map(|(oldest, _)| oldest).into_iter().chain([number]).collect()
     }
 
-    fn judge(&self, credential: &Credential, seconds: u64) -> Result<(), UserChangeError> {
+    fn check_admin(&self, credential: &Credential, seconds: u64) -> Result<(), UserChangeError> {
         let may = self.users.identify(credential, seconds).is_some_and(|user| user.rights.allow(Need::Admin));
         if may || !self.users.is_on { Ok(()) } else { Err(UserChangeError::NoAdministrator) }
     }

@@ -34,7 +34,7 @@ use self::{relay::forwarder, route::Route, scan::Scans, watch::WatchDriver};
 use crate::telemetry::traces;
 use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
 
-pub(crate) use self::reader::{charge, revoked};
+pub(crate) use self::reader::{charge, wait_for_revocation};
 pub(crate) use self::relay::{RemoteOperation, relay_target};
 pub(crate) use self::scan::ScanPages;
 

@@ -48,7 +48,7 @@ pub(super) struct RangeReader {
 }
 
 /// Ends when a caller has lost any right.
-pub(super) struct Revoked(BoxFuture<'static, Error>);
+pub(super) struct RevocationSignal(BoxFuture<'static, Error>);
 
 impl RangeReader {
     /// Admits a caller as for one operation. The line of the audit log waits for an outcome.
@@ -57,8 +57,8 @@ impl RangeReader {
         caller: Caller,
         what: &'static str,
         range: KeyRange,
-    ) -> Result<(Self, Revoked, Option<PendingLine>), Error> {
-        let revoked = Revoked(revoked(shared, &caller));
+    ) -> Result<(Self, RevocationSignal, Option<PendingLine>), Error> {
+        let revoked = RevocationSignal(wait_for_revocation(shared, &caller));
         let admission = Admission::new(&shared.security, &caller);
         let line = admission.admit_range(what, &range)?;
         let user = admission.user();
@@ -66,7 +66,7 @@ impl RangeReader {
     }
 
     /// Decides again, and counts so many bytes that the caller is about to get.
-    pub(super) fn give(&mut self, bytes: usize) -> Result<(), Error> {
+    pub(super) fn authorize_and_charge(&mut self, bytes: usize) -> Result<(), Error> {
         let admission = Admission::new(&self.shared.security, &self.caller);
         self.user = admission.user();
         admission.read_on(self.what, &self.range, bytes)
@@ -78,7 +78,7 @@ impl RangeReader {
     }
 
     /// The denial if the right that the caller has lost is the one to this range. With `other` the caller begins again.
-    fn lost(&self, other: Error) -> Error {
+    fn revocation_error(&self, other: Error) -> Error {
         Admission::new(&self.shared.security, &self.caller).read_on(self.what, &self.range, 0).err().unwrap_or(other)
     }
 }
@@ -98,15 +98,15 @@ pub(crate) async fn charge(shared: &Shared, caller: &Caller, bytes: usize) {
 }
 
 /// The items of a source, until the node closes or the caller loses a right.
-pub(super) fn items<S: Source>(source: S, revoked: Revoked) -> BoxStream<'static, Result<S::Item, Error>> {
-    let step = |open: Option<Box<(S, Revoked)>>| async move {
+pub(super) fn items<S: Source>(source: S, revoked: RevocationSignal) -> BoxStream<'static, Result<S::Item, Error>> {
+    let step = |open: Option<Box<(S, RevocationSignal)>>| async move {
         let mut open = open?;
-        let (source, Revoked(revoked)) = &mut *open;
+        let (source, RevocationSignal(revoked)) = &mut *open;
         let shared = Arc::clone(&source.reader().shared);
         let next = tokio::select! {
             biased;
             () = shared.lifecycle.closing.cancelled() => Err(stopping()),
-            error = revoked => Err(source.reader().lost(error)),
+            error = revoked => Err(source.reader().revocation_error(error)),
             next = source.next() => next,
         };
         match next {
@@ -125,12 +125,16 @@ pub(super) fn items<S: Source>(source: S, revoked: Revoked) -> BoxStream<'static
 }
 
 /// Waits until a caller that only reads has lost any of the rights that it has now.
-pub(crate) fn revoked(shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
-    revoked_with(Outcome::NotApplied, shared, caller)
+pub(crate) fn wait_for_revocation(shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
+    wait_for_revocation_with(Outcome::NotApplied, shared, caller)
 }
 
 /// The same for any caller. The error has this outcome.
-pub(super) fn revoked_with(outcome: Outcome, shared: &Arc<Shared>, caller: &Caller) -> BoxFuture<'static, Error> {
+pub(super) fn wait_for_revocation_with(
+    outcome: Outcome,
+    shared: &Arc<Shared>,
+    caller: &Caller,
+) -> BoxFuture<'static, Error> {
     if shared.security.tls.is_none() {
         return std::future::pending().boxed();
     }

@@ -18,7 +18,7 @@ use kv_core::{
 use kv_proto::{limits::DEADLINE_MAX, v1};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{reader::revoked_with, relay::RemoteOperation, session_token};
+use super::{reader::wait_for_revocation_with, relay::RemoteOperation, session_token};
 use crate::{
     access::{Admission, Caller},
     convert::{
@@ -90,7 +90,7 @@ impl<'a> Route<'a> {
         session_token::take_shard(&mut call, shard, initial_shards)?;
 
         let mut operation = operation_from_wire(Some(call.clone()))?;
-        let revoked = revoked_with(Outcome::Unknown, self.shared, caller);
+        let revoked = wait_for_revocation_with(Outcome::Unknown, self.shared, caller);
         let charge = {
             let admission = Admission::new(&self.shared.security, caller);
             self.user = admission.user();

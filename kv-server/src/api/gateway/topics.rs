@@ -37,7 +37,7 @@ use kv_proto::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Gateway, reader::revoked, route::Route};
+use super::{Gateway, reader::wait_for_revocation, route::Route};
 use crate::{
     access::{Admission, Caller},
     convert::read_bytes,
@@ -101,7 +101,7 @@ impl Gateway {
         topic: &str,
         start: Start,
     ) -> kv_client::Result<BoxStream<'static, kv_client::Result<News>>> {
-        let revoked = revoked(&self.shared, &caller);
+        let revoked = wait_for_revocation(&self.shared, &caller);
         let closing = self.shared.lifecycle.closing.clone();
         let ended = async move { closing.run_until_cancelled(revoked).await.unwrap_or_else(stopping) }.boxed();
         let (client, reader) = self.reading_client(caller, time, false).await?;

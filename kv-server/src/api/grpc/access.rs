@@ -131,7 +131,9 @@ fn change_of(v1::ChangeUserRequest { name, change }: v1::ChangeUserRequest) -> R
         Some(Change::Rotate(overlap)) => {
             token::draw().map(|(token, hash)| (token, UserChange::Rotate(name, hash, overlap)))
         }
-        Some(Change::Rights(rights)) => Ok((String::new(), UserChange::Rights(name, rights_from_wire(rights)?))),
+        Some(Change::Rights(rights)) => {
+            Ok((String::new(), UserChange::SetPermissions(name, rights_from_wire(rights)?)))
+        }
         Some(Change::Limits(limits)) => {
             Ok((String::new(), UserChange::Limit(name, [limits.operations, limits.bytes, limits.connections])))
         }

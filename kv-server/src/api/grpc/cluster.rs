@@ -80,7 +80,7 @@ impl ClusterService {
         let mut status = status::of_node(&self.shared).await.map_err(|error| error_to_status(&error))?;
         if let Some(vitals) = &mut status.vitals {
             let caller = Caller::of(request.extensions());
-            vitals.prefixes.retain(|busy| caller.may(&self.shared.security, Need::Read(&busy.prefix)));
+            vitals.prefixes.retain(|busy| caller.is_permitted(&self.shared.security, Need::Read(&busy.prefix)));
         }
         Ok(Response::new(status))
     }

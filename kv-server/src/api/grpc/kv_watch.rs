@@ -25,7 +25,7 @@ use tonic::{Status, Streaming};
 
 use crate::{
     access::Caller,
-    api::gateway::{Gateway, revoked},
+    api::gateway::{Gateway, wait_for_revocation},
     convert::{error_to_status, failure_to_wire},
     net::{limits::connection_state::Unread, replies::mailbox::Backlog},
     support::stop::stopping,
@@ -89,7 +89,7 @@ impl WatchStream {
             }
         });
         let closing = gateway.shared().lifecycle.closing.clone().cancelled_owned().boxed();
-        let revoked = revoked(gateway.shared(), &caller);
+        let revoked = wait_for_revocation(gateway.shared(), &caller);
         let backlog = Backlog::new(caller.connection());
         let watches = SelectAll::new();
         let ids = BTreeMap::new();

@@ -177,7 +177,7 @@ impl Caller {
 
     pub(super) fn readable_key(&self, key: Bytes) -> Result<Bytes> {
         let range = KeyRange { from: key.clone(), to: Some(successor(&key)) };
-        if self.rights.may_read(&range) { Ok(key) } else { Err(lacks("read", &key)) }
+        if self.rights.may_read(&range) { Ok(key) } else { Err(permission_denied("read", &key)) }
     }
 
     /// Reads `prefix`, `from` and `to`.
@@ -193,7 +193,7 @@ impl Caller {
 
     pub(super) fn writable_key(&self, params: &mut Params) -> Result<Bytes> {
         let key = params.required_bytes("key")?;
-        if self.rights.may_write(&key) { Ok(key) } else { Err(lacks("write", &key)) }
+        if self.rights.may_write(&key) { Ok(key) } else { Err(permission_denied("write", &key)) }
     }
 
     pub(super) fn readable_topic(&self, params: &mut Params) -> Result<Topic> {
@@ -212,10 +212,14 @@ impl Caller {
     fn topic(&self, params: &mut Params, right: &str, allows: fn(&Rights, &str) -> bool) -> Result<Topic> {
         let name = params.required_text("topic")?;
         Name::new(Bytes::from(name.clone())).map_err(kv_client::Error::from)?;
-        if allows(&self.rights, &name) { Ok(self.hub.topic(&name)) } else { Err(lacks(right, name.as_bytes())) }
+        if allows(&self.rights, &name) {
+            Ok(self.hub.topic(&name))
+        } else {
+            Err(permission_denied(right, name.as_bytes()))
+        }
     }
 }
 
-fn lacks(right: &str, subject: &[u8]) -> Failure {
+fn permission_denied(right: &str, subject: &[u8]) -> Failure {
     Failure::denied(format!("the ticket lacks the right `{right}` for {}; get one that has it", quoted(subject)))
 }

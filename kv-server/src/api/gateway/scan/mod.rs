@@ -132,7 +132,9 @@ pub(super) async fn open(
     let mut renewal = JoinSet::new();
     if let Some(snapshot) = &snapshot {
         let lost = renew(Arc::clone(snapshot), is_own, Arc::clone(&progress)).boxed();
-        renewal.spawn(select(lost, reader::revoked(shared, &reader.caller)).map(|ended| ended.factor_first().0));
+        renewal.spawn(
+            select(lost, reader::wait_for_revocation(shared, &reader.caller)).map(|ended| ended.factor_first().0),
+        );
     }
 
     let ahead_bytes = shared.clients.memory.bytes_max() / AHEAD_DIVISOR;
@@ -259,7 +261,7 @@ impl OpenScan {
 
         let entries = self.merge.next_page();
         self.unread.set(self.unread.bytes().saturating_sub(memory_bytes(&entries)));
-        self.reader.give(entries.iter().map(Found::bytes).sum())?;
+        self.reader.authorize_and_charge(entries.iter().map(Found::bytes).sum())?;
         Ok(entries)
     }
 }

@@ -22,7 +22,7 @@ pub(crate) use self::handle::Snapshot;
 pub(super) use self::route::SnapshotRoute;
 use super::{
     Gateway,
-    reader::revoked,
+    reader::wait_for_revocation,
     route::{bytes_to_wait_for, get_within_budget},
 };
 use crate::{
@@ -38,7 +38,7 @@ pub(super) async fn call(
     call: v1::op::Operation,
 ) -> Result<v1::SnapshotResponse, Error> {
     let mut operation = operation_from_wire(Some(call))?;
-    let revoked = revoked(&gateway.shared, caller);
+    let revoked = wait_for_revocation(&gateway.shared, caller);
     let (user, charge) = {
         let admission = Admission::new(&gateway.shared.security, caller);
         (admission.user(), admission.admit(&mut operation, UserId::NOBODY)?)

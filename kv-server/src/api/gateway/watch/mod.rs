@@ -313,7 +313,7 @@ impl OpenWatch {
                 let token = if self.has_generations { token } else { token.without_generations() };
                 let response = news_to_wire(self.id, news, &token);
                 let event_bytes: usize = response.events.iter().map(|event| event.key.len() + event.value.len()).sum();
-                self.reader.give(event_bytes + response.token.len())?;
+                self.reader.authorize_and_charge(event_bytes + response.token.len())?;
                 self.record_response(None);
                 return Ok(Some(response));
             }

@@ -129,7 +129,7 @@ impl Page {
                 None => ":\n\n".to_owned(),
             };
             caller
-                .may(&page.shared.security, Need::Monitor)
+                .is_permitted(&page.shared.security, Need::Monitor)
                 .then_some((Ok::<_, Infallible>(event), (page, caller, views, topics)))
         });
         Ok((HEADERS, Body::from_stream(events.take_until(ended))).into_response())
@@ -140,7 +140,7 @@ impl Page {
         let viewer = Viewer {
             name: caller.line(security, "").user,
             has_keys: self.sites.has_keys,
-            may_read: &|prefix| caller.may(security, Need::Read(prefix)),
+            may_read: &|prefix| caller.is_permitted(security, Need::Read(prefix)),
             topics,
         };
         let html = screens::render(view, wanted, &viewer, &self.journal);
@@ -149,7 +149,7 @@ impl Page {
 }
 
 async fn frame(State(page): State<Arc<Page>>, request: Request) -> impl IntoResponse {
-    let needs_token = !Caller::of(request.extensions()).may(&page.shared.security, Need::Any);
+    let needs_token = !Caller::of(request.extensions()).is_permitted(&page.shared.security, Need::Any);
     let html = Frame { sites: &page.sites, needs_token }.to_string();
     (PROTECTIONS, [(header::CONTENT_TYPE, "text/html; charset=utf-8")], html)
 }

@@ -44,7 +44,7 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
     let mut topics = Topics::default();
     let mut names = BTreeSet::new();
     let prefixes: BTreeSet<_> =
-        caller.readable(&gateway.shared().security).iter().filter_map(|it| of_names(it)).collect();
+        caller.readable_prefixes(&gateway.shared().security).iter().filter_map(|it| of_names(it)).collect();
     for prefix in prefixes {
         match client.topics_with_prefix(&prefix).await {
             Ok(found) => names.extend(found),

@@ -6,4 +6,4 @@ pub mod bounded_age;
 pub mod durable_truth;
 pub mod exactly_once;
 pub mod nothing_read_vanishes;
-pub mod rights;
+pub mod permissions;

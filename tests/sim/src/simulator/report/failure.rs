@@ -6,7 +6,7 @@ use kv_judge::{consistency::Violation, history::History};
 
 use super::{Report, timeline};
 use crate::invariants::{
-    requests::rights,
+    requests::permissions,
     shards::{map_is_state, moves_end, nothing_left_over, splits_bounded},
 };
 
@@ -87,7 +87,7 @@ const PROMISES: &[(&str, &str)] = &[
         "Only what a majority holds is given to others, and only who is contradicted by a majority loses a state.",
     ),
     (
-        rights::NAME,
+        permissions::NAME,
         "A node that has confirmed a table of users never decides by an older one, and in quiet all have the newest.",
     ),
     (splits_bounded::NAME, "The cluster splits a shard by itself only for its size, or for the number of nodes."),

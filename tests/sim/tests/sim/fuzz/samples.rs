@@ -169,7 +169,7 @@ fn user_changes() -> [UserChange; 5] {
     [
         UserChange::Add(user.clone()),
         UserChange::Enable(user, vec![name()]),
-        UserChange::Rights(name(), Rights::all()),
+        UserChange::SetPermissions(name(), Rights::all()),
         UserChange::Limit(name(), [Some(1), None, Some(3)]),
         UserChange::Rotate(name(), TOKEN, 9),
     ]

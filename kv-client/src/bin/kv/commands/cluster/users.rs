@@ -90,7 +90,7 @@ pub(crate) struct Grant {
     write: Vec<OsString>,
     /// Allow reading and writing all keys; with =read, only reading
     #[arg(long, group = "right", value_name = "RIGHT", num_args = 0..=1, require_equals = true, default_missing_value = "write")]
-    all_keys: Option<KeyRight>,
+    all_keys: Option<KeyPermission>,
     /// Allow reading the status and the metrics
     #[arg(long, group = "right")]
     monitor: bool,
@@ -103,7 +103,7 @@ pub(crate) struct Grant {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum KeyRight {
+enum KeyPermission {
     Read,
     Write,
 }
@@ -112,8 +112,8 @@ impl Grant {
     fn rights(&self) -> Rights {
         let rights = self.read.iter().fold(Rights::default(), |rights, prefix| rights.read(prefix.as_bytes()));
         let mut rights = self.write.iter().fold(rights, |rights, prefix| rights.write(prefix.as_bytes()));
-        rights.read_all = self.all_keys == Some(KeyRight::Read);
-        rights.write_all = self.all_keys == Some(KeyRight::Write);
+        rights.read_all = self.all_keys == Some(KeyPermission::Read);
+        rights.write_all = self.all_keys == Some(KeyPermission::Write);
         rights.monitor = self.monitor;
         rights.admin = self.admin;
         rights.backup = self.backup;

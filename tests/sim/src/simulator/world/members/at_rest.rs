@@ -12,7 +12,7 @@ use kv_core::{
 use super::World;
 use crate::{
     invariants::{
-        requests::rights,
+        requests::permissions,
         shards::{
             leaders_placed, map_is_state,
             moves_end::{self, MovesEnd},
@@ -74,7 +74,7 @@ impl World {
         }
 
         if let Some(what) = self.lacks_users() {
-            return Some((rights::NAME, what));
+            return Some((permissions::NAME, what));
         }
 
         let map = self.observer.map()?;

@@ -19,7 +19,7 @@ use kv_core::{
 
 use super::{MemberEvent, World, operator::AdminOperation};
 use crate::{
-    invariants::requests::rights::{NAME, RightsHold},
+    invariants::requests::permissions::{NAME, PermissionChecker},
     simulator::{
         plan::Plan,
         world::{chance, cluster::machine::Machine},
@@ -39,12 +39,19 @@ pub(crate) struct UserChanges {
     added: Vec<String>,
     /// Users whose revocation was acknowledged.
     revoked: BTreeSet<String>,
-    pub(crate) judge: RightsHold,
+    pub(crate) judge: PermissionChecker,
 }
 
 impl UserChanges {
     pub(super) fn new(rng: Rng) -> Self {
-        Self { rng, is_on: false, last: 0, added: Vec::new(), revoked: BTreeSet::new(), judge: RightsHold::default() }
+        Self {
+            rng,
+            is_on: false,
+            last: 0,
+            added: Vec::new(),
+            revoked: BTreeSet::new(),
+            judge: PermissionChecker::default(),
+        }
     }
 
     /// The cluster goes on from the disks of these nodes. Changes that none of them has may be lost.

@@ -49,14 +49,14 @@ impl Replacement {
                 let _if_this_user_is_in_the_group = fchown(new, None, Some(old.gid()));
                 eprintln!("kv: {} gets another owner or group, since you can't write to it", shown_path(&self.path));
             }
-            self.take_rights(new, old, has_owner)?;
+            self.copy_permissions(new, old, has_owner)?;
         }
 
         new.sync_all()?;
         Ok(self.temporary.persist(&self.path)?)
     }
 
-    fn take_rights(&self, new: &File, old: &Metadata, has_owner: bool) -> io::Result<()> {
+    fn copy_permissions(&self, new: &File, old: &Metadata, has_owner: bool) -> io::Result<()> {
         // With a list, the group bits of a mode are only its mask. Without the list they would give the group new rights.
         let mut list = vec![0; ATTRIBUTE_BYTES_MAX];
         match getxattr(&self.path, ACCESS_LIST, &mut list[..]) {

@@ -10,12 +10,12 @@ pub const NAME: &str = "no node decides by rights of before";
 
 /// The judge.
 #[derive(Debug, Default)]
-pub struct RightsHold {
+pub struct PermissionChecker {
     tables: BTreeMap<u64, Arc<Users>>,
     confirmed: BTreeMap<usize, u64>,
 }
 
-impl RightsHold {
+impl PermissionChecker {
     /// A node has stored this version, and would confirm it.
     pub fn confirmed(&mut self, node: usize, version: u64) {
         let confirmed = self.confirmed.entry(node).or_default();
@@ -78,7 +78,7 @@ mod tests {
             let user = User::new(UserId(1), name, Rights::all(), TokenHash([0; 32]));
             Arc::new(users.after(&UserChange::NewAdministrator(user), 0).unwrap())
         };
-        let mut judge = RightsHold::default();
+        let mut judge = PermissionChecker::default();
         let first = with(&Users::default(), "a");
         judge.decides_by(0, Some(&with(&first, "b"))).unwrap();
         judge.confirmed(0, 2);
