@@ -8,8 +8,8 @@ use super::{
     ShardState,
     entries::{computed::is_oversized_timer, deadlines::Deadlines, writer::Writer},
     memtable::tables::Tree,
-    record::{codec::handed_key, token_state},
-    sessions::{LastApplied, Remembered, encode_session},
+    record::{codec::child_session_key, token_state},
+    sessions::{CachedOutcome, LastApplied, encode_session},
     transactions::two_phase::Participant,
 };
 use crate::{
@@ -196,7 +196,7 @@ impl ShardState {
         at: LastApplied,
         stamp: Option<SessionStamp>,
         access: Access,
-        run: impl FnOnce(&mut Self) -> Result<Remembered, StoreError>,
+        run: impl FnOnce(&mut Self) -> Result<CachedOutcome, StoreError>,
     ) -> Result<CommandOutcome, StoreError> {
         if self.header.arc.is_none() {
             return Ok(CommandOutcome::Misplaced);
@@ -351,7 +351,7 @@ impl ShardState {
         point!(ShardSplit);
         // A client may send a write again after its key has moved, so the child needs the outcomes.
         for (id, session) in self.sessions.iter() {
-            self.memtables.active.set(&handed_key(split.child, id), Some(&encode_session(session)));
+            self.memtables.active.set(&child_session_key(split.child, id), Some(&encode_session(session)));
         }
         self.header.cut(split, arc);
         CommandOutcome::Divided

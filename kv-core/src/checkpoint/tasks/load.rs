@@ -32,7 +32,7 @@ use crate::{
     },
     model::types::{Digest, LogIndex, ReplicaId, ShardId},
     state::record::{
-        Footer, SPACE_HANDED, SPACE_LOCKS, StateHeader, codec::session_of_key, digest::RecordSum, is_resident,
+        Footer, SPACE_CHILD_SESSIONS, SPACE_LOCKS, StateHeader, codec::session_of_key, digest::RecordSum, is_resident,
     },
     storage::{
         disk::{DiskError, Span},
@@ -373,7 +373,7 @@ impl LoadTask {
         let count_max = slice.records_left();
         let span = Span {
             from: &from,
-            to: &[SPACE_HANDED],
+            to: &[SPACE_CHILD_SESSIONS],
             reverse: false,
             count_max,
             bytes_max: SLICE_BYTES_MAX,

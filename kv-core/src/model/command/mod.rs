@@ -355,7 +355,7 @@ pub enum CommandOutcome {
     /// Not done: the shard does not know the session. If the write was sent before, it may have been done then.
     SessionExpired,
     /// Not done: the sequence is below the floor, so the client already has its answer.
-    Finished,
+    BelowSessionFloor,
     /// Not done: the session has 1,024 open writes.
     SessionFull,
     /// Not done: the key is not in this shard's arc.

@@ -500,7 +500,7 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
             ErrorKind::SessionExpired,
             "the session is no longer known: an earlier sending of the write may have taken effect, this one did not",
         )),
-        CommandOutcome::Finished => {
+        CommandOutcome::BelowSessionFloor => {
             Err(Error::invalid("the write's sequence is below its session's floor: it was answered before"))
         }
         CommandOutcome::SessionFull => {

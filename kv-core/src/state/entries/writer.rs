@@ -16,7 +16,7 @@ use crate::{
             StateHeader,
             codec::{Stored, decode_record, entry_key, record_head},
         },
-        sessions::Remembered,
+        sessions::CachedOutcome,
     },
     storage::disk::StoreError,
     topics::Lookup,
@@ -86,12 +86,12 @@ pub(crate) fn look<T>(
 
 impl Writer<'_> {
     /// Checks the condition of a write, and does it.
-    pub(crate) fn run(&mut self, write: &Write) -> Result<Remembered, StoreError> {
+    pub(crate) fn run(&mut self, write: &Write) -> Result<CachedOutcome, StoreError> {
         let key = &write.key;
         // The old record may have to be read from the disk, so it is only read if it is needed.
         if let (Action::Put(value), Condition::Always, false) = (&write.action, write.condition, write.return_previous)
         {
-            return Ok(Remembered::Written {
+            return Ok(CachedOutcome::Written {
                 revision: self.put(key, None, value, None),
                 previous: Previous::NotAsked,
             });
@@ -105,7 +105,7 @@ impl Writer<'_> {
             Condition::RevisionIs(revision) => current == revision,
         };
         if !holds {
-            return Ok(Remembered::Conflict { current });
+            return Ok(CachedOutcome::Conflict { current });
         }
 
         let held = old.as_ref().and_then(|old| old.deadline);
@@ -117,7 +117,7 @@ impl Writer<'_> {
                 self.put(key, held, value, deadline_of(Lifetime::Kept, held, self.header.time))
             }
             (Action::Delete, _) => self.delete(key, old.as_ref()),
-            (Action::Renew(_) | Action::Persist, None) => return Ok(Remembered::Conflict { current }),
+            (Action::Renew(_) | Action::Persist, None) => return Ok(CachedOutcome::Conflict { current }),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
                 // Only the deadline changes, so the key keeps its revision.
                 store(self.memtables, key, current, &old.entry.value, deadline);
@@ -129,12 +129,12 @@ impl Writer<'_> {
                     Ok(number) => {
                         // An increment's time to live applies only if it creates the counter.
                         let deadline = if old.is_some() { held } else { deadline };
-                        Remembered::Counted {
+                        CachedOutcome::Counted {
                             revision: self.put(key, held, &counter::value_of(number), deadline),
                             number,
                         }
                     }
-                    Err(reason) => Remembered::NotCounted(reason),
+                    Err(reason) => CachedOutcome::NotCounted(reason),
                 });
             }
         };
@@ -144,7 +144,7 @@ impl Writer<'_> {
             Some(old) => Previous::Entry(old.entry),
             None => Previous::Absent,
         };
-        Ok(Remembered::Written { revision, previous })
+        Ok(CachedOutcome::Written { revision, previous })
     }
 
     /// The position of the first requirement that does not hold, and the revision of its key. Those of granted keys
@@ -170,9 +170,9 @@ impl Writer<'_> {
         transaction: &Transaction,
         granted: &[Granted],
         mut bytes: usize,
-    ) -> Result<Remembered, StoreError> {
+    ) -> Result<CachedOutcome, StoreError> {
         if let Some((requirement, current)) = self.first_unmet(transaction, granted)? {
-            return Ok(Remembered::Transacted(Box::new(Transacted::Unmet { requirement, current })));
+            return Ok(CachedOutcome::Transacted(Box::new(Transacted::Unmet { requirement, current })));
         }
 
         // The reads come before all writes, so they return the old values, and `TooLarge` leaves nothing written.
@@ -184,7 +184,7 @@ impl Writer<'_> {
             };
             bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
             if bytes > TRANSACTION_BYTES_MAX {
-                return Ok(Remembered::TooLarge);
+                return Ok(CachedOutcome::TooLarge);
             }
             reads.push(entry);
         }
@@ -193,7 +193,7 @@ impl Writer<'_> {
             if transaction.computes() { self.compute(transaction, granted)? } else { Ok(Default::default()) };
         let (topic, counted) = match computed {
             Ok(computed) => computed,
-            Err(refusal) => return Ok(Remembered::Transacted(Box::new(Transacted::Refused(refusal)))),
+            Err(refusal) => return Ok(CachedOutcome::Transacted(Box::new(Transacted::Refused(refusal)))),
         };
 
         // Nothing below refuses: the transaction writes all its keys or none.
@@ -219,7 +219,7 @@ impl Writer<'_> {
         }
 
         revisions.extend(counted);
-        Ok(Remembered::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads), topic })))
+        Ok(CachedOutcome::Transacted(Box::new(Transacted::Committed { revisions, reads: Some(reads), topic })))
     }
 
     #[inline]

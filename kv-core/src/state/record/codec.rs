@@ -8,7 +8,9 @@ use smallvec::SmallVec;
 use super::{
     generations::GENERATIONS_MAX,
     header::{DROPPED_MAX, Footer, SplitChild, StateHeader, TERMS_MAX},
-    keys::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_NODES, SPACE_SESSIONS},
+    keys::{
+        RecordKey, SPACE_CHILD_SESSIONS, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LISTED, SPACE_NODES, SPACE_SESSIONS,
+    },
 };
 use crate::model::{
     backup::{BackupNotes, Restore},
@@ -103,9 +105,9 @@ pub fn listed_of_key(key: &[u8]) -> Option<(Position, LockId)> {
 }
 
 /// The key of a session that is kept for a new shard.
-pub(crate) fn handed_key(to: ShardId, session: SessionId) -> RecordKey {
+pub(crate) fn child_session_key(to: ShardId, session: SessionId) -> RecordKey {
     let mut key = RecordKey::new();
-    key.push(SPACE_HANDED);
+    key.push(SPACE_CHILD_SESSIONS);
     key.extend_from_slice(&to.0.to_be_bytes());
     key.extend_from_slice(&session.0.to_be_bytes());
     key

@@ -19,7 +19,7 @@
 //! Invariant: the list never shrinks, since no replica knows when all others have merged.
 
 pub use super::header::DROPPED_MAX;
-use super::{header::StateHeader, keys::SPACE_HANDED, split_child::position_of};
+use super::{header::StateHeader, keys::SPACE_CHILD_SESSIONS, split_child::position_of};
 use crate::model::{level::Level, shard_map::DroppedChild, types::Position};
 
 impl StateHeader {
@@ -62,7 +62,7 @@ pub(crate) fn is_of_any(children: &[DroppedChild], key: &[u8]) -> bool {
     if children.is_empty() {
         return false;
     }
-    match key.strip_prefix(&[SPACE_HANDED]) {
+    match key.strip_prefix(&[SPACE_CHILD_SESSIONS]) {
         Some(rest) => children.iter().any(|child| rest.starts_with(&child.shard.0.to_be_bytes())),
         None => position_of(key).is_some_and(|at| children.iter().any(|child| child.arc.contains(at))),
     }

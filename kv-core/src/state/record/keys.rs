@@ -29,7 +29,7 @@ pub const SPACE_NODES: u8 = b'm';
 pub const SPACE_SESSIONS: u8 = b's';
 /// First byte of the record keys of sessions that are kept for a split child. It is above that of sessions, so
 /// that the new shard has its records in their order.
-pub const SPACE_HANDED: u8 = b't';
+pub const SPACE_CHILD_SESSIONS: u8 = b't';
 
 /// Whether a state keeps a record in memory, other than as a session.
 #[must_use]

@@ -23,7 +23,7 @@
 use super::{
     codec::{deadline_of_key, listed_of_key, session_key},
     header::{SESSION_BITS, SplitChild, StateHeader},
-    keys::{RecordKey, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_HANDED, SPACE_LISTED, SPACE_LOCKS},
+    keys::{RecordKey, SPACE_CHILD_SESSIONS, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LISTED, SPACE_LOCKS},
 };
 use crate::{
     membership::bootstrap::configuration,
@@ -104,7 +104,7 @@ impl SplitChild {
     /// The key under which the new shard has a record of the old one; `None` for a record that is none of its own.
     #[must_use]
     pub fn own_key(&self, key: &[u8]) -> Option<RecordKey> {
-        let Some(rest) = key.strip_prefix(&[SPACE_HANDED]) else {
+        let Some(rest) = key.strip_prefix(&[SPACE_CHILD_SESSIONS]) else {
             return self.arc().contains(position_of(key)?).then(|| key.into());
         };
         // A session that was copied for this child becomes an ordinary one. The parent's live sessions have no
@@ -137,7 +137,8 @@ impl StateHeader {
     #[must_use]
     pub fn is_leftover(&self, key: &[u8]) -> bool {
         let Some(arc) = self.arc else { return false };
-        let is_foreign = key.first() == Some(&SPACE_HANDED) || position_of(key).is_some_and(|at| !arc.contains(at));
+        let is_foreign =
+            key.first() == Some(&SPACE_CHILD_SESSIONS) || position_of(key).is_some_and(|at| !arc.contains(at));
         // A node may still have to copy the records of a child that is not settled.
         is_foreign
             && !self.is_dropped(key)
@@ -181,7 +182,7 @@ mod tests {
             level::Level,
             types::{Epoch, Key, LogTime, NodeId, ReplicaId, Term},
         },
-        state::record::codec::{entry_key, handed_key},
+        state::record::codec::{child_session_key, entry_key},
     };
 
     #[test]
@@ -215,7 +216,7 @@ mod tests {
         }
         assert!((1..64).contains(&gone));
 
-        let kept = handed_key(ShardId(7), SessionId(4));
+        let kept = child_session_key(ShardId(7), SessionId(4));
         assert_eq!(split_child.own_key(&kept), Some(session_key(SessionId(4))));
         assert_eq!((header.is_leftover(&kept), settled.is_leftover(&kept)), (false, true));
 

@@ -23,11 +23,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 pub(crate) use self::session::{decode_session, encode_session};
-use self::{outcomes::OUTCOME_BYTES, sequences::SequenceMap, session::empty_bytes};
 pub use self::{
-    outcomes::Remembered,
+    outcomes::CachedOutcome,
     session::{LastApplied, Session},
 };
+use self::{outcomes::OUTCOME_BYTES, sequences::SequenceMap, session::empty_bytes};
 use crate::{
     model::{
         codec::CodecError,
@@ -113,7 +113,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
 /// first updates the entries at the front.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Sessions {
-    sessions: BTreeMap<SessionId, Kept>,
+    sessions: BTreeMap<SessionId, SessionSlot>,
     /// All sessions, in the order of use.
     by_use: BTreeMap<LastApplied, SessionId>,
     /// All sessions with remembered previous entries, and some that no longer have any.
@@ -126,7 +126,7 @@ pub(crate) struct Sessions {
 
 /// A session, with its keys in the two maps.
 #[derive(Clone, Debug)]
-struct Kept {
+struct SessionSlot {
     session: Session,
     /// Its key in `Sessions::by_use`.
     by_use: LastApplied,
@@ -139,7 +139,7 @@ struct Kept {
 impl Sessions {
     /// All sessions, ascending by number.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (SessionId, &Session)> {
-        self.sessions.iter().map(|(id, kept)| (*id, &kept.session))
+        self.sessions.iter().map(|(id, slot)| (*id, &slot.session))
     }
 
     /// Adds a session from a checkpoint.
@@ -161,7 +161,7 @@ impl Sessions {
     }
 
     pub(crate) fn get(&self, id: SessionId) -> Option<&Session> {
-        self.sessions.get(&id).map(|kept| &kept.session)
+        self.sessions.get(&id).map(|slot| &slot.session)
     }
 
     pub(crate) fn count(&self) -> usize {
@@ -193,13 +193,13 @@ impl Sessions {
     /// The answer to a write in a session that must not be run; `None` if it must be run.
     pub(crate) fn answer(&mut self, stamp: SessionStamp, at: LastApplied) -> Option<CommandOutcome> {
         // Another user's session is answered like an unknown one, so that nobody gets the outcomes of another's writes.
-        let Some(kept) = self.sessions.get_mut(&stamp.session).filter(|kept| kept.session.owner == stamp.user) else {
+        let Some(slot) = self.sessions.get_mut(&stamp.session).filter(|slot| slot.session.owner == stamp.user) else {
             point!(SessionUnknown);
             return Some(CommandOutcome::SessionExpired);
         };
 
         // A rising floor drops outcomes, so the session's bytes are taken out of the total here and added again below.
-        let session = &mut kept.session;
+        let session = &mut slot.session;
         self.bytes -= session.bytes;
         session.last_applied = at;
         // The outcome is looked up before the floor rises, which may drop it.
@@ -208,11 +208,11 @@ impl Sessions {
 
         let answer = if let Some(remembered) = remembered {
             point!(SessionReplayed);
-            point!(SessionReplayedConflict if matches!(remembered, Remembered::Conflict { .. }));
+            point!(SessionReplayedConflict if matches!(remembered, CachedOutcome::Conflict { .. }));
             Some(remembered.into())
         } else if stamp.sequence < session.floor {
             point!(SessionFinished);
-            Some(CommandOutcome::Finished)
+            Some(CommandOutcome::BelowSessionFloor)
         } else if session.open() >= self.bounds.open_max {
             point!(SessionFull);
             Some(CommandOutcome::SessionFull)
@@ -223,25 +223,25 @@ impl Sessions {
         self.bytes += session.bytes;
 
         // Even a repeated or refused write has changed the time of the last use, which is part of the session's record.
-        if !std::mem::replace(&mut kept.is_changed, true) {
+        if !std::mem::replace(&mut slot.is_changed, true) {
             self.changed.insert(stamp.session);
         }
         answer
     }
 
     /// Remembers the outcome of a write that was run.
-    pub(crate) fn remember(&mut self, stamp: SessionStamp, outcome: Remembered) {
-        let kept = self.sessions.get_mut(&stamp.session).expect("a write runs only in a session that is known");
-        self.bytes -= kept.session.bytes;
-        assert!(kept.is_changed, "the next checkpoint writes the session with its new outcome");
-        kept.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
-        self.bytes += kept.session.bytes;
+    pub(crate) fn remember(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
+        let slot = self.sessions.get_mut(&stamp.session).expect("a write runs only in a session that is known");
+        self.bytes -= slot.session.bytes;
+        assert!(slot.is_changed, "the next checkpoint writes the session with its new outcome");
+        slot.session.remember(stamp.sequence, outcome, self.bounds.outcome_bytes_max);
+        self.bytes += slot.session.bytes;
 
         // The session must be in `with_entries` before the bounds are enforced, or a whole session might be dropped
         // while previous entries could still go.
-        if kept.session.entries > 0 && kept.with_entries.is_none() {
-            kept.with_entries = Some(kept.session.last_applied);
-            self.with_entries.insert(kept.session.last_applied, stamp.session);
+        if slot.session.entries > 0 && slot.with_entries.is_none() {
+            slot.with_entries = Some(slot.session.last_applied);
+            self.with_entries.insert(slot.session.last_applied, stamp.session);
         }
 
         self.keep_bounds();
@@ -249,14 +249,14 @@ impl Sessions {
 
     /// Remembers the outcome of a transaction over shards, even in a full session: its locks can't go before that. A
     /// session with twice its bound of outcomes is dropped, which decides the transaction too.
-    pub(crate) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: Remembered) {
-        let kept = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
+    pub(crate) fn force_remember(&mut self, stamp: SessionStamp, outcome: CachedOutcome) {
+        let slot = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
 
         // A `Resolve` has not passed `answer`, so the floor rises here. That may make room before the bound is checked.
-        self.bytes -= kept.session.bytes;
-        kept.session.raise_floor(stamp.floor);
-        self.bytes += kept.session.bytes;
-        if kept.session.open() >= 2 * self.bounds.open_max {
+        self.bytes -= slot.session.bytes;
+        slot.session.raise_floor(stamp.floor);
+        self.bytes += slot.session.bytes;
+        if slot.session.open() >= 2 * self.bounds.open_max {
             return self.forget(stamp.session);
         }
 
@@ -273,7 +273,7 @@ impl Sessions {
         );
         debug_assert_eq!(
             self.changed.len(),
-            self.sessions.values().filter(|kept| kept.is_changed).count(),
+            self.sessions.values().filter(|slot| slot.is_changed).count(),
             "a checkpoint gets every session that changed"
         );
 
@@ -282,13 +282,13 @@ impl Sessions {
         let mut records: Vec<_> =
             std::mem::take(&mut self.gone).into_iter().map(|id| (session_key(id), None)).collect();
         for id in std::mem::take(&mut self.changed) {
-            let kept = self.sessions.get_mut(&id).expect("a dropped session is removed from the changed ones");
-            kept.is_changed = false;
+            let slot = self.sessions.get_mut(&id).expect("a dropped session is removed from the changed ones");
+            slot.is_changed = false;
             debug_assert!(
-                kept.session.entries == 0 || kept.with_entries.is_some(),
+                slot.session.entries == 0 || slot.with_entries.is_some(),
                 "every previous entry can be found and dropped"
             );
-            records.push((session_key(id), Some(encode_session(&kept.session))));
+            records.push((session_key(id), Some(encode_session(&slot.session))));
         }
         records
     }
@@ -306,11 +306,11 @@ impl Sessions {
     fn free_some(&mut self) {
         let Some(id) = self.least_used_with_entries() else { return self.evict() };
         point!(SessionShrunk);
-        let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
-        self.bytes -= kept.session.bytes;
-        debug_assert!(kept.session.entries > 0, "each round frees bytes, so the loop ends");
-        kept.session.drop_entries();
-        self.bytes += kept.session.bytes;
+        let slot = self.sessions.get_mut(&id).expect("both maps have only known sessions");
+        self.bytes -= slot.session.bytes;
+        debug_assert!(slot.session.entries > 0, "each round frees bytes, so the loop ends");
+        slot.session.drop_entries();
+        self.bytes += slot.session.bytes;
         self.note_change(id);
     }
 
@@ -325,10 +325,10 @@ impl Sessions {
     fn least_used(&mut self) -> SessionId {
         loop {
             let (at, id) = self.by_use.pop_first().expect("there is a session if the bound is exceeded");
-            let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
-            kept.by_use = kept.session.last_applied;
-            self.by_use.insert(kept.by_use, id);
-            if kept.by_use == at {
+            let slot = self.sessions.get_mut(&id).expect("both maps have only known sessions");
+            slot.by_use = slot.session.last_applied;
+            self.by_use.insert(slot.by_use, id);
+            if slot.by_use == at {
                 return id;
             }
         }
@@ -338,9 +338,9 @@ impl Sessions {
     fn least_used_with_entries(&mut self) -> Option<SessionId> {
         loop {
             let (at, id) = self.with_entries.pop_first()?;
-            let kept = self.sessions.get_mut(&id).expect("both maps have only known sessions");
-            kept.with_entries = (kept.session.entries > 0).then_some(kept.session.last_applied);
-            let Some(now_at) = kept.with_entries else { continue };
+            let slot = self.sessions.get_mut(&id).expect("both maps have only known sessions");
+            slot.with_entries = (slot.session.entries > 0).then_some(slot.session.last_applied);
+            let Some(now_at) = slot.with_entries else { continue };
             self.with_entries.insert(now_at, id);
             if now_at == at {
                 return Some(id);
@@ -349,12 +349,12 @@ impl Sessions {
     }
 
     fn forget(&mut self, id: SessionId) {
-        let Some(kept) = self.sessions.remove(&id) else { return };
-        self.by_use.remove(&kept.by_use);
-        if let Some(at) = kept.with_entries {
+        let Some(slot) = self.sessions.remove(&id) else { return };
+        self.by_use.remove(&slot.by_use);
+        if let Some(at) = slot.with_entries {
             self.with_entries.remove(&at);
         }
-        self.bytes -= kept.session.bytes;
+        self.bytes -= slot.session.bytes;
         self.changed.remove(&id);
         self.gone.insert(id);
         debug_assert!(!self.sessions.is_empty() || self.bytes == 0, "the last session takes the last bytes along");
@@ -362,8 +362,8 @@ impl Sessions {
 
     /// Notes that the next checkpoint must write a session.
     fn note_change(&mut self, id: SessionId) {
-        let kept = self.sessions.get_mut(&id).expect("only a known session changes");
-        if !std::mem::replace(&mut kept.is_changed, true) {
+        let slot = self.sessions.get_mut(&id).expect("only a known session changes");
+        if !std::mem::replace(&mut slot.is_changed, true) {
             self.changed.insert(id);
         }
     }
@@ -377,6 +377,6 @@ impl Sessions {
         }
         self.bytes += session.bytes;
 
-        self.sessions.insert(id, Kept { session, by_use: at, with_entries, is_changed: false });
+        self.sessions.insert(id, SessionSlot { session, by_use: at, with_entries, is_changed: false });
     }
 }

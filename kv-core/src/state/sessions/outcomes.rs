@@ -37,7 +37,7 @@ const FLAG_TOPIC: u8 = 128;
 
 /// The remembered outcome of a write.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Remembered {
+pub enum CachedOutcome {
     /// The write was done.
     Written {
         /// The revision of the write; 0 if it changed nothing.
@@ -68,7 +68,7 @@ pub enum Remembered {
     TooLarge,
 }
 
-impl Remembered {
+impl CachedOutcome {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             Self::Written { previous: Previous::Entry(entry), .. } => {
@@ -114,7 +114,7 @@ fn transacted_bytes(transacted: &Transacted) -> usize {
         + reads.as_ref().map_or(0, |reads| 4 + reads.iter().map(read).sum::<usize>())
 }
 
-impl From<NotDone> for Remembered {
+impl From<NotDone> for CachedOutcome {
     fn from(reason: NotDone) -> Self {
         match reason {
             NotDone::Unmet { requirement, current } => {
@@ -127,44 +127,44 @@ impl From<NotDone> for Remembered {
     }
 }
 
-impl From<Remembered> for CommandOutcome {
-    fn from(remembered: Remembered) -> Self {
+impl From<CachedOutcome> for CommandOutcome {
+    fn from(remembered: CachedOutcome) -> Self {
         match remembered {
-            Remembered::Written { revision, previous } => Self::Written { revision, previous },
-            Remembered::Conflict { current } => Self::Conflict { current },
-            Remembered::Counted { revision, number } => Self::Counted { revision, number },
-            Remembered::NotCounted(reason) => Self::NotCounted(reason),
-            Remembered::Transacted(transacted) => Self::Transacted(transacted),
-            Remembered::TooLarge => Self::TooLarge,
+            CachedOutcome::Written { revision, previous } => Self::Written { revision, previous },
+            CachedOutcome::Conflict { current } => Self::Conflict { current },
+            CachedOutcome::Counted { revision, number } => Self::Counted { revision, number },
+            CachedOutcome::NotCounted(reason) => Self::NotCounted(reason),
+            CachedOutcome::Transacted(transacted) => Self::Transacted(transacted),
+            CachedOutcome::TooLarge => Self::TooLarge,
         }
     }
 }
 
-pub(super) fn encode_outcome(outcome: &Remembered, out: &mut Vec<u8>) {
+pub(super) fn encode_outcome(outcome: &CachedOutcome, out: &mut Vec<u8>) {
     let mut head = |tag: u8, number: u64| {
         put_u8(out, tag);
         put_u64(out, number);
     };
 
     match outcome {
-        Remembered::Conflict { current } => head(TAG_CONFLICT, current.0),
-        Remembered::Written { revision, previous: Previous::NotAsked } => head(TAG_NOT_ASKED, revision.0),
-        Remembered::Written { revision, previous: Previous::Absent } => head(TAG_ABSENT, revision.0),
-        Remembered::Written { revision, previous: Previous::Unavailable } => head(TAG_UNAVAILABLE, revision.0),
-        Remembered::Written { revision, previous: Previous::Entry(entry) } => {
+        CachedOutcome::Conflict { current } => head(TAG_CONFLICT, current.0),
+        CachedOutcome::Written { revision, previous: Previous::NotAsked } => head(TAG_NOT_ASKED, revision.0),
+        CachedOutcome::Written { revision, previous: Previous::Absent } => head(TAG_ABSENT, revision.0),
+        CachedOutcome::Written { revision, previous: Previous::Unavailable } => head(TAG_UNAVAILABLE, revision.0),
+        CachedOutcome::Written { revision, previous: Previous::Entry(entry) } => {
             head(TAG_ENTRY, revision.0);
             encode_entry(Some(entry), out);
         }
 
-        Remembered::Counted { revision, number } => {
+        CachedOutcome::Counted { revision, number } => {
             head(TAG_COUNTED, revision.0);
             put_u64(out, number.cast_unsigned());
         }
-        Remembered::NotCounted(NotCounted::NoNumber) => head(TAG_NO_NUMBER, 0),
-        Remembered::NotCounted(NotCounted::Overflow) => head(TAG_OVERFLOW, 0),
-        Remembered::TooLarge => head(TAG_TOO_LARGE, 0),
+        CachedOutcome::NotCounted(NotCounted::NoNumber) => head(TAG_NO_NUMBER, 0),
+        CachedOutcome::NotCounted(NotCounted::Overflow) => head(TAG_OVERFLOW, 0),
+        CachedOutcome::TooLarge => head(TAG_TOO_LARGE, 0),
 
-        Remembered::Transacted(transacted) => match &**transacted {
+        CachedOutcome::Transacted(transacted) => match &**transacted {
             Transacted::Refused(refusal) => head(TAG_REFUSED, *refusal as u64),
             Transacted::Aborted => head(TAG_ABORTED, 0),
             Transacted::Unmet { requirement, current } => {
@@ -197,20 +197,20 @@ fn put_count(out: &mut Vec<u8>, count: usize) {
     put_u32(out, u32::try_from(count).expect("a remembered outcome has a few KiB"));
 }
 
-pub(super) fn decode_outcome(reader: &mut Reader) -> Result<Remembered, CodecError> {
+pub(super) fn decode_outcome(reader: &mut Reader) -> Result<CachedOutcome, CodecError> {
     let tag = reader.u8()?;
     let revision = Revision(reader.u64()?);
-    let transacted = |transacted| Remembered::Transacted(Box::new(transacted));
+    let transacted = |transacted| CachedOutcome::Transacted(Box::new(transacted));
     Ok(match (tag, revision.0) {
-        (TAG_NOT_ASKED, _) => Remembered::Written { revision, previous: Previous::NotAsked },
-        (TAG_ABSENT, _) => Remembered::Written { revision, previous: Previous::Absent },
-        (TAG_ENTRY, _) => Remembered::Written { revision, previous: Previous::Entry(decode_entry(reader)?) },
-        (TAG_UNAVAILABLE, _) => Remembered::Written { revision, previous: Previous::Unavailable },
-        (TAG_CONFLICT, _) => Remembered::Conflict { current: revision },
-        (TAG_COUNTED, _) => Remembered::Counted { revision, number: reader.u64()?.cast_signed() },
-        (TAG_NO_NUMBER, 0) => Remembered::NotCounted(NotCounted::NoNumber),
-        (TAG_OVERFLOW, 0) => Remembered::NotCounted(NotCounted::Overflow),
-        (TAG_TOO_LARGE, 0) => Remembered::TooLarge,
+        (TAG_NOT_ASKED, _) => CachedOutcome::Written { revision, previous: Previous::NotAsked },
+        (TAG_ABSENT, _) => CachedOutcome::Written { revision, previous: Previous::Absent },
+        (TAG_ENTRY, _) => CachedOutcome::Written { revision, previous: Previous::Entry(decode_entry(reader)?) },
+        (TAG_UNAVAILABLE, _) => CachedOutcome::Written { revision, previous: Previous::Unavailable },
+        (TAG_CONFLICT, _) => CachedOutcome::Conflict { current: revision },
+        (TAG_COUNTED, _) => CachedOutcome::Counted { revision, number: reader.u64()?.cast_signed() },
+        (TAG_NO_NUMBER, 0) => CachedOutcome::NotCounted(NotCounted::NoNumber),
+        (TAG_OVERFLOW, 0) => CachedOutcome::NotCounted(NotCounted::Overflow),
+        (TAG_TOO_LARGE, 0) => CachedOutcome::TooLarge,
         (TAG_ABORTED, 0) => transacted(Transacted::Aborted),
         (TAG_UNMET, _) => transacted(Transacted::Unmet { requirement: reader.u32()? as usize, current: revision }),
         (TAG_REFUSED, number) => transacted(Transacted::Refused(Refusal::of(number)?)),

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 
 use super::{
-    outcomes::{Remembered, decode_outcome, encode_outcome},
+    outcomes::{CachedOutcome, decode_outcome, encode_outcome},
     sequences::SequenceMap,
 };
 use crate::model::{
@@ -26,7 +26,7 @@ pub struct Session {
     pub(super) owner: UserId,
     pub(super) last_applied: LastApplied,
     pub(super) floor: Sequence,
-    pub(super) outcomes: SequenceMap<Remembered>,
+    pub(super) outcomes: SequenceMap<CachedOutcome>,
     pub(super) bytes: usize,
     pub(super) entries: usize,
 }
@@ -36,7 +36,7 @@ impl Session {
         owner: UserId,
         last_applied: LastApplied,
         floor: Sequence,
-        outcomes: SequenceMap<Remembered>,
+        outcomes: SequenceMap<CachedOutcome>,
     ) -> Self {
         let bytes = empty_bytes(owner) + outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
         let entries = outcomes.iter().filter(|(_, outcome)| outcome.holds_entry()).count();
@@ -75,12 +75,12 @@ impl Session {
 
     /// The remembered outcome of a write.
     #[must_use]
-    pub fn outcome(&self, sequence: Sequence) -> Option<&Remembered> {
+    pub fn outcome(&self, sequence: Sequence) -> Option<&CachedOutcome> {
         self.outcomes.get(sequence)
     }
 
     /// The remembered outcomes of applied writes from the floor on, ascending by sequence.
-    pub fn outcomes(&self) -> impl Iterator<Item = (Sequence, &Remembered)> {
+    pub fn outcomes(&self) -> impl Iterator<Item = (Sequence, &CachedOutcome)> {
         self.outcomes.iter()
     }
 
@@ -102,7 +102,7 @@ impl Session {
         debug_assert!(self.entries <= self.outcomes.len(), "only outcomes hold previous entries");
     }
 
-    pub(super) fn remember(&mut self, sequence: Sequence, mut outcome: Remembered, outcome_bytes_max: usize) {
+    pub(super) fn remember(&mut self, sequence: Sequence, mut outcome: CachedOutcome, outcome_bytes_max: usize) {
         if outcome.bytes() > outcome_bytes_max {
             point!(OutcomeCut);
             outcome.drop_entry();
@@ -116,7 +116,7 @@ impl Session {
     }
 
     pub(super) fn drop_entries(&mut self) {
-        self.outcomes.values_mut().for_each(Remembered::drop_entry);
+        self.outcomes.values_mut().for_each(CachedOutcome::drop_entry);
         self.bytes = empty_bytes(self.owner) + self.outcomes.iter().map(|(_, outcome)| outcome.bytes()).sum::<usize>();
         self.entries = 0;
         debug_assert!(

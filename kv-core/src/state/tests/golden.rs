@@ -12,7 +12,7 @@ use crate::{
             Footer, TERMS_MAX,
             codec::{decode_footer, encode_entry, encode_footer, session_key},
         },
-        sessions::{Remembered, decode_session, encode_session, sequences::SequenceMap},
+        sessions::{CachedOutcome, decode_session, encode_session, sequences::SequenceMap},
     },
 };
 
@@ -50,11 +50,11 @@ fn keys_and_entries() {
 fn a_session() {
     let entry = Entry { revision: Revision(6), value: value(b"v") };
     let outcomes = [
-        Remembered::Written { revision: Revision(7), previous: Previous::Entry(entry) },
-        Remembered::Written { revision: Revision(8), previous: Previous::NotAsked },
-        Remembered::Written { revision: Revision(9), previous: Previous::Absent },
-        Remembered::Written { revision: Revision(0), previous: Previous::Unavailable },
-        Remembered::Conflict { current: Revision(5) },
+        CachedOutcome::Written { revision: Revision(7), previous: Previous::Entry(entry) },
+        CachedOutcome::Written { revision: Revision(8), previous: Previous::NotAsked },
+        CachedOutcome::Written { revision: Revision(9), previous: Previous::Absent },
+        CachedOutcome::Written { revision: Revision(0), previous: Previous::Unavailable },
+        CachedOutcome::Conflict { current: Revision(5) },
     ];
     let mut remembered = SequenceMap::default();
     (3..)

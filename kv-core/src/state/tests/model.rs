@@ -47,7 +47,7 @@ impl Model {
                 return remembered;
             }
             if stamp.sequence.0 < *floor {
-                return CommandOutcome::Finished;
+                return CommandOutcome::BelowSessionFloor;
             }
         }
 

@@ -45,7 +45,7 @@ fn a_write_below_the_floor_is_finished_and_one_past_1024_open_is_refused() {
     assert_eq!((session.open(), session.floor()), (SESSION_OPEN_MAX - 1, Sequence(3)));
     assert!(!session.has_applied(Sequence(2)));
     assert!(session.has_applied(Sequence(3)));
-    assert_eq!(replica.apply(Term(1), &[in_session(1, 2, b"z")]), [CommandOutcome::Finished]);
+    assert_eq!(replica.apply(Term(1), &[in_session(1, 2, b"z")]), [CommandOutcome::BelowSessionFloor]);
     assert_eq!(replica.apply(Term(1), &[in_session(2, 1, b"z")]), [CommandOutcome::SessionExpired]);
 }
 

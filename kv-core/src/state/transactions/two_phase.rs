@@ -180,7 +180,7 @@ impl Participant<'_> {
         };
 
         // This is the commit point. The outcome, the own writes and the list all come from this one entry.
-        self.sessions.remember_in_any_case(*stamp, done.clone());
+        self.sessions.force_remember(*stamp, done.clone());
         let decision = decision_of(done.into());
         if let Decision::Committed { revisions, .. } = &decision {
             // The session may forget the outcome before the locks are finished. The list stays until a `Forget`.
@@ -204,7 +204,7 @@ impl Participant<'_> {
     fn resolve(&mut self, resolve: &Resolve) -> Decision {
         decision_on(self.sessions, &resolve.owner).unwrap_or_else(|| {
             // The session remembers the abort, so that a `Decide` that comes later finds it and does not commit.
-            self.sessions.remember_in_any_case(resolve.stamp(), resolve.reason.into());
+            self.sessions.force_remember(resolve.stamp(), resolve.reason.into());
             Decision::NotDone(resolve.reason)
         })
     }

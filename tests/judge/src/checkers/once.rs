@@ -48,7 +48,7 @@ impl<'a> Puts<'a> {
 /// Judges all values that were read, and the session numbers of writes.
 #[must_use]
 pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
-    if let Some(broken) = session_number_twice(operations) {
+    if let Some(broken) = find_reused_session_number(operations) {
         return broken;
     }
 
@@ -113,7 +113,7 @@ fn seen_by(operation: &Operation) -> Option<&Seen> {
 
 /// Two writes under one session number: the server would take the second for a retry of the first, and the second would
 /// be lost.
-fn session_number_twice(operations: &[Operation]) -> Option<Status> {
+fn find_reused_session_number(operations: &[Operation]) -> Option<Status> {
     let mut stamps: Vec<(Stamp, usize)> = Vec::new();
     for (place, operation) in operations.iter().enumerate() {
         stamps.extend(operation.stamps.iter().map(|stamp| (*stamp, place)));

@@ -92,7 +92,7 @@ impl Sessions {
             return Answered::Already(remembered);
         }
         if stamp.sequence < session.floor {
-            return Answered::Already(CommandOutcome::Finished);
+            return Answered::Already(CommandOutcome::BelowSessionFloor);
         }
         if session.outcomes.len() >= self.bounds.open_max {
             return Answered::Already(CommandOutcome::SessionFull);

@@ -181,7 +181,7 @@ fn a_condition_a_previous_entry_and_a_second_run_are_known() {
     assert_eq!(verdict(&[first_applied(2, &commands), outcome(2, &good)]), Ok(()));
 
     for (position, bad) in
-        [(2, written(2)), (2, CommandOutcome::Finished), (3, entry(1, "0")), (3, written(2)), (4, conflict(1))]
+        [(2, written(2)), (2, CommandOutcome::BelowSessionFloor), (3, entry(1, "0")), (3, written(2)), (4, conflict(1))]
     {
         let mut told = good.clone();
         told[position] = bad;

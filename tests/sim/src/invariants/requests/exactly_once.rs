@@ -167,7 +167,7 @@ mod tests {
             applied(2, 2, 2, write(1, "a", at(1))),
             applied(1, 3, 2, write(2, "b", CommandOutcome::Conflict { current: Revision(1) })),
             applied(1, 4, 2, write(1, "a", at(1))),
-            applied(1, 5, 2, write(1, "a", CommandOutcome::Finished)),
+            applied(1, 5, 2, write(1, "a", CommandOutcome::BelowSessionFloor)),
             applied(1, 6, 2, write(1, "a", CommandOutcome::SessionExpired)),
             applied(1, 7, 2, write(2, "b", CommandOutcome::Conflict { current: Revision(1) })),
         ];
