@@ -272,7 +272,7 @@ impl Plan {
         let Self { verified, selection, .. } = self;
         let nodes = Nodes::of(client).await?;
         if nodes.cluster_id() != verified.backup.cluster {
-            verified.leap(&nodes).await?;
+            verified.bump_revisions(&nodes).await?;
         }
 
         let keys = selection.keys();

@@ -175,7 +175,7 @@ impl Verified {
     }
 
     /// Makes the revisions and write tokens of a serving cluster differ from those of the backup's, by a restore that has ended.
-    pub(super) async fn leap(&self, nodes: &Nodes) -> Result<()> {
+    pub(super) async fn bump_revisions(&self, nodes: &Nodes) -> Result<()> {
         let mut restores = note_everywhere(nodes, Restore::default(), 0).await?;
         restores.push(last_restore(nodes).await?);
         if let Some(running) = restores.iter().find(|restore| restore.is_running()) {
@@ -194,14 +194,14 @@ impl Verified {
     fn floor(&self) -> u64 {
         let highest = self.backup.manifest.shards.iter().map(|shard| shard.revision).max().unwrap_or(0);
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        let leap = Leap::new(now.as_micros() as u64, fastrand::u64(..));
-        if (1..=highest).contains(&leap.floor) {
+        let revision_bump = Leap::new(now.as_micros() as u64, fastrand::u64(..));
+        if (1..=highest).contains(&revision_bump.floor) {
             self.store.tracker.warn(
                 "the backup's revisions are ahead of this machine's clock, so another restore can give lower revisions \
                  and fencing tokens than this one; check the clock",
             );
         }
-        leap.past(highest)
+        revision_bump.past(highest)
     }
 }
 

@@ -31,16 +31,16 @@ impl Leap {
     /// The leap at a time of the wall clock, in microseconds since 1970. The step is 2^31 to 2^32.
     #[must_use]
     pub fn new(unix_micros: u64, random: u64) -> Self {
-        Self::to(unix_micros.saturating_sub(EPOCH_MICROS), random)
+        Self::with_floor(unix_micros.saturating_sub(EPOCH_MICROS), random)
     }
 
     /// The leap that follows a number which has leapt already. That number holds the clock, or else the randomness.
     #[must_use]
-    pub fn behind(leapt: u64) -> Self {
-        Self::to(leapt, xxh3_64(&leapt.to_le_bytes()))
+    pub fn behind(bumped: u64) -> Self {
+        Self::with_floor(bumped, xxh3_64(&bumped.to_le_bytes()))
     }
 
-    fn to(floor: u64, random: u64) -> Self {
+    fn with_floor(floor: u64, random: u64) -> Self {
         let floor = if (FLOOR_MIN..FLOOR_MAX).contains(&floor) { floor } else { 0 };
         Self { floor, step: (1 << 31) + random % (1 << 31) }
     }
@@ -63,11 +63,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_leaps_to_the_clock_or_else_by_a_random_step() {
+    fn a_number_is_bumped_to_the_clock_or_else_by_a_random_step() {
         let year = 365 * 86_400_000_000;
-        let leap = Leap::new(EPOCH_MICROS + year, 5);
-        assert_eq!((leap.from(7), leap.from(year - LEAP_MIN)), (year, year));
-        assert_eq!(leap.from(year - 1), year - 1 + (1 << 31) + 5);
+        let bump = Leap::new(EPOCH_MICROS + year, 5);
+        assert_eq!((bump.from(7), bump.from(year - LEAP_MIN)), (year, year));
+        assert_eq!(bump.from(year - 1), year - 1 + (1 << 31) + 5);
         for wrong in [0, EPOCH_MICROS - 1, EPOCH_MICROS + FLOOR_MAX] {
             assert_eq!(Leap::new(wrong, u64::MAX).from(7), 7 + (1 << 32) - 1);
         }

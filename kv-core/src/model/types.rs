@@ -14,7 +14,7 @@ pub const VALUE_BYTES_MAX: usize = 1024 * 1024;
 /// By how much numbers rise that a cluster gives, when it is recovered from the loss of a majority. The lost nodes may
 /// have given some that nobody knows any more: epochs of rows and ids of replicas. [`crate::model::leap`] has revisions
 /// and map versions.
-pub const RECOVERY_LEAP: u64 = 1 << 32;
+pub const RECOVERY_BUMP: u64 = 1 << 32;
 
 /// The random name of a stretch of a shard's history, which tells it from others that began with copies of the same
 /// disks. It has 40 bits, and is never 0.

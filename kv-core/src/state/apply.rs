@@ -20,7 +20,7 @@ use crate::{
         leap::Leap,
         level::Level,
         shard_map::{DroppedChild, Split},
-        types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, Revision, Term, UserId},
+        types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_BUMP, Revision, Term, UserId},
     },
     storage::disk::StoreError,
     topics::Expired,
@@ -92,7 +92,7 @@ impl ShardState {
                     CommandOutcome::Trimmed
                 }
 
-                Command::Recover { level, last, leap } => self.recover(*level, *last, *leap),
+                Command::Recover { level, last, bump } => self.recover(*level, *last, *bump),
                 Command::Note(note) => self.note(note),
                 // Only the running restore writes to a closed shard. Late writes of one that is over are refused.
                 Command::Restore(number, puts) if self.header.notes.restore.is_writing(*number) => {
@@ -303,7 +303,7 @@ impl ShardState {
     /// follows renumbers the sessions.
     ///
     /// All splits end here: the arc ends at `last`, and the records beyond it are leftover records.
-    fn recover(&mut self, level: Level, last: Position, leap: Option<Leap>) -> CommandOutcome {
+    fn recover(&mut self, level: Level, last: Position, revision_bump: Option<Leap>) -> CommandOutcome {
         // A base merge may have removed the records of dropped children already, so their arcs can't come back.
         let last = last.min(self.header.last_not_dropped());
         let Some(arc) = &mut self.header.arc else { return CommandOutcome::Misplaced };
@@ -314,11 +314,11 @@ impl ShardState {
         }
 
         self.header.level = self.header.level.max(level);
-        if let Some(leap) = leap {
-            self.header.revision.0 = leap.from(self.header.revision.0);
+        if let Some(revision_bump) = revision_bump {
+            self.header.revision.0 = revision_bump.from(self.header.revision.0);
         } else {
-            self.header.revision.0 += RECOVERY_LEAP;
-            self.header.last_session.0 += RECOVERY_LEAP;
+            self.header.revision.0 += RECOVERY_BUMP;
+            self.header.last_session.0 += RECOVERY_BUMP;
         }
 
         // The arc may have grown, and with it come rows of deadlines that earlier searches have passed over.

@@ -45,7 +45,7 @@ pub struct LeftCluster {
     recovery: Recovery,
     /// Describes the damage of each log that can't be read.
     log_corruption: BTreeMap<NodeId, String>,
-    leap: Leap,
+    revision_bump: Leap,
 }
 
 /// One of the directories.
@@ -150,9 +150,9 @@ impl LeftCluster {
             }
         }
 
-        let leap = leap()?;
+        let leap = revision_bump()?;
         let recovery = Recovery::plan(&record, map, &survivors).at(leap);
-        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_corruption, leap })
+        Ok(Self { cluster: record.cluster_id(), directories, survivors, recovery, log_corruption, revision_bump: leap })
     }
 
     /// Checks that all directories have their logs.
@@ -226,7 +226,8 @@ impl LeftCluster {
             .survivors
             .iter()
             .flat_map(|left| left.recovered.shards.values().map(|shard| left.least_revision(shard)));
-        self.recovery.map.version.0 > self.leap.floor || revisions.any(|revision| revision >= self.leap.floor)
+        self.recovery.map.version.0 > self.revision_bump.floor
+            || revisions.any(|revision| revision >= self.revision_bump.floor)
     }
 
     /// How the cluster can go on.
@@ -332,7 +333,7 @@ fn random() -> Result<u64, Failure> {
 }
 
 /// The leap of a recovery at this moment.
-fn leap() -> Result<Leap, Failure> {
+fn revision_bump() -> Result<Leap, Failure> {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Ok(Leap::new(u64::try_from(since.as_micros()).unwrap_or(u64::MAX), random()?))
 }

@@ -165,9 +165,9 @@ impl Window {
 /// only a leap catches up with the clock.
 fn is_one_history((began, first): (SystemTime, u64), (ended, last): (SystemTime, u64)) -> bool {
     let micros = |time: SystemTime| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as u64;
-    let least_leap = Leap::new(micros(began), 0);
-    let has_caught_up = first < least_leap.floor && least_leap.floor <= last;
-    let writes_max = micros(ended).saturating_sub(micros(began)).clamp(LEAP_MIN / 2, least_leap.step);
+    let smallest_bump = Leap::new(micros(began), 0);
+    let has_caught_up = first < smallest_bump.floor && smallest_bump.floor <= last;
+    let writes_max = micros(ended).saturating_sub(micros(began)).clamp(LEAP_MIN / 2, smallest_bump.step);
     !has_caught_up && last.checked_sub(first).is_some_and(|writes| writes < writes_max)
 }
 
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn leaps_are_told_from_many_writes() {
+    fn revision_bumps_are_distinguished_from_many_writes() {
         let began = time("14:00:00");
         let clock = Leap::new(began.duration_since(UNIX_EPOCH).unwrap().as_micros() as u64, 0).floor;
         let holds = |first, ended, last| is_one_history((began, first), (time(ended), last));

@@ -204,11 +204,11 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u8(out, TAG_TRIM_SESSIONS);
             put_varint(out, *bytes);
         }
-        Command::Recover { level, last, leap } => {
+        Command::Recover { level, last, bump } => {
             put_u8(out, TAG_RECOVER);
             put_varint(out, u64::from(level.0));
             put_varint(out, last.0);
-            leap.iter().flat_map(|leap| [leap.floor, leap.step]).for_each(|number| put_varint(out, number));
+            bump.iter().flat_map(|bump| [bump.floor, bump.step]).for_each(|number| put_varint(out, number));
         }
 
         Command::Split(split) => {
@@ -337,9 +337,9 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_RECOVER => {
             let level = Level::decode(reader)?;
             let last = Position(reader.varint()?);
-            let has_leap = level >= Level::RECOVERY_LEAPS;
-            let leap = if has_leap { Some(Leap { floor: reader.varint()?, step: reader.varint()? }) } else { None };
-            Ok(Command::Recover { level, last, leap })
+            let has_bump = level >= Level::RECOVERY_LEAPS;
+            let bump = if has_bump { Some(Leap { floor: reader.varint()?, step: reader.varint()? }) } else { None };
+            Ok(Command::Recover { level, last, bump })
         }
 
         TAG_SPLIT => Ok(Command::Split(Box::new(Split::decode(reader)?))),

@@ -68,7 +68,7 @@ pub enum Command {
         /// The last position of the shard's arc from now on. It differs from the present one only around a split.
         last: Position,
         /// The leap, from level 3 on. Below, revisions and sessions leap by a constant.
-        leap: Option<Leap>,
+        bump: Option<Leap>,
     },
     /// Gives a part of the shard's arc to a new shard. Does nothing if that is done already. Not in the meta shard.
     Split(Box<Split>),

@@ -182,10 +182,10 @@ mod tests {
     }
 
     #[test]
-    fn no_changes_lead_over_a_recovery_with_a_short_leap() {
+    fn no_changes_lead_over_a_recovery_with_a_small_bump() {
         let mut maps = maps();
         maps[1].version.0 += 1_000;
-        maps[1].shards.iter_mut().for_each(|row| row.epoch.0 += crate::model::types::RECOVERY_LEAP);
+        maps[1].shards.iter_mut().for_each(|row| row.epoch.0 += crate::model::types::RECOVERY_BUMP);
         assert_eq!(seen(&[&maps[0], &maps[1]]).changes_since(maps[3].version), None);
     }
 

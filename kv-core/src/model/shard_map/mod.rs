@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use crate::model::{
     codec::{CodecError, Reader, put_u8, put_varint},
-    types::{MapVersion, NodeId, RECOVERY_LEAP, ShardId},
+    types::{MapVersion, NodeId, RECOVERY_BUMP, ShardId},
 };
 
 pub use changes::MapChanges;
@@ -41,7 +41,7 @@ pub struct ShardMap {
 impl ShardMap {
     /// The number of recoveries that the map has behind it. Epochs count them, since the version leaps with the clock.
     pub(crate) fn recoveries(&self) -> u64 {
-        self.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_LEAP
+        self.shards.iter().map(|row| row.epoch.0).max().unwrap_or(0) / RECOVERY_BUMP
     }
 
     /// The description of a node.

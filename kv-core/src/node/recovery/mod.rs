@@ -35,7 +35,7 @@ use crate::{
         leap::{LEAP_MIN, Leap},
         level::Level,
         shard_map::{Arc, CheckedMap, ReplicaPlace, ShardMap, ShardRow, Standing},
-        types::{Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_LEAP, ReplicaId, SessionId, ShardId, Term},
+        types::{Epoch, LogIndex, META_SHARD, MapVersion, NodeId, RECOVERY_BUMP, ReplicaId, SessionId, ShardId, Term},
     },
     replica::consensus::change_of,
     state::record::{Footer, SESSION_BITS, StateHeader},
@@ -44,7 +44,7 @@ use crate::{
 
 /// By how much terms rise. Far more elections than the lost nodes can have held, and far fewer than a new replica
 /// accepts to be behind.
-const TERMS_LEAP: u64 = 1 << 24;
+const TERM_BUMP: u64 = 1 << 24;
 /// Without a clock, a lost shard begins anew at so many revisions for each recovery. Nobody knows how far that one had
 /// come.
 const REVISIONS_PER_RECOVERY: u64 = 1 << 48;
@@ -81,7 +81,7 @@ impl SurvivingNode {
         let later = recovered.entries.iter().filter(|entry| header.is_none_or(|header| entry.index > header.index));
         let stored = header.map_or(0, |header| header.revision.0);
         later.flat_map(commands).fold(stored, |revision, command| match command {
-            Command::Recover { leap: Some(leap), .. } => leap.from(revision),
+            Command::Recover { bump: Some(bump), .. } => bump.from(revision),
             Command::Note(note) => revision.max(note.floor.min(Note::FLOOR_MAX).0),
             _ => revision,
         })
@@ -175,7 +175,7 @@ impl Recovery {
             survivors.iter().filter(|left| is_older_copy(left, survivors)).map(|left| left.node).collect();
 
         // The lost nodes may have given out replica ids that no directory here knows, so new ids leap far ahead.
-        let mut next_replica = highest_replica(newest, survivors).0 + RECOVERY_LEAP / 2;
+        let mut next_replica = highest_replica(newest, survivors).0 + RECOVERY_BUMP / 2;
         let mut held: BTreeMap<NodeId, usize> = survivors.iter().map(|left| (left.node, 0)).collect();
         let mut shards: Vec<ShardRecovery> = Vec::new();
 
@@ -188,7 +188,7 @@ impl Recovery {
         let extents = logged.iter().filter_map(|shard| Some((*shard, best(*shard)?.extent.as_ref()?)));
 
         // An older copy of a directory may have a shard whose arc another one took back in an earlier recovery.
-        let incarnation = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERMS_LEAP);
+        let incarnation = |shard: ShardId| best(shard).map(|best| best.last.0.0 / TERM_BUMP);
         let all: Vec<_> = extents.collect();
         let extents = all.iter().copied().filter(|(shard, own)| {
             !all.iter().any(|(other, extent)| {
@@ -233,10 +233,10 @@ impl Recovery {
 
     /// Lets the map's version leap by the clock, and not by a constant. The revisions of all shards follow it.
     #[must_use]
-    pub fn at(mut self, leap: Leap) -> Self {
-        self.map.version.0 = leap.past(self.map.version.0 - RECOVERY_LEAP);
+    pub fn at(mut self, bump: Leap) -> Self {
+        self.map.version.0 = bump.past(self.map.version.0 - RECOVERY_BUMP);
         // The clock's seconds put the rows above those of an earlier recovery from the same copy.
-        let seconds = (leap.floor / 1_000_000).min(RECOVERY_LEAP / 2);
+        let seconds = (bump.floor / 1_000_000).min(RECOVERY_BUMP / 2);
         self.map.shards.iter_mut().for_each(|row| row.epoch.0 += seconds);
         self
     }
@@ -274,7 +274,7 @@ impl Recovery {
     }
 
     /// The leap of a shard's revisions. `term` is the last one that its replica knew.
-    fn leap_of(&self, shard: ShardId, term: Term, least_revision: u64) -> Leap {
+    fn revision_bump_for(&self, shard: ShardId, term: Term, least_revision: u64) -> Leap {
         let Leap { floor, step } = Leap::behind(self.map.version.0);
         if floor == 0 && self.shards.iter().any(|kept| kept.shard == shard && kept.left == Left::Nothing) {
             return Leap { floor: REVISIONS_PER_RECOVERY.saturating_mul(self.recoveries()), step };
@@ -286,8 +286,8 @@ impl Recovery {
             (floor - least_revision).min(LEAP_MIN)
         } else {
             // Without a clock, an older copy of a directory makes up for the recoveries that it has missed.
-            let missed = self.recoveries().saturating_sub(term.0 / TERMS_LEAP + 1);
-            step + missed * RECOVERY_LEAP
+            let missed = self.recoveries().saturating_sub(term.0 / TERM_BUMP + 1);
+            step + missed * RECOVERY_BUMP
         };
         Leap { floor, step }
     }
@@ -354,8 +354,8 @@ impl Recovery {
         let known = recovered.hard_state.term.max(last.0);
         // The random part keeps two recoveries of one copy from giving the same tokens to writes.
         let term = Term(
-            self.recoveries().max(known.0 / TERMS_LEAP + 1) * TERMS_LEAP
-                + Leap::behind(self.map.version.0).step % (TERMS_LEAP / 2),
+            self.recoveries().max(known.0 / TERM_BUMP + 1) * TERM_BUMP
+                + Leap::behind(self.map.version.0).step % (TERM_BUMP / 2),
         );
         debug_assert!(term > known, "the entries of a recovery have a term of their own");
 
@@ -363,8 +363,8 @@ impl Recovery {
         let batch = match self.arc(shard) {
             None => vec![Command::Cluster(Box::new(ClusterCommand::Recover(self.map.clone())))],
             Some(arc) => {
-                let leap = self.leap_of(shard, known, survivor.least_revision(recovered));
-                vec![Command::Recover { level: Level::NEWEST, last: arc.last, leap: Some(leap) }]
+                let bump = self.revision_bump_for(shard, known, survivor.least_revision(recovered));
+                vec![Command::Recover { level: Level::NEWEST, last: arc.last, bump: Some(bump) }]
             }
         };
         let commands = (EntryKind::Commands, bytes::Bytes::new(), encode_batch(&batch));
@@ -493,7 +493,7 @@ fn first_boundary(place: ReplicaPlace, recoveries: u64) -> Boundary {
         ..Configuration::default()
     };
     // Tokens of the lost shard are those of lower terms.
-    Boundary { index: LogIndex(1), term: Term(recoveries * TERMS_LEAP), configuration }
+    Boundary { index: LogIndex(1), term: Term(recoveries * TERM_BUMP), configuration }
 }
 
 fn first_hard_state(first: &Boundary) -> HardState {
@@ -525,12 +525,12 @@ fn map_after(
     is_left: impl Fn(NodeId) -> bool,
 ) -> ShardMap {
     let mut map = newest.clone();
-    map.version = MapVersion(map.version.0 + RECOVERY_LEAP);
+    map.version = MapVersion(map.version.0 + RECOVERY_BUMP);
     let lost: Vec<NodeId> = map.nodes.iter().map(|node| node.node).filter(|node| !is_left(*node)).collect();
     map.nodes.retain(|node| is_left(node.node));
 
     // The epochs leap above all that the lost nodes may have given, so that no row of theirs counts as newer.
-    let epoch = Epoch((newest.recoveries() + 1) * RECOVERY_LEAP);
+    let epoch = Epoch((newest.recoveries() + 1) * RECOVERY_BUMP);
     let row = |&ShardRecovery { shard, place, .. }| ShardRow {
         shard,
         arc: arcs.get(&shard).copied(),

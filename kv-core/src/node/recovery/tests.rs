@@ -155,7 +155,7 @@ fn goes_on_at(recovery: &Recovery, survivor: &SurvivingNode) -> (Term, u64) {
     let found = records.iter().find_map(|record| {
         let Record::Entry { entry, .. } = record else { return None };
         match crate::model::command::decode_batch(&entry.data).ok()?[..] {
-            [Command::Recover { leap, .. }] => Some((entry.term, leap?.from(7))),
+            [Command::Recover { bump, .. }] => Some((entry.term, bump?.from(7))),
             _ => None,
         }
     });
@@ -199,7 +199,7 @@ fn recoveries_in_quick_succession_do_not_pass_the_clock() {
         // Ten writes come before each leap.
         let logged = survivor.recovered.shards[&SHARD].entries.iter().flat_map(commands);
         let revision = logged.fold(0, |revision, command| match command {
-            Command::Recover { leap, .. } => leap.unwrap().from(revision + 10),
+            Command::Recover { bump, .. } => bump.unwrap().from(revision + 10),
             _ => revision,
         });
         assert!((now..now + 50).contains(&revision), "{revision} at {now}");
@@ -209,7 +209,7 @@ fn recoveries_in_quick_succession_do_not_pass_the_clock() {
 }
 
 #[test]
-fn without_a_clock_a_recovery_leaps_over_the_earlier_ones_that_its_map_knows() {
+fn without_a_clock_a_recovery_bumps_past_the_earlier_ones_that_its_map_knows() {
     let record = record(3, 1, 3);
     let whole = left(&record, 1, 2, 2);
     for survivor in [SurvivingNode { recovered: Recovered::default(), ..whole.clone() }, whole] {

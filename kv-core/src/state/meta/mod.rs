@@ -79,7 +79,7 @@ struct ClusterRow {
 
 /// After a recovery nodes get ids from the next multiple of this on. People type these ids, and a lost node that nobody
 /// knows any more can't take part under an id that is given again.
-const RECOVERY_LEAP_OF_NODES: u64 = 1_000;
+const RECOVERY_NODE_ID_BUMP: u64 = 1_000;
 
 /// The records that a command has changed; `None` for those that are gone.
 pub(super) type Changes = Vec<(RecordKey, Option<Vec<u8>>)>;

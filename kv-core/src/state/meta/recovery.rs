@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use super::{
     Changes, ClusterRow, ClusterState, KIND_DOWNTIME, KIND_HOST, KIND_REMOVED, KIND_ROW, KIND_SPLIT,
-    RECOVERY_LEAP_OF_NODES, key,
+    RECOVERY_NODE_ID_BUMP, key,
 };
 use crate::model::{
     shard_map::{NodeDescription, ShardMap, Standing},
-    types::{LogIndex, NodeId, RECOVERY_LEAP, ReplicaId, ShardId},
+    types::{LogIndex, NodeId, RECOVERY_BUMP, ReplicaId, ShardId},
 };
 
 impl ClusterState {
@@ -67,8 +67,8 @@ impl ClusterState {
         let replicas = map.shards.iter().flat_map(|row| &row.replicas).map(|place| place.replica).max();
         let last_node = map.nodes.iter().map(|node| node.node).chain(nodes.keys().copied()).max();
         let last_node = self.last_node.max(last_node.unwrap_or_default());
-        self.last_node = NodeId((last_node.0 / RECOVERY_LEAP_OF_NODES + 1) * RECOVERY_LEAP_OF_NODES);
-        self.last_replica = ReplicaId(self.last_replica.max(replicas.unwrap_or_default()).0 + RECOVERY_LEAP);
+        self.last_node = NodeId((last_node.0 / RECOVERY_NODE_ID_BUMP + 1) * RECOVERY_NODE_ID_BUMP);
+        self.last_replica = ReplicaId(self.last_replica.max(replicas.unwrap_or_default()).0 + RECOVERY_BUMP);
         let last_shard = map.shards.last().map(|row| row.shard).unwrap_or_default().max(self.last_shard);
         // Ids of shards begin those of their sessions, so they can't leap as far as other numbers.
         self.last_shard = ShardId(last_shard.0 + map.members.level.shards_max() as u64);

@@ -68,7 +68,7 @@ fn no_later_command_changes_a_dropped_record() {
     replica.apply(Term(1), &split_and_drop(CHILD));
     replica
         .apply(Term(1), &split_and_drop(DroppedChild { arc: Arc { first: Position(4), last: Position(8) }, ..CHILD }));
-    let recover = Command::Recover { level: Level::MEMBERS, last: WHOLE.last, leap: None };
+    let recover = Command::Recover { level: Level::MEMBERS, last: WHOLE.last, bump: None };
     let discard = Command::Discard(vec![entry_key(&key(0)).to_vec().into()]);
     replica.apply(Term(1), &[discard, recover, Command::Write(put(0, b"w"))]);
     let (table, header) = replica.state.freeze();

@@ -230,7 +230,7 @@ fn rounds_keep_the_pace_of_the_lowest_bound_and_end_without_reads() {
 }
 
 #[test]
-fn a_refusal_a_leap_and_a_step_back_end_the_hits_at_once() {
+fn a_rejection_a_revision_bump_and_a_step_back_end_the_hits_immediately() {
     for reply in [Reply::Refused, at(7 + (1 << 32)), at(6)] {
         let mut cache = warm(1_000);
         assert!(cache.read(b"a", u64::MAX, Time(SECOND)).is_some());

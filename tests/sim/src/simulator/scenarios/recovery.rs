@@ -174,9 +174,9 @@ fn recovered_after(seed: u64, future: u64, trace: Trace, lose_logs: LoseLogs) ->
 
     let mut told = Told::default();
     let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
-    let leap = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
+    let revision_bump = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
     world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
-    let (recovery, survivors) = world.recover(&left, &logless, leap, &mut rng, &mut told)?;
+    let (recovery, survivors) = world.recover(&left, &logless, revision_bump, &mut rng, &mut told)?;
 
     world.membership.users.recovered(&left);
     world.data.forget();
@@ -289,7 +289,7 @@ impl World {
         &mut self,
         left: &[usize],
         logless: &[usize],
-        leap: Leap,
+        revision_bump: Leap,
         rng: &mut Rng,
         told: &mut Told,
     ) -> Result<(Recovery, Vec<SurvivingNode>), String> {
@@ -307,8 +307,8 @@ impl World {
             let map = self.newest_stored_map(left);
             let record = self.machines[left[0]].record().clone();
             // Each attempt takes a second of the wall clock.
-            let leap = Leap { floor: leap.floor + (attempt - 1) * 1_000_000, ..leap };
-            let recovery = Recovery::plan(&record, map.as_ref(), &survivors).at(leap);
+            let revision_bump = Leap { floor: revision_bump.floor + (attempt - 1) * 1_000_000, ..revision_bump };
+            let recovery = Recovery::plan(&record, map.as_ref(), &survivors).at(revision_bump);
 
             let is_interrupted = told.interrupted < INTERRUPTIONS_MAX && rng.bool();
             if is_interrupted {

@@ -99,7 +99,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
 
     let levels = [
         Command::Raise(Level::MEMBERS),
-        Command::Recover { level: Level::MEMBERS, last: Position(9), leap: None },
+        Command::Recover { level: Level::MEMBERS, last: Position(9), bump: None },
         Command::BeginGeneration(kv_core::types::Generation(7)),
         Command::TrimSessions(9),
         Command::Note(Box::default()),
@@ -107,7 +107,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
         Command::Recover {
             level: Level::RECOVERY_LEAPS,
             last: Position(9),
-            leap: Some(kv_core::leap::Leap::new(0, 7)),
+            bump: Some(kv_core::leap::Leap::new(0, 7)),
         },
     ];
 

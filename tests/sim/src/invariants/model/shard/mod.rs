@@ -24,7 +24,7 @@ use kv_core::{
         sessions::SessionBounds,
         transactions::locks::KeyLock,
     },
-    types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_LEAP, ShardId, Term},
+    types::{Digest, Key, LogIndex, LogTime, Position, RECOVERY_BUMP, ShardId, Term},
 };
 
 use self::earlier::Undo;
@@ -186,7 +186,7 @@ impl Shard {
                 self.sessions.trim(*bytes as usize);
                 CommandOutcome::Trimmed
             }
-            Command::Recover { level, last, leap } => {
+            Command::Recover { level, last, bump } => {
                 let arc = self.header.arc.map(|arc| Arc { last: *last, ..arc });
                 if arc != self.header.arc || !self.header.offshoots.is_empty() {
                     self.header.arc = arc;
@@ -196,8 +196,8 @@ impl Shard {
                 }
                 self.header.level = self.header.level.max(*level);
                 let revision = self.header.revision.0;
-                self.header.revision.0 = leap.map_or(revision + RECOVERY_LEAP, |leap| leap.from(revision));
-                self.header.last_session.0 += if leap.is_none() { RECOVERY_LEAP } else { 0 };
+                self.header.revision.0 = bump.map_or(revision + RECOVERY_BUMP, |bump| bump.from(revision));
+                self.header.last_session.0 += if bump.is_none() { RECOVERY_BUMP } else { 0 };
                 CommandOutcome::Recovered
             }
             Command::Note(note) => {
