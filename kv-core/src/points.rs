@@ -217,7 +217,7 @@ points! {
     PreferredLeaderCampaigned: "the preferred leader campaigned as soon as its state was proven, since there was no leader",
     EarlyCampaignSpared: "a preferred leader that would have campaigned without waiting left a candidacy under way to its end",
     FirstCampaignRepeated: "a preferred leader that campaigned without waiting campaigned again because there was no leader",
-    PreferredLeaderUnfitAgain: "the preferred leader ceased to be fit before it was handed the leadership",
+    PreferredLeaderIneligibleAgain: "the preferred leader ceased to be fit before it was handed the leadership",
     LeaderLost: "a follower campaigned at once because its node had lost the leader",
     LateMessageOfALostLeader: "an append or a heartbeat came after the connection to its sender was gone",
     LowerRankIgnored: "a follower that had lost its leader ignored the pre-vote of a lower rank",

@@ -209,7 +209,7 @@ pub enum Operation {
         token: Token,
     },
     /// Changes the members of the cluster, or the plans for replicas. Only in the meta shard, and only
-    /// [`ClusterCommand::Join`], [`ClusterCommand::Stand`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
+    /// [`ClusterCommand::Join`], [`ClusterCommand::SetMemberState`], [`ClusterCommand::Plan`], [`ClusterCommand::Split`],
     /// [`ClusterCommand::Accept`], [`ClusterCommand::Policy`] and [`ClusterCommand::UserStore`].
     ChangeCluster(Box<ClusterCommand>),
     /// A request of a backup or a restore.

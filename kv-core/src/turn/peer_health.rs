@@ -126,8 +126,8 @@ impl PeerHealth {
     }
 
     /// Whether a peer has said that it should not lead.
-    pub(crate) fn is_unfit(&self, peer: NodeId) -> bool {
-        self.last_ping(peer).is_some_and(|ping| ping.is_unfit)
+    pub(crate) fn is_ineligible(&self, peer: NodeId) -> bool {
+        self.last_ping(peer).is_some_and(|ping| ping.is_ineligible)
     }
 
     /// Whether a peer has sent nothing for an election timeout.

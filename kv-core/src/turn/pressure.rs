@@ -277,7 +277,7 @@ impl WritePressure {
     }
 
     /// Whether no replica of the node should lead, if another can.
-    pub(crate) fn is_unfit_to_lead(&self) -> bool {
+    pub(crate) fn is_ineligible_to_lead(&self) -> bool {
         self.is_degraded() || self.is_slow
     }
 

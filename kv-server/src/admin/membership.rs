@@ -265,11 +265,11 @@ pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Erro
         AdminOperation::Policy(request) => ClusterCommand::Policy(policy_change(request)?),
         AdminOperation::Join(request) => ClusterCommand::Join(newcomer(request)?),
         AdminOperation::ChangeNode(request) => {
-            let standing = standing_from_wire(request.standing)?;
-            if !matches!(standing, Standing::Active | Standing::Draining | Standing::Leaving) {
+            let member_state = standing_from_wire(request.standing)?;
+            if !matches!(member_state, Standing::Active | Standing::Draining | Standing::Leaving) {
                 return Err(Error::invalid("a node is made active, drained or removed; the cluster does the rest"));
             }
-            ClusterCommand::Stand { node: NodeId(request.node), standing }
+            ClusterCommand::SetMemberState { node: NodeId(request.node), member_state }
         }
         AdminOperation::UserStore { command, .. } => ClusterCommand::UserStore(command.clone()),
         AdminOperation::AcceptPlan(_) => ClusterCommand::Accept,

@@ -108,16 +108,21 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
         PeerMessage::UsersVersion(version) => Body::UsersVersion(version),
         PeerMessage::Settings(settings) => Body::Settings(settings.encode().into()),
-        PeerMessage::Ping(Ping { sent, slow_reason, is_unfit, timer_bytes, has_healthy_partners, takes_entries }) => {
-            Body::Ping(v1::Ping {
-                sent_micros: sent.0,
-                verdict: slow_reason_to_wire(slow_reason).into(),
-                is_unfit,
-                timer_bytes,
-                has_healthy_partners,
-                takes_entries,
-            })
-        }
+        PeerMessage::Ping(Ping {
+            sent,
+            slow_reason,
+            is_ineligible: is_unfit,
+            timer_bytes,
+            has_healthy_partners,
+            takes_entries,
+        }) => Body::Ping(v1::Ping {
+            sent_micros: sent.0,
+            verdict: slow_reason_to_wire(slow_reason).into(),
+            is_unfit,
+            timer_bytes,
+            has_healthy_partners,
+            takes_entries,
+        }),
         PeerMessage::Pong(Pong { sent, sync_micros }) => Body::Pong(v1::Pong { sent_micros: sent.0, sync_micros }),
         PeerMessage::UsersTell { users, is_current } => {
             Body::UsersTell(v1::UsersTell { users: users.encode().into(), is_current })
@@ -267,7 +272,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
             PeerMessage::Ping(Ping {
                 sent: Time(ping.sent_micros),
                 slow_reason,
-                is_unfit: ping.is_unfit,
+                is_ineligible: ping.is_unfit,
                 timer_bytes: ping.timer_bytes,
                 has_healthy_partners: ping.has_healthy_partners,
                 takes_entries: ping.takes_entries,

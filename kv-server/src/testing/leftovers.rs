@@ -37,8 +37,8 @@ pub(super) fn left_there(data: &Path) -> Left {
 
     let is_removed = |node: NodeId| newest.as_ref().is_some_and(|map| map.members.standing(node) == Standing::Removed);
     left.joined.retain(|(node, _)| !is_removed(*node));
-    let standings = newest.iter().flat_map(|map| map.members.standings.keys().copied());
-    left.removed = standings.filter(|node| is_removed(*node)).collect();
+    let member_states = newest.iter().flat_map(|map| map.members.standings.keys().copied());
+    left.removed = member_states.filter(|node| is_removed(*node)).collect();
     left
 }
 

@@ -82,7 +82,7 @@ impl Submitter<'_> {
                 if layout.member(*node)?.standing == Standing::Leaving {
                     return Err(invalid(format!("node {node} is being removed, and gives up its replicas anyway")));
                 }
-                self.stand(*node, Wanted::Draining).await?;
+                self.set_member_state(*node, Wanted::Draining).await?;
                 Ok(Goal::Drained(*node))
             }
             Request::CancelDrain(node) => self.take_back(layout, *node).await,
@@ -111,13 +111,13 @@ impl Submitter<'_> {
         self.cluster.administer(operation, Instant::now() + self.timeout).await
     }
 
-    async fn stand(&self, node: NodeId, standing: Wanted) -> Result<()> {
-        self.send(&AdminOperation::Stand { node, standing }).await
+    async fn set_member_state(&self, node: NodeId, standing: Wanted) -> Result<()> {
+        self.send(&AdminOperation::SetMemberState { node, standing }).await
     }
 
     async fn take_back(&self, layout: &Layout, node: NodeId) -> Result<Goal> {
         let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
-        self.stand(node, Wanted::Active).await?;
+        self.set_member_state(node, Wanted::Active).await?;
         // From level 3 on the cluster withdraws these plans by itself, in the same entry.
         if was_to_go && layout.level < Level::PLAN_WITHDRAWAL.0 {
             let layout = ask_all(self.cluster).await?.layout;
@@ -139,7 +139,7 @@ impl Submitter<'_> {
         // The first member of a host stands for all.
         let is_implied = |node: NodeId| layout.host_of(node) != node && nodes.contains(&layout.host_of(node));
         for node in nodes.iter().filter(|node| !is_implied(**node)) {
-            self.stand(*node, Wanted::Leaving).await?;
+            self.set_member_state(*node, Wanted::Leaving).await?;
         }
         // The cluster moves replicas by itself only where there is room.
         for loss in &forecast.losses {

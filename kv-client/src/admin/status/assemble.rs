@@ -44,7 +44,7 @@ impl Layout {
                 peer_address: node.peer_address.clone(),
                 zone: map.node(map.members.hosts.of(node.node)).unwrap_or(node).zone.clone(),
                 weight: node.weight,
-                standing: standing(map, node.node),
+                standing: member_state(map, node.node),
                 replicas: map.shards.iter().filter(|row| row.replica_on(node.node).is_some()).count(),
                 leads: groups.values().filter(|group| group.leader == Some(node.node)).count(),
                 asked_at: responses.get(&node.node).map(|responses| responses.address.clone()).unwrap_or_default(),
@@ -134,7 +134,7 @@ impl Layout {
     }
 }
 
-fn standing(map: &ShardMap, node: NodeId) -> Standing {
+fn member_state(map: &ShardMap, node: NodeId) -> Standing {
     match map.members.standing(node) {
         shard_map::Standing::Active => Standing::Active,
         shard_map::Standing::Filling => Standing::Filling,

@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) enum AdminOperation {
     /// Changes the standing of a node.
-    Stand { node: NodeId, standing: Standing },
+    SetMemberState { node: NodeId, standing: Standing },
     /// Plans the replicas of a shard, on the basis of its row of this epoch. The preferred leader is the first.
     Plan { shard: ShardId, epoch: Epoch, nodes: Vec<NodeId> },
     /// Splits a shard whose row has this epoch.
@@ -41,7 +41,7 @@ impl AdminOperation {
     /// The shard whose leader takes the operation.
     fn shard(&self) -> ShardId {
         match self {
-            Self::Stand { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
+            Self::SetMemberState { .. } | Self::Plan { .. } | Self::Split { .. } | Self::Accept => META_SHARD,
             Self::TransferLeadership { shard, .. } => *shard,
         }
     }
@@ -56,7 +56,7 @@ impl AdminOperation {
 
         let mut client = ClusterClient::new(channel);
         match self {
-            Self::Stand { node, standing } => {
+            Self::SetMemberState { node, standing } => {
                 let standing = standing_to_wire(*standing).into();
                 let message = v1::ChangeNodeRequest { node: node.0, standing, forwarded: false };
                 client.change_node(request(dialer, message, until)).await.map(drop)

@@ -130,7 +130,7 @@ fn removals(map: &ShardMap, is_reached: impl Fn(NodeId) -> bool) -> Vec<ClusterC
     let deletes = |node: &NodeId| is_reached(*node) && map.members.removed.values().any(|at| at == node);
     let empty = leaving.map(|(node, _)| *node).filter(|node| !holds(node) && !deletes(node));
     let alone = empty.filter(|node| map.members.hosts.members(*node).len() == 1);
-    alone.map(|node| ClusterCommand::Stand { node, standing: Standing::Removed }).collect()
+    alone.map(|node| ClusterCommand::SetMemberState { node, member_state: Standing::Removed }).collect()
 }
 
 /// The loads of all nodes once all plans are carried out.

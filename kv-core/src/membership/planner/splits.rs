@@ -72,12 +72,12 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     fn can_split(&self, row: &ShardRow) -> bool {
         let members = &self.situation.map.members;
         let half = self.situation.planner_input.bytes_of(row.shard) / 2;
-        let is_fit = |node: NodeId| {
+        let is_eligible = |node: NodeId| {
             members.standing(node).takes_replicas()
                 && (self.situation.is_reached)(node)
                 && self.has_free_space(node, half)
         };
-        self.is_free(row) && row.replicas.iter().all(|place| is_fit(place.node))
+        self.is_free(row) && row.replicas.iter().all(|place| is_eligible(place.node))
     }
 
     /// The loads that a new shard would add to: the replicas of its nodes, and the leaderships of its preferred leader.

@@ -43,8 +43,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// The nodes on which a shard is less crowded, if it can go there now.
     fn less_crowded(&self, row: &ShardRow, (replicas, crowding): (usize, usize)) -> Option<Vec<NodeId>> {
         let present = row.nodes();
-        let is_fit = |node: &NodeId| self.active.contains(node) && (self.situation.is_reached)(*node);
-        if !self.is_at_rest(row) || !present.iter().all(is_fit) {
+        let is_eligible = |node: &NodeId| self.active.contains(node) && (self.situation.is_reached)(*node);
+        if !self.is_at_rest(row) || !present.iter().all(is_eligible) {
             return None;
         }
         // In a crowded zone the nodes with the most load give their replicas up.

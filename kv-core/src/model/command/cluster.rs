@@ -11,7 +11,7 @@ use crate::model::{
     policy::PolicyChange,
     shard_map::{
         ADDRESS_BYTES_MAX, ReplicaPlace, ShardMap, Standing,
-        members::decode_standing,
+        members::decode_member_state,
         rows::{decode_places, encode_places},
     },
     types::{Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
@@ -41,11 +41,11 @@ pub enum ClusterCommand {
     Policy(PolicyChange),
     /// Changes the standing of a node. One that becomes active is filled first. The first member of a host stands for
     /// all of them, unless it is declared dead or removed.
-    Stand {
+    SetMemberState {
         /// The node.
         node: NodeId,
         /// The new standing.
-        standing: Standing,
+        member_state: Standing,
     },
     /// Notes which nodes were silent for the last minute. All others were not.
     Minute {
@@ -248,7 +248,7 @@ impl fmt::Display for NotChanged {
 
 const TAG_RAISE: u8 = 1;
 const TAG_JOIN: u8 = 2;
-const TAG_STAND: u8 = 3;
+const TAG_SET_MEMBER_STATE: u8 = 3;
 const TAG_PLAN: u8 = 4;
 const TAG_FOLLOW: u8 = 5;
 const TAG_GONE: u8 = 6;
@@ -293,7 +293,7 @@ impl ClusterCommand {
             }
             Self::UserStore(command) => command.encode().len(),
             Self::Accept
-            | Self::Stand { .. }
+            | Self::SetMemberState { .. }
             | Self::Filled { .. }
             | Self::Back { .. }
             | Self::Split { .. }
@@ -322,10 +322,10 @@ impl ClusterCommand {
                 put_u8(out, if newcomer.host.is_some() { TAG_JOIN_HOST } else { TAG_JOIN });
                 newcomer.encode(out);
             }
-            Self::Stand { node, standing } => {
-                put_u8(out, TAG_STAND);
+            Self::SetMemberState { node, member_state } => {
+                put_u8(out, TAG_SET_MEMBER_STATE);
                 put_varint(out, node.0);
-                put_u8(out, *standing as u8);
+                put_u8(out, *member_state as u8);
             }
 
             Self::UserStore(command) => {
@@ -402,7 +402,9 @@ impl ClusterCommand {
             TAG_RECOVER => Self::Recover(ShardMap::decode(reader.bytes()?)?),
             TAG_POLICY => Self::Policy(PolicyChange::decode(reader)?),
             tag @ (TAG_JOIN | TAG_JOIN_HOST) => Self::Join(Newcomer::decode(reader, tag == TAG_JOIN_HOST)?),
-            TAG_STAND => Self::Stand { node: NodeId(reader.varint()?), standing: decode_standing(reader)? },
+            TAG_SET_MEMBER_STATE => {
+                Self::SetMemberState { node: NodeId(reader.varint()?), member_state: decode_member_state(reader)? }
+            }
             TAG_MINUTE => {
                 let count = reader.count(1)?;
                 Self::Minute { silent: (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()? }

@@ -104,9 +104,9 @@ impl Members {
     pub fn encode(&self, out: &mut Vec<u8>) {
         put_varint(out, u64::from(self.level.0));
         put_varint(out, self.standings.len() as u64);
-        for (node, standing) in &self.standings {
+        for (node, member_state) in &self.standings {
             put_varint(out, node.0);
-            put_u8(out, *standing as u8);
+            put_u8(out, *member_state as u8);
         }
 
         put_varint(out, self.plans.len() as u64);
@@ -144,7 +144,7 @@ impl Members {
     /// If the bytes are damaged.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         let level = Level::decode(reader)?;
-        let standings = decode_map(reader, 2, |reader| Ok((NodeId(reader.varint()?), decode_standing(reader)?)))?;
+        let standings = decode_map(reader, 2, |reader| Ok((NodeId(reader.varint()?), decode_member_state(reader)?)))?;
         let plans = decode_map(reader, 4, |reader| Ok((ShardId(reader.varint()?), Plan::decode(reader)?)))?;
         let removed = decode_map(reader, 2, |reader| Ok((ReplicaId(reader.varint()?), NodeId(reader.varint()?))))?;
         let splits = decode_map(reader, 14, |reader| Ok((ShardId(reader.varint()?), Split::decode(reader)?)))?;
@@ -190,7 +190,7 @@ impl Plan {
 }
 
 /// Decodes a standing.
-pub(crate) fn decode_standing(reader: &mut Reader) -> Result<Standing, CodecError> {
+pub(crate) fn decode_member_state(reader: &mut Reader) -> Result<Standing, CodecError> {
     let byte = usize::from(reader.u8()?);
     Standing::ALL.get(byte).copied().ok_or(CodecError("a known standing"))
 }

@@ -119,7 +119,7 @@ impl Peers {
         let mut older = names(view.nodes().filter(|node| !is_upgraded(*node)));
 
         // The node is left out only if it is silent, and every shard has a majority of upgraded replicas without it.
-        if let ClusterCommand::Stand { node, standing: Standing::Leaving } = command
+        if let ClusterCommand::SetMemberState { node, member_state: Standing::Leaving } = command
             && !self.contacts.contains_key(node)
             && view.map.map().shards.iter().all(has_quorum)
         {

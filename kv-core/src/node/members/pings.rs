@@ -224,7 +224,7 @@ impl Pings {
             partners: self.partners.len(),
             disk: self.partners.values().filter(|partner| partner.reports_slow(SlowReason::Disk)).count(),
             delay: if is_in_leader_zone { 0 } else { delay },
-            has_unfit_partner: told.clone().any(|ping| ping.is_unfit),
+            has_ineligible_partner: told.clone().any(|ping| ping.is_ineligible),
         }
     }
 
@@ -255,7 +255,7 @@ impl Pings {
         }
 
         let has_slow_partner = self.partners.values().any(|partner| {
-            partner.told.is_some_and(|(ping, _)| ping.is_unfit) && partner.sync_micros() > Some(margin_micros)
+            partner.told.is_some_and(|(ping, _)| ping.is_ineligible) && partner.sync_micros() > Some(margin_micros)
         });
         if (has_slow_partner || self.slow_reason() == Some(SlowReason::Disk)) && !cx.pressure.is_degraded() {
             cx.outbox.batcher.push(Vec::new());
@@ -265,7 +265,7 @@ impl Pings {
     fn send_pings(&mut self, margin_micros: u64, peers: &Peers, cx: &mut Context<'_>) {
         let syncs = self.medians(Partner::sync_micros);
         let round_trips = self.medians(Partner::round_trip_micros);
-        let is_unfit = cx.pressure.is_degraded() || self.slowness.reason().is_some();
+        let is_ineligible = cx.pressure.is_degraded() || self.slowness.reason().is_some();
         let takes_entries = !cx.pressure.must_transfer_immediately() && !cx.pressure.is_log_full();
 
         // Each partner may lead a shard of this node, and so may the node itself.
@@ -288,7 +288,7 @@ impl Pings {
                 PeerMessage::Ping(Ping {
                     sent: cx.steady,
                     slow_reason,
-                    is_unfit,
+                    is_ineligible,
                     timer_bytes,
                     has_healthy_partners,
                     takes_entries,

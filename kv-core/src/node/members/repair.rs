@@ -90,7 +90,7 @@ impl FailureDetector {
             self.note_minute(replicas);
         }
 
-        self.change_standings(&silent, dead_minutes, peers, replicas, view.map.map());
+        self.update_member_states(&silent, dead_minutes, peers, replicas, view.map.map());
     }
 
     /// A peer tells which members it doesn't hear.
@@ -137,7 +137,7 @@ impl FailureDetector {
     }
 
     /// Declares a node dead, or back.
-    fn change_standings(
+    fn update_member_states(
         &mut self,
         silent: &BTreeSet<NodeId>,
         dead_minutes: Option<u32>,
@@ -147,13 +147,13 @@ impl FailureDetector {
     ) {
         let silences = meta::silences(replicas);
         let silence = |node: NodeId| silences.get(&node).copied().unwrap_or_default();
-        let standing = |node: NodeId| map.members.standing(node);
+        let member_state = |node: NodeId| map.members.standing(node);
         let nodes = || map.nodes.iter().map(|node| node.node);
 
-        let back =
-            nodes().find(|node| standing(*node) == Standing::Dead && peers.hears(*node) && silence(*node).is_back());
+        let back = nodes()
+            .find(|node| member_state(*node) == Standing::Dead && peers.hears(*node) && silence(*node).is_back());
         let is_dead = |node: NodeId| dead_minutes.is_some_and(|minutes| silence(node).is_dead(minutes));
-        let dead = nodes().find(|node| standing(*node).takes_replicas() && silent.contains(node) && is_dead(*node));
+        let dead = nodes().find(|node| member_state(*node).takes_replicas() && silent.contains(node) && is_dead(*node));
 
         self.hold = match dead_minutes {
             _ if silent.is_empty() => None,
@@ -165,11 +165,11 @@ impl FailureDetector {
         let change = match (back, dead) {
             (Some(node), _) => ClusterCommand::Back { node },
             (None, Some(node)) if self.hold.is_none() && !map.members.awaits_acceptance => {
-                ClusterCommand::Stand { node, standing: Standing::Dead }
+                ClusterCommand::SetMemberState { node, member_state: Standing::Dead }
             }
             _ => return,
         };
-        point!(NodeDeclaredDead if matches!(change, ClusterCommand::Stand { .. }));
+        point!(NodeDeclaredDead if matches!(change, ClusterCommand::SetMemberState { .. }));
         point!(NodeDeclaredBack if matches!(change, ClusterCommand::Back { .. }));
         meta::propose(change, replicas);
     }

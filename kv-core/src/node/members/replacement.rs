@@ -82,7 +82,7 @@ impl AddressClaims {
 
             let is_lost = has_lasted && members.iter().all(|member| may_be_lost(*member, peers));
             if is_lost && !is_paused && can_be_rebuilt {
-                let removal = ClusterCommand::Stand { node, standing: Standing::Leaving };
+                let removal = ClusterCommand::SetMemberState { node, member_state: Standing::Leaving };
                 if view.level() >= Level::MEMBERS {
                     meta::propose(removal, replicas);
                 } else {

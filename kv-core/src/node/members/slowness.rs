@@ -33,7 +33,7 @@ pub(super) struct SlowVotes {
     /// Those that find its answers late.
     pub(super) delay: usize,
     /// Whether any partner is unfit to lead.
-    pub(super) has_unfit_partner: bool,
+    pub(super) has_ineligible_partner: bool,
 }
 
 /// Whether this node is slow, and for how long it will be.
@@ -83,7 +83,7 @@ impl Slowness {
     fn majority(&self, votes: SlowVotes) -> Option<SlowReason> {
         // An overloaded node answers late too, and its leaderships would only overload the next one. So late answers
         // start no slowness then, although they prolong one.
-        let may_be_overloaded = votes.has_unfit_partner || self.busy_thousandths > BUSY_THOUSANDTHS;
+        let may_be_overloaded = votes.has_ineligible_partner || self.busy_thousandths > BUSY_THOUSANDTHS;
         let delay = if may_be_overloaded && self.reason.is_none() { 0 } else { votes.delay };
 
         let reason = if votes.disk >= delay { SlowReason::Disk } else { SlowReason::Delay };
@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     const SECOND: u64 = 1_000_000;
-    const NONE: SlowVotes = SlowVotes { partners: 2, disk: 0, delay: 0, has_unfit_partner: false };
+    const NONE: SlowVotes = SlowVotes { partners: 2, disk: 0, delay: 0, has_ineligible_partner: false };
     const DISK: SlowVotes = SlowVotes { disk: 2, ..NONE };
     const DELAY: SlowVotes = SlowVotes { delay: 2, ..NONE };
 
@@ -122,7 +122,7 @@ mod tests {
     #[test]
     fn overload_begins_no_slowness_and_ends_none() {
         let mut slowness = Slowness::default();
-        assert_eq!(judged(&mut slowness, SlowVotes { has_unfit_partner: true, ..DELAY }, 1), None);
+        assert_eq!(judged(&mut slowness, SlowVotes { has_ineligible_partner: true, ..DELAY }, 1), None);
         slowness.note_busy(400);
         assert_eq!(judged(&mut slowness, DELAY, 2), None);
 

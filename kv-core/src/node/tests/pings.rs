@@ -32,7 +32,7 @@ fn extreme_times_and_slow_votes_of_one_partner_make_no_other_node_slow() {
     cluster.raise_level();
     cluster.delay(|_, message| matches!(message, PeerMessage::Ping(_) | PeerMessage::Pong(_)));
 
-    for (sent, sync_micros, reason, is_unfit) in [
+    for (sent, sync_micros, reason, is_ineligible) in [
         (Time(u64::MAX), u64::MAX, SlowReason::Disk, false),
         (Time(u64::MAX), 1, SlowReason::Delay, false),
         (Time(0), u64::MAX, SlowReason::Delay, true),
@@ -41,7 +41,7 @@ fn extreme_times_and_slow_votes_of_one_partner_make_no_other_node_slow() {
         let ping = Ping {
             sent,
             slow_reason: Some(reason),
-            is_unfit,
+            is_ineligible,
             timer_bytes: Some(sync_micros),
             has_healthy_partners: true,
             takes_entries: true,
@@ -70,7 +70,7 @@ fn a_partner_that_tells_of_a_hung_disk_is_no_spare() {
     let ping = Ping {
         sent: Time(0),
         slow_reason: None,
-        is_unfit: false,
+        is_ineligible: false,
         timer_bytes: None,
         has_healthy_partners: true,
         takes_entries: true,

@@ -85,7 +85,7 @@ impl Consensus {
     /// pre-votes change nothing.
     pub(crate) fn campaign_when_verified(&mut self, cx: &Context<'_>) {
         let is_preferred = cx.map.row(self.shard).and_then(ShardRow::preferred_leader) == Some(cx.node);
-        if is_preferred && self.raft.raft.leader_id == 0 && !cx.pressure.is_unfit_to_lead() {
+        if is_preferred && self.raft.raft.leader_id == 0 && !cx.pressure.is_ineligible_to_lead() {
             point!(PreferredLeaderCampaigned);
             self.campaign_first(cx.steady);
         }
@@ -100,7 +100,7 @@ impl Consensus {
 
         // The attempts end once there is a leader, or if this node would have to hand the leadership over at once. An
         // unproven state does not end them: the replica of a new shard may lead before its state is proven.
-        let goes_on = self.raft.raft.leader_id == 0 && !cx.pressure.is_unfit_to_lead();
+        let goes_on = self.raft.raft.leader_id == 0 && !cx.pressure.is_ineligible_to_lead();
         let ticks = if goes_on { self.campaigns.eager_ticks - 1 } else { 0 };
         self.campaigns.eager_ticks = ticks;
         if ticks % 2 == 1 && self.may_campaign_early(cx.steady) {

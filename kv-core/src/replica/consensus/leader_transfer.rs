@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// A leader that is not fit leads for so many election timeouts before it gives the leadership away.
-const UNFIT_TIMEOUTS: u64 = 2;
+const INELIGIBLE_TIMEOUTS: u64 = 2;
 /// Each time that the leadership comes back to a replica that is still not fit it stays twice as long, up to this many
 /// times: where no replica is fit, what could make one so (above all a snapshot on its way to a follower that lags)
 /// needs a leader that stays.
@@ -46,9 +46,9 @@ const DECLINE_BACKOFF_TIMEOUTS: u64 = 20;
 #[derive(Debug, Default)]
 pub(super) struct LeaderTransferState {
     /// For how long the preferred leader has been fit to lead.
-    preferred: FitStreak,
+    preferred: EligibleStreak,
     /// For how long there has been a substitute, while the preferred leader was not fit.
-    substitute: FitStreak,
+    substitute: EligibleStreak,
     /// When a substitute last got an offer, on the steady clock.
     substituted_at: Option<Time>,
     /// The commit index at the last two ticks at which this replica led, the older one first.
@@ -97,32 +97,32 @@ struct Suitability {
 
 /// Counts the ticks for which a successor has been fit.
 #[derive(Debug, Default)]
-struct FitStreak {
-    fit_ticks: u64,
+struct EligibleStreak {
+    eligible_ticks: u64,
     /// For how many ticks in a row it has not been.
-    unfit_ticks: u64,
+    ineligible_ticks: u64,
 }
 
-impl FitStreak {
+impl EligibleStreak {
     /// Counts a tick. Returns whether that has ended a streak.
-    fn tick(&mut self, is_fit: bool, heartbeat_ticks: u64) -> bool {
-        if is_fit {
-            self.unfit_ticks = 0;
-            self.fit_ticks += 1;
+    fn tick(&mut self, is_eligible: bool, heartbeat_ticks: u64) -> bool {
+        if is_eligible {
+            self.ineligible_ticks = 0;
+            self.eligible_ticks += 1;
             return false;
         }
 
         // Once in each election timeout raft forgets which followers have answered, so a healthy one looks silent
         // until it answers the next heartbeat. Only a longer gap restarts the count.
-        self.unfit_ticks += 1;
-        self.unfit_ticks > 2 * heartbeat_ticks && std::mem::take(&mut self.fit_ticks) > 0
+        self.ineligible_ticks += 1;
+        self.ineligible_ticks > 2 * heartbeat_ticks && std::mem::take(&mut self.eligible_ticks) > 0
     }
 }
 
 impl LeaderTransferState {
     /// For how long this replica leads, if it is not fit, before it gives the leadership away.
-    fn unfit_ticks_max(&self, election_ticks: u64) -> u64 {
-        (UNFIT_TIMEOUTS * election_ticks) << self.ineligible_transfers.min(BACKOFF_DOUBLINGS_MAX)
+    fn ineligible_ticks_max(&self, election_ticks: u64) -> u64 {
+        (INELIGIBLE_TIMEOUTS * election_ticks) << self.ineligible_transfers.min(BACKOFF_DOUBLINGS_MAX)
     }
 
     /// Whether a tick would only count.
@@ -146,9 +146,9 @@ impl LeaderTransferState {
     }
 
     /// Each tick: a replica that is fit, or has long not led, forgets how often it gave the leadership away.
-    pub(super) fn note_fitness(&mut self, is_fit: bool, leads: bool, election_ticks: u64) {
+    pub(super) fn record_eligibility(&mut self, is_eligible: bool, leads: bool, election_ticks: u64) {
         self.since_led_ticks = if leads { 0 } else { self.since_led_ticks.saturating_add(1) };
-        if is_fit || self.since_led_ticks > BACKOFF_RESET_FACTOR * self.unfit_ticks_max(election_ticks) {
+        if is_eligible || self.since_led_ticks > BACKOFF_RESET_FACTOR * self.ineligible_ticks_max(election_ticks) {
             self.ineligible_transfers = 0;
         }
     }
@@ -158,8 +158,8 @@ impl LeaderTransferState {
         point!(LeaderTransferDone if self.is_transferring && !leads);
         self.is_transferring = false;
         self.successor = None;
-        self.preferred.fit_ticks = 0;
-        self.substitute.fit_ticks = 0;
+        self.preferred.eligible_ticks = 0;
+        self.substitute.eligible_ticks = 0;
         self.leading_ticks = 0;
         self.offers = 0;
     }
@@ -221,21 +221,21 @@ impl Consensus {
             return;
         }
 
-        if !has_state || cx.pressure.is_unfit_to_lead() {
+        if !has_state || cx.pressure.is_ineligible_to_lead() {
             return self.transfer_to_any(has_state, cx);
         }
 
         let Some(preferred) = self.preferred_leader(cx).filter(|preferred| *preferred != self.id) else { return };
-        let is_fit = self.suitability(preferred, cx).is_stable
+        let is_eligible = self.suitability(preferred, cx).is_stable
             && self.has_log_up_to(preferred, commit_before)
-            && !self.is_on_unfit_node(preferred, cx);
-        if self.transfers.preferred.tick(is_fit, cx.settings.heartbeat_ticks) {
-            point!(PreferredLeaderUnfitAgain);
+            && !self.is_on_ineligible_node(preferred, cx);
+        if self.transfers.preferred.tick(is_eligible, cx.settings.heartbeat_ticks) {
+            point!(PreferredLeaderIneligibleAgain);
         }
 
-        if is_fit {
+        if is_eligible {
             self.transfer_to_preferred(preferred, cx);
-        } else if self.transfers.preferred.fit_ticks == 0 {
+        } else if self.transfers.preferred.eligible_ticks == 0 {
             self.transfer_to_substitute(commit_before, cx);
         }
     }
@@ -253,7 +253,7 @@ impl Consensus {
         transfers.has_transferred = true;
         transfers.is_transferring = true;
         transfers.since_transfer_ticks = 0;
-        transfers.preferred.fit_ticks = 0;
+        transfers.preferred.eligible_ticks = 0;
         self.transfer_leadership(preferred);
     }
 
@@ -262,7 +262,8 @@ impl Consensus {
         let own = self.suitability(self.id, cx);
         let voters = self.configuration.voters.iter().copied();
         let better = voters.filter(|replica| self.suitability(*replica, cx) > own);
-        let fit = better.filter(|replica| self.has_log_up_to(*replica, index) && !self.is_on_unfit_node(*replica, cx));
+        let fit =
+            better.filter(|replica| self.has_log_up_to(*replica, index) && !self.is_on_ineligible_node(*replica, cx));
         let substitute = fit.max_by_key(|replica| self.suitability(*replica, cx));
 
         self.transfers.substitute.tick(substitute.is_some(), cx.settings.heartbeat_ticks);
@@ -278,21 +279,21 @@ impl Consensus {
         let transfers = &mut self.transfers;
         transfers.is_transferring = true;
         transfers.substituted_at = Some(cx.steady);
-        transfers.substitute.fit_ticks = 0;
+        transfers.substitute.eligible_ticks = 0;
         self.transfer_leadership(substitute);
     }
 
     /// Whether a successor has been fit for long enough.
-    fn is_transfer_due(&self, successor: &FitStreak, has_paused: bool, cx: &Context<'_>) -> bool {
+    fn is_transfer_due(&self, successor: &EligibleStreak, has_paused: bool, cx: &Context<'_>) -> bool {
         // An operator waits for a node that drains or leaves, so its hand-over skips the usual delays.
         let is_urgent = !cx.map.map().members.standing(cx.node).takes_replicas();
-        if is_urgent && successor.fit_ticks >= 2 * cx.settings.election_ticks {
+        if is_urgent && successor.eligible_ticks >= 2 * cx.settings.election_ticks {
             return true;
         }
 
         // During a move a new leader would have other files, and would begin to fill the learner anew.
         let is_moving = self.fills_a_learner() || self.configuration.is_joint();
-        successor.fit_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving
+        successor.eligible_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving
     }
 
     fn suitability(&self, replica: ReplicaId, cx: &Context<'_>) -> Suitability {
@@ -315,7 +316,9 @@ impl Consensus {
         let waits = match (cx.pressure.must_transfer_immediately(), declines_leadership) {
             (true, _) => false,
             (false, true) => self.is_offer_backing_off(cx.settings.election_ticks),
-            (false, false) => self.transfers.leading_ticks < self.transfers.unfit_ticks_max(cx.settings.election_ticks),
+            (false, false) => {
+                self.transfers.leading_ticks < self.transfers.ineligible_ticks_max(cx.settings.election_ticks)
+            }
         };
         if waits {
             return;
@@ -413,8 +416,8 @@ impl Consensus {
         self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(index)
     }
 
-    pub(super) fn is_on_unfit_node(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {
-        self.node_of(replica).is_some_and(|node| cx.health.is_unfit(node))
+    pub(super) fn is_on_ineligible_node(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {
+        self.node_of(replica).is_some_and(|node| cx.health.is_ineligible(node))
     }
 
     /// Whether each other voter was offered the leadership since the node was told to stop, or would have been if it
@@ -429,11 +432,12 @@ impl Consensus {
     fn pick_successor(&self, has_state: bool, cx: &Context<'_>) -> Option<ReplicaId> {
         let others = self.configuration.voters.iter().copied().filter(|replica| *replica != self.id);
         let caught_up = others.filter(|replica| self.has_log_up_to(*replica, self.commit()));
-        let (unfit, fit): (Vec<_>, Vec<_>) = caught_up.partition(|replica| self.is_on_unfit_node(*replica, cx));
+        let (ineligible, fit): (Vec<_>, Vec<_>) =
+            caught_up.partition(|replica| self.is_on_ineligible_node(*replica, cx));
 
         // A slow leader still serves, which a successor with a full disk would not.
-        let takes_unfit = !has_state || cx.pressure.is_degraded();
-        let mut choice = if fit.is_empty() && takes_unfit { unfit } else { fit };
+        let accepts_ineligible = !has_state || cx.pressure.is_degraded();
+        let mut choice = if fit.is_empty() && accepts_ineligible { ineligible } else { fit };
         let count = choice.len().max(1) as u64;
         choice.rotate_left((self.term().0 % count) as usize);
 

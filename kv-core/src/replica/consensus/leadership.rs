@@ -100,9 +100,9 @@ impl Consensus {
         let is_current_leader = self.leads() && self.has_committed_in_term() && applied >= Some(self.commit());
         self.catch_up.tick(applied, is_current || is_current_leader);
 
-        let is_fit = applied.is_some() && !cx.pressure.is_degraded();
+        let is_eligible = applied.is_some() && !cx.pressure.is_degraded();
         let leads = self.leads();
-        self.transfers.note_fitness(is_fit, leads, cx.settings.election_ticks);
+        self.transfers.record_eligibility(is_eligible, leads, cx.settings.election_ticks);
         if leads {
             self.maybe_transfer_leadership(applied.is_some(), cx);
         }

@@ -251,8 +251,8 @@ impl Consensus {
 
                 // A voter on a fit node is preferred. The choice rotates, so that one that declines is not asked for
                 // ever.
-                if ready.iter().any(|replica| !self.is_on_unfit_node(*replica, cx)) {
-                    ready.retain(|replica| !self.is_on_unfit_node(*replica, cx));
+                if ready.iter().any(|replica| !self.is_on_ineligible_node(*replica, cx)) {
+                    ready.retain(|replica| !self.is_on_ineligible_node(*replica, cx));
                 }
                 let turn = usize::try_from(self.plan_progress.ticks / STEP_TICKS).unwrap_or(0) % ready.len();
                 self.transfer_leadership(ready[turn]);

@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Changes, ClusterState, KIND_HOST, KIND_REMOVED, KIND_STANDING, key};
+use super::{Changes, ClusterState, KIND_HOST, KIND_MEMBER_STATE, KIND_REMOVED, key};
 use crate::model::{
     codec::put_varint,
     command::{Newcomer, NotChanged},
@@ -23,7 +23,7 @@ impl ClusterState {
     ) -> Result<NodeDescription, NotChanged> {
         // A newcomer that asks again gets the id that it was given before.
         if let Some(known) = nodes.values().find(|node| node.incarnation == newcomer.incarnation) {
-            return match self.standing(known.node) {
+            return match self.member_state(known.node) {
                 Standing::Removed => Err(NotChanged::WasRemoved(known.node)),
                 _ => Ok(known.clone()),
             };
@@ -31,20 +31,21 @@ impl ClusterState {
 
         // A replacement may take the address of a node that is dead or on its way out.
         let is_in_use = |node: &&NodeDescription| {
-            let goes = matches!(self.standing(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
+            let goes = matches!(self.member_state(node.node), Standing::Dead | Standing::Leaving | Standing::Removed);
             !goes && node.peer_address == newcomer.peer_address
         };
         if let Some(known) = nodes.values().find(is_in_use) {
             return Err(NotChanged::AddressInUse(known.node));
         }
-        if nodes.keys().filter(|node| self.standing(**node) != Standing::Removed).count() >= level.members_max() {
+        if nodes.keys().filter(|node| self.member_state(**node) != Standing::Removed).count() >= level.members_max() {
             return Err(NotChanged::TooMany);
         }
-        let standing = newcomer.host.map_or(Ok(Standing::Filling), |host| self.standing_on(host, level, nodes))?;
+        let member_state =
+            newcomer.host.map_or(Ok(Standing::Filling), |host| self.initial_member_state(host, level, nodes))?;
 
         self.last_node = self.last_node.next();
         changes.push(self.counters());
-        self.note_standing(self.last_node, standing, changes);
+        self.record_member_state(self.last_node, member_state, changes);
         if let Some(host) = newcomer.host {
             self.note_host(self.last_node, host, changes);
 
@@ -66,20 +67,20 @@ impl ClusterState {
     /// Has the members of a host divide its replicas and leaderships anew.
     pub(super) fn refill(&mut self, host: NodeId, changes: &mut Changes) {
         for member in self.hosts.members(host) {
-            if self.standing(member) == Standing::Active {
-                self.note_standing(member, Standing::Filling, changes);
+            if self.member_state(member) == Standing::Active {
+                self.record_member_state(member, Standing::Filling, changes);
             }
         }
     }
 
     /// The standing with which a further member of this host begins.
-    fn standing_on(
+    fn initial_member_state(
         &self,
         host: NodeId,
         level: Level,
         nodes: &BTreeMap<NodeId, NodeDescription>,
     ) -> Result<Standing, NotChanged> {
-        match self.standing(host) {
+        match self.member_state(host) {
             _ if level < Level::HOSTS => Err(NotChanged::Level),
             _ if !nodes.contains_key(&host) || self.hosts.of(host) != host => Err(NotChanged::NoNode(host)),
             Standing::Removed => Err(NotChanged::NoNode(host)),
@@ -89,54 +90,54 @@ impl ClusterState {
     }
 
     /// Changes the standing of a node. An operator's command for a first member holds for its whole host.
-    pub(super) fn stand_all(
+    pub(super) fn set_host_member_states(
         &mut self,
         node: NodeId,
-        standing: Standing,
+        member_state: Standing,
         (level, version): (Level, MapVersion),
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> Result<(), NotChanged> {
         let host = self.hosts.of(node);
-        let host_leaves = self.standing(host) == Standing::Leaving;
-        let had = self.standing(node);
-        let members = match standing {
+        let host_leaves = self.member_state(host) == Standing::Leaving;
+        let had = self.member_state(node);
+        let members = match member_state {
             Standing::Dead | Standing::Removed => vec![node],
             // One member can't stay on a host that goes, so this takes the host's removal or drain back.
-            _ if is_taken_back(self.standing(host), standing) => self.hosts.members(host),
+            _ if cancels_removal_or_drain(self.member_state(host), member_state) => self.hosts.members(host),
             _ => self.hosts.members(node),
         };
 
         for member in members {
-            let before = self.standing(member);
+            let before = self.member_state(member);
             // The removal of a single member outlasts a drain of its host.
             if before == Standing::Leaving && member != node && !host_leaves {
                 continue;
             }
-            self.stand(member, standing, nodes, changes)?;
-            if level >= Level::PLAN_WITHDRAWAL && is_taken_back(before, self.standing(member)) {
+            self.set_member_state(member, member_state, nodes, changes)?;
+            if level >= Level::PLAN_WITHDRAWAL && cancels_removal_or_drain(before, self.member_state(member)) {
                 self.withdraw_plans(member, version, nodes, changes);
             }
         }
 
         // When a single member goes, its siblings divide the load anew. Otherwise one of them could end up with twice
         // its share.
-        let has = self.standing(node);
+        let has = self.member_state(node);
         if host != node && has != had && matches!(has, Standing::Draining | Standing::Removed) {
             self.refill(host, changes);
         }
         Ok(())
     }
 
-    fn stand(
+    fn set_member_state(
         &mut self,
         node: NodeId,
-        standing: Standing,
+        member_state: Standing,
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) -> Result<(), NotChanged> {
-        let present = self.standing(node);
-        if present == standing || (present.takes_replicas() && standing.takes_replicas()) {
+        let present = self.member_state(node);
+        if present == member_state || (present.takes_replicas() && member_state.takes_replicas()) {
             return Ok(());
         }
         if !nodes.contains_key(&node) || present == Standing::Removed {
@@ -144,15 +145,15 @@ impl ClusterState {
         }
 
         // An operator's command stands above what the cluster has noticed by itself.
-        if standing == Standing::Dead && !present.takes_replicas() {
+        if member_state == Standing::Dead && !present.takes_replicas() {
             return Ok(());
         }
         // The leader that proposed this may not have known of the operator's last command.
-        if standing == Standing::Removed && present != Standing::Leaving {
+        if member_state == Standing::Removed && present != Standing::Leaving {
             return Ok(());
         }
 
-        if standing == Standing::Removed {
+        if member_state == Standing::Removed {
             // A node can't go while a row may name it, nor a first member while others run in its process.
             if self.rows.values().any(|row| row.names(node)) || self.hosts.members(node).len() > 1 {
                 return Err(NotChanged::HoldsReplicas(node));
@@ -168,26 +169,26 @@ impl ClusterState {
         }
 
         // The node has given up some or all of its replicas, so it must be filled again.
-        let standing = if standing == Standing::Active { Standing::Filling } else { standing };
-        self.note_standing(node, standing, changes);
+        let member_state = if member_state == Standing::Active { Standing::Filling } else { member_state };
+        self.record_member_state(node, member_state, changes);
         Ok(())
     }
 
-    pub(super) fn note_standing(&mut self, node: NodeId, standing: Standing, changes: &mut Changes) {
+    pub(super) fn record_member_state(&mut self, node: NodeId, member_state: Standing, changes: &mut Changes) {
         // Active is the default, and has no record.
-        let record = match standing {
+        let record = match member_state {
             Standing::Active => {
-                self.standings.remove(&node);
+                self.member_states.remove(&node);
                 None
             }
             _ => {
-                self.standings.insert(node, standing);
-                Some(vec![standing as u8])
+                self.member_states.insert(node, member_state);
+                Some(vec![member_state as u8])
             }
         };
-        changes.push((key(KIND_STANDING, node.0), record));
+        changes.push((key(KIND_MEMBER_STATE, node.0), record));
 
-        if standing == Standing::Removed && self.hosts.0.remove(&node).is_some() {
+        if member_state == Standing::Removed && self.hosts.0.remove(&node).is_some() {
             changes.push((key(KIND_HOST, node.0), None));
         }
     }
@@ -201,7 +202,7 @@ impl ClusterState {
 }
 
 /// Whether a change of a node's standing takes a removal or a drain back.
-fn is_taken_back(before: Standing, after: Standing) -> bool {
+fn cancels_removal_or_drain(before: Standing, after: Standing) -> bool {
     use Standing::{Active, Draining, Filling, Leaving};
     matches!((before, after), (Leaving, Draining | Filling | Active) | (Draining, Filling | Active))
 }

@@ -33,7 +33,7 @@ use crate::{
         policy::{Policy, PolicyChange},
         shard_map::{
             Hosts, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, ShardRow, Split, Standing,
-            members::decode_standing,
+            members::decode_member_state,
         },
         types::{LogIndex, MapVersion, NodeId, ReplicaId, ShardId},
         users::{AuditEvent, UserStore, UserStoreCommand, Users},
@@ -49,7 +49,7 @@ use crate::{
 pub struct ClusterState {
     rows: BTreeMap<ShardId, ClusterRow>,
     /// Nodes that are not active.
-    standings: BTreeMap<NodeId, Standing>,
+    member_states: BTreeMap<NodeId, Standing>,
     hosts: Hosts,
     /// Replicas that were removed from their groups and may still be on their nodes.
     removed: BTreeMap<ReplicaId, NodeId>,
@@ -85,7 +85,7 @@ const RECOVERY_NODE_ID_BUMP: u64 = 1_000;
 pub(super) type Changes = Vec<(RecordKey, Option<Vec<u8>>)>;
 
 const KIND_COUNTERS: u8 = 1;
-const KIND_STANDING: u8 = 2;
+const KIND_MEMBER_STATE: u8 = 2;
 const KIND_ROW: u8 = 3;
 const KIND_REMOVED: u8 = 4;
 const KIND_DOWNTIME: u8 = 5;
@@ -140,7 +140,7 @@ impl ClusterState {
             KIND_AUDIT_EVENT => {
                 drop(Arc::make_mut(&mut self.user_store).events.insert(id, AuditEvent::decode(&mut reader)?))
             }
-            KIND_STANDING => drop(self.standings.insert(NodeId(id), decode_standing(&mut reader)?)),
+            KIND_MEMBER_STATE => drop(self.member_states.insert(NodeId(id), decode_member_state(&mut reader)?)),
             KIND_POLICY if id == 0 => self.policy = Policy::decode(&mut reader)?,
 
             KIND_ROW => {
@@ -166,7 +166,7 @@ impl ClusterState {
 
     /// The map that follows from this state and from the nodes' descriptions.
     pub(super) fn map(&self, level: Level, version: MapVersion, nodes: &BTreeMap<NodeId, NodeDescription>) -> ShardMap {
-        let is_member = |node: &&NodeDescription| self.standing(node.node) != Standing::Removed;
+        let is_member = |node: &&NodeDescription| self.member_state(node.node) != Standing::Removed;
         let plans = self.rows.values().filter_map(|row| Some((row.row.shard, row.plan.clone()?)));
         ShardMap {
             version,
@@ -174,7 +174,7 @@ impl ClusterState {
             shards: self.rows.values().map(|row| row.row.clone()).collect(),
             members: Members {
                 level,
-                standings: self.standings.clone(),
+                standings: self.member_states.clone(),
                 plans: plans.collect(),
                 removed: self.removed.clone(),
                 splits: self.splits.clone(),
@@ -189,8 +189,8 @@ impl ClusterState {
         &self.downtimes
     }
 
-    fn standing(&self, node: NodeId) -> Standing {
-        self.standings.get(&node).copied().unwrap_or_default()
+    fn member_state(&self, node: NodeId) -> Standing {
+        self.member_states.get(&node).copied().unwrap_or_default()
     }
 
     /// Takes the rows of the founding, when the cluster's level is raised for the first time. Gives the nodes that were
@@ -241,8 +241,8 @@ impl ClusterState {
                 Ok(node) => return (ClusterOutcome::Joined(node.node), Some(node)),
                 Err(refused) => Err(refused),
             },
-            ClusterCommand::Stand { node, standing } => {
-                self.stand_all(*node, *standing, (level, version), nodes, changes)
+            ClusterCommand::SetMemberState { node, member_state } => {
+                self.set_host_member_states(*node, *member_state, (level, version), nodes, changes)
             }
             ClusterCommand::Minute { silent } => {
                 self.note_minute(silent, nodes, changes);
@@ -263,14 +263,14 @@ impl ClusterState {
 
             // These two reports may come late or twice, so each changes only the standing that it is about.
             ClusterCommand::Back { node } => {
-                if self.standing(*node) == Standing::Dead {
-                    self.note_standing(*node, Standing::Filling, changes);
+                if self.member_state(*node) == Standing::Dead {
+                    self.record_member_state(*node, Standing::Filling, changes);
                 }
                 Ok(())
             }
             ClusterCommand::Filled { node } => {
-                if self.standing(*node) == Standing::Filling {
-                    self.note_standing(*node, Standing::Active, changes);
+                if self.member_state(*node) == Standing::Filling {
+                    self.record_member_state(*node, Standing::Active, changes);
                 }
                 Ok(())
             }
@@ -337,13 +337,13 @@ impl ClusterState {
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
     ) {
-        let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;
+        let is_member = |node: &NodeId| nodes.contains_key(node) && self.member_state(*node) != Standing::Removed;
         // Nodes that answer again are aged too, until their last silent minute has left the hour.
         let known: BTreeSet<NodeId> =
             self.downtimes.keys().copied().chain(unresponsive.iter().copied().filter(is_member)).collect();
 
         for node in known {
-            let minute = unresponsive.contains(&node) && self.standing(node) != Standing::Removed;
+            let minute = unresponsive.contains(&node) && self.member_state(node) != Standing::Removed;
             let downtime = self.downtimes.get(&node).copied().unwrap_or_default().after(minute);
             let record = if downtime == DowntimeHistory::default() {
                 self.downtimes.remove(&node);

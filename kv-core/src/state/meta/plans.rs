@@ -33,7 +33,7 @@ impl ClusterState {
         if wanted.is_empty() || wanted.len() > REPLICAS_MAX / 2 || !self.hosts.are_apart(wanted) {
             return Err(NotChanged::Impossible);
         }
-        let is_member = |node: &NodeId| nodes.contains_key(node) && self.standing(*node) != Standing::Removed;
+        let is_member = |node: &NodeId| nodes.contains_key(node) && self.member_state(*node) != Standing::Removed;
         if let Some(unknown) = wanted.iter().find(|node| !is_member(node)) {
             return Err(NotChanged::NoNode(*unknown));
         }

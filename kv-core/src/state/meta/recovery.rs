@@ -45,14 +45,14 @@ impl ClusterState {
         }
 
         for node in nodes.keys().filter(|node| !is_left(node)) {
-            self.note_standing(*node, Standing::Removed, changes);
+            self.record_member_state(*node, Standing::Removed, changes);
         }
 
         // A surviving node takes replicas again, even if this state had it as dead or removed. A drain or a removal
         // that is under way goes on.
         for node in map.nodes.iter().map(|node| node.node) {
-            if matches!(self.standing(node), Standing::Active | Standing::Dead | Standing::Removed) {
-                self.note_standing(node, Standing::Filling, changes);
+            if matches!(self.member_state(node), Standing::Active | Standing::Dead | Standing::Removed) {
+                self.record_member_state(node, Standing::Filling, changes);
             }
         }
 

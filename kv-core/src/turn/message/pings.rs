@@ -41,7 +41,7 @@ pub struct Ping {
     /// The reason for which the sender finds the receiver slow, if it does.
     pub slow_reason: Option<SlowReason>,
     /// Whether the sender should not lead.
-    pub is_unfit: bool,
+    pub is_ineligible: bool,
     /// The bytes of delayed messages that the sender has room for, from the receiver's leaders until the next ping.
     pub timer_bytes: Option<u64>,
     /// Whether the sender hears all its other partners, and their logs take entries.
@@ -53,7 +53,7 @@ pub struct Ping {
 impl Ping {
     /// Whether the sender can be part of a majority that commits.
     pub(crate) fn is_healthy(self) -> bool {
-        self.takes_entries || !self.is_unfit
+        self.takes_entries || !self.is_ineligible
     }
 }
 

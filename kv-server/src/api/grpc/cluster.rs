@@ -110,8 +110,8 @@ impl ClusterService {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
         let is_forwarded = request.forwarded;
-        let standing = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
-        let what = format!("make node {} {standing}", request.node);
+        let member_state = request.standing().as_str_name().trim_start_matches("STANDING_").to_lowercase();
+        let what = format!("make node {} {member_state}", request.node);
         self.change(&caller, Some(&what), AdminOperation::ChangeNode(request), is_forwarded).await?;
         Ok(Response::new(v1::ChangeNodeResponse {}))
     }

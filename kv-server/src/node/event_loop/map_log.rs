@@ -46,7 +46,7 @@ pub(super) fn log_changes(own: NodeId, before: Option<&CheckedMap>, map: &ShardM
     }
 
     for node in before.map().nodes.iter().map(|known| known.node) {
-        log_standing(node, before.map().members.standing(node), map.members.standing(node));
+        log_member_state(node, before.map().members.standing(node), map.members.standing(node));
     }
 
     for row in map.shards.iter().filter(|row| before.row(row.shard).is_none()) {
@@ -72,7 +72,7 @@ fn log_description(own: NodeId, before: &NodeDescription, now: &NodeDescription)
     }
 }
 
-fn log_standing(node: NodeId, before: Standing, now: Standing) {
+fn log_member_state(node: NodeId, before: Standing, now: Standing) {
     match (before, now) {
         _ if before == now => {}
         (_, Standing::Dead) => tracing::warn!(%node, "a node is declared dead; its replicas are made anew on others"),

@@ -61,9 +61,9 @@ impl Readiness {
         // Clients refuse a bad certificate, and a node that lacks files refuses their writes. So the core hands its
         // leaderships to nodes that serve them.
         let uncertified = shared.security.tls.as_ref().and_then(|tls| tls.invalid_reason());
-        let unfit = shared.guard.unrepaired().or(uncertified);
-        let declined_leadership = std::mem::replace(&mut self.declines_leadership, unfit.is_some());
-        shared.lifecycle.set_unready(unfit.or(uncalled).or(unready));
+        let ineligible = shared.guard.unrepaired().or(uncertified);
+        let declined_leadership = std::mem::replace(&mut self.declines_leadership, ineligible.is_some());
+        shared.lifecycle.set_unready(ineligible.or(uncalled).or(unready));
         (declined_leadership != self.declines_leadership).then_some(Input::DeclineLeadership(self.declines_leadership))
     }
 

@@ -268,7 +268,7 @@ fn change_members(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         }
         ["stand", _, _, standing] => {
             let standing = Standing::ALL.into_iter().find(|known| format!("{known:?}").to_lowercase() == *standing);
-            ClusterCommand::Stand { node: node(words, 2)?, standing: standing.ok_or("no such standing")? }
+            ClusterCommand::SetMemberState { node: node(words, 2)?, member_state: standing.ok_or("no such standing")? }
         }
         _ => return Err("what?".to_owned()),
     };

@@ -88,7 +88,7 @@ fn members_get_equal_shares_of_splits_that_had_to_wait() {
         cluster.planner_input.shards_min = 96;
         cluster.planner_input.shards_max = 96;
         if !awaits_acceptance {
-            cluster.stand(3, Standing::Draining);
+            cluster.set_member_state(3, Standing::Draining);
         }
 
         (1..=3).for_each(|host| cluster.add_members(NodeId(host), 7));
@@ -98,7 +98,7 @@ fn members_get_equal_shares_of_splits_that_had_to_wait() {
         if awaits_acceptance {
             cluster.plan(&ClusterCommand::Accept)
         } else {
-            cluster.stand(3, Standing::Active)
+            cluster.set_member_state(3, Standing::Active)
         }
         cluster.settle();
         cluster.held()
@@ -123,12 +123,12 @@ fn a_host_joins_drains_and_leaves_as_one() {
     cluster.add_members(host, 3);
     cluster.settle();
     assert_eq!((cluster.partners(), cluster.held(), cluster.moved), (3, [9].into(), 36));
-    cluster.stand(2, Standing::Draining);
+    cluster.set_member_state(2, Standing::Draining);
     cluster.add_members(NodeId(2), 1);
     cluster.settle();
     assert_eq!((cluster.partners(), cluster.held()), (2, [0, 12].into()));
-    cluster.stand(2, Standing::Leaving);
-    let early = ClusterCommand::Stand { node: NodeId(2), standing: Standing::Removed };
+    cluster.set_member_state(2, Standing::Leaving);
+    let early = ClusterCommand::SetMemberState { node: NodeId(2), member_state: Standing::Removed };
     assert_eq!(cluster.meta.apply(&early), ClusterOutcome::NotChanged(NotChanged::HoldsReplicas(NodeId(2))));
     cluster.settle();
     assert_eq!((cluster.map().nodes.len(), cluster.map().members.hosts.0.len()), (12, 9));
@@ -138,12 +138,12 @@ fn a_host_joins_drains_and_leaves_as_one() {
 #[test]
 fn a_further_member_leaves_alone() {
     let mut cluster = Cluster::of_three_hosts(4);
-    cluster.stand(6, Standing::Leaving);
-    cluster.stand(1, Standing::Draining);
-    cluster.stand(1, Standing::Active);
+    cluster.set_member_state(6, Standing::Leaving);
+    cluster.set_member_state(1, Standing::Draining);
+    cluster.set_member_state(1, Standing::Active);
     cluster.settle();
     assert_eq!((cluster.map().nodes.len(), cluster.held()), (11, [12, 16].into()));
-    cluster.stand(9, Standing::Draining);
+    cluster.set_member_state(9, Standing::Draining);
     cluster.settle();
     assert_eq!((cluster.map().nodes.len(), cluster.held()), (11, [0, 12, 16].into()));
 }
@@ -183,8 +183,8 @@ proptest! {
             let node = index.get(&map.nodes).node;
             match kind {
                 0 => _ = cluster.join_in(["a", "b", "c"][index.index(3)], 1),
-                2 if node.0 > 3 => cluster.stand(node.0, Standing::Draining),
-                3 if node.0 > 3 => cluster.stand(node.0, Standing::Leaving),
+                2 if node.0 > 3 => cluster.set_member_state(node.0, Standing::Draining),
+                3 if node.0 > 3 => cluster.set_member_state(node.0, Standing::Leaving),
                 _ => cluster.add_members(map.members.hosts.of(node), 2),
             }
             // Otherwise the next change meets plans that are under way.

@@ -71,7 +71,7 @@ fn a_node_without_free_space_gets_nothing_and_no_shard_shrinks_for_it() {
         let mut cluster = Cluster::new(3, 12, 3);
         let new = cluster.join(1);
         if is_replacement {
-            cluster.stand(2, Standing::Leaving);
+            cluster.set_member_state(2, Standing::Leaving);
         }
         cluster.planner_input.bytes = (1..=12).map(|shard| (ShardId(shard), 100)).collect();
         cluster.planner_input.free_space.insert(new, 99);
@@ -103,7 +103,7 @@ fn the_successor_of_a_silent_node_takes_nothing_from_the_others() {
     cluster.silent.insert(NodeId(2));
     cluster.join(1);
     cluster.settle();
-    cluster.stand(2, Standing::Leaving);
+    cluster.set_member_state(2, Standing::Leaving);
     cluster.settle();
     assert_eq!(cluster.moved, 13);
 }

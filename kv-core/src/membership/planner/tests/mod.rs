@@ -63,8 +63,8 @@ impl Cluster {
         self.meta.apply(&ClusterCommand::Join(newcomer))
     }
 
-    fn stand(&mut self, node: u64, standing: Standing) {
-        self.plan(&ClusterCommand::Stand { node: NodeId(node), standing });
+    fn set_member_state(&mut self, node: u64, member_state: Standing) {
+        self.plan(&ClusterCommand::SetMemberState { node: NodeId(node), member_state });
     }
 
     fn plan(&mut self, command: &ClusterCommand) {
@@ -138,20 +138,20 @@ fn the_number_of_replicas_follows_its_setting_and_stays_balanced() {
     cluster.replication = 1;
     cluster.planner_input.lowers_replicas = true;
     cluster.silent = [NodeId(1)].into();
-    cluster.stand(2, Standing::Draining);
+    cluster.set_member_state(2, Standing::Draining);
     cluster.settle();
     assert_eq!((cluster.replicas(NodeId(1)), cluster.replicas(NodeId(2))), (0, 0));
 }
 
 #[test]
 fn shards_with_more_replicas_than_at_bootstrap_are_repaired_and_keep_them() {
-    for standing in [Standing::Dead, Standing::Draining, Standing::Leaving] {
+    for member_state in [Standing::Dead, Standing::Draining, Standing::Leaving] {
         let mut cluster = Cluster { replication: 1, ..Cluster::new(6, 12, 3) };
-        cluster.silent.extend((standing == Standing::Dead).then_some(NodeId(2)));
-        cluster.stand(2, standing);
+        cluster.silent.extend((member_state == Standing::Dead).then_some(NodeId(2)));
+        cluster.set_member_state(2, member_state);
         cluster.settle();
-        assert_eq!(cluster.replicas(NodeId(2)), 0, "{standing:?}");
-        assert!(cluster.map().shards[1..].iter().all(|row| row.replicas.len() == 3), "{standing:?}");
+        assert_eq!(cluster.replicas(NodeId(2)), 0, "{member_state:?}");
+        assert!(cluster.map().shards[1..].iter().all(|row| row.replicas.len() == 3), "{member_state:?}");
     }
 }
 
@@ -165,8 +165,8 @@ fn a_single_node_grows_to_three_and_back() {
     cluster.settle();
     assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 3), "{:?}", cluster.map().shards);
     assert!([NodeId(1), second, third].iter().all(|node| cluster.preferred(*node) >= 3));
-    cluster.stand(second.0, Standing::Leaving);
-    cluster.stand(third.0, Standing::Leaving);
+    cluster.set_member_state(second.0, Standing::Leaving);
+    cluster.set_member_state(third.0, Standing::Leaving);
     cluster.settle();
     let map = cluster.map();
     assert_eq!(map.nodes.len(), 1);
@@ -191,11 +191,11 @@ fn a_joined_node_gets_its_share_and_nothing_else_moves() {
 #[test]
 fn a_drained_node_holds_nothing_and_gets_its_share_back() {
     let mut cluster = Cluster::new(4, 12, 3);
-    cluster.stand(2, Standing::Draining);
+    cluster.set_member_state(2, Standing::Draining);
     cluster.settle();
     assert_eq!((cluster.replicas(NodeId(2)), cluster.preferred(NodeId(2))), (0, 0));
     assert!(cluster.map().shards.iter().all(|row| row.replica_on(NodeId(2)).is_none()));
-    cluster.stand(2, Standing::Active);
+    cluster.set_member_state(2, Standing::Active);
     cluster.settle();
     assert!(cluster.replicas(NodeId(2)) >= 8, "{}", cluster.replicas(NodeId(2)));
 }
@@ -203,10 +203,10 @@ fn a_drained_node_holds_nothing_and_gets_its_share_back() {
 #[test]
 fn a_node_that_drains_keeps_what_has_no_other_place() {
     let mut cluster = Cluster::new(3, 12, 3);
-    cluster.stand(2, Standing::Draining);
+    cluster.set_member_state(2, Standing::Draining);
     cluster.settle();
     assert_eq!((cluster.replicas(NodeId(2)), cluster.preferred(NodeId(2))), (12, 0));
-    cluster.stand(2, Standing::Active);
+    cluster.set_member_state(2, Standing::Active);
     cluster.settle();
     assert_eq!(cluster.preferred(NodeId(2)), 4);
 }
@@ -216,13 +216,13 @@ fn the_meta_shard_gives_way_to_a_drain_as_long_as_it_bears_as_much_as_the_others
     for (nodes, replication, drained, meta) in [(5, 3, 1, 3), (5, 3, 2, 3), (6, 3, 1, 5), (6, 3, 2, 3), (5, 5, 1, 5)] {
         let mut cluster = Cluster::new(nodes, 12, replication);
         for node in 1..=drained {
-            cluster.stand(node, Standing::Draining);
+            cluster.set_member_state(node, Standing::Draining);
             cluster.settle();
         }
         let map = cluster.map();
         let holds = map.shards.iter().any(|row| row.nodes().iter().any(|node| node.0 <= drained));
         assert_eq!((map.shards[0].replicas.len(), holds), (meta, replication == 5), "{drained} of {nodes}");
-        (1..=drained).for_each(|node| cluster.stand(node, Standing::Active));
+        (1..=drained).for_each(|node| cluster.set_member_state(node, Standing::Active));
         cluster.settle();
         assert_eq!(cluster.map().shards[0].replicas.len(), 5);
     }
@@ -248,14 +248,14 @@ fn a_removed_node_leaves_and_its_replicas_are_made_anew() {
     let mut cluster = Cluster::new(3, 12, 3);
     cluster.silent.insert(NodeId(2));
     let new = cluster.join(1);
-    cluster.stand(2, Standing::Leaving);
+    cluster.set_member_state(2, Standing::Leaving);
     cluster.settle();
     assert_eq!(cluster.replicas(new), 12);
     let map = cluster.map();
     assert_eq!(map.members.standing(NodeId(2)), Standing::Removed);
     assert!(map.nodes.iter().all(|node| node.node != NodeId(2)));
     // Without another node for them the shards go on with two replicas.
-    cluster.stand(3, Standing::Leaving);
+    cluster.set_member_state(3, Standing::Leaving);
     cluster.settle();
     assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 2));
 }
@@ -263,7 +263,7 @@ fn a_removed_node_leaves_and_its_replicas_are_made_anew() {
 #[test]
 fn five_replicas_shrink_to_three_where_four_nodes_are_left() {
     let mut cluster = Cluster::new(5, 3, 5);
-    cluster.stand(5, Standing::Leaving);
+    cluster.set_member_state(5, Standing::Leaving);
     cluster.settle();
     assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 3), "{:?}", cluster.map().shards);
 }
@@ -318,7 +318,7 @@ fn a_dead_node_is_replaced_in_its_zone() {
     let mut cluster = zoned(9, 90, 3, 3);
     let before = doubled(&cluster);
     cluster.silent.insert(NodeId(1));
-    cluster.stand(1, Standing::Dead);
+    cluster.set_member_state(1, Standing::Dead);
     cluster.settle();
     assert_eq!(doubled(&cluster), before, "before {before}");
 }
@@ -327,7 +327,7 @@ fn a_dead_node_is_replaced_in_its_zone() {
 fn the_silent_go_first() {
     let mut cluster = Cluster::new(5, 3, 5);
     cluster.silent.insert(NodeId(2));
-    cluster.stand(5, Standing::Leaving);
+    cluster.set_member_state(5, Standing::Leaving);
     cluster.settle();
     let map = cluster.map();
     assert!(map.shards.iter().all(|row| row.replica_on(NodeId(2)).is_none()), "{:?}", map.shards);
@@ -336,7 +336,7 @@ fn the_silent_go_first() {
 #[test]
 fn a_drain_of_one_of_two() {
     let mut cluster = Cluster::new(2, 4, 3);
-    cluster.stand(2, Standing::Draining);
+    cluster.set_member_state(2, Standing::Draining);
     cluster.settle();
     assert!(cluster.map().shards.iter().all(|row| row.replicas.len() == 2), "{:?}", cluster.map().shards);
 }
@@ -363,7 +363,7 @@ fn plans_that_hang_stop_no_others() {
     }
 
     let other = map.shards[0].replicas.iter().map(|place| place.node).find(|node| !pair.contains(node)).unwrap();
-    cluster.stand(other.0, Standing::Leaving);
+    cluster.set_member_state(other.0, Standing::Leaving);
     let map = cluster.map();
     let commands = next_commands(&Situation {
         map: &map,
@@ -381,7 +381,7 @@ fn plans_that_hang_stop_no_others() {
 #[test]
 fn a_removed_node_is_replaced_before_it_goes() {
     let mut cluster = Cluster::new(4, 24, 3);
-    cluster.stand(2, Standing::Leaving);
+    cluster.set_member_state(2, Standing::Leaving);
     let map = cluster.map();
     let commands = next_commands(&Situation {
         map: &map,
@@ -412,7 +412,7 @@ fn a_group_that_has_grown_does_not_shrink_again() {
     let row = cluster.map().shards[1].clone();
     cluster.plan(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     // The group may have three voters by now. The row does not show it yet.
-    cluster.stand(3, Standing::Draining);
+    cluster.set_member_state(3, Standing::Draining);
     let map = cluster.map();
     let commands = next_commands(&Situation {
         map: &map,
@@ -435,7 +435,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
 
     // Both the old and the new replicas are there when one of the nodes that are to stay is lost.
     cluster.silent.insert(nodes[1]);
-    cluster.stand(nodes[1].0, Standing::Leaving);
+    cluster.set_member_state(nodes[1].0, Standing::Leaving);
 
     let map = cluster.map();
     let commands = next_commands(&Situation {
@@ -456,7 +456,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
 fn a_larger_cluster_moves_more_shards_at_a_time() {
     for (nodes, plans) in [(7, PLANS_MAX), (31, 30)] {
         let mut cluster = Cluster::new(nodes, 512, 3);
-        cluster.stand(nodes, Standing::Draining);
+        cluster.set_member_state(nodes, Standing::Draining);
         for _ in 0..6 {
             let map = &cluster.map();
             let planner_input = &PlannerInput::default();

@@ -55,9 +55,9 @@ fn check_spread(cluster: &Cluster) {
 #[test]
 fn a_zone_that_was_drained_gets_a_replica_of_each_shard_again() {
     let mut cluster = Cluster::bootstrapped(&zoned("aabbcc", 12, 3));
-    for standing in [Standing::Draining, Standing::Active] {
+    for member_state in [Standing::Draining, Standing::Active] {
         for node in [5, 6] {
-            cluster.stand(node, standing);
+            cluster.set_member_state(node, member_state);
             cluster.settle();
             check_spread(&cluster);
         }
@@ -143,12 +143,12 @@ proptest! {
 
             match kind {
                 0..=2 if active.len() >= going.len() + cluster.replication => {
-                    let standing = if kind == 2 { Standing::Leaving } else { Standing::Draining };
-                    going.iter().for_each(|node| cluster.stand(node.0, standing));
+                    let member_state = if kind == 2 { Standing::Leaving } else { Standing::Draining };
+                    going.iter().for_each(|node| cluster.set_member_state(node.0, member_state));
                 }
-                3 if active.len() > 5 => cluster.stand(node.0, Standing::Dead),
+                3 if active.len() > 5 => cluster.set_member_state(node.0, Standing::Dead),
                 4 if map.nodes.len() < 10 => drop(cluster.join_in(&zone, 1 + number as u32 % 3)),
-                _ => map.nodes.iter().for_each(|node| cluster.stand(node.node.0, Standing::Active)),
+                _ => map.nodes.iter().for_each(|node| cluster.set_member_state(node.node.0, Standing::Active)),
             }
 
             let map = cluster.map();

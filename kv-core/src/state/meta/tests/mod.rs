@@ -41,13 +41,13 @@ fn the_account_is_read_back_from_its_records() {
             voters: vec![one, two],
             others: vec![place(10, 4)],
         },
-        ClusterCommand::Stand { node: NodeId(3), standing: Standing::Draining },
+        ClusterCommand::SetMemberState { node: NodeId(3), member_state: Standing::Draining },
     ] {
         let (_, new) = state.apply(&command, (Level::MEMBERS, MapVersion(300)), &nodes, &mut changes);
         nodes.extend(new.map(|node| (node.node, node)));
     }
     assert!(!state.removed.is_empty(), "{state:?}");
-    assert!(!state.standings.is_empty(), "{state:?}");
+    assert!(!state.member_states.is_empty(), "{state:?}");
 
     let records: BTreeMap<_, _> = changes.into_iter().collect();
     let mut read = ClusterState::default();
@@ -122,8 +122,8 @@ fn a_node_that_was_kept_is_not_removed() {
     };
     let ClusterOutcome::Joined(node) = user_store.apply(&ClusterCommand::Join(newcomer)) else { panic!() };
     // The leader has proposed the last one when the person changed his mind.
-    for standing in [Standing::Leaving, Standing::Active, Standing::Removed] {
-        user_store.apply(&ClusterCommand::Stand { node, standing });
+    for member_state in [Standing::Leaving, Standing::Active, Standing::Removed] {
+        user_store.apply(&ClusterCommand::SetMemberState { node, member_state });
     }
     assert_ne!(user_store.map().members.standing(node), Standing::Removed);
 }
@@ -185,7 +185,7 @@ fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
 
 #[test]
 fn an_operation_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
-    for (level, standing, kept) in [
+    for (level, member_state, kept) in [
         (Level::PLAN_WITHDRAWAL, Standing::Leaving, true),
         (Level::PLAN_WITHDRAWAL, Standing::Draining, true),
         (Level::MEMBERS, Standing::Leaving, false),
@@ -194,17 +194,17 @@ fn an_operation_that_is_taken_back_withdraws_its_plans_from_level_3_on() {
         user_store.level = level;
         let node = NodeId(2);
 
-        user_store.apply(&ClusterCommand::Stand { node, standing });
+        user_store.apply(&ClusterCommand::SetMemberState { node, member_state });
         for (shard, nodes) in [(1, [1, 3]), (2, [1, 2])] {
             let nodes = nodes.map(NodeId).to_vec();
             user_store.apply(&ClusterCommand::Plan { shard: ShardId(shard), epoch: Epoch(1), nodes });
         }
 
-        user_store.apply(&ClusterCommand::Stand { node, standing: Standing::Active });
+        user_store.apply(&ClusterCommand::SetMemberState { node, member_state: Standing::Active });
         user_store.carry_out_plans();
 
         let rows = user_store.map().shards;
-        assert_eq!(rows[1].replica_on(node).is_some(), kept, "{level:?} {standing:?}");
+        assert_eq!(rows[1].replica_on(node).is_some(), kept, "{level:?} {member_state:?}");
         assert_eq!(rows[2].nodes(), [1, 2].map(NodeId), "a plan that keeps the node goes on");
     }
 }

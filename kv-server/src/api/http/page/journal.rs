@@ -71,9 +71,10 @@ fn changes(before: &ShardMap, now: &ShardMap) -> Vec<String> {
     let joined = now.nodes.iter().filter(|node| before.node(node.node).is_none());
     let mut events: Vec<_> = joined.map(|node| format!("node {} has joined", node.node)).collect();
     for node in before.nodes.iter().map(|node| node.node) {
-        let standing = now.members.standing(node);
+        let member_state = now.members.standing(node);
         events.extend(
-            (standing != before.members.standing(node)).then(|| format!("node {node} is {standing:?}").to_lowercase()),
+            (member_state != before.members.standing(node))
+                .then(|| format!("node {node} is {member_state:?}").to_lowercase()),
         );
     }
     let new: Vec<_> = now.shards.iter().map(|row| row.shard).filter(|shard| before.row(*shard).is_none()).collect();

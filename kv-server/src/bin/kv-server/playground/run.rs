@@ -154,9 +154,10 @@ impl Session {
                 Ok(_) => "not ready".to_owned(),
                 Err(reason) => format!("no answer: {reason}"),
             };
-            let standing = layout.node(node.node).map(|node| node.standing).filter(|is| *is != Standing::Active);
-            let standing = standing.map(|standing| format!(", {}", standing.name())).unwrap_or_default();
-            print_line(format_args!("  node {}  {}  leads {leads}  {state}{standing}", node.node, node.address));
+            let member_state = layout.node(node.node).map(|node| node.standing).filter(|is| *is != Standing::Active);
+            let member_state =
+                member_state.map(|member_state| format!(", {}", member_state.name())).unwrap_or_default();
+            print_line(format_args!("  node {}  {}  leads {leads}  {state}{member_state}", node.node, node.address));
         }
 
         for shard in &cluster.shards {

@@ -200,7 +200,7 @@ pub(super) fn message(kind: usize, random: &mut Rng) -> PeerMessage {
             PeerMessage::Ping(Ping {
                 sent: Time(number_of(random)),
                 slow_reason,
-                is_unfit: random.bool(),
+                is_ineligible: random.bool(),
                 timer_bytes,
                 has_healthy_partners: random.bool(),
                 takes_entries: random.bool(),
@@ -344,7 +344,7 @@ fn cluster_command(random: &mut Rng) -> ClusterCommand {
             weight: random.u32(..),
             host: random.bool().then_some(node),
         }),
-        2 => ClusterCommand::Stand { node, standing: Standing::ALL[random.usize(..Standing::ALL.len())] },
+        2 => ClusterCommand::SetMemberState { node, member_state: Standing::ALL[random.usize(..Standing::ALL.len())] },
         3 => {
             let nodes = (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect();
             ClusterCommand::Plan { shard, epoch: Epoch(number_of(random)), nodes }

@@ -10,13 +10,15 @@ pub const NAME: &str = "in quiet, the cluster's settings hold";
 ///
 /// # Errors
 /// If a node lags, or a shard has too many or too few.
-pub fn check(known: &[ClusterSettings], replicas: &[usize], takers: usize) -> Result<(), String> {
+pub fn check(known: &[ClusterSettings], replicas: &[usize], eligible_nodes: usize) -> Result<(), String> {
     if known.iter().any(|settings| *settings != known[0]) {
         return Err(format!("the nodes go by {known:?}"));
     }
     let Some(set) = known.first().and_then(|settings| settings.get(Setting::Replication)) else { return Ok(()) };
-    match takers as u64 >= set && replicas.iter().any(|replicas| *replicas as u64 != set) {
-        true => Err(format!("replication is {set}, and the shards have {replicas:?} replicas on {takers} nodes")),
+    match eligible_nodes as u64 >= set && replicas.iter().any(|replicas| *replicas as u64 != set) {
+        true => {
+            Err(format!("replication is {set}, and the shards have {replicas:?} replicas on {eligible_nodes} nodes"))
+        }
         false => Ok(()),
     }
 }

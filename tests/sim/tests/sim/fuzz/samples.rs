@@ -68,7 +68,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
     let cluster = [
         ClusterCommand::Raise { level: Level::MEMBERS, map: record(2, 1).layout() },
         ClusterCommand::Join(newcomer),
-        ClusterCommand::Stand { node, standing: Standing::Draining },
+        ClusterCommand::SetMemberState { node, member_state: Standing::Draining },
         ClusterCommand::Filled { node },
         ClusterCommand::Back { node },
         ClusterCommand::Minute { silent: vec![node] },

@@ -113,7 +113,7 @@ fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
         such.map(|node| node.node).filter(|node| !layout.can_spare(*node))
     };
     let is_behind = |node: &NodeId| detail.nodes.get(node).is_some_and(|node| node.caught_up == Some(false));
-    let has_to_go = |node: &NodeId| standing(layout, *node).is_some_and(|standing| !standing.takes_replicas());
+    let has_to_go = |node: &NodeId| member_state(layout, *node).is_some_and(|standing| !standing.takes_replicas());
 
     let parts = [
         nodes_that(nodes(None), "does not answer", "do not answer"),
@@ -150,7 +150,7 @@ fn unsettled(layout: &Layout) -> Option<String> {
     let is_changing = |standing| standing == Standing::Leaving || (standing == Standing::Filling && !is_filled);
     // Without another node for it the replica of a dead node stays where it is. A person has requested all others.
     let is_at_rest = |shard: &Shard| {
-        let drains = shard.nodes().into_iter().any(|node| standing(layout, node) == Some(Standing::Draining));
+        let drains = shard.nodes().into_iter().any(|node| member_state(layout, node) == Some(Standing::Draining));
         shard.reason.as_ref().is_none_or(|reason| *reason == Reason::NoRoom && !drains)
     };
     if !layout.shards.iter().all(is_at_rest) || layout.nodes.iter().any(|node| is_changing(node.standing)) {
@@ -257,7 +257,7 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
     let id = node.node.to_string();
     let address = node.address.clone();
     let zone = node.zone.clone();
-    let standing = standing(&cluster.layout, node.node).filter(|standing| *standing != Standing::Active);
+    let standing = member_state(&cluster.layout, node.node).filter(|standing| *standing != Standing::Active);
     let state = |state: &str| standing.map_or_else(|| s(state), |standing| format!("{state}, {}", standing.name()));
 
     match &node.report {
@@ -282,7 +282,7 @@ fn node_row(cluster: &ClusterDetail, node: &NodeStatus) -> [String; 9] {
     }
 }
 
-fn standing(layout: &Layout, node: NodeId) -> Option<Standing> {
+fn member_state(layout: &Layout, node: NodeId) -> Option<Standing> {
     layout.node(node).map(|node| node.standing)
 }
 
@@ -315,7 +315,7 @@ fn as_json(detail: &ClusterDetail) -> Value {
     let status = &detail.status;
     let nodes = status.nodes.iter().map(|node| {
         let mut object = node_json(node, detail.nodes.get(&node.node));
-        object["standing"] = json!(standing(&detail.layout, node.node).map(Standing::name));
+        object["standing"] = json!(member_state(&detail.layout, node.node).map(Standing::name));
         object["stalled"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_stalled));
         object["slow"] = json!(detail.layout.node(node.node).is_some_and(|node| node.is_slow));
         object

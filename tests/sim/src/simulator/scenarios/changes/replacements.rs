@@ -25,7 +25,7 @@ pub(super) fn short_minutes(plan: &mut Plan) {
 pub(super) fn dead_member(stage: &mut Stage) -> Reached {
     let lost = stage.nodes(SHARD)[1];
     stage.lose(lost);
-    stage.until("it is dead", |world| standing(world, lost) == Standing::Dead)?;
+    stage.until("it is dead", |world| member_state(world, lost) == Standing::Dead)?;
     claim(stage, 0, lost);
     until_replaced(stage, lost)
 }
@@ -105,19 +105,19 @@ fn cut_off(world: &mut World, node: usize) {
     }
 }
 
-fn standing(world: &World, node: usize) -> Standing {
+fn member_state(world: &World, node: usize) -> Standing {
     world.membership.map.members.standing(NodeId(node as u64 + 1))
 }
 
 /// Fails the run if the cluster gives a member up within so many seconds.
 fn keeps(stage: &mut Stage, member: usize, seconds: u64, property: &'static str) {
-    if stage.within(seconds * SECOND, |world| !standing(world, member).takes_replicas()) {
+    if stage.within(seconds * SECOND, |world| !member_state(world, member).takes_replicas()) {
         stage.world.fail(property, format!("node {} is being removed", member + 1));
     }
 }
 
 fn until_replaced(stage: &mut Stage, member: usize) -> Reached {
-    if !stage.within(60 * SECOND, |world| standing(world, member) == Standing::Removed) {
+    if !stage.within(60 * SECOND, |world| member_state(world, member) == Standing::Removed) {
         stage.world.fail("an empty node replaces the member at its address", format!("node {} stays", member + 1));
     }
     // The other spare machine joins at an address of its own.

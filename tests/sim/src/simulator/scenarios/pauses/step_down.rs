@@ -87,7 +87,8 @@ pub(super) fn drain_beside_a_slow_node(stage: &mut Stage) -> Reached {
     }
     let drained = (0..counts.len()).max_by_key(|node| counts[*node]).ok_or("there are nodes")?;
 
-    let command = ClusterCommand::Stand { node: stage.world.machines[drained].id(), standing: Standing::Draining };
+    let command =
+        ClusterCommand::SetMemberState { node: stage.world.machines[drained].id(), member_state: Standing::Draining };
     let leader = stage.world.leader_of(META_SHARD).ok_or("the meta shard has a leader")?;
     stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(command)));
     stage.pass(10 * SECOND);

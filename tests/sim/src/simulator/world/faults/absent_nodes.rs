@@ -19,8 +19,8 @@ impl World {
         rng.shuffle(&mut nodes);
         for node in nodes {
             let here = &self.machines[node];
-            let is_fit = here.refused.is_none() && !self.injector.may_be_corrupt(node) && self.is_member(node);
-            if (self.away.len() as u64) < self.plan.operated.away && is_fit && self.atlas().admits_log(node) {
+            let is_eligible = here.refused.is_none() && !self.injector.may_be_corrupt(node) && self.is_member(node);
+            if (self.away.len() as u64) < self.plan.operated.away && is_eligible && self.atlas().admits_log(node) {
                 self.away.insert(node);
                 self.counts.away += 1;
                 self.trace.mark(self.now, Some(node), || "stays away".to_owned());

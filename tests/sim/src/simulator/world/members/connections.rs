@@ -186,12 +186,12 @@ impl World {
     /// Whether messages may pass between two nodes. A node that hears from a peer that it is removed ends for good.
     pub(crate) fn lets_in(&mut self, from: usize, to: usize) -> bool {
         let own = NodeId(from as u64 + 1);
-        let standing = self.machines[to].process.as_ref().map(|process| {
+        let member_state = self.machines[to].process.as_ref().map(|process| {
             let map = process.node.map();
             let is_known = map.members.level < Level::MEMBERS || map.nodes.iter().any(|node| node.node == own);
             (map.members.standing(own), is_known)
         });
-        match standing {
+        match member_state {
             Some((Standing::Removed, _)) => {
                 self.is_expelled(from);
                 false

@@ -48,7 +48,7 @@ pub(crate) enum Kind {
     /// Other replicas for a shard.
     Replicas,
     /// Another standing for a node.
-    Standing,
+    MemberState,
     /// Another value for a setting of the cluster.
     Setting,
 }
@@ -103,7 +103,7 @@ impl World {
     pub(super) fn schedule_operations(&mut self) {
         let members = &self.plan.members;
         let kinds =
-            [(Kind::Replicas, members.moves), (Kind::Standing, members.stands), (Kind::Setting, members.settings)];
+            [(Kind::Replicas, members.moves), (Kind::MemberState, members.stands), (Kind::Setting, members.settings)];
         let kinds: Vec<_> = kinds.into_iter().filter(|(_, often)| *often > 0.0).collect();
         if let Some((after, kind)) = chance::next_of(&mut self.membership.operations_rng, &kinds) {
             self.push_member_event(after, MemberEvent::Operator(OperatorEvent::Drawn(kind)));
@@ -133,7 +133,7 @@ impl World {
         let node = rng.usize(..self.machines.len());
         let command = match kind {
             Kind::Replicas => self.draw_replicas(&mut rng),
-            Kind::Standing => self.draw_standing(&mut rng),
+            Kind::MemberState => self.draw_member_state(&mut rng),
             Kind::Setting => Some(draw_setting(&mut rng)),
         };
         if let Some(command) = command {
@@ -161,13 +161,13 @@ impl World {
         } else {
             self.draw_nodes(rng, &map, row)
         };
-        let is_fit = !nodes.is_empty() && self.atlas().admits_voters(row.shard, &places(&nodes));
-        is_fit.then_some(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes })
+        let is_eligible = !nodes.is_empty() && self.atlas().admits_voters(row.shard, &places(&nodes));
+        is_eligible.then_some(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes })
     }
 
     /// Draws nodes for a shard's replicas, the preferred leader first.
     fn draw_nodes(&self, rng: &mut Rng, map: &ShardMap, row: &ShardRow) -> Vec<NodeId> {
-        let mut fit = self.fit_nodes(map);
+        let mut fit = self.eligible_nodes(map);
         rng.shuffle(&mut fit);
         let usual = if row.shard == META_SHARD { REPLICAS_MAX } else { self.plan.replication as usize };
         let count = match rng.u32(..6) {
@@ -184,27 +184,27 @@ impl World {
     }
 
     /// The nodes that may get replicas: those that are active, and not down for good.
-    fn fit_nodes(&self, map: &ShardMap) -> Vec<NodeId> {
-        let is_fit = |node: &NodeId| {
+    fn eligible_nodes(&self, map: &ShardMap) -> Vec<NodeId> {
+        let is_eligible = |node: &NodeId| {
             let machine = self.machines.get(node.0 as usize - 1);
             map.members.standing(*node).takes_replicas() && machine.is_some_and(|machine| machine.refused.is_none())
         };
-        map.nodes.iter().map(|node| node.node).filter(is_fit).collect()
+        map.nodes.iter().map(|node| node.node).filter(is_eligible).collect()
     }
 
     /// Draws another standing for a node.
-    fn draw_standing(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
+    fn draw_member_state(&mut self, rng: &mut Rng) -> Option<ClusterCommand> {
         let map = &self.membership.map;
         let node = map.nodes[rng.usize(..map.nodes.len())].node;
         let is_active = map.members.standing(node).takes_replicas();
-        let may_go = map.members.hosts.of_all(self.fit_nodes(map)).len() > ACTIVE_MIN;
-        let standing = match rng.u32(..3) {
+        let may_go = map.members.hosts.of_all(self.eligible_nodes(map)).len() > ACTIVE_MIN;
+        let member_state = match rng.u32(..3) {
             _ if !is_active => Standing::Active,
             _ if !may_go => return None,
             0 => Standing::Leaving,
             _ => Standing::Draining,
         };
-        Some(ClusterCommand::Stand { node, standing })
+        Some(ClusterCommand::SetMemberState { node, member_state })
     }
 
     pub(super) fn push_operation(&mut self, after: u64, node: usize, operation: AdminOperation) {
@@ -289,8 +289,8 @@ impl World {
             (ClusterCommand::Plan { .. }, _) => self.counts.moves += 1,
             (ClusterCommand::Split { .. }, ClusterOutcome::NotChanged(_)) => self.split_refused(),
             (ClusterCommand::Split { .. }, _) => self.counts.splits += 1,
-            (ClusterCommand::Stand { standing: Standing::Leaving, .. }, _) => self.counts.leaving += 1,
-            (ClusterCommand::Stand { standing: Standing::Draining, .. }, _) => self.counts.drained += 1,
+            (ClusterCommand::SetMemberState { member_state: Standing::Leaving, .. }, _) => self.counts.leaving += 1,
+            (ClusterCommand::SetMemberState { member_state: Standing::Draining, .. }, _) => self.counts.drained += 1,
             _ => {}
         }
     }
@@ -311,7 +311,7 @@ impl World {
         let down: Vec<NodeId> =
             map.nodes.iter().map(|node| node.node).filter(|node| is_down(node) && stays(node)).collect();
         for node in down {
-            let command = ClusterCommand::Stand { node, standing: Standing::Leaving };
+            let command = ClusterCommand::SetMemberState { node, member_state: Standing::Leaving };
             self.push_operation(0, leader, AdminOperation::new(command));
         }
     }

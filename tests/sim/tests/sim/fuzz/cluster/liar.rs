@@ -339,7 +339,7 @@ fn ping_or_pong(now: Time, script: &mut Script) -> PeerMessage {
     PeerMessage::Ping(Ping {
         sent,
         slow_reason,
-        is_unfit: flags & 2 == 0,
+        is_ineligible: flags & 2 == 0,
         timer_bytes: (flags & 4 == 0).then_some(sent.0),
         has_healthy_partners: flags & 8 == 0,
         takes_entries: flags & 16 == 0,
