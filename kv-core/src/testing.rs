@@ -15,7 +15,7 @@ use crate::{
         error::Error,
         types::{Digest, Durability, Incarnation, NodeId, ReplicaId, RequestId, ShardId, Time},
     },
-    node::{Node, Opening},
+    node::{Node, OpenParams},
     state::record::{Footer, StateHeader},
     storage::{
         disk::{Change, Span, StateStore, StoreError},
@@ -95,7 +95,7 @@ impl<H: Hooks> LockStep<H> {
         let mut cluster = Self { nodes, stores, inputs, now: Time(1), hooks };
         for id in record.members.iter().map(|member| member.node) {
             let store = H::Store::default();
-            let opening = Opening::first(id, record.clone(), settings.clone(), cluster.now);
+            let opening = OpenParams::first(id, record.clone(), settings.clone(), cluster.now);
             let (node, describe, outputs) = open_node(opening, Box::new(store.clone()));
             cluster.inputs.insert(id, vec![describe]);
             cluster.nodes.insert(id, node);
@@ -212,7 +212,7 @@ pub fn bootstrap_record(nodes: u64, shards: u32, replication: u32) -> BootstrapR
 }
 
 /// Opens a new node. Returns it with the input that announces its address for clients, and with its first outputs.
-pub fn open_node(opening: Opening, store: Box<dyn StateStore>) -> (Node, Input, Vec<Output>) {
+pub fn open_node(opening: OpenParams, store: Box<dyn StateStore>) -> (Node, Input, Vec<Output>) {
     let mut outputs = Vec::new();
     let node = Node::open(opening, store, &mut outputs).expect("a new node opens");
     let mut own = node.map().nodes.iter().find(|known| known.node == node.id()).expect("it is on its map").clone();

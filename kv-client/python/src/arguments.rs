@@ -104,7 +104,7 @@ impl Unsigned {
 }
 
 /// Applies an optional argument to one of the client's builders.
-pub(crate) trait With: Sized {
+pub(crate) trait BuilderExt: Sized {
     fn with<T>(self, argument: Option<T>, set: impl FnOnce(Self, T) -> Self) -> Self {
         match argument {
             Some(argument) => set(self, argument),
@@ -117,7 +117,7 @@ pub(crate) trait With: Sized {
     }
 }
 
-impl<Builder> With for Builder {}
+impl<Builder> BuilderExt for Builder {}
 
 /// The revision that a write requires; 0 for an absent key.
 pub(crate) fn condition(if_absent: bool, if_revision: Option<Unsigned>) -> Result<Option<Revision>, Error> {

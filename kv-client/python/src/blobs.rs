@@ -13,12 +13,12 @@ use pyo3::prelude::*;
 use tokio::sync::mpsc;
 
 use crate::{
-    arguments::{Text, Time, Unsigned, Value, With, condition},
+    arguments::{BuilderExt, Text, Time, Unsigned, Value, condition},
     client::Client,
-    connection::{Lifeline, Stop},
+    connection::{Lifeline, StopSignal},
     errors::{Error, Result},
     results::{Data, timestamp},
-    runtime::{Cause, Owned},
+    runtime::{ProcessLocal, StopReason},
     stream::{Item, Stream},
     waiter::Call,
 };
@@ -27,9 +27,9 @@ use crate::{
 const CHUNKS_MAX: usize = 2;
 
 /// The name of a bucket, and its grace time.
-type Named = (Text, Option<Time>);
+type BucketSpec = (Text, Option<Time>);
 
-fn bucket_of(client: &Client, (name, grace): Named) -> Result<Bucket> {
+fn bucket_of(client: &Client, (name, grace): BucketSpec) -> Result<Bucket> {
     Ok(client.get()?.blobs(name.0).with(grace, |bucket, grace| bucket.grace(grace.0)))
 }
 
@@ -41,7 +41,7 @@ fn blob(blob: blobs::Blob) -> Blob {
 }
 
 #[pyfunction]
-pub(crate) fn head_blob(client: &Client, bucket: Named, name: Text) -> Result<Call> {
+pub(crate) fn head_blob(client: &Client, bucket: BucketSpec, name: Text) -> Result<Call> {
     let bucket = bucket_of(client, bucket)?;
     Ok(Call::new(async move { Ok(bucket.head(name.0).await?.map(blob)) }))
 }
@@ -50,7 +50,7 @@ pub(crate) fn head_blob(client: &Client, bucket: Named, name: Text) -> Result<Ca
 #[pyfunction]
 pub(crate) fn get_blob(
     client: &Client,
-    bucket: Named,
+    bucket: BucketSpec,
     name: Text,
     start: Unsigned,
     end: Option<Unsigned>,
@@ -67,20 +67,25 @@ pub(crate) fn get_blob(
 }
 
 #[pyfunction]
-pub(crate) fn list_blobs(client: &Client, bucket: Named, prefix: Text) -> Result<Stream> {
+pub(crate) fn list_blobs(client: &Client, bucket: BucketSpec, prefix: Text) -> Result<Stream> {
     let blobs = bucket_of(client, bucket)?.list(prefix.0).map_ok(|found| Item::new(found.name.len(), blob(found)));
     Ok(Stream::until_error(&*client.connection()?, blobs))
 }
 
 #[pyfunction]
-pub(crate) fn delete_blob(client: &Client, bucket: Named, name: Text, if_revision: Option<Unsigned>) -> Result<Call> {
+pub(crate) fn delete_blob(
+    client: &Client,
+    bucket: BucketSpec,
+    name: Text,
+    if_revision: Option<Unsigned>,
+) -> Result<Call> {
     let delete =
         bucket_of(client, bucket)?.delete(name.0).with(if_revision.map(Unsigned::revision), DeleteBlob::if_revision);
     Ok(Call::new(async { Ok(delete.await?) }))
 }
 
 #[pyfunction]
-pub(crate) fn collect_garbage(client: &Client, bucket: Named, deep: bool) -> Result<Call> {
+pub(crate) fn collect_garbage(client: &Client, bucket: BucketSpec, deep: bool) -> Result<Call> {
     let collect = bucket_of(client, bucket)?.collect_garbage().when(deep, Collect::deep);
     Ok(Call::new(async {
         let collected = collect.await?;
@@ -90,9 +95,9 @@ pub(crate) fn collect_garbage(client: &Client, bucket: Named, deep: bool) -> Res
 
 /// The put of a blob whose chunks come from Python. Only [`Self::commit`] makes the blob; any other end abandons it.
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Upload(Owned<Arc<Uploading>>);
+pub(crate) struct Upload(ProcessLocal<Arc<UploadState>>);
 
-struct Uploading {
+struct UploadState {
     /// `None` is the explicit end.
     chunks: mpsc::Sender<Option<Bytes>>,
     result: Shared<BoxFuture<'static, Result<blobs::Blob>>>,
@@ -102,7 +107,13 @@ struct Uploading {
 #[pymethods]
 impl Upload {
     #[new]
-    fn new(client: &Client, bucket: Named, name: Text, if_absent: bool, if_revision: Option<Unsigned>) -> Result<Self> {
+    fn new(
+        client: &Client,
+        bucket: BucketSpec,
+        name: Text,
+        if_absent: bool,
+        if_revision: Option<Unsigned>,
+    ) -> Result<Self> {
         let connection = client.connection()?;
         let condition = condition(if_absent, if_revision)?;
         let lifeline = connection.lifeline();
@@ -115,7 +126,7 @@ impl Upload {
         let stop = lifeline.stop();
         let task = connection.runtime.handle.spawn(put.into_future().inspect(|_| drop(stop)));
         let result = task.map(|ended| Ok(ended.map_err(|_| Error::panicked())??)).boxed().shared();
-        Ok(Self(connection.own(Arc::new(Uploading { chunks, result, lifeline }))))
+        Ok(Self(connection.own(Arc::new(UploadState { chunks, result, lifeline }))))
     }
 
     fn write(&self, chunk: Value) -> Result<Call> {
@@ -144,12 +155,12 @@ impl Upload {
     }
 }
 
-type Source = (mpsc::Receiver<Option<Bytes>>, Stop);
+type Source = (mpsc::Receiver<Option<Bytes>>, StopSignal);
 
 async fn next_chunk((mut chunks, mut stop): Source) -> std::result::Result<Option<(Bytes, Source)>, &'static str> {
     let chunk = tokio::select! {
         biased;
-        cause = stop.wait() => Err(if cause == Cause::Owner { "the upload was aborted" } else { "the client was closed" }),
+        cause = stop.wait() => Err(if cause == StopReason::Owner { "the upload was aborted" } else { "the client was closed" }),
         Some(chunk) = chunks.recv() => Ok(chunk),
     };
     Ok(chunk?.map(|chunk| (chunk, (chunks, stop))))

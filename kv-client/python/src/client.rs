@@ -9,11 +9,11 @@ use kv_client::{ClientBuilder, ErrorKind, Tls, testing::MemoryKv};
 use pyo3::prelude::*;
 
 use crate::{
-    arguments::{Consistency, Durability, Key, Text, Time, Unsigned, With},
+    arguments::{BuilderExt, Consistency, Durability, Key, Text, Time, Unsigned},
     connection::Connection,
     errors::{Error, Result},
     poison::locked,
-    runtime::{Owned, Runtime},
+    runtime::{ProcessLocal, Runtime},
     stream::with_timeout,
     waiter::Call,
 };
@@ -27,18 +27,18 @@ pub(crate) struct Client {
 
 enum Store {
     Cluster(Box<ClientBuilder>),
-    Memory(Owned<MemoryKv>),
+    Memory(ProcessLocal<MemoryKv>),
 }
 
 enum State {
     Unused,
     /// In the child of a fork this is the parent's connection, until the first call replaces it.
-    Open(Owned<Arc<Connection>>),
+    Open(ProcessLocal<Arc<Connection>>),
     Closed,
 }
 
 impl Client {
-    pub(crate) fn in_memory(store: Owned<MemoryKv>) -> Self {
+    pub(crate) fn in_memory(store: ProcessLocal<MemoryKv>) -> Self {
         Self { store: Store::Memory(store), state: Mutex::new(State::Unused) }
     }
 

@@ -1,6 +1,6 @@
 //! The Rust client of one process, and the tasks that serve Python objects in the background.
 //!
-//! A guard, a stream or a delivery has such a task. The Python object holds a [`Lifeline`], and the task a [`Stop`]. When
+//! A guard, a stream or a delivery has such a task. The Python object holds a [`Lifeline`], and the task a [`StopSignal`]. When
 //! the object is closed or collected, or its client is closed, the task cleans up. A close waits for all these tasks.
 
 use std::{
@@ -17,7 +17,7 @@ use tokio::{sync::watch, time::timeout};
 use crate::{
     errors::{Error, Result},
     poison::locked,
-    runtime::{Cause, Owned, Runtime},
+    runtime::{ProcessLocal, Runtime, StopReason},
     waiter::Call,
 };
 
@@ -31,7 +31,7 @@ pub(crate) struct Connection {
     pub(crate) client: kv_client::Client,
     topics: Mutex<HashMap<String, Topic>>,
     /// Each task has a receiver.
-    closing: Arc<watch::Sender<Option<Cause>>>,
+    closing: Arc<watch::Sender<Option<StopReason>>>,
 }
 
 impl Connection {
@@ -53,8 +53,8 @@ impl Connection {
         topics.entry(name).or_insert_with_key(|name| self.client.topic(name)).clone()
     }
 
-    pub(crate) fn own<T>(&self, value: T) -> Owned<T> {
-        Owned::new(self.runtime, value)
+    pub(crate) fn own<T>(&self, value: T) -> ProcessLocal<T> {
+        ProcessLocal::new(self.runtime, value)
     }
 
     pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
@@ -65,8 +65,8 @@ impl Connection {
         Lifeline { cut: watch::Sender::new(false), closing: Arc::clone(&self.closing) }
     }
 
-    /// Runs work that must not be dropped halfway. If the caller gives up, the work hears it by its [`Stop`].
-    pub(crate) async fn stoppable<T: Send + 'static, Work>(&self, work: impl FnOnce(Stop) -> Work) -> Result<T>
+    /// Runs work that must not be dropped halfway. If the caller gives up, the work hears it by its [`StopSignal`].
+    pub(crate) async fn stoppable<T: Send + 'static, Work>(&self, work: impl FnOnce(StopSignal) -> Work) -> Result<T>
     where
         Work: Future<Output = Result<T>> + Send + 'static,
     {
@@ -88,7 +88,7 @@ pub(crate) fn release_all(has_failed: Option<bool>) -> Option<Call> {
     let connections = locked(&Runtime::running()?.connections).clone();
     Some(Call::done(async move {
         for closing in &connections {
-            closing.send_replace(Some(has_failed.map_or(Cause::ProgramEnded, cause_of)));
+            closing.send_replace(Some(has_failed.map_or(StopReason::ProgramEnded, cause_of)));
         }
         let released = join_all(connections.iter().map(|closing| closing.closed()));
         let _or_they_expire = timeout(EXIT_WAIT, released).await;
@@ -96,21 +96,21 @@ pub(crate) fn release_all(has_failed: Option<bool>) -> Option<Call> {
     }))
 }
 
-fn cause_of(has_failed: bool) -> Cause {
-    if has_failed { Cause::ProgramFailed } else { Cause::ClientClosed }
+fn cause_of(has_failed: bool) -> StopReason {
+    if has_failed { StopReason::ProgramFailed } else { StopReason::ClientClosed }
 }
 
 /// Keeps tasks running. Dropping its last clone stops them.
 #[derive(Clone)]
 pub(crate) struct Lifeline {
     cut: watch::Sender<bool>,
-    closing: Arc<watch::Sender<Option<Cause>>>,
+    closing: Arc<watch::Sender<Option<StopReason>>>,
 }
 
 impl Lifeline {
     /// The other end, for a task. A call takes it only once it runs: a close would wait for a call that never starts.
-    pub(crate) fn stop(&self) -> Stop {
-        Stop { cut: self.cut.subscribe(), closing: self.closing.subscribe() }
+    pub(crate) fn stop(&self) -> StopSignal {
+        StopSignal { cut: self.cut.subscribe(), closing: self.closing.subscribe() }
     }
 
     pub(crate) fn cut(&self) {
@@ -131,24 +131,24 @@ impl Lifeline {
 
 /// Tells a task when to end. The task holds it until it has cleaned up.
 #[derive(Clone)]
-pub(crate) struct Stop {
+pub(crate) struct StopSignal {
     cut: watch::Receiver<bool>,
-    closing: watch::Receiver<Option<Cause>>,
+    closing: watch::Receiver<Option<StopReason>>,
 }
 
-impl Stop {
-    pub(crate) async fn wait(&mut self) -> Cause {
+impl StopSignal {
+    pub(crate) async fn wait(&mut self) -> StopReason {
         // A client that is only collected stops nothing: its guards and streams may still be in use.
         let closing = async { self.closing.wait_for(Option::is_some).await.ok().and_then(|cause| *cause) };
         tokio::select! {
             biased;
-            _ = self.cut.wait_for(|is_cut| *is_cut) => Cause::Owner,
+            _ = self.cut.wait_for(|is_cut| *is_cut) => StopReason::Owner,
             Some(cause) = closing => cause,
         }
     }
 
     /// Waits only for the close of the client, for a task that outlives its object.
-    pub(crate) async fn client_closed(&mut self) -> Option<Cause> {
+    pub(crate) async fn client_closed(&mut self) -> Option<StopReason> {
         self.closing.wait_for(Option::is_some).await.ok().and_then(|cause| *cause)
     }
 }

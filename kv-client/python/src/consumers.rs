@@ -10,53 +10,53 @@ use pyo3::{prelude::*, types::PyList};
 use tokio::sync::Mutex;
 
 use crate::{
-    arguments::{Text, Time, Unsigned, With, items_of},
+    arguments::{BuilderExt, Text, Time, Unsigned, items_of},
     client::Client,
-    connection::{Connection, Lifeline, Stop},
+    connection::{Connection, Lifeline, StopSignal},
     deliveries::{Delivery, Failure, nack_of, verdict_of},
     errors::{Error, Result},
     results::message,
-    runtime::{Cause, Owned},
+    runtime::{ProcessLocal, StopReason},
     stream::{Item, Stream, with_timeout},
     topics::start_of,
     waiter::Call,
 };
 
 /// The names of a topic and of its group.
-type Names = (Text, Text);
+type TopicAndGroup = (Text, Text);
 
-fn group_of(client: &Client, (topic, group): Names) -> Result<Group> {
+fn group_of(client: &Client, (topic, group): TopicAndGroup) -> Result<Group> {
     Ok(client.topic(topic)?.group(group.0))
 }
 
 #[pyfunction]
-pub(crate) fn add_group(client: &Client, names: Names) -> Result<Call> {
+pub(crate) fn add_group(client: &Client, names: TopicAndGroup) -> Result<Call> {
     let group = group_of(client, names)?;
     Ok(Call::new(async move { Ok(group.add().await?) }))
 }
 
 #[pyfunction]
-pub(crate) fn remove_group(client: &Client, names: Names) -> Result<Call> {
+pub(crate) fn remove_group(client: &Client, names: TopicAndGroup) -> Result<Call> {
     let group = group_of(client, names)?;
     Ok(Call::new(async move { Ok(group.remove().await?) }))
 }
 
 #[pyfunction]
-pub(crate) fn rewind(client: &Client, names: Names, start: &Bound<'_, PyAny>) -> PyResult<Call> {
+pub(crate) fn rewind(client: &Client, names: TopicAndGroup, start: &Bound<'_, PyAny>) -> PyResult<Call> {
     let start = start_of(start)?;
     let group = group_of(client, names)?;
     Ok(Call::new(async move { Ok(group.rewind(start).await?) }))
 }
 
 #[pyfunction]
-pub(crate) fn skip(client: &Client, names: Names, to: &Bound<'_, PyAny>) -> PyResult<Call> {
+pub(crate) fn skip(client: &Client, names: TopicAndGroup, to: &Bound<'_, PyAny>) -> PyResult<Call> {
     let to = start_of(to)?;
     let group = group_of(client, names)?;
     Ok(Call::new(async move { Ok(group.skip(to).await?) }))
 }
 
 #[pyfunction]
-pub(crate) fn dead(client: &Client, names: Names) -> Result<Call> {
+pub(crate) fn dead(client: &Client, names: TopicAndGroup) -> Result<Call> {
     let connection = client.connection()?;
     let group = group_of(client, names)?;
     Ok(Call::new(async move {
@@ -69,7 +69,7 @@ pub(crate) fn dead(client: &Client, names: Names) -> Result<Call> {
 #[pyfunction]
 pub(crate) fn tend_dead(
     client: &Client,
-    names: Names,
+    names: TopicAndGroup,
     retries: bool,
     only: Option<(Unsigned, Unsigned)>,
 ) -> Result<Call> {
@@ -88,7 +88,7 @@ pub(crate) fn tend_dead(
 #[pyfunction]
 pub(crate) fn settle(
     client: &Client,
-    names: Names,
+    names: TopicAndGroup,
     ids: &Bound<'_, PyList>,
     verdict: &str,
     time: Time,
@@ -100,7 +100,7 @@ pub(crate) fn settle(
 }
 
 #[pyfunction]
-pub(crate) fn fail(client: &Client, names: Names, ids: &Bound<'_, PyList>, failure: Failure) -> PyResult<Call> {
+pub(crate) fn fail(client: &Client, names: TopicAndGroup, ids: &Bound<'_, PyList>, failure: Failure) -> PyResult<Call> {
     let (ids, bytes) = ids_of(ids)?;
     let group = group_of(client, names)?;
     Ok(Call::with_bytes(bytes, async move { Ok(texts(group.fail(ids, nack_of(failure)).await?)) }))
@@ -119,7 +119,7 @@ fn texts(ids: Vec<DeliveryId>) -> Vec<String> {
 #[pyfunction]
 pub(crate) fn consume(
     client: &Client,
-    names: Names,
+    names: TopicAndGroup,
     visibility: Time,
     hold: Time,
     batch: Unsigned,
@@ -153,7 +153,7 @@ pub(crate) fn consume(
 }
 
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Consumer(Owned<(Claimer, Lifeline)>);
+pub(crate) struct Consumer(ProcessLocal<(Claimer, Lifeline)>);
 
 #[derive(Clone)]
 struct Claimer {
@@ -191,7 +191,7 @@ impl Consumer {
 }
 
 impl Claimer {
-    async fn claim(self, count: usize, wait: Option<Time>, mut stops: [Stop; 2]) -> Result<Vec<Delivery>> {
+    async fn claim(self, count: usize, wait: Option<Time>, mut stops: [StopSignal; 2]) -> Result<Vec<Delivery>> {
         let deliveries = self.claim_unless_stopped(count, wait, &mut stops).await?;
 
         let Some(cause) = either(&mut stops).now_or_never() else {
@@ -200,14 +200,14 @@ impl Claimer {
         };
         let ids: Vec<_> = deliveries.iter().map(topics::Delivery::id).collect();
         let _or_after_their_visibility_time = self.group.settle(ids, Verdict::Release).await;
-        if cause == Cause::Owner { Ok(Vec::new()) } else { Err(Error::closed()) }
+        if cause == StopReason::Owner { Ok(Vec::new()) } else { Err(Error::closed()) }
     }
 
     async fn claim_unless_stopped(
         &self,
         count: usize,
         wait: Option<Time>,
-        stops: &mut [Stop; 2],
+        stops: &mut [StopSignal; 2],
     ) -> Result<Vec<topics::Delivery>> {
         let mut end = std::pin::pin!(async { _ = with_timeout(wait, either(stops)).await });
 
@@ -227,7 +227,7 @@ impl Claimer {
 }
 
 /// Waits for the first of two stops.
-async fn either([one, other]: &mut [Stop; 2]) -> Cause {
+async fn either([one, other]: &mut [StopSignal; 2]) -> StopReason {
     tokio::select! {
         biased;
         cause = one.wait() => cause,

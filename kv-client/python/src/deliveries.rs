@@ -13,11 +13,11 @@ use pyo3::prelude::*;
 use tokio::{sync::watch, time::timeout};
 
 use crate::{
-    arguments::{Text, Time, With},
-    connection::{Connection, Lifeline, Stop},
+    arguments::{BuilderExt, Text, Time},
+    connection::{Connection, Lifeline, StopSignal},
     errors::{Error, Result},
     results::{Message, message},
-    runtime::{Cause, Owned},
+    runtime::{ProcessLocal, StopReason},
     waiter::Call,
 };
 
@@ -39,9 +39,9 @@ pub(crate) fn nack_of((reason, pause, is_dead): Failure) -> Nack {
 }
 
 #[pyclass(frozen, weakref, module = "kv_client._native")]
-pub(crate) struct Delivery(Owned<(Arc<Held>, Lifeline)>);
+pub(crate) struct Delivery(ProcessLocal<(Arc<TrackedDelivery>, Lifeline)>);
 
-struct Held {
+struct TrackedDelivery {
     delivery: topics::Delivery,
     stage: watch::Sender<Stage>,
 }
@@ -49,44 +49,44 @@ struct Held {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stage {
     /// It is given back when Python drops it.
-    Untried,
+    Unstarted,
     /// The application has it.
     HandedOut,
     /// The same, and its consumer has not been asked since. If Python drops it, the program may be on its way out.
     Latest,
     /// Its loop has ended, for a reason that is not known yet.
-    Left,
+    LoopEnded,
     /// A stop has ended its loop, so it is given back at once.
     Returned,
     /// A crash has closed its consumer, so the attempt counts. Another thread may still work on it.
-    Counted,
+    AttemptCounted,
     /// Its consumer was closed without an exception, or else for a reason that is not known yet.
     Closed { is_clean: bool },
     /// It is settled, or the runtime lets it time out.
-    Over,
+    Finished,
 }
 
 impl Stage {
     fn is_extended(self) -> bool {
-        !matches!(self, Self::Returned | Self::Over)
+        !matches!(self, Self::Returned | Self::Finished)
     }
 
     fn follows_consumer(self) -> bool {
-        matches!(self, Self::HandedOut | Self::Latest | Self::Left)
+        matches!(self, Self::HandedOut | Self::Latest | Self::LoopEnded)
     }
 
     fn awaits_client(self) -> bool {
-        matches!(self, Self::Latest | Self::Left | Self::Closed { .. })
+        matches!(self, Self::Latest | Self::LoopEnded | Self::Closed { .. })
     }
 }
 
-impl Held {
+impl TrackedDelivery {
     fn new(delivery: topics::Delivery, stage: Stage) -> Arc<Self> {
         Arc::new(Self { delivery, stage: watch::Sender::new(stage) })
     }
 
     /// Extends the delivery while the application has it, and then gives it back or lets it time out.
-    async fn keep(self: Arc<Self>, mut stop: Stop, visibility: Duration, hold: Duration) {
+    async fn keep(self: Arc<Self>, mut stop: StopSignal, visibility: Duration, hold: Duration) {
         let mut stages = self.stage.subscribe();
         let mut cause = tokio::select! {
             biased;
@@ -95,7 +95,7 @@ impl Held {
             kept = timeout(hold, self.delivery.keep()) => return self.report(kept.ok()),
         };
 
-        let is_abandoned = cause == Some(Cause::Owner) || *stages.borrow() == Stage::Left;
+        let is_abandoned = cause == Some(StopReason::Owner) || *stages.borrow() == Stage::LoopEnded;
 
         // Python ends loops and frees variables before it closes the client. Only that close tells a stop from a crash.
         tokio::select! {
@@ -106,11 +106,11 @@ impl Held {
 
         // The program may have caught an exception, and may end with `sys.exit(1)`. In doubt, the attempt counts.
         let is_given_back = match (*stages.borrow(), cause) {
-            (Stage::Counted | Stage::Over, _) => false,
-            (Stage::Untried | Stage::Returned, _) => true,
-            (Stage::Closed { is_clean }, Some(Cause::ProgramEnded)) => is_clean,
-            (_, Some(Cause::ProgramEnded)) => !is_abandoned,
-            (_, cause) => cause == Some(Cause::ClientClosed),
+            (Stage::AttemptCounted | Stage::Finished, _) => false,
+            (Stage::Unstarted | Stage::Returned, _) => true,
+            (Stage::Closed { is_clean }, Some(StopReason::ProgramEnded)) => is_clean,
+            (_, Some(StopReason::ProgramEnded)) => !is_abandoned,
+            (_, cause) => cause == Some(StopReason::ClientClosed),
         };
         if is_given_back {
             let _or_after_its_visibility_time = self.delivery.release().await;
@@ -136,7 +136,7 @@ impl Delivery {
         visibility: Duration,
         hold: Duration,
     ) -> Self {
-        let held = Held::new(delivery, Stage::Untried);
+        let held = TrackedDelivery::new(delivery, Stage::Unstarted);
         let lifeline = connection.lifeline();
         connection.spawn(Arc::clone(&held).keep(lifeline.stop(), visibility, hold));
         Self(connection.own((held, lifeline)))
@@ -144,7 +144,7 @@ impl Delivery {
 
     /// A delivery that its worker extends.
     pub(crate) fn of_worker(connection: &Connection, delivery: topics::Delivery) -> Self {
-        let held = Held::new(delivery, Stage::HandedOut);
+        let held = TrackedDelivery::new(delivery, Stage::HandedOut);
         Self(connection.own((held, connection.lifeline())))
     }
 
@@ -164,7 +164,7 @@ impl Delivery {
         Ok(Call::done(async move {
             let ended = ending.await;
             if ended.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Conflict) {
-                stage.send_replace(Stage::Over);
+                stage.send_replace(Stage::Finished);
                 lifeline.cut();
             }
             Ok(ended?)
@@ -184,7 +184,7 @@ impl Delivery {
     /// Marks it as one of the last that its consumer has handed out.
     fn custody(&self) -> Result<Custody> {
         let held = Arc::clone(&self.0.get()?.0);
-        let custody = Custody(Owned::new(self.0.runtime, held));
+        let custody = Custody(ProcessLocal::new(self.0.runtime, held));
         custody.change(|stage| if stage == Stage::HandedOut { Stage::Latest } else { stage });
         Ok(custody)
     }
@@ -198,7 +198,7 @@ impl Delivery {
     /// Ends the runtime's extensions, which would undo one that the application has chosen.
     fn let_go(&self) {
         if let Ok((held, _)) = self.0.get() {
-            held.stage.send_replace(Stage::Over);
+            held.stage.send_replace(Stage::Finished);
         }
     }
 
@@ -224,7 +224,7 @@ impl Delivery {
 
 /// Tells the runtime what becomes of the code that has a delivery. Unlike a [`Delivery`], it does not keep the message hidden.
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Custody(Owned<Arc<Held>>);
+pub(crate) struct Custody(ProcessLocal<Arc<TrackedDelivery>>);
 
 impl Custody {
     fn change(&self, next: impl FnOnce(Stage) -> Stage) {
@@ -246,7 +246,7 @@ impl Custody {
 
     /// Its loop has ended.
     fn leave(&self) {
-        self.change(|_| Stage::Left);
+        self.change(|_| Stage::LoopEnded);
     }
 
     /// Its consumer is closed: cleanly, or with a generator whose caller may have crashed.
@@ -259,10 +259,10 @@ impl Custody {
     /// Only the delivery whose loop it has ended is given up. Other threads may still work on the rest.
     fn interrupt(&self, has_failed: bool) {
         self.change(|stage| match stage {
-            Stage::Left if has_failed => Stage::Over,
-            Stage::Left => Stage::Returned,
-            _ if has_failed => Stage::Counted,
-            _ => Stage::Untried,
+            Stage::LoopEnded if has_failed => Stage::Finished,
+            Stage::LoopEnded => Stage::Returned,
+            _ if has_failed => Stage::AttemptCounted,
+            _ => Stage::Unstarted,
         });
     }
 }

@@ -8,7 +8,7 @@ use pyo3::{prelude::*, types::PyList};
 
 use crate::{
     arguments::{
-        Consistency, Durability, Key, Signed, Time, Unsigned, Value, With, check_one_ttl, condition, items_of,
+        BuilderExt, Consistency, Durability, Key, Signed, Time, Unsigned, Value, check_one_ttl, condition, items_of,
     },
     client::Client,
     errors::{Error, Result},

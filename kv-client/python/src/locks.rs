@@ -7,12 +7,12 @@ use kv_client::{ErrorKind, LockGuard};
 use pyo3::prelude::*;
 
 use crate::{
-    arguments::{Key, Time, Value, With},
+    arguments::{BuilderExt, Key, Time, Value},
     client::Client,
-    connection::{Resource, Stop},
+    connection::{Resource, StopSignal},
     errors::{Error, Result},
     results::{Data, entry},
-    runtime::Owned,
+    runtime::ProcessLocal,
     stream::{Item, Stream, with_timeout},
     waiter::Call,
 };
@@ -34,7 +34,7 @@ pub(crate) fn lock(
         .with(value, |lock, value| lock.value(value.0));
 
     let owner = Arc::clone(&connection);
-    let contend = async move |mut stop: Stop| {
+    let contend = async move |mut stop: StopSignal| {
         let guard = lock.unless(stop.wait().map(drop)).await?.ok_or_else(Error::closed)?;
         let token = guard.token().0;
         let guard = Resource::new(&owner, guard, |guard| guard.release().map(drop));
@@ -63,7 +63,7 @@ pub(crate) struct Guard {
     name: bytes::Bytes,
     #[pyo3(get)]
     token: u64,
-    guard: Owned<Resource<LockGuard>>,
+    guard: ProcessLocal<Resource<LockGuard>>,
 }
 
 impl Guard {

@@ -31,12 +31,12 @@ pub(crate) trait Listener: Send + Sync {
 
 #[derive(Default)]
 pub(crate) struct Log {
-    unread: Mutex<Unread>,
+    unread: Mutex<PendingWarnings>,
     listeners: Mutex<Vec<Weak<dyn Listener>>>,
 }
 
 #[derive(Default)]
-struct Unread {
+struct PendingWarnings {
     warnings: VecDeque<String>,
     missed: u64,
 }
@@ -60,7 +60,7 @@ impl Log {
     }
 
     pub(crate) fn take(&self) -> Vec<String> {
-        let Unread { mut warnings, missed } = std::mem::take(&mut *locked(&self.unread));
+        let PendingWarnings { mut warnings, missed } = std::mem::take(&mut *locked(&self.unread));
         if missed > 0 {
             warnings.push_front(format!("{missed} earlier warnings of the client are left out"));
         }

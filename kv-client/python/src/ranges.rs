@@ -8,12 +8,12 @@ use kv_client::{Count, Entries, Event, Keys, Scan, Watch, WatchToken, Watching};
 use pyo3::prelude::*;
 
 use crate::{
-    arguments::{Consistency, Key, Text, Time, Unsigned, With},
+    arguments::{BuilderExt, Consistency, Key, Text, Time, Unsigned},
     client::Client,
     connection::Resource,
     errors::{Error, Result},
     results::{Data, Entry, entry, key_entry},
-    runtime::Owned,
+    runtime::ProcessLocal,
     stream::{Item, Stream, with_timeout},
     waiter::Call,
 };
@@ -58,19 +58,19 @@ pub(crate) fn items_of_scan(
     limit: Option<Unsigned>,
 ) -> impl futures_util::Stream<Item = kv_client::Result<Item>> {
     let after = after.map(|key| key.0).unwrap_or_default();
-    let scanning = Scanning { scan, after, left: limit.map(|limit| limit.0), entries: None };
-    stream::unfold(scanning, Scanning::next)
+    let scanning = ResumableScan { scan, after, left: limit.map(|limit| limit.0), entries: None };
+    stream::unfold(scanning, ResumableScan::next)
 }
 
 /// A scan that goes on behind its last key after an error that may pass. The client's own scan ends there.
-struct Scanning {
+struct ResumableScan {
     scan: Scan,
     after: Bytes,
     left: Option<u64>,
     entries: Option<Entries>,
 }
 
-impl Scanning {
+impl ResumableScan {
     async fn next(mut self) -> Option<(kv_client::Result<Item>, Self)> {
         let rest = || self.scan.clone().after(&self.after).with(self.left, Scan::limit).stream();
         let found = self.entries.get_or_insert_with(rest).next().await?;
@@ -173,7 +173,7 @@ pub(crate) fn watched_map(client: &Client, prefix: Key, max_bytes: Option<Unsign
 }
 
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct WatchedMap(Owned<Resource<kv_client::WatchedMap>>);
+pub(crate) struct WatchedMap(ProcessLocal<Resource<kv_client::WatchedMap>>);
 
 impl WatchedMap {
     fn peek<R>(&self, look: impl FnOnce(&mut kv_client::WatchedMap) -> R) -> Result<R> {

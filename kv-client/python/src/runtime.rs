@@ -2,7 +2,7 @@
 //!
 //! The child of a fork has its parent's memory and sockets, but not this thread. If it used its parent's sessions, a
 //! shard would take its writes for repetitions and drop them. So each process starts its own runtime, and every value that
-//! belongs to a runtime is [`Owned`]. That compares process ids, since a server such as uWSGI may fork without hooks.
+//! belongs to a runtime is [`ProcessLocal`]. That compares process ids, since a server such as uWSGI may fork without hooks.
 
 use std::{
     future::pending,
@@ -43,7 +43,7 @@ static LATEST: Mutex<Option<&'static Runtime>> = Mutex::new(None);
 
 /// The reason for which a background task ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Cause {
+pub(crate) enum StopReason {
     /// Its Python object, or its caller, needs it no more.
     Owner,
     ClientClosed,
@@ -61,7 +61,7 @@ pub(crate) struct Runtime {
     calls: AtomicUsize,
     argument_bytes: AtomicUsize,
     /// The signals by which an exit closes each connection.
-    pub(crate) connections: Mutex<Vec<Arc<watch::Sender<Option<Cause>>>>>,
+    pub(crate) connections: Mutex<Vec<Arc<watch::Sender<Option<StopReason>>>>>,
 }
 
 impl Runtime {
@@ -139,13 +139,13 @@ impl Drop for Permit {
 }
 
 /// A value that only the process of its runtime may use or drop.
-pub(crate) struct Owned<T> {
+pub(crate) struct ProcessLocal<T> {
     pub(crate) runtime: &'static Runtime,
     /// `None` only during the drop.
     value: Option<T>,
 }
 
-impl<T> Owned<T> {
+impl<T> ProcessLocal<T> {
     pub(crate) fn new(runtime: &'static Runtime, value: T) -> Self {
         Self { runtime, value: Some(value) }
     }
@@ -158,7 +158,7 @@ impl<T> Owned<T> {
     }
 }
 
-impl<T> Drop for Owned<T> {
+impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
         if self.runtime.is_ours() {
             let _entered = self.runtime.handle.enter();

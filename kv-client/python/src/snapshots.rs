@@ -7,13 +7,13 @@ use kv_client::{Keys, Scan};
 use pyo3::prelude::*;
 
 use crate::{
-    arguments::{Key, Time, Unsigned, With},
+    arguments::{BuilderExt, Key, Time, Unsigned},
     client::Client,
     connection::{Connection, Resource},
     errors::{Error, Result},
     ranges::{Bounds, items_of_scan, keys_of, narrowed, totals},
     results::entry,
-    runtime::Owned,
+    runtime::ProcessLocal,
     stream::Stream,
     waiter::Call,
 };
@@ -30,21 +30,21 @@ pub(crate) fn snapshot(client: &Client, bounds: Bounds, timeout: Option<Time>) -
     Ok(Call::new(async move {
         let close = |snapshot: kv_client::Snapshot| async move { snapshot.close().map(drop).await };
         let snapshot = Resource::new(&connection, opening.await?, close);
-        Ok(Snapshot(connection.own(Open { connection: Arc::clone(&connection), keys, snapshot })))
+        Ok(Snapshot(connection.own(OpenSnapshot { connection: Arc::clone(&connection), keys, snapshot })))
     }))
 }
 
 /// If Python collects it, it is closed in the background once its scans have ended.
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Snapshot(Owned<Open>);
+pub(crate) struct Snapshot(ProcessLocal<OpenSnapshot>);
 
-struct Open {
+struct OpenSnapshot {
     connection: Arc<Connection>,
     keys: Keys,
     snapshot: Resource<kv_client::Snapshot>,
 }
 
-impl Open {
+impl OpenSnapshot {
     fn snapshot(&self) -> Result<kv_client::Snapshot> {
         self.snapshot.peek(|snapshot| snapshot.clone()).ok_or_else(|| {
             Error::invalid("the snapshot or its client is closed; read inside its `with` block, or open a new one")

@@ -14,7 +14,7 @@ use crate::{
     connection::{Connection, Lifeline},
     errors::{Error, Result},
     results::Reply,
-    runtime::{Cause, Owned},
+    runtime::{ProcessLocal, StopReason},
     waiter::Call,
 };
 
@@ -23,13 +23,13 @@ const ITEMS_MAX: usize = 256;
 const BYTES_MAX: usize = 1 << 20;
 
 /// The token of a watch, or the position of a subscriber.
-pub(crate) type Place = Box<dyn Display + Send + Sync>;
+pub(crate) type ResumePosition = Box<dyn Display + Send + Sync>;
 
 pub(crate) struct Item {
     value: Box<dyn Reply>,
     bytes: usize,
     /// The place behind this item.
-    place: Option<Place>,
+    place: Option<ResumePosition>,
 }
 
 impl Item {
@@ -51,13 +51,13 @@ struct Buffer {
     /// Follows the items. An error here is raised by each further read, so that nobody takes it for the end.
     end: Option<Result<()>>,
     /// The place behind the last item that Python has taken.
-    place: Option<Place>,
+    place: Option<ResumePosition>,
 }
 
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Stream(Owned<Reading>);
+pub(crate) struct Stream(ProcessLocal<StreamState>);
 
-struct Reading {
+struct StreamState {
     buffer: watch::Sender<Buffer>,
     lifeline: Lifeline,
 }
@@ -66,17 +66,17 @@ impl Stream {
     /// Starts to read a source. If that goes on after an error, so does the stream.
     pub(crate) fn start(
         connection: &Connection,
-        place: Option<Place>,
+        place: Option<ResumePosition>,
         source: impl futures_util::Stream<Item = kv_client::Result<Item>> + Send + 'static,
     ) -> Self {
         let buffer = watch::Sender::new(Buffer { place, ..Buffer::default() });
-        let reading = Reading { buffer: buffer.clone(), lifeline: connection.lifeline() };
+        let reading = StreamState { buffer: buffer.clone(), lifeline: connection.lifeline() };
 
         let mut stop = reading.lifeline.stop();
         connection.spawn(async move {
             let end = tokio::select! {
                 biased;
-                cause = stop.wait() => if cause == Cause::Owner { Ok(()) } else { Err(Error::closed()) },
+                cause = stop.wait() => if cause == StopReason::Owner { Ok(()) } else { Err(Error::closed()) },
                 end = AssertUnwindSafe(read_ahead(source, &buffer)).catch_unwind() => {
                     end.unwrap_or_else(|_| Err(Error::panicked()))
                 }

@@ -4,10 +4,10 @@ use kv_client::{ErrorKind, Outcome, testing::Failure};
 use pyo3::prelude::*;
 
 use crate::{
-    arguments::{Key, Text, Time, Unsigned, With},
+    arguments::{BuilderExt, Key, Text, Time, Unsigned},
     client::Client,
     errors::{Error, Result},
-    runtime::{Owned, Runtime},
+    runtime::{ProcessLocal, Runtime},
 };
 
 const KINDS: [ErrorKind; 15] = [
@@ -29,17 +29,17 @@ const KINDS: [ErrorKind; 15] = [
 ];
 
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct MemoryKv(Owned<kv_client::testing::MemoryKv>);
+pub(crate) struct MemoryKv(ProcessLocal<kv_client::testing::MemoryKv>);
 
 #[pymethods]
 impl MemoryKv {
     #[new]
     fn new() -> Result<Self> {
-        Ok(Self(Owned::new(Runtime::current()?, kv_client::testing::MemoryKv::new())))
+        Ok(Self(ProcessLocal::new(Runtime::current()?, kv_client::testing::MemoryKv::new())))
     }
 
     fn client(&self) -> Result<Client> {
-        Ok(Client::in_memory(Owned::new(self.0.runtime, self.0.get()?.clone())))
+        Ok(Client::in_memory(ProcessLocal::new(self.0.runtime, self.0.get()?.clone())))
     }
 
     /// Without a number of times, the operations fail until [`Self::heal`].

@@ -11,7 +11,7 @@ use pyo3::{
 };
 
 use crate::{
-    arguments::{Key, Text, Time, Unsigned, Value, With, items_of},
+    arguments::{BuilderExt, Key, Text, Time, Unsigned, Value, items_of},
     client::Client,
     errors::{Error, Result},
     results::{Data, message, published, timestamp},

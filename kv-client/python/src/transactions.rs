@@ -8,14 +8,14 @@ use pyo3::{prelude::*, types::PyList};
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    arguments::{Key, Signed, Text, Time, Unsigned, Value, With, check_one_ttl},
+    arguments::{BuilderExt, Key, Signed, Text, Time, Unsigned, Value, check_one_ttl},
     client::Client,
     deliveries::Delivery,
     errors::{Error, Result},
     locks::Guard,
     poison::locked,
     results::{entry, published},
-    runtime::Owned,
+    runtime::ProcessLocal,
     waiter::Call,
 };
 
@@ -144,9 +144,9 @@ pub(crate) fn transact(client: &Client, steps: &Bound<'_, PyList>, timeout: Opti
 /// A transaction that a Python function decides. The client's closure hands each run to Python, and awaits its verdict.
 /// So the function runs on its caller's thread, and the client decides about further runs.
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Interactive(Owned<Arc<Runs>>);
+pub(crate) struct Interactive(ProcessLocal<Arc<RunState>>);
 
-struct Runs {
+struct RunState {
     current: Mutex<Option<Run>>,
     events: tokio::sync::Mutex<mpsc::UnboundedReceiver<Event>>,
 }
@@ -198,7 +198,7 @@ impl Interactive {
             };
             drop(events.send(Event::End(end)));
         });
-        Ok(Self(connection.own(Arc::new(Runs { current: Mutex::default(), events: received.into() }))))
+        Ok(Self(connection.own(Arc::new(RunState { current: Mutex::default(), events: received.into() }))))
     }
 
     /// Ends the current run, if there is one. Returns whether the function has to run.

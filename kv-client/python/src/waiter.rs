@@ -19,15 +19,15 @@ use crate::{
     log::Listener,
     poison::locked,
     results::Reply,
-    runtime::{Owned, Runtime},
+    runtime::{ProcessLocal, Runtime},
 };
 
-type Ended = Result<Box<dyn Reply>>;
+type CallResult = Result<Box<dyn Reply>>;
 
 /// An operation with checked arguments. Nothing happens until a waiter starts it.
 #[pyclass(frozen, module = "kv_client._native")]
 pub(crate) struct Call {
-    work: Mutex<Option<BoxFuture<'static, Ended>>>,
+    work: Mutex<Option<BoxFuture<'static, CallResult>>>,
     argument_bytes: usize,
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn take_warnings() -> Vec<String> {
 
 /// Runs calls, and collects their results. Its socket is readable while it has some, and after a warning.
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Waiter(Owned<Arc<Inbox>>);
+pub(crate) struct Waiter(ProcessLocal<Arc<Inbox>>);
 
 struct Inbox {
     calls: Mutex<Calls>,
@@ -77,7 +77,7 @@ struct Inbox {
 struct Calls {
     last_number: u64,
     running: HashMap<u64, AbortHandle>,
-    ended: Vec<(u64, Ended)>,
+    ended: Vec<(u64, CallResult)>,
 }
 
 #[pymethods]
@@ -93,7 +93,7 @@ impl Waiter {
 
         let inbox = Arc::new(Inbox { calls: Mutex::default(), bell });
         runtime.log.listen(Arc::<Inbox>::downgrade(&inbox));
-        Ok((Self(Owned::new(runtime, inbox)), reader.into_raw_fd()))
+        Ok((Self(ProcessLocal::new(runtime, inbox)), reader.into_raw_fd()))
     }
 
     /// Whether it belongs to the parent of a fork.
@@ -136,11 +136,11 @@ impl Waiter {
     /// Read the socket before this call: a byte that is read later may stand for a newer result.
     fn take(&self, py: Python<'_>) -> Result<Vec<(u64, bool, Py<PyAny>)>> {
         let ended = std::mem::take(&mut locked(&self.0.get()?.calls).ended);
-        let convert = |(number, ended): (u64, Ended)| match ended.map_err(PyErr::from).and_then(|it| it.into_python(py))
-        {
-            Ok(result) => (number, true, result),
-            Err(error) => (number, false, error.into_value(py).into_any()),
-        };
+        let convert =
+            |(number, ended): (u64, CallResult)| match ended.map_err(PyErr::from).and_then(|it| it.into_python(py)) {
+                Ok(result) => (number, true, result),
+                Err(error) => (number, false, error.into_value(py).into_any()),
+            };
         Ok(ended.into_iter().map(convert).collect())
     }
 
@@ -154,7 +154,7 @@ impl Waiter {
 }
 
 impl Inbox {
-    fn add(&self, number: u64, ended: Ended) {
+    fn add(&self, number: u64, ended: CallResult) {
         let mut calls = locked(&self.calls);
         let is_cancelled = calls.running.remove(&number).is_none();
         if is_cancelled {

@@ -17,13 +17,13 @@ use tokio::{
 };
 
 use crate::{
-    arguments::{Text, Time, Unsigned, With},
+    arguments::{BuilderExt, Text, Time, Unsigned},
     client::Client,
-    connection::{Connection, Lifeline, Stop},
+    connection::{Connection, Lifeline, StopSignal},
     deliveries::Delivery,
     errors::Result,
     poison::locked,
-    runtime::Owned,
+    runtime::ProcessLocal,
     stream::{Item, Stream},
 };
 
@@ -76,7 +76,7 @@ pub(crate) fn work(
     Ok((Worker(connection.own(lifelines)), events))
 }
 
-async fn stopped(mut stop: Stop) {
+async fn stopped(mut stop: StopSignal) {
     stop.wait().await;
 }
 
@@ -93,7 +93,7 @@ struct Bridge {
     connection: Arc<Connection>,
     /// It has at most two events for each slot.
     events: mpsc::UnboundedSender<kv_client::Result<Item>>,
-    stop: Stop,
+    stop: StopSignal,
     hold: Duration,
     grace: Duration,
 }
@@ -151,7 +151,7 @@ async fn fail(job: &Job, reason: &str) {
 }
 
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Worker(Owned<Lifelines>);
+pub(crate) struct Worker(ProcessLocal<Lifelines>);
 
 struct Lifelines {
     claims: Lifeline,
@@ -174,7 +174,7 @@ type ResultSender = oneshot::Sender<std::result::Result<(), JobError>>;
 
 /// Takes the result of one handler.
 #[pyclass(frozen, module = "kv_client._native")]
-pub(crate) struct Attempt(Owned<Mutex<Option<ResultSender>>>);
+pub(crate) struct Attempt(ProcessLocal<Mutex<Option<ResultSender>>>);
 
 #[pymethods]
 impl Attempt {

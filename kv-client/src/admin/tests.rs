@@ -6,7 +6,7 @@ use kv_proto::v1;
 use super::{
     members::{
         forecast::Forecast,
-        progress::{Following, Goal},
+        progress::{Goal, ProgressTracker},
     },
     status::{
         diagnosis::Group,
@@ -152,7 +152,7 @@ fn a_shard_says_what_it_waits_for() {
 fn a_map_from_before_the_operation_is_no_sign_that_it_was_replaced() {
     let node = NodeId(2);
     let mut seen = layout((1..=2).map(|id| super::tests::node(id, "", 0)).collect(), Vec::new());
-    let mut following = Following::new(Goal::Drained(node));
+    let mut following = ProgressTracker::new(Goal::Drained(node));
     assert!(!following.look(&seen).unwrap().is_done(), "the operation is not in the map yet");
     seen.nodes[1].standing = Standing::Draining;
     assert!(following.look(&seen).unwrap().is_done());
@@ -160,7 +160,7 @@ fn a_map_from_before_the_operation_is_no_sign_that_it_was_replaced() {
     assert!(following.look(&seen).is_err());
 
     seen.nodes[1].standing = Standing::Leaving;
-    let mut following = Following::new(Goal::Removed(vec![node]));
+    let mut following = ProgressTracker::new(Goal::Removed(vec![node]));
     let progress = following.look(&seen).unwrap();
     assert!(!progress.is_done(), "{progress}");
     assert_eq!(progress.steps[0].reason, Reason::Leaving { nodes: vec![node] }, "{progress}");
@@ -172,7 +172,7 @@ fn a_map_from_before_the_operation_is_no_sign_that_it_was_replaced() {
 fn a_split_that_gave_way_is_not_reported_as_done() {
     let mut seen =
         layout(Vec::new(), vec![Shard { arc: Some(0..=99), splits_into: Some(ShardId(8)), ..shard(7, &[1]) }]);
-    let mut following = Following::new(Goal::Split(ShardId(7), None, Some(0..=99)));
+    let mut following = ProgressTracker::new(Goal::Split(ShardId(7), None, Some(0..=99)));
     assert!(!following.look(&seen).unwrap().is_done());
     seen.shards[0].splits_into = None;
     seen.shards[0].epoch = Epoch(2);

@@ -35,9 +35,8 @@ use crate::{
     net::{
         claim::Claim,
         cluster::Cluster,
-        convert, dial,
-        driven::{Driven, runtime_ended},
-        snapshot,
+        convert, dial, snapshot,
+        spawned_future::{SpawnedFuture, runtime_ended},
         watch::{connections::Connections, follower::follow},
     },
 };
@@ -105,13 +104,13 @@ pub trait Relay: Debug + Send + Sync {
 }
 
 /// A cluster that the client has found, with the parts of the client that depend on it.
-pub(super) struct Connected {
+pub(super) struct ConnectedCluster {
     pub(super) cluster: Arc<Cluster>,
     watches: Arc<Connections>,
     near_caches: NearCaches,
 }
 
-impl Connected {
+impl ConnectedCluster {
     /// Finds the cluster.
     ///
     /// # Errors
@@ -124,7 +123,7 @@ impl Connected {
 }
 
 /// Background tasks hold the cluster and the cache, so these would never be dropped by themselves.
-impl Drop for Connected {
+impl Drop for ConnectedCluster {
     fn drop(&mut self) {
         self.cluster.close();
         self.near_caches.close();
@@ -167,7 +166,7 @@ struct Shared {
 }
 
 enum Store {
-    Cluster(Lazy),
+    Cluster(LazyCluster),
     Local(Box<dyn LocalStore>),
     Relayed(Box<dyn Relay>),
     Snapshot {
@@ -180,15 +179,15 @@ enum Store {
 
 /// A cluster that may not have been found yet.
 #[derive(Clone)]
-struct Lazy {
-    found: Arc<OnceLock<Connected>>,
+struct LazyCluster {
+    found: Arc<OnceLock<ConnectedCluster>>,
     /// Each runtime has one search at a time. It waits for no other runtime, which may have stopped running.
-    turns: Arc<Mutex<HashMap<runtime::Id, Turn>>>,
+    turns: Arc<Mutex<HashMap<runtime::Id, DiscoveryLock>>>,
 }
 
-type Turn = Arc<tokio::sync::Mutex<()>>;
+type DiscoveryLock = Arc<tokio::sync::Mutex<()>>;
 
-impl Lazy {
+impl LazyCluster {
     /// The addresses of the first few nodes that the client knows by now.
     fn first_addresses(&self) -> Vec<String> {
         const SHOWN_MAX: usize = 5;
@@ -197,7 +196,7 @@ impl Lazy {
         routing.members().into_iter().filter_map(|node| routing.address(node)).take(SHOWN_MAX).collect()
     }
 
-    fn turn(&self) -> Turn {
+    fn turn(&self) -> DiscoveryLock {
         let mut turns = lock(&self.turns);
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(Handle::current().id()).or_default().clone()
@@ -214,7 +213,7 @@ impl Lazy {
         }
 
         let search = tokio::spawn(async move {
-            let connected = timeout_at(deadline, Connected::find(&settings, deadline)).await.map_err(late)??;
+            let connected = timeout_at(deadline, ConnectedCluster::find(&settings, deadline)).await.map_err(late)??;
             self.found.get_or_init(|| connected);
             drop(turn);
             Ok(())
@@ -225,9 +224,9 @@ impl Lazy {
 
 impl Backend {
     /// A cluster. If it is not found yet, the first call looks for it.
-    pub(super) fn of_cluster(settings: Settings, connected: Option<Connected>) -> Self {
+    pub(super) fn of_cluster(settings: Settings, connected: Option<ConnectedCluster>) -> Self {
         let found = Arc::new(connected.map(OnceLock::from).unwrap_or_default());
-        Self::new(Store::Cluster(Lazy { found, turns: Arc::default() }), settings)
+        Self::new(Store::Cluster(LazyCluster { found, turns: Arc::default() }), settings)
     }
 
     pub(crate) fn local(store: impl LocalStore + 'static) -> Self {
@@ -281,7 +280,7 @@ impl Backend {
     }
 
     /// The cluster, if the client has found it.
-    pub(super) fn found(&self) -> Option<&Connected> {
+    pub(super) fn found(&self) -> Option<&ConnectedCluster> {
         let Store::Cluster(lazy) = &self.shared.store else { return None };
         lazy.found.get()
     }
@@ -408,18 +407,18 @@ impl Backend {
     }
 
     /// The cluster, with its background tasks running. Looks for it if it is not found yet.
-    async fn connected<'a>(&self, lazy: &'a Lazy, deadline: Instant) -> Result<&'a Connected> {
+    async fn connected<'a>(&self, lazy: &'a LazyCluster, deadline: Instant) -> Result<&'a ConnectedCluster> {
         if lazy.found.get().is_none() {
             // In a task, since a caller that is not polled would keep its turn from all others.
             let find = Box::pin(lazy.clone().find(self.shared.settings.clone(), deadline));
-            Driven::spawn(&Handle::current(), Outcome::NotApplied, find).await?;
+            SpawnedFuture::spawn(&Handle::current(), Outcome::NotApplied, find).await?;
         }
         let connected = lazy.found.get().expect("a search succeeds only once the cluster is found");
         connected.cluster.revive();
         Ok(connected)
     }
 
-    fn find_and_run(&self, lazy: &Lazy, operation: Operation, deadline: Instant) -> Driven<Answer> {
+    fn find_and_run(&self, lazy: &LazyCluster, operation: Operation, deadline: Instant) -> SpawnedFuture<Answer> {
         let backend = self.clone();
         let lazy = lazy.clone();
         let outcome = operation.outcome_if_cut_off();
@@ -427,7 +426,7 @@ impl Backend {
             let connected = backend.connected(&lazy, deadline).await?;
             connected.near_caches.run(&connected.cluster, operation, &backend.claims, deadline).await
         });
-        Driven::spawn(&Handle::current(), outcome, run)
+        SpawnedFuture::spawn(&Handle::current(), outcome, run)
     }
 }
 

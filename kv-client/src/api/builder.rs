@@ -8,7 +8,7 @@ use percent_encoding::percent_decode_str;
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    backend::{Backend, Connected, DEADLINE_DEFAULT, Settings, TIMEOUT_MAX},
+    backend::{Backend, ConnectedCluster, DEADLINE_DEFAULT, Settings, TIMEOUT_MAX},
     client::Client,
     near_cache,
 };
@@ -240,7 +240,7 @@ impl ClientBuilder {
         // The second branch never ends. It only notes whether the resolver takes over half of the time.
         let mut is_resolver_slow = false;
         let found = tokio::select! {
-            found = Connected::find(&self.settings, began + timeout) => found,
+            found = ConnectedCluster::find(&self.settings, began + timeout) => found,
             never = async {
                 is_resolver_slow = is_patient && !resolved(&self.settings.dial.endpoints, began + timeout / 2).await;
                 std::future::pending().await
@@ -251,7 +251,7 @@ impl ClientBuilder {
         let found = match found {
             Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
                 resolved(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
-                Connected::find(&self.settings, Instant::now() + timeout).await?
+                ConnectedCluster::find(&self.settings, Instant::now() + timeout).await?
             }
             found => found?,
         };

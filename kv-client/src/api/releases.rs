@@ -19,7 +19,7 @@ use crate::{
         error::{Error, ErrorKind, Outcome, Result},
         poison::lock,
     },
-    net::driven::runtime_ended,
+    net::spawned_future::runtime_ended,
 };
 
 /// A failure is reported for so long. By default, the lock or the job is free afterwards anyway.

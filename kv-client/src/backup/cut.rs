@@ -26,7 +26,7 @@ use super::{
 const HELD_ATTEMPTS_MAX: usize = 8;
 
 /// A complete cut. The nodes keep its files for a minute.
-pub(super) struct Made {
+pub(super) struct CompletedCut {
     pub(super) id: CutId,
     /// The marks of all shards were made between these times.
     pub(super) span: Range<SystemTime>,
@@ -35,7 +35,7 @@ pub(super) struct Made {
 
 /// The cuts of one backup.
 #[derive(Default)]
-pub(super) struct Cuts {
+pub(super) struct CutDriver {
     /// The steps that end the last cut.
     releases: Mutex<Option<(CutId, Vec<Call>)>>,
     /// The nodes without which a round of that cut has ended.
@@ -43,9 +43,9 @@ pub(super) struct Cuts {
     longest_hold: Mutex<Duration>,
 }
 
-impl Cuts {
+impl CutDriver {
     /// Makes attempts until one is complete, or they have failed for the client's patience.
-    pub(super) async fn make(&self, nodes: &Nodes, copy_time: CopyTime<'_>) -> Result<Made> {
+    pub(super) async fn make(&self, nodes: &Nodes, copy_time: CopyTime<'_>) -> Result<CompletedCut> {
         let timeout_micros = nodes.patience.as_micros() as u64;
         let mut cut = nodes.with_map(|map| Some(Cut::new(map.map(), timeout_micros)))?;
         let mut retries = None;
@@ -69,12 +69,17 @@ impl Cuts {
         }
     }
 
-    async fn attempt(&self, mut rounds: Rounds<'_>, id: CutId, cut: &mut Cut) -> std::result::Result<Made, CoreError> {
+    async fn attempt(
+        &self,
+        mut rounds: Rounds<'_>,
+        id: CutId,
+        cut: &mut Cut,
+    ) -> std::result::Result<CompletedCut, CoreError> {
         *lock(&self.releases) = Some((id, cut.releases()));
         let mut span = SystemTime::now()..SystemTime::now();
         loop {
             if let Some(parts) = cut.complete() {
-                return Ok(Made { id, span, parts: parts.clone() });
+                return Ok(CompletedCut { id, span, parts: parts.clone() });
             }
 
             let calls = cut.calls();

@@ -85,7 +85,7 @@ struct State {
 }
 
 impl Gate {
-    async fn enter(&self) -> Place<'_> {
+    async fn enter(&self) -> Permit<'_> {
         let _first_in_line = self.line.lock().await;
         loop {
             if let Some(place) = self.try_enter() {
@@ -95,24 +95,24 @@ impl Gate {
         }
     }
 
-    fn try_enter(&self) -> Option<Place<'_>> {
+    fn try_enter(&self) -> Option<Permit<'_>> {
         let mut state = lock(&self.state);
         let window = if state.probe_after.is_some() { Some(1.0) } else { state.window };
         if window.is_some_and(|window| f64::from(state.in_flight + 1) > window) {
             return None;
         }
         state.in_flight += 1;
-        Some(Place { gate: self, probe_after: state.probe_after })
+        Some(Permit { gate: self, probe_after: state.probe_after })
     }
 }
 
 /// The right to send one batch or probe.
-struct Place<'a> {
+struct Permit<'a> {
     gate: &'a Gate,
     probe_after: Option<Duration>,
 }
 
-impl Place<'_> {
+impl Permit<'_> {
     fn written(self) {
         let mut state = lock(&self.gate.state);
         if self.probe_after.is_some() {
@@ -131,7 +131,7 @@ impl Place<'_> {
     }
 }
 
-impl Drop for Place<'_> {
+impl Drop for Permit<'_> {
     fn drop(&mut self) {
         lock(&self.gate.state).in_flight -= 1;
         self.gate.left.notify_one();

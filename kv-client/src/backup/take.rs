@@ -33,7 +33,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use super::{
     CLEAN_UP_WAIT,
-    cut::{Cuts, Made},
+    cut::{CompletedCut, CutDriver},
     error::{Error, Result},
     store::{
         Store,
@@ -42,7 +42,7 @@ use super::{
         lock::StoreLock,
         manifest::{Backup, FORMAT_NEWEST, Hex, Manifest, Shard, format_for},
         predecessor::Predecessor,
-        prune::Pruning,
+        prune::PruneOptions,
         retention::Retention,
         upload::Uploads,
     },
@@ -115,10 +115,10 @@ pub struct Taken {
 }
 
 /// A backup under way.
-struct Run<'a> {
+struct BackupRun<'a> {
     store: &'a Store,
     nodes: Nodes,
-    cuts: Cuts,
+    cuts: CutDriver,
     uploads: Uploads<'a>,
     options: &'a BackupOptions,
     search: Search,
@@ -185,7 +185,7 @@ impl Store {
     pub async fn wait_for_cluster(&self, client: &Client) -> Result<()> {
         self.tracker.begin("waiting for the cluster", 0);
         let nodes = Nodes::of(client).await?;
-        let cuts = Cuts::default();
+        let cuts = CutDriver::default();
         let made = self.tracker.run(Box::pin(cuts.make(&nodes, &|_, _, _| Duration::ZERO))).await;
         cuts.release(&nodes).await;
         made.map(drop)
@@ -194,8 +194,15 @@ impl Store {
     async fn take(&self, client: &Client, options: &BackupOptions, search: Search) -> Result<Taken> {
         let nodes = Nodes::of(client).await?;
         let uploads = Uploads::new(self, nodes.cluster_id(), &options.recipients)?;
-        let mut run =
-            Run { store: self, nodes, cuts: Cuts::default(), uploads, options, search, state: Mutex::default() };
+        let mut run = BackupRun {
+            store: self,
+            nodes,
+            cuts: CutDriver::default(),
+            uploads,
+            options,
+            search,
+            state: Mutex::default(),
+        };
 
         self.take_was_full();
         let error = match run.under_lock().await {
@@ -216,7 +223,7 @@ impl Store {
     }
 }
 
-impl Run<'_> {
+impl BackupRun<'_> {
     async fn under_lock(&self) -> Result<Taken> {
         let store_lock = StoreLock::new(self.store);
         let mut written = None;
@@ -267,7 +274,7 @@ impl Run<'_> {
         let mut futile_cuts = 0;
         loop {
             self.store.tracker.begin("making checkpoints", 0);
-            let Made { id, span, parts } =
+            let CompletedCut { id, span, parts } =
                 self.cuts.make(&self.nodes, &|shard, node, offer| self.copy_time(shard, node, offer)).await?;
             let revisions = parts.values().filter(|part| part.state.arc.is_some()).map(|part| part.state.revision.0);
             predecessor.check_successor(self.nodes.cluster_id(), revisions.max().unwrap_or(0))?;
@@ -509,21 +516,21 @@ impl Run<'_> {
     /// Returns the number of the backups that it has removed.
     async fn prune(&self, store_lock: &StoreLock<'_>) -> Result<usize> {
         // The manifest names the files of the backup now. Those of its failed cuts may go.
-        let pruning = Pruning { spared: BTreeSet::new(), ..self.pruning() };
+        let pruning = PruneOptions { spared: BTreeSet::new(), ..self.pruning() };
         if pruning.retention.keeps_all() || self.search == Search::Predecessor {
             return Ok(0);
         }
         Ok(self.store.prune_with(&pruning, store_lock).await?.removed.len())
     }
 
-    fn pruning(&self) -> Pruning {
+    fn pruning(&self) -> PruneOptions {
         let BackupOptions { keep, retention, .. } = *self.options;
         let retention = Retention { last: retention.last.max(keep.map_or(0, NonZeroUsize::get)), ..retention };
-        Pruning {
+        PruneOptions {
             retention,
             cluster: Some(self.nodes.cluster_id()),
             spared: self.uploads.ready(),
-            ..Pruning::default()
+            ..PruneOptions::default()
         }
     }
 }

@@ -189,14 +189,14 @@ impl<'a> Collect<'a> {
     async fn give_up_unowned(&mut self, upload: UploadId) -> Result<()> {
         let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
         match self.mark(&mut orphan, Stage::Orphan).await? {
-            Mark::Due => self.remove(&orphan).await?,
-            Mark::NotDue => {}
-            Mark::DiskFull if self.bucket.grace.is_zero() => {
+            MarkOutcome::Due => self.remove(&orphan).await?,
+            MarkOutcome::NotDue => {}
+            MarkOutcome::DiskFull if self.bucket.grace.is_zero() => {
                 self.delete_pieces(upload).await?;
                 self.done.uploads += 1;
             }
             // The pieces may be those of a restore whose manifest is still to come.
-            Mark::DiskFull => self.done.waiting += 1,
+            MarkOutcome::DiskFull => self.done.waiting += 1,
         }
         Ok(())
     }
@@ -209,9 +209,9 @@ impl<'a> Collect<'a> {
 
         if registration.stage == Stage::Writing {
             match self.mark(&mut registration, Stage::Garbage).await? {
-                Mark::Due => {}
-                Mark::NotDue => return Ok(()),
-                Mark::DiskFull => return self.remove_unmarked(&registration).await,
+                MarkOutcome::Due => {}
+                MarkOutcome::NotDue => return Ok(()),
+                MarkOutcome::DiskFull => return self.remove_unmarked(&registration).await,
             }
         }
 
@@ -235,9 +235,9 @@ impl<'a> Collect<'a> {
     }
 
     /// Begins the grace of an upload, unless its writer or another collector was faster.
-    async fn mark(&mut self, registration: &mut Registration, stage: Stage) -> Result<Mark> {
+    async fn mark(&mut self, registration: &mut Registration, stage: Stage) -> Result<MarkOutcome> {
         if self.is_disk_full {
-            return Ok(Mark::DiskFull);
+            return Ok(MarkOutcome::DiskFull);
         }
 
         let unchanged = Transaction::new()
@@ -245,15 +245,15 @@ impl<'a> Collect<'a> {
             .require_absent(self.bucket.timer_key(registration.upload));
         let mark = self.bucket.register(unchanged, registration.upload, stage, &registration.name);
         match self.bucket.commit(mark).await {
-            Err(error) if is_conflict(&error) => return Ok(Mark::NotDue),
+            Err(error) if is_conflict(&error) => return Ok(MarkOutcome::NotDue),
             Err(error) if error.kind() == ErrorKind::DiskFull => {
                 self.is_disk_full = true;
-                return Ok(Mark::DiskFull);
+                return Ok(MarkOutcome::DiskFull);
             }
             marked => registration.revision = marked?,
         }
 
-        Ok(if self.is_due(registration).await? { Mark::Due } else { Mark::NotDue })
+        Ok(if self.is_due(registration).await? { MarkOutcome::Due } else { MarkOutcome::NotDue })
     }
 
     /// Deletes the pieces of an upload, and then its registration.
@@ -326,7 +326,7 @@ impl<'a> Collect<'a> {
 }
 
 /// The end of an attempt to begin the grace of an upload.
-enum Mark {
+enum MarkOutcome {
     /// The upload is marked, and has no grace.
     Due,
     /// Its grace runs, or its writer or another collector was faster.

@@ -73,12 +73,12 @@ impl Blob {
 
 /// The end of a blob's import.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum BlobEnd {
+pub(crate) enum BlobImportOutcome {
     /// The cluster has the blob now.
     Written,
     /// The cluster has another blob of this name, which was to stay.
-    Kept,
-    LacksPieces,
+    KeptExisting,
+    MissingPieces,
     /// A client has written or deleted the blob during its import.
     Changed,
 }
@@ -90,11 +90,11 @@ pub(crate) struct BucketImport {
     overwrites: bool,
     /// The uploads that the cluster had registered when the import began.
     registered: OnceCell<BTreeSet<UploadId>>,
-    held: Mutex<Held>,
+    held: Mutex<DeferredKeys>,
 }
 
 #[derive(Debug, Default)]
-struct Held {
+struct DeferredKeys {
     manifests: BTreeMap<String, Blob>,
     /// The registrations and timers of the source, by their keys, with their uploads.
     upkeep: BTreeMap<String, (UploadId, Bytes, Option<Duration>)>,
@@ -131,8 +131,8 @@ impl BucketImport {
     }
 
     /// Commits the manifests. Returns the number of keys that this has written, and the blobs that are left out.
-    pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobEnd)>)> {
-        let Held { manifests, upkeep } = std::mem::take(&mut *lock(&self.held));
+    pub(crate) async fn finish(&self) -> Result<(u64, Vec<(String, BlobImportOutcome)>)> {
+        let DeferredKeys { manifests, upkeep } = std::mem::take(&mut *lock(&self.held));
         let uploads: BTreeSet<_> = manifests.values().map(|blob| blob.upload).collect();
         let mut written = 0;
         let mut left_out = Vec::new();
@@ -141,7 +141,7 @@ impl BucketImport {
         let mut commits = commits.buffered(CONCURRENT_COMMITS_MAX);
         while let Some((name, end, has_written)) = commits.try_next().await? {
             written += u64::from(has_written);
-            if matches!(end, BlobEnd::LacksPieces | BlobEnd::Changed) {
+            if matches!(end, BlobImportOutcome::MissingPieces | BlobImportOutcome::Changed) {
                 left_out.push((name, end));
             }
         }
@@ -156,18 +156,18 @@ impl BucketImport {
     }
 
     /// Returns the blob's name, its end, and whether its manifest counts as written.
-    async fn commit(&self, blob: Blob) -> Result<(String, BlobEnd, bool)> {
+    async fn commit(&self, blob: Blob) -> Result<(String, BlobImportOutcome, bool)> {
         let present = self.bucket.head(&blob.name).await?;
         let is_same = present.as_ref().is_some_and(|present| present.upload == blob.upload);
         if present.is_some() && !is_same && !self.overwrites {
-            return Ok((blob.name, BlobEnd::Kept, false));
+            return Ok((blob.name, BlobImportOutcome::KeptExisting, false));
         }
         if !self.has_all_pieces(&blob).await? {
-            return Ok((blob.name, BlobEnd::LacksPieces, false));
+            return Ok((blob.name, BlobImportOutcome::MissingPieces, false));
         }
         // To replace a blob by itself would register its pieces as garbage.
         if is_same {
-            return Ok((blob.name, BlobEnd::Written, self.overwrites));
+            return Ok((blob.name, BlobImportOutcome::Written, self.overwrites));
         }
 
         // A collector registers an upload before it deletes a piece.
@@ -176,8 +176,8 @@ impl BucketImport {
             .require_absent(self.bucket.registration_key(blob.upload));
         let unchanged = present.map_or(Revision(0), |present| present.revision);
         match self.bucket.replace(&blob.name, Some(unchanged), change).await {
-            Err(error) if is_conflict(&error) => Ok((blob.name, BlobEnd::Changed, false)),
-            replaced => replaced.map(|_| (blob.name, BlobEnd::Written, true)),
+            Err(error) if is_conflict(&error) => Ok((blob.name, BlobImportOutcome::Changed, false)),
+            replaced => replaced.map(|_| (blob.name, BlobImportOutcome::Written, true)),
         }
     }
 

@@ -22,11 +22,11 @@ pub use crate::api::topics::import::needed_level;
 use crate::{
     api::{
         client::Client,
-        topics::import::{TopicEnd, TopicImport, TopicKey},
+        topics::import::{TopicImport, TopicImportOutcome, TopicKey},
     },
     blobs::{
         BLOBS,
-        import::{BlobEnd, BlobKey, BucketImport},
+        import::{BlobImportOutcome, BlobKey, BucketImport},
     },
     model::{
         error::{ErrorKind, Result},
@@ -124,10 +124,10 @@ impl Import {
         let topics = std::mem::take(&mut *lock(&self.topics));
         for (name, topic) in topics {
             match topic.finish().await? {
-                TopicEnd::Written(keys) => imported.written += keys,
-                TopicEnd::Same => {}
-                TopicEnd::Exists => imported.left_out.push(topic_exists(&name)),
-                TopicEnd::Lacks(lack) => imported.left_out.push(topic_lacks(&name, &lack)),
+                TopicImportOutcome::Written(keys) => imported.written += keys,
+                TopicImportOutcome::Same => {}
+                TopicImportOutcome::Exists => imported.left_out.push(topic_exists(&name)),
+                TopicImportOutcome::Incomplete(lack) => imported.left_out.push(topic_lacks(&name, &lack)),
             }
         }
 
@@ -136,7 +136,8 @@ impl Import {
             let (written, left_out) = blobs.finish().await?;
             imported.written += written;
             for (name, end) in left_out {
-                let why = if end == BlobEnd::Changed { "a client has changed it meanwhile" } else { LACKS_PIECES };
+                let why =
+                    if end == BlobImportOutcome::Changed { "a client has changed it meanwhile" } else { LACKS_PIECES };
                 imported.left_out.push(blob_left_out(&bucket, &name, why));
             }
         }

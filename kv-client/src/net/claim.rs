@@ -22,7 +22,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use super::link::Ordinal;
+use super::link::StreamOrdinal;
 use crate::model::{
     error::{Error, ErrorKind, Result, shown},
     poison::lock,
@@ -66,7 +66,7 @@ pub(crate) struct Claim {
     /// When the last write left that set the time to live; `None` once the lock is lost or released.
     renewed: watch::Sender<Option<Moment>>,
     /// The newest stream on which the token is known to stand for no other holder; `None` once it may.
-    checked: Mutex<Option<Ordinal>>,
+    checked: Mutex<Option<StreamOrdinal>>,
 }
 
 impl fmt::Debug for Claim {
@@ -92,7 +92,7 @@ impl Claim {
             ttl,
             value,
             renewed: watch::Sender::new(Some(sent)),
-            checked: Mutex::new(Some(Ordinal::newest())),
+            checked: Mutex::new(Some(StreamOrdinal::newest())),
         }
     }
 
@@ -131,7 +131,7 @@ impl Claim {
     ///
     /// # Errors
     /// `Conflict` if a restore has taken the lock.
-    pub(crate) fn streams_max(&self) -> Result<Ordinal> {
+    pub(crate) fn streams_max(&self) -> Result<StreamOrdinal> {
         lock(&self.checked).ok_or_else(|| {
             let message =
                 format!("the lock {} is no longer held: the cluster was restored from a copy", shown(&self.name));
@@ -143,7 +143,7 @@ impl Claim {
     ///
     /// A lock that has merely expired or been deleted passes. The store refuses its token by itself, and can still tell the
     /// outcome of a write that is sent again.
-    pub(crate) fn check(&self, read: &Read, newest: Ordinal) {
+    pub(crate) fn check(&self, read: &Read, newest: StreamOrdinal) {
         // Two things show a restore: the token's revision holds another value, or the shard has not reached that
         // revision.
         let is_anothers =
@@ -192,7 +192,7 @@ mod tests {
         ] {
             let entry = held.map(|(revision, value)| Entry { value: value.into(), revision: Revision(revision) });
             let claim = claim(Moment::now());
-            claim.check(&Read { entry, revision: Revision(shards_revision), age: None }, Ordinal::newest());
+            claim.check(&Read { entry, revision: Revision(shards_revision), age: None }, StreamOrdinal::newest());
             assert_eq!((claim.streams_max().is_err(), claim.left().is_none()), (is_void, is_void), "{held:?}");
         }
     }

@@ -43,12 +43,12 @@ pub(crate) struct Cluster {
     pub(crate) dialer: Arc<Dialer>,
     /// The addresses that the application gave.
     endpoints: Vec<String>,
-    home: Arc<Mutex<Home>>,
+    home: Arc<Mutex<RuntimeState>>,
 }
 
 /// All that is bound to one runtime.
 #[derive(Debug)]
-struct Home {
+struct RuntimeState {
     runtime: Handle,
     /// Each link with the version of the addresses at which its own address was last checked.
     links: BTreeMap<(NodeId, Lane), (u64, Arc<Link>)>,
@@ -82,7 +82,7 @@ impl Cluster {
         }
 
         let dialer = Arc::new(dialer.only_to(routing.cluster()));
-        let home = Home { runtime: Handle::current(), links: BTreeMap::new(), upkeep: None, checked_at: None };
+        let home = RuntimeState { runtime: Handle::current(), links: BTreeMap::new(), upkeep: None, checked_at: None };
         let home = Arc::new(Mutex::new(home));
         let cluster =
             Self { routing, sessions: Sessions::default(), dialer, endpoints: settings.endpoints.clone(), home };
@@ -123,7 +123,7 @@ impl Cluster {
     }
 
     /// Locks the home, after a move to the caller's runtime if the last one has ended.
-    fn home(&self) -> MutexGuard<'_, Home> {
+    fn home(&self) -> MutexGuard<'_, RuntimeState> {
         let home = lock(&self.home);
         if !home.upkeep.as_ref().is_some_and(AbortHandle::is_finished) {
             return home;
@@ -132,7 +132,7 @@ impl Cluster {
         lock(&self.home)
     }
 
-    fn move_here(&self, mut home: MutexGuard<'_, Home>) {
+    fn move_here(&self, mut home: MutexGuard<'_, RuntimeState>) {
         let Some(upkeep) = &home.upkeep else { return };
         upkeep.abort();
         home.runtime = Handle::current();
@@ -169,7 +169,7 @@ impl Cluster {
     pub(crate) fn link(&self, node: NodeId, lane: Lane) -> Option<Arc<Link>> {
         // The version is read before the address: if the address changes in between, the next call checks it again.
         let version = self.routing.addresses_version();
-        let Home { runtime, links, .. } = &mut *self.home();
+        let RuntimeState { runtime, links, .. } = &mut *self.home();
         if let Some((_, link)) = links.get(&(node, lane)).filter(|(checked_at, _)| *checked_at == version) {
             return Some(link.clone());
         }
@@ -219,7 +219,7 @@ impl Cluster {
 }
 
 /// Closes the links for waits that no caller holds, except the first of each node. Runs until it is aborted.
-async fn close_idle_links(home: Arc<Mutex<Home>>) {
+async fn close_idle_links(home: Arc<Mutex<RuntimeState>>) {
     loop {
         sleep(IDLE_CHECK).await;
         lock(&home)
@@ -230,7 +230,7 @@ async fn close_idle_links(home: Arc<Mutex<Home>>) {
 
 /// Whenever a map was taken, closes the links to nodes that are no members any more, and forgets their addresses. A link
 /// with calls under way is closed once the last one has ended. Runs until it is aborted.
-async fn forget_former_nodes(routing: Arc<Routing>, home: Arc<Mutex<Home>>) {
+async fn forget_former_nodes(routing: Arc<Routing>, home: Arc<Mutex<RuntimeState>>) {
     loop {
         // From now on a change wakes this task, even while it reads the map.
         let changed = routing.map_changed.notified();

@@ -29,7 +29,7 @@ use super::{
         dialer::{Dialer, Keepalive},
         settings::CONNECT_TIMEOUT_DEFAULT,
     },
-    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, Pending, ResponseTimeout},
+    link::{CONGESTED_RETRY_MS, Host, Link, LinkError, PendingOp, ResponseTimeout},
     transport::Dial,
 };
 use crate::model::poison::lock;
@@ -96,7 +96,7 @@ impl Forwarder {
         let deadline = now + timeout;
         let response_timeout = ResponseTimeout::new(now, deadline, ends_at_silence);
 
-        match link.call(Pending::new(user, (shard, epoch), operation, deadline), response_timeout).await {
+        match link.call(PendingOp::new(user, (shard, epoch), operation, deadline), response_timeout).await {
             Ok(Some(v1::result::Result::Error(detail))) => Err(error_from_wire(detail)),
             Ok(Some(result)) => Ok(result),
             Ok(None) => Err(convert::mismatch()),

@@ -46,14 +46,19 @@ pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Inst
     Ok(Box::new(owner))
 }
 
-async fn keep(cluster: Arc<Cluster>, range: KeyRange, deadline: Instant, caller: oneshot::Sender<Result<Owner>>) {
+async fn keep(
+    cluster: Arc<Cluster>,
+    range: KeyRange,
+    deadline: Instant,
+    caller: oneshot::Sender<Result<SnapshotHandle>>,
+) {
     let table = match cluster.open_snapshot(&range, deadline, || caller.is_closed()).await {
         Ok(table) => table,
         Err(error) => return drop(caller.send(Err(error))),
     };
     let pins = Pins { cluster, table, loss: watch::Sender::new(None), doubt: Notify::new(), closed: OnceCell::new() };
     let pins = Arc::new(pins);
-    drop(caller.send(Ok(Owner(Arc::clone(&pins)))));
+    drop(caller.send(Ok(SnapshotHandle(Arc::clone(&pins)))));
 
     // Either the caller's runtime or the client's may end first, so each keeps the snapshot.
     let home = pins.cluster.runtime();
@@ -74,9 +79,9 @@ async fn renew_and_close(pins: Arc<Pins>) {
 
 /// The application's share of a snapshot.
 #[derive(Debug)]
-struct Owner(Arc<Pins>);
+struct SnapshotHandle(Arc<Pins>);
 
-impl View for Owner {
+impl View for SnapshotHandle {
     fn read(&self, operation: Operation, deadline: Instant) -> BoxFuture<'_, Result<Answer>> {
         Box::pin(async move {
             let mut read = std::pin::pin!(self.0.read(&operation, deadline));
@@ -96,7 +101,7 @@ impl View for Owner {
     }
 }
 
-impl Drop for Owner {
+impl Drop for SnapshotHandle {
     fn drop(&mut self) {
         self.0.end(Loss::Closed);
     }

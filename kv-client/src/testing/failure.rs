@@ -32,14 +32,14 @@ pub struct Failure {
     kind: ErrorKind,
     outcome: Outcome,
     happens: bool,
-    which: Which,
+    which: OperationFilter,
     key: Option<Bytes>,
     /// Number of operations that still have to fail; `None` for all.
     left: Option<u32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Which {
+enum OperationFilter {
     All,
     Gets,
     Puts,
@@ -75,24 +75,26 @@ impl Target<'_> {
                     || !transaction.increments.is_empty()
                     || transaction.topic.iter().any(|command| matches!(command.action, TopicAction::Append(_)))
             }
-            _ => matches!(self.which(), Which::Puts | Which::Increments),
+            _ => matches!(self.which(), OperationFilter::Puts | OperationFilter::Increments),
         }
     }
 
     /// The narrowest choice that includes it.
-    fn which(self) -> Which {
+    fn which(self) -> OperationFilter {
         match self {
-            Self::Operation(Operation::Get { .. }) => Which::Gets,
+            Self::Operation(Operation::Get { .. }) => OperationFilter::Gets,
             Self::Operation(Operation::Write(Write { action, .. })) => match action {
-                Action::Put(_) | Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => Which::Puts,
-                Action::Delete => Which::Deletes,
-                Action::Renew(_) | Action::Persist => Which::Renewals,
-                Action::Increment(..) => Which::Increments,
+                Action::Put(_) | Action::PutWithTtl(..) | Action::PutKeepingTtl(_) => OperationFilter::Puts,
+                Action::Delete => OperationFilter::Deletes,
+                Action::Renew(_) | Action::Persist => OperationFilter::Renewals,
+                Action::Increment(..) => OperationFilter::Increments,
             },
-            Self::Operation(Operation::Transact(_)) => Which::Transactions,
-            Self::Operation(Operation::Page { .. }) => Which::Scans,
-            Self::Operation(Operation::WaitDurable(_) | Operation::AwaitMessages(_)) | Self::Snapshot(_) => Which::All,
-            Self::Watch(_) => Which::Watches,
+            Self::Operation(Operation::Transact(_)) => OperationFilter::Transactions,
+            Self::Operation(Operation::Page { .. }) => OperationFilter::Scans,
+            Self::Operation(Operation::WaitDurable(_) | Operation::AwaitMessages(_)) | Self::Snapshot(_) => {
+                OperationFilter::All
+            }
+            Self::Watch(_) => OperationFilter::Watches,
         }
     }
 
@@ -112,7 +114,14 @@ impl Target<'_> {
 impl Failure {
     /// Makes one operation fail with this kind of error, without effect and with the outcome `NotApplied`.
     pub fn new(kind: ErrorKind) -> Self {
-        Self { kind, outcome: Outcome::NotApplied, happens: false, which: Which::All, key: None, left: Some(1) }
+        Self {
+            kind,
+            outcome: Outcome::NotApplied,
+            happens: false,
+            which: OperationFilter::All,
+            key: None,
+            left: Some(1),
+        }
     }
 
     /// Sets the outcome that the caller of a write is told. The write still has no effect, unless
@@ -130,52 +139,52 @@ impl Failure {
 
     /// Only reads of single keys fail.
     pub fn gets(self) -> Self {
-        self.only(Which::Gets)
+        self.only(OperationFilter::Gets)
     }
 
     /// Only puts fail, also those that take a lock.
     pub fn puts(self) -> Self {
-        self.only(Which::Puts)
+        self.only(OperationFilter::Puts)
     }
 
     /// Only deletes fail.
     pub fn deletes(self) -> Self {
-        self.only(Which::Deletes)
+        self.only(OperationFilter::Deletes)
     }
 
     /// Only renewals fail, also those that keep a lock.
     pub fn renewals(self) -> Self {
-        self.only(Which::Renewals)
+        self.only(OperationFilter::Renewals)
     }
 
     /// Only increments fail.
     pub fn increments(self) -> Self {
-        self.only(Which::Increments)
+        self.only(OperationFilter::Increments)
     }
 
     /// Only transactions fail, also the commits of interactive ones, and the publishes, claims and acknowledgements of topics.
     pub fn transactions(self) -> Self {
-        self.only(Which::Transactions)
+        self.only(OperationFilter::Transactions)
     }
 
     /// Only scans fail. Each page counts as one operation.
     pub fn scans(self) -> Self {
-        self.only(Which::Scans)
+        self.only(OperationFilter::Scans)
     }
 
     /// Only the starts of watches fail.
     pub fn watches(self) -> Self {
-        self.only(Which::Watches)
+        self.only(OperationFilter::Watches)
     }
 
     /// Only puts, deletes, renewals, increments and transactions fail.
     pub fn writes(self) -> Self {
-        self.only(Which::Writes)
+        self.only(OperationFilter::Writes)
     }
 
     /// Only puts, increments, publishes and the transactions that have one fail, as on a disk that is nearly full.
     pub fn storing_writes(self) -> Self {
-        self.only(Which::StoringWrites)
+        self.only(OperationFilter::StoringWrites)
     }
 
     /// Only operations on this key fail: also transactions that name it, and scans, snapshots and watches that cover it.
@@ -196,7 +205,7 @@ impl Failure {
         self
     }
 
-    fn only(mut self, which: Which) -> Self {
+    fn only(mut self, which: OperationFilter) -> Self {
         self.which = which;
         self
     }
@@ -204,9 +213,9 @@ impl Failure {
     /// If this operation has to fail, counts it, and returns the error and whether the operation takes effect.
     pub(super) fn trigger(&mut self, target: Target<'_>) -> Option<(Error, bool)> {
         let fits = match self.which {
-            Which::All => true,
-            Which::Writes => target.is_write(),
-            Which::StoringWrites => target.stores_a_value(),
+            OperationFilter::All => true,
+            OperationFilter::Writes => target.is_write(),
+            OperationFilter::StoringWrites => target.stores_a_value(),
             which => which == target.which(),
         };
         let is_its_key = self.key.as_ref().is_none_or(|wanted| target.has_key(wanted));

@@ -17,7 +17,7 @@ use kv_core::{
     range::{KeyRange, successor},
     refusal::Refusal,
     scan::{Found, Page, PageRequest},
-    topic::{Expired, Moment, PlannedWrite, TopicCommand, TopicResult, Wait, after_expiry},
+    topic::{ExpiredKey, Moment, PlannedWrite, TopicCommand, TopicResult, Wait, after_expiry},
     types::{self, ClusterId, Key, LogIndex, LogTime, Term, Ttl, Value},
     watch::{Event, EventKind},
 };
@@ -37,7 +37,7 @@ const CHANGE_BYTES: usize = 128;
 pub(super) struct Store {
     /// Each store refuses the watch tokens of every other.
     pub(super) cluster: ClusterId,
-    entries: BTreeMap<bytes::Bytes, Held>,
+    entries: BTreeMap<bytes::Bytes, StoredEntry>,
     pub(super) revision: Revision,
     /// The store's clock is the time since `born`, plus `advanced`. A snapshot's copy has no `born`.
     born: Option<Instant>,
@@ -52,7 +52,7 @@ pub(super) struct Store {
 }
 
 #[derive(Clone, Debug)]
-struct Held {
+struct StoredEntry {
     key: Key,
     entry: types::Entry,
     deadline: Option<Duration>,
@@ -106,11 +106,12 @@ impl Store {
     }
 
     fn expire_key(&mut self, key: Key) {
-        let of_topic = Expired::concerns(&key, Level::NEWEST).zip(self.stored(&key));
+        let of_topic = ExpiredKey::concerns(&key, Level::NEWEST).zip(self.stored(&key));
         self.remove(key, EventKind::Expired);
 
         let Some(((partition, kind), entry)) = of_topic else { return };
-        let writes = after_expiry(&partition, &[Expired::of(kind, entry)], self.moment(), &mut |key| self.stored(key));
+        let writes =
+            after_expiry(&partition, &[ExpiredKey::of(kind, entry)], self.moment(), &mut |key| self.stored(key));
         writes.into_iter().for_each(|write| self.write_planned(write));
     }
 
@@ -186,7 +187,7 @@ impl Store {
             Action::PutKeepingTtl(value) => self.put_keeping_ttl(key, value),
             Action::Renew(_) | Action::Persist => {
                 if let Some(held) = self.take(&key) {
-                    self.hold(Held { deadline, ..held });
+                    self.hold(StoredEntry { deadline, ..held });
                 }
                 current
             }
@@ -253,7 +254,7 @@ impl Store {
             PlannedWrite::Put(key, value, ttl) => _ = self.put(key, value, self.deadline(ttl)),
             PlannedWrite::PutGroup(key, value) => {
                 let revision = self.put(key.clone(), Value::default(), None);
-                self.hold(Held { key, entry: types::Entry { revision, value }, deadline: None });
+                self.hold(StoredEntry { key, entry: types::Entry { revision, value }, deadline: None });
             }
             PlannedWrite::Delete(key) => _ = self.remove(key, EventKind::Delete),
         }
@@ -262,7 +263,7 @@ impl Store {
     fn put(&mut self, key: Key, value: Value, deadline: Option<Duration>) -> Revision {
         self.take(&key);
         let revision = self.record(EventKind::Put, key.clone(), value.clone());
-        self.hold(Held { key, entry: types::Entry { revision, value }, deadline });
+        self.hold(StoredEntry { key, entry: types::Entry { revision, value }, deadline });
         revision
     }
 
@@ -275,12 +276,12 @@ impl Store {
         self.take(&key).map_or(Revision(0), |_| self.record(kind, key, Value::default()))
     }
 
-    fn hold(&mut self, held: Held) {
+    fn hold(&mut self, held: StoredEntry) {
         self.deadlines.extend(held.deadline.map(|deadline| (deadline, held.key.clone())));
         self.entries.insert(held.key.as_bytes().clone(), held);
     }
 
-    fn take(&mut self, key: &Key) -> Option<Held> {
+    fn take(&mut self, key: &Key) -> Option<StoredEntry> {
         self.changed.notify_waiters();
         let held = self.entries.remove(key.as_bytes())?;
         if let Some(deadline) = held.deadline {
@@ -311,7 +312,7 @@ impl Store {
         ttl.map(|ttl| self.now().saturating_add(Duration::from_millis(ttl.millis())))
     }
 
-    fn held(&self, key: &Key) -> Option<&Held> {
+    fn held(&self, key: &Key) -> Option<&StoredEntry> {
         self.entries.get(key.as_bytes())
     }
 
@@ -332,7 +333,7 @@ impl Store {
         self.held(key).map(|held| Entry { value: held.entry.value.as_bytes().clone(), revision: held.entry.revision })
     }
 
-    fn found(&self, held: &Held, keys_only: bool) -> Found {
+    fn found(&self, held: &StoredEntry, keys_only: bool) -> Found {
         let value = if keys_only { Value::default() } else { held.entry.value.clone() };
         let ttl_millis = held.deadline.map(|deadline| millis_rounded_up(deadline.saturating_sub(self.now())));
         Found { key: held.key.clone(), entry: types::Entry { value, ..held.entry }, ttl_millis }

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 
-pub use super::slices::Slices;
+pub use super::slices::SliceSizes;
 pub use crate::model::backup::FileDescription;
 use crate::{
     model::{
@@ -108,7 +108,7 @@ pub enum CheckpointJob {
     },
     /// Removes all checkpoints of a replica, because a majority has another state. Files of an install in staging are
     /// kept.
-    Forget {
+    RemoveCheckpoints {
         /// The replica.
         replica: ReplicaId,
     },
@@ -193,7 +193,7 @@ pub enum CheckpointJob {
         stream: u64,
     },
     /// The same for a backup, which needs all shards at once. The node bounds the number of these.
-    Keep {
+    OfferForBackup {
         /// The shard.
         shard: ShardId,
         /// The replica.
@@ -477,7 +477,7 @@ pub enum CheckpointEvent {
         /// The replica.
         replica: ReplicaId,
         /// The result; `None` if there is none now.
-        slices: Option<Box<Slices>>,
+        slices: Option<Box<SliceSizes>>,
     },
     /// Records that are left of split children.
     Leftovers {

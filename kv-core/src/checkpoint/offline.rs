@@ -8,7 +8,7 @@ use crate::{
             directory, set_directory, sets, staging_directory, sync_names,
         },
         format::{
-            Kind,
+            FileKind,
             closing::ClosingFile,
             file_reader::read_end,
             file_writer::{FileWriter, file_name, parse_file_name},
@@ -144,7 +144,7 @@ pub fn stored_replicas(files: &mut dyn FileDisk) -> Result<Vec<ReplicaId>, DiskE
 #[must_use]
 pub fn names_of(footer: &Footer) -> [String; 3] {
     let index = footer.header.index;
-    [file_name(Kind::Base, index), file_name(Kind::Delta, index), confirmed_name(index, footer.digest)]
+    [file_name(FileKind::Base, index), file_name(FileKind::Delta, index), confirmed_name(index, footer.digest)]
 }
 
 /// Removes the [damaged](CheckpointVerification::damaged) checkpoints of a replica. A start would trust their stored indexes, and

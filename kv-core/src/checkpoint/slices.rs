@@ -7,13 +7,13 @@ const SLICES: usize = 16;
 
 /// The data of a shard in each of the equal slices of its arc.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Slices {
+pub struct SliceSizes {
     pub(crate) arc: Arc,
     /// Bytes of the users' entries. If the shard can be parted, there may be more.
     bytes: [u64; SLICES],
 }
 
-impl Slices {
+impl SliceSizes {
     pub(crate) fn empty(arc: Arc) -> Self {
         Self { arc, bytes: [0; SLICES] }
     }
@@ -41,8 +41,8 @@ impl Slices {
 mod tests {
     use super::*;
 
-    fn with_tags_at(positions: &[u64]) -> Slices {
-        let mut slices = Slices::empty(Arc::RING);
+    fn with_tags_at(positions: &[u64]) -> SliceSizes {
+        let mut slices = SliceSizes::empty(Arc::RING);
         positions.iter().for_each(|position| slices.add(Position(*position), 100));
         slices
     }

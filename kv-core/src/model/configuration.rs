@@ -80,10 +80,10 @@ const FLAG_AUTO_LEAVE: u8 = 1;
 const FLAG_PLAN: u8 = 2;
 
 const STEP_ADD: u8 = 1;
-const STEP_VOTE: u8 = 2;
-const STEP_LEAVE: u8 = 3;
+const STEP_ENTER_JOINT: u8 = 2;
+const STEP_LEAVE_JOINT: u8 = 3;
 const STEP_REMOVE: u8 = 4;
-const STEP_NOTE: u8 = 5;
+const STEP_RECORD_PLAN: u8 = 5;
 
 fn place((replica, node): (&ReplicaId, &NodeId)) -> ReplicaPlace {
     ReplicaPlace { replica: *replica, node: *node }
@@ -107,12 +107,12 @@ impl ConfigurationChange {
                 put_varint(&mut out, place.node.0);
             }
             ConfigurationStep::Vote { promote, demote } => {
-                put_u8(&mut out, STEP_VOTE);
+                put_u8(&mut out, STEP_ENTER_JOINT);
                 ids(&mut out, promote);
                 ids(&mut out, demote);
             }
-            ConfigurationStep::Leave => put_u8(&mut out, STEP_LEAVE),
-            ConfigurationStep::Note => put_u8(&mut out, STEP_NOTE),
+            ConfigurationStep::Leave => put_u8(&mut out, STEP_LEAVE_JOINT),
+            ConfigurationStep::Note => put_u8(&mut out, STEP_RECORD_PLAN),
             ConfigurationStep::Remove(replica) => {
                 put_u8(&mut out, STEP_REMOVE);
                 put_varint(&mut out, replica.0);
@@ -141,9 +141,9 @@ impl ConfigurationChange {
                 let replica = ReplicaId(reader.varint()?);
                 ConfigurationStep::Add(ReplicaPlace { replica, node: NodeId(reader.varint()?) })
             }
-            STEP_VOTE => ConfigurationStep::Vote { promote: ids(&mut reader)?, demote: ids(&mut reader)? },
-            STEP_LEAVE => ConfigurationStep::Leave,
-            STEP_NOTE => ConfigurationStep::Note,
+            STEP_ENTER_JOINT => ConfigurationStep::Vote { promote: ids(&mut reader)?, demote: ids(&mut reader)? },
+            STEP_LEAVE_JOINT => ConfigurationStep::Leave,
+            STEP_RECORD_PLAN => ConfigurationStep::Note,
             STEP_REMOVE => ConfigurationStep::Remove(ReplicaId(reader.varint()?)),
             _ => return Err(CodecError("a known change of a configuration")),
         };

@@ -7,7 +7,7 @@ pub const BYTES_MAX: usize = 20;
 
 /// The reason for which an increment changes nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotCounted {
+pub enum IncrementError {
     /// The value is no such text.
     NoNumber,
     /// The sum is no `i64`.
@@ -18,8 +18,8 @@ pub enum NotCounted {
 ///
 /// # Errors
 /// If the value is no number, or the sum overflows.
-pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, NotCounted> {
-    value.map_or(Some(0), parse).ok_or(NotCounted::NoNumber)?.checked_add(by).ok_or(NotCounted::Overflow)
+pub fn add(value: Option<&[u8]>, by: i64) -> Result<i64, IncrementError> {
+    value.map_or(Some(0), parse).ok_or(IncrementError::NoNumber)?.checked_add(by).ok_or(IncrementError::Overflow)
 }
 
 /// The number in a value, if that is a counter.
@@ -41,13 +41,13 @@ pub fn value_of(number: i64) -> Value {
     Value::new(number.to_string()).expect("a number has at most 20 characters")
 }
 
-impl From<NotCounted> for Error {
-    fn from(reason: NotCounted) -> Self {
+impl From<IncrementError> for Error {
+    fn from(reason: IncrementError) -> Self {
         Self::invalid(match reason {
-            NotCounted::NoNumber => {
+            IncrementError::NoNumber => {
                 "the key's value is no counter; a counter is a decimal 64-bit integer without a plus, leading zeros or spaces"
             }
-            NotCounted::Overflow => "the sum does not fit into a signed 64-bit integer; the counter is unchanged",
+            IncrementError::Overflow => "the sum does not fit into a signed 64-bit integer; the counter is unchanged",
         })
     }
 }
@@ -60,9 +60,9 @@ mod tests {
     fn only_the_shortest_text_is_a_number() {
         assert_eq!(add(None, -3), Ok(-3));
         assert_eq!(add(Some(b"-9223372036854775808"), 1), Ok(i64::MIN + 1));
-        assert_eq!(add(Some(b"9223372036854775807"), 1), Err(NotCounted::Overflow));
+        assert_eq!(add(Some(b"9223372036854775807"), 1), Err(IncrementError::Overflow));
         for text in ["", "+1", "01", "-0", " 1", "1\n", "1.0", "9223372036854775808", "000000000000000000000001"] {
-            assert_eq!(add(Some(text.as_bytes()), 0), Err(NotCounted::NoNumber), "{text:?}");
+            assert_eq!(add(Some(text.as_bytes()), 0), Err(IncrementError::NoNumber), "{text:?}");
         }
     }
 }

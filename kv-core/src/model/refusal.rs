@@ -1,6 +1,6 @@
 //! The reasons for which a shard refuses an increment in a transaction, or a command on a topic.
 
-use super::{codec::CodecError, counter::NotCounted};
+use super::{codec::CodecError, counter::IncrementError};
 
 /// Why a transaction was not done. A session remembers it. The numbers are stored, and are those of the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,11 +39,11 @@ impl Refusal {
     }
 }
 
-impl From<NotCounted> for Refusal {
-    fn from(reason: NotCounted) -> Self {
+impl From<IncrementError> for Refusal {
+    fn from(reason: IncrementError) -> Self {
         match reason {
-            NotCounted::NoNumber => Self::NoNumber,
-            NotCounted::Overflow => Self::Overflow,
+            IncrementError::NoNumber => Self::NoNumber,
+            IncrementError::Overflow => Self::Overflow,
         }
     }
 }

@@ -13,16 +13,16 @@
 
 use super::{
     Node,
+    environment::{NodeEnvironment, refusal::refuse, view::NodeView},
     members::{levels, map_sync, meta},
-    replicas::{read_rounds, upkeep},
+    replicas::{maintenance, read_rounds},
     snapshots::Snapshots,
-    surroundings::{Surroundings, refusal::refuse, view::NodeView},
 };
 use crate::{
     checkpoint::job::CheckpointEvent,
     model::{
         backup::{BackupRequest, BackupStep, CutId},
-        command::{ClusterCommand, NotChanged},
+        command::{ClusterCommand, NoChangeReason},
         error::{Error, ErrorKind, RETRY_LATER_MS},
         level::Level,
         shard_map::Standing,
@@ -40,13 +40,13 @@ const MEMBERS_TICKS: u64 = 10;
 
 impl Node {
     pub(super) fn take(&mut self, input: Input, outputs: &mut Vec<Output>) {
-        let pressure = &mut self.surroundings.pressure;
+        let pressure = &mut self.environment.pressure;
         match input {
             Input::Tick => self.tick(outputs),
             Input::Peer { from, message } => self.peer_message(from, message, outputs),
-            Input::Request(request) => match self.pacer.holds(&request, &self.replicas, &self.surroundings) {
+            Input::Request(request) => match self.pacer.holds(&request, &self.replicas, &self.environment) {
                 None => self.request(request, outputs),
-                Some(class) => self.pacer.delay(request, class, &self.surroundings),
+                Some(class) => self.pacer.delay(request, class, &self.environment),
             },
             Input::Synced(report) => self.synced(&report, outputs),
             Input::Checkpoint(event) => {
@@ -55,18 +55,18 @@ impl Node {
             }
             Input::Fetched(fetch) => self.fetched(&fetch, outputs),
             Input::Undelivered { to, shard } => {
-                self.replicas.undelivered(to, shard, &mut self.surroundings.lend(outputs))
+                self.replicas.undelivered(to, shard, &mut self.environment.lend(outputs))
             }
             Input::Contact { peer, level } => self.contact(peer, level, outputs),
             Input::DiskFree { bytes } => self.handle_free_space(bytes, outputs),
             Input::ReserveCompactionHeadroom => pressure.disk.enable_headroom(),
             Input::RestoreHeadroom { saved, compaction_bytes } => pressure.disk.resume(saved, compaction_bytes),
-            Input::MemoryBudget { bytes } => self.upkeep.set_memory_budget(bytes),
-            Input::Busy { thousandths } => self.pings.note_busy(thousandths),
+            Input::MemoryBudget { bytes } => self.maintenance.set_memory_budget(bytes),
+            Input::CpuUsage { thousandths } => self.pings.note_busy(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::DeclineLeadership(stands_aside) => pressure.set_declines_leadership(stands_aside),
-            Input::RelieveLog(shards) => {
-                let cx = &mut self.surroundings.lend(outputs);
+            Input::VacateLog(shards) => {
+                let cx = &mut self.environment.lend(outputs);
                 for shard in shards {
                     self.replicas.work_on(shard, cx, |replica, cx| {
                         replica.want_checkpoint();
@@ -76,7 +76,7 @@ impl Node {
             }
             Input::Claim(by) => {
                 let is_paused = self.setting_sync.is_repair_paused();
-                self.claims.claimed(&by, is_paused, &mut self.peers, &mut self.replicas, self.surroundings.view());
+                self.claims.claimed(&by, is_paused, &mut self.peers, &mut self.replicas, self.environment.view());
             }
             Input::HoldLevel(is_held) => self.levels.hold(is_held),
             Input::PrepareToStop => {
@@ -88,42 +88,42 @@ impl Node {
 
     /// Pins give their files up before the node refuses a write or lacks the room for a merge.
     fn handle_free_space(&mut self, bytes: u64, outputs: &mut Vec<Output>) {
-        let lacking = self.surroundings.pressure.disk_bytes_wanted(&self.surroundings.settings).saturating_sub(bytes);
+        let lacking = self.environment.pressure.disk_bytes_wanted(&self.environment.settings).saturating_sub(bytes);
         let freed = self.if_snapshots_are_active(outputs, |snapshots, scope| snapshots.free_disk(lacking, scope));
 
         // The checkpoint thread closes those files in a moment. Until then the node needs room that is really free.
-        let Surroundings { pressure, settings, .. } = &mut self.surroundings;
+        let NodeEnvironment { pressure, settings, .. } = &mut self.environment;
         let expected = bytes.saturating_add(freed.unwrap_or(0).min(bytes));
         outputs.extend(pressure.note_disk_free(expected, settings).map(Output::Notice));
     }
 
     fn tick(&mut self, outputs: &mut Vec<Output>) {
         // A stalled log is noted before the replicas tick, so that its leaders can hand over in this very tick.
-        let Surroundings { pressure, outbox, settings, .. } = &mut self.surroundings;
+        let NodeEnvironment { pressure, outbox, settings, .. } = &mut self.environment;
         outputs.extend(pressure.note_log_silence(outbox.batcher.tick(), settings).map(Output::Notice));
-        let sessions_bytes = self.replicas.tick(&mut self.surroundings.lend(outputs));
-        self.surroundings.pressure.note_sessions_bytes(sessions_bytes);
+        let sessions_bytes = self.replicas.tick(&mut self.environment.lend(outputs));
+        self.environment.pressure.note_sessions_bytes(sessions_bytes);
         self.pacer.tick();
 
         self.watch_peers(outputs);
-        self.snapshot_sender.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
-        self.backup_files.tick(&mut self.replicas, &mut self.surroundings.lend(outputs));
+        self.snapshot_sender.tick(&mut self.replicas, &mut self.environment.lend(outputs));
+        self.backup_files.tick(&mut self.replicas, &mut self.environment.lend(outputs));
 
-        self.map_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
-        self.setting_sync.follow_meta(&self.replicas, &mut self.surroundings.settings);
+        self.map_sync.tick(&mut self.replicas, self.environment.view(), outputs);
+        self.setting_sync.follow_meta(&self.replicas, &mut self.environment.settings);
         self.peers.tick();
-        self.claims.tick(self.surroundings.settings.tick_micros, &self.peers);
-        if self.surroundings.clock.tick().is_multiple_of(MEMBERS_TICKS) {
+        self.claims.tick(self.environment.settings.tick_micros, &self.peers);
+        if self.environment.clock.tick().is_multiple_of(MEMBERS_TICKS) {
             self.tick_members(outputs);
         }
 
-        let usable_free_bytes = self.surroundings.usable_free_bytes();
+        let usable_free_bytes = self.environment.usable_free_bytes();
         self.planning.tick(
             usable_free_bytes,
             &self.setting_sync,
             &self.peers,
             &mut self.replicas,
-            self.surroundings.view(),
+            self.environment.view(),
             outputs,
         );
         let (splits, mut scope) = self.lend_to_splits(outputs);
@@ -132,26 +132,26 @@ impl Node {
             self.setting_sync.dead_minutes(),
             &self.peers,
             &mut self.replicas,
-            self.surroundings.view(),
+            self.environment.view(),
             outputs,
         );
-        self.user_sync.tick(&mut self.replicas, self.surroundings.view(), outputs);
+        self.user_sync.tick(&mut self.replicas, self.environment.view(), outputs);
 
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         coordinator.tick(&mut shards, &mut cx);
         self.if_snapshots_are_active(outputs, Snapshots::tick);
 
-        self.surroundings.pressure.tick_full_log(&mut self.surroundings.outbox.batcher);
-        self.upkeep.scrub(&self.replicas, &self.surroundings.pressure.disk, outputs);
+        self.environment.pressure.tick_full_log(&mut self.environment.outbox.batcher);
+        self.maintenance.scrub(&self.replicas, &self.environment.pressure.disk, outputs);
     }
 
     fn tick_members(&mut self, outputs: &mut Vec<Output>) {
         let replicas = &mut self.replicas;
-        let cx = &mut self.surroundings.lend(outputs);
+        let cx = &mut self.environment.lend(outputs);
         let view = NodeView::of(cx);
         self.levels.raise_cluster(&self.peers, replicas, cx);
         levels::raise_shards(view.level(), replicas);
-        upkeep::trim_sessions(self.upkeep.sessions_memory_max(view.settings), replicas, view);
+        maintenance::trim_sessions(self.maintenance.sessions_memory_max(view.settings), replicas, view);
         if view.level() >= Level::MEMBERS {
             self.lifecycle.report(replicas, view, cx.outputs);
         }
@@ -159,12 +159,12 @@ impl Node {
     }
 
     fn peer_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
-        let Self { surroundings, replicas, .. } = self;
+        let Self { environment, replicas, .. } = self;
         // Any message shows that the peer is alive, whatever it says.
-        surroundings.health.heard(from);
+        environment.health.heard(from);
         match message {
             PeerMessage::LeadershipAsk { round, leaderships } => {
-                read_rounds::asked(from, round, &leaderships, replicas, &mut surroundings.lend(outputs));
+                read_rounds::asked(from, round, &leaderships, replicas, &mut environment.lend(outputs));
             }
             PeerMessage::LeadershipAnswer { round, shards, promise_micros } => {
                 read_rounds::handle_response(
@@ -173,7 +173,7 @@ impl Node {
                     &shards,
                     promise_micros,
                     replicas,
-                    &mut surroundings.lend(outputs),
+                    &mut environment.lend(outputs),
                 );
             }
 
@@ -191,44 +191,44 @@ impl Node {
             }
 
             PeerMessage::Ping(ping) => {
-                surroundings.health.space.note_grant(from, ping.timer_bytes);
-                self.pings.pinged(from, ping, &mut surroundings.lend(outputs));
+                environment.health.space.note_grant(from, ping.timer_bytes);
+                self.pings.pinged(from, ping, &mut environment.lend(outputs));
             }
-            PeerMessage::Pong(pong) => self.pings.handle_pong(from, pong, surroundings.clock.steady()),
+            PeerMessage::Pong(pong) => self.pings.handle_pong(from, pong, environment.clock.steady()),
 
-            PeerMessage::MapAsk { have } => map_sync::map_asked(from, have, &surroundings.map, outputs),
+            PeerMessage::MapAsk { have } => map_sync::map_asked(from, have, &environment.map, outputs),
             PeerMessage::MapTell(map) => {
-                if self.map_sync.map_told(from, &map, &mut surroundings.map, outputs) {
+                if self.map_sync.map_told(from, &map, &mut environment.map, outputs) {
                     self.map_changed(outputs);
                 }
             }
             PeerMessage::MapChanges(changes) => {
-                if self.map_sync.changes_told(from, &changes, &mut surroundings.map, outputs) {
+                if self.map_sync.changes_told(from, &changes, &mut environment.map, outputs) {
                     self.map_changed(outputs);
                 }
             }
             PeerMessage::DescribeNode(description) => {
-                map_sync::described(from, &description, replicas, &surroundings.map, outputs);
+                map_sync::described(from, &description, replicas, &environment.map, outputs);
             }
 
-            PeerMessage::ClusterTell(fact) => meta::reported(from, *fact, replicas, surroundings.view(), outputs),
+            PeerMessage::ClusterTell(fact) => meta::reported(from, *fact, replicas, environment.view(), outputs),
             PeerMessage::DiskUsage(usage) => {
-                self.planning.usage_told(from, &usage, replicas, &surroundings.map);
+                self.planning.usage_told(from, &usage, replicas, &environment.map);
                 // The settings go back as the answer. A node without a replica of the meta shard gets them in no other
                 // way.
                 self.setting_sync.tell(from, outputs);
             }
             PeerMessage::Settings(told) => {
-                self.setting_sync.told(from, &told, &surroundings.map, &mut surroundings.settings)
+                self.setting_sync.told(from, &told, &environment.map, &mut environment.settings)
             }
             PeerMessage::Unheard { nodes } => self.failure_detector.handle_unreachable_report(from, nodes, replicas),
             PeerMessage::UsersVersion(version) => self.user_sync.version_told(from, version, replicas, outputs),
             PeerMessage::UsersTell { users, is_current } => {
-                self.user_sync.take(users, is_current, &mut self.levels, &mut surroundings.lend(outputs));
+                self.user_sync.take(users, is_current, &mut self.levels, &mut environment.lend(outputs));
             }
 
             PeerMessage::CreateReplica { shard, replica, configuration } => {
-                let cx = &mut surroundings.lend(outputs);
+                let cx = &mut environment.lend(outputs);
                 if !self.lifecycle.creation_requested(from, shard, replica, configuration, replicas, cx) {
                     self.map_sync.fetch_soon();
                 }
@@ -242,7 +242,7 @@ impl Node {
     fn group_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
         // The last messages of a dead leader may come after its connection has ended. They would make it the leader
         // again, and end the election of another.
-        if self.surroundings.health.is_disconnected(from)
+        if self.environment.health.is_disconnected(from)
             && let PeerMessage::Raft { message, .. } = &message
             && matches!(message.kind, RaftMessageKind::Append | RaftMessageKind::Heartbeat)
         {
@@ -252,7 +252,7 @@ impl Node {
 
         // A quiescent replica's stand-in takes an ordinary heartbeat, so that the replica is not woken for it.
         if let PeerMessage::Raft { shard, message } = &message
-            && self.surroundings.pressure.lets_replicas_rest()
+            && self.environment.pressure.lets_replicas_rest()
             && self.replicas.hear_heartbeat(from, *shard, message)
         {
             return;
@@ -260,7 +260,7 @@ impl Node {
 
         let Some(shard) = self.shard_shared_with(from, message.shard(), outputs) else { return };
         let replicas = &mut self.replicas;
-        let cx = &mut self.surroundings.lend(outputs);
+        let cx = &mut self.environment.lend(outputs);
         match &message {
             // raft may see a snapshot only after its files have arrived and were verified, so one must come as an
             // offer.
@@ -292,7 +292,7 @@ impl Node {
         about: Option<ShardId>,
         outputs: &mut Vec<Output>,
     ) -> Option<ShardId> {
-        let view = self.surroundings.view();
+        let view = self.environment.view();
         let is_planned_here = |shard| view.map.replicas_of(shard).any(|place| place.node == view.node);
         match about.and_then(|shard| self.replicas.get(shard)) {
             Some(replica) if replica.may_be_on(from, view.map) => return about,
@@ -318,7 +318,7 @@ impl Node {
         }
 
         if let Operation::ChangeCluster(command) = &request.operation {
-            self.planning.note_request(command, &self.surroundings.map);
+            self.planning.note_request(command, &self.environment.map);
         }
 
         // The steps of a backup go to the node, which keeps the files that they read.
@@ -356,7 +356,7 @@ impl Node {
             let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
             return snapshots.cut_for_backup(request.id, id, micros, &mut scope);
         }
-        let cx = &mut self.surroundings.lend(outputs);
+        let cx = &mut self.environment.lend(outputs);
         self.backup_files.step(request.id, (request.shard, id), step, &mut self.replicas, cx);
     }
 
@@ -382,7 +382,7 @@ impl Node {
     /// Refuses an operation for which the cluster is not ready, whichever shard it is for.
     #[inline]
     fn check_operation(&mut self, operation: &Operation) -> Result<(), Error> {
-        let view = self.surroundings.view();
+        let view = self.environment.view();
         if let Operation::ChangeCluster(command) = operation {
             if meta::is_led_here(&self.replicas) && view.level() < Level::MEMBERS {
                 return Err(self.peers.refuse_change(command, view));
@@ -390,7 +390,7 @@ impl Node {
             self.claims.check_join(command, view)?;
             let is_too_new = matches!(&**command, ClusterCommand::UserStore(users) if users.level() > view.level());
             if is_too_new && meta::is_led_here(&self.replicas) {
-                return Err(Error::invalid(NotChanged::Level.to_string()));
+                return Err(Error::invalid(NoChangeReason::Level.to_string()));
             }
             self.user_sync.check_change(command, &self.replicas)?;
         }
@@ -409,11 +409,11 @@ impl Node {
     }
 
     fn synced(&mut self, report: &LogReport, outputs: &mut Vec<Output>) {
-        self.surroundings.outbox.batcher.synced(report.number);
-        self.pings.note_sync(report.sync_micros, self.surroundings.clock.steady());
-        self.surroundings.pressure.note_log(report, &self.surroundings.settings);
+        self.environment.outbox.batcher.synced(report.number);
+        self.pings.note_sync(report.sync_micros, self.environment.clock.steady());
+        self.environment.pressure.note_log(report, &self.environment.settings);
 
-        let cx = &mut self.surroundings.lend(outputs);
+        let cx = &mut self.environment.lend(outputs);
         self.replicas.synced(report.number, cx, |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
@@ -436,11 +436,11 @@ impl Node {
     }
 
     fn fetched(&mut self, fetch: &Fetch, outputs: &mut Vec<Output>) {
-        self.surroundings.outbox.fetches.end(fetch);
+        self.environment.outbox.fetches.end(fetch);
         self.snapshots.fetched(fetch);
         // The replica that began the fetch may have been removed meanwhile, and replaced by another one of its shard.
         if self.replicas.get(fetch.shard).is_some_and(|replica| replica.id() == fetch.replica) {
-            let cx = &mut self.surroundings.lend(outputs);
+            let cx = &mut self.environment.lend(outputs);
             self.replicas.work_on(fetch.shard, cx, |replica, cx| replica.fetched(fetch, cx));
         }
     }
@@ -451,7 +451,7 @@ impl Node {
         }
 
         let replicas = &mut self.replicas;
-        let cx = &mut self.surroundings.lend(outputs);
+        let cx = &mut self.environment.lend(outputs);
         let replica = match &event {
             CheckpointEvent::Loaded { replica, .. }
             | CheckpointEvent::LoadFailed { replica, .. }
@@ -491,7 +491,7 @@ impl Node {
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),
             CheckpointEvent::Unpinned { first } => return self.snapshots.unpinned(*first),
             CheckpointEvent::CompactionHeadroom { bytes } => {
-                return self.surroundings.pressure.disk.record_compaction_bytes(*bytes);
+                return self.environment.pressure.disk.record_compaction_bytes(*bytes);
             }
             // The shell stops the process; nothing may be done on the strength of this disk any more.
             CheckpointEvent::DiskFailed { .. } => return,

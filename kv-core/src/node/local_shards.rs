@@ -1,9 +1,9 @@
 //! The way of a request to the replica of its shard, for clients and for the node's own requests alike.
 
 use super::{
+    environment::view::NodeView,
     members::{map_sync::MapSync, peers::Peers},
     replicas::Replicas,
-    surroundings::view::NodeView,
 };
 use crate::{
     model::{

@@ -12,7 +12,7 @@
 //! [`peer_watch`] tells them of lost and slow nodes, and [`status`] reads them. Each part owns its state and borrows the rest. In this list each imports only those
 //! above:
 //!
-//! - [`surroundings`]: settings, clocks, map and log, which the node lends to all others.
+//! - [`environment`]: settings, clocks, map and log, which the node lends to all others.
 //! - [`replicas`]: the replicas, the loops over them, read rounds, and snapshots on their way out.
 //! - [`pacing`]: writes that wait while checkpoints fall behind.
 //! - [`members`]: peers, the map, users, replicas that come and go, repair and planning.
@@ -29,6 +29,7 @@
 
 mod coordinator;
 mod dispatch;
+mod environment;
 mod first_start;
 mod local_shards;
 mod members;
@@ -40,35 +41,34 @@ mod replicas;
 mod snapshots;
 mod splits;
 mod status;
-mod surroundings;
 #[cfg(test)]
 mod tests;
 
 use self::{
     coordinator::Coordinator,
+    environment::NodeEnvironment,
     local_shards::LocalShards,
     members::{
-        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
-        repair::FailureDetector, replacement::AddressClaims, user_sync::UserSync,
+        levels::Levels, lifecycle::ReplicaLifecycle, map_sync::MapSync, peers::Peers, pings::Pings,
+        planning::PlannerDriver, repair::FailureDetector, replacement::AddressClaims, user_sync::UserSync,
     },
     pacing::Pacer,
     replicas::{
         Replicas,
         backup_files::BackupFiles,
+        maintenance::{self, Maintenance},
         snapshot_sender::SnapshotSender,
-        upkeep::{self, Upkeep},
     },
-    snapshots::{Loopback, Scope, Snapshots},
+    snapshots::{Loopback, SnapshotScope, Snapshots},
     splits::{SplitScope, Splits},
-    surroundings::Surroundings,
 };
 pub use self::{
+    environment::clock::STEADY_STEP_MICROS_MAX,
     first_start::{OpenLogError, open_log},
     members::{planning::PlannerStatus, repair::RepairHold, setting_sync::SettingSync},
-    open::{OpenError, Opening},
+    open::{OpenError, OpenParams},
     snapshots::SnapshotStatus,
     status::NodeStatus,
-    surroundings::clock::STEADY_STEP_MICROS_MAX,
 };
 use crate::{
     model::types::Time,
@@ -89,10 +89,10 @@ const REPLY_ROUNDS_MAX: usize = 4;
 
 /// A node of a cluster.
 pub struct Node {
-    surroundings: Surroundings,
+    environment: NodeEnvironment,
     replicas: Replicas,
     pacer: Pacer,
-    upkeep: Upkeep,
+    maintenance: Maintenance,
     snapshot_sender: SnapshotSender,
     backup_files: BackupFiles,
     peers: Peers,
@@ -101,10 +101,10 @@ pub struct Node {
     user_sync: UserSync,
     setting_sync: SettingSync,
     levels: Levels,
-    lifecycle: Lifecycle,
+    lifecycle: ReplicaLifecycle,
     failure_detector: FailureDetector,
     claims: AddressClaims,
-    planning: Planning,
+    planning: PlannerDriver,
     splits: Splits,
     coordinator: Coordinator,
     snapshots: Snapshots,
@@ -124,11 +124,11 @@ impl Node {
     /// A turn takes at most 4,096 inputs or 4 MiB of them: the caller cuts. It applies a bounded part of the committed
     /// entries; if [`Node::has_more`] afterwards, the caller takes another turn.
     pub fn turn(&mut self, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
-        if now < self.surroundings.clock.now() {
-            self.clock_went_back(self.surroundings.clock.now().micros_since(now));
+        if now < self.environment.clock.now() {
+            self.clock_went_back(self.environment.clock.now().micros_since(now));
         }
-        self.surroundings.begin_turn(now, self.replicas.begin_turn(), self.replicas.shards().len());
-        self.surroundings.budget.share_among(self.replicas.shards().len());
+        self.environment.begin_turn(now, self.replicas.begin_turn(), self.replicas.shards().len());
+        self.environment.budget.share_among(self.replicas.shards().len());
 
         // All inputs are taken before any replica advances, so that the writes of a shard share an entry and all reads
         // share a round.
@@ -139,7 +139,7 @@ impl Node {
             self.take(input, outputs);
         }
         if self.pacer.has_work() {
-            for request in self.pacer.release(&self.replicas, &self.surroundings, outputs) {
+            for request in self.pacer.release(&self.replicas, &self.environment, outputs) {
                 self.request(request, outputs);
             }
         }
@@ -149,27 +149,27 @@ impl Node {
         self.advance_replicas(outputs);
         self.go_on_with_replies(first_output, outputs);
         self.if_snapshots_are_active(outputs, Snapshots::after_pass);
-        self.surroundings.outbox.rounds.emit(outputs);
+        self.environment.outbox.rounds.emit(outputs);
 
-        if self.surroundings.budget.has_applied(&self.surroundings.settings) {
-            self.upkeep.note_applied();
+        if self.environment.budget.has_applied(&self.environment.settings) {
+            self.maintenance.note_applied();
         }
 
         // A turn without a tick looks only at the replicas that it has touched, since a visit of all is costly.
         if has_ticked {
             self.checkpoint_and_trim(outputs);
         } else {
-            self.replicas.checkpoint_touched(&mut self.surroundings.lend(outputs));
+            self.replicas.checkpoint_touched(&mut self.environment.lend(outputs));
         }
         self.follow_meta(outputs);
         if let Some(pinned_bytes) = self.if_snapshots_are_active(outputs, Snapshots::give_way) {
-            self.surroundings.pressure.note_pinned_bytes(pinned_bytes);
+            self.environment.pressure.note_pinned_bytes(pinned_bytes);
         }
 
         // The level is required first: the block may hold entries that older builds must not be sent.
-        self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
-        if let Some(block) = self.surroundings.outbox.batcher.emit() {
-            let is_disk_full = self.surroundings.pressure.is_disk_full();
+        self.levels.require(&self.environment.map, &self.environment.outbox.batcher, outputs);
+        if let Some(block) = self.environment.outbox.batcher.emit() {
+            let is_disk_full = self.environment.pressure.is_disk_full();
             outputs.push(Output::LogBatch(LogBatch { is_disk_full, ..block }));
         }
 
@@ -188,7 +188,7 @@ impl Node {
 
     /// The pass over the replicas that were touched.
     fn advance_replicas(&mut self, outputs: &mut Vec<Output>) {
-        self.replicas.advance(&mut self.surroundings.lend(outputs), |shard, message, replicas, cx| {
+        self.replicas.advance(&mut self.environment.lend(outputs), |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
     }
@@ -211,7 +211,7 @@ impl Node {
 
     /// After a tick: begins the checkpoints that are due, and holds logs and histories to the node's bounds.
     fn checkpoint_and_trim(&mut self, outputs: &mut Vec<Output>) {
-        let cx = &mut self.surroundings.lend(outputs);
+        let cx = &mut self.environment.lend(outputs);
         let kept_bytes = self.replicas.checkpoint_all(cx);
         let unconfirmed_bytes =
             self.pacer.expects_bulk().then(|| self.replicas.iter().map(Replica::unconfirmed_bytes).sum());
@@ -221,31 +221,26 @@ impl Node {
         let is_bulk_stopped = unconfirmed_bytes.is_some_and(|bytes| bytes > bulk_bound);
         let bound = if is_bulk_stopped { bulk_bound } else { cx.settings.kept_node_bytes_max };
 
-        let kept_bytes = upkeep::trim_logs(kept_bytes, bound, &mut self.replicas, cx);
-        self.surroundings.pressure.note_kept_bytes(kept_bytes, unconfirmed_bytes, &self.surroundings.settings);
-        self.upkeep.trim_histories(&mut self.replicas, &self.surroundings.settings);
+        let kept_bytes = maintenance::trim_logs(kept_bytes, bound, &mut self.replicas, cx);
+        self.environment.pressure.note_kept_bytes(kept_bytes, unconfirmed_bytes, &self.environment.settings);
+        self.maintenance.trim_histories(&mut self.replicas, &self.environment.settings);
     }
 
     /// Takes the map and the users that a replica of the meta shard here has applied.
     #[inline]
     fn follow_meta(&mut self, outputs: &mut Vec<Output>) {
-        if self.map_sync.follow_meta(&self.replicas, &mut self.surroundings.map) {
+        if self.map_sync.follow_meta(&self.replicas, &mut self.environment.map) {
             self.map_changed(outputs);
         }
         if let Some(users) = self.user_sync.newer_in_meta(&self.replicas) {
-            self.user_sync.take_from_meta(
-                users,
-                &self.replicas,
-                &mut self.levels,
-                &mut self.surroundings.lend(outputs),
-            );
+            self.user_sync.take_from_meta(users, &self.replicas, &mut self.levels, &mut self.environment.lend(outputs));
         }
     }
 
     fn map_changed(&mut self, outputs: &mut Vec<Output>) {
-        self.setting_sync.follow_meta(&self.replicas, &mut self.surroundings.settings);
+        self.setting_sync.follow_meta(&self.replicas, &mut self.environment.settings);
         outputs.push(Output::MapChanged(self.map().clone()));
-        self.levels.require(&self.surroundings.map, &self.surroundings.outbox.batcher, outputs);
+        self.levels.require(&self.environment.map, &self.environment.outbox.batcher, outputs);
         // A quiescent replica does not look at the map.
         self.replicas.wake_all(|_| {});
     }
@@ -257,13 +252,13 @@ impl Node {
         outputs: &'a mut Vec<Output>,
     ) -> (&'a mut Coordinator, LocalShards<'a>, Context<'a>) {
         let shards = LocalShards { replicas: &mut self.replicas, peers: &self.peers, map_sync: &mut self.map_sync };
-        (&mut self.coordinator, shards, self.surroundings.lend(outputs))
+        (&mut self.coordinator, shards, self.environment.lend(outputs))
     }
 
     /// The snapshots, and what they borrow.
-    fn lend_to_snapshots<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Snapshots, Scope<'a>) {
-        let Self { snapshots, replicas, peers, loopback, surroundings, .. } = self;
-        (snapshots, Scope { replicas, peers, loopback, cx: surroundings.lend(outputs) })
+    fn lend_to_snapshots<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Snapshots, SnapshotScope<'a>) {
+        let Self { snapshots, replicas, peers, loopback, environment, .. } = self;
+        (snapshots, SnapshotScope { replicas, peers, loopback, cx: environment.lend(outputs) })
     }
 
     /// Runs `work`, unless the node has nothing to do for any snapshot.
@@ -271,7 +266,7 @@ impl Node {
     fn if_snapshots_are_active<T>(
         &mut self,
         outputs: &mut Vec<Output>,
-        work: impl FnOnce(&mut Snapshots, &mut Scope<'_>) -> T,
+        work: impl FnOnce(&mut Snapshots, &mut SnapshotScope<'_>) -> T,
     ) -> Option<T> {
         self.snapshots.is_active().then(|| {
             let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
@@ -281,8 +276,8 @@ impl Node {
 
     /// The splits, and what they borrow.
     fn lend_to_splits<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Splits, SplitScope<'a>) {
-        let view = self.surroundings.view();
-        let usable_free_bytes = self.surroundings.usable_free_bytes();
+        let view = self.environment.view();
+        let usable_free_bytes = self.environment.usable_free_bytes();
         let replicas = &mut self.replicas;
         let lifecycle = &mut self.lifecycle;
         (&mut self.splits, SplitScope { view, replicas, lifecycle, usable_free_bytes, outputs })

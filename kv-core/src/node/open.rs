@@ -5,15 +5,17 @@ use std::{collections::BTreeMap, sync::Arc};
 use super::{
     Node,
     coordinator::Coordinator,
+    environment::{NodeEnvironment, clock::Clock},
     members::{
-        levels::Levels, lifecycle::Lifecycle, map_sync::MapSync, peers::Peers, pings::Pings, planning::Planning,
-        repair::FailureDetector, setting_sync::SettingSync, user_sync::UserSync,
+        levels::Levels, lifecycle::ReplicaLifecycle, map_sync::MapSync, peers::Peers, pings::Pings,
+        planning::PlannerDriver, repair::FailureDetector, setting_sync::SettingSync, user_sync::UserSync,
     },
     pacing::Pacer,
-    replicas::{Replicas, backup_files::BackupFiles, replica_seed, snapshot_sender::SnapshotSender, upkeep::Upkeep},
+    replicas::{
+        Replicas, backup_files::BackupFiles, maintenance::Maintenance, replica_seed, snapshot_sender::SnapshotSender,
+    },
     snapshots::{Loopback, Snapshots},
     splits::Splits,
-    surroundings::{Surroundings, clock::Clock},
 };
 use crate::{
     membership::bootstrap::{BootstrapRecord, configuration},
@@ -23,21 +25,21 @@ use crate::{
         types::{LogIndex, META_SHARD, NodeId, ReplicaId, ShardId, Term, Time},
         users::Users,
     },
-    replica::{Replica, ReplicaOpening},
+    replica::{Replica, ReplicaInit},
     state::record::{Footer, StateHeader},
     storage::{
         disk::StateStore,
         log::record::{Boundary, HardState, Record, Recovered, RecoveredShard},
     },
     turn::{
-        Context, Outbox, PeerHealth, TurnBudget, Unique, WritePressure, batcher::Batcher, io::Output,
+        Context, Outbox, PeerHealth, TurnBudget, UniqueNumbers, WritePressure, batcher::Batcher, io::Output,
         settings::Settings,
     },
 };
 
 /// All that a node needs to start.
 #[derive(Clone, Debug)]
-pub struct Opening {
+pub struct OpenParams {
     /// The node.
     pub node: NodeId,
     /// The founding record of the cluster.
@@ -61,7 +63,7 @@ pub struct Opening {
     pub now: Time,
 }
 
-impl Opening {
+impl OpenParams {
     /// The first start of a node, with its number in place of all that is random: for tests and tools, whose runs
     /// repeat.
     #[must_use]
@@ -100,8 +102,8 @@ impl Node {
     ///
     /// # Errors
     /// If the node must not take part: see [`OpenError`].
-    pub fn open(opening: Opening, store: Box<dyn StateStore>, outputs: &mut Vec<Output>) -> Result<Self, OpenError> {
-        let Opening { node, record, map: stored, users, mut recovered, footers, settings, seed, run, now } = opening;
+    pub fn open(params: OpenParams, store: Box<dyn StateStore>, outputs: &mut Vec<Output>) -> Result<Self, OpenError> {
+        let OpenParams { node, record, map: stored, users, mut recovered, footers, settings, seed, run, now } = params;
 
         // A node that joined later is only on the stored map.
         let is_in_map = |map: &ShardMap| map.nodes.iter().any(|known| known.node == node);
@@ -111,7 +113,7 @@ impl Node {
 
         let initial_map = record.layout();
         let levels = Levels::new(&recovered);
-        let lifecycle = Lifecycle::open(&recovered, outputs);
+        let lifecycle = ReplicaLifecycle::open(&recovered, outputs);
 
         // Replicas are opened from the log, so those of the founding must be in it first.
         let mut outbox = Outbox::new(run, &settings);
@@ -121,14 +123,14 @@ impl Node {
 
         let mut opened = Self {
             setting_sync: SettingSync::new(&settings, record.replication),
-            surroundings: Surroundings {
+            environment: NodeEnvironment {
                 node,
                 cluster: record.cluster_id(),
                 settings,
                 clock: Clock::new(now),
                 map,
                 store,
-                unique: Unique::new(run),
+                unique: UniqueNumbers::new(run),
                 pressure: WritePressure::default(),
                 health: PeerHealth::default(),
                 budget: TurnBudget::default(),
@@ -136,7 +138,7 @@ impl Node {
             },
             replicas: Replicas::new(replicas, record.durability, seed),
             pacer: Pacer::default(),
-            upkeep: Upkeep::default(),
+            maintenance: Maintenance::default(),
             snapshot_sender: SnapshotSender::default(),
             backup_files: BackupFiles::default(),
             peers: Peers::new(node),
@@ -147,14 +149,14 @@ impl Node {
             lifecycle,
             failure_detector: FailureDetector::default(),
             claims: Default::default(),
-            planning: Planning::new(&record),
+            planning: PlannerDriver::new(&record),
             splits: Splits::default(),
             coordinator: Coordinator::default(),
             snapshots: Snapshots::default(),
             loopback: Loopback::new(),
         };
 
-        start_replicas(&campaigning, &mut opened.replicas, &mut opened.surroundings.lend(outputs));
+        start_replicas(&campaigning, &mut opened.replicas, &mut opened.environment.lend(outputs));
         Ok(opened)
     }
 }
@@ -206,14 +208,14 @@ fn open_replicas(
             let what = format!("shard {shard} is logged as replica {replica}, which the founding did not place here");
             return Err(OpenError::Corrupt { what });
         }
-        let opening = ReplicaOpening {
+        let params = ReplicaInit {
             shard,
             recovered,
             checkpoint: footers.get(&replica).and_then(place_of),
             initial: bootstrapped.map(initial_header),
             seed: replica_seed(seed, shard),
         };
-        replicas.insert(shard, Replica::open(opening, settings).map_err(|bad| OpenError::Corrupt { what: bad.0 })?);
+        replicas.insert(shard, Replica::open(params, settings).map_err(|bad| OpenError::Corrupt { what: bad.0 })?);
     }
     Ok(replicas)
 }

@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{replicas::Replicas, surroundings::Surroundings};
+use super::{environment::NodeEnvironment, replicas::Replicas};
 use crate::{
     model::{
         backup::BackupRequest,
@@ -58,7 +58,7 @@ pub(super) struct Pacer {
 #[derive(Debug)]
 struct Lane {
     class: WriteClass,
-    waiting: VecDeque<Delayed>,
+    waiting: VecDeque<DelayedWrite>,
     waiting_bytes: usize,
     admitted_bytes: usize,
     shards: BTreeMap<ShardId, ShardPace>,
@@ -76,7 +76,7 @@ struct ShardPace {
 }
 
 #[derive(Debug)]
-struct Delayed {
+struct DelayedWrite {
     request: Request,
     /// The end of its wait, on the steady clock.
     until: Time,
@@ -98,7 +98,12 @@ impl Default for Pacer {
 impl Pacer {
     /// The class in which a new request must wait; `None` if it may go to its replica now.
     #[inline]
-    pub(super) fn holds(&mut self, request: &Request, replicas: &Replicas, node: &Surroundings) -> Option<WriteClass> {
+    pub(super) fn holds(
+        &mut self,
+        request: &Request,
+        replicas: &Replicas,
+        node: &NodeEnvironment,
+    ) -> Option<WriteClass> {
         if !is_paced(&request.operation) {
             return None;
         }
@@ -137,14 +142,14 @@ impl Pacer {
     }
 
     /// Keeps a write that was not admitted.
-    pub(super) fn delay(&mut self, request: Request, class: WriteClass, node: &Surroundings) {
+    pub(super) fn delay(&mut self, request: Request, class: WriteClass, node: &NodeEnvironment) {
         point!(WriteDelayed);
         self.delayed_writes += 1;
 
         // A bulk write that has no time to wait gets its refusal in this turn.
         let micros = wait_micros(&request, node);
         self.may_have_budget |= micros == 0;
-        self.lane(class).push(Delayed { request, until: node.clock.steady().plus_micros(micros) });
+        self.lane(class).push(DelayedWrite { request, until: node.clock.steady().plus_micros(micros) });
     }
 
     pub(super) fn tick(&mut self) {
@@ -168,7 +173,7 @@ impl Pacer {
     pub(super) fn release(
         &mut self,
         replicas: &Replicas,
-        node: &Surroundings,
+        node: &NodeEnvironment,
         outputs: &mut Vec<Output>,
     ) -> Vec<Request> {
         let mut released = Vec::new();
@@ -194,7 +199,7 @@ impl Pacer {
 
     /// The clock went back: deadlines stay as far away as they were.
     pub(super) fn clock_went_back(&mut self, micros: u64) {
-        for Delayed { request, .. } in self.ordinary.waiting.iter_mut().chain(&mut self.bulk.waiting) {
+        for DelayedWrite { request, .. } in self.ordinary.waiting.iter_mut().chain(&mut self.bulk.waiting) {
             request.deadline = request.deadline.minus_micros(micros);
         }
     }
@@ -223,7 +228,7 @@ impl Lane {
         }
     }
 
-    fn push(&mut self, delayed: Delayed) {
+    fn push(&mut self, delayed: DelayedWrite) {
         self.waiting_bytes += bytes_of(&delayed.request);
         self.shards.entry(delayed.request.shard).or_default().has_waiting = true;
         self.waiting.push_back(delayed);
@@ -242,14 +247,14 @@ impl Lane {
         &mut self,
         bytes_max: usize,
         replicas: &Replicas,
-        node: &Surroundings,
+        node: &NodeEnvironment,
         released: &mut Vec<Request>,
         outputs: &mut Vec<Output>,
     ) {
         while self.waiting_bytes > bytes_max {
             let oldest_fits = self.waiting.front().is_some_and(|oldest| self.fits(&oldest.request, replicas, node));
             let leaving = if oldest_fits { self.waiting.pop_front() } else { self.waiting.pop_back() };
-            let Some(Delayed { request, .. }) = leaving else { return };
+            let Some(DelayedWrite { request, .. }) = leaving else { return };
 
             self.waiting_bytes -= bytes_of(&request);
             released.extend(self.end_wait(request, replicas, node, outputs));
@@ -260,7 +265,7 @@ impl Lane {
     fn release(
         &mut self,
         replicas: &Replicas,
-        node: &Surroundings,
+        node: &NodeEnvironment,
         released: &mut Vec<Request>,
         outputs: &mut Vec<Output>,
     ) {
@@ -281,7 +286,7 @@ impl Lane {
         &mut self,
         request: Request,
         replicas: &Replicas,
-        node: &Surroundings,
+        node: &NodeEnvironment,
         outputs: &mut Vec<Output>,
     ) -> Option<Request> {
         if self.fits(&request, replicas, node) {
@@ -305,7 +310,7 @@ impl Lane {
 
     /// Whether a write leaves the room alone that its class must not take.
     #[inline]
-    fn fits(&self, request: &Request, replicas: &Replicas, node: &Surroundings) -> bool {
+    fn fits(&self, request: &Request, replicas: &Replicas, node: &NodeEnvironment) -> bool {
         if self.class == WriteClass::Ordinary {
             return true;
         }
@@ -318,7 +323,7 @@ impl Lane {
 
     /// Charges a write to this tick's share of the room. False if that is spent. The last write may exceed the share,
     /// so that none is too large.
-    fn charge_budget(&mut self, request: &Request, replicas: &Replicas, node: &Surroundings) -> bool {
+    fn charge_budget(&mut self, request: &Request, replicas: &Replicas, node: &NodeEnvironment) -> bool {
         let Some(leader) = paced_leader(request, replicas, node) else { return true };
         if !self.fits(request, replicas, node) {
             return false;
@@ -344,7 +349,7 @@ impl Lane {
 
 /// The leader for whose room a write may wait. No checkpoint would help other callers, so they get their answer at once.
 #[inline]
-fn paced_leader<'a>(request: &Request, replicas: &'a Replicas, node: &Surroundings) -> Option<&'a Replica> {
+fn paced_leader<'a>(request: &Request, replicas: &'a Replicas, node: &NodeEnvironment) -> Option<&'a Replica> {
     replicas.leading(request.shard).filter(|_| !node.pressure.is_degraded())
 }
 
@@ -362,7 +367,7 @@ fn is_paced(operation: &Operation) -> bool {
 
 /// The time for which a write may wait. It keeps half of its own time for its commit, and only the next tick notices
 /// that the wait is over.
-fn wait_micros(request: &Request, node: &Surroundings) -> u64 {
+fn wait_micros(request: &Request, node: &NodeEnvironment) -> u64 {
     let left_micros = request.deadline.micros_since(node.clock.now());
     (left_micros / 2).min(WAIT_MICROS_MAX).saturating_sub(node.settings.tick_micros)
 }

@@ -12,13 +12,13 @@ use crate::{
 impl Node {
     /// The connection to a peer whose build has this level was made, or is gone.
     pub(super) fn contact(&mut self, peer: NodeId, level: Option<Level>, outputs: &mut Vec<Output>) {
-        self.peers.contact(peer, level, self.surroundings.settings.level);
+        self.peers.contact(peer, level, self.environment.settings.level);
         if level.is_none() {
             self.pings.forget(peer);
             return self.lose_peer(peer, LossCause::Connection, outputs);
         }
 
-        self.surroundings.health.connected(peer);
+        self.environment.health.connected(peer);
         if level >= Some(Level::MEMBERS) {
             self.user_sync.tell_version(peer, outputs);
         }
@@ -27,14 +27,14 @@ impl Node {
     /// Elects other leaders in place of a peer, and stops waiting for its answers.
     fn lose_peer(&mut self, peer: NodeId, cause: LossCause, outputs: &mut Vec<Output>) {
         // The simulator's older builds must wait for their timeouts, as the real ones do.
-        if self.surroundings.settings.level < Level::QUICK_ELECTIONS {
+        if self.environment.settings.level < Level::QUICK_ELECTIONS {
             return;
         }
 
         let was_leader = self.follows(peer);
-        self.surroundings.health.note_failure(peer, was_leader, &self.surroundings.settings);
-        self.surroundings.health.lose(peer, cause);
-        self.replicas.lose_leader(peer, &mut self.surroundings.lend(outputs));
+        self.environment.health.note_failure(peer, was_leader, &self.environment.settings);
+        self.environment.health.lose(peer, cause);
+        self.replicas.lose_leader(peer, &mut self.environment.lend(outputs));
 
         let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
         coordinator.retry_due_steps(&mut shards, &mut cx);
@@ -47,7 +47,7 @@ impl Node {
 
     /// Each tick: loses the leaders that have fallen silent, and pings the partners when that is due.
     pub(super) fn watch_peers(&mut self, outputs: &mut Vec<Output>) {
-        for peer in self.surroundings.health.tick(&self.surroundings.settings) {
+        for peer in self.environment.health.tick(&self.environment.settings) {
             self.pings.forget(peer);
             // Only a leader owes heartbeats. Any other peer may just have nothing to say.
             if self.follows(peer) {
@@ -55,16 +55,16 @@ impl Node {
             }
         }
 
-        if self.pings.tick(&self.peers, &self.setting_sync, &mut self.surroundings.lend(outputs)) {
-            self.surroundings.health.note_pings(self.pings.recent());
-            self.surroundings.health.leader_zone = self.setting_sync.of_cluster().get(Setting::LeaderZone);
+        if self.pings.tick(&self.peers, &self.setting_sync, &mut self.environment.lend(outputs)) {
+            self.environment.health.note_pings(self.pings.recent());
+            self.environment.health.leader_zone = self.setting_sync.of_cluster().get(Setting::LeaderZone);
             self.note_slowness(outputs);
         }
     }
 
     fn note_slowness(&mut self, outputs: &mut Vec<Output>) {
         let reason = self.pings.slow_reason();
-        if self.surroundings.pressure.note_slow(reason.is_some()) {
+        if self.environment.pressure.note_slow(reason.is_some()) {
             // A quiescent leader would not notice that it has to hand over.
             self.replicas.wake_all(|_| {});
             outputs.push(Output::Notice(reason.map_or(Notice::Recovered, Notice::Slow)));

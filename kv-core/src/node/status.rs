@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use super::{Node, SettingSync, SnapshotStatus, members::planning::PlannerStatus, surroundings::Surroundings};
+use super::{Node, SettingSync, SnapshotStatus, environment::NodeEnvironment, members::planning::PlannerStatus};
 use crate::{
     membership::placement::Tolerance,
     model::{
@@ -51,13 +51,13 @@ impl Node {
     /// The node's number.
     #[must_use]
     pub fn id(&self) -> NodeId {
-        self.surroundings.node
+        self.environment.node
     }
 
     /// The node's map of the cluster.
     #[must_use]
     pub fn map(&self) -> &ShardMap {
-        self.surroundings.map.map()
+        self.environment.map.map()
     }
 
     /// The table by which the node decides; `None` while authentication is off.
@@ -99,13 +99,13 @@ impl Node {
     /// The node as it stands.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        let Surroundings { pressure, outbox, settings, .. } = &self.surroundings;
+        let NodeEnvironment { pressure, outbox, settings, .. } = &self.environment;
         NodeStatus {
             node: self.id(),
             shards: self.replicas.iter().map(|replica| self.snapshot_sender.status_of(replica)).collect(),
             disk_full: pressure.is_disk_full(),
-            lacks_compaction_headroom: pressure.disk.is_short_of_headroom(&self.surroundings.settings),
-            usable_free_bytes: self.surroundings.usable_free_bytes(),
+            lacks_compaction_headroom: pressure.disk.is_short_of_headroom(&self.environment.settings),
+            usable_free_bytes: self.environment.usable_free_bytes(),
             log_stalled: pressure.is_log_stalled(),
             slow: self.pings.slow_reason(),
             round_trips: self.pings.round_trips(),
@@ -144,7 +144,7 @@ impl Node {
     /// The failures that the cluster can bear, with the nodes that this one hears, and whose disks answer.
     #[must_use]
     pub fn tolerance(&self) -> Tolerance {
-        let Surroundings { pressure, settings, .. } = &self.surroundings;
+        let NodeEnvironment { pressure, settings, .. } = &self.environment;
         let is_stalled = |node| {
             if node == self.id() { pressure.is_log_stalled() } else { self.pings.has_stalled_log(node, settings) }
         };
@@ -162,7 +162,7 @@ impl Node {
             &self.setting_sync,
             &self.peers,
             &self.replicas,
-            self.surroundings.view(),
+            self.environment.view(),
         )
     }
 
@@ -179,7 +179,7 @@ impl Node {
     /// The room that puts leave on the disk, which the next run is to keep too.
     #[must_use]
     pub fn reserved_headroom(&self) -> SavedHeadroom {
-        self.surroundings.pressure.disk.saved_headroom()
+        self.environment.pressure.disk.saved_headroom()
     }
 
     /// Whether the node may stop, and no client would gain if it waited: it leads no shard, or no other node takes its
@@ -211,14 +211,14 @@ impl Node {
 
     /// From now on [`Node::take_applied`] tells what is applied.
     pub fn watch_applied(&mut self) {
-        self.surroundings.outbox.applied.watch();
+        self.environment.outbox.applied.watch();
     }
 
     /// The entries that were applied since the last call; none unless they are watched. They are kept until the caller
     /// takes them.
     #[must_use]
     pub fn take_applied(&mut self) -> Vec<AppliedEntry> {
-        self.surroundings.outbox.applied.take()
+        self.environment.outbox.applied.take()
     }
 
     /// The digest of a replica's whole state at its applied index, from a scan of all its records; `None` while the
@@ -228,7 +228,7 @@ impl Node {
     /// If the key index fails.
     pub fn state_digest(&self, shard: ShardId) -> Result<Option<Digest>, StoreError> {
         let Some(replica) = self.replicas.get(shard) else { return Ok(None) };
-        let tree = Tree::new(self.surroundings.store.as_ref(), replica.id());
+        let tree = Tree::new(self.environment.store.as_ref(), replica.id());
         replica.state().map(|state| state.digest_of_all(&tree)).transpose()
     }
 

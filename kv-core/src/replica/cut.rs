@@ -31,12 +31,12 @@ pub(super) struct LeaderCut {
     /// The proof that the release has asked for.
     confirmation: Option<ConfirmationId>,
     /// The state at the index, until the node takes it.
-    pin: Option<(Origin, Pin)>,
+    pin: Option<(PinOrigin, Pin)>,
 }
 
 /// The state from which a pin was made. A replica deletes or replaces its files only after it has lost its state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Origin {
+pub(crate) struct PinOrigin {
     replica: ReplicaId,
     load: u64,
 }
@@ -74,7 +74,7 @@ impl Replica {
     pub(super) fn hold_or_give_way(&mut self, cx: &Context<'_>) -> bool {
         let Some(cut) = &mut self.cut else { return false };
         if cut.is_holding && cut.backup.is_none() && self.requests.has_long_queue(cx.settings) {
-            point!(HoldGaveWayToWrites);
+            point!(HoldYieldedToWrites);
             cut.is_holding = false;
         }
         cut.is_holding
@@ -118,7 +118,7 @@ impl Replica {
     }
 
     /// The pin of the cut, once it is made.
-    pub(crate) fn take_pin(&mut self) -> Option<(Origin, Pin)> {
+    pub(crate) fn take_pin(&mut self) -> Option<(PinOrigin, Pin)> {
         self.cut.as_mut()?.pin.take()
     }
 
@@ -163,14 +163,14 @@ impl Replica {
     }
 
     /// Pins the state as it is; `None` if there is none to show.
-    pub(crate) fn pin(&mut self, cx: &mut Context<'_>) -> Option<(Origin, Pin)> {
+    pub(crate) fn pin(&mut self, cx: &mut Context<'_>) -> Option<(PinOrigin, Pin)> {
         self.pinnable_state().ok()?;
         Some((self.origin(), self.machine.pin(cx)?))
     }
 
     /// The origin of a pin that is made now.
-    pub(crate) fn origin(&self) -> Origin {
-        Origin { replica: self.id(), load: self.machine.load_number() }
+    pub(crate) fn origin(&self) -> PinOrigin {
+        PinOrigin { replica: self.id(), load: self.machine.load_number() }
     }
 
     /// The state, unless it is one whose pins must not be read.

@@ -12,11 +12,11 @@ use crate::{
         command::Command,
         types::{Key, LogTime, NodeId},
     },
-    state::{Due, EXPIRY_KEYS_MAX, ShardState, Tree},
+    state::{DueKeys, EXPIRY_KEYS_MAX, ShardState, Tree},
     storage::disk::StoreError,
     turn::{
         Context,
-        fetch::{Purpose, SPAN_MISSES_MAX},
+        fetch::{FetchPurpose, SPAN_MISSES_MAX},
     },
 };
 
@@ -28,7 +28,7 @@ const APPENDED_TABLES_PERCENT: u64 = 25;
 
 /// The search for due keys, from one expiry to the next.
 #[derive(Default)]
-pub(super) struct Search {
+pub(super) struct ExpirySearch {
     pub(super) is_fetching: bool,
     misses: u8,
     /// Whether the last expiry was full, so that the next search does not wait for a tick.
@@ -42,7 +42,7 @@ pub(super) struct Search {
 /// # Errors
 /// If the key index fails.
 pub(super) fn queue_due(
-    search: &mut Search,
+    search: &mut ExpirySearch,
     requests: &mut Requests,
     consensus: &Consensus,
     machine: &mut Machine,
@@ -55,7 +55,7 @@ pub(super) fn queue_due(
     search.is_urgent = false;
 
     let keeps_time = keeps_time(consensus, machine);
-    let mut due = Due::default();
+    let mut due = DueKeys::default();
 
     // A restore pauses expiry, but the time is still noted below.
     if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
@@ -67,7 +67,7 @@ pub(super) fn queue_due(
                 point!(ExpiryWaitedForAFetch);
                 search.is_fetching = true;
                 search.misses = search.misses.saturating_add(1);
-                cx.fetch(consensus.shard(), consensus.id(), miss.lookup, Purpose::Expiry);
+                cx.fetch(consensus.shard(), consensus.id(), miss.lookup, FetchPurpose::Expiry);
                 return Ok(());
             }
         }

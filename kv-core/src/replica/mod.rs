@@ -51,7 +51,7 @@ use crate::{
     },
     turn::{
         Context,
-        fetch::{Fetch, Purpose},
+        fetch::{Fetch, FetchPurpose},
         io::{Durability, Notice, Request},
         message::RaftMessage,
         settings::Settings,
@@ -66,7 +66,7 @@ pub(crate) struct Replica {
     consensus: Consensus,
     machine: Machine,
     requests: Requests,
-    search: expiry::Search,
+    search: expiry::ExpirySearch,
     cut: Option<Box<cut::LeaderCut>>,
     backup: Option<Box<backup_cut::LeaderBackup>>,
     /// The size of the newest checkpoint.
@@ -74,7 +74,7 @@ pub(crate) struct Replica {
 }
 
 /// All that a replica needs to start.
-pub(crate) struct ReplicaOpening {
+pub(crate) struct ReplicaInit {
     pub(crate) shard: ShardId,
     pub(crate) recovered: RecoveredShard,
     /// The newest checkpoint's place and the configuration there, if one is readable.
@@ -88,15 +88,15 @@ impl Replica {
     ///
     /// # Errors
     /// If the log has lost what it once held: then nothing may be answered on its strength.
-    pub(crate) fn open(opening: ReplicaOpening, settings: &Settings) -> Result<Self, BadLog> {
-        let ReplicaOpening { shard, recovered, checkpoint, initial, seed } = opening;
+    pub(crate) fn open(opening: ReplicaInit, settings: &Settings) -> Result<Self, BadLog> {
+        let ReplicaInit { shard, recovered, checkpoint, initial, seed } = opening;
         let id = recovered.replica;
         let install = recovered.install.clone();
         Ok(Self {
             consensus: Consensus::open(shard, recovered, checkpoint, seed, settings)?,
             machine: Machine::new(shard, id, seed, initial, install),
             requests: Requests::new(shard, id),
-            search: expiry::Search::default(),
+            search: expiry::ExpirySearch::default(),
             cut: None,
             backup: None,
             size: ShardSize::default(),
@@ -168,10 +168,10 @@ impl Replica {
     /// A fetch has ended: the work that waited for it goes on.
     pub(crate) fn fetched(&mut self, fetch: &Fetch, cx: &mut Context<'_>) {
         match (fetch.purpose, &fetch.lookup) {
-            (Purpose::Read(number), _) => self.requests.fetched(number),
-            (Purpose::Apply, Lookup::Key(key)) => self.machine.fetched(key),
-            (Purpose::Apply, Lookup::Span(_)) => unreachable!("entries look up single keys"),
-            (Purpose::Expiry, _) => {
+            (FetchPurpose::Read(number), _) => self.requests.fetched(number),
+            (FetchPurpose::Apply, Lookup::Key(key)) => self.machine.fetched(key),
+            (FetchPurpose::Apply, Lookup::Span(_)) => unreachable!("entries look up single keys"),
+            (FetchPurpose::Expiry, _) => {
                 self.search.is_fetching = false;
                 self.queue_due(cx);
             }
@@ -202,7 +202,7 @@ impl Replica {
             if self.search.is_urgent && self.requests.admits_expiry(&self.consensus, &self.machine, cx) {
                 // A full expiry has left keys that are due. With one expiry a tick, the shard could fall behind for
                 // good.
-                point!(ExpiryWentOn);
+                point!(ExpiryContinued);
                 self.queue_due(cx);
                 self.propose(cx);
             }

@@ -9,13 +9,13 @@
 //! tick and every message. `node::tests::quiescence` runs the same cluster with all replicas woken before each turn,
 //! and compares every turn.
 
-use super::{Replica, consensus::heartbeats::Heartbeats};
+use super::{Replica, consensus::heartbeats::HeartbeatProxy};
 use crate::{state::ShardState, turn::Context};
 
 /// Stands in for a quiescent replica: the little that a node needs of it.
 #[derive(Clone, Debug)]
 pub(crate) struct Quiescence {
-    pub(crate) heartbeats: Heartbeats,
+    pub(crate) heartbeats: HeartbeatProxy,
     /// Checks for due checkpoints that were skipped while the replica is quiescent: one for each turn with ticks.
     visits: u64,
     /// The visit at which a checkpoint may be due.
@@ -66,7 +66,7 @@ impl Replica {
         }
         let visit_due = self.machine.quiesce(&self.consensus, cx)?;
         let sessions_bytes = self.state().map_or(0, ShardState::sessions_bytes);
-        let heartbeats = Heartbeats::stand_in(&self.consensus, cx)?;
+        let heartbeats = HeartbeatProxy::stand_in(&self.consensus, cx)?;
         let log_bytes = self.log_bytes();
         Some(Quiescence { heartbeats, visits: 0, visit_due, sessions_bytes, log_bytes })
     }

@@ -1,6 +1,6 @@
 //! Scans: pages of single shards, and their merge into one order.
 //!
-//! Keys are hashed, so every shard has a part of a range. A [`Merge`] asks each for its share of a page and a quarter
+//! Keys are hashed, so every shard has a part of a range. A [`ScanMerger`] asks each for its share of a page and a quarter
 //! more, and keeps the rest for the next page. It does no IO: kv-client, the server and the simulator drive it.
 //!
 //! An entry above a shard's share is left out of its page, which tells its key and its size. Such entries are fetched
@@ -112,7 +112,7 @@ impl Found {
 /// It holds at most 3.5 pages or 14 KiB for each shard, plus the long entries: the next one, and 2 MiB that are fetched
 /// ahead.
 #[derive(Debug)]
-pub struct Merge {
+pub struct ScanMerger {
     reverse: bool,
     keys_only: bool,
     /// Entries that may still be given out.
@@ -136,7 +136,7 @@ struct Part {
     left_out: usize,
 }
 
-impl Merge {
+impl ScanMerger {
     /// A scan of at most `limit` entries. The map only says into which arcs the first requests are cut.
     #[must_use]
     pub fn new(scan: Scan, limit: Option<u64>, map: &ShardMap) -> Self {
@@ -390,7 +390,7 @@ mod tests {
             (100, None, 20),
             (1, None, 160),
         ] {
-            let requests = Merge::new(Scan::default(), limit, &record(3, shards, 3).layout()).requests();
+            let requests = ScanMerger::new(Scan::default(), limit, &record(3, shards, 3).layout()).requests();
             let counts: Vec<_> = requests.iter().map(|request| request.count_max).collect();
             assert_eq!(counts, vec![count_max; shards as usize], "{shards} shards, limit {limit:?}");
         }
@@ -406,7 +406,7 @@ mod tests {
         let spread = (0..1_000).map(|number| format!("b{number:03}"));
         let all: Vec<_> = tagged.chain(spread).map(found).collect();
 
-        let mut merge = Merge::new(Scan::default(), Some(50), &record(3, 100, 3).layout());
+        let mut merge = ScanMerger::new(Scan::default(), Some(50), &record(3, 100, 3).layout());
         let mut entries = Vec::new();
         while !merge.is_done() {
             for request in merge.requests() {
@@ -436,7 +436,7 @@ mod tests {
             }
 
             let scan = Scan { reverse, ..Scan::default() };
-            let mut merge = Merge::new(scan, None, &record(3, 40, 3).layout()).fetching_ahead(ahead);
+            let mut merge = ScanMerger::new(scan, None, &record(3, 40, 3).layout()).fetching_ahead(ahead);
             let mut keys = Vec::new();
             while !merge.is_done() {
                 let requests = merge.requests();

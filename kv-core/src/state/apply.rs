@@ -14,7 +14,7 @@ use super::{
 };
 use crate::{
     model::{
-        backup::{Note, Noted},
+        backup::{Noted, NotesUpdate},
         command::{Command, CommandOutcome, SessionStamp, Transaction, Write, two_phase::Change},
         configuration::{ConfigurationChange, NotAdmitted},
         leap::Leap,
@@ -23,7 +23,7 @@ use crate::{
         types::{Generation, Key, LogIndex, LogTime, Position, RECOVERY_BUMP, Revision, Term, UserId},
     },
     storage::disk::StoreError,
-    topics::Expired,
+    topics::ExpiredKey,
 };
 
 impl ShardState {
@@ -85,7 +85,7 @@ impl ShardState {
                 }
                 Command::Mark => CommandOutcome::Marked,
 
-                Command::Raise(level) => self.raise(*level),
+                Command::RaiseLevel(level) => self.raise(*level),
                 Command::BeginGeneration(generation) => self.begin_generation(*generation),
                 Command::TrimSessions(bytes) => {
                     self.sessions.trim(usize::try_from(*bytes).unwrap_or(usize::MAX));
@@ -169,7 +169,7 @@ impl ShardState {
         let is_own = self.header.owns(&write.key);
         let is_locked = self.locks.of(&write.key).is_some();
         let is_closed = self.header.is_closed();
-        self.once(at, write.session, Access { is_own, is_closed, is_locked }, |state| state.writer(tree).run(write))
+        self.once(at, write.session, KeyAccess { is_own, is_closed, is_locked }, |state| state.writer(tree).run(write))
     }
 
     fn transact(
@@ -183,7 +183,7 @@ impl ShardState {
         // The leader proposes a locked command again, so a later entry takes one for which this entry has no room.
         let is_locked = self.locks.blocking(transaction).is_some()
             || (transaction.topic.is_some() && !self.writer(tree).may_read_head());
-        self.once(at, transaction.session, Access { is_own, is_closed, is_locked }, |state| {
+        self.once(at, transaction.session, KeyAccess { is_own, is_closed, is_locked }, |state| {
             state.writer(tree).run_transaction(transaction, &[], transaction.bytes())
         })
     }
@@ -195,11 +195,11 @@ impl ShardState {
         &mut self,
         at: LastApplied,
         stamp: Option<SessionStamp>,
-        access: Access,
+        access: KeyAccess,
         run: impl FnOnce(&mut Self) -> Result<CachedOutcome, StoreError>,
     ) -> Result<CommandOutcome, StoreError> {
         if self.header.arc.is_none() {
-            return Ok(CommandOutcome::Misplaced);
+            return Ok(CommandOutcome::WrongShardKind);
         }
 
         // The session answers first: a retry must get its first outcome, even if the key has since moved or been
@@ -229,10 +229,10 @@ impl ShardState {
 
     fn set_time(&mut self, time: LogTime) -> CommandOutcome {
         if self.header.arc.is_none() || self.header.level < Level::MEMBERS {
-            return CommandOutcome::Misplaced;
+            return CommandOutcome::WrongShardKind;
         }
         self.header.time = self.header.time.max(time);
-        CommandOutcome::Timed
+        CommandOutcome::ClockSet
     }
 
     fn expire(&mut self, tree: &Tree<'_>, due: &[(LogTime, Key)]) -> Result<CommandOutcome, StoreError> {
@@ -241,7 +241,7 @@ impl ShardState {
         let mut opened = BTreeSet::new();
         for (deadline, key) in due {
             // The leader chose these keys from an earlier state. A split, a restore or a lock may have come in between.
-            let of_topic = Expired::concerns(key, self.header.level);
+            let of_topic = ExpiredKey::concerns(key, self.header.level);
             let partition = of_topic.as_ref().map(|(partition, _)| partition);
             let mut stays = *deadline > self.header.time
                 || !self.header.owns(key)
@@ -264,7 +264,7 @@ impl ShardState {
             if let Some(((partition, kind), (_, entry))) = of_topic.zip(gone)
                 && !is_oversized_timer(kind, &entry, self.header.level)
             {
-                of_topics.entry(partition).or_default().push(Expired::of(kind, entry));
+                of_topics.entry(partition).or_default().push(ExpiredKey::of(kind, entry));
             }
         }
 
@@ -276,7 +276,7 @@ impl ShardState {
     fn open_session(&mut self, at: LastApplied, owner: UserId) -> CommandOutcome {
         // No write runs in the meta shard, so a session would be useless there.
         if self.header.arc.is_none() {
-            return CommandOutcome::Misplaced;
+            return CommandOutcome::WrongShardKind;
         }
         let id = self.header.next_session(|id| self.sessions.get(id).is_some());
         self.sessions.open(id, at, owner);
@@ -285,18 +285,18 @@ impl ShardState {
 
     fn begin_generation(&mut self, generation: Generation) -> CommandOutcome {
         if self.header.arc.is_none() {
-            return CommandOutcome::Misplaced;
+            return CommandOutcome::WrongShardKind;
         }
         self.header.begin_generation(generation);
-        CommandOutcome::Raised
+        CommandOutcome::LevelRaised
     }
 
     fn raise(&mut self, level: Level) -> CommandOutcome {
         if self.header.arc.is_none() {
-            return CommandOutcome::Misplaced;
+            return CommandOutcome::WrongShardKind;
         }
         self.header.level = self.header.level.max(level);
-        CommandOutcome::Raised
+        CommandOutcome::LevelRaised
     }
 
     /// Goes on after a recovery. Revisions that the lost replicas have given are never given again. The generation that
@@ -306,7 +306,7 @@ impl ShardState {
     fn recover(&mut self, level: Level, last: Position, revision_bump: Option<Leap>) -> CommandOutcome {
         // A base merge may have removed the records of dropped children already, so their arcs can't come back.
         let last = last.min(self.header.last_not_dropped());
-        let Some(arc) = &mut self.header.arc else { return CommandOutcome::Misplaced };
+        let Some(arc) = &mut self.header.arc else { return CommandOutcome::WrongShardKind };
         if arc.last != last || !self.header.offshoots.is_empty() {
             arc.last = last.max(arc.first);
             self.header.offshoots.clear();
@@ -326,20 +326,20 @@ impl ShardState {
         CommandOutcome::Recovered
     }
 
-    fn note(&mut self, note: &Note) -> CommandOutcome {
+    fn note(&mut self, note: &NotesUpdate) -> CommandOutcome {
         let header = &mut self.header;
         if header.level < Level::BACKUP_NOTES {
-            return CommandOutcome::Misplaced;
+            return CommandOutcome::WrongShardKind;
         }
         header.notes.take(note.notes);
         if header.arc.is_some() {
-            header.revision = header.revision.max(note.floor.min(Note::FLOOR_MAX));
+            header.revision = header.revision.max(note.floor.min(NotesUpdate::FLOOR_MAX));
         }
         CommandOutcome::Noted(Box::new(Noted { arc: header.arc, notes: header.notes }))
     }
 
     fn split(&mut self, split: &Split) -> CommandOutcome {
-        let Some(arc) = self.header.arc else { return CommandOutcome::Misplaced };
+        let Some(arc) = self.header.arc else { return CommandOutcome::WrongShardKind };
         // A leader may propose the same split again. Its cut then lies outside the arc.
         let is_inside = arc.first < split.cut && split.cut <= arc.last;
         // Sessions kept for a child count as dropped by the child's id, so a new child with that id would lose its own.
@@ -400,7 +400,7 @@ impl ShardState {
 
 /// Whether a write or a transaction may touch its keys.
 #[derive(Clone, Copy)]
-struct Access {
+struct KeyAccess {
     /// All keys are in the arc.
     is_own: bool,
     /// A restore keeps it out.

@@ -36,7 +36,7 @@ pub mod transactions;
 
 use bytes::Bytes;
 
-pub(crate) use self::entries::due::{Due, EXPIRY_KEYS_MAX};
+pub(crate) use self::entries::due::{DueKeys, EXPIRY_KEYS_MAX};
 use self::{
     entries::deadlines::Deadlines,
     memtable::{FrozenMemtable, tables::Memtables},

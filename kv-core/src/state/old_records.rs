@@ -23,7 +23,7 @@ use crate::{
         types::Key,
     },
     storage::disk::StoreError,
-    topics::{Expired, prefetch_keys},
+    topics::{ExpiredKey, prefetch_keys},
 };
 
 /// A trial takes a larger head for absent. Decoding forged heads would cost more than waiting for the disk.
@@ -58,9 +58,10 @@ impl ShardState {
         for command in commands {
             match command {
                 Command::Time(time) => moment.time = moment.time.max(*time),
-                Command::Raise(level) => moment.level = moment.level.max(*level),
+                Command::RaiseLevel(level) => moment.level = moment.level.max(*level),
                 Command::Expire(due) => {
-                    for (partition, kind) in due.iter().filter_map(|(_, key)| Expired::concerns(key, Level::NEWEST)) {
+                    for (partition, kind) in due.iter().filter_map(|(_, key)| ExpiredKey::concerns(key, Level::NEWEST))
+                    {
                         partitions.entry(partition).or_default().1.push(kind);
                     }
                 }

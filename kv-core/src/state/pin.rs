@@ -11,7 +11,7 @@ use super::{
     entries::{pages, writer},
     memtable::{
         FrozenMemtable,
-        extract::Extract,
+        extract::RangeExtractor,
         tables::{Footprint, Memtables, RECORD_COST_BYTES, Tree},
     },
     record::codec::entry_key,
@@ -42,7 +42,7 @@ pub struct Pin {
     /// The footprint when it was made, or narrowed.
     footprint: Footprint,
     /// The copy, while it narrows.
-    extract: Option<Extract>,
+    extract: Option<RangeExtractor>,
     /// The locks with writes whose fate is not known. Their keys must not be read.
     in_doubt: Vec<KeyLock>,
     /// The locks of committed transactions whose writes are not in the memtables yet.
@@ -79,7 +79,7 @@ impl ShardState {
 
     /// The memory that a pin of these keys would need, about.
     pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
-        Extract::estimate(&self.memtables, keys)
+        RangeExtractor::estimate(&self.memtables, keys)
     }
 
     /// Whether a transaction over shards may have written a key of this range, without this shard knowing.
@@ -98,18 +98,21 @@ impl Pin {
     pub(crate) fn footprint(&self) -> Footprint {
         // The writes of settled locks may have doubled the slots.
         let copied_bytes = self.footprint.copied_bytes.max(self.memtables.footprint().copied_bytes);
-        Footprint { copied_bytes: copied_bytes + self.extract.as_ref().map_or(0, Extract::bytes), ..self.footprint }
+        Footprint {
+            copied_bytes: copied_bytes + self.extract.as_ref().map_or(0, RangeExtractor::bytes),
+            ..self.footprint
+        }
     }
 
     /// The memory that it needs for these keys, about.
     pub(crate) fn bytes_needed_for(&self, keys: &RangeSet) -> usize {
-        Extract::estimate(&self.memtables, keys) + self.lock_bytes()
+        RangeExtractor::estimate(&self.memtables, keys) + self.lock_bytes()
     }
 
     /// Narrows to these keys, as far as the budget of bytes allows. At the end it returns the memtables that it has let
     /// go. No other key may be read from then on.
     pub(crate) fn narrow(&mut self, keys: &RangeSet, budget: &mut usize) -> Option<Vec<FrozenMemtable>> {
-        self.extract.get_or_insert_with(|| Extract::new(&self.memtables));
+        self.extract.get_or_insert_with(|| RangeExtractor::new(&self.memtables));
         let extract = self.extract.take_if(|extract| extract.advance(&self.memtables, keys, budget))?;
 
         point!(PinNarrowed);

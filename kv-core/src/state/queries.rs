@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
     ShardState,
-    entries::due::{Due, Search},
+    entries::due::{DueKeys, ExpirySearch},
     entries::{pages, writer},
     memtable::tables::Tree,
     meta::downtime::DowntimeHistory,
     record::{
         SplitChild, StateHeader,
-        codec::Stored,
+        codec::StoredEntry,
         token_state::{self, TokenState},
     },
     sessions::Session,
@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     model::{
-        command::two_phase::{LockId, Owner},
+        command::two_phase::{LockId, TransactionId},
         level::Level,
         policy::Policy,
         range::KeyRange,
@@ -89,7 +89,7 @@ impl ShardState {
     /// # Errors
     /// As [`Self::get`].
     #[inline]
-    pub fn stored(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<Stored>, StoreError> {
+    pub fn stored(&self, tree: &Tree<'_>, key: &Key) -> Result<Option<StoredEntry>, StoreError> {
         writer::stored(&self.memtables, tree, key)
     }
 
@@ -188,9 +188,14 @@ impl ShardState {
     ///
     /// # Errors
     /// If the key index fails.
-    pub(crate) fn due(&mut self, tree: &Tree<'_>, now: LogTime, appended_bytes_max: u64) -> Result<Due, StoreError> {
+    pub(crate) fn due(
+        &mut self,
+        tree: &Tree<'_>,
+        now: LogTime,
+        appended_bytes_max: u64,
+    ) -> Result<DueKeys, StoreError> {
         let Self { header, memtables, locks, deadlines, .. } = self;
-        deadlines.due(&mut Search { header, memtables, tree, locks, now, appended_bytes_max })
+        deadlines.due(&mut ExpirySearch { header, memtables, tree, locks, now, appended_bytes_max })
     }
 
     /// Orders the memtables further, until the budget of bytes is used up. Returns whether [`Self::page`] may be
@@ -261,7 +266,7 @@ impl ShardState {
 
     /// Whether a transaction whose primary shard this is may still commit.
     #[must_use]
-    pub fn is_undecided(&self, owner: &Owner) -> bool {
+    pub fn is_undecided(&self, owner: &TransactionId) -> bool {
         two_phase::decision_on(&self.sessions, owner).is_none()
     }
 }

@@ -8,16 +8,19 @@ use std::collections::VecDeque;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    draft::{Draft, Planned},
+    draft::{Draft, PlanResult},
     retries::{RETRIES_PENDING_MAX, return_capacity},
 };
 use crate::model::{
-    topic::{Claimed, DEAD_MAX, Failure, Group, Name, PENDING_MAX, Pending, Reasons, Settlement, TopicResult, Verdict},
+    topic::{
+        Claimed, DEAD_MAX, DeadLetterReasons, Failure, Group, Name, PENDING_MAX, PendingDelivery, Settlement,
+        TopicResult, Verdict,
+    },
     types::{LogTime, Ttl},
 };
 
 /// A group while a command changes it.
-struct Change<'a> {
+struct GroupChange<'a> {
     name: &'a Name,
     group: Group,
     /// The offsets that have left its record, because they are done or wait in timers.
@@ -25,7 +28,7 @@ struct Change<'a> {
 }
 
 impl Draft<'_> {
-    pub(super) fn claim(&mut self, name: &Name, count: usize, visibility: Ttl) -> Planned<TopicResult> {
+    pub(super) fn claim(&mut self, name: &Name, count: usize, visibility: Ttl) -> PlanResult<TopicResult> {
         let moment = self.moment;
         let mut change = self.change(name)?;
         self.bury_exhausted(&mut change.group);
@@ -39,7 +42,7 @@ impl Draft<'_> {
         while deliveries.len() < count
             && let Some((offset, attempts)) = self.choose(&mut change, &mut due)?
         {
-            change.group.set(Pending { offset, token, due: moment.after(visibility), attempts });
+            change.group.set(PendingDelivery { offset, token, due: moment.after(visibility), attempts });
             deliveries.push((offset, attempts));
         }
 
@@ -65,13 +68,13 @@ impl Draft<'_> {
         });
     }
 
-    fn is_exhausted(&self, pending: &Pending) -> bool {
+    fn is_exhausted(&self, pending: &PendingDelivery) -> bool {
         // A limit of 0 stands for none, and lies outside this range.
         (1..=pending.attempts).contains(&self.head.limits.attempts_max)
     }
 
     /// The pending deliveries that a claim may take. Ordered by offset, a few that always fail would starve the others.
-    fn due_in_order(&self, group: &Group) -> VecDeque<Pending> {
+    fn due_in_order(&self, group: &Group) -> VecDeque<PendingDelivery> {
         let mut due: Vec<_> = group.pending.iter().copied().filter(|pending| pending.due <= self.moment.time).collect();
         if self.moment.has_timers() {
             due.sort_by_key(|pending| pending.due);
@@ -80,8 +83,12 @@ impl Draft<'_> {
     }
 
     /// The offset of a claim's next delivery, and the number of that attempt.
-    fn choose(&mut self, change: &mut Change<'_>, due: &mut VecDeque<Pending>) -> Planned<Option<(u64, u32)>> {
-        let again = |pending: &Pending| (pending.offset, pending.attempts.saturating_add(1));
+    fn choose(
+        &mut self,
+        change: &mut GroupChange<'_>,
+        due: &mut VecDeque<PendingDelivery>,
+    ) -> PlanResult<Option<(u64, u32)>> {
+        let again = |pending: &PendingDelivery| (pending.offset, pending.attempts.saturating_add(1));
         let group = &change.group;
         let may_take_new = self.has_capacity_for_new(group) && !self.needs_search(group.next);
         let new = if may_take_new { self.next_listed(group.next) } else { None };
@@ -105,7 +112,7 @@ impl Draft<'_> {
     }
 
     /// Whether a retry goes before a new message. The loser has the next turn.
-    fn wins_turn(&mut self, name: &Name, retry: &Pending) -> bool {
+    fn wins_turn(&mut self, name: &Name, retry: &PendingDelivery) -> bool {
         // A message that was given back untried has not had its turn yet.
         if !self.moment.has_timers() || retry.is_untried() {
             return true;
@@ -116,7 +123,7 @@ impl Draft<'_> {
     }
 
     /// In an ordered topic: the pending delivery that a claim may take.
-    fn next_in_order<'g>(&self, group: &'g Group) -> Option<&'g Pending> {
+    fn next_in_order<'g>(&self, group: &'g Group) -> Option<&'g PendingDelivery> {
         let now = self.moment.time;
         let is_busy = group.pending.iter().any(|pending| pending.is_running(now));
         group.pending.first().filter(|first| first.due <= now && !is_busy)
@@ -132,13 +139,13 @@ impl Draft<'_> {
 
     /// Makes a place among the pending deliveries, and returns the offset that has left. Of those that no consumer
     /// holds, the one that is due last waits in a timer.
-    fn evict(&mut self, change: &mut Change<'_>) -> Planned<u64> {
+    fn evict(&mut self, change: &mut GroupChange<'_>) -> PlanResult<u64> {
         let idle = change.group.pending.iter().enumerate().filter(|(_, pending)| !pending.is_running(self.moment.time));
         let (at, _) = idle.max_by_key(|(_, pending)| pending.due).expect("a claim has seen a place for a new message");
         self.move_to_timer(change, at)
     }
 
-    fn move_to_timer(&mut self, change: &mut Change<'_>, at: usize) -> Planned<u64> {
+    fn move_to_timer(&mut self, change: &mut GroupChange<'_>, at: usize) -> PlanResult<u64> {
         let pending = change.group.pending.remove(at);
         self.start_retry_timer(change.name, &pending)?;
         change.settled.push(pending.offset);
@@ -167,7 +174,7 @@ impl Draft<'_> {
     }
 
     /// A delivery is good beyond its time, until a claim takes the offset.
-    pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> Planned<usize> {
+    pub(super) fn ack(&mut self, name: &Name, settlements: &[Settlement]) -> PlanResult<usize> {
         let mut change = self.change(name)?;
         for &Settlement { offset, token, verdict } in settlements {
             if self.settle_placeholder(&mut change, token, verdict) {
@@ -181,7 +188,7 @@ impl Draft<'_> {
                 Verdict::Extend(time) => pending.due = self.moment.after(time),
                 Verdict::Release => {
                     let attempts = pending.attempts.saturating_sub(1);
-                    *pending = Pending { offset, token: 0, due: LogTime(0), attempts };
+                    *pending = PendingDelivery { offset, token: 0, due: LogTime(0), attempts };
                 }
             }
         }
@@ -191,9 +198,9 @@ impl Draft<'_> {
         Ok(settlements.len())
     }
 
-    pub(super) fn fail(&mut self, name: &Name, deliveries: &[(u64, u64)], failure: &Failure) -> Planned<usize> {
+    pub(super) fn fail(&mut self, name: &Name, deliveries: &[(u64, u64)], failure: &Failure) -> PlanResult<usize> {
         let mut change = self.change(name)?;
-        let mut reasons = Reasons::default();
+        let mut reasons = DeadLetterReasons::default();
         for &(offset, token) in deliveries {
             if self.settle_placeholder(&mut change, token, Verdict::Release) {
                 continue;
@@ -217,7 +224,7 @@ impl Draft<'_> {
 
     /// Takes the verdict on a delivery that has begun before a rewind, and returns whether it is such a one. However that
     /// delivery ends, the group goes on at the place of the rewind.
-    fn settle_placeholder(&self, change: &mut Change<'_>, token: u64, disposition: Verdict) -> bool {
+    fn settle_placeholder(&self, change: &mut GroupChange<'_>, token: u64, disposition: Verdict) -> bool {
         let group = &mut change.group;
         let Some(at) = self.find_placeholder(group).filter(|at| group.pending[*at].token == token) else {
             return false;
@@ -228,12 +235,12 @@ impl Draft<'_> {
             Verdict::Extend(time) => group.pending[at].due = self.moment.after(time),
             // Only a skip takes the group further while a placeholder waits.
             _ if group.next > offset + 1 => change.settled.push(group.pending.remove(at).offset),
-            _ => group.pending[at] = Pending { offset, token: 0, due: LogTime(0), attempts: 0 },
+            _ => group.pending[at] = PendingDelivery { offset, token: 0, due: LogTime(0), attempts: 0 },
         }
         true
     }
 
-    fn end_expired_placeholder(&self, change: &mut Change<'_>) {
+    fn end_expired_placeholder(&self, change: &mut GroupChange<'_>) {
         let Some(at) = self.find_placeholder(&change.group) else { return };
         let placeholder = change.group.pending[at];
         if !placeholder.is_running(self.moment.time) {
@@ -245,11 +252,17 @@ impl Draft<'_> {
         if !self.extra.is_ordered || !self.moment.lists_retries() {
             return None;
         }
-        group.pending.iter().position(Pending::is_placeholder)
+        group.pending.iter().position(PendingDelivery::is_placeholder)
     }
 
     /// Ends a delivery that has failed. Its message dies, or comes again after the pause.
-    fn end_attempt(&mut self, change: &mut Change<'_>, at: usize, retry_delay: Ttl, is_final: bool) -> Planned<()> {
+    fn end_attempt(
+        &mut self,
+        change: &mut GroupChange<'_>,
+        at: usize,
+        retry_delay: Ttl,
+        is_final: bool,
+    ) -> PlanResult<()> {
         let group = &mut change.group;
         // If the group has no room for further dead messages, the message is retried instead of being lost.
         if (is_final || self.is_exhausted(&group.pending[at])) && group.dead.count() < DEAD_MAX {
@@ -269,13 +282,13 @@ impl Draft<'_> {
         Ok(())
     }
 
-    fn change<'n>(&mut self, name: &'n Name) -> Planned<Change<'n>> {
-        Ok(Change { name, group: self.group(name)?, settled: Vec::new() })
+    fn change<'n>(&mut self, name: &'n Name) -> PlanResult<GroupChange<'n>> {
+        Ok(GroupChange { name, group: self.group(name)?, settled: Vec::new() })
     }
 
     /// Ends a command. `count` is the number of messages that it has named or asked for.
-    fn end(&mut self, change: Change<'_>, count: usize) -> Planned<Group> {
-        let Change { name, mut group, settled } = change;
+    fn end(&mut self, change: GroupChange<'_>, count: usize) -> PlanResult<Group> {
+        let GroupChange { name, mut group, settled } = change;
         self.free_settled(name, &settled)?;
         self.take_returns(name, &mut group, count)?;
         Ok(group)

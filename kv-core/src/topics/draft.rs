@@ -26,7 +26,7 @@ pub const PENDING_CROWDED: usize = PENDING_MAX - 2 * OFFSETS_MAX;
 /// Reads the entry of a key.
 pub type Lookup<'a> = &'a mut dyn FnMut(&Key) -> Option<Entry>;
 
-pub(super) type Planned<T> = Result<T, Refusal>;
+pub(super) type PlanResult<T> = Result<T, Refusal>;
 
 /// The moment at which a command runs.
 #[derive(Clone, Copy, Debug)]
@@ -94,7 +94,12 @@ pub(super) struct Draft<'a> {
 }
 
 impl<'a> Draft<'a> {
-    pub(super) fn open(partition: &'a Partition, topic_id: u64, moment: Moment, lookup: Lookup<'a>) -> Planned<Self> {
+    pub(super) fn open(
+        partition: &'a Partition,
+        topic_id: u64,
+        moment: Moment,
+        lookup: Lookup<'a>,
+    ) -> PlanResult<Self> {
         let head = Head::decode(lookup(partition.head()).ok_or(Refusal::NoTopic)?).map_err(|_| Refusal::Damaged)?;
         if topic_id != 0 && topic_id != head.topic_id {
             return Err(Refusal::NoTopic);
@@ -134,7 +139,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Reads a record of this topic.
-    pub(super) fn read<R: Record>(&mut self, key: &Key) -> Planned<Option<R>> {
+    pub(super) fn read<R: Record>(&mut self, key: &Key) -> PlanResult<Option<R>> {
         let found = (self.lookup)(key).map(R::of_entry).transpose().map_err(|_| Refusal::Damaged)?;
         Ok(found.filter(|(topic_id, _)| *topic_id == self.head.topic_id).map(|(_, record)| record))
     }
@@ -147,7 +152,7 @@ impl<'a> Draft<'a> {
     /// unless other messages may need its place.
     ///
     /// The caller gives a changed group back by [`Self::put_group`].
-    pub(super) fn group(&mut self, name: &Name) -> Planned<Group> {
+    pub(super) fn group(&mut self, name: &Name) -> PlanResult<Group> {
         if let Some(at) = self.groups.iter().position(|(changed, _)| changed == name) {
             return Ok(self.groups.remove(at).1);
         }
@@ -174,7 +179,7 @@ impl<'a> Draft<'a> {
     }
 
     /// The groups, with the changes that [`Self::put_group`] has brought. Below level 5 they are as they are stored.
-    pub(super) fn groups_but(&mut self, own: Option<&Name>) -> Planned<Vec<Group>> {
+    pub(super) fn groups_but(&mut self, own: Option<&Name>) -> PlanResult<Vec<Group>> {
         let mut groups = Vec::new();
         for name in self.head.groups.iter().filter(|name| Some(*name) != own) {
             groups.push(match self.groups.iter().find(|(changed, _)| changed == name) {
@@ -186,7 +191,7 @@ impl<'a> Draft<'a> {
     }
 
     /// The pin of a message. Most partitions have no retry outside their groups, and so need no lookup.
-    pub(super) fn pin(&mut self, offset: u64) -> Planned<Pin> {
+    pub(super) fn pin(&mut self, offset: u64) -> PlanResult<Pin> {
         match self.pins.get(&offset) {
             Some(pin) => Ok(*pin),
             None if self.old_extra.retries == 0 => Ok(Pin::default()),
@@ -199,7 +204,7 @@ impl<'a> Draft<'a> {
     }
 
     /// In a queue: frees those of the offsets that this group has just settled which no other group needs.
-    pub(super) fn free_settled(&mut self, name: &Name, settled: &[u64]) -> Planned<()> {
+    pub(super) fn free_settled(&mut self, name: &Name, settled: &[u64]) -> PlanResult<()> {
         settled.iter().for_each(|offset| self.note_scattered(*offset));
         if self.head.limits.is_queue && !settled.is_empty() {
             let others = self.groups_but(Some(name))?;
@@ -211,7 +216,7 @@ impl<'a> Draft<'a> {
     }
 
     /// In a queue: frees the messages of dropped retries that no group needs. Returns the number of deleted ones.
-    pub(super) fn free_unpinned(&mut self) -> Planned<usize> {
+    pub(super) fn free_unpinned(&mut self) -> PlanResult<usize> {
         let unpinned = std::mem::take(&mut self.unpinned);
         if unpinned.is_empty() || !self.head.limits.is_queue || self.head.groups.is_empty() {
             return Ok(0);
@@ -229,7 +234,7 @@ impl<'a> Draft<'a> {
     }
 
     /// Deletes a message that all groups have settled, unless a retry waits for it.
-    pub(super) fn free(&mut self, offset: u64) -> Planned<()> {
+    pub(super) fn free(&mut self, offset: u64) -> PlanResult<()> {
         self.note_scattered(offset);
         let pin = self.pin(offset)?;
         if pin.retries == 0 {
@@ -284,7 +289,7 @@ impl<'a> Draft<'a> {
     }
 
     /// All its writes, in their order.
-    pub(super) fn finish(mut self) -> Planned<Vec<PlannedWrite>> {
+    pub(super) fn finish(mut self) -> PlanResult<Vec<PlannedWrite>> {
         self.free_unpinned()?;
         self.write_pages()?;
 
@@ -324,12 +329,12 @@ impl<'a> Draft<'a> {
     }
 }
 
-fn value_of(record: Vec<u8>) -> Planned<Value> {
+fn value_of(record: Vec<u8>) -> PlanResult<Value> {
     Value::new(record).map_err(|_| Refusal::Damaged)
 }
 
 /// A group without a record has had no delivery. One that is ahead of its head would skip messages to come.
-fn read_group(partition: &Partition, head: &Head, name: &Name, lookup: Lookup<'_>) -> Planned<Group> {
+fn read_group(partition: &Partition, head: &Head, name: &Name, lookup: Lookup<'_>) -> PlanResult<Group> {
     let group = lookup(&partition.group(name)).map_or(Ok(Group::default()), Group::decode);
     group.ok().filter(|group| group.next <= head.next).ok_or(Refusal::Damaged)
 }

@@ -3,7 +3,7 @@
 //! Invariant: a timer of a topic that exists fires exactly once. If the partition can't take it, as in the middle of an
 //! import, the timer starts again.
 
-use super::draft::{Draft, Lookup, Moment, Planned, PlannedWrite};
+use super::draft::{Draft, Lookup, Moment, PlanResult, PlannedWrite};
 use crate::model::{
     level::Level,
     topic::{KeyKind, Partition, Slot, Timer},
@@ -15,7 +15,7 @@ const RENEWAL_MILLIS: u64 = 60_000;
 
 /// A key of a partition that has expired, and is deleted already.
 #[derive(Clone, Debug)]
-pub enum Expired {
+pub enum ExpiredKey {
     /// A message that has reached its greatest age.
     Message {
         /// Its offset.
@@ -29,7 +29,7 @@ pub enum Expired {
     Clock,
 }
 
-impl Expired {
+impl ExpiredKey {
     /// The partition and the role of a key whose expiry has a rule at this level.
     #[must_use]
     pub fn concerns(key: &Key, level: Level) -> Option<(Partition, KeyKind)> {
@@ -63,7 +63,7 @@ impl Expired {
 /// The writes that follow from the keys of a partition that one entry has expired.
 pub fn after_expiry(
     partition: &Partition,
-    expired: &[Expired],
+    expired: &[ExpiredKey],
     moment: Moment,
     lookup: Lookup<'_>,
 ) -> Vec<PlannedWrite> {
@@ -73,7 +73,7 @@ pub fn after_expiry(
     // set again, so that their messages are not lost.
     planned.unwrap_or_else(|_| {
         let timers = expired.iter().filter_map(|expired| match expired {
-            Expired::Timer(slot, entry) if Timer::decode(entry.clone()).is_ok() => {
+            ExpiredKey::Timer(slot, entry) if Timer::decode(entry.clone()).is_ok() => {
                 Some(renewal(partition, *slot, entry))
             }
             _ => None,
@@ -87,11 +87,11 @@ fn renewal(partition: &Partition, slot: Slot, entry: &Entry) -> PlannedWrite {
 }
 
 impl Draft<'_> {
-    fn take_expired(mut self, expired: &[Expired]) -> Planned<Vec<PlannedWrite>> {
+    fn take_expired(mut self, expired: &[ExpiredKey]) -> PlanResult<Vec<PlannedWrite>> {
         // Messages go first, so that no retry brings one back that is gone.
         let mut lowest = None;
         for expired in expired {
-            if let Expired::Message { offset, bytes } = *expired {
+            if let ExpiredKey::Message { offset, bytes } = *expired {
                 self.message_expired(offset, bytes)?;
                 lowest = Some(offset.min(lowest.unwrap_or(u64::MAX)));
             }
@@ -102,9 +102,9 @@ impl Draft<'_> {
 
         for expired in expired {
             match expired {
-                Expired::Message { .. } => {}
-                Expired::Timer(slot, entry) => self.fire(*slot, entry),
-                Expired::Clock => {
+                ExpiredKey::Message { .. } => {}
+                ExpiredKey::Timer(slot, entry) => self.fire(*slot, entry),
+                ExpiredKey::Clock => {
                     // A damaged group must not hold up the timers of this expiry.
                     let groups = self.groups_but(None).unwrap_or_default();
                     let renewed = self.clock_for(groups.iter());
@@ -115,7 +115,7 @@ impl Draft<'_> {
         self.finish()
     }
 
-    fn message_expired(&mut self, offset: u64, bytes: u64) -> Planned<()> {
+    fn message_expired(&mut self, offset: u64, bytes: u64) -> PlanResult<()> {
         // A message that is not listed may be parked. Then its pin and the parked amount count it.
         if !self.forget(offset, Some(bytes)) {
             if self.take_parked(offset)?.is_none() {

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::draft::{Draft, Planned, PlannedWrite};
+use super::draft::{Draft, PlanResult, PlannedWrite};
 use crate::model::{
     refusal::Refusal,
     topic::{Index, Offsets, PAGES_MAX, Page},
@@ -33,7 +33,7 @@ pub(super) struct Pages {
 
 impl Draft<'_> {
     /// Reads the index, if the partition can have one.
-    pub(super) fn open_pages(&mut self) -> Planned<()> {
+    pub(super) fn open_pages(&mut self) -> PlanResult<()> {
         if !self.moment.lists_retries() || (self.extra.parked.count == 0 && !self.head.needs_sweep) {
             return Ok(());
         }
@@ -161,7 +161,7 @@ impl Draft<'_> {
     }
 
     /// Ends a command with the writes of the pages and their index.
-    pub(super) fn write_pages(&mut self) -> Planned<()> {
+    pub(super) fn write_pages(&mut self) -> PlanResult<()> {
         self.relieve_head();
         let Pages { mut index, old_index, mut loaded, changed, is_corrupt, .. } = std::mem::take(&mut self.pages);
         if is_corrupt {

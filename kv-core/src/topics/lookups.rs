@@ -11,7 +11,7 @@ use super::{
 };
 use crate::model::{
     topic::{
-        Amount, Group, Head, KeyKind, Name, OFFSETS_MAX, PENDING_MAX, Page, Partition, Publishing, Slot, Timer,
+        Group, Head, KeyKind, MessageTotals, Name, OFFSETS_MAX, PENDING_MAX, Page, Partition, Publishing, Slot, Timer,
         TopicAction, Verdict,
     },
     types::{Entry, Key, Revision, Value},
@@ -61,7 +61,7 @@ fn changes_settings(action: &TopicAction) -> bool {
     matches!(action, TopicAction::RemoveGroup(_) | TopicAction::Configure(_) | TopicAction::Skip(..))
 }
 
-fn may_be_full(draft: &Draft<'_>, new: Amount) -> bool {
+fn may_be_full(draft: &Draft<'_>, new: MessageTotals) -> bool {
     new.count > 0 && !draft.has_capacity_for(new.plus(draft.extra.aside()))
 }
 
@@ -278,8 +278,8 @@ impl Lookups<'_> {
         Lookups { draft, actions: self.actions, may_be_queue: true, offsets, has_pins: true }.of_oldest(expired);
     }
 
-    fn published(&self) -> Amount {
-        let mut new = Amount::default();
+    fn published(&self) -> MessageTotals {
+        let mut new = MessageTotals::default();
         for message in self.actions.iter().filter_map(|action| action.messages()).flatten() {
             new.add(message.as_bytes().len() as u64);
         }

@@ -24,7 +24,7 @@ pub(crate) use self::tail::Tail;
 pub use self::{
     availability::Availability,
     draft::{Lookup, Moment, PENDING_CROWDED, PlannedWrite},
-    expiry::{Expired, after_expiry},
+    expiry::{ExpiredKey, after_expiry},
     lookups::prefetch_keys,
     retries::RETRIES_PENDING_MAX,
     rules::Plan,

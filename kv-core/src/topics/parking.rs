@@ -5,8 +5,8 @@
 //! message, and the rules can't scan. So they *search* the gaps of the list for pins, a part with each command. They begin
 //! at the newest offset, because the gap before the oldest message is as long as the queue's history.
 
-use super::draft::{Draft, Planned};
-use crate::model::topic::{Amount, NUMBER_MAX, Pin};
+use super::draft::{Draft, PlanResult};
+use crate::model::topic::{MessageTotals, NUMBER_MAX, Pin};
 
 /// Most offsets that one command searches. The next one that needs the result goes on.
 const SEARCHED_OFFSETS_MAX: usize = 512;
@@ -25,7 +25,7 @@ impl Draft<'_> {
     }
 
     /// Takes a message out of the parked ones. If it was there, the caller gets its bytes, and must list or delete it.
-    pub(super) fn take_parked(&mut self, offset: u64) -> Planned<Option<u64>> {
+    pub(super) fn take_parked(&mut self, offset: u64) -> PlanResult<Option<u64>> {
         let pin = self.pin(offset)?;
         if let Some(bytes) = pin.parked_bytes {
             self.extra.parked.remove(bytes);
@@ -35,7 +35,7 @@ impl Draft<'_> {
     }
 
     /// Lists a message again, if it is parked.
-    pub(super) fn unpark(&mut self, offset: u64) -> Planned<()> {
+    pub(super) fn unpark(&mut self, offset: u64) -> PlanResult<()> {
         if let Some(bytes) = self.take_parked(offset)?
             && offset < self.head.next
             && !self.head.stored.contains(offset)
@@ -54,7 +54,7 @@ impl Draft<'_> {
     }
 
     /// Goes on with the search, down to this offset.
-    pub(super) fn search_parked(&mut self, from: u64) -> Planned<()> {
+    pub(super) fn search_parked(&mut self, from: u64) -> PlanResult<()> {
         for _ in 0..SEARCHED_OFFSETS_MAX {
             let Some(offset) = self.next_to_search().filter(|offset| *offset >= from) else { break };
             self.unpark(offset)?;
@@ -62,7 +62,7 @@ impl Draft<'_> {
 
             // Whatever is still counted at the end has lost its pin, and would take room for ever.
             if self.next_to_search().is_none() {
-                self.extra.parked = Amount::default();
+                self.extra.parked = MessageTotals::default();
             }
         }
         Ok(())

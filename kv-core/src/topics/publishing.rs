@@ -2,16 +2,16 @@
 //!
 //! Invariant: a delayed message counts for the limits from its publish on. So its timer never meets a full partition.
 
-use super::draft::{Draft, Planned, PlannedWrite};
+use super::draft::{Draft, PlanResult, PlannedWrite};
 use crate::model::{
     refusal::Refusal,
-    topic::{Amount, Publication, Publishing, Slot, Timer},
+    topic::{MessageTotals, Publication, Publishing, Slot, Timer},
     types::Value,
 };
 
 impl Draft<'_> {
     /// Returns the offset of the first message.
-    pub(super) fn append(&mut self, messages: &[Value]) -> Planned<u64> {
+    pub(super) fn append(&mut self, messages: &[Value]) -> PlanResult<u64> {
         self.admit(messages)?;
         let first = self.head.next;
         messages.iter().for_each(|message| self.store(message.clone()));
@@ -19,7 +19,7 @@ impl Draft<'_> {
         Ok(first)
     }
 
-    pub(super) fn publish(&mut self, publishing: &Publishing) -> Planned<Publication> {
+    pub(super) fn publish(&mut self, publishing: &Publishing) -> PlanResult<Publication> {
         let Publishing { messages, delay, id } = publishing;
         // The id is checked before the limits, so that a repetition gets its first result even if the partition is full
         // now.
@@ -61,9 +61,9 @@ impl Draft<'_> {
     }
 
     /// Makes room for messages, or refuses them.
-    fn admit(&mut self, messages: &[Value]) -> Planned<()> {
+    fn admit(&mut self, messages: &[Value]) -> PlanResult<()> {
         let bytes = messages.iter().map(|message| message.as_bytes().len() as u64).sum();
-        let new = Amount { count: messages.len() as u64, bytes };
+        let new = MessageTotals { count: messages.len() as u64, bytes };
         if !self.head.limits.allow(new.count, new.bytes) {
             return Err(Refusal::NeverFits);
         }
@@ -86,7 +86,7 @@ impl Draft<'_> {
     }
 
     /// Drops the oldest messages until these fit beside the listed ones.
-    pub(super) fn drop_oldest_to_fit(&mut self, others: Amount) -> Planned<()> {
+    pub(super) fn drop_oldest_to_fit(&mut self, others: MessageTotals) -> PlanResult<()> {
         while !self.has_capacity_for(others) {
             if self.deletions_left == 0 {
                 return Err(Refusal::Again);
@@ -98,8 +98,8 @@ impl Draft<'_> {
         Ok(())
     }
 
-    pub(super) fn has_capacity_for(&self, others: Amount) -> bool {
-        let all = others.plus(Amount { count: self.count_listed(), bytes: self.head.bytes });
+    pub(super) fn has_capacity_for(&self, others: MessageTotals) -> bool {
+        let all = others.plus(MessageTotals { count: self.count_listed(), bytes: self.head.bytes });
         self.head.limits.allow(all.count, all.bytes)
     }
 

@@ -10,9 +10,9 @@
 //! Invariant: the retries of a pin, of a group and of the partition are those that have a timer or an entry in a
 //! return queue.
 
-use super::draft::{Draft, Planned, PlannedWrite};
+use super::draft::{Draft, PlanResult, PlannedWrite};
 use crate::model::{
-    topic::{Group, Name, OFFSETS_MAX, PENDING_MAX, Pending, Pin, Retry, Slot, Timer},
+    topic::{Group, Name, OFFSETS_MAX, PENDING_MAX, PendingDelivery, Pin, Retry, Slot, Timer},
     types::LogTime,
 };
 
@@ -33,8 +33,8 @@ pub(super) fn return_capacity(group: &Group, now: LogTime) -> usize {
 
 impl Draft<'_> {
     /// Starts the timer of a delivery that leaves its group's record.
-    pub(super) fn start_retry_timer(&mut self, name: &Name, pending: &Pending) -> Planned<()> {
-        let Pending { offset, due, attempts, .. } = *pending;
+    pub(super) fn start_retry_timer(&mut self, name: &Name, pending: &PendingDelivery) -> PlanResult<()> {
+        let PendingDelivery { offset, due, attempts, .. } = *pending;
         // The message was dropped while it was delivered, so there is nothing to retry.
         if !self.head.stored.contains(offset) {
             return Ok(());
@@ -53,7 +53,7 @@ impl Draft<'_> {
     }
 
     /// Takes a retry whose timer has fired. If its pin or its group is damaged, this fails before it changes anything.
-    pub(super) fn retry_is_due(&mut self, retry: Retry) -> Planned<()> {
+    pub(super) fn retry_is_due(&mut self, retry: Retry) -> PlanResult<()> {
         // This lookup only shows a damaged pin before anything has changed.
         self.pin(retry.offset)?;
         let Some(extra) = self.extra.group_with_id(retry.group_id) else { return self.drop_retry(retry).map(drop) };
@@ -82,7 +82,7 @@ impl Draft<'_> {
     ///
     /// Claims could take them from the queue directly. But a client of level 3 sees only the record, and would take
     /// the group for idle.
-    pub(super) fn take_returns(&mut self, name: &Name, group: &mut Group, count: usize) -> Planned<()> {
+    pub(super) fn take_returns(&mut self, name: &Name, group: &mut Group, count: usize) -> PlanResult<()> {
         if self.extra.group(name).is_none_or(|extra| extra.returns.count() == 0) {
             return Ok(());
         }
@@ -96,7 +96,7 @@ impl Draft<'_> {
     }
 
     /// Drops the return entries of removed groups, as far as the command may still delete.
-    pub(super) fn drain_retired(&mut self) -> Planned<()> {
+    pub(super) fn drain_retired(&mut self) -> PlanResult<()> {
         while self.deletions_left > 0
             && let Some(returns) = self.extra.retired.last_mut()
         {
@@ -111,7 +111,7 @@ impl Draft<'_> {
     }
 
     /// Deletes an entry of a return queue. A purge may have done that already.
-    fn take_entry(&mut self, slot: Slot) -> Planned<Option<Retry>> {
+    fn take_entry(&mut self, slot: Slot) -> PlanResult<Option<Retry>> {
         let key = self.partition.slot(slot);
         let Some(Timer::Retry(retry)) = self.read(&key)? else { return Ok(None) };
         self.writes.push(PlannedWrite::Delete(key));
@@ -120,7 +120,7 @@ impl Draft<'_> {
 
     /// Deletes what waits in these slots, but no retry of an offset from `end` on. Returns the number of messages that
     /// are gone with that.
-    pub(super) fn cancel(&mut self, end: u64, slots: &[Slot]) -> Planned<usize> {
+    pub(super) fn cancel(&mut self, end: u64, slots: &[Slot]) -> PlanResult<usize> {
         // Lookups don't see the draft's own deletes, so a slot that is named twice would be counted twice.
         let mut slots = slots.to_vec();
         slots.sort_unstable();
@@ -156,20 +156,20 @@ impl Draft<'_> {
     }
 
     /// Ends a retry by giving its message back to the group.
-    fn requeue(&mut self, group: &mut Group, retry: Retry) -> Planned<()> {
+    fn requeue(&mut self, group: &mut Group, retry: Retry) -> PlanResult<()> {
         let Retry { offset, attempts, .. } = retry;
         self.unpark(offset)?;
         self.unpin(retry)?;
 
         // After a rewind the group may have the offset again, or have it yet to come.
         if group.has_settled(offset) && self.move_into_head(offset) {
-            group.set(Pending { offset, token: 0, due: self.moment.time, attempts });
+            group.set(PendingDelivery { offset, token: 0, due: self.moment.time, attempts });
         }
         Ok(())
     }
 
     /// Ends a retry that nobody wants. Returns whether it has deleted a parked message, as only level 4 does.
-    fn drop_retry(&mut self, retry: Retry) -> Planned<bool> {
+    fn drop_retry(&mut self, retry: Retry) -> PlanResult<bool> {
         if self.moment.lists_retries() {
             self.unpark(retry.offset)?;
             self.unpin(retry)?;
@@ -183,7 +183,7 @@ impl Draft<'_> {
     }
 
     /// Takes a retry out of the counts. Returns the number of retries that its message has left.
-    fn unpin(&mut self, retry: Retry) -> Planned<u64> {
+    fn unpin(&mut self, retry: Retry) -> PlanResult<u64> {
         self.extra.retries = self.extra.retries.saturating_sub(1);
         if let Some(extra) = self.extra.group_with_id(retry.group_id) {
             extra.retries = extra.retries.saturating_sub(1);

@@ -3,10 +3,13 @@
 //!
 //! This file has the commands of operators. [`super::publishing`] and [`super::claims`] have those of clients.
 
-use super::draft::{Draft, Lookup, Moment, Planned, PlannedWrite};
+use super::draft::{Draft, Lookup, Moment, PlanResult, PlannedWrite};
 use crate::model::{
     refusal::Refusal,
-    topic::{GROUPS_MAX, Group, Name, PENDING_MAX, Pending, Reasons, TopicAction, TopicCommand, TopicResult},
+    topic::{
+        DeadLetterReasons, GROUPS_MAX, Group, Name, PENDING_MAX, PendingDelivery, TopicAction, TopicCommand,
+        TopicResult,
+    },
     types::LogTime,
 };
 
@@ -35,7 +38,7 @@ impl TopicCommand {
 }
 
 impl Draft<'_> {
-    fn run(mut self, action: &TopicAction) -> Planned<Plan> {
+    fn run(mut self, action: &TopicAction) -> PlanResult<Plan> {
         // The sweep depends on the groups and limits, so those change first. It runs before the action, so that a
         // publish finds the room that it frees.
         let groups = self.head.groups.len();
@@ -68,7 +71,7 @@ impl Draft<'_> {
     }
 
     /// Changes the groups and the options, on which a sweep depends.
-    pub(super) fn change_settings(&mut self, action: &TopicAction) -> Planned<()> {
+    pub(super) fn change_settings(&mut self, action: &TopicAction) -> PlanResult<()> {
         match action {
             TopicAction::Claim { group, .. } if !self.head.groups.contains(group) => {
                 if self.head.groups.len() >= GROUPS_MAX {
@@ -112,7 +115,7 @@ impl Draft<'_> {
     }
 
     /// Frees messages that all groups had settled before a change of the settings. A queue without groups keeps all.
-    pub(super) fn sweep(&mut self) -> Planned<()> {
+    pub(super) fn sweep(&mut self) -> PlanResult<()> {
         if !self.head.needs_sweep {
             return Ok(());
         }
@@ -139,12 +142,12 @@ impl Draft<'_> {
         Ok(())
     }
 
-    fn retry_dead(&mut self, name: &Name, offsets: &[u64]) -> Planned<usize> {
+    fn retry_dead(&mut self, name: &Name, offsets: &[u64]) -> PlanResult<usize> {
         let mut group = self.group(name)?;
         let before = group.pending.len();
         for &offset in offsets {
             if group.pending.len() < PENDING_MAX && group.dead.remove(offset) {
-                group.set(Pending { offset, token: 0, due: LogTime(0), attempts: 0 });
+                group.set(PendingDelivery { offset, token: 0, due: LogTime(0), attempts: 0 });
             }
         }
         let revived = group.pending.len() - before;
@@ -153,7 +156,7 @@ impl Draft<'_> {
         Ok(revived)
     }
 
-    fn discard_dead(&mut self, name: &Name, offsets: &[u64]) -> Planned<usize> {
+    fn discard_dead(&mut self, name: &Name, offsets: &[u64]) -> PlanResult<usize> {
         let mut group = self.group(name)?;
         let settled: Vec<_> = offsets.iter().copied().filter(|offset| group.dead.remove(*offset)).collect();
 
@@ -165,7 +168,7 @@ impl Draft<'_> {
     /// Returns the number of stored messages that the group will get again.
     ///
     /// The group's timers stay: the rules can't find them, and those of earlier offsets are still needed.
-    fn rewind(&mut self, name: &Name, offset: u64) -> Planned<usize> {
+    fn rewind(&mut self, name: &Name, offset: u64) -> PlanResult<usize> {
         let mut group = self.group(name)?;
         let next = group.next.min(offset);
         self.search_parked(next)?;
@@ -189,7 +192,7 @@ impl Draft<'_> {
             && self.moment.lists_retries()
         {
             let first = self.head.stored.from(next).next().unwrap_or(u64::MAX).min(running.offset);
-            group.set(Pending { offset: first, attempts: 0, ..running });
+            group.set(PendingDelivery { offset: first, attempts: 0, ..running });
             group.next = first + 1;
         }
 
@@ -198,7 +201,7 @@ impl Draft<'_> {
     }
 
     /// The result counts the messages that the group will no longer get. In a queue, the next commands sweep them.
-    pub(super) fn skip(&mut self, name: &Name, offset: u64) -> Planned<TopicResult> {
+    pub(super) fn skip(&mut self, name: &Name, offset: u64) -> PlanResult<TopicResult> {
         let mut group = self.group(name)?;
         let end = offset.clamp(group.next, self.head.next);
         let waiting = self.count_listed_from(group.next).saturating_sub(self.count_listed_from(end));
@@ -216,20 +219,20 @@ impl Draft<'_> {
     }
 
     /// Ends a command that may have taken messages out of a group's dead ones. `count` is the number of its offsets.
-    fn end_tending(&mut self, name: &Name, mut group: Group, count: usize) -> Planned<()> {
-        self.write_reasons(name, &group, Reasons::default())?;
+    fn end_tending(&mut self, name: &Name, mut group: Group, count: usize) -> PlanResult<()> {
+        self.write_reasons(name, &group, DeadLetterReasons::default())?;
         self.take_returns(name, &mut group, count)?;
         self.put_group(name, group);
         Ok(())
     }
 
     /// Adds reasons, and forgets those of messages that are no longer dead.
-    pub(super) fn write_reasons(&mut self, name: &Name, group: &Group, mut new: Reasons) -> Planned<()> {
+    pub(super) fn write_reasons(&mut self, name: &Name, group: &Group, mut new: DeadLetterReasons) -> PlanResult<()> {
         if !self.moment.has_timers() {
             return Ok(());
         }
         let key = self.partition.reasons(name);
-        let old: Reasons = self.read(&key)?.unwrap_or_default();
+        let old: DeadLetterReasons = self.read(&key)?.unwrap_or_default();
 
         let mut reasons = old.clone();
         reasons.0.append(&mut new.0);

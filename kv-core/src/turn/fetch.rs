@@ -37,20 +37,20 @@ pub struct Fetch {
     /// The lookup that has missed, or would.
     pub lookup: Lookup,
     pub(crate) shard: ShardId,
-    pub(crate) purpose: Purpose,
+    pub(crate) purpose: FetchPurpose,
 }
 
 impl Fetch {
     /// Whether it is for one client's read. The others hold up a whole shard, and should not queue behind these.
     #[must_use]
     pub fn is_for_a_read(&self) -> bool {
-        matches!(self.purpose, Purpose::Read(_))
+        matches!(self.purpose, FetchPurpose::Read(_))
     }
 }
 
 /// The work that waits for a fetch.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Purpose {
+pub(crate) enum FetchPurpose {
     Read(FetchNumber),
     Apply,
     Expiry,

@@ -59,9 +59,9 @@ pub struct Inbox<E> {
     limits: Limits,
     /// Number of inputs so far, which gives their order.
     arrived: u64,
-    own: VecDeque<Waiting<E>>,
-    peers: VecDeque<Waiting<E>>,
-    requests: VecDeque<Waiting<E>>,
+    own: VecDeque<QueuedInput<E>>,
+    peers: VecDeque<QueuedInput<E>>,
+    requests: VecDeque<QueuedInput<E>>,
     peer_bytes: usize,
     request_bytes: usize,
     /// The sum over all three queues.
@@ -69,7 +69,7 @@ pub struct Inbox<E> {
 }
 
 #[derive(Debug)]
-struct Waiting<E> {
+struct QueuedInput<E> {
     arrived: u64,
     /// After this time the input is late: its sender has given up, or is about to retry.
     until: Time,
@@ -186,10 +186,10 @@ impl<E> Inbox<E> {
         self.own.iter().map(|waiting| &waiting.event)
     }
 
-    fn waiting(&mut self, until: Time, bytes: usize, event: E) -> Waiting<E> {
+    fn waiting(&mut self, until: Time, bytes: usize, event: E) -> QueuedInput<E> {
         self.arrived += 1;
         self.bytes += bytes;
-        Waiting { arrived: self.arrived, until, bytes, event }
+        QueuedInput { arrived: self.arrived, until, bytes, event }
     }
 
     /// Removes late requests from the front of the queue.
@@ -200,7 +200,7 @@ impl<E> Inbox<E> {
         }
     }
 
-    fn pop_request(&mut self) -> Option<Waiting<E>> {
+    fn pop_request(&mut self) -> Option<QueuedInput<E>> {
         let first = self.requests.pop_front()?;
         self.bytes -= first.bytes;
         self.request_bytes -= first.bytes;
@@ -209,7 +209,7 @@ impl<E> Inbox<E> {
 
     /// Takes all inputs in order of arrival.
     fn take_all(&mut self, now: Time, into: &mut Vec<E>, late: &mut Vec<E>) {
-        let arrived = |queue: &VecDeque<Waiting<E>>| queue.front().map_or(u64::MAX, |first| first.arrived);
+        let arrived = |queue: &VecDeque<QueuedInput<E>>| queue.front().map_or(u64::MAX, |first| first.arrived);
         loop {
             let own = arrived(&self.own);
             let peers = arrived(&self.peers);
@@ -241,7 +241,7 @@ impl TurnCapacity {
     /// Takes inputs from a queue while there is room. If `part_left` is not 0, leaves one part in `part_left` of the
     /// room to others. If there is any room, one input is taken however large it is. Returns the bytes of the inputs
     /// taken.
-    fn fill<E>(&mut self, queue: &mut VecDeque<Waiting<E>>, into: &mut Vec<E>, part_left: usize) -> usize {
+    fn fill<E>(&mut self, queue: &mut VecDeque<QueuedInput<E>>, into: &mut Vec<E>, part_left: usize) -> usize {
         let left = |all: usize| all.checked_div(part_left).unwrap_or(0);
         let inputs_left = left(self.inputs);
         let bytes_left = left(self.bytes);

@@ -15,7 +15,7 @@ use crate::{
     model::{
         backup::{BackupAnswer, BackupRequest},
         command::{
-            ClusterCommand, ClusterOutcome, Newcomer, Previous, Transacted, Transaction, Write,
+            ClusterCommand, ClusterOutcome, JoiningNode, Previous, Transacted, Transaction, Write,
             two_phase::{Step, StepAnswer},
         },
         error::Error,
@@ -90,7 +90,7 @@ pub enum Input {
         bytes: usize,
     },
     /// The CPU time of the thread that takes the turns, reported about once a second.
-    Busy {
+    CpuUsage {
         /// The share of a core that it has used since the last report.
         thousandths: u32,
     },
@@ -103,9 +103,9 @@ pub enum Input {
     /// its open connections, but leads only where no other node will.
     DeclineLeadership(bool),
     /// The log must [give up segments](crate::log::Log::vacate) in which these shards still have entries.
-    RelieveLog(Vec<ShardId>),
+    VacateLog(Vec<ShardId>),
     /// A node that asks to join wants to replace the member at its address.
-    Claim(Box<Newcomer>),
+    Claim(Box<JoiningNode>),
     /// Whether this node keeps the cluster's level where it is.
     HoldLevel(bool),
 }
@@ -504,7 +504,7 @@ pub enum Notice {
         held: Vec<(NodeId, crate::model::types::Digest)>,
     },
     /// The dispute is over: a majority agrees with this replica.
-    Settled {
+    DisputeResolved {
         /// The shard.
         shard: ShardId,
     },

@@ -34,7 +34,7 @@ pub(crate) use self::{
     pressure::{ShardPressure, WriteClass, WriteKind, WritePressure, scarce_budget},
 };
 use self::{
-    fetch::{Fetch, Purpose},
+    fetch::{Fetch, FetchPurpose},
     io::{Answer, MessageRefusal, Notice, Output},
     message::PeerMessage,
     settings::{MOVE_BYTES_PER_SECOND_DEFAULT, Settings},
@@ -54,12 +54,12 @@ const REPAIR_BYTES_PER_SECOND: u64 = 4 * MOVE_BYTES_PER_SECOND_DEFAULT;
 
 /// Numbers that this node never uses twice, over all its starts: the start's own number plus a counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Unique {
+pub(crate) struct UniqueNumbers {
     run: u64,
     count: u64,
 }
 
-impl Unique {
+impl UniqueNumbers {
     pub(crate) fn new(run: u64) -> Self {
         Self { run, count: 0 }
     }
@@ -81,7 +81,7 @@ pub(crate) struct Context<'a> {
     pub(crate) settings: &'a Settings,
     pub(crate) store: &'a dyn StateStore,
     pub(crate) map: &'a CheckedMap,
-    pub(crate) unique: &'a mut Unique,
+    pub(crate) unique: &'a mut UniqueNumbers,
     pub(crate) pressure: &'a WritePressure,
     pub(crate) health: &'a PeerHealth,
     pub(crate) budget: &'a mut TurnBudget,
@@ -123,7 +123,7 @@ impl Context<'_> {
     }
 
     /// Has the shell bring the bytes of a lookup into memory.
-    pub(crate) fn fetch(&mut self, shard: ShardId, replica: ReplicaId, lookup: Lookup, purpose: Purpose) {
+    pub(crate) fn fetch(&mut self, shard: ShardId, replica: ReplicaId, lookup: Lookup, purpose: FetchPurpose) {
         self.outputs.push(Output::Fetch(Box::new(Fetch { replica, lookup, shard, purpose })));
     }
 

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     convert::method_of,
-    net::{limits::meter::Meter, replies::pending_charge::PendingCharge},
+    net::{limits::user_limits::UserRateLimiter, replies::pending_charge::PendingCharge},
     shared::security::Security,
     telemetry::{
         audit::{Audited, Line, PendingLine},
@@ -39,7 +39,7 @@ pub(crate) struct Admission<'a> {
     caller: &'a Caller,
     users: Option<Arc<Users>>,
     user: Option<Arc<User>>,
-    meter: Option<Arc<Meter>>,
+    meter: Option<Arc<UserRateLimiter>>,
 }
 
 impl<'a> Admission<'a> {

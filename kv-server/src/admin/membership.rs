@@ -15,7 +15,7 @@ use bytes::Bytes;
 use kv_client::transport::NotConnected;
 use kv_core::{
     bootstrap::{Admittance, BootstrapRecord, WEIGHT_MAX},
-    command::{ClusterCommand, ClusterOutcome, Newcomer},
+    command::{ClusterCommand, ClusterOutcome, JoiningNode},
     error::{Error, ErrorKind},
     io::{Answer, Input, Operation, Request},
     level::Level,
@@ -41,7 +41,7 @@ use crate::{
         UNKNOWN_CALL, audit_event_to_wire, checked_map_from_wire, error_from_status, id_from_wire, map_to_wire,
         standing_from_wire, user_to_wire,
     },
-    net::{dial::Pings, tls::Authority},
+    net::{dial::PingFrequency, tls::Authority},
     shared::{Shared, inbox::Event},
     support::clock,
 };
@@ -69,9 +69,9 @@ pub(crate) enum AdminOperation {
 }
 
 /// How an operation was carried out.
-enum Done {
+enum AdminOutcome {
     /// By this node.
-    Here(ClusterOutcome),
+    Local(ClusterOutcome),
     /// By another one, which has admitted a new node.
     Joined(Box<v1::JoinResponse>),
     /// By another one, which tells of its user store.
@@ -79,7 +79,7 @@ enum Done {
     /// By another one, which tells of its policy.
     Policy(v1::ChangePolicyResponse),
     /// By another one.
-    Elsewhere,
+    Remote,
 }
 
 /// Admits a new node, which asks again until it has the answer.
@@ -96,8 +96,8 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
     }
 
     let node = match carry_out(shared, AdminOperation::Join(request)).await {
-        Ok(Done::Joined(response)) => return Ok(*response),
-        Ok(Done::Here(ClusterOutcome::Joined(node))) => node,
+        Ok(AdminOutcome::Joined(response)) => return Ok(*response),
+        Ok(AdminOutcome::Local(ClusterOutcome::Joined(node))) => node,
         Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster gave no id to the new node")),
         // The cluster takes no new nodes until all are upgraded, so the new node must ask again.
         Err(error) if error.kind() == ErrorKind::Invalid && !is_forwarded && level(shared) < Level::MEMBERS => {
@@ -155,7 +155,7 @@ pub(crate) async fn apply_to_user_store(
     is_forwarded: bool,
 ) -> Result<v1::LedgerResponse, Error> {
     let operation = AdminOperation::UserStore { command: Box::new(command), wants_acts, is_forwarded };
-    if let Done::UserStore(response) = carry_out(shared, operation).await? {
+    if let AdminOutcome::UserStore(response) = carry_out(shared, operation).await? {
         return Ok(response);
     }
 
@@ -186,7 +186,7 @@ pub(super) async fn apply_to_policy(
     shared: &Arc<Shared>,
     request: v1::ChangePolicyRequest,
 ) -> Result<v1::ChangePolicyResponse, Error> {
-    if let Done::Policy(response) = carry_out(shared, AdminOperation::Policy(request)).await? {
+    if let AdminOutcome::Policy(response) = carry_out(shared, AdminOperation::Policy(request)).await? {
         return Ok(response);
     }
     let policy = shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.policy).ok_or_else(no_answer)?;
@@ -206,7 +206,7 @@ pub(crate) fn is_supported(shared: &Shared) -> bool {
     shared.identity.level >= Level::MEMBERS
 }
 
-async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Done, Error> {
+async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<AdminOutcome, Error> {
     let command = command(&operation)?;
     let (kind, is_forwarded) = match &operation {
         AdminOperation::Join(request) => (OperationKind::SessionWrite, request.forwarded),
@@ -236,7 +236,7 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Do
             {
                 shared.inbox.push(Event::Input(Input::Claim(Box::new(newcomer.clone()))));
             }
-            ask_here(shared, command.clone(), deadline).await.map(Done::Here)
+            ask_here(shared, command.clone(), deadline).await.map(AdminOutcome::Local)
         } else {
             let attempt_timeout = Duration::from_micros(answer_micros_max);
             pass_on(shared, &map, node, operation.clone(), attempt_timeout).await
@@ -300,7 +300,7 @@ pub(super) fn policy_change(request: &v1::ChangePolicyRequest) -> Result<PolicyC
     })
 }
 
-fn newcomer(request: &v1::JoinRequest) -> Result<Newcomer, Error> {
+fn newcomer(request: &v1::JoinRequest) -> Result<JoiningNode, Error> {
     let texts = [&request.peer_address, &request.client_address, &request.zone];
     if texts.iter().any(|text| text.len() > ADDRESS_BYTES_MAX) {
         return Err(Error::invalid(format!("an address or the zone is longer than {ADDRESS_BYTES_MAX} bytes")));
@@ -311,7 +311,7 @@ fn newcomer(request: &v1::JoinRequest) -> Result<Newcomer, Error> {
     if !(1..=WEIGHT_MAX).contains(&request.weight) {
         return Err(Error::invalid(format!("the weight is {}; it can be 1 to {WEIGHT_MAX}", request.weight)));
     }
-    Ok(Newcomer {
+    Ok(JoiningNode {
         incarnation: Incarnation(id_from_wire(&request.incarnation, "an incarnation")?),
         peer_address: request.peer_address.clone(),
         client_address: request.client_address.clone(),
@@ -339,7 +339,7 @@ async fn pass_on(
     node: NodeId,
     operation: AdminOperation,
     attempt_timeout: Duration,
-) -> Result<Done, Error> {
+) -> Result<AdminOutcome, Error> {
     let unknown = || Error::not_applied(ErrorKind::NoQuorum, format!("the address of node {node} is not known yet"));
     let known = map.node(node).ok_or_else(unknown)?;
     let address =
@@ -370,10 +370,10 @@ async fn pass_on(
     if let AdminOperation::Join(request) = operation {
         let request = v1::JoinRequest { forwarded: true, ..request };
         let response = send_join(shared, address, request, attempt_timeout).await;
-        return response.map(|response| Done::Joined(Box::new(response))).map_err(failed);
+        return response.map(|response| AdminOutcome::Joined(Box::new(response))).map_err(failed);
     }
 
-    let channel = shared.dialer.connect_member(shared.view.peer_addresses(node), address, Pings::Rare).await;
+    let channel = shared.dialer.connect_member(shared.view.peer_addresses(node), address, PingFrequency::Rare).await;
     let passed = send(channel.map_err(unreachable_error).map_err(failed)?, operation);
     match timeout(attempt_timeout.saturating_sub(began.elapsed()), passed).await {
         Ok(done) => done.map_err(|status| failed(error_from_status(&status))),
@@ -381,7 +381,7 @@ async fn pass_on(
     }
 }
 
-async fn send(channel: Channel, operation: AdminOperation) -> Result<Done, Status> {
+async fn send(channel: Channel, operation: AdminOperation) -> Result<AdminOutcome, Status> {
     let mut client = ClusterClient::new(channel.clone());
     let forwarded = true;
     match operation {
@@ -397,15 +397,15 @@ async fn send(channel: Channel, operation: AdminOperation) -> Result<Done, Statu
         AdminOperation::AcceptPlan(_) => drop(client.accept_plan(v1::AcceptPlanRequest { forwarded }).await?),
         AdminOperation::UserStore { command, wants_acts, .. } => {
             let request = v1::LedgerRequest { command: command.encode().into(), wants_acts };
-            return Ok(Done::UserStore(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
+            return Ok(AdminOutcome::UserStore(PeerAccessClient::new(channel).apply(request).await?.into_inner()));
         }
         AdminOperation::Policy(request) => {
             let request = v1::ChangePolicyRequest { forwarded, ..request };
-            return Ok(Done::Policy(client.change_policy(request).await?.into_inner()));
+            return Ok(AdminOutcome::Policy(client.change_policy(request).await?.into_inner()));
         }
         AdminOperation::Join(_) => {}
     }
-    Ok(Done::Elsewhere)
+    Ok(AdminOutcome::Remote)
 }
 
 /// The request of a node to join, without the incarnation of its data directory and the level of its build.
@@ -439,7 +439,7 @@ pub(crate) async fn send_join(
     {
         request.metadata_mut().insert(CLUSTER, id);
     }
-    let channel = shared.dialer.connect(address, address, Pings::Rare).await.map_err(unreachable_error)?;
+    let channel = shared.dialer.connect(address, address, PingFrequency::Rare).await.map_err(unreachable_error)?;
     let mut client = PeerClient::new(channel).max_decoding_message_size(PEER_MESSAGE_BYTES_MAX);
     match timeout(attempt_timeout, client.join(request)).await {
         Ok(answered) => answered.map(tonic::Response::into_inner).map_err(|status| error_from_status(&status)),

@@ -25,7 +25,7 @@ use crate::{
     shared::Shared,
     support::clock,
     telemetry::{
-        metrics::{TopicFigures, TopicTable},
+        metrics::{TopicStats, TopicTable},
         status::Report,
     },
 };
@@ -125,7 +125,7 @@ impl Replica {
         Some(())
     }
 
-    async fn figures(&self, partition: &Partition) -> Option<TopicFigures> {
+    async fn figures(&self, partition: &Partition) -> Option<TopicStats> {
         let head = Head::decode(self.get(partition.head().clone()).await??).ok()?;
         let extra = Extra::of_topic(head.topic_id, self.get(partition.extra()).await?).ok()?;
         let stored = &head.stored;
@@ -161,7 +161,7 @@ impl Replica {
         let part =
             |used: u64, most: u64| if most == 0 || limits.drops_oldest { 0.0 } else { used as f64 / most as f64 };
         let aside = extra.aside();
-        Some(TopicFigures {
+        Some(TopicStats {
             messages: messages as f64,
             bytes: (head.bytes + extra.parked.bytes) as f64,
             delayed: extra.delayed.count as f64,

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Code;
 
 use crate::{
-    access::Caller, admin::membership, net::dial::Pings, shared::Shared, support::clock, telemetry::audit::Line,
+    access::Caller, admin::membership, net::dial::PingFrequency, shared::Shared, support::clock, telemetry::audit::Line,
 };
 
 /// Pause before a member is asked again for its confirmation.
@@ -133,7 +133,7 @@ pub(crate) fn check_tls(shared: &Shared) -> Result<(), Error> {
 async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant) -> Result<(), Error> {
     let store = read(shared, caller, false).await?;
     if store.enabled {
-        return Err(Error::invalid(UserChangeError::IsOn.to_string()));
+        return Err(Error::invalid(UserChangeError::AlreadyEnabled.to_string()));
     }
     let others: Vec<_> =
         ask_members(shared, &store.members, 0, deadline).await.iter().map(|node| format!("node {node}")).collect();
@@ -162,7 +162,9 @@ async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
         return true;
     }
     loop {
-        if let Ok(channel) = shared.dialer.connect_member(shared.view.peer_addresses(node), "", Pings::Frequent).await {
+        if let Ok(channel) =
+            shared.dialer.connect_member(shared.view.peer_addresses(node), "", PingFrequency::Frequent).await
+        {
             match PeerAccessClient::new(channel).confirm(v1::ConfirmRequest { node: node.0, version }).await {
                 Ok(_) => return true,
                 Err(status) if status.code() == Code::InvalidArgument => return false,

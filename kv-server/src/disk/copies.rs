@@ -37,7 +37,7 @@ pub(crate) fn open_unshared(path: &DataPath) -> io::Result<File> {
 /// Replaces the file at `path` by a copy if it has another name too. Returns that copy.
 pub(super) fn unshare(path: &DataPath, file: &File) -> io::Result<Option<File>> {
     let original = file.metadata()?;
-    if original.nlink() < 2 || path.probe(file)? != Probe::Mine {
+    if original.nlink() < 2 || path.probe(file)? != Probe::Own {
         return Ok(None);
     }
 
@@ -46,7 +46,7 @@ pub(super) fn unshare(path: &DataPath, file: &File) -> io::Result<Option<File>> 
         let _only_root_may = fchown(copy, Some(original.uid()), Some(original.gid()));
         copy.set_permissions(original.permissions())?;
         // The name may have gone to another file during the copy.
-        if path.probe(file)? == Probe::Mine { unfinished.rename_over(path) } else { unfinished.rename(path) }
+        if path.probe(file)? == Probe::Own { unfinished.rename_over(path) } else { unfinished.rename(path) }
     })?;
     Ok(Some(copy))
 }
@@ -63,7 +63,7 @@ pub(super) fn write_copy(
     let file = unfinished.create_new()?;
 
     let renamed = fill(&file, source, bytes).and_then(|()| rename(&unfinished, &file));
-    if renamed.is_err() && matches!(unfinished.probe(&file), Ok(Probe::Mine)) {
+    if renamed.is_err() && matches!(unfinished.probe(&file), Ok(Probe::Own)) {
         let _first_error_matters = unfinished.remove_file();
     }
     renamed?;

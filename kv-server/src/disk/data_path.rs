@@ -47,7 +47,7 @@ pub(crate) struct FileId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Probe {
     /// The node's own file.
-    Mine,
+    Own,
     /// The node's own file, which another program has truncated or overwritten.
     Changed,
     /// Nothing.
@@ -183,7 +183,7 @@ impl DataPath {
     /// Checks whether this path leads to `file`. It compares inodes, so it never returns [`Probe::Changed`].
     pub(super) fn probe(&self, file: &File) -> io::Result<Probe> {
         let Some(found) = if_present(self.stat())? else { return Ok(Probe::Absent) };
-        Ok(if found.id == Stat::of(file)?.id { Probe::Mine } else { Probe::Foreign })
+        Ok(if found.id == Stat::of(file)?.id { Probe::Own } else { Probe::Foreign })
     }
 
     /// The space on the file system of this directory.

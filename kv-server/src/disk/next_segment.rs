@@ -31,7 +31,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A file of zeros that will become a segment.
 #[derive(Debug)]
 pub(super) struct NextSegment {
-    maker: Maker,
+    maker: SegmentAllocator,
     bytes: u64,
     retry_delay: Duration,
     state: State,
@@ -39,14 +39,14 @@ pub(super) struct NextSegment {
 
 /// Makes the file, on any thread.
 #[derive(Clone)]
-struct Maker {
+struct SegmentAllocator {
     path: DataPath,
     create: Arc<Create>,
 }
 
 type Create = dyn Fn(&DataPath) -> io::Result<File> + Send + Sync;
 
-impl fmt::Debug for Maker {
+impl fmt::Debug for SegmentAllocator {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.path.fmt(f)
     }
@@ -55,20 +55,20 @@ impl fmt::Debug for Maker {
 #[derive(Debug)]
 enum State {
     None,
-    Making { thread: JoinHandle<io::Result<File>>, demand: Arc<Demand> },
-    Made(File),
+    Allocating { thread: JoinHandle<io::Result<File>>, demand: Arc<AllocationControl> },
+    Ready(File),
     Failed { error: DiskError, at: Instant },
 }
 
 /// The log thread's news for the thread that makes the file.
 #[derive(Debug, Default)]
-struct Demand {
+struct AllocationControl {
     is_withdrawn: AtomicBool,
     /// The bytes that the log has written since the file was begun.
     log_bytes: AtomicU64,
 }
 
-impl Demand {
+impl AllocationControl {
     /// Whether to sync a file that has so many bytes.
     ///
     /// The syncs of both threads take turns at the device. With a sync after each piece, a log with larger blocks would
@@ -81,7 +81,7 @@ impl Demand {
 impl NextSegment {
     /// No file yet. The next one will have this path.
     pub(super) fn new(path: impl Into<DataPath>) -> Self {
-        let maker = Maker { path: path.into(), create: Arc::new(DataPath::create_new) };
+        let maker = SegmentAllocator { path: path.into(), create: Arc::new(DataPath::create_new) };
         Self { maker, bytes: 0, retry_delay: RETRY_DELAY, state: State::None }
     }
 
@@ -101,12 +101,12 @@ impl NextSegment {
     /// # Errors
     /// If it could not be created. If the disk was full, it is tried again after a pause. Other errors are final.
     pub(super) fn prepare(&mut self, bytes: u64) -> Result<bool, DiskError> {
-        if matches!(&self.state, State::Making { thread, .. } if thread.is_finished()) {
+        if matches!(&self.state, State::Allocating { thread, .. } if thread.is_finished()) {
             self.join();
         }
         match &self.state {
-            State::Made(_) if self.bytes == bytes => return Ok(true),
-            State::Making { .. } if self.bytes == bytes => return Ok(false),
+            State::Ready(_) if self.bytes == bytes => return Ok(true),
+            State::Allocating { .. } if self.bytes == bytes => return Ok(false),
             State::Failed { error, at } if error.kind != DiskErrorKind::Full || at.elapsed() < self.retry_delay => {
                 return Err(error.clone());
             }
@@ -116,19 +116,19 @@ impl NextSegment {
         // No usable file exists or is being made. One of another length is given up first.
         self.stop();
         self.bytes = bytes;
-        let demand = Arc::<Demand>::default();
+        let demand = Arc::<AllocationControl>::default();
         let maker = self.maker.clone();
         let shared = Arc::clone(&demand);
         let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || maker.make(bytes, &shared));
         // Without a thread, the file is created when it is taken.
         let Ok(thread) = thread else { return Ok(true) };
-        self.state = State::Making { thread, demand };
+        self.state = State::Allocating { thread, demand };
         Ok(false)
     }
 
     /// Notes a write of the log, with which a file that is being made must keep up.
     pub(super) fn note_log_write(&self, bytes: usize) {
-        if let State::Making { demand, .. } = &self.state {
+        if let State::Allocating { demand, .. } = &self.state {
             demand.log_bytes.fetch_add(bytes as u64, Relaxed);
         }
     }
@@ -143,35 +143,35 @@ impl NextSegment {
         }
         self.join();
         match std::mem::replace(&mut self.state, State::None) {
-            State::Made(file) => Ok(file),
+            State::Ready(file) => Ok(file),
             State::Failed { error, .. } if error.kind != DiskErrorKind::Full => Err(error),
             // The disk may have room by now, and the caller can't wait.
-            State::None | State::Making { .. } | State::Failed { .. } => {
-                self.maker.make(bytes, &Demand::default()).map_err(|error| self.failure(&error))
+            State::None | State::Allocating { .. } | State::Failed { .. } => {
+                self.maker.make(bytes, &AllocationControl::default()).map_err(|error| self.failure(&error))
             }
         }
     }
 
     /// Waits for the thread, if it is running.
     fn join(&mut self) {
-        if !matches!(self.state, State::Making { .. }) {
+        if !matches!(self.state, State::Allocating { .. }) {
             return;
         }
-        let State::Making { thread, .. } = std::mem::replace(&mut self.state, State::None) else { return };
+        let State::Allocating { thread, .. } = std::mem::replace(&mut self.state, State::None) else { return };
         let made = thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread that makes it panicked")));
         self.state = match made {
-            Ok(file) => State::Made(file),
+            Ok(file) => State::Ready(file),
             Err(error) => State::Failed { error: self.failure(&error), at: Instant::now() },
         };
     }
 
     /// Stops the thread early, waits for it, and removes its file.
     fn stop(&mut self) {
-        if let State::Making { demand, .. } = &self.state {
+        if let State::Allocating { demand, .. } = &self.state {
             demand.is_withdrawn.store(true, Relaxed);
         }
         self.join();
-        if let State::Made(file) = std::mem::replace(&mut self.state, State::None) {
+        if let State::Ready(file) = std::mem::replace(&mut self.state, State::None) {
             self.maker.remove(&file);
         }
     }
@@ -187,22 +187,22 @@ impl Drop for NextSegment {
     }
 }
 
-impl Maker {
+impl SegmentAllocator {
     /// Writes and syncs the zeros. An incomplete file is removed.
-    fn make(&self, bytes: u64, demand: &Demand) -> io::Result<File> {
+    fn make(&self, bytes: u64, demand: &AllocationControl) -> io::Result<File> {
         let file = (self.create)(&self.path)?;
         write_zeros(&file, bytes, demand).inspect_err(|_| self.remove(&file))?;
         Ok(file)
     }
 
     fn remove(&self, file: &File) {
-        if matches!(self.path.probe(file), Ok(Probe::Mine)) {
+        if matches!(self.path.probe(file), Ok(Probe::Own)) {
             let _or_the_next_start_does = self.path.remove_file();
         }
     }
 }
 
-fn write_zeros(file: &File, bytes: u64, demand: &Demand) -> io::Result<()> {
+fn write_zeros(file: &File, bytes: u64, demand: &AllocationControl) -> io::Result<()> {
     let zeros = vec![0; PIECE_BYTES as usize];
     let mut offset = 0;
     while offset < bytes {
@@ -266,7 +266,7 @@ mod tests {
         for (block_bytes, expected) in [(4_096, PIECES), (512 * 1024, 17), (4 * 1024 * 1024, 3)] {
             let mut next = NextSegment::new(directory.path().join("next.new"));
             next.prepare(512).unwrap();
-            let State::Making { demand, .. } = &next.state else { panic!("{next:?}") };
+            let State::Allocating { demand, .. } = &next.state else { panic!("{next:?}") };
 
             // The log writes one block during each sync of the segment.
             let mut syncs = 0;

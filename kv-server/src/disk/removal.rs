@@ -65,12 +65,12 @@ pub(super) fn with_freed_space(mut call: impl FnMut() -> io::Result<()>) -> io::
 /// The files that have lost their names, but not yet their blocks.
 struct Reclaimer {
     /// The first stays here while it is being freed.
-    waiting: Mutex<VecDeque<Waiting>>,
+    waiting: Mutex<VecDeque<PendingFile>>,
     /// Held by the thread that is freeing them.
     freeing: Mutex<()>,
 }
 
-struct Waiting {
+struct PendingFile {
     file: Option<Arc<File>>,
     bytes: u64,
 }
@@ -91,7 +91,7 @@ impl Reclaimer {
 
         // A thread ends when it finds no file, so the first one needs a new thread.
         let is_first = waiting.is_empty();
-        waiting.push_back(Waiting { file: Some(file), bytes });
+        waiting.push_back(PendingFile { file: Some(file), bytes });
         drop(waiting);
         if is_first && thread::Builder::new().name("free-files".to_owned()).spawn(|| self.free_all()).is_err() {
             self.free_all();
@@ -162,7 +162,7 @@ mod tests {
     #[test]
     fn a_write_to_a_full_disk_gets_the_space_of_removed_files() {
         let (file, watch) = large_file();
-        lock(&RECLAIMER.waiting).push_back(Waiting { file: Some(file), bytes: 2 * LARGE_BYTES });
+        lock(&RECLAIMER.waiting).push_back(PendingFile { file: Some(file), bytes: 2 * LARGE_BYTES });
 
         with_freed_space(|| if is_open(&watch) { Err(io::ErrorKind::StorageFull.into()) } else { Ok(()) }).unwrap();
     }

@@ -24,7 +24,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often a connection is probed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Pings {
+pub(crate) enum PingFrequency {
     /// Often enough to notice a partition as soon as an election would.
     Frequent,
     /// Seldom. For connections with long messages, behind which the answer to a ping may wait.
@@ -52,7 +52,7 @@ impl Dialer {
     }
 
     /// Connects to a node: at `peer` with TLS, or at `plain` without it.
-    pub(crate) async fn connect(&self, peer: &str, plain: &str, pings: Pings) -> Result<Channel, NotConnected> {
+    pub(crate) async fn connect(&self, peer: &str, plain: &str, pings: PingFrequency) -> Result<Channel, NotConnected> {
         if let Some(tls) = &self.tls {
             transport::resolve(peer).await?;
             let connecting =
@@ -95,7 +95,7 @@ impl Dialer {
         &self,
         mut peers: Vec<String>,
         for_clients: &str,
-        pings: Pings,
+        pings: PingFrequency,
     ) -> Result<Channel, NotConnected> {
         match (self.connect(&peers.pop().unwrap_or_default(), for_clients, pings).await, peers.pop()) {
             (Err(_), Some(configured)) if self.tls.is_some() => self.connect(&configured, for_clients, pings).await,
@@ -104,12 +104,12 @@ impl Dialer {
     }
 }
 
-fn endpoint(address: &str, pings: Pings) -> Result<Endpoint, NotConnected> {
+fn endpoint(address: &str, pings: PingFrequency) -> Result<Endpoint, NotConnected> {
     let endpoint = http2::peer_endpoint(transport::endpoint(address)?).connect_timeout(CONNECT_TIMEOUT);
     Ok(match pings {
-        Pings::Frequent => {
+        PingFrequency::Frequent => {
             endpoint.http2_keep_alive_interval(PEER_KEEPALIVE_INTERVAL).keep_alive_timeout(PEER_KEEPALIVE_WAIT)
         }
-        Pings::Rare => endpoint,
+        PingFrequency::Rare => endpoint,
     })
 }

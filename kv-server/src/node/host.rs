@@ -9,7 +9,7 @@ use kv_client::text::shown_path;
 use super::{entry::known_cluster::is_removal, server::Server};
 use crate::{
     config::{BoundMember, Config, bind_members},
-    shared::host::HostPlace,
+    shared::host::HostSlot,
     support::stop::{Ending, Failure},
 };
 
@@ -28,7 +28,7 @@ impl Host {
     /// If the configuration, an address or a data directory is refused.
     pub fn start(config: Config, members: u16) -> Result<Self, Failure> {
         let bound = bind_members(config, members)?;
-        let places = HostPlace::first_of(bound.len());
+        let places = HostSlot::first_of(bound.len());
         let mut members = Vec::new();
         for (index, BoundMember { number, config, listeners }) in bound.into_iter().enumerate() {
             let directory = shown_path(&config.data);

@@ -12,7 +12,7 @@ use std::{
 
 use super::{
     event_loop::{EventLoopParts, OpenedNode},
-    running::{Surroundings, run_loop},
+    running::{LoopEnvironment, run_loop},
 };
 use crate::support::stop::{Failure, Trouble};
 
@@ -20,15 +20,15 @@ use crate::support::stop::{Failure, Trouble};
 pub(super) type OpenAtStart = Box<dyn FnOnce() -> Result<Option<OpenedNode>, Failure> + Send>;
 
 /// The rest of the server.
-struct Start {
+struct LoopStart {
     parts: EventLoopParts,
-    around: Surroundings,
+    around: LoopEnvironment,
     after: Box<dyn FnOnce() + Send>,
 }
 
 /// A thread that has opened its node, and waits.
 pub(super) struct LoopThread {
-    start: mpsc::Sender<Start>,
+    start: mpsc::Sender<LoopStart>,
     thread: JoinHandle<()>,
 }
 
@@ -69,16 +69,16 @@ impl LoopThread {
     pub(super) fn run(
         self,
         parts: EventLoopParts,
-        around: Surroundings,
+        around: LoopEnvironment,
         after: impl FnOnce() + Send + 'static,
     ) -> JoinHandle<()> {
-        self.start.send(Start { parts, around, after: Box::new(after) }).expect("the thread waits for this");
+        self.start.send(LoopStart { parts, around, after: Box::new(after) }).expect("the thread waits for this");
         self.thread
     }
 }
 
-fn run(start: Start, node: Option<OpenedNode>) {
-    let Start { parts, around, after } = start;
+fn run(start: LoopStart, node: Option<OpenedNode>) {
+    let LoopStart { parts, around, after } = start;
     let shared = Arc::clone(&parts.shared);
     let _span = shared.identity.span().entered();
     match catch_unwind(AssertUnwindSafe(|| run_loop(parts, node, around))) {

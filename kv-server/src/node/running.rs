@@ -43,15 +43,15 @@ const STREAMS_POLL_INTERVAL: Duration = Duration::from_millis(10);
 const PEER_CLOSE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The ports and tasks around the event loop, as the configuration has them.
-pub(super) struct Surroundings {
+pub(super) struct LoopEnvironment {
     pub(super) config: Config,
     pub(super) listeners: Listeners,
 }
 
 /// Runs the event loop until the node ends.
-pub(super) fn run_loop(parts: EventLoopParts, node: Option<OpenedNode>, around: Surroundings) -> io::Result<()> {
+pub(super) fn run_loop(parts: EventLoopParts, node: Option<OpenedNode>, around: LoopEnvironment) -> io::Result<()> {
     let shared = Arc::clone(&parts.shared);
-    let Surroundings { config, listeners } = around;
+    let LoopEnvironment { config, listeners } = around;
     let runtime = runtime::Builder::new_current_thread().enable_all().build()?;
     let serves = async {
         #[cfg(feature = "traces")]

@@ -23,7 +23,7 @@ use kv_core::{
     cluster_settings::{LOG_LEVELS, Setting},
     level::Level,
     log::{Log, LogError, record::Recovered},
-    node::{self, Node, OpenError, OpenLogError, Opening},
+    node::{self, Node, OpenError, OpenLogError, OpenParams},
     shard_map::NodeDescription,
     state::record::Footer,
     types::{NodeId, ReplicaId},
@@ -32,18 +32,18 @@ use kv_core::{
 use tokio::sync::watch;
 use tokio_stream::wrappers::WatchStream;
 
-use super::{event_loop::description::OwnDescription, last_run, run_history::RunHistory, running::Surroundings};
+use super::{event_loop::description::OwnDescription, last_run, run_history::RunHistory, running::LoopEnvironment};
 use crate::{
     config::{Config, Listeners, resolve_peers},
     disk::{DATA_FORMAT, DataDirectory, DirectoryError, GuardedFiles, GuardedLog, KeyIndex, keep_promises},
     net::tls::NodeTls,
     node::{
-        entry::{Entry, known_cluster::Membership},
+        entry::{ClusterEntry, known_cluster::Membership},
         event_loop::{EventLoopParts, OpenNode, OpenedNode},
         loop_thread::{LoopThread, OpenAtStart, spawn_failure},
         threads::{checkpoint_jobs, checkpoint_thread, log_thread},
     },
-    shared::{Shared, host::HostPlace, run_limits::RunLimits, security::Security},
+    shared::{Shared, host::HostSlot, run_limits::RunLimits, security::Security},
     support::{
         clock,
         locks::lock,
@@ -96,11 +96,11 @@ impl Server {
     /// # Errors
     /// If the configuration or the data directory is refused.
     pub fn start_with(config: Config, listeners: Listeners) -> Result<Self, Failure> {
-        Self::start_in(HostPlace::first_of(1), config, listeners)
+        Self::start_in(HostSlot::first_of(1), config, listeners)
     }
 
     /// The same for a member of a host.
-    pub(super) fn start_in(host: HostPlace<Shared>, mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
+    pub(super) fn start_in(host: HostSlot<Shared>, mut config: Config, listeners: Listeners) -> Result<Self, Failure> {
         config.check()?;
         let addresses = addresses(&listeners).map_err(|error| Failure::new(Trouble::Address, error.to_string()))?;
         let tls = config.tls.as_ref().map(|tls| NodeTls::open(tls, host_of(config.own_address().unwrap_or_default())));
@@ -138,7 +138,7 @@ impl Server {
 
         // This comes after `open_log`: the identity may be written here, and a directory with an identity but no log
         // counts as damaged.
-        let entry = Entry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
+        let entry = ClusterEntry::begin(&config, directory, u128::from_le_bytes(random()?), &shared, &description)?;
 
         let (batches, batches_in) = mpsc::channel();
         let (jobs, jobs_in) = checkpoint_jobs::channel();
@@ -188,7 +188,7 @@ impl Server {
         let history = RunHistory::begin(guard.root(), clock::seconds(), &shared.vitals.disruptions);
         let stop = Arc::clone(&shared.stop);
         let (ended, has_ended) = watch::channel(false);
-        let thread = loop_thread.run(parts, Surroundings { config, listeners }, move || {
+        let thread = loop_thread.run(parts, LoopEnvironment { config, listeners }, move || {
             // The event loop has dropped its senders, which ends the other threads.
             guard.stop_waiting();
             for worker in workers {
@@ -348,7 +348,7 @@ fn opener(
         let Membership { node: id, record, map, .. } = membership;
         let now = clock::now();
         let users = tables.borrow().clone();
-        let opening = Opening { node: id, record, map, users, recovered, footers, settings, seed, run, now };
+        let opening = OpenParams { node: id, record, map, users, recovered, footers, settings, seed, run, now };
         let mut outputs = Vec::new();
         let node = Node::open(opening, Box::new(store), &mut outputs).map_err(open_failure)?;
         Ok(OpenedNode { node, outputs, id, cluster })

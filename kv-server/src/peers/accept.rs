@@ -19,7 +19,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use super::{frames::Receiving, search};
+use super::{frames::InboundConnection, search};
 use crate::{
     access::{self, Attempt, EXCHANGE, Origin},
     admin::{membership, policy},
@@ -137,7 +137,7 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
         return;
     }
     let greeted = timeout(HANDSHAKE_TIMEOUT, async {
-        let mut receiving = Receiving::open(connection, Arc::clone(&state)).await?;
+        let mut receiving = InboundConnection::open(connection, Arc::clone(&state)).await?;
         let first = receiving.next().await?.and_then(|first| first.content);
         Ok::<_, Status>((receiving, first))
     });
@@ -364,7 +364,7 @@ fn read_ids(hello: &v1::PeerHello) -> Result<(Option<ClusterId>, Incarnation), E
 /// The envelopes that a caller sends.
 enum Inbound {
     Grpc(Box<Streaming<v1::Envelope>>),
-    Frames(Box<Receiving<Connection>>),
+    Frames(Box<InboundConnection<Connection>>),
 }
 
 impl Inbound {

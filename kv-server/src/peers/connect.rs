@@ -21,16 +21,16 @@ use kv_proto::v1::{self, envelope::Content};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    contact::Contact,
     frames::KEEPALIVE_TIMED_OUT,
     handshake::{LARGE_PACKETS_LOST, handshake, padded_hello},
     link::{HandshakeResult, Link},
+    liveness::PeerLiveness,
     queue::LaneQueue,
     refusals::{self, HandshakeRefusals},
 };
 use crate::{
     convert::{id_to_wire, level_from_wire},
-    net::dial::{CONNECT_TIMEOUT, Pings},
+    net::dial::{CONNECT_TIMEOUT, PingFrequency},
     shared::{
         Shared,
         inbox::Event,
@@ -93,7 +93,7 @@ impl LaneTask {
 
     /// Connects for as long as the node runs.
     pub(super) async fn run(self) {
-        let mut contact = Contact::new(&self.shared.inbox, self.to);
+        let mut contact = PeerLiveness::new(&self.shared.inbox, self.to);
         let mut loss = None;
         let mut backoff = BACKOFF_MIN;
         let mut address_index = 0;
@@ -170,7 +170,7 @@ impl LaneTask {
     async fn connect(
         &self,
         address: &str,
-        contact: &mut Contact,
+        contact: &mut PeerLiveness,
         loss: &mut Option<ConnectionLoss>,
     ) -> DisconnectReason {
         let is_bootstrapped = self.shared.identity.cluster().is_some();
@@ -239,7 +239,7 @@ impl LaneTask {
         }
 
         // Commits wait for long appends too. With frames, no sign of life waits behind a long message.
-        let pings = if self.lane == Lane::Snapshot { Pings::Rare } else { Pings::Frequent };
+        let pings = if self.lane == Lane::Snapshot { PingFrequency::Rare } else { PingFrequency::Frequent };
         let hello = || padded_hello(&self.shared, self.to, self.lane);
         let opening = async {
             self.check_handshake_response(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await

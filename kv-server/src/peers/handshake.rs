@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 use super::link::{HandshakeResult, Link};
 use crate::{
     convert::{id_to_wire, level_to_wire},
-    net::dial::Pings,
+    net::dial::PingFrequency,
     shared::{Shared, peering::directory_starts as starts},
 };
 
@@ -29,7 +29,7 @@ pub(super) const LARGE_PACKETS_LOST: &str = "small packets arrive, but large one
 
 /// Greets a peer by gRPC. The error says so if only short greetings are answered. The caller limits the time.
 pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> HandshakeResult {
-    let pings = if lane == Lane::Main { Pings::Frequent } else { Pings::Rare };
+    let pings = if lane == Lane::Main { PingFrequency::Frequent } else { PingFrequency::Rare };
     let mut long = pin!(Link::by_grpc(&shared.dialer, address, pings, || padded_hello(shared, to, lane)));
     let short = async {
         sleep(SMALL_HANDSHAKE_DELAY).await;

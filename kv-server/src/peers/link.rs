@@ -9,10 +9,10 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status, Streaming};
 
-use super::frames::Sending;
+use super::frames::OutboundConnection;
 use crate::net::{
     accept::socket,
-    dial::{Dialer, Pings},
+    dial::{Dialer, PingFrequency},
 };
 
 /// Envelopes between the queue and the socket of a gRPC call. Further messages wait in the queue.
@@ -21,7 +21,7 @@ const ENVELOPES_MAX: usize = 2;
 /// A connection on which the peer has answered the greeting.
 pub(super) enum Link {
     Grpc { envelopes: mpsc::Sender<v1::Envelope>, inbound: Box<Streaming<v1::Envelope>> },
-    Frames(Box<Sending<Box<dyn socket::Stream>>>),
+    Frames(Box<OutboundConnection<Box<dyn socket::Stream>>>),
 }
 
 /// A link with the peer's first message, or the reason why there is none.
@@ -32,7 +32,7 @@ impl Link {
     pub(super) async fn by_grpc(
         dialer: &Dialer,
         address: &str,
-        pings: Pings,
+        pings: PingFrequency,
         hello: impl Fn() -> v1::PeerHello,
     ) -> HandshakeResult {
         let channel = dialer.connect(address, address, pings).await.map_err(|error| error.to_string())?;
@@ -52,11 +52,12 @@ impl Link {
     pub(super) async fn by_frames(
         dialer: &Dialer,
         address: &str,
-        pings: Pings,
+        pings: PingFrequency,
         hello: impl Fn() -> v1::PeerHello,
     ) -> HandshakeResult {
         let stream = dialer.connect_bare(address).await.map_err(|error| error.to_string())?;
-        let (sending, first) = Sending::handshake(stream, pings, &hello_envelope(hello())).await.map_err(reason)?;
+        let (sending, first) =
+            OutboundConnection::handshake(stream, pings, &hello_envelope(hello())).await.map_err(reason)?;
         Ok((Self::Frames(Box::new(sending)), first.and_then(|first| first.content)))
     }
 

@@ -21,10 +21,10 @@
 
 mod accept;
 mod connect;
-mod contact;
 mod frames;
 mod handshake;
 mod link;
+mod liveness;
 mod queue;
 mod refusals;
 mod search;

@@ -25,14 +25,14 @@ const FALLBACK_WAIT: Duration = Duration::from_secs(1);
 /// The queue of one connection.
 pub(super) struct LaneQueue {
     bytes_max: usize,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
     filled: Notify,
     /// The time at which the connection was last made or lost.
     changed_at: Mutex<Instant>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     messages: VecDeque<(v1::PeerMessage, usize)>,
     /// Number of messages, with each heartbeat counted separately.
     count: usize,
@@ -45,7 +45,7 @@ struct Waiting {
     level_needed: Level,
 }
 
-impl Waiting {
+impl QueueState {
     /// Drops all messages, and those that come until the next attempt to connect.
     fn close(&mut self) {
         *self = Self { down: true, level_needed: self.level_needed, ..Self::default() };

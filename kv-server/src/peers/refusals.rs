@@ -23,7 +23,7 @@ use crate::{
 /// Collects the refusals of this node's handshakes. The core decides what follows from them.
 #[derive(Default)]
 pub(super) struct HandshakeRefusals {
-    told: Mutex<identity::Refusals>,
+    told: Mutex<identity::RefusalTracker>,
 }
 
 impl HandshakeRefusals {

@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use super::{handshake::search_hello, link::Link};
 use crate::{
     convert::id_to_wire,
-    net::dial::{CONNECT_TIMEOUT, Pings},
+    net::dial::{CONNECT_TIMEOUT, PingFrequency},
     shared::Shared,
 };
 
@@ -77,7 +77,8 @@ async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
         return;
     }
     let handshake = || search_hello(shared, to);
-    let answer = timeout(2 * CONNECT_TIMEOUT, Link::by_grpc(&shared.dialer, address, Pings::Rare, handshake)).await;
+    let answer =
+        timeout(2 * CONNECT_TIMEOUT, Link::by_grpc(&shared.dialer, address, PingFrequency::Rare, handshake)).await;
     let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.view.known_map()) else { return };
     if welcome.cluster != id_to_wire(shared.identity.cluster_id().0) {
         return;

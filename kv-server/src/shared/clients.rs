@@ -9,7 +9,7 @@ use crate::{
     convert::{map_to_wire, map_to_wire_since},
     net::{
         limits::{memory::PortMemory, permit_queue::PermitQueue},
-        replies::{mailbox::Watches, response_stream::OpenStreams},
+        replies::{mailbox::WatchLimits, response_stream::OpenStreams},
     },
     telemetry::metrics::Metrics,
 };
@@ -25,7 +25,7 @@ pub(crate) struct Clients {
     /// Their open batch streams.
     pub(crate) streams: OpenStreams,
     /// Their watches.
-    pub(crate) watches: Arc<Watches>,
+    pub(crate) watches: Arc<WatchLimits>,
     /// A permit for each of their subscriptions and claims.
     pub(crate) topic_readers: Arc<PermitQueue>,
 }
@@ -35,7 +35,7 @@ impl Clients {
         Self {
             memory: PortMemory::new(budget.unread_bytes_max, metrics.unread_closed()),
             streams: OpenStreams::default(),
-            watches: Watches::new(budget.thousandths, metrics),
+            watches: WatchLimits::new(budget.thousandths, metrics),
             topic_readers: PermitQueue::new(TOPIC_READERS_MAX),
         }
     }

@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock, Weak};
 use crate::support::open_files::open_files_max;
 
 /// The place of a member in its host. `T` is the state of a member.
-pub(crate) struct HostPlace<T> {
+pub(crate) struct HostSlot<T> {
     index: usize,
     members: Arc<[OnceLock<Weak<T>>]>,
 }
 
-impl<T> HostPlace<T> {
+impl<T> HostSlot<T> {
     /// The first of so many places.
     pub(crate) fn first_of(count: usize) -> Self {
         Self { index: 0, members: (0..count).map(|_| OnceLock::new()).collect() }

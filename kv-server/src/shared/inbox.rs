@@ -31,7 +31,7 @@ use crate::{
     support::{
         clock,
         locks::lock,
-        stop::{Stop, stopping},
+        stop::{StopSignal, stopping},
     },
     telemetry::status::Report,
 };
@@ -48,9 +48,9 @@ pub(crate) enum Event {
     /// Input for the core.
     Input(Input),
     /// A request of a client, and when it arrived. Its id is assigned when it is taken out.
-    Ask(ReplyTo, Request, Time),
+    Request(ReplyTo, Request, Time),
     /// A request that waited for too long and is refused.
-    Late(ReplyTo, Request, Time),
+    Expired(ReplyTo, Request, Time),
     /// A message of a peer whose handshake was accepted.
     Peer(NodeId, FromPeer),
     /// The cluster has admitted this node.
@@ -71,7 +71,7 @@ impl Event {
         match self {
             Self::Peer(_, FromPeer::Node(message)) => message.bytes_about(),
             Self::Peer(_, FromPeer::Bootstrap(_)) => 1_024,
-            Self::Ask(_, request, _) => request.operation.bytes(),
+            Self::Request(_, request, _) => request.operation.bytes(),
             _ => 0,
         }
     }
@@ -116,7 +116,7 @@ impl Inbox {
         let now = clock::now();
         for (reply_to, request) in asked {
             let deadline = request.deadline;
-            let event = Event::Ask(reply_to, request, now);
+            let event = Event::Request(reply_to, request, now);
             queue.push_request(now, deadline, event.bytes(), event);
         }
         drop(queue);
@@ -139,7 +139,7 @@ impl Inbox {
     ///
     /// # Errors
     /// If it does not answer within two seconds.
-    pub(crate) async fn report(&self, stop: &Stop) -> Result<Report, Error> {
+    pub(crate) async fn report(&self, stop: &StopSignal) -> Result<Report, Error> {
         let (asked, answered) = oneshot::channel();
         self.push(Event::Status(asked));
         match tokio::time::timeout(REPORT_TIMEOUT, answered).await {
@@ -195,7 +195,7 @@ impl Inbox {
         let has_capacity = queue.has_capacity_for_peers();
         drop(queue);
         into.extend(late.into_iter().map(|event| match event {
-            Event::Ask(reply_to, request, since) => Event::Late(reply_to, request, since),
+            Event::Request(reply_to, request, since) => Event::Expired(reply_to, request, since),
             other => other,
         }));
         if has_capacity && !had_capacity {
@@ -204,7 +204,7 @@ impl Inbox {
         let mut polls = lock(&self.polls);
         for poll in std::iter::from_fn(|| polls.pop_front()).filter(|poll| poll.is_wanted()).take(TURN_POLLS_MAX) {
             let request = poll.request(now);
-            into.push(Event::Ask(ReplyTo::Watch(poll), request, now));
+            into.push(Event::Request(ReplyTo::Watch(poll), request, now));
         }
         is_empty && polls.is_empty()
     }

@@ -12,11 +12,11 @@ use kv_core::{
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::support::{clock, stop::Stop};
+use crate::support::{clock, stop::StopSignal};
 
-/// The phases of a node between its start and its end. [`Stop`] decides that it ends.
+/// The phases of a node between its start and its end. [`StopSignal`] decides that it ends.
 pub(crate) struct Lifecycle {
-    stop: Arc<Stop>,
+    stop: Arc<StopSignal>,
     is_stop_announced: AtomicBool,
     is_excused: AtomicBool,
     started: Time,
@@ -31,7 +31,7 @@ pub(crate) struct Lifecycle {
 const STARTING: &str = "the node is starting";
 
 impl Lifecycle {
-    pub(super) fn new(stop: &Arc<Stop>) -> Self {
+    pub(super) fn new(stop: &Arc<StopSignal>) -> Self {
         Self {
             stop: Arc::clone(stop),
             is_stop_announced: AtomicBool::new(false),

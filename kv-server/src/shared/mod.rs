@@ -20,14 +20,14 @@ use kv_core::{cluster_settings::ClusterSettings, disk::DiskError, types::NodeId}
 use tokio::sync::watch;
 
 use self::{
-    clients::Clients, host::HostPlace, identity::NodeIdentity, inbox::Inbox, lifecycle::Lifecycle, peering::Peering,
+    clients::Clients, host::HostSlot, identity::NodeIdentity, inbox::Inbox, lifecycle::Lifecycle, peering::Peering,
     run_limits::RunLimits, security::Security, small_files::SmallFiles, view::ClusterView,
 };
 use crate::{
     config::{Config, memory_budget::MemoryBudget},
     disk::{DataPath, FileGuard},
     net::{dial::Dialer, tls::NodeTls},
-    support::{faults::Faults, stop::Stop},
+    support::{faults::Faults, stop::StopSignal},
     telemetry::{metrics::Metrics, vitals::Vitals},
 };
 
@@ -36,9 +36,9 @@ pub(crate) struct Shared {
     /// The node's identity.
     pub(crate) identity: NodeIdentity,
     /// The other members of its process.
-    pub(crate) host: HostPlace<Self>,
+    pub(crate) host: HostSlot<Self>,
     /// Decides when and why it ends.
-    pub(crate) stop: Arc<Stop>,
+    pub(crate) stop: Arc<StopSignal>,
     /// Whether it is ready or closing.
     pub(crate) lifecycle: Arc<Lifecycle>,
     /// Events that wait for the next turn.
@@ -81,7 +81,7 @@ impl Shared {
         root: DataPath,
         node: Option<NodeId>,
         tls: Option<Arc<NodeTls>>,
-        host: HostPlace<Self>,
+        host: HostSlot<Self>,
     ) -> Result<Arc<Self>, DiskError> {
         let metrics = Arc::new(Metrics::new());
         let stop = Arc::default();

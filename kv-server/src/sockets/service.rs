@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{
     http::{Request, respond},
-    hub::{Admitted, Hub, Statistics},
+    hub::{AdmittedSocket, Hub, Statistics},
     limits::Limits,
     session::{self, connection::Io},
     upgrade::{Origins, Upgraded, upgrade},
@@ -91,7 +91,7 @@ impl Service {
         self.hub.drain(within).await;
     }
 
-    async fn serve(self, admitted: Admitted, io: Box<dyn Io>, address: SocketAddr) {
+    async fn serve(self, admitted: AdmittedSocket, io: Box<dyn Io>, address: SocketAddr) {
         // Without the box, the state of the handshakes would be part of the task for the socket's whole life.
         let opened = admitted.while_anonymous(Box::pin(self.open(io, address))).await;
         if let Some(Ok(Upgraded { io, has_origin })) = opened {

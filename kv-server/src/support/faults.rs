@@ -19,11 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// The faults of one node. Clones share them.
 #[derive(Clone, Debug, Default)]
 pub struct Faults {
-    asked: Arc<Asked>,
+    asked: Arc<FaultState>,
 }
 
 #[derive(Debug, Default)]
-struct Asked {
+struct FaultState {
     log_stalls: AtomicBool,
     log_fails: AtomicBool,
     /// Microseconds.

@@ -6,12 +6,12 @@ use crate::support::log_rate_limit::LogRateLimit;
 
 /// Logs slow steps of one thread: a turn, a sync, the preparation of a segment. They delay requests and can cause
 /// elections.
-pub(crate) struct SlowSteps {
+pub(crate) struct SlowStepLogger {
     slow: Duration,
     log_limit: LogRateLimit,
 }
 
-impl SlowSteps {
+impl SlowStepLogger {
     /// Logs steps that take at least this long.
     pub(crate) fn new(slow: Duration) -> Self {
         Self { slow, log_limit: LogRateLimit::default() }

@@ -136,19 +136,19 @@ pub enum Ending {
 
 /// Decides how a node ends. The first final decision stays.
 #[derive(Debug)]
-pub(crate) struct Stop {
+pub(crate) struct StopSignal {
     deciding: Mutex<()>,
     is_retired: AtomicBool,
     ending: watch::Sender<Option<Ending>>,
 }
 
-impl Default for Stop {
+impl Default for StopSignal {
     fn default() -> Self {
         Self { deciding: Mutex::default(), is_retired: AtomicBool::new(false), ending: watch::Sender::new(None) }
     }
 }
 
-impl Stop {
+impl StopSignal {
     /// Requests an end. A shutdown may still become a kill or a failure, which are final.
     pub(crate) fn request(&self, ending: Ending) {
         let _deciding = lock(&self.deciding);
@@ -246,7 +246,7 @@ mod tests {
 
     #[test]
     fn a_shutdown_may_become_a_kill_and_a_kill_stays() {
-        let stop = Stop::default();
+        let stop = StopSignal::default();
         stop.request(Ending::Shutdown);
         assert!(!stop.is_abrupt());
         stop.request(Ending::Kill);

@@ -33,7 +33,7 @@ const BIND_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Several nodes in one process. Dropping it kills them and removes their data, unless it was given a directory.
 #[derive(Debug)]
 pub struct TestCluster {
-    pub(super) nodes: BTreeMap<NodeId, Slot>,
+    pub(super) nodes: BTreeMap<NodeId, NodeSlot>,
     pub(super) links: Links,
     pub(super) data: PathBuf,
     pub(super) certificates: Option<Certificates>,
@@ -42,7 +42,7 @@ pub struct TestCluster {
 }
 
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(super) struct NodeSlot {
     pub(super) config: Config,
     pub(super) addresses: Addresses,
     pub(super) server: Option<Server>,
@@ -123,7 +123,7 @@ impl TestCluster {
             let listeners = Listeners { peer, client: listener::bind("clients", LOOPBACK, false)?, http };
             let server = Server::start_with(config.clone(), listeners)?;
             let addresses = server.addresses();
-            cluster.nodes.insert(id, Slot { config, addresses, server: Some(server), reserved: Vec::new() });
+            cluster.nodes.insert(id, NodeSlot { config, addresses, server: Some(server), reserved: Vec::new() });
         }
         Ok(cluster)
     }
@@ -264,7 +264,7 @@ impl TestCluster {
         self.links.heal();
     }
 
-    pub(super) fn slot(&mut self, node: u64) -> Result<&mut Slot, Failure> {
+    pub(super) fn slot(&mut self, node: u64) -> Result<&mut NodeSlot, Failure> {
         let unknown = self.unknown_node(NodeId(node));
         self.nodes.get_mut(&NodeId(node)).ok_or(unknown)
     }

@@ -13,8 +13,8 @@ use crate::disk::RealFiles;
 
 /// The nodes whose data an earlier cluster has left in a directory, with their own directories: those that joined it,
 /// and whether founding members were removed.
-pub(super) fn left_there(data: &Path) -> Left {
-    let mut left = Left::default();
+pub(super) fn left_there(data: &Path) -> PreviousMembers {
+    let mut left = PreviousMembers::default();
     let mut newest: Option<ShardMap> = None;
     for entry in fs::read_dir(data).into_iter().flatten().flatten() {
         let mut files = RealFiles::at(entry.path());
@@ -44,7 +44,7 @@ pub(super) fn left_there(data: &Path) -> Left {
 
 /// The members that an earlier cluster had besides those of its founding, and those that it has no longer.
 #[derive(Default)]
-pub(super) struct Left {
+pub(super) struct PreviousMembers {
     pub(super) joined: Vec<(NodeId, std::path::PathBuf)>,
     pub(super) removed: Vec<NodeId>,
 }

@@ -10,7 +10,7 @@ use kv_core::{
 use kv_proto::v1;
 use tokio::time::sleep;
 
-use super::cluster::{LOOPBACK, Slot, TestCluster};
+use super::cluster::{LOOPBACK, NodeSlot, TestCluster};
 use crate::{
     admin::membership::{self, AdminOperation},
     config::{Config, Listeners},
@@ -78,7 +78,7 @@ impl TestCluster {
             let unready = server.unready();
             if let (None, Some(node)) = (&unready, server.node()) {
                 let addresses = server.addresses();
-                self.nodes.insert(node, Slot { config, addresses, server: Some(server), reserved: Vec::new() });
+                self.nodes.insert(node, NodeSlot { config, addresses, server: Some(server), reserved: Vec::new() });
                 return Ok(node.0);
             }
             say(unready, &mut told, &mut tell);

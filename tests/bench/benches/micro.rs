@@ -31,7 +31,7 @@ use kv_core::{
 };
 use kv_judge::{
     consistency::linearizability,
-    history::{Answer, Call, Consistency, History, Mode, Moment, Name, Previous, Seen},
+    history::{Answer, Call, Consistency, History, Mode, Moment, Name, ObservedEntry, Previous},
 };
 use kv_sim::disk::MemoryStore;
 
@@ -266,10 +266,10 @@ fn history(operations: u64) -> History {
                 Call::Write { value: written, .. } => {
                     revision += 1;
                     value.clone_from(written);
-                    Answer::Written { revision: Revision(revision), previous: Previous::Untold, token }
+                    Answer::Written { revision: Revision(revision), previous: Previous::Unknown, token }
                 }
                 _ => {
-                    let entry = value.clone().map(|value| Seen { revision: Revision(revision), value });
+                    let entry = value.clone().map(|value| ObservedEntry { revision: Revision(revision), value });
                     Answer::Read { entry, at: Some(Revision(revision)), age_micros: 0 }
                 }
             };

@@ -7,8 +7,8 @@ mod capacity;
 mod evidence;
 mod finding;
 mod machines;
+mod maintenance;
 mod stability;
-mod upkeep;
 
 use std::{
     cmp::Reverse,
@@ -95,7 +95,7 @@ impl Checkup {
         let detail = detail(cluster, map, responses);
         let evidence = Evidence::new(&detail.layout, responses);
         let capacity = Capacity::new(&evidence);
-        let checks = [availability::CHECKS, machines::CHECKS, stability::CHECKS, upkeep::CHECKS].concat();
+        let checks = [availability::CHECKS, machines::CHECKS, stability::CHECKS, maintenance::CHECKS].concat();
         let mut findings: Vec<_> =
             checks.iter().filter_map(|check| check(&evidence)).chain(capacity.finding()).collect();
         findings.sort_by_key(|finding| Reverse(finding.severity));

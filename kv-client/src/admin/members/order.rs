@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::{
     forecast::Forecast,
-    progress::{Following, Progress},
+    progress::{Progress, ProgressTracker},
     submit::{Request, Submitter},
 };
 use crate::{
@@ -119,10 +119,10 @@ impl IntoFuture for Removal {
 pub struct Wait<'a> {
     order: Order,
     time: Duration,
-    tell: Option<Tell<'a>>,
+    tell: Option<ProgressCallback<'a>>,
 }
 
-type Tell<'a> = Box<dyn FnMut(&Progress) + Send + 'a>;
+type ProgressCallback<'a> = Box<dyn FnMut(&Progress) + Send + 'a>;
 
 impl fmt::Debug for Wait<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -162,7 +162,7 @@ impl Wait<'_> {
             tokio::time::sleep(LOOK_EVERY).await;
         };
 
-        let mut following = Following::new(goal);
+        let mut following = ProgressTracker::new(goal);
         loop {
             let progress = following.look(&ask_all(submitter.cluster).await?.layout)?;
             tell(&progress);

@@ -92,14 +92,14 @@ pub(crate) enum Goal {
 
 /// An operation that is followed.
 #[derive(Debug)]
-pub(crate) struct Following {
+pub(crate) struct ProgressTracker {
     goal: Goal,
     total: usize,
     /// Whether the map has shown the operation. Until then it may be a map from before it.
     has_begun: bool,
 }
 
-impl Following {
+impl ProgressTracker {
     pub(crate) fn new(goal: Goal) -> Self {
         Self { goal, total: 0, has_begun: false }
     }

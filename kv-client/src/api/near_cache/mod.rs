@@ -35,7 +35,7 @@ pub(crate) use self::set::NearCaches;
 pub use self::state::NearCacheStatistics;
 use self::{
     clock::Clock,
-    state::{ENTRY_BYTES, Question, Reply, State, Step},
+    state::{ENTRY_BYTES, Query, Reply, State, Step},
 };
 use crate::{
     model::{
@@ -77,10 +77,10 @@ impl Settings {
 struct NearCache {
     cluster: Arc<Cluster>,
     range: KeyRange,
-    guarded: Mutex<Guarded>,
+    guarded: Mutex<Inner>,
 }
 
-struct Guarded {
+struct Inner {
     state: State,
     clock: Clock,
     /// At most one for each arc.
@@ -94,7 +94,7 @@ impl NearCache {
         let range = KeyRange::prefix(&settings.prefix);
         let arcs = range.arcs(cluster.routing.router().map().unwrap_or(&ShardMap::default()));
         let state = State::new(&arcs, settings.bytes_max);
-        let guarded = Mutex::new(Guarded { state, clock: Clock::new(), tasks: JoinSet::new(), gaps: 0 });
+        let guarded = Mutex::new(Inner { state, clock: Clock::new(), tasks: JoinSet::new(), gaps: 0 });
         Self { cluster, range, guarded }
     }
 
@@ -141,7 +141,7 @@ impl NearCache {
     fn read(self: &Arc<Self>, key: &Key, bound: Duration) -> Option<Read> {
         let key = key.as_bytes();
         let bound_micros = u64::try_from(bound.as_micros()).unwrap_or(u64::MAX);
-        let Guarded { state, clock, tasks, gaps } = &mut *self.current();
+        let Inner { state, clock, tasks, gaps } = &mut *self.current();
         let now = clock.now();
         if let Some(first) = state.want(key, bound_micros, now) {
             while tasks.try_join_next().is_some() {}
@@ -157,7 +157,7 @@ impl NearCache {
         }
     }
 
-    async fn ask(&self, Question { arc, after, .. }: Question) -> Reply {
+    async fn ask(&self, Query { arc, after, .. }: Query) -> Reply {
         let request =
             ChangesRequest { range: self.range.clone(), arc, after, generation: None, unlisted: None, keys_only: true };
         match self.cluster.changes(&request, Instant::now() + DEADLINE_DEFAULT).await {
@@ -175,7 +175,7 @@ impl NearCache {
     }
 
     /// Locks the cache, and empties it if the cluster may have been restored.
-    fn current(&self) -> MutexGuard<'_, Guarded> {
+    fn current(&self) -> MutexGuard<'_, Inner> {
         let mut guarded = self.lock();
         let gaps = self.cluster.routing.gaps();
         if std::mem::replace(&mut guarded.gaps, gaps) != gaps {
@@ -186,7 +186,7 @@ impl NearCache {
         guarded
     }
 
-    fn lock(&self) -> MutexGuard<'_, Guarded> {
+    fn lock(&self) -> MutexGuard<'_, Inner> {
         lock(&self.guarded)
     }
 }
@@ -201,13 +201,13 @@ impl fmt::Debug for NearCache {
 async fn follow(near: Arc<NearCache>, first: Position, gaps_before: u64) {
     loop {
         let step = {
-            let Guarded { state, clock, gaps, .. } = &mut *near.current();
+            let Inner { state, clock, gaps, .. } = &mut *near.current();
             if *gaps == gaps_before { state.next(first, clock.now()) } else { Step::End }
         };
         match step {
             Step::Ask(question) => {
                 let reply = near.ask(question).await;
-                let Guarded { state, clock, gaps, .. } = &mut *near.current();
+                let Inner { state, clock, gaps, .. } = &mut *near.current();
                 if *gaps == gaps_before {
                     state.handle_reply(question, reply, clock.now());
                 }

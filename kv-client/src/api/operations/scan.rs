@@ -1,6 +1,6 @@
 //! Scans: the entries of a range in byte order, over all shards.
 //!
-//! The core's [`Merge`] says which pages to ask for, and merges them. This module sends each request like a get.
+//! The core's [`ScanMerger`] says which pages to ask for, and merges them. This module sends each request like a get.
 //!
 //! Invariant: nothing is fetched before the caller has taken the page before. So a scan that is not read holds no
 //! connection back, and its memory is bounded.
@@ -21,7 +21,7 @@ use futures_util::{
 use kv_core::{
     parallel,
     range::KeyRange,
-    scan::{self, Found, Merge, Page, PageRequest},
+    scan::{self, Found, Page, PageRequest, ScanMerger},
     shard_map::Arc,
 };
 
@@ -120,7 +120,7 @@ impl Scan {
         Entries { entries: entries.fuse().boxed() }
     }
 
-    async fn begin(self) -> Result<(Self, Merge)> {
+    async fn begin(self) -> Result<(Self, ScanMerger)> {
         let mut range = self.keys.clone().checked()?;
         if let Some(after) = &self.after {
             range = range.behind(after, self.reverse);
@@ -128,11 +128,11 @@ impl Scan {
         }
         let scan = scan::Scan { range, reverse: self.reverse, keys_only: self.keys_only };
         let merge =
-            self.backend.with_map(self.deadline, |map| Merge::new(scan, self.limit, map).within(self.arc)).await?;
+            self.backend.with_map(self.deadline, |map| ScanMerger::new(scan, self.limit, map).within(self.arc)).await?;
         Ok((self, merge))
     }
 
-    async fn next_page((this, mut merge): (Self, Merge)) -> Result<Option<(Vec<Found>, (Self, Merge))>> {
+    async fn next_page((this, mut merge): (Self, ScanMerger)) -> Result<Option<(Vec<Found>, (Self, ScanMerger))>> {
         if merge.is_done() {
             return Ok(None);
         }

@@ -29,9 +29,9 @@ use tokio::{
 use super::{
     BATCH_MAX, CONCURRENT_READS_MAX, Consume, Delivery, DeliveryId, Group, Message, Verdict, invalid,
     lifecycle::Layout,
-    name_of, time_of,
-    turns::{BatchReader, Turns, ended},
-    unexpected_result,
+    name_of,
+    scheduler::{BatchReader, PartitionScheduler, ended},
+    time_of, unexpected_result,
 };
 use crate::model::error::{Outcome, Result};
 
@@ -103,7 +103,7 @@ impl Drop for Batch {
 /// ```
 pub struct Claims {
     claimer: Arc<Claimer>,
-    pub(super) turns: Turns,
+    pub(super) turns: PartitionScheduler,
     /// The size of the last claim. A leader wakes as many waiting consumers as it needs for its messages.
     count: usize,
     /// The partition of the claim under way. It stays here if the caller drops that claim.
@@ -190,7 +190,8 @@ impl Claims {
             usual_bytes: AtomicUsize::new(0),
         });
 
-        let mut claims = Self { claimer, turns: Turns::default(), count: batch, claiming: None, futile_claims: 0 };
+        let mut claims =
+            Self { claimer, turns: PartitionScheduler::default(), count: batch, claiming: None, futile_claims: 0 };
         claims.look().await?;
         Ok(claims)
     }
@@ -201,7 +202,7 @@ impl Claims {
         fastrand::shuffle(&mut numbers);
         let found = try_join_all(numbers.iter().map(|number| self.claimer.join(*number))).await?;
 
-        self.turns = Turns::default();
+        self.turns = PartitionScheduler::default();
         self.claiming = None;
         for (number, may_have_more) in numbers.into_iter().zip(found) {
             self.give_back(number, may_have_more);
@@ -271,7 +272,7 @@ struct Claimer {
 }
 
 /// The offsets of a claim, as far as their messages are read.
-struct Reading {
+struct ClaimRead {
     batch: Batch,
     bytes: usize,
     /// The deliveries whose messages are gone.
@@ -317,10 +318,10 @@ impl Claimer {
         let id =
             |offset| DeliveryId { topic_id: self.layout.id, partition: number as u32, offset, token: claimed.token };
         let unread = claimed.deliveries.iter().map(|&(offset, attempts)| (id(offset), attempts)).collect();
-        let mut reading = Reading { batch, bytes: 0, gone: Vec::new(), unread };
+        let mut reading = ClaimRead { batch, bytes: 0, gone: Vec::new(), unread };
         let read = self.read(number, &claimed, &mut reading).await;
 
-        let Reading { batch, gone, unread, .. } = reading;
+        let ClaimRead { batch, gone, unread, .. } = reading;
         let has_more = claimed.has_more || !unread.is_empty();
         let _or_at_their_next_claim = self.group.settle(gone, Verdict::Done).await;
         let unread: Vec<_> = unread.into_iter().map(|(id, _)| id).collect();
@@ -336,7 +337,7 @@ impl Claimer {
 
     /// Reads the messages of a claim until its bound of bytes is reached. Each round asks for as many as should fit, so
     /// that little is read in vain.
-    async fn read(&self, number: usize, claimed: &Claimed, reading: &mut Reading) -> Result<()> {
+    async fn read(&self, number: usize, claimed: &Claimed, reading: &mut ClaimRead) -> Result<()> {
         let partition = &self.layout.partitions[number];
         let visibility = Duration::from_millis(self.visibility.millis());
         while !reading.unread.is_empty() {

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::{
     Delivery, Group, Topic, Verdict,
     claims::{Batch, Claims, until},
-    turns::{BatchReader, RETRY_DELAY, ended},
+    scheduler::{BatchReader, RETRY_DELAY, ended},
 };
 use crate::{api::operations::Call, model::error::Result};
 
@@ -104,11 +104,11 @@ pub struct Consumer {
     visibility: Duration,
     unread: Batch,
     /// It has the unread deliveries while their time is being extended.
-    extension: Option<BoxFuture<'static, Extended>>,
+    extension: Option<BoxFuture<'static, ExtensionResult>>,
 }
 
 /// A batch after an extension, and the moment at which that has succeeded.
-type Extended = (Batch, Result<Instant>);
+type ExtensionResult = (Batch, Result<Instant>);
 
 impl Consumer {
     /// Waits for the next delivery, which has at least about half of its visibility time left. None is lost if the

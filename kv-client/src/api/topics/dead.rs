@@ -13,7 +13,7 @@ use futures_util::{
 };
 use kv_core::{
     refusal::Refusal,
-    topic::{Name, Partition, Reasons, TopicAction},
+    topic::{DeadLetterReasons, Name, Partition, TopicAction},
     types::Ttl,
 };
 
@@ -25,7 +25,7 @@ use super::{
 use crate::model::error::{ErrorKind, Result};
 
 /// An action on some dead offsets of a group.
-type OnDead = fn(Name, Vec<u64>) -> TopicAction;
+type DeadLetterAction = fn(Name, Vec<u64>) -> TopicAction;
 
 impl Group {
     /// Its dead messages, by partition and offset, each with the [reason](Message::reason) of its last failure. They stay,
@@ -89,7 +89,7 @@ impl Group {
         self.change_one_dead(TopicAction::DiscardDead, partition, offset).await
     }
 
-    async fn change_all_dead(&self, action: OnDead) -> Result<u64> {
+    async fn change_all_dead(&self, action: DeadLetterAction) -> Result<u64> {
         let (layout, dead) = self.dead_offsets().await?;
         let mut changed = 0;
         for (partition, offsets) in layout.partitions.iter().zip(dead) {
@@ -102,7 +102,7 @@ impl Group {
         Ok(changed)
     }
 
-    async fn change_one_dead(&self, action: OnDead, number: u32, offset: u64) -> Result<bool> {
+    async fn change_one_dead(&self, action: DeadLetterAction, number: u32, offset: u64) -> Result<bool> {
         let name = name_of(self.name())?;
         let layout = self.topic.read_layout(None).await?;
         let Some(partition) = layout.partitions.get(number as usize) else {
@@ -147,9 +147,10 @@ impl Group {
         Ok(Some(group.dead.from(0).collect()))
     }
 
-    async fn reasons(&self, partition: &Partition, topic_id: u64) -> Result<Reasons> {
+    async fn reasons(&self, partition: &Partition, topic_id: u64) -> Result<DeadLetterReasons> {
         let entry = self.topic.read(&partition.reasons(&name_of(self.name())?), None).await?;
-        let found = entry.map(Reasons::decode).transpose().map_err(|_| self.topic.refusal_error(Refusal::Damaged))?;
+        let found =
+            entry.map(DeadLetterReasons::decode).transpose().map_err(|_| self.topic.refusal_error(Refusal::Damaged))?;
         Ok(found.filter(|(id, _)| *id == topic_id).map(|(_, reasons)| reasons).unwrap_or_default())
     }
 }

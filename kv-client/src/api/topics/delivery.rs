@@ -12,7 +12,7 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use super::{DeliveryId, Group, Message, TopicPart, Verdict, group::Ending, turns::RETRY_DELAY};
+use super::{DeliveryId, Group, Message, TopicPart, Verdict, group::Disposition, scheduler::RETRY_DELAY};
 use crate::model::{
     error::{Error, ErrorKind, Result},
     poison::lock,
@@ -83,7 +83,7 @@ impl Delivery {
     /// # Errors
     /// `Conflict` if it comes too late; otherwise as a put.
     pub async fn ack(&self) -> Result<()> {
-        self.end(Ending::of(Verdict::Done)?).await
+        self.end(Disposition::of(Verdict::Done)?).await
     }
 
     /// Reports a failed attempt, with its reason or as a [`Nack`]. The message comes again after the topic's backoff.
@@ -105,7 +105,7 @@ impl Delivery {
     /// # Errors
     /// As [`Self::ack`].
     pub async fn retry_after(&self, pause: Duration) -> Result<()> {
-        self.end(Ending::of(Verdict::RetryAfter(pause))?).await
+        self.end(Disposition::of(Verdict::RetryAfter(pause))?).await
     }
 
     /// Gives the message back untried, as before a stop. It is due at once, and this delivery counts as no attempt.
@@ -115,7 +115,7 @@ impl Delivery {
     /// # Errors
     /// As [`Self::ack`].
     pub async fn release(&self) -> Result<()> {
-        self.end(Ending::of(Verdict::Release)?).await
+        self.end(Disposition::of(Verdict::Release)?).await
     }
 
     /// Keeps the message for this time from now.
@@ -123,7 +123,7 @@ impl Delivery {
     /// # Errors
     /// As [`Self::ack`].
     pub async fn extend(&self, time: Duration) -> Result<()> {
-        self.group.end_together(&[self.id], &Ending::of(Verdict::Extend(time))?).await
+        self.group.end_together(&[self.id], &Disposition::of(Verdict::Extend(time))?).await
     }
 
     /// Keeps the message for as long as this future is polled: it extends the visibility time after each third, and
@@ -171,14 +171,14 @@ impl Delivery {
         !self.is_settling() && self.age() > self.lease.visibility / 4 * 3
     }
 
-    async fn end(&self, ending: Ending) -> Result<()> {
+    async fn end(&self, ending: Disposition) -> Result<()> {
         self.lease.is_settling.store(true, Ordering::Relaxed);
         self.group.end_together(&[self.id], &ending).await
     }
 
     pub(super) fn ack_part(&self) -> Result<TopicPart> {
         self.lease.is_settling.store(true, Ordering::Relaxed);
-        self.group.command(&[self.id], &Ending::of(Verdict::Done)?)
+        self.group.command(&[self.id], &Disposition::of(Verdict::Done)?)
     }
 
     pub(super) fn is_settling(&self) -> bool {

@@ -158,7 +158,7 @@ impl Topic {
         let dead = group.dead.from(0).filter(|offset| head.stored.contains(*offset)).count() as u64;
 
         // The timer of a retry outlasts a message that age or a limit drops.
-        let (stored, gone): (Vec<topic::Pending>, Vec<_>) =
+        let (stored, gone): (Vec<topic::PendingDelivery>, Vec<_>) =
             group.pending.iter().partition(|pending| head.stored.contains(pending.offset));
         let in_record = stored.len() as u64;
         let others = (head.stored.count() + extra.parked.count).saturating_sub(waiting + dead + in_record);

@@ -57,12 +57,12 @@ enum Direction {
 
 /// A consumer's word, as a shard takes it.
 #[derive(Clone, Debug)]
-pub(super) enum Ending {
+pub(super) enum Disposition {
     Verdict(topic::Verdict),
     Failure(Failure),
 }
 
-impl Ending {
+impl Disposition {
     pub(super) fn of(verdict: Verdict) -> Result<Self> {
         Ok(Self::Verdict(match verdict {
             Verdict::Done => topic::Verdict::Done,
@@ -101,7 +101,7 @@ impl Group {
         deliveries: impl IntoIterator<Item = DeliveryId>,
         verdict: Verdict,
     ) -> Result<Vec<DeliveryId>> {
-        self.end_all(Vec::from_iter(deliveries), &Ending::of(verdict)?).await
+        self.end_all(Vec::from_iter(deliveries), &Disposition::of(verdict)?).await
     }
 
     /// The same for [failed attempts](super::Delivery::fail).
@@ -234,15 +234,17 @@ impl Group {
     }
 
     /// Below level 4 a cluster keeps no reasons, and each topic has the default backoff.
-    pub(super) async fn ending_of(&self, nack: &Nack) -> Result<Ending> {
+    pub(super) async fn ending_of(&self, nack: &Nack) -> Result<Disposition> {
         let pause = nack.pause.map(pause_of).transpose()?;
         if !nack.is_final && self.topic.client().backend.level().await? < Level::TOPIC_TIMERS {
-            return Ok(Ending::Verdict(topic::Verdict::RetryAfter(pause.unwrap_or(Tuning::default().backoff_min))));
+            return Ok(Disposition::Verdict(topic::Verdict::RetryAfter(
+                pause.unwrap_or(Tuning::default().backoff_min),
+            )));
         }
-        Ok(Ending::Failure(Failure { pause, is_final: nack.is_final, ..Failure::default() }.because(&nack.reason)))
+        Ok(Disposition::Failure(Failure { pause, is_final: nack.is_final, ..Failure::default() }.because(&nack.reason)))
     }
 
-    async fn end_all(&self, mut ids: Vec<DeliveryId>, ending: &Ending) -> Result<Vec<DeliveryId>> {
+    async fn end_all(&self, mut ids: Vec<DeliveryId>, ending: &Disposition) -> Result<Vec<DeliveryId>> {
         ids.sort_unstable();
         ids.dedup();
         let by_partition =
@@ -262,23 +264,23 @@ impl Group {
         Ok(late)
     }
 
-    async fn is_late(&self, ids: &[DeliveryId], ending: &Ending) -> Result<bool> {
+    async fn is_late(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<bool> {
         Ok(unless(ErrorKind::Conflict, self.end_together(ids, ending).await)?.is_none())
     }
 
-    pub(super) async fn end_together(&self, ids: &[DeliveryId], ending: &Ending) -> Result<()> {
+    pub(super) async fn end_together(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<()> {
         self.topic.client().transact(Transaction::new().on_topic(self.command(ids, ending))).await.map(drop)
     }
 
     /// The command for one or more deliveries of one partition.
-    pub(super) fn command(&self, ids: &[DeliveryId], ending: &Ending) -> Result<TopicPart> {
+    pub(super) fn command(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<TopicPart> {
         let name = name_of(&self.name)?;
         let action = match ending {
-            &Ending::Verdict(verdict) => TopicAction::Ack(
+            &Disposition::Verdict(verdict) => TopicAction::Ack(
                 name,
                 ids.iter().map(|id| Settlement { offset: id.offset, token: id.token, verdict }).collect(),
             ),
-            Ending::Failure(failure) => {
+            Disposition::Failure(failure) => {
                 TopicAction::Fail(name, ids.iter().map(|id| (id.offset, id.token)).collect(), failure.clone())
             }
         };

@@ -166,7 +166,7 @@ fn is_claim(head: &Entry) -> bool {
 }
 
 /// The end of a topic's import.
-pub(crate) enum TopicEnd {
+pub(crate) enum TopicImportOutcome {
     /// So many keys were written.
     Written(u64),
     /// The cluster has this topic, with the same heads.
@@ -174,7 +174,7 @@ pub(crate) enum TopicEnd {
     /// The cluster has another topic of this name, or the same one at another moment. Or another import has taken over.
     Exists,
     /// The source lacks this part.
-    Lacks(String),
+    Incomplete(String),
 }
 
 /// The import of one topic.
@@ -267,16 +267,16 @@ impl TopicImport {
     }
 
     /// Makes the topic exist, if all of it has come.
-    pub(crate) async fn finish(&self) -> Result<TopicEnd> {
+    pub(crate) async fn finish(&self) -> Result<TopicImportOutcome> {
         let parts = lock(&self.parts).clone();
         let end = match parts.lack(&self.name, self.counts_messages) {
-            Some(lack) => TopicEnd::Lacks(lack),
+            Some(lack) => TopicImportOutcome::Incomplete(lack),
             None if self.create(&parts).await? => {
                 self.start_delays().await?;
-                return Ok(TopicEnd::Written(parts.keys));
+                return Ok(TopicImportOutcome::Written(parts.keys));
             }
-            None if self.is_stored(&parts).await? => TopicEnd::Same,
-            None => TopicEnd::Exists,
+            None if self.is_stored(&parts).await? => TopicImportOutcome::Same,
+            None => TopicImportOutcome::Exists,
         };
 
         let claims = std::mem::take(&mut *lock(&self.claims));

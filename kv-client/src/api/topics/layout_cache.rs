@@ -27,11 +27,11 @@ const TOPICS_MAX: NonZeroUsize = NonZeroUsize::new(4_096).expect("it is not zero
 
 /// The layouts of the topics that were published to last.
 #[derive(Debug)]
-pub struct LayoutCache(Mutex<LruCache<String, Kept>>);
+pub struct LayoutCache(Mutex<LruCache<String, CachedLayout>>);
 
 /// A layout without the keys of its partitions, which can take 20 KiB.
 #[derive(Clone, Copy, Debug)]
-struct Kept {
+struct CachedLayout {
     id: u64,
     partitions: u32,
     revision: Revision,
@@ -55,7 +55,7 @@ impl LayoutCache {
         }
 
         let kept = lock(&self.0).get(topic.name()).copied();
-        if let Some(Kept { id, partitions, revision }) = kept {
+        if let Some(CachedLayout { id, partitions, revision }) = kept {
             let partitions = partitions_of(&name_of(topic.name())?, partitions)?;
             *lock(&topic.0.layout) = Some(Arc::new(Layout { id, partitions, revision }));
         }
@@ -74,7 +74,8 @@ impl LayoutCache {
         // After a failure the next publish begins with the read. In an outage, that fails with a known outcome.
         let layout = lock(&topic.0.layout).clone().filter(|_| published.is_ok());
         if let Some(layout) = layout {
-            let kept = Kept { id: layout.id, partitions: layout.partitions.len() as u32, revision: layout.revision };
+            let kept =
+                CachedLayout { id: layout.id, partitions: layout.partitions.len() as u32, revision: layout.revision };
             lock(&self.0).put(topic.name().to_owned(), kept);
         } else {
             lock(&self.0).pop(topic.name());

@@ -28,6 +28,7 @@
 //! have no value.
 
 mod claims;
+mod command_limit;
 mod consumer;
 mod dead;
 mod delayed;
@@ -49,11 +50,10 @@ mod position;
 mod publish;
 mod purge;
 mod refusals;
-mod repeats;
 mod retries;
+mod scheduler;
 mod subscriber;
 mod transactions;
-mod turns;
 mod worker;
 
 use std::{
@@ -174,7 +174,7 @@ impl Topic {
     /// Runs an action until the queue has deleted all messages that it frees. Returns the number of its changes.
     async fn run_and_sweep(&self, partition: &Partition, topic_id: u64, mut action: TopicAction) -> Result<u64> {
         let mut changes = 0;
-        let mut repeats = repeats::Repeats::default();
+        let mut repeats = command_limit::CommandLimiter::default();
         loop {
             let has_begun = action == TopicAction::Sweep;
             let result =

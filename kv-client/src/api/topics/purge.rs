@@ -3,7 +3,7 @@
 use futures_util::{TryStreamExt, future::join_all};
 use kv_core::topic::{KeyKind, Partition, Slot, TopicAction, TopicResult};
 
-use super::{BATCH_MAX, Topic, partial_failure, repeats::Repeats, unexpected_result};
+use super::{BATCH_MAX, Topic, command_limit::CommandLimiter, partial_failure, unexpected_result};
 use crate::model::error::Result;
 
 impl Topic {
@@ -78,7 +78,7 @@ impl Purge<'_> {
     }
 
     async fn delete_stored(&mut self) -> Result<()> {
-        let mut repeats = Repeats::default();
+        let mut repeats = CommandLimiter::default();
         while self.send(TopicAction::Purge(self.end)).await? {
             repeats.count(self.topic, self.partition).await?;
         }

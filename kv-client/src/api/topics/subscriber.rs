@@ -30,7 +30,7 @@ use super::{
     BATCH_MAX, CONCURRENT_HEADS_MAX, CONCURRENT_READS_MAX, Message, Position, Start, Topic, invalid,
     lifecycle::Layout,
     message::date_of,
-    turns::{BatchReader, Turns},
+    scheduler::{BatchReader, PartitionScheduler},
 };
 use crate::{
     api::operations::Call,
@@ -93,7 +93,7 @@ impl Subscribe {
                 vec![Cursor::default(); count]
             }
         };
-        let mut reads = Reads { topic, layout, cursors, turns: Turns::default() };
+        let mut reads = PartitionReader { topic, layout, cursors, turns: PartitionScheduler::default() };
         let starts: Vec<_> = (0..count).map(|number| reads.start_in(number, &self.start)).collect();
         let starts: Vec<_> = stream::iter(starts).buffered(CONCURRENT_HEADS_MAX).try_collect().await?;
         let end = starts.iter().map(|(_, stored)| stored.end).max().unwrap_or(0);
@@ -122,15 +122,15 @@ impl IntoFuture for Subscribe {
     }
 }
 
-struct Reads {
+struct PartitionReader {
     topic: Topic,
     layout: Arc<Layout>,
     cursors: Vec<Cursor>,
-    turns: Turns,
+    turns: PartitionScheduler,
 }
 
 /// The next stored offsets of a partition.
-struct Stored {
+struct StoredOffsets {
     offsets: Vec<u64>,
     /// The number of all messages that the head does not name, if that was read.
     outside_head: u64,
@@ -139,7 +139,7 @@ struct Stored {
 /// An item, with the cursor behind it.
 type Item = (Received, Cursor);
 
-impl BatchReader for Reads {
+impl BatchReader for PartitionReader {
     type Batch = Vec<Item>;
 
     async fn read(&mut self) -> Result<Vec<Item>> {
@@ -161,7 +161,7 @@ impl BatchReader for Reads {
     }
 }
 
-impl Reads {
+impl PartitionReader {
     /// The place of a start in one partition, and the span of the offsets that its head names.
     async fn start_in(&self, number: usize, start: &Start) -> Result<(Cursor, Range<u64>)> {
         let head = self.checked_head(number).await?;
@@ -231,12 +231,12 @@ impl Reads {
     }
 
     /// The first `count` stored offsets from `next` on, or all if there are fewer.
-    async fn stored_from(&self, partition: &Partition, head: &Head, next: u64, count: usize) -> Result<Stored> {
+    async fn stored_from(&self, partition: &Partition, head: &Head, next: u64, count: usize) -> Result<StoredOffsets> {
         let named: Vec<_> = head.stored.from(next).take(count).collect();
         let has_gap = !named.iter().copied().eq((next..head.next).take(count));
         let extra = if has_gap { self.topic.extra(partition, self.layout.id).await? } else { Extra::default() };
         if extra.timers_ever() == 0 {
-            return Ok(Stored { offsets: named, outside_head: 0 });
+            return Ok(StoredOffsets { offsets: named, outside_head: 0 });
         }
 
         // The gaps may hold messages that wait for retries. Their offsets move between the head and other records while
@@ -248,7 +248,7 @@ impl Reads {
         {
             offsets.extend(Partition::of_message(&entry.key).map(|(_, offset)| offset));
         }
-        Ok(Stored { offsets, outside_head: extra.parked.count })
+        Ok(StoredOffsets { offsets, outside_head: extra.parked.count })
     }
 
     /// The next items of a partition, and the offset at which it ends.

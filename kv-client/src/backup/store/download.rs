@@ -53,11 +53,11 @@ struct Cursor<'d, 'a> {
     range: Option<(u64, Bytes)>,
 }
 
-trait Plain: Read + Seek {}
-impl<T: Read + Seek> Plain for T {}
+trait ReadSeek: Read + Seek {}
+impl<T: Read + Seek> ReadSeek for T {}
 
 /// The same files as the nodes had them, with their sizes, by their paths.
-pub(crate) struct PlainFiles<'a>(BTreeMap<String, (u64, Box<dyn Plain + 'a>)>);
+pub(crate) struct PlainFiles<'a>(BTreeMap<String, (u64, Box<dyn ReadSeek + 'a>)>);
 
 impl<'a> Download<'a> {
     /// Checks that all files are there, with their sizes.
@@ -152,7 +152,7 @@ impl<'a> Download<'a> {
     fn open(&self, is_encrypted: bool) -> Result<PlainFiles<'_>> {
         let files = self.objects.iter().map(|object| {
             let path = format!("{BACKUP_DIRECTORY}/{}", object.file.name);
-            let mut plain: Box<dyn Plain> = Box::new(Cursor { download: self, object, position: 0, range: None });
+            let mut plain: Box<dyn ReadSeek> = Box::new(Cursor { download: self, object, position: 0, range: None });
             if is_encrypted {
                 let identities = self.store.identities.iter().map(|identity| &**identity as _);
                 plain = match Decryptor::new(plain).and_then(|decryptor| decryptor.decrypt(identities)) {

@@ -7,7 +7,7 @@ use kv_core::types::ClusterId;
 
 use super::{
     Store,
-    listing::{At, Listed, is_ahead, is_up_to},
+    listing::{At, ListedManifest, is_ahead, is_up_to},
     manifest::Backup,
 };
 use crate::backup::error::{Error, Result};
@@ -56,7 +56,7 @@ impl Store {
         self.find_among(&all, &At::Time(found.time - Duration::from_secs(1))).await
     }
 
-    async fn find_among(&self, all: &[Listed], at: &At) -> Result<Backup> {
+    async fn find_among(&self, all: &[ListedManifest], at: &At) -> Result<Backup> {
         let listed = self.choose(all, at)?;
         if let Some(warning) = listed.dated_ahead() {
             self.tracker.warn(warning);

@@ -10,7 +10,7 @@ use kv_judge::fuzz::Target;
 use object_store::{ObjectStore, ObjectStoreExt, memory::InMemory, path::Path};
 
 use super::{
-    Place, Store, StoreOptions, keys,
+    Store, StoreBackend, StoreOptions, keys,
     listing::{At, ID_DIGITS},
     retention::Retention,
     sha256,
@@ -55,7 +55,7 @@ async fn store_of(text: &str) -> Store {
 
     let StoreOptions { timeout, tracker, .. } = StoreOptions::default();
     let identities = keys::identities("").unwrap();
-    Store { place: Arc::new(Place::of(objects)), url: "memory".into(), timeout, identities, jobs: 1, tracker }
+    Store { place: Arc::new(StoreBackend::of(objects)), url: "memory".into(), timeout, identities, jobs: 1, tracker }
 }
 
 /// Chooses backups in each way, and reads the newest one.

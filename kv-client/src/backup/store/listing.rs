@@ -42,7 +42,7 @@ pub enum At {
 }
 
 /// A manifest that is not read yet.
-pub(super) struct Listed {
+pub(super) struct ListedManifest {
     pub(super) time: SystemTime,
     pub(super) rank: SystemTime,
     pub(super) id: String,
@@ -51,7 +51,7 @@ pub(super) struct Listed {
 }
 
 impl Store {
-    pub(super) fn choose<'a>(&self, all: &'a [Listed], at: &At) -> Result<&'a Listed> {
+    pub(super) fn choose<'a>(&self, all: &'a [ListedManifest], at: &At) -> Result<&'a ListedManifest> {
         if let At::Time(time) = at
             && let Some(listed) = self.last_up_to(all, *time)?
         {
@@ -73,8 +73,8 @@ impl Store {
     }
 
     /// The last backup up to a time, unless the dates contradict the order of the backups in a way that matters.
-    fn last_up_to<'a>(&self, all: &'a [Listed], time: SystemTime) -> Result<Option<&'a Listed>> {
-        let mut chosen: Option<&Listed> = None;
+    fn last_up_to<'a>(&self, all: &'a [ListedManifest], time: SystemTime) -> Result<Option<&'a ListedManifest>> {
+        let mut chosen: Option<&ListedManifest> = None;
         let mut doubtful = None;
         // The latest date so far. One in the future is wrong, and casts no doubt on others.
         let mut reached = UNIX_EPOCH;
@@ -107,7 +107,7 @@ impl Store {
     }
 
     /// All manifests, the oldest first.
-    pub(super) async fn manifests(&self) -> Result<Vec<Listed>> {
+    pub(super) async fn manifests(&self) -> Result<Vec<ListedManifest>> {
         // A rank is written before its manifest, so this order of the listings misses none.
         let manifests = self.objects_in(MANIFESTS).await?;
         let order = self.objects_in(ORDER).await?;
@@ -118,7 +118,7 @@ impl Store {
             let (time, id) = name.strip_suffix(".json")?.rsplit_once('-').filter(|(_, id)| is_hex(id, ID_DIGITS))?;
             let time = humantime::parse_rfc3339(&time.replace('_', ":")).ok()?;
             let rank = ranks.get(id).copied().unwrap_or(time);
-            Some(Listed { time, rank, id: id.to_owned(), is_protected: protected.contains_key(id), object })
+            Some(ListedManifest { time, rank, id: id.to_owned(), is_protected: protected.contains_key(id), object })
         };
         let mut all: Vec<_> = manifests.into_iter().filter_map(listed).collect();
         if !all.iter().any(|listed| is_ahead(listed.time)) {
@@ -152,7 +152,7 @@ pub(super) fn is_up_to(date: SystemTime, time: SystemTime) -> bool {
     date.duration_since(time).unwrap_or_default().as_secs() == 0
 }
 
-impl Listed {
+impl ListedManifest {
     fn dated_back(&self) -> String {
         let time = humantime::format_rfc3339_seconds(self.time);
         format!("backup {} is dated {time}, but was taken after one with a later date", self.id)

@@ -229,11 +229,11 @@ mod tests {
         throttle::{ThrottleConfig, ThrottledStore},
     };
 
-    use super::{super::Place, *};
+    use super::{super::StoreBackend, *};
 
     fn store_of(objects: Arc<dyn object_store::ObjectStore>) -> Store {
         let (url, identities, tracker) = Default::default();
-        Store { place: Arc::new(Place::of(objects)), url, timeout: 2 * STALE, identities, jobs: 1, tracker }
+        Store { place: Arc::new(StoreBackend::of(objects)), url, timeout: 2 * STALE, identities, jobs: 1, tracker }
     }
 
     /// Works while each write of the store takes so long, for the first 20 s or for ever. Returns whether its term lasted.

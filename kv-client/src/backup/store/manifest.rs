@@ -25,7 +25,7 @@ use super::{
     Store,
     failure::Cause,
     files::{File, Search, is_file_name},
-    listing::{ID_DIGITS, Listed, MANIFESTS},
+    listing::{ID_DIGITS, ListedManifest, MANIFESTS},
     lock::StoreLock,
     path,
     predecessor::Predecessor,
@@ -103,7 +103,7 @@ pub(crate) fn format_for(first_bytes: &[u8]) -> u32 {
 
 impl Store {
     /// The outer error is the store's.
-    pub(super) async fn read_manifest(&self, listed: &Listed) -> Result<Result<Backup>> {
+    pub(super) async fn read_manifest(&self, listed: &ListedManifest) -> Result<Result<Backup>> {
         if listed.object.size > BYTES_MAX {
             return Ok(listed.decode(&[]));
         }
@@ -116,7 +116,10 @@ impl Store {
     }
 
     /// Reads several at once, and gives one result for each, in their order.
-    pub(super) fn read_manifests(&self, all: &[Listed]) -> impl Stream<Item = Result<Result<Backup>>> + Send + Unpin {
+    pub(super) fn read_manifests(
+        &self,
+        all: &[ListedManifest],
+    ) -> impl Stream<Item = Result<Result<Backup>>> + Send + Unpin {
         let longest_bytes = all.iter().map(|listed| listed.object.size).fold(1, u64::max);
         let concurrency = (READ_BYTES_MAX / longest_bytes).clamp(1, CONCURRENT_READS_MAX);
         stream::iter(0..all.len()).map(move |at| self.read_manifest(&all[at])).buffered(concurrency as usize)
@@ -193,7 +196,7 @@ fn removed_meanwhile(id: &str) -> Error {
     Error::Store(format!("backup {id} was removed meanwhile; `kv backup list` shows those that are left"))
 }
 
-impl Listed {
+impl ListedManifest {
     fn decode(&self, bytes: &[u8]) -> Result<Backup> {
         #[derive(Deserialize)]
         struct Head {

@@ -97,7 +97,7 @@ impl Default for StoreOptions {
 /// A directory or an object store with backups.
 #[derive(Clone)]
 pub struct Store {
-    place: Arc<Place>,
+    place: Arc<StoreBackend>,
     url: Arc<str>,
     timeout: Duration,
     identities: Identities,
@@ -105,7 +105,7 @@ pub struct Store {
     pub(super) tracker: Tracker,
 }
 
-struct Place {
+struct StoreBackend {
     objects: Arc<dyn ObjectStore>,
     directory: Option<Arc<Directory>>,
     cloud: Option<Cloud>,
@@ -117,7 +117,7 @@ struct Place {
     is_versioned: AtomicBool,
 }
 
-impl Place {
+impl StoreBackend {
     fn of(objects: Arc<dyn ObjectStore>) -> Self {
         Self {
             objects,
@@ -165,7 +165,7 @@ impl Store {
             Address::Cloud(vendor, url) => {
                 let cloud = Cloud::new(vendor, url, settings, timeout)?;
                 let objects = cloud.open(false)?;
-                Place { cloud: Some(cloud), ..Place::of(objects) }
+                StoreBackend { cloud: Some(cloud), ..StoreBackend::of(objects) }
             }
         };
         Ok(Self { place: Arc::new(place), url: url.into(), timeout, identities, jobs: jobs.get(), tracker })
@@ -217,7 +217,7 @@ fn parse(text: &str) -> Result<Address> {
     }
 }
 
-fn open_directory(path: &std::path::Path, may_create: bool, tracker: &Tracker) -> std::io::Result<Place> {
+fn open_directory(path: &std::path::Path, may_create: bool, tracker: &Tracker) -> std::io::Result<StoreBackend> {
     match missing_mount(path) {
         Some(missing) if !path.join(MANIFESTS).exists() => {
             return Err(std::io::Error::other(format!("{missing}; mount it, or choose another directory")));
@@ -232,7 +232,7 @@ fn open_directory(path: &std::path::Path, may_create: bool, tracker: &Tracker) -
 
     let directory = Directory::open(path)?;
     let objects = LocalFileSystem::new_with_prefix(&directory.path)?.with_fsync(true);
-    Ok(Place { directory: Some(Arc::new(directory)), ..Place::of(Arc::new(objects)) })
+    Ok(StoreBackend { directory: Some(Arc::new(directory)), ..StoreBackend::of(Arc::new(objects)) })
 }
 
 fn path(folder: &str, name: &str) -> Path {

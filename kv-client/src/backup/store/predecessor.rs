@@ -10,7 +10,7 @@ use kv_core::{leap::LEAP_MIN, types::ClusterId};
 
 use super::{
     Store,
-    listing::Listed,
+    listing::ListedManifest,
     lock::{StoreLock, Term},
     manifest::Backup,
 };
@@ -34,7 +34,7 @@ impl Store {
         if let Some(directory) = self.place.directory.as_ref().filter(|_| all.is_empty()) {
             self.tracker.warn(directory.first_backup());
         }
-        all.iter().filter_map(Listed::dated_ahead).take(1).for_each(|warning| self.tracker.warn(warning));
+        all.iter().filter_map(ListedManifest::dated_ahead).take(1).for_each(|warning| self.tracker.warn(warning));
 
         let mut found = Predecessor { backup: None, rank: all.last().map(|listed| listed.rank), term };
         for listed in all.into_iter().rev() {

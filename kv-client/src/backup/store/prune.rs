@@ -22,7 +22,7 @@ use super::{
     Store,
     files::{DAMAGED, Files, HASHES, file_of_hash, is_file_name},
     is_hex,
-    listing::{At, ID_DIGITS, Listed, MANIFESTS, ORDER, PROTECTED, rank_of},
+    listing::{At, ID_DIGITS, ListedManifest, MANIFESTS, ORDER, PROTECTED, rank_of},
     lock::{RUNNING, StoreLock, Term, age},
     manifest::Backup,
     orphans::{ORPHAN_DAYS, ORPHANS, Orphans},
@@ -55,7 +55,7 @@ pub struct Pruned {
 
 /// The rules and the scope of one prune.
 #[derive(Default)]
-pub(crate) struct Pruning {
+pub(crate) struct PruneOptions {
     pub(crate) retention: Retention,
     /// Only the backups of this cluster are removed. An empty successor must not push out those of a lost cluster.
     pub(crate) cluster: Option<ClusterId>,
@@ -69,8 +69,8 @@ pub(crate) struct Pruning {
 
 /// The backups of a store, divided by the rules.
 #[derive(Default)]
-struct Division {
-    old: Vec<Listed>,
+struct PrunePlan {
+    old: Vec<ListedManifest>,
     kept: BTreeSet<String>,
     /// The files of those that are kept, and the spared ones.
     needed: BTreeSet<String>,
@@ -78,7 +78,7 @@ struct Division {
     ended_protections: Vec<Path>,
 }
 
-impl Division {
+impl PrunePlan {
     fn is_unneeded(&self, file: &str) -> bool {
         is_file_name(file) && !self.needed.contains(file)
     }
@@ -127,7 +127,7 @@ impl Store {
     /// If the store fails, a backup is writing to it, a manifest can't be read, or the store has files but no manifest.
     /// The backups that are left are whole.
     pub async fn prune(&self, retention: &Retention) -> Result<Pruned> {
-        self.prune_alone(&Pruning { retention: *retention, ..Pruning::default() }).await
+        self.prune_alone(&PruneOptions { retention: *retention, ..PruneOptions::default() }).await
     }
 
     /// The same, but it also removes the files that stay because all manifests are missing, or were within 30 days. And it
@@ -136,8 +136,12 @@ impl Store {
     /// # Errors
     /// If the store fails, a backup is writing to it, or a manifest can't be read.
     pub async fn prune_with_orphans(&self, retention: &Retention) -> Result<Pruned> {
-        let pruning =
-            Pruning { retention: *retention, allows_no_manifest: true, removes_orphans: true, ..Pruning::default() };
+        let pruning = PruneOptions {
+            retention: *retention,
+            allows_no_manifest: true,
+            removes_orphans: true,
+            ..PruneOptions::default()
+        };
         self.prune_alone(&pruning).await
     }
 
@@ -146,7 +150,7 @@ impl Store {
     /// # Errors
     /// If the store fails, or a manifest can't be read.
     pub async fn preview_prune(&self, retention: &Retention) -> Result<Pruned> {
-        let pruning = Pruning { retention: *retention, ..Pruning::default() };
+        let pruning = PruneOptions { retention: *retention, ..PruneOptions::default() };
         let previewing = async {
             let files = self.files().await?;
             // The lock is not taken, so that reading is enough.
@@ -189,7 +193,7 @@ impl Store {
                 self.delete(object).await?;
             }
 
-            let pruning = Pruning { allows_no_manifest: !doomed.is_empty(), ..Pruning::default() };
+            let pruning = PruneOptions { allows_no_manifest: !doomed.is_empty(), ..PruneOptions::default() };
             let pruned = self.prune_with(&pruning, &lock).await?;
             Ok(Pruned { removed: doomed.into_keys().collect(), ..pruned })
         };
@@ -197,7 +201,7 @@ impl Store {
     }
 
     /// Prunes under a lock of its own.
-    pub(crate) async fn prune_alone(&self, pruning: &Pruning) -> Result<Pruned> {
+    pub(crate) async fn prune_alone(&self, pruning: &PruneOptions) -> Result<Pruned> {
         let lock = StoreLock::to_free_space(self);
         self.under(&lock, Box::pin(self.prune_with(pruning, &lock))).await
     }
@@ -209,7 +213,7 @@ impl Store {
     }
 
     /// Prunes under a lock that the caller holds.
-    pub(crate) async fn prune_with(&self, pruning: &Pruning, lock: &StoreLock<'_>) -> Result<Pruned> {
+    pub(crate) async fn prune_with(&self, pruning: &PruneOptions, lock: &StoreLock<'_>) -> Result<Pruned> {
         self.tracker.begin("pruning", 0);
         let mut pruned = Pruned::default();
         for _ in 0..TERMS_MAX {
@@ -226,7 +230,12 @@ impl Store {
     }
 
     /// Returns false if the term has ended first.
-    async fn prune_in_one_term(&self, pruning: &Pruning, lock: &StoreLock<'_>, pruned: &mut Pruned) -> Result<bool> {
+    async fn prune_in_one_term(
+        &self,
+        pruning: &PruneOptions,
+        lock: &StoreLock<'_>,
+        pruned: &mut Pruned,
+    ) -> Result<bool> {
         let term = lock.renew().await?;
         let files = self.files().await?;
         let division = self.divide(pruning, &files, lock).await?;
@@ -277,7 +286,7 @@ impl Store {
         Ok(true)
     }
 
-    async fn divide(&self, pruning: &Pruning, files: &Files, lock: &StoreLock<'_>) -> Result<Division> {
+    async fn divide(&self, pruning: &PruneOptions, files: &Files, lock: &StoreLock<'_>) -> Result<PrunePlan> {
         let mut all = self.manifests().await?;
         if all.is_empty() && !pruning.allows_no_manifest {
             self.check_no_orphans(files).await?;
@@ -296,7 +305,7 @@ impl Store {
         kept.extend(self.pins(lock).await?.into_iter().filter(|pin| pin.holds).map(|pin| pin.backup));
 
         let ended_protections = missing.into_values().map(|marker| marker.location).collect();
-        let mut division = Division { needed: pruning.spared.clone(), ended_protections, ..Division::default() };
+        let mut division = PrunePlan { needed: pruning.spared.clone(), ended_protections, ..PrunePlan::default() };
         // The clusters of which a backup stays that would bring keys back.
         let mut covered = BTreeSet::new();
         all.reverse();
@@ -329,7 +338,7 @@ impl Store {
         Ok(division)
     }
 
-    fn spare(&self, orphans: Orphans, files: &Files, division: &mut Division) {
+    fn spare(&self, orphans: Orphans, files: &Files, division: &mut PrunePlan) {
         let unneeded_bytes = division.unneeded_bytes(files);
         division.needed.extend(orphans.files);
         division.ended_orphan_lists = orphans.ended_lists;
@@ -345,7 +354,12 @@ impl Store {
     }
 
     /// The ids of the backups that are protected, or that the retention keeps.
-    async fn kept_by_rules(&self, pruning: &Pruning, all: &[Listed], files: &Files) -> Result<BTreeSet<String>> {
+    async fn kept_by_rules(
+        &self,
+        pruning: &PruneOptions,
+        all: &[ListedManifest],
+        files: &Files,
+    ) -> Result<BTreeSet<String>> {
         let mut kept = BTreeSet::new();
         let mut clusters = BTreeMap::<ClusterId, (Vec<String>, Vec<Candidate>)>::new();
         let mut backups = self.read_manifests(all);

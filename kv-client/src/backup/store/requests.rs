@@ -36,7 +36,7 @@ const SENDS_MAX: u32 = 4;
 /// A longer write may be slow without being lost, so it is not sent beside itself.
 const SHORT_BYTES_MAX: usize = 256 * 1024;
 
-pub(crate) type Asked<T> = Result<T, Failure>;
+pub(crate) type RequestResult<T> = Result<T, Failure>;
 
 impl Store {
     pub(super) fn objects(&self) -> &Arc<dyn ObjectStore> {
@@ -54,7 +54,7 @@ impl Store {
         verb: &str,
         requests: u32,
         work: impl Future<Output = Result<T, E>>,
-    ) -> Asked<T> {
+    ) -> RequestResult<T> {
         let time = requests * (self.timeout + Cloud::backoff(self.timeout) + LAST_ATTEMPT_GRACE);
         let failure = match timeout(time, work).await {
             Ok(Ok(answer)) => return Ok(answer),
@@ -70,7 +70,7 @@ impl Store {
         &self,
         verb: &str,
         request: impl Fn() -> F,
-    ) -> Asked<T> {
+    ) -> RequestResult<T> {
         self.retry_broken_connections(|| self.wait_for(verb, 1, self.hedged(&request))).await
     }
 
@@ -88,7 +88,10 @@ impl Store {
         }
     }
 
-    async fn retry_broken_connections<T, F: Future<Output = Asked<T>>>(&self, attempt: impl Fn() -> F) -> Asked<T> {
+    async fn retry_broken_connections<T, F: Future<Output = RequestResult<T>>>(
+        &self,
+        attempt: impl Fn() -> F,
+    ) -> RequestResult<T> {
         let end = Instant::now() + self.timeout;
         loop {
             match attempt().await {
@@ -100,7 +103,7 @@ impl Store {
     }
 
     /// The objects in a folder, by their names.
-    pub(super) async fn objects_in(&self, folder: &str) -> Asked<BTreeMap<String, ObjectMeta>> {
+    pub(super) async fn objects_in(&self, folder: &str) -> RequestResult<BTreeMap<String, ObjectMeta>> {
         let list = || async {
             let mut listing = self.objects().list(Some(&folder.into()));
             let mut objects = BTreeMap::new();
@@ -114,16 +117,16 @@ impl Store {
     }
 
     /// `None` if the object is absent.
-    pub(super) async fn head(&self, object: &Path) -> Asked<Option<ObjectMeta>> {
+    pub(super) async fn head(&self, object: &Path) -> RequestResult<Option<ObjectMeta>> {
         self.request_with_retries("read", || if_found(self.objects().head(object))).await
     }
 
     /// Reads an object, or a range of it. `None` if it is absent.
-    pub(super) async fn read(&self, object: &Path, range: Option<Range<u64>>) -> Asked<Option<Bytes>> {
+    pub(super) async fn read(&self, object: &Path, range: Option<Range<u64>>) -> RequestResult<Option<Bytes>> {
         self.retry_broken_connections(|| self.read_once(object, range.clone())).await
     }
 
-    async fn read_once(&self, object: &Path, range: Option<Range<u64>>) -> Asked<Option<Bytes>> {
+    async fn read_once(&self, object: &Path, range: Option<Range<u64>>) -> RequestResult<Option<Bytes>> {
         let get = || if_found(self.objects().get_opts(object, GetOptions::new().with_range(range.clone())));
         let Some(answer) = self.wait_for("read", 1, self.hedged(get)).await? else { return Ok(None) };
         if self.place.cloud.is_none() {
@@ -142,7 +145,7 @@ impl Store {
         }
     }
 
-    pub(super) async fn put(&self, folder: &'static str, name: &str, bytes: impl Into<Bytes>) -> Asked<()> {
+    pub(super) async fn put(&self, folder: &'static str, name: &str, bytes: impl Into<Bytes>) -> RequestResult<()> {
         let object = path(folder, name);
         let bytes = bytes.into();
         self.in_directory("write to", move |directory| directory.make_folder(folder)).await?;
@@ -175,7 +178,7 @@ impl Store {
         Some(written)
     }
 
-    pub(super) async fn give_to_owner(&self, object: &Path) -> Asked<()> {
+    pub(super) async fn give_to_owner(&self, object: &Path) -> RequestResult<()> {
         let inner = object.to_string();
         if self.in_directory("write to", move |directory| directory.give_to_owner(&inner)).await? == Some(false) {
             let consequence = "so that user's own backups there will fail until you run `chown -R`";
@@ -185,7 +188,7 @@ impl Store {
         Ok(())
     }
 
-    pub(super) async fn delete(&self, object: &Path) -> Asked<()> {
+    pub(super) async fn delete(&self, object: &Path) -> RequestResult<()> {
         self.request_with_retries("delete in", || if_found(self.objects().delete(object))).await.map(drop)
     }
 
@@ -194,7 +197,7 @@ impl Store {
         &self,
         verb: &str,
         work: impl FnOnce(&Directory) -> io::Result<T> + Send + 'static,
-    ) -> Asked<Option<T>> {
+    ) -> RequestResult<Option<T>> {
         let Some(directory) = self.place.directory.clone() else { return Ok(None) };
         let working = spawn_blocking(move || work(&directory));
         self.wait_for(verb, 1, async { working.await? }).await.map(Some)
@@ -206,7 +209,7 @@ pub(super) async fn on_disk<T: Send + 'static>(
     doing: &str,
     time: Duration,
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> Asked<T> {
+) -> RequestResult<T> {
     match timeout(time, async { spawn_blocking(work).await? }).await {
         Ok(worked) => worked.map_err(|error| Failure::new(doing, &error, time)),
         Err(_) => Err(Failure::timed_out(doing, time)),

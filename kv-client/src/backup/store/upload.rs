@@ -28,7 +28,7 @@ use super::{
     keys::{self, Recipients},
     manifest::Backup,
     path,
-    requests::Asked,
+    requests::RequestResult,
     sha256,
 };
 use crate::backup::error::{Error, Result};
@@ -60,13 +60,13 @@ pub(crate) struct Upload<'a> {
     hasher: Context,
     /// `None` once it is being completed.
     writer: Option<BufWriter>,
-    encryption: Option<StreamWriter<Encrypted>>,
-    encrypted: Encrypted,
+    encryption: Option<StreamWriter<CiphertextBuffer>>,
+    encrypted: CiphertextBuffer,
 }
 
 /// The output of `age`, which writes to no asynchronous sink.
 #[derive(Clone, Default)]
-struct Encrypted(Arc<Mutex<Vec<u8>>>);
+struct CiphertextBuffer(Arc<Mutex<Vec<u8>>>);
 
 impl<'a> Uploads<'a> {
     pub(crate) fn new(store: &'a Store, cluster: ClusterId, recipients: &[String]) -> Result<Self> {
@@ -175,7 +175,7 @@ impl<'a> Uploads<'a> {
         };
         let writer =
             BufWriter::with_capacity(Arc::clone(self.store.objects()), path(BACKUP_DIRECTORY, &name), part_bytes);
-        let encrypted = Encrypted::default();
+        let encrypted = CiphertextBuffer::default();
         let recipients = self.recipients.values().map(|key| &**key as _);
         let encryptor = (!self.recipients.is_empty()).then(|| Encryptor::with_recipients(recipients)).transpose();
         let encryptor = encryptor.map_err(|error| Error::Invalid(format!("can't encrypt: {error}")))?;
@@ -200,13 +200,13 @@ const IN_MEMORY: &str = "age writes to memory";
 
 impl Upload<'_> {
     /// Appends the next piece.
-    pub(crate) async fn write(&mut self, piece: Bytes) -> Asked<()> {
+    pub(crate) async fn write(&mut self, piece: Bytes) -> RequestResult<()> {
         let Some(encryption) = &mut self.encryption else { return self.send(piece).await };
         encryption.write_all(&piece).expect(IN_MEMORY);
         self.send(self.encrypted.take()).await
     }
 
-    async fn send(&mut self, bytes: Bytes) -> Asked<()> {
+    async fn send(&mut self, bytes: Bytes) -> RequestResult<()> {
         if self.file.stored_bytes % SYNCED_PART_BYTES + bytes.len() as u64 >= SYNCED_PART_BYTES {
             let name = self.file.name.clone();
             self.uploads.store.in_directory("write to", move |directory| directory.sync_staged(&name)).await?;
@@ -219,7 +219,7 @@ impl Upload<'_> {
     }
 
     /// Makes the file durable, and then says that it is complete.
-    pub(crate) async fn finish(mut self) -> Asked<()> {
+    pub(crate) async fn finish(mut self) -> RequestResult<()> {
         if let Some(encryption) = self.encryption.take() {
             self.send(encryption.finish().expect(IN_MEMORY).take()).await?;
         }
@@ -259,13 +259,13 @@ impl Drop for Upload<'_> {
     }
 }
 
-impl Encrypted {
+impl CiphertextBuffer {
     fn take(&self) -> Bytes {
         std::mem::take(&mut *lock(&self.0)).into()
     }
 }
 
-impl Write for Encrypted {
+impl Write for CiphertextBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         Write::write(&mut *lock(&self.0), bytes)
     }

@@ -14,7 +14,7 @@ use kv_core::{
 
 use super::{
     Store,
-    listing::{At, Listed, time_of_age},
+    listing::{At, ListedManifest, time_of_age},
     manifest::Backup,
 };
 use crate::backup::error::{Error, Result};
@@ -80,7 +80,7 @@ impl Store {
         Ok(window)
     }
 
-    async fn last_before(&self, all: &[Listed], time: SystemTime) -> Result<Backup> {
+    async fn last_before(&self, all: &[ListedManifest], time: SystemTime) -> Result<Backup> {
         for listed in all[..count_before(all, time)?].iter().rev() {
             let backup = self.read_manifest(listed).await??;
             if backup.end_time().unwrap_or_else(|| stored_by(listed)) <= time {
@@ -95,7 +95,7 @@ impl Store {
         )))
     }
 
-    async fn first_after(&self, all: &[Listed], time: SystemTime) -> Result<Backup> {
+    async fn first_after(&self, all: &[ListedManifest], time: SystemTime) -> Result<Backup> {
         let Some(listed) = all.get(count_before(all, time)?) else {
             return Err(Error::Invalid(format!(
                 "{0} has no backup after {1}, and it is {2} now; once that time has passed, take a backup with \
@@ -122,7 +122,7 @@ fn of_cluster(found: Result<Backup>, cluster: ClusterId, option: &str) -> Result
 }
 
 /// The number of backups that are dated before a time. They must also have been taken before all others.
-fn count_before(all: &[Listed], time: SystemTime) -> Result<usize> {
+fn count_before(all: &[ListedManifest], time: SystemTime) -> Result<usize> {
     if !all.is_sorted_by_key(|listed| listed.time >= time) {
         return Err(Error::Invalid(format!("a clock was wrong for a backup around that time; {CHOOSE_BY_ID}")));
     }
@@ -130,7 +130,7 @@ fn count_before(all: &[Listed], time: SystemTime) -> Result<usize> {
 }
 
 /// A time by which the store had a manifest. For a backup of release 0.1.5 or earlier, only that bounds its cut.
-fn stored_by(listed: &Listed) -> SystemTime {
+fn stored_by(listed: &ListedManifest) -> SystemTime {
     let modified = listed.object.last_modified;
     // Some stores round down to seconds.
     let rounding = if modified.timestamp_subsec_nanos() == 0 { SECOND } else { Duration::ZERO };

@@ -16,7 +16,7 @@ use kv_proto::{
 use tokio::time::{Instant, timeout_at};
 use tonic::{Code, Request, Status, transport::Channel};
 
-use super::{Execution, Failure, Next, Sending};
+use super::{Execution, Failure, Next, PlannedAttempt};
 use crate::{
     model::error::{Error, ErrorKind, Result},
     net::{cluster::Cluster, convert, dial::dialer::Dialer},
@@ -125,7 +125,7 @@ pub(super) fn with_refusal(error: Error, refusal: Option<&str>) -> Error {
 
 impl Execution {
     /// Sends an operation once. `None` if that did not settle it; then [`next`](Self::next) decides how to go on.
-    async fn submit(&mut self, operation: &AdminOperation, sending: &Sending) -> Option<Result<()>> {
+    async fn submit(&mut self, operation: &AdminOperation, sending: &PlannedAttempt) -> Option<Result<()>> {
         let node = sending.node;
         let until = (Instant::now() + sending.response_timeout).min(self.deadline);
         let Some(address) = self.cluster.routing.address(node) else {

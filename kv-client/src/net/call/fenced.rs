@@ -7,14 +7,14 @@ use futures_util::future::BoxFuture;
 use kv_proto::v1;
 use tokio::time::Instant;
 
-use super::{Execution, Failure, Sending};
+use super::{Execution, Failure, PlannedAttempt};
 use crate::{
     model::{
         error::{ErrorKind, Outcome, Result},
         operation::{Answer, KeyRead, Operation, key_of, unexpected_answer},
         types::Consistency,
     },
-    net::{claim::Claim, cluster::Cluster, link::Ordinal},
+    net::{claim::Claim, cluster::Cluster, link::StreamOrdinal},
 };
 
 impl Cluster {
@@ -25,7 +25,7 @@ impl Cluster {
     pub(super) fn send_relying<'a>(
         self: &'a Arc<Self>,
         execution: &'a mut Execution,
-        sending: &'a Sending,
+        sending: &'a PlannedAttempt,
         operation: v1::op::Operation,
         claims: &'a [Arc<Claim>],
     ) -> BoxFuture<'a, Result<Option<Option<v1::result::Result>>>> {
@@ -41,7 +41,7 @@ impl Cluster {
                 }
 
                 let sent = execution.send(sending, operation.clone()).await;
-                execution.streams_max = Ordinal::ANY;
+                execution.streams_max = StreamOrdinal::ANY;
                 if execution.last.take_if(|last| matches!(last, Failure::NewStream)).is_none() {
                     return Ok(sent);
                 }
@@ -58,7 +58,7 @@ impl Cluster {
     async fn check(self: &Arc<Self>, claim: &Claim, deadline: Instant) -> Result<()> {
         // This is taken before the read. A stream that opens later may lead to a restored cluster, of which the read
         // says nothing.
-        let newest = Ordinal::newest();
+        let newest = StreamOrdinal::newest();
         let get =
             Operation::Get { key: key_of(&claim.name)?, consistency: Consistency::Linearizable, read: KeyRead::Entry };
         match self.run(get, &[], deadline).await? {

@@ -17,7 +17,7 @@ use kv_core::{router::Decision, types::Time};
 use kv_proto::v1;
 use tokio::{runtime::Handle, time::Instant};
 
-use super::{Sending, retries::Call};
+use super::{PlannedAttempt, retries::Call};
 use crate::{
     model::{
         error::Result,
@@ -27,8 +27,8 @@ use crate::{
     net::{
         claim::Claim,
         cluster::{Cluster, Lane},
-        driven::Driven,
         link::{Caller, Link, LinkError, Reply, Ticket},
+        spawned_future::SpawnedFuture,
     },
 };
 
@@ -38,18 +38,29 @@ impl Cluster {
     ///
     /// # Errors
     /// The error of the last attempt, with the outcome of the whole operation.
-    pub(crate) fn run(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> Running {
+    pub(crate) fn run(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], deadline: Instant) -> CallFuture {
         let now = Instant::now();
         self.start(operation, claims, now, deadline.saturating_duration_since(now))
     }
 
     /// The same, with a deadline that is this far away.
     #[inline]
-    pub(crate) fn run_within(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], time: Duration) -> Running {
+    pub(crate) fn run_within(
+        self: &Arc<Self>,
+        operation: Operation,
+        claims: &[Arc<Claim>],
+        time: Duration,
+    ) -> CallFuture {
         self.start(operation, claims, Instant::now(), time)
     }
 
-    fn start(self: &Arc<Self>, operation: Operation, claims: &[Arc<Claim>], now: Instant, time: Duration) -> Running {
+    fn start(
+        self: &Arc<Self>,
+        operation: Operation,
+        claims: &[Arc<Claim>],
+        now: Instant,
+        time: Duration,
+    ) -> CallFuture {
         let deadline = now + time;
         let began = self.routing.time(now);
         let end = began.plus_micros(u64::try_from(time.as_micros()).unwrap_or(u64::MAX));
@@ -61,7 +72,7 @@ impl Cluster {
         let target = if claims.is_empty() { call.first_target(began) } else { None };
         let Some((sending, link)) = target else {
             attempt.go_on_in_task(state, claims);
-            return Running { attempt, ticket: None, is_done: false };
+            return CallFuture { attempt, ticket: None, is_done: false };
         };
 
         let timeout = call.execution.begin_wait(&sending, Duration::ZERO, now);
@@ -70,13 +81,13 @@ impl Cluster {
         drop(state);
 
         let ticket = link.send(pending, timeout, Reply::Caller(attempt.clone()), attempt.runtime.id());
-        Running { attempt, ticket: Some(ticket), is_done: false }
+        CallFuture { attempt, ticket: Some(ticket), is_done: false }
     }
 }
 
 impl Call {
     /// The target of the first attempt, unless the call has to wait for something first.
-    fn first_target(&mut self, now: Time) -> Option<(Sending, Arc<Link>)> {
+    fn first_target(&mut self, now: Time) -> Option<(PlannedAttempt, Arc<Link>)> {
         if matches!(self.operation, Operation::AwaitMessages(_)) || !self.try_stamp() {
             return None;
         }
@@ -87,7 +98,7 @@ impl Call {
             && let Some(link) = self.execution.cluster.link(node, Lane::Calls)
         {
             return Some((
-                Sending { node, shard, epoch, response_timeout: Duration::from_micros(answer_micros_max) },
+                PlannedAttempt { node, shard, epoch, response_timeout: Duration::from_micros(answer_micros_max) },
                 link,
             ));
         }
@@ -115,8 +126,8 @@ enum Stage {
     /// The call has not begun, or its caller has left.
     #[default]
     Idle,
-    Sent(Sending),
-    Retrying(Driven<Answer>),
+    Sent(PlannedAttempt),
+    Retrying(SpawnedFuture<Answer>),
     Done(Option<Result<Answer>>),
 }
 
@@ -172,14 +183,14 @@ impl Caller for FirstAttempt {
 }
 
 /// The caller's wait for the result. Dropping it ends the call.
-pub(crate) struct Running {
+pub(crate) struct CallFuture {
     attempt: Arc<FirstAttempt>,
     /// `None` if a task makes the first attempt too.
     ticket: Option<Ticket>,
     is_done: bool,
 }
 
-impl Future for Running {
+impl Future for CallFuture {
     type Output = Result<Answer>;
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
@@ -208,7 +219,7 @@ impl Future for Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for CallFuture {
     fn drop(&mut self) {
         if !self.is_done {
             *lock(&self.attempt.state) = State::default();

@@ -16,7 +16,7 @@ use std::{sync::Arc, time::Duration};
 
 use kv_core::{
     error::{Error as CoreError, ErrorKind as CoreKind},
-    router::{Attempt, Decision, Destination, Last, OperationKind, RESPONSE_TIMEOUT_MICROS_MIN},
+    router::{Attempt, Decision, Destination, LastResult, OperationKind, RESPONSE_TIMEOUT_MICROS_MIN},
     types::{Epoch, NodeId, ShardId, Time, UserId},
 };
 use kv_proto::v1;
@@ -24,7 +24,7 @@ use tokio::time::Instant;
 
 use super::{
     cluster::{Cluster, Lane},
-    link::{CONGESTED_RETRY_MS, LinkError, LinkResult, Ordinal, Pending, ResponseTimeout},
+    link::{CONGESTED_RETRY_MS, LinkError, LinkResult, PendingOp, ResponseTimeout, StreamOrdinal},
     sessions::LastError,
 };
 use crate::model::{
@@ -42,7 +42,7 @@ const TOO_MANY_WAITS: &str = "too many subscribers and consumers of this client 
     spread them over more clients";
 
 /// One attempt, as the router has planned it.
-struct Sending {
+struct PlannedAttempt {
     node: NodeId,
     shard: ShardId,
     epoch: Epoch,
@@ -51,7 +51,7 @@ struct Sending {
 
 /// The next step of an operation.
 enum Next {
-    Send(Sending),
+    Send(PlannedAttempt),
     /// Take a stamp in a new session first.
     Renew,
 }
@@ -59,7 +59,7 @@ enum Next {
 /// The failure of the last attempt.
 enum Failure {
     Refused(CoreError),
-    HeldHere(CoreError),
+    LocalBackpressure(CoreError),
     NodeDown,
     NotSent,
     ConnectionLost,
@@ -89,7 +89,7 @@ struct Execution {
     current_entry: Option<Box<Entry>>,
     was_turned_away: bool,
     /// The newest stream on which the operation may be sent.
-    streams_max: Ordinal,
+    streams_max: StreamOrdinal,
 }
 
 impl Execution {
@@ -111,7 +111,7 @@ impl Execution {
             leaderless: None,
             current_entry: None,
             was_turned_away: false,
-            streams_max: Ordinal::ANY,
+            streams_max: StreamOrdinal::ANY,
         }
     }
 
@@ -133,7 +133,7 @@ impl Execution {
             match decision {
                 Decision::Send { node, shard, epoch, answer_micros_max } => {
                     let response_timeout = Duration::from_micros(answer_micros_max);
-                    return Ok(Next::Send(Sending { node, shard, epoch, response_timeout }));
+                    return Ok(Next::Send(PlannedAttempt { node, shard, epoch, response_timeout }));
                 }
                 Decision::Wait { micros } => {
                     map_changed.as_mut().enable();
@@ -155,13 +155,13 @@ impl Execution {
 
     fn decide_at(&mut self, now: Time) -> Decision {
         let last = match &self.last {
-            None => Last::Nothing,
-            Some(Failure::Refused(error)) => Last::Refused(error),
-            Some(Failure::HeldHere(error)) => Last::HeldHere(error),
-            Some(Failure::NodeDown) => Last::NodeDown,
-            Some(Failure::NotSent | Failure::NewStream | Failure::TooManyWaits) => Last::NotSent,
-            Some(Failure::ConnectionLost) => Last::ConnectionLost,
-            Some(Failure::NoAnswer) => Last::NoAnswer,
+            None => LastResult::Nothing,
+            Some(Failure::Refused(error)) => LastResult::Refused(error),
+            Some(Failure::LocalBackpressure(error)) => LastResult::LocalQueueFull(error),
+            Some(Failure::NodeDown) => LastResult::NodeDown,
+            Some(Failure::NotSent | Failure::NewStream | Failure::TooManyWaits) => LastResult::NotSent,
+            Some(Failure::ConnectionLost) => LastResult::ConnectionLost,
+            Some(Failure::NoAnswer) => LastResult::NoAnswer,
         };
         let routing = &self.cluster.routing;
         let mut router = routing.router();
@@ -187,7 +187,7 @@ impl Execution {
     /// Sends the operation once. `None` if there is no result; then [`next`](Self::next) decides how to go on.
     fn send(
         &mut self,
-        sending: &Sending,
+        sending: &PlannedAttempt,
         operation: v1::op::Operation,
     ) -> impl Future<Output = Option<Option<v1::result::Result>>> {
         self.send_telling(sending, operation, self.deadline)
@@ -196,7 +196,7 @@ impl Execution {
     /// The same, and the node is told this deadline. The wait for its answer does not depend on it.
     async fn send_telling(
         &mut self,
-        sending: &Sending,
+        sending: &PlannedAttempt,
         operation: v1::op::Operation,
         told: Instant,
     ) -> Option<Option<v1::result::Result>> {
@@ -222,13 +222,13 @@ impl Execution {
     }
 
     #[inline]
-    fn pending(&self, sending: &Sending, operation: v1::op::Operation, told: Instant) -> Pending {
-        let pending = Pending::new(UserId::NOBODY, (sending.shard, sending.epoch), operation, told);
-        Pending { streams_max: self.streams_max, ..pending }
+    fn pending(&self, sending: &PlannedAttempt, operation: v1::op::Operation, told: Instant) -> PendingOp {
+        let pending = PendingOp::new(UserId::NOBODY, (sending.shard, sending.epoch), operation, told);
+        PendingOp { streams_max: self.streams_max, ..pending }
     }
 
     /// Begins the wait for the answer to an attempt, which the node may hold back for `wait`.
-    fn begin_wait(&mut self, sending: &Sending, wait: Duration, now: Instant) -> ResponseTimeout {
+    fn begin_wait(&mut self, sending: &PlannedAttempt, wait: Duration, now: Instant) -> ResponseTimeout {
         // A node is rightly silent while a consumer waits for messages, or a snapshot for its cut.
         self.expects_answer = wait.is_zero();
         let until = (now + (sending.response_timeout + wait)).min(self.deadline);
@@ -239,7 +239,7 @@ impl Execution {
     /// Ends that wait. Returns the same as [`send`](Self::send).
     fn end_wait(
         &mut self,
-        sending: &Sending,
+        sending: &PlannedAttempt,
         result: LinkResult,
         address: Option<&str>,
     ) -> Option<Option<v1::result::Result>> {
@@ -248,7 +248,7 @@ impl Execution {
     }
 
     /// Records why an attempt has no result.
-    fn record_failure(&mut self, sending: &Sending, failure: LinkError, address: Option<&str>) {
+    fn record_failure(&mut self, sending: &PlannedAttempt, failure: LinkError, address: Option<&str>) {
         self.cluster.check_runtime();
 
         // When a short deadline has ended before the sending, that says nothing about the node. The reason of an
@@ -285,8 +285,10 @@ impl Execution {
             LinkError::TimedOut | LinkError::Unresponsive { was_sent: true } => Failure::NoAnswer,
             LinkError::Unresponsive { was_sent: false } => Failure::NotSent,
             LinkError::NewStream => Failure::NewStream,
-            LinkError::Full => Failure::HeldHere(congested("too many operations wait for one node")),
-            LinkError::Congested => Failure::HeldHere(congested("the operation waited in the queue for too long")),
+            LinkError::Full => Failure::LocalBackpressure(congested("too many operations wait for one node")),
+            LinkError::Congested => {
+                Failure::LocalBackpressure(congested("the operation waited in the queue for too long"))
+            }
         });
     }
 

@@ -29,8 +29,8 @@ use crate::{
         claim::Claim,
         cluster::Cluster,
         convert,
-        driven::Driven,
         sessions::{LastError, Opening, Stamp, Window},
+        spawned_future::SpawnedFuture,
     },
 };
 
@@ -54,8 +54,8 @@ impl Call {
     }
 
     /// Makes all further attempts in a task.
-    pub(super) fn spawn(self, runtime: &Handle, claims: Vec<Arc<Claim>>) -> Driven<Answer> {
-        Driven::spawn(runtime, self.operation.outcome_if_cut_off(), Box::pin(self.finish(claims)))
+    pub(super) fn spawn(self, runtime: &Handle, claims: Vec<Arc<Claim>>) -> SpawnedFuture<Answer> {
+        SpawnedFuture::spawn(runtime, self.operation.outcome_if_cut_off(), Box::pin(self.finish(claims)))
     }
 
     async fn finish(mut self, claims: Vec<Arc<Claim>>) -> Result<Answer> {

@@ -21,7 +21,7 @@ use crate::{
     net::{
         cluster::{Cluster, Lane},
         convert,
-        link::{LinkError, Pending, ResponseTimeout},
+        link::{LinkError, PendingOp, ResponseTimeout},
     },
 };
 
@@ -66,7 +66,7 @@ impl Cluster {
                 // The router would slow down all of this client's calls to the node, although only snapshots are at a limit.
                 Err(error) if error.kind() == CoreKind::Overloaded => {
                     refusal = Some(error.message().to_owned());
-                    execution.last = Some(Failure::HeldHere(error));
+                    execution.last = Some(Failure::LocalBackpressure(error));
                 }
                 Err(error) => {
                     if error.kind() == CoreKind::NoQuorum {
@@ -120,7 +120,7 @@ impl Cluster {
         let link = self.link(node, Lane::Calls).ok_or_else(|| unreachable("its address is not known"))?;
 
         let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
-        let answered = link.call(Pending::new(UserId::NOBODY, (shard, Epoch(0)), request, deadline), timeout).await;
+        let answered = link.call(PendingOp::new(UserId::NOBODY, (shard, Epoch(0)), request, deadline), timeout).await;
         answered.map_err(|failure| match failure {
             LinkError::NotSent(reason) => unreachable(&self.record_unreachable(node, link.address(), reason)),
             LinkError::Broken(reason) => unreachable(&reason),

@@ -33,7 +33,7 @@ use tokio::{
 
 use super::transport::Dial;
 use shared::Shared;
-pub(crate) use streams::{Ordinal, Streams};
+pub(crate) use streams::{StreamOrdinal, Streams};
 pub(crate) use task::Connection;
 
 /// Most operations in the queue of one link, not counting those already sent. The next one is refused as overloaded.
@@ -93,9 +93,9 @@ pub(crate) trait Host: Send + Sync + 'static {
     /// Called when any message has come from the node, even if no caller waits for it any more.
     fn heard(&self, _node: NodeId) {}
     /// Called before the first operation is sent on a stream.
-    fn stream_opened(&self, _stream: Ordinal) {}
+    fn stream_opened(&self, _stream: StreamOrdinal) {}
     /// Called at the end of a stream, whose last message came when `alive_at` was the newest.
-    fn stream_ended(&self, _stream: Ordinal, _alive_at: Ordinal) {}
+    fn stream_ended(&self, _stream: StreamOrdinal, _alive_at: StreamOrdinal) {}
 }
 
 /// Why a call on a link has no result.
@@ -128,7 +128,7 @@ pub(crate) enum LinkError {
 pub(crate) type LinkResult = Result<Option<v1::result::Result>, LinkError>;
 
 /// An operation that has not been sent yet.
-pub(crate) struct Pending {
+pub(crate) struct PendingOp {
     /// Only a member names a user.
     pub(crate) user: UserId,
     pub(crate) shard: ShardId,
@@ -137,10 +137,10 @@ pub(crate) struct Pending {
     /// The deadline that the node is told.
     pub(crate) deadline: Instant,
     /// The newest stream on which it may be sent.
-    pub(crate) streams_max: Ordinal,
+    pub(crate) streams_max: StreamOrdinal,
 }
 
-impl Pending {
+impl PendingOp {
     /// An operation for any stream.
     pub(crate) fn new(
         user: UserId,
@@ -148,7 +148,7 @@ impl Pending {
         operation: v1::op::Operation,
         deadline: Instant,
     ) -> Self {
-        Self { user, shard, epoch, operation, deadline, streams_max: Ordinal::ANY }
+        Self { user, shard, epoch, operation, deadline, streams_max: StreamOrdinal::ANY }
     }
 }
 
@@ -235,7 +235,7 @@ impl Link {
     ///
     /// # Errors
     /// If there is no result; the error says whether the operation may have reached the node.
-    pub(crate) async fn call(self: &Arc<Self>, pending: Pending, timeout: ResponseTimeout) -> LinkResult {
+    pub(crate) async fn call(self: &Arc<Self>, pending: PendingOp, timeout: ResponseTimeout) -> LinkResult {
         let (reply, mut result) = oneshot::channel();
         let mut ticket = Arc::clone(self).send(pending, timeout, Reply::Channel(reply), Handle::current().id());
         let result = poll_fn(|context| {
@@ -254,7 +254,7 @@ impl Link {
     #[inline]
     pub(crate) fn send(
         self: Arc<Self>,
-        pending: Pending,
+        pending: PendingOp,
         timeout: ResponseTimeout,
         reply: Reply,
         runtime: runtime::Id,

@@ -70,7 +70,7 @@ mod tests {
     use tokio::{runtime::RuntimeFlavor, sync::oneshot};
 
     use super::{
-        super::{LinkResult, Ordinal, Pending, Reply, ResponseTimeout, pacing::OUTSTANDING_HELD_MIN},
+        super::{LinkResult, PendingOp, Reply, ResponseTimeout, StreamOrdinal, pacing::OUTSTANDING_HELD_MIN},
         *,
     };
 
@@ -80,7 +80,7 @@ mod tests {
         shared.begin(1);
         let mut outgoing = Outgoing::new(v1::Hello::default(), 1, Arc::clone(&shared));
         assert!(matches!(outgoing.next().await.unwrap().message, Some(Message::Hello(_))));
-        shared.opened(Ordinal::draw(), 100);
+        shared.opened(StreamOrdinal::draw(), 100);
         (shared, outgoing)
     }
 
@@ -101,7 +101,7 @@ mod tests {
         let durability = if is_urgent { v1::Durability::Async } else { v1::Durability::Sync }.into();
         let operation = v1::op::Operation::Put(v1::PutRequest { durability, ..Default::default() });
         let deadline = Instant::now() + Duration::from_secs(60);
-        let pending = Pending::new(Default::default(), (ShardId(shard), Epoch(1)), operation, deadline);
+        let pending = PendingOp::new(Default::default(), (ShardId(shard), Epoch(1)), operation, deadline);
         let timeout = ResponseTimeout::new(Instant::now(), deadline, false);
         (shared.push(pending, timeout, Reply::Channel(reply)).unwrap(), caller)
     }

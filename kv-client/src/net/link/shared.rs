@@ -22,7 +22,8 @@ use tokio::{
 };
 
 use super::{
-    CLOSED, LinkError, Ordinal, Pending, QUEUE_OPERATIONS_MAX, Reply, ResponseTimeout, is_sync_write, pacing::Pacing,
+    CLOSED, LinkError, PendingOp, QUEUE_OPERATIONS_MAX, Reply, ResponseTimeout, StreamOrdinal, is_sync_write,
+    pacing::Pacing,
 };
 use crate::{model::poison::lock, net::convert::bytes_about};
 
@@ -48,7 +49,7 @@ struct Queued {
     number: u64,
     key: DefaultKey,
     /// `None` if it was withdrawn.
-    pending: Option<Pending>,
+    pending: Option<PendingOp>,
 }
 
 /// The next step of a stream's sending side.
@@ -78,7 +79,7 @@ struct State {
     /// The number of the newest stream. Older ones must take no operations.
     stream: u64,
     /// Its place among all streams, from Welcome on.
-    ordinal: Ordinal,
+    ordinal: StreamOrdinal,
     /// Most operations that may be outstanding on it; `None` before Welcome.
     outstanding_max: Option<usize>,
     /// An operation's id on the stream is its key here. Keys have a version, so that a repeated answer finds no later
@@ -108,7 +109,7 @@ impl Shared {
     pub(super) fn new(address: String, flavor: RuntimeFlavor) -> Self {
         let state = State {
             stream: 0,
-            ordinal: Ordinal::ANY,
+            ordinal: StreamOrdinal::ANY,
             outstanding_max: None,
             queue: VecDeque::new(),
             slots: DenseSlotMap::new(),
@@ -125,7 +126,7 @@ impl Shared {
     }
 
     /// Puts an operation into the queue and returns its key. Without room, it fails the operation at once.
-    pub(super) fn push(&self, pending: Pending, timeout: ResponseTimeout, reply: Reply) -> Option<DefaultKey> {
+    pub(super) fn push(&self, pending: PendingOp, timeout: ResponseTimeout, reply: Reply) -> Option<DefaultKey> {
         let (end, _) = timeout.end(None, None);
         let mut state = self.lock();
         if state.closed || state.queued() >= QUEUE_OPERATIONS_MAX {
@@ -250,7 +251,7 @@ impl Shared {
     }
 
     /// Records that the node has welcomed the newest stream: operations may be sent on it.
-    pub(super) fn opened(&self, ordinal: Ordinal, outstanding_max: usize) {
+    pub(super) fn opened(&self, ordinal: StreamOrdinal, outstanding_max: usize) {
         let mut state = self.lock();
         state.ordinal = ordinal;
         state.outstanding_max = Some(outstanding_max);

@@ -13,11 +13,11 @@ use crate::model::poison::lock;
 
 /// The place of a stream among all that this process has opened. A lock of one client may fence the writes of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Ordinal(u64);
+pub(crate) struct StreamOrdinal(u64);
 
 static OPENED: AtomicU64 = AtomicU64::new(0);
 
-impl Ordinal {
+impl StreamOrdinal {
     /// No stream is later.
     pub(crate) const ANY: Self = Self(u64::MAX);
 
@@ -38,14 +38,14 @@ pub(crate) struct Streams(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    open: BTreeSet<Ordinal>,
+    open: BTreeSet<StreamOrdinal>,
     /// A stream has ended, and no open one is known to have lived at the same time.
     has_gap: bool,
 }
 
 impl Streams {
     /// Notes a new stream. Returns whether the client is now connected again after a time without any stream.
-    pub(crate) fn opened(&self, stream: Ordinal) -> bool {
+    pub(crate) fn opened(&self, stream: StreamOrdinal) -> bool {
         let mut state = self.lock();
         state.open.insert(stream);
         std::mem::take(&mut state.has_gap)
@@ -53,7 +53,7 @@ impl Streams {
 
     /// Notes the end of a stream whose last message came when `alive_at` was the newest. Returns the same as
     /// [`opened`](Self::opened): the end may be noticed only after the next stream was opened.
-    pub(crate) fn ended(&self, stream: Ordinal, alive_at: Ordinal) -> bool {
+    pub(crate) fn ended(&self, stream: StreamOrdinal, alive_at: StreamOrdinal) -> bool {
         let mut state = self.lock();
         state.open.remove(&stream);
         state.has_gap = state.open.is_empty();
@@ -82,7 +82,7 @@ mod tests {
     #[test]
     fn a_gap_is_told_once_and_only_if_no_stream_bridges_it() {
         let streams = Streams::default();
-        let [first, second, third, fourth] = [1, 2, 3, 4].map(Ordinal);
+        let [first, second, third, fourth] = [1, 2, 3, 4].map(StreamOrdinal);
         assert!(!streams.opened(first));
         assert!(!streams.opened(second));
         assert!(!streams.ended(first, second), "the second was open by then");

@@ -17,7 +17,7 @@ use kv_proto::{
 use tokio::{sync::Mutex, time::timeout};
 use tonic::{Extensions, Request, Streaming, transport::Channel};
 
-use super::{Host, Ordinal, codec::open_batch, outgoing::Outgoing, shared::Shared};
+use super::{Host, StreamOrdinal, codec::open_batch, outgoing::Outgoing, shared::Shared};
 use crate::net::{
     convert,
     dial::dialer::explain_timeout,
@@ -39,15 +39,15 @@ pub(super) struct Task {
 }
 
 /// A stream that the node has welcomed. The host hears of its end, also if the task is aborted.
-struct Open<'a> {
+struct OpenStream<'a> {
     incoming: Streaming<v1::BatchResponseMessage>,
     _connection: Arc<Channel>,
     host: &'a dyn Host,
-    ordinal: Ordinal,
-    alive_at: Ordinal,
+    ordinal: StreamOrdinal,
+    alive_at: StreamOrdinal,
 }
 
-impl Drop for Open<'_> {
+impl Drop for OpenStream<'_> {
     fn drop(&mut self) {
         self.host.stream_ended(self.ordinal, self.alive_at);
     }
@@ -97,7 +97,7 @@ impl Task {
     }
 
     /// Connects, opens the stream and waits for Welcome.
-    async fn open(&self, stream: u64) -> Result<Open<'_>, String> {
+    async fn open(&self, stream: u64) -> Result<OpenStream<'_>, String> {
         let channel = self.connect().await?;
         let (cluster, map_version) = self.host.known();
         let cluster = cluster.0.to_be_bytes().to_vec().into();
@@ -128,18 +128,18 @@ impl Task {
         }
 
         let allowed = welcome.limits.map_or(OUTSTANDING_MAX, |limits| limits.outstanding_max as usize);
-        let ordinal = Ordinal::draw();
+        let ordinal = StreamOrdinal::draw();
         self.host.stream_opened(ordinal);
         self.shared.opened(ordinal, allowed.clamp(1, OUTSTANDING_MAX));
-        Ok(Open { incoming, _connection: channel, host: &*self.host, ordinal, alive_at: ordinal })
+        Ok(OpenStream { incoming, _connection: channel, host: &*self.host, ordinal, alive_at: ordinal })
     }
 
     /// Reads results until the stream ends, and returns the reason.
-    async fn read(&self, mut open: Open<'_>) -> String {
+    async fn read(&self, mut open: OpenStream<'_>) -> String {
         loop {
             match self.receive(&mut open.incoming).await {
                 Ok(Some(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) })) => {
-                    open.alive_at = Ordinal::newest();
+                    open.alive_at = StreamOrdinal::newest();
                     self.host.heard(self.node);
                     // An empty batch says that a long message of this link is still arriving at the node.
                     if batch.results.is_empty() && batch.map.is_none() {

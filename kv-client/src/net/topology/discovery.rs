@@ -72,7 +72,8 @@ pub(crate) async fn discover(
             });
             match routing {
                 Ok((is_elsewhere, routing)) => {
-                    let rest = Rest { first: endpoint, awaited, is_elsewhere, is_expected: expected.is_some() };
+                    let rest =
+                        PendingEndpoints { first: endpoint, awaited, is_elsewhere, is_expected: expected.is_some() };
                     return rest.collect_responses(routing, asked, all.len(), dialer.timeout, deadline).await;
                 }
                 Err(reason) => drop(reasons.insert(endpoint, reason)),
@@ -98,7 +99,7 @@ pub(crate) async fn discover(
 }
 
 /// The addresses that have not answered yet when the first one has.
-struct Rest<'a> {
+struct PendingEndpoints<'a> {
     first: &'a str,
     awaited: BTreeSet<&'a str>,
     /// The first node announces another address than the one at which it has answered.
@@ -107,7 +108,7 @@ struct Rest<'a> {
     is_expected: bool,
 }
 
-impl<'a> Rest<'a> {
+impl<'a> PendingEndpoints<'a> {
     /// Awaits the answers of the other addresses while they matter, and at most for half of the time that is left.
     async fn collect_responses(
         mut self,

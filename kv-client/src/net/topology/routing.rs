@@ -20,7 +20,7 @@ use tokio::{sync::Notify, time::Instant};
 use super::addresses::NodeAddresses;
 use crate::{
     model::poison::lock,
-    net::link::{Host, Ordinal, Streams},
+    net::link::{Host, StreamOrdinal, Streams},
 };
 
 /// The router of a client, shared by its calls and its links.
@@ -248,13 +248,13 @@ impl Host for Routing {
         self.router().node_answered(node, now);
     }
 
-    fn stream_opened(&self, stream: Ordinal) {
+    fn stream_opened(&self, stream: StreamOrdinal) {
         if self.streams.opened(stream) {
             self.bridged_gap();
         }
     }
 
-    fn stream_ended(&self, stream: Ordinal, alive_at: Ordinal) {
+    fn stream_ended(&self, stream: StreamOrdinal, alive_at: StreamOrdinal) {
         if self.streams.ended(stream, alive_at) {
             self.bridged_gap();
         }

@@ -71,14 +71,14 @@ type Answer = Result<Vec<SocketAddr>, String>;
 type Lookup = dyn Fn(&str) -> io::Result<Vec<SocketAddr>> + Send + Sync;
 
 #[derive(Default)]
-struct Name {
+struct CacheEntry {
     /// The answer that serves, and when the last lookup ended.
     last: Option<(Answer, Instant)>,
     /// At most one lookup runs for a name.
     is_looked_up: bool,
 }
 
-impl Name {
+impl CacheEntry {
     /// Takes the result of the lookup that was running.
     fn end_lookup(&mut self, host: &str, result: io::Result<Vec<SocketAddr>>) {
         let answer = match (result, self.last.take()) {
@@ -101,7 +101,7 @@ fn is_no_such_name(error: &io::Error) -> bool {
 struct Resolver {
     lookup: Arc<Lookup>,
     /// Each with the time of its last use.
-    names: Mutex<BTreeMap<String, (watch::Sender<Name>, Instant)>>,
+    names: Mutex<BTreeMap<String, (watch::Sender<CacheEntry>, Instant)>>,
 }
 
 /// Waits until the host of `host:port` has addresses. Call it before a time limit for connecting begins.
@@ -154,7 +154,7 @@ impl Resolver {
     }
 
     /// Begins a lookup, unless one runs or has just found addresses.
-    fn look_up(&self, host: &str) -> watch::Receiver<Name> {
+    fn look_up(&self, host: &str) -> watch::Receiver<CacheEntry> {
         let name = self.name(host);
         let is_due = name.send_if_modified(|name| {
             let is_fresh = matches!(name.last, Some((Ok(_), at)) if at.elapsed() < FRESH);
@@ -177,14 +177,15 @@ impl Resolver {
         name.subscribe()
     }
 
-    fn name(&self, host: &str) -> watch::Sender<Name> {
+    fn name(&self, host: &str) -> watch::Sender<CacheEntry> {
         let mut names = lock(&self.names);
         if names.len() >= NAMES_MAX && !names.contains_key(host) {
             let oldest = names.iter().min_by_key(|(_, (_, used))| *used).map(|(host, _)| host.clone());
             names.remove(&oldest.unwrap_or_default());
         }
         let now = Instant::now();
-        let (name, used) = names.entry(host.to_owned()).or_insert_with(|| (watch::Sender::new(Name::default()), now));
+        let (name, used) =
+            names.entry(host.to_owned()).or_insert_with(|| (watch::Sender::new(CacheEntry::default()), now));
         *used = now;
         name.clone()
     }

@@ -161,11 +161,11 @@ struct Shared {
     stopped: AtomicBool,
     /// Number of operations that callers have asked to begin, if the plan sets a count.
     begun: AtomicU64,
-    seen: Mutex<Seen>,
+    seen: Mutex<LoadResults>,
 }
 
 #[derive(Debug)]
-struct Seen {
+struct LoadResults {
     record: Record,
     /// Failures by name. Unlike the record, they are never cleared.
     failures: BTreeMap<String, u64>,
@@ -197,7 +197,7 @@ impl Load {
             schedule,
             stopped: AtomicBool::new(false),
             begun: AtomicU64::new(0),
-            seen: Mutex::new(Seen { record: Record::default(), failures: BTreeMap::new() }),
+            seen: Mutex::new(LoadResults { record: Record::default(), failures: BTreeMap::new() }),
             plan,
         });
 
@@ -268,7 +268,7 @@ impl Load {
 }
 
 impl Shared {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, LoadResults> {
         lock(&self.seen)
     }
 

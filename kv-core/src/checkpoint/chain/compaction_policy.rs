@@ -23,7 +23,7 @@ use std::ops::Range;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{ChainFile, known::ReplicaFiles};
+use super::{ChainFile, replica_files::ReplicaFiles};
 use crate::model::types::{LogIndex, ReplicaId};
 
 const MIB: u64 = 1024 * 1024;
@@ -89,7 +89,7 @@ pub(crate) enum DiskState {
 
 /// The compression of a node's new files, as far as it decides about merges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Compressing {
+pub(crate) enum CompressionState {
     Off,
     /// Sustained writes have recently left a delta raw.
     UnderLoad,
@@ -134,7 +134,7 @@ impl CompactionThresholds {
         known: &ReplicaFiles,
         pin: Option<LogIndex>,
         disk: DiskState,
-        compressing: Compressing,
+        compressing: CompressionState,
         allowed: CompactionDeferral,
     ) -> DueCompactions {
         let has_free_space = disk != DiskState::NoSpaceForCompaction;
@@ -174,7 +174,7 @@ impl CompactionThresholds {
         let frees = |percent: u64| obsolete > (live / 100 * percent).max(MAJOR_COMPACTION_BYTES_MIN);
         let frees_space_for_puts = disk == DiskState::NoSpaceForPuts && frees(FULL_DISK_PERCENT);
 
-        let is_compressed = compressing != Compressing::Off && 2 * base.description.bytes <= base.logical_bytes;
+        let is_compressed = compressing != CompressionState::Off && 2 * base.description.bytes <= base.logical_bytes;
         let busy_factor = if allowed.is_busy { allowed.factor } else { 1 };
         let deferral = busy_factor.max(if is_compressed { COMPRESSED_DEFERRAL_FACTOR } else { 1 });
 
@@ -190,7 +190,7 @@ impl CompactionThresholds {
             let has_raw_delta = deltas.iter().any(|delta| delta.description.bytes == delta.logical_bytes);
             let worthwhile = match compressing {
                 _ if minor.is_some() || large.is_some() => 0,
-                Compressing::AtRest { .. } if has_raw_delta => EAGER_COMPACTION_BYTES_MIN,
+                CompressionState::AtRest { .. } if has_raw_delta => EAGER_COMPACTION_BYTES_MIN,
                 _ => MAJOR_COMPACTION_BYTES_MIN,
             };
 
@@ -202,7 +202,7 @@ impl CompactionThresholds {
             // rewritten anyway.
             let percent = if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 };
             let frees_enough = match compressing {
-                Compressing::AtRest { free_bytes } if is_compressed => {
+                CompressionState::AtRest { free_bytes } if is_compressed => {
                     frees(percent) || frees_stored(confirmed, live, percent, free_bytes)
                 }
                 _ => frees(percent * deferral),
@@ -329,13 +329,13 @@ mod tests {
     use super::*;
     use crate::{
         checkpoint::{
-            format::{Kind, stored_index::StateSize},
+            format::{FileKind, stored_index::StateSize},
             job::FileDescription,
         },
         model::{backup::Restore, types::Digest},
     };
 
-    const AT_REST: Compressing = Compressing::AtRest { free_bytes: u64::MAX };
+    const AT_REST: CompressionState = CompressionState::AtRest { free_bytes: u64::MAX };
 
     /// A shard of constant size, whose deltas never share a key. Each merge happens as soon as it is due.
     #[derive(Default)]
@@ -343,8 +343,8 @@ mod tests {
         known: ReplicaFiles,
         live_bytes: u64,
         pin: Option<LogIndex>,
-        /// `None` stands for [`Compressing::Off`].
-        compressing: Option<Compressing>,
+        /// `None` stands for [`CompressionState::Off`].
+        compressing: Option<CompressionState>,
         deferral: Option<CompactionDeferral>,
         written: u64,
         most_files: usize,
@@ -358,7 +358,7 @@ mod tests {
             Self { written: 0, ..model }
         }
 
-        fn due(&self, pin: Option<LogIndex>, disk: DiskState, compressing: Compressing) -> DueCompactions {
+        fn due(&self, pin: Option<LogIndex>, disk: DiskState, compressing: CompressionState) -> DueCompactions {
             CompactionThresholds::of(COMPACTION_TRIGGER_FILES).due(
                 ReplicaId(7),
                 &self.known,
@@ -376,7 +376,7 @@ mod tests {
             ChainFile {
                 description,
                 logical_bytes: bytes,
-                kind: Kind::Delta,
+                kind: FileKind::Delta,
                 index,
                 digest: Digest(0),
                 size,
@@ -392,7 +392,7 @@ mod tests {
             self.most_files = self.most_files.max(self.known.files.len());
             self.most_bytes = self.most_bytes.max(bytes(&self.known.files));
             loop {
-                let due = self.due(self.pin, DiskState::Ample, self.compressing.unwrap_or(Compressing::Off));
+                let due = self.due(self.pin, DiskState::Ample, self.compressing.unwrap_or(CompressionState::Off));
                 let Some(run) = due.long.or(due.minor) else { return };
                 let bytes = if run.start == 0 { self.live_bytes } else { bytes(&self.known.files[run.clone()]) };
                 let file = self.file(self.known.files[run.end - 1].index, bytes);
@@ -404,7 +404,8 @@ mod tests {
     #[test]
     fn overwrites_are_written_at_most_nine_times_into_few_files_at_any_size() {
         let sizes = [(40, 2_000), (400, 2_000), (4_096, 10_000), (4_096, 1_000)];
-        for (compressing, tenths_max) in [(Compressing::Off, 14), (AT_REST, 14), (Compressing::UnderLoad, 18)] {
+        for (compressing, tenths_max) in [(CompressionState::Off, 14), (AT_REST, 14), (CompressionState::UnderLoad, 18)]
+        {
             for (shard_mib, delta_kib) in sizes {
                 let mut model = Model { compressing: Some(compressing), ..Model::of(shard_mib * MIB) };
                 let mut put = 0_u64;
@@ -438,7 +439,7 @@ mod tests {
         model.checkpoint(80 * MIB);
         model.deferral = Some(CompactionDeferral { factor: 4, is_busy: false });
 
-        let due = model.due(None, DiskState::Ample, Compressing::Off);
+        let due = model.due(None, DiskState::Ample, CompressionState::Off);
         assert_eq!(due, DueCompactions { long: Some(0..2), minor: None, urgency: 0 });
     }
 
@@ -483,7 +484,7 @@ mod tests {
         model.known.confirmed = LogIndex(2);
         let delta = ChainFile { dropped_children: 1, dropped_bytes: 510 * MIB, ..model.file(LogIndex(2), 700) };
         model.known.files.push(delta);
-        let due = |pin| model.due(pin, DiskState::Ample, Compressing::Off);
+        let due = |pin| model.due(pin, DiskState::Ample, CompressionState::Off);
         assert_eq!(due(None), DueCompactions { long: Some(0..2), ..DueCompactions::default() });
         assert_eq!(due(Some(LogIndex(2))), DueCompactions::default());
     }
@@ -493,7 +494,7 @@ mod tests {
         // A pin that follows the checkpoints, as those of moves and splits do.
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(1_000 * MIB) };
         (2..FILES_MAX).for_each(|_| model.checkpoint(10 * MIB));
-        let due = model.due(None, DiskState::Ample, Compressing::Off);
+        let due = model.due(None, DiskState::Ample, CompressionState::Off);
         assert!(due.long.is_none(), "{due:?}");
         assert!(due.minor.is_some(), "{due:?}");
         let passed =
@@ -509,7 +510,7 @@ mod tests {
         let urgency = |obsolete_mib| {
             let mut model = Model { pin: Some(LogIndex(1)), ..Model::of(1_000 * MIB) };
             model.checkpoint(obsolete_mib * MIB);
-            model.due(None, DiskState::Ample, Compressing::Off).urgency
+            model.due(None, DiskState::Ample, CompressionState::Off).urgency
         };
         assert_eq!([340, 400, 600, 900].map(urgency), [0, 2, 9, 15]);
     }
@@ -519,7 +520,7 @@ mod tests {
         let is_due = |obsolete_mib, disk| {
             let mut model = Model::of(1_000 * MIB);
             model.checkpoint(obsolete_mib * MIB);
-            model.due(None, disk, Compressing::Off).long.is_some()
+            model.due(None, disk, CompressionState::Off).long.is_some()
         };
         assert!(!is_due(49, DiskState::NoSpaceForPuts));
         assert!(is_due(51, DiskState::NoSpaceForPuts));
@@ -538,7 +539,7 @@ mod tests {
     #[test]
     fn under_load_a_compressed_base_waits_for_twice_the_obsolete_bytes() {
         let due = |stored_mib, delta_mib| {
-            overwritten(stored_mib, delta_mib).due(None, DiskState::Ample, Compressing::UnderLoad)
+            overwritten(stored_mib, delta_mib).due(None, DiskState::Ample, CompressionState::UnderLoad)
         };
         assert_eq!(due(300, 390), DueCompactions::default());
         assert_eq!(due(300, 600), DueCompactions { long: Some(0..2), ..DueCompactions::default() });
@@ -546,7 +547,7 @@ mod tests {
 
         assert!(due(451, 300).long.is_some(), "this base saves too little room for that");
 
-        let on_a_full_disk = overwritten(300, 50).due(None, DiskState::NoSpaceForPuts, Compressing::UnderLoad);
+        let on_a_full_disk = overwritten(300, 50).due(None, DiskState::NoSpaceForPuts, CompressionState::UnderLoad);
         assert!(on_a_full_disk.long.is_some());
     }
 
@@ -560,9 +561,9 @@ mod tests {
 
         assert!(!is_due(500, 170, None, AT_REST), "these data compress too little");
         assert!(!is_due(18, 80, None, AT_REST), "the merge would rewrite too much for so few writes");
-        assert!(!is_due(300, 100, None, Compressing::Off), "the new base would be larger");
+        assert!(!is_due(300, 100, None, CompressionState::Off), "the new base would be larger");
         assert!(!is_due(300, 100, Some(LogIndex(2)), AT_REST), "a receiver builds on the files");
-        assert!(!is_due(300, 100, None, Compressing::AtRest { free_bytes: 700 * MIB }), "it might fill the disk");
+        assert!(!is_due(300, 100, None, CompressionState::AtRest { free_bytes: 700 * MIB }), "it might fill the disk");
     }
 
     #[test]
@@ -579,7 +580,7 @@ mod tests {
         assert_eq!(model.due(None, DiskState::Ample, AT_REST).long, None, "this delta is compressed already");
 
         model.known.files[1].description.bytes = 2 * MIB;
-        assert_eq!(model.due(None, DiskState::Ample, Compressing::UnderLoad).long, None);
+        assert_eq!(model.due(None, DiskState::Ample, CompressionState::UnderLoad).long, None);
         assert_eq!(model.due(None, DiskState::Ample, AT_REST).long, Some(0..2));
     }
 
@@ -587,7 +588,7 @@ mod tests {
     fn minor_compactions_continue_while_large_deltas_are_compacted() {
         let mut model = Model { pin: Some(LogIndex(u64::MAX)), ..Model::of(4_000 * MIB) };
         [[100; 8], [2; 8]].concat().into_iter().for_each(|mib| model.checkpoint(mib * MIB));
-        let due = model.due(None, DiskState::Ample, Compressing::Off);
+        let due = model.due(None, DiskState::Ample, CompressionState::Off);
         assert_eq!((due.long, due.minor), (Some(1..17), Some(9..17)));
     }
 

@@ -7,14 +7,14 @@
 pub(crate) mod compaction_policy;
 pub(crate) mod confirmed;
 pub(crate) mod hash_cache;
-pub(crate) mod known;
+pub(crate) mod replica_files;
 
 use std::collections::BTreeMap;
 
 use crate::{
     checkpoint::{
         format::{
-            FileFooter, Kind,
+            FileFooter, FileKind,
             file_reader::{FileEnd, read_end},
             file_writer::{UNFINISHED, parse_file_name},
             stored_index::StateSize,
@@ -36,7 +36,7 @@ pub(crate) struct ChainFile {
     pub(crate) description: FileDescription,
     /// The size that the file would have without compression.
     pub(crate) logical_bytes: u64,
-    pub(crate) kind: Kind,
+    pub(crate) kind: FileKind,
     /// The index of the state that the chain up to this file holds.
     pub(crate) index: LogIndex,
     pub(crate) digest: Digest,
@@ -48,7 +48,7 @@ pub(crate) struct ChainFile {
 }
 
 impl ChainFile {
-    pub(crate) fn new(description: FileDescription, saved_bytes: u64, kind: Kind, footer: &Footer) -> Self {
+    pub(crate) fn new(description: FileDescription, saved_bytes: u64, kind: FileKind, footer: &Footer) -> Self {
         Self {
             logical_bytes: description.bytes + saved_bytes,
             description,

@@ -26,7 +26,7 @@ use crate::{
 pub(crate) struct ClosingFile {
     pub(crate) writer: Box<FileWriter>,
     description: FileDescription,
-    steps: VecDeque<Close>,
+    steps: VecDeque<CloseStep>,
     reader: Option<Box<FileReader>>,
     /// Present if the file is indexed while it is read back.
     plan: Option<IndexPlan>,
@@ -35,16 +35,16 @@ pub(crate) struct ClosingFile {
 }
 
 #[derive(Clone, Copy)]
-enum Close {
+enum CloseStep {
     Sync,
     ReadBack,
-    Name,
-    SyncName,
+    Rename,
+    SyncDirectory,
 }
 
 impl ClosingFile {
     pub(crate) fn new(writer: Box<FileWriter>, description: FileDescription) -> Self {
-        let steps = [Close::Sync, Close::ReadBack, Close::Name, Close::SyncName].into();
+        let steps = [CloseStep::Sync, CloseStep::ReadBack, CloseStep::Rename, CloseStep::SyncDirectory].into();
         Self { writer, description, steps, reader: None, plan: None, index: None }
     }
 
@@ -55,7 +55,7 @@ impl ClosingFile {
 
     /// Whether the next step gives the file its final name.
     pub(crate) fn is_read_back(&self) -> bool {
-        matches!(self.steps.front(), Some(Close::Name))
+        matches!(self.steps.front(), Some(CloseStep::Rename))
     }
 
     /// Stores the index if the file has just been read back, so that a start finds one for each file with a final name.
@@ -80,8 +80,8 @@ impl ClosingFile {
         step: &mut StepReport,
     ) -> Result<Option<FileDescription>, DiskError> {
         match self.steps.front() {
-            Some(Close::Sync) => files.sync(&self.writer.unfinished_path())?,
-            Some(Close::ReadBack) => {
+            Some(CloseStep::Sync) => files.sync(&self.writer.unfinished_path())?,
+            Some(CloseStep::ReadBack) => {
                 // If synced data does not read back, the disk can't be trusted at all. But if another program is to
                 // blame, the file is begun again later.
                 let is_end = self.read_back(files, step).map_err(|CorruptFile(what)| {
@@ -93,8 +93,8 @@ impl ClosingFile {
                     return Ok(None);
                 }
             }
-            Some(Close::Name) => files.rename(&self.writer.unfinished_path(), &self.writer.path())?,
-            Some(Close::SyncName) => files.sync_directory(self.writer.directory())?,
+            Some(CloseStep::Rename) => files.rename(&self.writer.unfinished_path(), &self.writer.path())?,
+            Some(CloseStep::SyncDirectory) => files.sync_directory(self.writer.directory())?,
             None => {}
         }
         self.steps.pop_front();

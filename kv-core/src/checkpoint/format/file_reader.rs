@@ -9,7 +9,7 @@ use twox_hash::XxHash3_128;
 use crate::{
     checkpoint::{
         format::{
-            FileFooter, HASH_BYTES, HEAD_BYTES, Kind, TAIL_BYTES, check_head, decode_file_footer, decode_tail,
+            FileFooter, FileKind, HASH_BYTES, HEAD_BYTES, TAIL_BYTES, check_head, decode_file_footer, decode_tail,
             read_record,
             stored_index::{StateSize, StoredIndex},
         },
@@ -168,7 +168,7 @@ impl FileReader {
         if self.head.as_ref().is_some_and(|(last, _)| *last >= record.0) {
             return Err(self.corruption_error(CodecError("keys that rise")));
         }
-        if record.1.is_none() && self.end.footer.kind() == Kind::Base {
+        if record.1.is_none() && self.end.footer.kind() == FileKind::Base {
             return Err(self.corruption_error(CodecError("a base without tombstones")));
         }
         Ok(self.head.replace(record))

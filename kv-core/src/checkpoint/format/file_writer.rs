@@ -6,7 +6,8 @@ use twox_hash::XxHash3_128;
 use crate::{
     checkpoint::{
         format::{
-            BLOCK_BYTES, FileFooter, HEAD_BYTES, Kind, compression::Compression, encode_end, encode_head, put_record,
+            BLOCK_BYTES, FileFooter, FileKind, HEAD_BYTES, compression::Compression, encode_end, encode_head,
+            put_record,
         },
         job::FileDescription,
     },
@@ -58,7 +59,7 @@ impl FileWriter {
         based_on: Option<(LogIndex, Digest)>,
         compressed_block_bytes: usize,
     ) -> Self {
-        let kind = if based_on.is_some() { Kind::Delta } else { Kind::Base };
+        let kind = if based_on.is_some() { FileKind::Delta } else { FileKind::Base };
         let buffer = encode_head(kind, header.level).to_vec();
         let may_compress = header.level >= Level::COMPRESSION;
         Self {
@@ -213,19 +214,19 @@ impl FileWriter {
 }
 
 /// The name of a complete file.
-pub(crate) fn file_name(kind: Kind, index: LogIndex) -> String {
+pub(crate) fn file_name(kind: FileKind, index: LogIndex) -> String {
     match kind {
-        Kind::Base => format!("base-{index}"),
-        Kind::Delta => format!("delta-{index}"),
+        FileKind::Base => format!("base-{index}"),
+        FileKind::Delta => format!("delta-{index}"),
     }
 }
 
 /// The kind and index in the name of a complete file; `None` for any other name.
-pub(crate) fn parse_file_name(name: &str) -> Option<(Kind, LogIndex)> {
+pub(crate) fn parse_file_name(name: &str) -> Option<(FileKind, LogIndex)> {
     let (kind, number) = name.split_once('-')?;
     let kind = match kind {
-        "base" => Kind::Base,
-        "delta" => Kind::Delta,
+        "base" => FileKind::Base,
+        "delta" => FileKind::Delta,
         _ => return None,
     };
     let index = LogIndex(number.parse().ok()?);
@@ -238,8 +239,8 @@ mod tests {
 
     #[test]
     fn names_have_one_form() {
-        assert_eq!(parse_file_name("base-7"), Some((Kind::Base, LogIndex(7))));
-        assert_eq!(parse_file_name("delta-120"), Some((Kind::Delta, LogIndex(120))));
+        assert_eq!(parse_file_name("base-7"), Some((FileKind::Base, LogIndex(7))));
+        assert_eq!(parse_file_name("delta-120"), Some((FileKind::Delta, LogIndex(120))));
         for name in ["base-07", "base-", "base", "delta-7.new", "gamma-7", "base-+7", "base-99999999999999999999"] {
             assert_eq!(parse_file_name(name), None, "{name}");
         }

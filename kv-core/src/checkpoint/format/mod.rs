@@ -54,14 +54,14 @@ const SAVED_BYTES_LIMIT: u64 = 1 << 48;
 
 /// The kind of a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Kind {
+pub(crate) enum FileKind {
     /// Changes since another file.
     Delta,
     /// A whole state.
     Base,
 }
 
-impl Kind {
+impl FileKind {
     fn byte(self) -> u8 {
         match self {
             Self::Base => b'b',
@@ -84,8 +84,8 @@ pub(crate) struct FileFooter {
 }
 
 impl FileFooter {
-    pub(crate) fn kind(&self) -> Kind {
-        if self.based_on.is_some() { Kind::Delta } else { Kind::Base }
+    pub(crate) fn kind(&self) -> FileKind {
+        if self.based_on.is_some() { FileKind::Delta } else { FileKind::Base }
     }
 
     pub(crate) fn index(&self) -> LogIndex {
@@ -93,7 +93,7 @@ impl FileFooter {
     }
 }
 
-pub(crate) fn encode_head(kind: Kind, level: Level) -> [u8; HEAD_BYTES] {
+pub(crate) fn encode_head(kind: FileKind, level: Level) -> [u8; HEAD_BYTES] {
     let mut out = [0; HEAD_BYTES];
     out[..6].copy_from_slice(MAGIC);
     out[6] = if level >= Level::COMPRESSION { 2 } else { 1 };
@@ -101,7 +101,7 @@ pub(crate) fn encode_head(kind: Kind, level: Level) -> [u8; HEAD_BYTES] {
     out
 }
 
-pub(crate) fn check_head(bytes: &[u8], kind: Kind, level: Level) -> Result<(), CodecError> {
+pub(crate) fn check_head(bytes: &[u8], kind: FileKind, level: Level) -> Result<(), CodecError> {
     if bytes == encode_head(kind, level) { Ok(()) } else { Err(CodecError("the head of a checkpoint file")) }
 }
 
@@ -194,8 +194,8 @@ mod tests {
 
     #[test]
     fn the_bytes_of_each_part() {
-        assert_eq!(&encode_head(Kind::Base, Level::THIRD), b"kvckpt\x01b");
-        assert_eq!(&encode_head(Kind::Delta, Level::COMPRESSION), b"kvckpt\x02d");
+        assert_eq!(&encode_head(FileKind::Base, Level::THIRD), b"kvckpt\x01b");
+        assert_eq!(&encode_head(FileKind::Delta, Level::COMPRESSION), b"kvckpt\x02d");
         let mut block = Vec::new();
         put_record(&mut block, b"ka", Some(b"xy"));
         put_record(&mut block, b"kb", None);

@@ -21,11 +21,11 @@ pub(crate) struct ChildSumTask {
     shard: ShardId,
     pub(crate) replica: ReplicaId,
     child: ShardId,
-    reading: Option<Reading>,
+    reading: Option<SumProgress>,
     result: Option<DroppedChild>,
 }
 
-struct Reading {
+struct SumProgress {
     reader: ConfirmedReader,
     sum: RecordSum,
     /// The size so far.
@@ -59,7 +59,8 @@ impl ChildSumTask {
 
     fn read(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, CorruptFile> {
         // The first step opens the checkpoint. The sum starts over if a load or a merge has replaced its files since.
-        let Some(Reading { reader, sum, child }) = self.reading.as_mut().filter(|it| it.reader.is_current(cx)) else {
+        let Some(SumProgress { reader, sum, child }) = self.reading.as_mut().filter(|it| it.reader.is_current(cx))
+        else {
             let Some((reader, header)) = ConfirmedReader::open(self.replica, cx)? else { return Ok(Progress::Done) };
 
             // There is no result if the confirmed checkpoint is from before the cut, or the child is settled already.
@@ -67,7 +68,7 @@ impl ChildSumTask {
             let Some(kept) = kept else { return Ok(Progress::Done) };
             let child =
                 DroppedChild { shard: self.child, arc: kept.arc(), sum: 0, records: 0, bytes: 0, data_bytes: 0 };
-            self.reading = Some(Reading { reader, sum: RecordSum::default(), child });
+            self.reading = Some(SumProgress { reader, sum: RecordSum::default(), child });
             return Ok(Progress::More);
         };
 

@@ -17,9 +17,10 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{ChainFile, known::ReplicaFiles, names},
+        chain::{ChainFile, names, replica_files::ReplicaFiles},
         format::{
-            Kind, closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader, stored_index::StateSize,
+            FileKind, closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader,
+            stored_index::StateSize,
         },
         step::{CorruptFile, Progress, StepReport, TaskError},
         tasks::context::WorkerContext,
@@ -141,19 +142,19 @@ impl CompactionTask {
             closing.step(cx.files.as_mut(), step).map_err(|error| DiskError::new(DiskErrorKind::Io, error.message));
         let description = synced?.expect("the sync of the name is the last step");
 
-        let kind = if self.based_on.is_some() { Kind::Delta } else { Kind::Base };
+        let kind = if self.based_on.is_some() { FileKind::Delta } else { FileKind::Base };
         let file = ChainFile {
             size: self.size,
             ..ChainFile::new(description, closing.writer.saved_bytes(), kind, &self.footer)
         };
         let known =
             cx.replicas.get_mut(&self.replica).expect("the merge of a replica that is loaded again is abandoned");
-        point!(MajorCompactionDone if kind == Kind::Base);
-        point!(DeltasCompacted if kind == Kind::Delta && file.index > known.confirmed);
-        point!(SimilarDeltasCompacted if kind == Kind::Delta && file.index <= known.confirmed);
+        point!(MajorCompactionDone if kind == FileKind::Base);
+        point!(DeltasCompacted if kind == FileKind::Delta && file.index > known.confirmed);
+        point!(SimilarDeltasCompacted if kind == FileKind::Delta && file.index <= known.confirmed);
 
         // A base merge has compared all records with the digest, which is all that a proof would do.
-        if kind == Kind::Base {
+        if kind == FileKind::Base {
             known.record_verified(file.index);
         }
 

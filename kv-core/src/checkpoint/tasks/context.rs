@@ -6,10 +6,10 @@ use super::scrub::Scrub;
 use crate::{
     checkpoint::{
         chain::{
-            compaction_policy::{CompactionDeferral, Compressing, busy_deferral_factor},
+            compaction_policy::{CompactionDeferral, CompressionState, busy_deferral_factor},
             directory,
             hash_cache::LONG_VALUE_FACTOR,
-            known::ReplicaFiles,
+            replica_files::ReplicaFiles,
             set_directory, sets,
         },
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
@@ -85,11 +85,11 @@ impl WorkerContext {
         self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_some())
     }
 
-    pub(crate) fn compressing(&self, free_bytes: u64) -> Compressing {
+    pub(crate) fn compressing(&self, free_bytes: u64) -> CompressionState {
         match (self.compressed_block_bytes, self.scrubs_before_rest) {
-            (0, _) => Compressing::Off,
-            (_, 0) => Compressing::AtRest { free_bytes },
-            _ => Compressing::UnderLoad,
+            (0, _) => CompressionState::Off,
+            (_, 0) => CompressionState::AtRest { free_bytes },
+            _ => CompressionState::UnderLoad,
         }
     }
 

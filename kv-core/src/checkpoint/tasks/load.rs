@@ -22,7 +22,7 @@ use crate::{
             Chain, chains,
             confirmed::{confirmed_name, read_confirmed},
             directory,
-            known::ReplicaFiles,
+            replica_files::ReplicaFiles,
             set_directory, sets, staging_directory, staging_name, sync_names,
         },
         format::{file_reader::FileReader, merged_reader::MergedReader, stored_index::StoredIndex},
@@ -46,7 +46,7 @@ const REBUILDS_MAX: u32 = 3;
 
 /// The parameters of a load.
 #[derive(Debug)]
-pub(crate) struct Wanted {
+pub(crate) struct LoadRequest {
     pub(crate) shard: ShardId,
     pub(crate) replica: ReplicaId,
     pub(crate) at_least: LogIndex,
@@ -55,7 +55,7 @@ pub(crate) struct Wanted {
 }
 
 pub(crate) struct LoadTask {
-    wanted: Wanted,
+    wanted: LoadRequest,
     set: u64,
     /// Checkpoints that the set's notes confirm.
     confirmed: Vec<(LogIndex, Digest)>,
@@ -66,7 +66,7 @@ pub(crate) struct LoadTask {
     /// The errors of those that could not be used.
     reasons: Vec<String>,
     rebuilds: u32,
-    trust: Trust,
+    trust: FileTrust,
     /// Sessions and the other records that stay in memory, ascending, as far as they are read.
     resident: Vec<(Bytes, Bytes)>,
     phase: Phase,
@@ -74,7 +74,7 @@ pub(crate) struct LoadTask {
 
 /// The load's knowledge of the files before it reads them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Trust {
+enum FileTrust {
     /// Nothing: all must be read.
     None,
     /// An earlier process has verified them and stored their indexes.
@@ -102,7 +102,7 @@ enum Phase {
 }
 
 impl LoadTask {
-    pub(crate) fn new(wanted: Wanted) -> Self {
+    pub(crate) fn new(wanted: LoadRequest) -> Self {
         let chain = Chain { files: Vec::new(), footer: Footer::default() };
         let candidates = VecDeque::new();
         Self {
@@ -113,7 +113,7 @@ impl LoadTask {
             chain,
             reasons: Vec::new(),
             rebuilds: 0,
-            trust: Trust::None,
+            trust: FileTrust::None,
             resident: Vec::new(),
             phase: Phase::Begin,
         }
@@ -126,7 +126,7 @@ impl LoadTask {
             Err(TaskError::Files(CorruptFile(reason))) if !matches!(self.phase, Phase::Next) => {
                 point!(OlderCheckpointTried if !self.candidates.is_empty());
                 self.reasons.push(reason);
-                self.trust = Trust::None;
+                self.trust = FileTrust::None;
                 self.phase = Phase::Next;
                 Ok(Progress::More)
             }
@@ -134,7 +134,7 @@ impl LoadTask {
             Err(TaskError::Store(_)) if self.rebuilds < REBUILDS_MAX => {
                 point!(TreeFailed);
                 self.rebuilds += 1;
-                self.trust = Trust::None;
+                self.trust = FileTrust::None;
                 self.phase = Phase::Reset;
                 Ok(Progress::More)
             }
@@ -144,7 +144,7 @@ impl LoadTask {
 
     /// No checkpoint can be used. All files stay; an install may replace them.
     pub(crate) fn failed(&self, cx: &mut WorkerContext, reason: &str) -> CheckpointEvent {
-        let Wanted { shard, replica, .. } = self.wanted;
+        let LoadRequest { shard, replica, .. } = self.wanted;
         let known = ReplicaFiles { set: self.set, has_failed: true, ..ReplicaFiles::default() };
         cx.replicas.insert(replica, known);
         let reasons: Vec<&str> = self.reasons.iter().map(String::as_str).chain([reason]).collect();
@@ -184,7 +184,7 @@ impl LoadTask {
 
         // Only a replica's first load in this process trusts the indexes of an earlier run. A later load may have been
         // caused by damage.
-        self.trust = if cx.replicas.contains_key(&replica) { Trust::None } else { Trust::Stored };
+        self.trust = if cx.replicas.contains_key(&replica) { FileTrust::None } else { FileTrust::Stored };
         let had_failed = cx.replicas.remove(&replica).is_some_and(|known| known.has_failed);
 
         let names = cx.files.list(&directory(replica))?;
@@ -206,7 +206,7 @@ impl LoadTask {
                 // A verification in this process has just read the files and stored their indexes, so they need no
                 // proof.
                 if cx.stagings.installed(replica, install.staging) {
-                    self.trust = Trust::Verified;
+                    self.trust = FileTrust::Verified;
                 }
                 self.set += 1;
                 content = chains(cx.files.as_mut(), &next)?;
@@ -243,7 +243,7 @@ impl LoadTask {
             {
                 point!(SplitChildServedAtOnce);
                 newest.size = Some(copied.size);
-                self.trust = Trust::Verified;
+                self.trust = FileTrust::Verified;
                 self.phase = Phase::Resident;
             } else {
                 self.phase = Phase::Reset;
@@ -252,7 +252,7 @@ impl LoadTask {
             return Ok(());
         }
 
-        let Wanted { at_least, install, .. } = &self.wanted;
+        let LoadRequest { at_least, install, .. } = &self.wanted;
         let at_least = *at_least;
         let is_replaced = install.is_some();
 
@@ -262,7 +262,7 @@ impl LoadTask {
             point!(BeganFromTheLogAlone if !self.reasons.is_empty());
             let digest = RecordSum::default().digest(&initial);
             self.chain = Chain { files: Vec::new(), footer: Footer { header: initial, digest } };
-            self.trust = Trust::None;
+            self.trust = FileTrust::None;
             self.phase = Phase::Reset;
             return Ok(());
         }
@@ -281,7 +281,7 @@ impl LoadTask {
 
         // Without trust the stored indexes go too, so that no later start serves from files that this load finds
         // damaged.
-        self.phase = if self.trust == Trust::None {
+        self.phase = if self.trust == FileTrust::None {
             cx.store.retain_indexes(self.wanted.replica, &|_| false);
             let plan = cx.store.plan(self.chain.files.iter().map(|file| file.description.bytes).sum());
             Phase::Verify(MergedReader::open_to_index(
@@ -324,7 +324,7 @@ impl LoadTask {
         // anyway. And if the newest index lacks the size of the state, only all records together give it.
         if (number == 0 && stored.is_none()) || (number + 1 == self.chain.files.len() && size.is_none()) {
             point!(TreeRebuilt);
-            self.trust = Trust::None;
+            self.trust = FileTrust::None;
             self.phase = Phase::Reset;
         } else if let Some(stored) =
             stored.filter(|stored| cx.store.stored_indexes_fit() || !stored.index.exceeds(plan))
@@ -433,8 +433,8 @@ impl LoadTask {
 
     fn loaded(&mut self, cx: &mut WorkerContext, step: &mut StepReport) {
         let confirmed = self.confirmed().map(|(index, _)| *index).max();
-        point!(LoadedFromIndexes if self.trust == Trust::Stored);
-        let Wanted { shard, replica, .. } = self.wanted;
+        point!(LoadedFromIndexes if self.trust == FileTrust::Stored);
+        let LoadRequest { shard, replica, .. } = self.wanted;
         let footer = self.chain.footer.clone();
         let files = std::mem::take(&mut self.chain.files);
         let checkpoints = files.iter().map(|file| (file.index, file.digest)).collect();
@@ -446,7 +446,7 @@ impl LoadTask {
                 files,
                 footer: footer.clone(),
                 confirmed: confirmed.unwrap_or_default(),
-                unverified: (self.trust == Trust::Stored).then_some(footer.header.index),
+                unverified: (self.trust == FileTrust::Stored).then_some(footer.header.index),
                 is_loaded: true,
                 ..ReplicaFiles::default()
             },

@@ -16,7 +16,7 @@ use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
-        chain::known::ReplicaFiles,
+        chain::replica_files::ReplicaFiles,
         format::HASH_BYTES,
         job::FileDescription,
         step::{CorruptFile, SLICE_BYTES_MAX, StepReport, TaskError},
@@ -44,12 +44,12 @@ pub(crate) fn slices_due(known: &ReplicaFiles, replicas: usize) -> u64 {
 pub(crate) struct Scrub {
     /// Files that are still to be read. The first may have been read in part.
     files: VecDeque<FileDescription>,
-    part: Part,
+    part: FileProgress,
 }
 
 /// The progress within a file.
 #[derive(Default)]
-struct Part {
+struct FileProgress {
     offset: u64,
     hasher: Box<XxHash3_128>,
     tail: Vec<u8>,
@@ -58,7 +58,7 @@ struct Part {
 impl Scrub {
     pub(crate) fn new(known: &ReplicaFiles) -> Self {
         let files = known.files.iter().map(|file| file.description.clone()).collect();
-        Self { files, part: Part::default() }
+        Self { files, part: FileProgress::default() }
     }
 
     /// Reads the next slice. Returns `true` at the end of the pass.
@@ -101,13 +101,13 @@ impl Scrub {
             }
 
             self.files.pop_front();
-            self.part = Part::default();
+            self.part = FileProgress::default();
         }
         Ok(())
     }
 }
 
-impl Part {
+impl FileProgress {
     /// Reads the next piece of a file, and checks the hash at its end. Returns the number of bytes read.
     fn read(
         &mut self,

@@ -3,7 +3,7 @@
 use super::{confirmed_reader::ConfirmedReader, context::WorkerContext};
 use crate::{
     checkpoint::{
-        job::{CheckpointEvent, Slices},
+        job::{CheckpointEvent, SliceSizes},
         step::{CorruptFile, Progress, StepReport},
     },
     model::types::{LogIndex, ReplicaId, ShardId},
@@ -16,7 +16,7 @@ pub(crate) struct SlicesTask {
     /// The task ends as soon as some cut leaves so many bytes on each side.
     enough_bytes: u64,
     /// The sums so far.
-    reading: Option<(ConfirmedReader, Slices)>,
+    reading: Option<(ConfirmedReader, SliceSizes)>,
 }
 
 impl SlicesTask {
@@ -48,7 +48,7 @@ impl SlicesTask {
         // The first step opens the checkpoint. The sums start over if a load or a merge has replaced its files since.
         let Some((reader, slices)) = self.reading.as_mut().filter(|(reader, _)| reader.is_current(cx)) else {
             let opened = ConfirmedReader::open(self.replica, cx)?;
-            self.reading = opened.and_then(|(reader, header)| Some((reader, Slices::empty(header.arc?))));
+            self.reading = opened.and_then(|(reader, header)| Some((reader, SliceSizes::empty(header.arc?))));
             return Ok(if self.reading.is_some() { Progress::More } else { Progress::Done });
         };
 

@@ -3,9 +3,9 @@
 //! A shard may have gigabytes, and the child's keys get no answer between the split and the end of this copy. So the
 //! copy has two parts, and only the short one comes after the split:
 //!
-//! 1. [`Goal::Base`], while the split is only planned: copies the child's records from the parent's newest confirmed
+//! 1. [`CopyGoal::Base`], while the split is only planned: copies the child's records from the parent's newest confirmed
 //!    checkpoint into a base. Each checkpoint that the parent confirms meanwhile follows as a delta.
-//! 2. [`Goal::First`], once a checkpoint that names the split is confirmed: copies the parent's deltas since then into
+//! 2. [`CopyGoal::First`], once a checkpoint that names the split is confirmed: copies the parent's deltas since then into
 //!    one last delta, whose footer is the child's first state.
 //!
 //! If part 1 is missing, or a merge has replaced the deltas that part 2 needs, part 2 copies everything. That is
@@ -48,12 +48,12 @@ pub(crate) struct SplitCopyTask {
     from: ReplicaId,
     /// The replica that is made.
     to: ReplicaId,
-    goal: Goal,
+    goal: CopyGoal,
     phase: Phase,
 }
 
 /// The state that is made.
-pub(crate) enum Goal {
+pub(crate) enum CopyGoal {
     /// That of the newest confirmed checkpoint, before the split.
     Base(Box<Split>),
     /// That at the split.
@@ -62,11 +62,11 @@ pub(crate) enum Goal {
 
 enum Phase {
     Begin,
-    Copy(Box<Copy>),
+    Copy(Box<CopyProgress>),
     Close { closing: ClosingFile, made: Box<CopiedState> },
 }
 
-struct Copy {
+struct CopyProgress {
     reader: MergedReader,
     writer: FileWriter,
     sum: RecordSum,
@@ -77,7 +77,7 @@ struct Copy {
 }
 
 impl SplitCopyTask {
-    pub(crate) fn new(from: ReplicaId, to: ReplicaId, goal: Goal) -> Self {
+    pub(crate) fn new(from: ReplicaId, to: ReplicaId, goal: CopyGoal) -> Self {
         Self { from, to, goal, phase: Phase::Begin }
     }
 
@@ -101,7 +101,7 @@ impl SplitCopyTask {
             Phase::Copy(copy) => &copy.made,
             Phase::Close { made, .. } => made,
         };
-        matches!(self.goal, Goal::Base(_)) && made.catch_ups < PATIENT_COPIES
+        matches!(self.goal, CopyGoal::Base(_)) && made.catch_ups < PATIENT_COPIES
     }
 
     pub(crate) fn to(&self) -> ReplicaId {
@@ -110,8 +110,8 @@ impl SplitCopyTask {
 
     pub(crate) fn shard(&self) -> ShardId {
         match &self.goal {
-            Goal::Base(split) => split.child,
-            Goal::First(split_child) => split_child.shard(),
+            CopyGoal::Base(split) => split.child,
+            CopyGoal::First(split_child) => split_child.shard(),
         }
     }
 
@@ -157,7 +157,7 @@ impl SplitCopyTask {
         // A prepared base follows each newer confirmed checkpoint, so that little is left to copy after the cut. That
         // ends once the parent's arc has been cut, or the child has enough files.
         let catch_ups = cx.prepared.get(&self.to).map_or(0, |base| base.catch_ups + 1);
-        if let (Goal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
+        if let (CopyGoal::Base(_), Some(base)) = (&self.goal, cx.prepared.get(&self.to)) {
             let last = |footer: &Footer| footer.header.arc.map(|arc| arc.last);
             let is_behind = known.confirmed > base.source.0 && last(&known.footer) == last(&base.footer);
             if !is_behind || catch_ups > CATCH_UPS_MAX {
@@ -168,11 +168,11 @@ impl SplitCopyTask {
 
         // The child's first state needs a checkpoint that includes the split. A base can come from any.
         let least = match &self.goal {
-            Goal::Base(_) => LogIndex(0),
-            Goal::First(split_child) => split_child.index,
+            CopyGoal::Base(_) => LogIndex(0),
+            CopyGoal::First(split_child) => split_child.index,
         };
         if files.last().is_none_or(|newest| newest.index < least) {
-            if matches!(self.goal, Goal::Base(_)) {
+            if matches!(self.goal, CopyGoal::Base(_)) {
                 // The whole state is still in memory, and so small that there is nothing to prepare.
                 step.events.push(CheckpointEvent::Prepared { shard, replica });
                 return Ok(Progress::Done);
@@ -181,9 +181,9 @@ impl SplitCopyTask {
         }
 
         let base = cx.prepared.get(&self.to).filter(|base| match &self.goal {
-            Goal::Base(_) => true,
+            CopyGoal::Base(_) => true,
             // A base from a checkpoint before an earlier split has the records of that split's shard too.
-            Goal::First(split_child) => base.footer.header.arc == Some(split_child.arc()),
+            CopyGoal::First(split_child) => base.footer.header.arc == Some(split_child.arc()),
         });
         let size = base.map(|base| base.size);
         let read = files.last().map(|newest| (newest.index, newest.digest)).unwrap_or_default();
@@ -210,10 +210,10 @@ impl SplitCopyTask {
         let header =
             reader.readers().last().map(|newest| newest.end().footer.footer.header.clone()).unwrap_or_default();
         let split_child = match &self.goal {
-            Goal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
+            CopyGoal::First(split_child) if header.offshoots.contains(split_child) => (**split_child).clone(),
             // The job has waited for so long that the parent may have discarded the records.
-            Goal::First(_) => return Err(CorruptFile("the split is settled already".to_owned()).into()),
-            Goal::Base(split) => {
+            CopyGoal::First(_) => return Err(CorruptFile("the split is settled already".to_owned()).into()),
+            CopyGoal::Base(split) => {
                 // The split is only planned, so the child gets the header that it would have if the cut were at this
                 // checkpoint.
                 let Some(arc) = header.arc.filter(|arc| arc.contains(split.cut)) else {
@@ -234,7 +234,8 @@ impl SplitCopyTask {
             size: size.filter(|_| base.is_some()).unwrap_or_default(),
             ..CopiedState::default()
         };
-        let copy = Copy { made, reader, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
+        let copy =
+            CopyProgress { made, reader, writer, sum: sum.unwrap_or_default(), split_child, is_delta: base.is_some() };
         self.phase = Phase::Copy(Box::new(copy));
         Ok(Progress::More)
     }
@@ -249,12 +250,12 @@ impl SplitCopyTask {
         let replica = self.to;
         let footer = made.footer.clone();
         match &self.goal {
-            Goal::Base(_) => {
+            CopyGoal::Base(_) => {
                 cx.prepared.insert(replica, made);
                 // The parent may have confirmed another checkpoint during the copy.
                 return self.begin(cx, step);
             }
-            Goal::First(_) => {
+            CopyGoal::First(_) => {
                 // The state follows from a confirmed one, so it may be given to peers at once.
                 let confirmed = (footer.header.index, footer.digest);
                 note_confirmed(cx.files.as_mut(), &set_directory(replica, 1), confirmed, |_| false)?;
@@ -269,7 +270,7 @@ impl SplitCopyTask {
     }
 }
 
-impl Copy {
+impl CopyProgress {
     /// Copies the next records. Returns the next phase after the last one.
     fn step(
         &mut self,

@@ -6,7 +6,7 @@
 use super::context::WorkerContext;
 use crate::{
     checkpoint::{
-        chain::{known::ReplicaFiles, names},
+        chain::{names, replica_files::ReplicaFiles},
         format::merged_reader::MergedReader,
         step::{Progress, StepReport, TaskError},
     },

@@ -14,7 +14,7 @@ use crate::{
             hash_cache::{HashCache, HashedRecord, is_long},
             set_directory, sync_names,
         },
-        format::{Kind, closing::ClosingFile, file_writer::FileWriter, stored_index::StateSize},
+        format::{FileKind, closing::ClosingFile, file_writer::FileWriter, stored_index::StateSize},
         job::{CheckpointEvent, FileDescription},
         step::{CorruptFile, Progress, StepReport, TaskError},
         tasks::context::WorkerContext,
@@ -24,7 +24,7 @@ use crate::{
         types::{ReplicaId, ShardId},
     },
     state::{
-        memtable::{FrozenMemtable, Place},
+        memtable::{FrozenMemtable, RecordOffset},
         record::{Footer, StateHeader, digest::RecordSum, dropped::is_of_any},
     },
     storage::{
@@ -47,7 +47,7 @@ pub(crate) struct WriteTask {
     replica: ReplicaId,
     table: FrozenMemtable,
     /// The positions of its records, ordered by key; made when the checkpoint begins.
-    order: Vec<Place>,
+    order: Vec<RecordOffset>,
     header: StateHeader,
     /// The size of the state with the records written so far.
     size: StateSize,
@@ -263,7 +263,7 @@ impl WriteTask {
     ) {
         let known =
             cx.replicas.get_mut(&self.replica).expect("a checkpoint was begun only for a replica that is loaded");
-        let kind = if known.files.is_empty() { Kind::Base } else { Kind::Delta };
+        let kind = if known.files.is_empty() { FileKind::Base } else { FileKind::Delta };
         known
             .files
             .push(ChainFile { size: Some(self.size), ..ChainFile::new(description, saved_bytes, kind, &footer) });

@@ -11,7 +11,7 @@ use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
-        chain::{known::ReplicaFiles, names},
+        chain::{names, replica_files::ReplicaFiles},
         format::{file_reader::read_end, file_writer::parse_file_name},
         job::{CheckpointEvent, FileDescription, MANIFEST_FILES_MAX, Manifest},
     },
@@ -33,13 +33,13 @@ struct Offer {
     replica: ReplicaId,
     index: LogIndex,
     paths: Vec<String>,
-    reading: Option<Reading>,
+    reading: Option<FileProgress>,
     /// Otherwise it is for a backup.
     is_for_peer: bool,
 }
 
 /// A file that is being read from its start, piece by piece.
-struct Reading {
+struct FileProgress {
     file: u32,
     offset: u64,
     hasher: Box<XxHash3_128>,
@@ -205,7 +205,7 @@ impl Offer {
         // The hash needs the pieces in order from the file's start. A piece that is sent again leaves it as it is, and
         // a stream that resumes in the middle of a file is checked only by its receiver.
         if offset == 0 {
-            self.reading = Some(Reading { file, offset: 0, hasher: Box::default() });
+            self.reading = Some(FileProgress { file, offset: 0, hasher: Box::default() });
         }
         let next = self.reading.take_if(|reading| reading.file == file && reading.offset == offset);
         let Some(mut reading) = next else { return Some((bytes, None)) };
@@ -226,7 +226,7 @@ impl Offer {
     }
 }
 
-impl std::fmt::Debug for Reading {
+impl std::fmt::Debug for FileProgress {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Reading").field("file", &self.file).field("offset", &self.offset).finish_non_exhaustive()
     }

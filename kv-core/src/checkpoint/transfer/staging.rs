@@ -24,8 +24,8 @@ use twox_hash::XxHash3_128;
 
 use crate::{
     checkpoint::{
-        chain::{known::ReplicaFiles, staging_directory, staging_name},
-        format::{HASH_BYTES, Kind, file_writer::parse_file_name},
+        chain::{replica_files::ReplicaFiles, staging_directory, staging_name},
+        format::{FileKind, HASH_BYTES, file_writer::parse_file_name},
         job::{CheckpointEvent, MANIFEST_FILES_MAX, Manifest},
         step::{CorruptFile, Progress, SLICE_BYTES_MAX, StepReport, TaskError},
     },
@@ -162,12 +162,12 @@ pub(crate) struct StageTask {
     next: usize,
     received: Vec<u64>,
     kept: usize,
-    copy: Option<Copy>,
+    copy: Option<LocalCopy>,
     has_begun: bool,
 }
 
 /// A file of the replica whose hash is being checked.
-struct Copy {
+struct LocalCopy {
     /// `None` for a link, which needs no copy.
     from: Option<String>,
     to: String,
@@ -237,7 +237,7 @@ impl StageTask {
         } else {
             // The replica's own file may have rotted, so it counts as received only once its hash is checked.
             let from = (!is_linked).then_some(from);
-            self.copy = Some(Copy { from, to, offset: 0, hasher: XxHash3_128::new(), tail: Vec::new() });
+            self.copy = Some(LocalCopy { from, to, offset: 0, hasher: XxHash3_128::new(), tail: Vec::new() });
         }
         Ok(Progress::More)
     }
@@ -371,8 +371,8 @@ fn check_manifest(manifest: &Manifest) -> Result<(), CorruptFile> {
     let mut last: Option<LogIndex> = None;
     for file in &manifest.files {
         match parse_file_name(&file.name) {
-            Some((Kind::Base, index)) if last.is_none() => last = Some(index),
-            Some((Kind::Delta, index)) if last.is_some_and(|last| last < index) => last = Some(index),
+            Some((FileKind::Base, index)) if last.is_none() => last = Some(index),
+            Some((FileKind::Delta, index)) if last.is_some_and(|last| last < index) => last = Some(index),
             _ => return bad("is not a base and deltas that rise"),
         }
         if file.bytes <= HASH_BYTES as u64 {

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::staging::{Staging, Stagings, lost_or_fatal, stage_failure};
 use crate::{
     checkpoint::{
-        chain::{chains, confirmed::note_confirmed, known::ReplicaFiles, staging_directory},
+        chain::{chains, confirmed::note_confirmed, replica_files::ReplicaFiles, staging_directory},
         format::{merged_reader::MergedReader, stored_index::StateSize},
         job::{CheckpointEvent, Manifest},
         step::{CorruptFile, Progress, Slice, StepReport, TaskError},
@@ -34,11 +34,11 @@ pub(crate) struct StagingVerificationTask {
     synced: usize,
     reader: Option<MergedReader>,
     /// Present while only new deltas are read.
-    increment: Option<Increment>,
+    increment: Option<IncrementalSum>,
 }
 
 /// The replica's own state, with the records of the new deltas that were read so far.
-struct Increment {
+struct IncrementalSum {
     sum: RecordSum,
     size: StateSize,
 }
@@ -142,7 +142,7 @@ impl StagingVerificationTask {
                 && known.is_loaded
                 && known.files.iter().map(|file| &file.description).eq(kept)
         });
-        self.increment = own.map(|own| Increment {
+        self.increment = own.map(|own| IncrementalSum {
             sum: RecordSum::of_footer(own.footer.digest, &own.footer.header),
             size: own.size(),
         });
@@ -155,7 +155,7 @@ impl StagingVerificationTask {
     }
 }
 
-impl Increment {
+impl IncrementalSum {
     fn add(
         &mut self,
         records: &[(Bytes, Option<Bytes>)],

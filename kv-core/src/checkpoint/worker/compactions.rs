@@ -15,7 +15,7 @@ use crate::{
         chain::{
             ChainFile,
             compaction_policy::{COMPACTION_TRIGGER_FILES, CompactionThresholds, DiskState, DueCompactions},
-            known::ReplicaFiles,
+            replica_files::ReplicaFiles,
         },
         job::CheckpointEvent,
         step::{Progress, StepReport, TaskError},
@@ -38,7 +38,7 @@ enum Task {
     Verification(Box<LoadVerificationTask>),
 }
 
-struct Running {
+struct RunningTask {
     shard: ShardId,
     replica: ReplicaId,
     task: Task,
@@ -61,7 +61,7 @@ struct SpaceUsage {
 #[derive(Default)]
 struct Slot {
     queued: VecDeque<(ShardId, ReplicaId)>,
-    running: Option<Running>,
+    running: Option<RunningTask>,
 }
 
 impl Slot {
@@ -69,7 +69,7 @@ impl Slot {
         self.running.is_some() || !self.queued.is_empty()
     }
 
-    fn running_for(&self, replica: ReplicaId) -> Option<&Running> {
+    fn running_for(&self, replica: ReplicaId) -> Option<&RunningTask> {
         self.running.as_ref().filter(|running| running.replica == replica)
     }
 
@@ -85,7 +85,7 @@ impl Slot {
 
     fn abandon(&mut self, files: &mut dyn FileDisk, replica: ReplicaId) -> Result<(), DiskError> {
         match self.running.take_if(|running| running.replica == replica) {
-            Some(Running { task: Task::Compaction(task), .. }) => task.abandon(files),
+            Some(RunningTask { task: Task::Compaction(task), .. }) => task.abandon(files),
             _ => Ok(()),
         }
     }
@@ -124,7 +124,7 @@ struct NoSpaceRetry {
 }
 
 impl NoSpaceRetry {
-    fn of(failed: &Running) -> Self {
+    fn of(failed: &RunningTask) -> Self {
         let written_bytes =
             if let Task::Compaction(compaction) = &failed.task { compaction.written_bytes() } else { 0 };
 
@@ -171,7 +171,7 @@ impl CompactionLane {
     /// Whether the lane has nothing to do, or only deletes the dropped half of a split.
     pub(super) fn can_wait(&self) -> bool {
         let is_patient =
-            |long: &Running| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
+            |long: &RunningTask| matches!(&long.task, Task::Compaction(compaction) if compaction.follows_a_drop());
         !self.minor.has_work()
             && self.long.queued.is_empty()
             && self.next_verification().is_none()
@@ -215,7 +215,7 @@ impl CompactionLane {
             cx.replicas.values().map(|known| known.files.iter().map(compacted_bytes).sum()).max();
 
         let written_bytes = match &self.long.running {
-            Some(Running { task: Task::Compaction(compaction), .. }) => compaction.written_bytes(),
+            Some(RunningTask { task: Task::Compaction(compaction), .. }) => compaction.written_bytes(),
             _ => 0,
         };
         largest.unwrap_or(0).saturating_sub(written_bytes)
@@ -224,7 +224,7 @@ impl CompactionLane {
     /// The number of replicas whose proof waits or runs.
     pub(super) fn unverified_count(&self) -> usize {
         self.unverified.len()
-            + usize::from(matches!(self.long.running, Some(Running { task: Task::Verification(_), .. })))
+            + usize::from(matches!(self.long.running, Some(RunningTask { task: Task::Verification(_), .. })))
     }
 
     /// Whether a task on a replica's files is running, or a merge is queued.
@@ -257,7 +257,7 @@ impl CompactionLane {
                 |places| Task::Compaction(Box::new(CompactionTask::new(replica, &cx.replicas[&replica], places)));
             let task = self.due(cx, splits, replica).minor.map(task);
             let began = self.sizes(cx, replica);
-            self.minor.running = task.map(|task| Running { shard, replica, task, pin, urgency: 0, began });
+            self.minor.running = task.map(|task| RunningTask { shard, replica, task, pin, urgency: 0, began });
             self.queue_if_due(cx, splits, shard, replica);
             return Ok(true);
         }
@@ -266,7 +266,7 @@ impl CompactionLane {
         self.was_long = self.long.running.is_some() && (self.minor.running.is_none() || !self.was_long);
         let slot = if self.was_long { &mut self.long } else { &mut self.minor };
         let Some(running) = &mut slot.running else { return Ok(false) };
-        let Running { shard, replica, .. } = *running;
+        let RunningTask { shard, replica, .. } = *running;
 
         // Confirmations and pins arrive between steps, so each step checks again that the merge may replace its
         // sources.
@@ -336,7 +336,7 @@ impl CompactionLane {
                 .is_unverified(replica)
                 .then(|| Task::Verification(Box::new(LoadVerificationTask::new(replica, &cx.replicas[&replica]))));
             let began = self.sizes(cx, replica);
-            self.long.running = task.map(|task| Running { shard, replica, task, pin: None, urgency: 0, began });
+            self.long.running = task.map(|task| RunningTask { shard, replica, task, pin: None, urgency: 0, began });
             return true;
         }
 
@@ -346,7 +346,7 @@ impl CompactionLane {
         let task =
             long.map(|places| Task::Compaction(Box::new(CompactionTask::new(replica, &cx.replicas[&replica], places))));
         let began = self.sizes(cx, replica);
-        self.long.running = task.map(|task| Running { shard, replica, task, pin, urgency, began });
+        self.long.running = task.map(|task| RunningTask { shard, replica, task, pin, urgency, began });
         self.queue_if_due(cx, splits, shard, replica);
         true
     }
@@ -433,7 +433,7 @@ impl CompactionLane {
     }
 }
 
-impl Running {
+impl RunningTask {
     /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
     fn is_in_the_way(&self, cx: &WorkerContext, splits: &SplitLane) -> bool {
         let Task::Compaction(task) = &self.task else { return false };

@@ -163,10 +163,10 @@ impl Worker {
 
             CheckpointJob::Load { .. }
             | CheckpointJob::Write { .. }
-            | CheckpointJob::Forget { .. }
+            | CheckpointJob::RemoveCheckpoints { .. }
             | CheckpointJob::Destroy { .. } => &mut self.states.jobs,
             CheckpointJob::Offer { .. }
-            | CheckpointJob::Keep { .. }
+            | CheckpointJob::OfferForBackup { .. }
             | CheckpointJob::ReadPiece { .. }
             | CheckpointJob::Release { .. }
             | CheckpointJob::Unpin { .. }
@@ -312,7 +312,8 @@ impl Worker {
         let Some(job) = self.offer_jobs.pop_front() else { return Ok(false) };
         let cx = &mut self.cx;
         match job {
-            CheckpointJob::Offer { shard, replica, stream } | CheckpointJob::Keep { shard, replica, stream } => {
+            CheckpointJob::Offer { shard, replica, stream }
+            | CheckpointJob::OfferForBackup { shard, replica, stream } => {
                 let is_for_peer = matches!(job, CheckpointJob::Offer { .. });
                 let known = cx.replicas.get(&replica);
                 step.events.push(cx.offers.offer(cx.files.as_mut(), stream, (shard, replica), known, is_for_peer));

@@ -11,7 +11,7 @@ use crate::{
             context::WorkerContext,
             leftovers::LeftoverTask,
             slices::SlicesTask,
-            split_copy::{Goal, SplitCopyTask},
+            split_copy::{CopyGoal, SplitCopyTask},
         },
     },
     model::types::{LogIndex, ReplicaId, ShardId},
@@ -24,12 +24,12 @@ enum Task {
 }
 
 /// A task that reads a replica's whole checkpoint.
-enum Sum {
+enum SumTask {
     Child(Box<ChildSumTask>),
     Slices(Box<SlicesTask>),
 }
 
-impl Sum {
+impl SumTask {
     fn replica(&self) -> ReplicaId {
         match self {
             Self::Child(task) => task.replica,
@@ -50,7 +50,7 @@ pub(super) struct SplitLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
     task: Option<Task>,
     /// At most two for each replica. They give way to all other tasks, since callers may wait for a copy.
-    sums: VecDeque<Sum>,
+    sums: VecDeque<SumTask>,
 }
 
 impl SplitLane {
@@ -64,10 +64,10 @@ impl SplitLane {
 
             self.task = Some(match job {
                 CheckpointJob::Prepare { from, to, split } => {
-                    Task::SplitCopy(Box::new(SplitCopyTask::new(from, to, Goal::Base(split))))
+                    Task::SplitCopy(Box::new(SplitCopyTask::new(from, to, CopyGoal::Base(split))))
                 }
                 CheckpointJob::SplitCopy { from, to, split_child } => {
-                    Task::SplitCopy(Box::new(SplitCopyTask::new(from, to, Goal::First(split_child))))
+                    Task::SplitCopy(Box::new(SplitCopyTask::new(from, to, CopyGoal::First(split_child))))
                 }
                 CheckpointJob::FindLeftovers { shard, replica, header, from } => {
                     Task::Leftovers(LeftoverTask::new(shard, replica, header, from))
@@ -107,18 +107,18 @@ impl SplitLane {
 
     /// Queues the sum of a child's records in a replica of its parent.
     pub(super) fn sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
-        self.sums.push_back(Sum::Child(Box::new(ChildSumTask::new(parent, replica, child))));
+        self.sums.push_back(SumTask::Child(Box::new(ChildSumTask::new(parent, replica, child))));
     }
 
     /// Queues the sums of the slices of a replica's shard.
     pub(super) fn sum_slices(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
-        self.sums.push_back(Sum::Slices(Box::new(SlicesTask::new(shard, replica, enough_bytes))));
+        self.sums.push_back(SumTask::Slices(Box::new(SlicesTask::new(shard, replica, enough_bytes))));
     }
 
     fn step_sum(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> bool {
         let progress = match self.sums.front_mut() {
-            Some(Sum::Child(task)) => task.step(cx, step),
-            Some(Sum::Slices(task)) => task.step(cx, step),
+            Some(SumTask::Child(task)) => task.step(cx, step),
+            Some(SumTask::Slices(task)) => task.step(cx, step),
             None => return false,
         };
         if matches!(progress, Progress::Done) {
@@ -139,7 +139,7 @@ impl SplitLane {
 
     /// The checkpoint of a replica from which a split child is being copied or summed.
     pub(super) fn pin(&self, replica: ReplicaId) -> Option<LogIndex> {
-        let summed = self.sums.front().filter(|task| task.replica() == replica).and_then(Sum::pin);
+        let summed = self.sums.front().filter(|task| task.replica() == replica).and_then(SumTask::pin);
         let Some(Task::SplitCopy(task)) = &self.task else { return summed };
         task.pin().filter(|_| task.from() == replica).max(summed)
     }

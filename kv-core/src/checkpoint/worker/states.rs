@@ -9,12 +9,12 @@ use std::collections::VecDeque;
 use super::{compactions::CompactionLane, split_children::SplitLane, stagings::StagingLane};
 use crate::{
     checkpoint::{
-        chain::known::ReplicaFiles,
+        chain::replica_files::ReplicaFiles,
         job::{CheckpointEvent, CheckpointJob},
         step::{Progress, StepReport, TaskError},
         tasks::{
             context::WorkerContext,
-            load::{LoadTask, Wanted},
+            load::{LoadRequest, LoadTask},
             write::WriteTask,
         },
     },
@@ -24,7 +24,7 @@ use crate::{
 
 /// The replica whose state is being loaded.
 #[derive(Clone, Copy)]
-struct Loading {
+struct LoadInfo {
     shard: ShardId,
     replica: ReplicaId,
     /// Whether the previous load found no useful checkpoint.
@@ -34,7 +34,7 @@ struct Loading {
 #[derive(Default)]
 pub(super) struct StateLane {
     pub(super) jobs: VecDeque<CheckpointJob>,
-    load: Option<(Box<LoadTask>, Loading)>,
+    load: Option<(Box<LoadTask>, LoadInfo)>,
     write: Option<Box<WriteTask>>,
     /// The turns that pass before the next step of a checkpoint.
     turns_to_leave: u32,
@@ -76,7 +76,7 @@ impl StateLane {
             return self.step_load(cx, others, step);
         }
 
-        point!(CheckpointBesideLoad if self.load.is_some());
+        point!(CheckpointDuringLoad if self.load.is_some());
         self.turns_to_leave = others.compactions.urgency(cx, self.growing()).max(self.load.is_some().into());
         self.step_write(cx, others, step)
     }
@@ -151,7 +151,7 @@ impl StateLane {
         step: &mut StepReport,
     ) -> Result<(), DiskError> {
         match job {
-            CheckpointJob::Forget { replica } => {
+            CheckpointJob::RemoveCheckpoints { replica } => {
                 // A merge ends first, or it would go on with files that are gone.
                 others.compactions.abandon(cx.files.as_mut(), replica)?;
                 cx.forget(replica)?;
@@ -169,9 +169,9 @@ impl StateLane {
                 // No merge may begin before the load's first step either.
                 cx.replicas.entry(replica).and_modify(|known| known.is_loaded = false);
                 let had_failed = cx.replicas.get(&replica).is_some_and(|known| known.has_failed);
-                let loading = Loading { shard, replica, had_failed };
+                let loading = LoadInfo { shard, replica, had_failed };
                 assert!(!others.compactions.is_compacting(replica), "no merge changes the files that a load reads");
-                let wanted = Wanted { shard, replica, at_least, install, initial };
+                let wanted = LoadRequest { shard, replica, at_least, install, initial };
                 self.load = Some((Box::new(LoadTask::new(wanted)), loading));
             }
 
@@ -188,7 +188,7 @@ impl StateLane {
         let replica = |job: &CheckpointJob| match job {
             CheckpointJob::Load { replica, .. }
             | CheckpointJob::Write { replica, .. }
-            | CheckpointJob::Forget { replica }
+            | CheckpointJob::RemoveCheckpoints { replica }
             | CheckpointJob::Destroy { replica } => Some(*replica),
             _ => None,
         };
@@ -214,8 +214,8 @@ impl StateLane {
 }
 
 /// Puts off a load. Only `has_failed` is kept, because the next load needs it.
-fn defer_load(cx: &mut WorkerContext, loading: Loading, reason: String) -> CheckpointEvent {
-    let Loading { shard, replica, had_failed } = loading;
+fn defer_load(cx: &mut WorkerContext, loading: LoadInfo, reason: String) -> CheckpointEvent {
+    let LoadInfo { shard, replica, had_failed } = loading;
     cx.offers.drop_replica(replica);
     cx.scrubs.remove(&replica);
     cx.replicas.insert(replica, ReplicaFiles { has_failed: had_failed, ..ReplicaFiles::default() });

@@ -43,7 +43,7 @@ use crate::{
 pub use self::{
     map_file::{MAP_PATH, load_map, store_map},
     refusal::{PEER_PROTOCOL, Refusal, RefusalKind},
-    refusals::{Expelled, Refusals, STILL_RUNS_MICROS},
+    refusals::{Expulsion, RefusalTracker, STILL_RUNS_MICROS},
     starts::{COUNT_MICROS, EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
     starts_file::STARTS_PATH,
 };
@@ -421,7 +421,7 @@ mod tests {
 
     #[test]
     fn a_node_stops_only_for_refusals_by_its_own_cluster_or_a_majority() {
-        let mut refusals = Refusals::default();
+        let mut refusals = RefusalTracker::default();
         let mut refused = |by, kind| refusals.refused(Time(0), NodeId(by), kind, "words", 3);
         let banned = refused(2, RefusalKind::Banned).unwrap();
         assert!(banned.sentence.contains("node 2 refuses this node: words"));
@@ -437,7 +437,7 @@ mod tests {
 
     #[test]
     fn a_second_process_ends_when_the_first_has_answered_for_long() {
-        let mut refusals = Refusals::default();
+        let mut refusals = RefusalTracker::default();
         let mut refused = |seconds: u64, by| {
             refusals.refused(Time(seconds * 1_000_000), NodeId(by), RefusalKind::StillRuns, "words", 3)
         };

@@ -14,7 +14,7 @@ const APART_MICROS_MAX: u64 = 3_000_000;
 
 /// The decision that a node must stop because others refuse it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Expelled {
+pub struct Expulsion {
     /// The message for people.
     pub sentence: String,
     /// Whether the data directory is a copy, and must be marked as one.
@@ -24,7 +24,7 @@ pub struct Expelled {
 /// The refusals that a node has received. They decide whether it must stop. A single peer of another cluster may itself
 /// be at the wrong address, but a majority of the members is right.
 #[derive(Clone, Debug, Default)]
-pub struct Refusals {
+pub struct RefusalTracker {
     /// Members that belong to another cluster. At most one entry for a member.
     other_cluster: BTreeSet<NodeId>,
     /// Members that still get answers from another process in this node's place, with the time of their first refusal
@@ -32,7 +32,7 @@ pub struct Refusals {
     still_runs: BTreeMap<NodeId, (Time, Time)>,
 }
 
-impl Refusals {
+impl RefusalTracker {
     /// Records that a peer has refused a greeting with these words. Returns whether the node must stop. `members` is
     /// the number of configured members.
     pub fn refused(
@@ -42,15 +42,15 @@ impl Refusals {
         kind: RefusalKind,
         words: &str,
         members: usize,
-    ) -> Option<Expelled> {
-        let by_one = |is_copy| Expelled { sentence: format!("node {by} refuses this node: {words}"), is_copy };
+    ) -> Option<Expulsion> {
+        let by_one = |is_copy| Expulsion { sentence: format!("node {by} refuses this node: {words}"), is_copy };
 
         match kind {
             RefusalKind::Banned => Some(by_one(false)),
             RefusalKind::OlderCopy => Some(by_one(true)),
             RefusalKind::OtherCluster => {
                 self.other_cluster.insert(by);
-                (2 * self.other_cluster.len() > members).then(|| Expelled {
+                (2 * self.other_cluster.len() > members).then(|| Expulsion {
                     sentence: format!(
                         "the data directory belongs to another cluster: most of the configured members say so \
                          ({words}); give this node its own directory, or correct the addresses of the cluster"

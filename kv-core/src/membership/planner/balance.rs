@@ -48,7 +48,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             // The splits would multiply what is left over when a host's members divide its few shards.
             let awaits_splits = self.splits_are_due() && self.partners.on_host_of(node.node).len() > 1;
             if !awaits_splits && self.next_move(node, |_| true).is_none() {
-                self.commands.push(ClusterCommand::Filled { node: node.node });
+                self.commands.push(ClusterCommand::MarkFilled { node: node.node });
             }
         }
     }

@@ -17,7 +17,7 @@ use std::cmp::Reverse;
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{PLANS_MAX, Planner, Situation};
+use super::{PLANS_MAX, Planner, PlannerContext};
 use crate::model::{
     cluster_settings::zone_hash,
     level::Level,
@@ -52,7 +52,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// The shards whose preferred leader the planner may change now.
     fn open_rows(&self) -> impl Iterator<Item = &'a ShardRow> {
-        let Situation { map, planner_input, .. } = self.situation;
+        let PlannerContext { map, planner_input, .. } = self.situation;
         map.shards.iter().filter(|row| !planner_input.chosen.contains(&row.shard) && self.is_free(row))
     }
 
@@ -64,7 +64,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     }
 
     fn is_in_leader_zone(&self, node: &NodeDescription) -> bool {
-        let Situation { map, planner_input, .. } = self.situation;
+        let PlannerContext { map, planner_input, .. } = self.situation;
         planner_input.leader_zone.is_some_and(|zone| zone == zone_hash(map.zone_of(node.node)))
     }
 

@@ -55,7 +55,7 @@ const INCOMING_MAX: usize = 2;
 const PLANS_MAX: usize = 8;
 
 /// All that the commands follow from.
-pub struct Situation<'a, F> {
+pub struct PlannerContext<'a, F> {
     /// The map.
     pub map: &'a ShardMap,
     /// The number of replicas that a shard should have.
@@ -78,7 +78,7 @@ struct Load {
 }
 
 struct Planner<'a, F> {
-    situation: &'a Situation<'a, F>,
+    situation: &'a PlannerContext<'a, F>,
     loads: BTreeMap<NodeId, Load>,
     /// Nodes that take replicas.
     active: Vec<NodeId>,
@@ -92,7 +92,7 @@ struct Planner<'a, F> {
 }
 
 /// The next commands, none of which depends on another.
-pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &Situation<'_, F>) -> Vec<ClusterCommand> {
+pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &PlannerContext<'_, F>) -> Vec<ClusterCommand> {
     let map = situation.map;
     let takes = |node: &NodeId| map.members.standing(*node).takes_replicas();
     let active: Vec<_> = map.nodes.iter().map(|node| node.node).filter(takes).collect();
@@ -201,7 +201,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// three of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends
     /// on it.
     fn without_the_lost(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
-        let Situation { map, is_reached, planner_input, .. } = self.situation;
+        let PlannerContext { map, is_reached, planner_input, .. } = self.situation;
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
         let is_lost = |node: &NodeId| {
             matches!(map.members.standing(*node), Standing::Dead | Standing::Leaving)

@@ -24,7 +24,7 @@ mod notes;
 
 use bytes::Bytes;
 
-pub use self::notes::{BackupNotes, Note, Noted, Restore};
+pub use self::notes::{BackupNotes, Noted, NotesUpdate, Restore};
 use super::{
     shard_map::Arc,
     transaction::Transaction,
@@ -52,7 +52,7 @@ pub enum BackupRequest {
     /// A step of a backup.
     Step(CutId, BackupStep),
     /// Changes the shard's notes.
-    Note(Note),
+    Note(NotesUpdate),
     /// Writes entries for the restore with this number. All keys must be in the shard's arc.
     Put(u64, Transaction),
 }

@@ -37,14 +37,14 @@ pub struct BackupNotes {
 
 /// A change of the notes. The default changes nothing, and so reads them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Note {
+pub struct NotesUpdate {
     /// The news.
     pub notes: BackupNotes,
     /// Revisions go on from here at least. The meta shard ignores it.
     pub floor: Revision,
 }
 
-/// A shard after a [`Note`].
+/// A shard after a [`NotesUpdate`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Noted {
     /// Its arc; `None` in the meta shard.
@@ -121,7 +121,7 @@ impl BackupNotes {
     }
 }
 
-impl Note {
+impl NotesUpdate {
     /// Whether it begins a restore, or goes on with one.
     #[must_use]
     pub fn closes(&self) -> bool {

@@ -22,7 +22,7 @@ use crate::model::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterCommand {
     /// Raises the level of the cluster and of the meta shard's state.
-    Raise {
+    RaiseLevel {
         /// The new level.
         level: Level,
         /// The map at that time. From now on the meta shard's state has it whole.
@@ -32,7 +32,7 @@ pub enum ClusterCommand {
     /// numbers from which the cluster counts on.
     Recover(ShardMap),
     /// Admits a new node, which gets an id. The same incarnation gets the same id again.
-    Join(Newcomer),
+    Join(JoiningNode),
     /// Lets an upgraded cluster replace nodes and split shards by itself.
     Accept,
     /// Changes the users, or records an audit event.
@@ -48,17 +48,17 @@ pub enum ClusterCommand {
         member_state: Standing,
     },
     /// Notes which nodes were silent for the last minute. All others were not.
-    Minute {
+    RecordUnreachableMinute {
         /// The silent nodes.
         silent: Vec<NodeId>,
     },
     /// Notes that a dead node has answered for long enough to get replicas again.
-    Back {
+    MarkAlive {
         /// The node.
         node: NodeId,
     },
     /// Notes that a node has got its share of the replicas.
-    Filled {
+    MarkFilled {
         /// The node.
         node: NodeId,
     },
@@ -73,7 +73,7 @@ pub enum ClusterCommand {
     },
     /// A [`Self::Plan`] by which an operator only chooses the preferred leader. The planner leaves that choice alone,
     /// until the shard gets another plan or an operator sets the placement of leaders.
-    Lead {
+    SetPreferredLeader {
         /// The shard.
         shard: ShardId,
         /// The epoch of its row. If the row has changed since, nothing is chosen.
@@ -89,7 +89,7 @@ pub enum ClusterCommand {
         epoch: Epoch,
     },
     /// Notes that a node has copied what a shard will hold that is about to be split off.
-    Ready {
+    SplitReady {
         /// The shard that is to be split.
         shard: ShardId,
         /// The node.
@@ -110,7 +110,7 @@ pub enum ClusterCommand {
         child: ShardId,
     },
     /// Notes which replicas a shard's group has, as its leader tells.
-    Follow {
+    ReportReplicas {
         /// The shard.
         shard: ShardId,
         /// An index of the group's log at which it has these replicas.
@@ -123,7 +123,7 @@ pub enum ClusterCommand {
         others: Vec<ReplicaPlace>,
     },
     /// Notes that replicas that were removed from their groups are gone from their node.
-    Gone {
+    ReplicasDeleted {
         /// The node.
         node: NodeId,
         /// The replicas.
@@ -133,7 +133,7 @@ pub enum ClusterCommand {
 
 /// A node that wants to join.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Newcomer {
+pub struct JoiningNode {
     /// The incarnation of its data directory.
     pub incarnation: Incarnation,
     /// Its address for peers.
@@ -156,12 +156,12 @@ pub enum ClusterOutcome {
     /// The new node has this id.
     Joined(NodeId),
     /// Nothing was changed.
-    NotChanged(NotChanged),
+    NotChanged(NoChangeReason),
 }
 
 /// The reason why a [`ClusterCommand`] changed nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NotChanged {
+pub enum NoChangeReason {
     /// The cluster's level is too low.
     Level,
     /// There is no such node, or it was removed.
@@ -173,15 +173,15 @@ pub enum NotChanged {
     /// The node still holds replicas, or plans name it.
     HoldsReplicas(NodeId),
     /// A replica that was removed from the shard's group is still on this node.
-    StillThere(NodeId),
+    RemovalPending(NodeId),
     /// The node with this incarnation was removed. It needs an empty data directory.
     WasRemoved(NodeId),
     /// This node has the newcomer's address, and is neither dead nor removed.
     AddressInUse(NodeId),
     /// The cluster has as many nodes as it can have.
-    TooMany,
+    TooManyNodes,
     /// The replicas that are asked for can't be planned: none, too many, or two on one host.
-    Impossible,
+    InvalidPlan,
     /// The shard is being split, or its replicas are being moved.
     InProgress,
     /// The shard can't be split: it is the meta shard, its arc is a single position, or the cluster has too many
@@ -193,7 +193,7 @@ pub enum NotChanged {
     Users(UserChangeError),
 }
 
-impl NotChanged {
+impl NoChangeReason {
     /// Whether a refusal's words, which are all that the wire has of it, are those of [`Self::AddressInUse`].
     #[must_use]
     pub fn is_address_in_use(words: &str) -> bool {
@@ -201,7 +201,7 @@ impl NotChanged {
     }
 }
 
-impl fmt::Display for NotChanged {
+impl fmt::Display for NoChangeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Level => f.write_str("not all nodes run a version that can do this; upgrade them first"),
@@ -213,7 +213,7 @@ impl fmt::Display for NotChanged {
                 f.write_str("the shard's replicas have changed meanwhile; see `kv shard list`, and try again")
             }
             Self::HoldsReplicas(node) => write!(f, "node {node} still holds replicas"),
-            Self::StillThere(node) => {
+            Self::RemovalPending(node) => {
                 write!(f, "node {node} has not deleted its former replica of the shard yet; ask again later")
             }
 
@@ -227,7 +227,7 @@ impl fmt::Display for NotChanged {
                 "this is the address of node {node}, which has another data directory: is its disk mounted? If the directory is \
                  lost, remove the node first: kv node remove {node}"
             ),
-            Self::TooMany => f.write_str(
+            Self::TooManyNodes => f.write_str(
                 "the cluster has as many members as it can have (1,024, or 100 below level 3); remove one first",
             ),
             Self::TooManyInvited => f.write_str("the cluster has 64 standing invitations; withdraw one first"),
@@ -239,43 +239,43 @@ impl fmt::Display for NotChanged {
                 "the shard can't be split: it is the meta shard or a single position, or the cluster has 16,384 shards \
                  (4,096 below level 3)",
             ),
-            Self::Impossible => {
+            Self::InvalidPlan => {
                 f.write_str("a shard needs replicas on one node at least, and at most one on each host")
             }
         }
     }
 }
 
-const TAG_RAISE: u8 = 1;
+const TAG_RAISE_LEVEL: u8 = 1;
 const TAG_JOIN: u8 = 2;
 const TAG_SET_MEMBER_STATE: u8 = 3;
 const TAG_PLAN: u8 = 4;
-const TAG_FOLLOW: u8 = 5;
-const TAG_GONE: u8 = 6;
-const TAG_FILLED: u8 = 7;
-const TAG_MINUTE: u8 = 8;
-const TAG_BACK: u8 = 9;
+const TAG_REPORT_REPLICAS: u8 = 5;
+const TAG_REPLICAS_DELETED: u8 = 6;
+const TAG_MARK_FILLED: u8 = 7;
+const TAG_RECORD_UNREACHABLE_MINUTE: u8 = 8;
+const TAG_MARK_ALIVE: u8 = 9;
 const TAG_RECOVER: u8 = 10;
 const TAG_SPLIT: u8 = 11;
 const TAG_DIVIDE: u8 = 12;
 const TAG_SETTLE: u8 = 13;
-const TAG_READY: u8 = 14;
+const TAG_SPLIT_READY: u8 = 14;
 const TAG_ACCEPT: u8 = 15;
-const TAG_LEDGER: u8 = 16;
+const TAG_USER_STORE: u8 = 16;
 const TAG_POLICY: u8 = 24;
 const TAG_JOIN_HOST: u8 = 25;
-const TAG_LEAD: u8 = 26;
+const TAG_SET_PREFERRED_LEADER: u8 = 26;
 
 impl ClusterCommand {
     /// The level that a build needs to read it.
     #[must_use]
     pub fn level(&self) -> Level {
         match self {
-            Self::Raise { level, .. } => (*level).max(Level::MEMBERS),
+            Self::RaiseLevel { level, .. } => (*level).max(Level::MEMBERS),
             Self::Policy(PolicyChange::Set(setting, _)) => setting.level(),
             Self::Policy(_) => Level::POLICY,
-            Self::Join(Newcomer { host: Some(_), .. }) => Level::HOSTS,
-            Self::Lead { .. } => Level::LEADER_PLACEMENT,
+            Self::Join(JoiningNode { host: Some(_), .. }) => Level::HOSTS,
+            Self::SetPreferredLeader { .. } => Level::LEADER_PLACEMENT,
             Self::Recover(map) => map.members.level.max(Level::MEMBERS),
             Self::UserStore(command) => command.level(),
             _ => Level::MEMBERS,
@@ -286,7 +286,7 @@ impl ClusterCommand {
     #[must_use]
     pub fn encoded_bytes_about(&self) -> usize {
         64 + match self {
-            Self::Raise { map, .. } | Self::Recover(map) => map.encode().len(),
+            Self::RaiseLevel { map, .. } | Self::Recover(map) => map.encode().len(),
             Self::Policy(_) => ADDRESS_BYTES_MAX,
             Self::Join(newcomer) => {
                 32 + newcomer.peer_address.len() + newcomer.client_address.len() + newcomer.zone.len()
@@ -294,23 +294,25 @@ impl ClusterCommand {
             Self::UserStore(command) => command.encode().len(),
             Self::Accept
             | Self::SetMemberState { .. }
-            | Self::Filled { .. }
-            | Self::Back { .. }
+            | Self::MarkFilled { .. }
+            | Self::MarkAlive { .. }
             | Self::Split { .. }
-            | Self::Ready { .. }
+            | Self::SplitReady { .. }
             | Self::Divide { .. }
             | Self::Settle { .. } => 0,
-            Self::Plan { nodes, .. } | Self::Lead { nodes, .. } | Self::Minute { silent: nodes } => 10 * nodes.len(),
-            Self::Follow { voters, others, .. } => 10 + 20 * (voters.len() + others.len()),
-            Self::Gone { replicas, .. } => 10 * replicas.len(),
+            Self::Plan { nodes, .. }
+            | Self::SetPreferredLeader { nodes, .. }
+            | Self::RecordUnreachableMinute { silent: nodes } => 10 * nodes.len(),
+            Self::ReportReplicas { voters, others, .. } => 10 + 20 * (voters.len() + others.len()),
+            Self::ReplicasDeleted { replicas, .. } => 10 * replicas.len(),
         }
     }
 
     /// Appends its encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            Self::Raise { level, map } => {
-                put_u8(out, TAG_RAISE);
+            Self::RaiseLevel { level, map } => {
+                put_u8(out, TAG_RAISE_LEVEL);
                 put_varint(out, u64::from(level.0));
                 put_bytes(out, &map.encode());
             }
@@ -329,37 +331,37 @@ impl ClusterCommand {
             }
 
             Self::UserStore(command) => {
-                put_u8(out, TAG_LEDGER);
+                put_u8(out, TAG_USER_STORE);
                 out.extend(command.encode());
             }
             Self::Accept => put_u8(out, TAG_ACCEPT),
-            Self::Back { node } => {
-                put_u8(out, TAG_BACK);
+            Self::MarkAlive { node } => {
+                put_u8(out, TAG_MARK_ALIVE);
                 put_varint(out, node.0);
             }
             Self::Policy(change) => {
                 put_u8(out, TAG_POLICY);
                 change.encode(out);
             }
-            Self::Minute { silent } => {
-                put_u8(out, TAG_MINUTE);
+            Self::RecordUnreachableMinute { silent } => {
+                put_u8(out, TAG_RECORD_UNREACHABLE_MINUTE);
                 put_varint(out, silent.len() as u64);
                 silent.iter().for_each(|node| put_varint(out, node.0));
             }
-            Self::Filled { node } => {
-                put_u8(out, TAG_FILLED);
+            Self::MarkFilled { node } => {
+                put_u8(out, TAG_MARK_FILLED);
                 put_varint(out, node.0);
             }
 
-            Self::Plan { shard, epoch, nodes } | Self::Lead { shard, epoch, nodes } => {
-                put_u8(out, if matches!(self, Self::Plan { .. }) { TAG_PLAN } else { TAG_LEAD });
+            Self::Plan { shard, epoch, nodes } | Self::SetPreferredLeader { shard, epoch, nodes } => {
+                put_u8(out, if matches!(self, Self::Plan { .. }) { TAG_PLAN } else { TAG_SET_PREFERRED_LEADER });
                 put_varint(out, shard.0);
                 put_varint(out, epoch.0);
                 put_varint(out, nodes.len() as u64);
                 nodes.iter().for_each(|node| put_varint(out, node.0));
             }
-            Self::Follow { shard, index, plan, voters, others } => {
-                put_u8(out, TAG_FOLLOW);
+            Self::ReportReplicas { shard, index, plan, voters, others } => {
+                put_u8(out, TAG_REPORT_REPLICAS);
                 put_varint(out, shard.0);
                 put_varint(out, index.0);
                 put_varint(out, plan.0);
@@ -372,8 +374,8 @@ impl ClusterCommand {
                 put_varint(out, shard.0);
                 put_varint(out, epoch.0);
             }
-            Self::Ready { shard, node } => {
-                put_u8(out, TAG_READY);
+            Self::SplitReady { shard, node } => {
+                put_u8(out, TAG_SPLIT_READY);
                 put_varint(out, shard.0);
                 put_varint(out, node.0);
             }
@@ -383,8 +385,8 @@ impl ClusterCommand {
                 put_varint(out, child.0);
             }
 
-            Self::Gone { node, replicas } => {
-                put_u8(out, TAG_GONE);
+            Self::ReplicasDeleted { node, replicas } => {
+                put_u8(out, TAG_REPLICAS_DELETED);
                 put_varint(out, node.0);
                 put_varint(out, replicas.len() as u64);
                 replicas.iter().for_each(|replica| put_varint(out, replica.0));
@@ -398,30 +400,38 @@ impl ClusterCommand {
     /// If the bytes are damaged.
     pub fn decode(reader: &mut Reader) -> Result<Self, CodecError> {
         Ok(match reader.u8()? {
-            TAG_RAISE => Self::Raise { level: Level::decode(reader)?, map: ShardMap::decode(reader.bytes()?)? },
+            TAG_RAISE_LEVEL => {
+                Self::RaiseLevel { level: Level::decode(reader)?, map: ShardMap::decode(reader.bytes()?)? }
+            }
             TAG_RECOVER => Self::Recover(ShardMap::decode(reader.bytes()?)?),
             TAG_POLICY => Self::Policy(PolicyChange::decode(reader)?),
-            tag @ (TAG_JOIN | TAG_JOIN_HOST) => Self::Join(Newcomer::decode(reader, tag == TAG_JOIN_HOST)?),
+            tag @ (TAG_JOIN | TAG_JOIN_HOST) => Self::Join(JoiningNode::decode(reader, tag == TAG_JOIN_HOST)?),
             TAG_SET_MEMBER_STATE => {
                 Self::SetMemberState { node: NodeId(reader.varint()?), member_state: decode_member_state(reader)? }
             }
-            TAG_MINUTE => {
+            TAG_RECORD_UNREACHABLE_MINUTE => {
                 let count = reader.count(1)?;
-                Self::Minute { silent: (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()? }
+                Self::RecordUnreachableMinute {
+                    silent: (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()?,
+                }
             }
-            TAG_LEDGER => Self::UserStore(Box::new(UserStoreCommand::decode(reader)?)),
+            TAG_USER_STORE => Self::UserStore(Box::new(UserStoreCommand::decode(reader)?)),
             TAG_ACCEPT => Self::Accept,
-            TAG_BACK => Self::Back { node: NodeId(reader.varint()?) },
-            TAG_FILLED => Self::Filled { node: NodeId(reader.varint()?) },
+            TAG_MARK_ALIVE => Self::MarkAlive { node: NodeId(reader.varint()?) },
+            TAG_MARK_FILLED => Self::MarkFilled { node: NodeId(reader.varint()?) },
 
-            tag @ (TAG_PLAN | TAG_LEAD) => {
+            tag @ (TAG_PLAN | TAG_SET_PREFERRED_LEADER) => {
                 let shard = ShardId(reader.varint()?);
                 let epoch = Epoch(reader.varint()?);
                 let count = reader.count(1)?;
                 let nodes = (0..count).map(|_| reader.varint().map(NodeId)).collect::<Result<_, _>>()?;
-                if tag == TAG_PLAN { Self::Plan { shard, epoch, nodes } } else { Self::Lead { shard, epoch, nodes } }
+                if tag == TAG_PLAN {
+                    Self::Plan { shard, epoch, nodes }
+                } else {
+                    Self::SetPreferredLeader { shard, epoch, nodes }
+                }
             }
-            TAG_FOLLOW => Self::Follow {
+            TAG_REPORT_REPLICAS => Self::ReportReplicas {
                 shard: ShardId(reader.varint()?),
                 index: LogIndex(reader.varint()?),
                 plan: MapVersion(reader.varint()?),
@@ -430,22 +440,22 @@ impl ClusterCommand {
             },
 
             TAG_SPLIT => Self::Split { shard: ShardId(reader.varint()?), epoch: Epoch(reader.varint()?) },
-            TAG_READY => Self::Ready { shard: ShardId(reader.varint()?), node: NodeId(reader.varint()?) },
+            TAG_SPLIT_READY => Self::SplitReady { shard: ShardId(reader.varint()?), node: NodeId(reader.varint()?) },
             TAG_DIVIDE => Self::Divide { shard: ShardId(reader.varint()?), child: ShardId(reader.varint()?) },
             TAG_SETTLE => Self::Settle { shard: ShardId(reader.varint()?), child: ShardId(reader.varint()?) },
 
-            TAG_GONE => {
+            TAG_REPLICAS_DELETED => {
                 let node = NodeId(reader.varint()?);
                 let count = reader.count(1)?;
                 let replicas = (0..count).map(|_| reader.varint().map(ReplicaId)).collect::<Result<_, _>>()?;
-                Self::Gone { node, replicas }
+                Self::ReplicasDeleted { node, replicas }
             }
             _ => return Err(CodecError("a known change of the cluster")),
         })
     }
 }
 
-impl Newcomer {
+impl JoiningNode {
     fn encode(&self, out: &mut Vec<u8>) {
         put_u128(out, self.incarnation.0);
         put_bytes(out, self.peer_address.as_bytes());

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::{Action, ClusterCommand, Command, Condition, Transaction, Write, two_phase::Step};
 use crate::model::{
-    backup::{BackupNotes, Note},
+    backup::{BackupNotes, NotesUpdate},
     codec::{CodecError, Reader, put_bytes, put_u8, put_u64, put_varint},
     leap::Leap,
     level::Level,
@@ -24,7 +24,7 @@ const TAG_WRITE: u8 = 1;
 const TAG_OPEN_SESSION: u8 = 2;
 const TAG_DESCRIBE_NODE: u8 = 3;
 const TAG_MARK: u8 = 4;
-const TAG_RAISE: u8 = 5;
+const TAG_RAISE_LEVEL: u8 = 5;
 const TAG_CLUSTER: u8 = 6;
 const TAG_RECOVER: u8 = 7;
 const TAG_SPLIT: u8 = 8;
@@ -143,7 +143,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
         Command::OpenSession(_)
         | Command::Mark
         | Command::Time(_)
-        | Command::Raise(_)
+        | Command::RaiseLevel(_)
         | Command::BeginGeneration(_)
         | Command::TrimSessions(_)
         | Command::Recover { .. }
@@ -192,8 +192,8 @@ fn encode(command: &Command, out: &mut Vec<u8>) {
             put_u64(out, user.0);
         }
         Command::Mark => put_u8(out, TAG_MARK),
-        Command::Raise(level) => {
-            put_u8(out, TAG_RAISE);
+        Command::RaiseLevel(level) => {
+            put_u8(out, TAG_RAISE_LEVEL);
             put_varint(out, u64::from(level.0));
         }
         Command::BeginGeneration(generation) => {
@@ -329,7 +329,7 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_OPEN_OWNED => Ok(Command::OpenSession(UserId::decode(reader)?)),
         TAG_MARK => Ok(Command::Mark),
         TAG_DESCRIBE_NODE => Ok(Command::DescribeNode(NodeDescription::decode(reader)?)),
-        TAG_RAISE => Ok(Command::Raise(Level::decode(reader)?)),
+        TAG_RAISE_LEVEL => Ok(Command::RaiseLevel(Level::decode(reader)?)),
         TAG_GENERATION => {
             Generation::of(reader.varint()?).map(Command::BeginGeneration).ok_or(CodecError("a generation above 0"))
         }
@@ -346,9 +346,10 @@ fn decode(reader: &mut Reader) -> Result<Command, CodecError> {
         TAG_SETTLE => Ok(Command::Settle(ShardId(reader.varint()?))),
         TAG_DROP => Ok(Command::Drop(Box::new(DroppedChild::decode(reader)?))),
 
-        TAG_NOTE => {
-            Ok(Command::Note(Box::new(Note { notes: BackupNotes::decode(reader)?, floor: Revision(reader.varint()?) })))
-        }
+        TAG_NOTE => Ok(Command::Note(Box::new(NotesUpdate {
+            notes: BackupNotes::decode(reader)?,
+            floor: Revision(reader.varint()?),
+        }))),
         TAG_RESTORE => Ok(Command::Restore(reader.varint()?, Box::new(Transaction::decode(reader)?))),
 
         TAG_DISCARD => {

@@ -12,17 +12,17 @@ use bytes::Bytes;
 #[cfg(feature = "node")]
 pub(crate) use self::encoding::{begins_with_time, encode_commands};
 pub use self::{
-    cluster::{ClusterCommand, ClusterOutcome, Newcomer, NotChanged},
+    cluster::{ClusterCommand, ClusterOutcome, JoiningNode, NoChangeReason},
     encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, encoded_bytes_about, level_of},
 };
 use self::{
-    counter::NotCounted,
-    two_phase::{Step, StepAnswer, Stepped},
+    counter::IncrementError,
+    two_phase::{Step, StepAnswer, StepOutcome},
 };
 pub use super::counter;
 pub use super::transaction::{self, Lifetime, Mutation, SessionStamp, Transacted, Transaction};
 use crate::model::{
-    backup::{Note, Noted},
+    backup::{Noted, NotesUpdate},
     error::{Error, ErrorKind},
     leap::Leap,
     level::Level,
@@ -54,8 +54,8 @@ pub enum Command {
     DescribeNode(NodeDescription),
     /// Makes every replica freeze its state right after this command's entry, so that all can compare their digests.
     Mark,
-    /// Raises the level of the shard's state. Not in the meta shard, whose level [`ClusterCommand::Raise`] raises.
-    Raise(Level),
+    /// Raises the level of the shard's state. Not in the meta shard, whose level [`ClusterCommand::RaiseLevel`] raises.
+    RaiseLevel(Level),
     /// Begins a generation, and raises the state to the level that has them. Not in the meta shard.
     BeginGeneration(Generation),
     /// Drops the least recently used sessions until all take at most so many bytes of memory.
@@ -83,7 +83,7 @@ pub enum Command {
     /// Settles a split child, and takes all its records out of the state at once.
     Drop(Box<DroppedChild>),
     /// Notes a backup, or the progress of a restore.
-    Note(Box<Note>),
+    Note(Box<NotesUpdate>),
     /// Writes entries for the restore with this number. Nothing else writes while that runs.
     Restore(u64, Box<Transaction>),
 }
@@ -106,7 +106,7 @@ impl Command {
             | Self::Settle(_)
             | Self::Discard(_)
             | Self::Swept(_) => Level::MEMBERS,
-            Self::Raise(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
+            Self::RaiseLevel(level) | Self::Recover { level, .. } => (*level).max(Level::MEMBERS),
             Self::BeginGeneration(_) => Level::GENERATIONS,
             Self::TrimSessions(_) => Level::SESSION_TRIMMING,
             Self::Drop(_) => Level::DROPPED_CHILDREN,
@@ -310,24 +310,24 @@ pub enum CommandOutcome {
         current: Revision,
     },
     /// The increment was done, either now or when it was first sent.
-    Counted {
+    Incremented {
         /// The revision of the write.
         revision: Revision,
         /// The new number.
         number: i64,
     },
     /// The increment changed nothing.
-    NotCounted(NotCounted),
+    IncrementFailed(IncrementError),
     /// The outcome of a transaction.
     Transacted(Box<Transacted>),
     /// Not done: the transaction would read too much.
     TooLarge,
     /// The outcome of a step of a transaction over shards.
-    Stepped(Box<Stepped>),
+    Stepped(Box<StepOutcome>),
     /// Not done, and not remembered: a transaction over shards has locked a key.
     Locked,
     /// The shard's clock was set.
-    Timed,
+    ClockSet,
     /// The revision at which each key of an expiry was deleted; 0 for those that stay.
     Expired(Vec<Revision>),
     /// The session was opened.
@@ -337,7 +337,7 @@ pub enum CommandOutcome {
     /// The mark was applied. It changes nothing.
     Marked,
     /// The shard's state has the level, or had it already.
-    Raised,
+    LevelRaised,
     /// The sessions take no more memory than was asked for.
     Trimmed,
     /// The shard goes on after a recovery.
@@ -361,7 +361,7 @@ pub enum CommandOutcome {
     /// Not done: the key is not in this shard's arc.
     NotInArc,
     /// Not done: this kind of shard does not accept the command.
-    Misplaced,
+    WrongShardKind,
 }
 
 impl CommandOutcome {

@@ -9,7 +9,7 @@ use crate::model::{
     shard_map::{
         ADDRESS_BYTES_MAX, Arc, NodeDescription, ReplicaPlace, ShardMap, ShardRow,
         changes::{MapChanges, MapHistory},
-        directory::Directory,
+        directory::BucketIndex,
     },
     types::{Epoch, META_SHARD, MapVersion, NodeId, Position, ReplicaId, ShardId},
 };
@@ -35,9 +35,9 @@ struct MapIndex {
     /// The indexes of rows, ordered by arc.
     by_arc: Vec<usize>,
     /// The first positions of these arcs.
-    firsts: Directory,
-    shards: Directory,
-    nodes: Directory,
+    firsts: BucketIndex,
+    shards: BucketIndex,
+    nodes: BucketIndex,
 }
 
 impl CheckedMap {
@@ -191,9 +191,9 @@ impl MapIndex {
         );
         Self {
             by_arc: arcs.iter().map(|(_, index)| *index).collect(),
-            firsts: Directory::new(arcs.iter().map(|(arc, _)| arc.first.0).collect()),
-            shards: Directory::new(map.shards.iter().map(|row| row.shard.0).collect()),
-            nodes: Directory::new(map.nodes.iter().map(|node| node.node.0).collect()),
+            firsts: BucketIndex::new(arcs.iter().map(|(arc, _)| arc.first.0).collect()),
+            shards: BucketIndex::new(map.shards.iter().map(|row| row.shard.0).collect()),
+            nodes: BucketIndex::new(map.nodes.iter().map(|node| node.node.0).collect()),
         }
     }
 }

@@ -5,14 +5,14 @@
 
 /// Ascending numbers.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Directory {
+pub(super) struct BucketIndex {
     numbers: Vec<u64>,
     /// For each bucket: how many numbers are in the buckets before it.
     starts: Vec<u32>,
     shift: u32,
 }
 
-impl Directory {
+impl BucketIndex {
     pub(super) fn new(numbers: Vec<u64>) -> Self {
         debug_assert!(numbers.is_sorted(), "the search within a bucket needs ascending numbers");
 
@@ -59,7 +59,7 @@ mod tests {
             let mut numbers: Vec<u64> = drawn.iter().map(|number| number >> shift).collect();
             numbers.sort_unstable();
             numbers.dedup();
-            let directory = Directory::new(numbers.clone());
+            let directory = BucketIndex::new(numbers.clone());
             let near = numbers.iter().flat_map(|number| [number.wrapping_sub(1), *number, number.wrapping_add(1)]);
             for number in near.chain([0, u64::MAX]) {
                 prop_assert_eq!(directory.at_most(number), numbers.iter().rposition(|known| *known <= number));
@@ -72,7 +72,7 @@ mod tests {
     fn buckets_stay_small_with_any_number_of_shards() {
         for count in [1, 12, 4_096, 100_000] {
             let arcs = crate::model::ring::arcs(count).iter().map(|arc| arc.first.0).collect();
-            for directory in [Directory::new(arcs), Directory::new((0..=u64::from(count)).collect())] {
+            for directory in [BucketIndex::new(arcs), BucketIndex::new((0..=u64::from(count)).collect())] {
                 assert!(directory.starts.windows(2).all(|pair| pair[1] - pair[0] <= 2), "{count} shards");
             }
         }

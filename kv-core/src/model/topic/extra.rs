@@ -75,14 +75,14 @@ impl Tuning {
 
 /// A number of messages, with their bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Amount {
+pub struct MessageTotals {
     /// The messages.
     pub count: u64,
     /// Their bytes.
     pub bytes: u64,
 }
 
-impl Amount {
+impl MessageTotals {
     pub(crate) fn plus(self, other: Self) -> Self {
         Self { count: self.count.saturating_add(other.count), bytes: self.bytes.saturating_add(other.bytes) }
     }
@@ -163,10 +163,10 @@ pub struct Extra {
     /// The next number for a timer, or the next id for a group.
     pub counter: u64,
     /// The messages that wait in timers.
-    pub delayed: Amount,
+    pub delayed: MessageTotals,
     /// The stored messages that the head does not name: those in [pages](super::Page), and those that level 4 has parked.
     /// It has only the bytes of the latter, since the head counts the others.
-    pub parked: Amount,
+    pub parked: MessageTotals,
     /// The number of all retries in timers and return queues, also of removed groups.
     pub retries: u64,
     /// The groups that have needed an entry.
@@ -217,7 +217,7 @@ impl Extra {
 
     /// The messages that count for the limits, although the head does not name them.
     #[must_use]
-    pub fn aside(&self) -> Amount {
+    pub fn aside(&self) -> MessageTotals {
         self.delayed.plus(self.parked)
     }
 
@@ -264,7 +264,7 @@ impl Extra {
     /// # Errors
     /// If it is none.
     pub fn decode(entry: Entry) -> Decoded<Self> {
-        let amount = |reader: &mut Reader| Ok(Amount { count: number(reader)?, bytes: number(reader)? });
+        let amount = |reader: &mut Reader| Ok(MessageTotals { count: number(reader)?, bytes: number(reader)? });
         let group = |reader: &mut Reader| {
             Ok(GroupExtra {
                 name: name(reader)?,

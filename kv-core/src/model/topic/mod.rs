@@ -13,7 +13,7 @@
 //! | `q/ID/POSITION` | a [`Retry`] that is due, in the return queue of its group | 4 |
 //! | `p/OFFSET` | the [`Pin`] by which retries keep a message | 4 |
 //! | `i/ID` | the result of the first publish with a deduplication id, until its window ends | 4 |
-//! | `f/GROUP` | the [`Reasons`] for which messages are dead | 4 |
+//! | `f/GROUP` | the [`DeadLetterReasons`] for which messages are dead | 4 |
 //! | `clock` | nothing. Its deadline makes the replicas preserve the shard's time | 4 |
 //! | `s/NUMBER` | a [`Page`] of stored offsets for which the head has no room | 5 |
 //! | `index` | the [`Index`] of those pages | 5 |
@@ -39,12 +39,12 @@ pub use self::{
         Settlement, TopicAction, TopicCommand, TopicResult, Verdict,
     },
     cursor::Cursor,
-    extra::{Amount, Extra, GroupExtra, ReturnQueue, Tuning},
+    extra::{Extra, GroupExtra, MessageTotals, ReturnQueue, Tuning},
     index::{Index, Page},
     keys::{KeyKind, Name, PARTITIONS_MAX, Partition, Slot, TOPICS},
     offsets::Offsets,
-    records::{DEAD_MAX, GROUPS_MAX, Group, Head, Limits, PENDING_MAX, Pending},
-    small_records::{Pin, Reasons, Retry, Timer},
+    records::{DEAD_MAX, GROUPS_MAX, Group, Head, Limits, PENDING_MAX, PendingDelivery},
+    small_records::{DeadLetterReasons, Pin, Retry, Timer},
     wait::{Awaited, WAIT_MILLIS_MAX, Wait},
 };
 pub(crate) use self::{index::PAGES_MAX, offsets::NUMBER_MAX, small_records::Record};

@@ -130,14 +130,14 @@ pub struct Group {
     /// No offset from here on was delivered.
     pub next: u64,
     /// The deliveries that are not settled, ascending by offset.
-    pub pending: Vec<Pending>,
+    pub pending: Vec<PendingDelivery>,
     /// The offsets that have used up their attempts.
     pub dead: Offsets,
 }
 
 /// A delivery that is not settled.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Pending {
+pub struct PendingDelivery {
     /// The message.
     pub offset: u64,
     /// The token of the claim that holds it; 0 if none does.
@@ -148,7 +148,7 @@ pub struct Pending {
     pub attempts: u32,
 }
 
-impl Pending {
+impl PendingDelivery {
     /// Whether a consumer has it, and its visibility time lasts.
     pub(crate) fn is_running(&self, now: LogTime) -> bool {
         self.token != 0 && self.due > now
@@ -179,7 +179,7 @@ impl Group {
     }
 
     /// Adds a pending delivery, or replaces the one of its offset.
-    pub(crate) fn set(&mut self, pending: Pending) {
+    pub(crate) fn set(&mut self, pending: PendingDelivery) {
         match self.find(pending.offset) {
             Ok(at) => self.pending[at] = pending,
             Err(at) => self.pending.insert(at, pending),
@@ -234,7 +234,7 @@ impl Group {
         let delivery = |numbers: &[[u8; 8]; 4]| {
             let [offset, token, due, attempts] = numbers.map(u64::from_le_bytes);
             let (token, due) = if is_copy { (0, 0) } else { (token, due) };
-            Pending { offset, token, due: LogTime(due), attempts: u32::try_from(attempts).unwrap_or(u32::MAX) }
+            PendingDelivery { offset, token, due: LogTime(due), attempts: u32::try_from(attempts).unwrap_or(u32::MAX) }
         };
         let pending: Vec<_> = rest.as_chunks().0.as_chunks().0.iter().take(PENDING_MAX).map(delivery).collect();
 

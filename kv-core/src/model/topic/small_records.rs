@@ -149,9 +149,9 @@ impl Record for Publication {
 
 /// The reasons for which messages are dead for a group, by their offsets. A message whose consumer crashed has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Reasons(pub BTreeMap<u64, Bytes>);
+pub struct DeadLetterReasons(pub BTreeMap<u64, Bytes>);
 
-impl Reasons {
+impl DeadLetterReasons {
     /// Reads a record, with the id of its topic.
     ///
     /// # Errors
@@ -161,7 +161,7 @@ impl Reasons {
     }
 }
 
-impl Record for Reasons {
+impl Record for DeadLetterReasons {
     const FORMAT: [u8; 4] = *b"\xffTF1";
 
     fn put(&self, out: &mut Vec<u8>) {

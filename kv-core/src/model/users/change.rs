@@ -44,9 +44,9 @@ pub enum UserChangeError {
     /// The table is full.
     Full,
     /// Authentication is on already.
-    IsOn,
+    AlreadyEnabled,
     /// The user has too many old tokens.
-    Overlaps,
+    TooManyOldTokens,
 }
 
 impl fmt::Display for UserChangeError {
@@ -61,10 +61,10 @@ impl fmt::Display for UserChangeError {
             Self::NoUser => "there is no such user; `kv user list` shows all",
             Self::LastAdministrator => "this is the last administrator; add another one first",
             Self::Full => "a cluster has at most 1,000 users, with 512 KiB of names and prefixes; revoke some first",
-            Self::Overlaps => {
+            Self::TooManyOldTokens => {
                 "four old tokens of this user are still valid; wait, or end them all with an overlap of 0"
             }
-            Self::IsOn => "authentication is on already",
+            Self::AlreadyEnabled => "authentication is on already",
         })
     }
 }
@@ -139,7 +139,7 @@ impl User {
             *until = seconds.saturating_add(overlap).min(*until);
             seconds < *until
         });
-        if self.former.len() > FORMER_MAX { Err(UserChangeError::Overlaps) } else { Ok(Self { token, ..self }) }
+        if self.former.len() > FORMER_MAX { Err(UserChangeError::TooManyOldTokens) } else { Ok(Self { token, ..self }) }
     }
 }
 
@@ -166,7 +166,7 @@ impl Users {
                 Some(user)
             }
             UserChange::Rotate(name, token, overlap) => Some(known(name)?.rotated(*token, seconds, *overlap)?),
-            UserChange::Enable(..) if self.is_on => return Err(UserChangeError::IsOn),
+            UserChange::Enable(..) if self.is_on => return Err(UserChangeError::AlreadyEnabled),
             UserChange::Enable(administrator, kept) => {
                 users = kept.iter().map(|name| Ok((name.clone(), Arc::new(known(name)?)))).collect::<Result<_, _>>()?;
                 Some(administrator.clone())

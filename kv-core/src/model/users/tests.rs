@@ -74,7 +74,7 @@ fn only_confirmed_users_outlive_the_switch_and_only_an_administrator_changes_the
         (1, UserChange::Limit("ap".into(), [None, Some(1), None]), UserChangeError::NoUser),
         (1, UserChange::Add(user(5, "", writes("a"))), UserChangeError::Name),
         (1, UserChange::Add(user(5, "app", writes("a"))), UserChangeError::Exists),
-        (1, UserChange::Enable(user(5, "other", Rights::all()), Vec::new()), UserChangeError::IsOn),
+        (1, UserChange::Enable(user(5, "other", Rights::all()), Vec::new()), UserChangeError::AlreadyEnabled),
     ] {
         assert_eq!(change(&mut user_store, by, wanted), Err(refused));
     }
@@ -89,7 +89,7 @@ fn an_old_token_holds_until_the_overlap_ends() {
     change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([7; 32]), 50)).unwrap();
     assert_eq!([known(&user_store, 149), known(&user_store, 150)], [vec![1, 2, 7], vec![1, 7]]);
     let again = |number| change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([number; 32]), 90));
-    assert_eq!([3, 4, 5, 6].map(again), [Ok(()), Ok(()), Ok(()), Err(UserChangeError::Overlaps)]);
+    assert_eq!([3, 4, 5, 6].map(again), [Ok(()), Ok(()), Ok(()), Err(UserChangeError::TooManyOldTokens)]);
     assert_eq!([known(&user_store, 149), known(&user_store, 150)], [vec![1, 2, 3, 4, 5, 7], vec![1, 3, 4, 5, 7]]);
     change(&mut user_store, 1, UserChange::Rotate("app".into(), TokenHash([8; 32]), 0)).unwrap();
     assert_eq!(known(&user_store, 0), [1, 8]);

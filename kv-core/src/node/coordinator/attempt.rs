@@ -10,7 +10,7 @@ use crate::{
         command::{
             Lifetime, SessionStamp, Transaction,
             transaction::TRANSACTION_BYTES_MAX,
-            two_phase::{Decide, Granted, LockId, NotDone, Owner, Prepare, Resolve, Step, StepAnswer},
+            two_phase::{AbortReason, Decide, GrantedLock, LockId, Prepare, Resolve, Step, StepAnswer, TransactionId},
         },
         error::{Error, ErrorKind, Outcome, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
         types::{Key, Position, Value},
@@ -21,14 +21,14 @@ use crate::{
 /// A transaction under one sequence.
 pub(super) struct CommitAttempt {
     stamp: SessionStamp,
-    owner: Owner,
-    granted: Vec<Granted>,
+    owner: TransactionId,
+    granted: Vec<GrantedLock>,
     /// The number of keys whose `Prepare` is under way. Keys are counted, not steps: a split may divide a step.
     unanswered: usize,
     /// Bytes of the values that the `Prepare`s have read.
     read_bytes: usize,
     /// The reason why it must not commit.
-    not_done: Option<NotDone>,
+    abort_reason: Option<AbortReason>,
     /// A refusal that says more than the abort that follows it.
     cause: Option<Error>,
     /// Whether a `Decide` was sent.
@@ -46,7 +46,7 @@ impl CommitAttempt {
         primary: Option<&ShardState>,
     ) -> (Self, Step) {
         debug_assert!(turns.is_empty() || transaction.is_read_only(), "only readers take turns");
-        let owner = Owner::of(transaction, stamp);
+        let owner = TransactionId::of(transaction, stamp);
 
         // A transaction that is decided already locks nothing: a `Resolve` fetches its outcome. Nor does one whose
         // session the primary shard does not know. The shard might open a session with that number later, and the
@@ -62,7 +62,7 @@ impl CommitAttempt {
             granted: Vec::new(),
             unanswered: part.keys().collect::<BTreeSet<_>>().len(),
             read_bytes: 0,
-            not_done: arc.is_none().then_some(NotDone::Aborted),
+            abort_reason: arc.is_none().then_some(AbortReason::Aborted),
             cause: None,
             may_commit: false,
             turns,
@@ -93,15 +93,15 @@ impl CommitAttempt {
                 return self.take_locks(whole, granted, budget_bytes);
             }
             // The shard counts the requirements of its part, the caller those of the whole.
-            Ok(StepAnswer::NotGranted(NotDone::Unmet { requirement, current })) => {
+            Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current })) => {
                 let unmet = part.requirements.get(requirement);
                 let requirement = whole.requirements.iter().position(|required| Some(required) == unmet);
                 self.give_up(
-                    requirement.map_or(NotDone::Aborted, |requirement| NotDone::Unmet { requirement, current }),
+                    requirement.map_or(AbortReason::Aborted, |requirement| AbortReason::Unmet { requirement, current }),
                 );
             }
             Ok(StepAnswer::NotGranted(reason)) => self.give_up(reason),
-            Ok(StepAnswer::GivesWay(..)) => self.give_up(NotDone::Aborted),
+            Ok(StepAnswer::YieldToWriters(..)) => self.give_up(AbortReason::Aborted),
             Ok(_) => self.fail(ErrorKind::Internal),
             // The keys may be locked all the same. Their leader will find the locks, and resolve them.
             Err(kind) => self.fail(kind),
@@ -110,11 +110,11 @@ impl CommitAttempt {
     }
 
     /// Keeps the locks in any case, since they must be freed; keeps their values only if there is room.
-    fn take_locks(&mut self, whole: &Transaction, mut granted: Vec<Granted>, budget_bytes: usize) -> usize {
+    fn take_locks(&mut self, whole: &Transaction, mut granted: Vec<GrantedLock>, budget_bytes: usize) -> usize {
         let mut read = granted.iter().flat_map(|one| &one.entry).map(|entry| entry.value.as_bytes().len()).sum();
         let is_too_large = whole.bytes() + self.read_bytes + read > TRANSACTION_BYTES_MAX;
         if is_too_large || read > budget_bytes {
-            self.give_up(if is_too_large { NotDone::TooLarge } else { NotDone::Aborted });
+            self.give_up(if is_too_large { AbortReason::TooLarge } else { AbortReason::Aborted });
             granted.iter_mut().for_each(|one| one.entry = None);
             read = 0;
         }
@@ -130,7 +130,7 @@ impl CommitAttempt {
             return None;
         }
         assert!(!self.may_commit, "an attempt begins its second phase once");
-        if self.not_done.is_some() {
+        if self.abort_reason.is_some() {
             return Some(self.resolve());
         }
 
@@ -156,19 +156,19 @@ impl CommitAttempt {
     /// The step that aborts the transaction unless it is decided, and fetches the decision.
     pub(super) fn resolve(&self) -> Step {
         assert_eq!(self.unanswered, 0, "a Resolve names all locks that were granted");
-        debug_assert!(self.not_done.is_some(), "a coordinator resolves only an attempt that it has given up");
-        let reason = self.not_done.unwrap_or(NotDone::Aborted);
+        debug_assert!(self.abort_reason.is_some(), "a coordinator resolves only an attempt that it has given up");
+        let reason = self.abort_reason.unwrap_or(AbortReason::Aborted);
         Step::Resolve(Resolve { owner: self.owner, floor: self.stamp.floor, reason, locks: self.locks() })
     }
 
     /// Keeps the attempt from sending a `Decide`. Of several reasons the caller hears the one that says most.
-    pub(super) fn give_up(&mut self, reason: NotDone) {
-        self.not_done = Some(self.not_done.map_or(reason, |known| known.min(reason)));
+    pub(super) fn give_up(&mut self, reason: AbortReason) {
+        self.abort_reason = Some(self.abort_reason.map_or(reason, |known| known.min(reason)));
     }
 
     /// A step has got no answer, for this reason.
     pub(super) fn fail(&mut self, kind: ErrorKind) {
-        self.give_up(NotDone::Aborted);
+        self.give_up(AbortReason::Aborted);
         self.cause = self.cause.take().or(match kind {
             ErrorKind::DiskFull => Some(
                 Error::not_applied(kind, "the disk of a node that leads one of the transaction's keys is full")
@@ -196,7 +196,7 @@ impl CommitAttempt {
     }
 
     pub(super) fn locks(&self) -> Vec<LockId> {
-        self.granted.iter().map(Granted::id).collect()
+        self.granted.iter().map(GrantedLock::id).collect()
     }
 
     pub(super) fn stamp(&self) -> SessionStamp {

@@ -10,12 +10,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::step_sender::{Purpose, StepSender};
+use super::step_sender::{StepPurpose, StepSender};
 use crate::{
     model::{
         command::{
             transaction::TRANSACTION_KEYS_MAX,
-            two_phase::{LockId, NotDone, Owner, Resolution, Resolve, Step},
+            two_phase::{AbortReason, LockId, Resolution, Resolve, Step, TransactionId},
         },
         types::{Position, Sequence},
     },
@@ -44,9 +44,9 @@ pub(super) struct LockRecovery {
 
 /// Locks that have stood for two scans, and that no step of this node frees.
 #[derive(Default)]
-struct Abandoned {
+struct AbandonedLocks {
     /// In their shards, by their transactions.
-    locks: BTreeMap<Owner, Vec<LockId>>,
+    locks: BTreeMap<TransactionId, Vec<LockId>>,
     /// On lists, by the primary keys of their transactions. All of them are committed.
     listed: BTreeMap<Position, Vec<(LockId, Resolution)>>,
 }
@@ -60,7 +60,7 @@ impl LockRecovery {
     pub(super) fn tick(&mut self, sender: &mut StepSender, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         // A list keeps a committed lock until its write is done. These are done, and leave their lists in one step.
         for locks in std::mem::take(&mut self.finished).chunks(TRANSACTION_KEYS_MAX) {
-            sender.send(Step::Forget(locks.to_vec()), Purpose::Forget, shards, cx);
+            sender.send(Step::Forget(locks.to_vec()), StepPurpose::Forget, shards, cx);
         }
 
         self.ticks += 1;
@@ -69,13 +69,13 @@ impl LockRecovery {
         }
         self.ticks = 0;
 
-        let Abandoned { locks, listed } = self.scan(shards.replicas, &sender.locks_being_freed());
+        let AbandonedLocks { locks, listed } = self.scan(shards.replicas, &sender.locks_being_freed());
         // A lock is never freed on suspicion: its transaction may have committed. The primary shard knows.
         let resolves = locks.iter().flat_map(|(owner, locks)| {
             let resolve = |locks: &[LockId]| Resolve {
                 owner: *owner,
                 floor: Sequence(0),
-                reason: NotDone::Aborted,
+                reason: AbortReason::Aborted,
                 locks: locks.to_vec(),
             };
             locks.chunks(TRANSACTION_KEYS_MAX).map(move |locks| (owner.primary, Step::Resolve(resolve(locks))))
@@ -90,17 +90,17 @@ impl LockRecovery {
         point!(ListRecovered if !listed.is_empty());
         for (primary, step) in resolves.chain(finishes) {
             if sender.pending_count() < PENDING_STEPS_MAX {
-                sender.send(step, Purpose::Unlock(primary), shards, cx);
+                sender.send(step, StepPurpose::Unlock(primary), shards, cx);
             }
         }
     }
 
-    fn scan(&mut self, replicas: &Replicas, being_freed: &BTreeSet<LockId>) -> Abandoned {
+    fn scan(&mut self, replicas: &Replicas, being_freed: &BTreeSet<LockId>) -> AbandonedLocks {
         // A lock that one scan sees most likely belongs to a running transaction. Only one that two scans see counts as
         // abandoned.
         let old_locks = std::mem::take(&mut self.seen_locks);
         let old_listed = std::mem::take(&mut self.seen_listed);
-        let mut abandoned = Abandoned::default();
+        let mut abandoned = AbandonedLocks::default();
         for state in replicas.iter().filter(|replica| replica.leads()).filter_map(Replica::state) {
             for (owner, lock) in state.locks().map(|lock| (lock.owner, lock.id())) {
                 self.seen_locks.insert(lock);

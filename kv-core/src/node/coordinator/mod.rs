@@ -72,8 +72,8 @@ mod transactions;
 
 use self::{
     lock_recovery::LockRecovery,
-    own_requests::{Asker, PEER_STEP_TIMEOUT_MICROS},
-    step_sender::{EndedStep, Purpose, StepSender},
+    own_requests::{PEER_STEP_TIMEOUT_MICROS, Requester},
+    step_sender::{EndedStep, StepPurpose, StepSender},
     transactions::Transactions,
 };
 use crate::{
@@ -133,7 +133,7 @@ impl Coordinator {
         if let Some((shard, step)) =
             self.sender.relayed_steps.relay_step(from, number, shard, step, shards.replicas, cx)
         {
-            let asker = Asker::Peer(from, number);
+            let asker = Requester::Peer(from, number);
             self.sender.own_requests.submit(asker, shard, Operation::Step(step), PEER_STEP_TIMEOUT_MICROS, shards, cx);
         }
     }
@@ -156,21 +156,21 @@ impl Coordinator {
     fn step_ended(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         let Self { transactions, sender, recovery } = self;
         match (ended.purpose, ended.step, ended.result) {
-            (Purpose::Transaction(number), Step::Prepare(prepare), result) => {
+            (StepPurpose::Transaction(number), Step::Prepare(prepare), result) => {
                 if let Some(step) = transactions.prepared(number, &prepare, result, cx) {
-                    sender.send(step, Purpose::Transaction(number), shards, cx);
+                    sender.send(step, StepPurpose::Transaction(number), shards, cx);
                 }
             }
-            (Purpose::Transaction(number), step, result) => {
+            (StepPurpose::Transaction(number), step, result) => {
                 transactions.decided(number, &step, result, sender, shards, cx);
                 transactions.begin_readers(sender, shards, cx);
             }
-            (Purpose::Unlock(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(_, listed))) => {
+            (StepPurpose::Unlock(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(_, listed))) => {
                 point!(LockRecoveredAsCommitted if !listed.is_empty());
                 sender.finish(primary, resolve.locks, &listed, shards, cx);
             }
             // Only now may the locks leave the list: until their writes are done, it is the only proof of the commit.
-            (Purpose::Unlock(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
+            (StepPurpose::Unlock(primary), Step::Finish(locks), Ok(StepAnswer::Done)) => {
                 let committed = locks.into_iter().filter(|(_, resolution)| *resolution == Resolution::Commit);
                 recovery.forget_soon(primary, committed.map(|(lock, _)| lock));
             }
@@ -195,11 +195,13 @@ impl Coordinator {
         let submitted = self.sender.own_requests.submitted();
         for (asker, result) in self.sender.own_requests.drain_replies() {
             match asker {
-                Asker::Step(number) => self.handle_step_response(cx.node, number, step_result(result), shards, cx),
-                Asker::Peer(to, number) => {
+                Requester::Step(number) => self.handle_step_response(cx.node, number, step_result(result), shards, cx),
+                Requester::Peer(to, number) => {
                     cx.send(to, PeerMessage::StepAnswer { number, result: Box::new(step_result(result)) });
                 }
-                Asker::Session(shard) => self.transactions.session_opened(shard, &result, &mut self.sender, shards, cx),
+                Requester::Session(shard) => {
+                    self.transactions.session_opened(shard, &result, &mut self.sender, shards, cx)
+                }
             }
         }
         self.sender.own_requests.submitted() > submitted

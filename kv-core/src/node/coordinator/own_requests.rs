@@ -22,7 +22,7 @@ pub(super) const PEER_STEP_TIMEOUT_MICROS: u64 = 5_000_000;
 
 /// The party that waits for the reply of a replica here.
 #[derive(Clone, Copy)]
-pub(super) enum Asker {
+pub(super) enum Requester {
     /// The step that this node sends under this number.
     Step(u64),
     /// A peer, with its number for the step.
@@ -34,16 +34,16 @@ pub(super) enum Asker {
 /// The node's own requests, until their replies are handled.
 #[derive(Default)]
 pub(super) struct OwnRequests {
-    waiting: BTreeMap<RequestId, Asker>,
+    waiting: BTreeMap<RequestId, Requester>,
     submitted: u64,
-    replies: Vec<(Asker, Result<Answer, Error>)>,
+    replies: Vec<(Requester, Result<Answer, Error>)>,
 }
 
 impl OwnRequests {
     /// Gives a replica here a request, which it must answer within so many microseconds.
     pub(super) fn submit(
         &mut self,
-        asker: Asker,
+        asker: Requester,
         shard: ShardId,
         operation: Operation,
         micros: u64,
@@ -84,7 +84,7 @@ impl OwnRequests {
         !self.replies.is_empty()
     }
 
-    pub(super) fn drain_replies(&mut self) -> Vec<(Asker, Result<Answer, Error>)> {
+    pub(super) fn drain_replies(&mut self) -> Vec<(Requester, Result<Answer, Error>)> {
         std::mem::take(&mut self.replies)
     }
 }

@@ -24,27 +24,27 @@ const CLOSED_MICROS_MAX: u64 = 1_000_000;
 
 /// The keys that readers have or wait for. Its times are those of the node's steady clock.
 #[derive(Default)]
-pub(super) struct Readers {
-    keys: BTreeMap<Key, Turns>,
+pub(super) struct ReaderQueues {
+    keys: BTreeMap<Key, KeyQueue>,
     /// Keys that may have become free.
     freed: Vec<Key>,
 }
 
 #[derive(Default)]
-struct Turns {
+struct KeyQueue {
     is_taken: bool,
     closed_until: Option<Time>,
     /// Numbers of transactions, the oldest first.
     waiting: VecDeque<u64>,
 }
 
-impl Turns {
+impl KeyQueue {
     fn is_free(&self) -> bool {
         !self.is_taken && self.closed_until.is_none()
     }
 }
 
-impl Readers {
+impl ReaderQueues {
     /// The keys for which a transaction needs its turn: those that it must lock, if it only reads. Below level 3 no
     /// leader would tell it to give way, and readers that take turns would hold a key all the time.
     pub(super) fn turns_of(transaction: &Transaction, primary: Option<&ShardState>) -> BTreeSet<Key> {

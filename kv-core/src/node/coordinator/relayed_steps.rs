@@ -14,7 +14,7 @@ use crate::{
         level::Level,
         types::{NodeId, ShardId, Time},
     },
-    node::{members::peers::Peers, replicas::Replicas, surroundings::view::NodeView},
+    node::{environment::view::NodeView, members::peers::Peers, replicas::Replicas},
     replica::Replica,
     turn::{Context, io::Output, message::PeerMessage},
 };

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{
-    own_requests::{Asker, OwnRequests},
+    own_requests::{OwnRequests, Requester},
     relayed_steps::RelayedSteps,
 };
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
         shard_map::CheckedMap,
         types::{NodeId, Position, ShardId, Time},
     },
-    node::{local_shards::LocalShards, replicas::Replicas, surroundings::view::NodeView},
+    node::{environment::view::NodeView, local_shards::LocalShards, replicas::Replicas},
     routing::router::{OperationKind, Relay, Retry},
     turn::{Context, PeerHealth, io::Operation, message::PeerMessage},
 };
@@ -41,7 +41,7 @@ pub(super) struct StepSender {
 /// A step under way. Its times are those of the node's steady clock.
 struct PendingStep {
     step: Step,
-    purpose: Purpose,
+    purpose: StepPurpose,
     deadline: Time,
     /// Made at the first sending.
     relay: Option<Relay>,
@@ -55,7 +55,7 @@ struct PendingStep {
 
 /// The reason for sending a step.
 #[derive(Clone, Copy)]
-pub(super) enum Purpose {
+pub(super) enum StepPurpose {
     /// The transaction with this number waits for it.
     Transaction(u64),
     /// It frees locks of transactions whose primary key is at this position.
@@ -67,11 +67,11 @@ pub(super) enum Purpose {
 /// A step that has its answer, or was given up. One that was given up may be applied all the same.
 pub(super) struct EndedStep {
     pub(super) step: Step,
-    pub(super) purpose: Purpose,
+    pub(super) purpose: StepPurpose,
     pub(super) result: Result<StepAnswer, ErrorKind>,
 }
 
-impl Purpose {
+impl StepPurpose {
     fn fits(self, step: &Step) -> bool {
         match self {
             Self::Transaction(_) => matches!(step, Step::Prepare(_) | Step::Decide(_) | Step::Resolve(_)),
@@ -82,7 +82,7 @@ impl Purpose {
 }
 
 impl PendingStep {
-    fn new(step: Step, purpose: Purpose, deadline: Time, relay: Option<Relay>, due: Time) -> Self {
+    fn new(step: Step, purpose: StepPurpose, deadline: Time, relay: Option<Relay>, due: Time) -> Self {
         Self { step, purpose, deadline, relay, sent_to: None, due, is_relayed: false }
     }
 
@@ -93,7 +93,13 @@ impl PendingStep {
 
 impl StepSender {
     /// Sends a step, in as many parts as it has shards. Each part ends by itself.
-    pub(super) fn send(&mut self, step: Step, purpose: Purpose, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
+    pub(super) fn send(
+        &mut self,
+        step: Step,
+        purpose: StepPurpose,
+        shards: &mut LocalShards<'_>,
+        cx: &mut Context<'_>,
+    ) {
         debug_assert!(purpose.fits(&step), "a step is sent only for a purpose that can go on from its answer");
         let micros = if matches!(step, Step::Prepare(_)) { PREPARE_TIMEOUT_MICROS } else { STEP_TIMEOUT_MICROS };
         let deadline = cx.steady.plus_micros(micros);
@@ -114,7 +120,7 @@ impl StepSender {
         cx: &mut Context<'_>,
     ) {
         let locks = locks.into_iter().map(|lock| (lock, Resolution::of(listed.contains(&lock)))).collect();
-        self.send(Step::Finish(locks), Purpose::Unlock(primary), shards, cx);
+        self.send(Step::Finish(locks), StepPurpose::Unlock(primary), shards, cx);
     }
 
     /// A step that stays whole keeps its number, so that a late answer to an earlier sending counts.
@@ -139,7 +145,7 @@ impl StepSender {
             match receiver {
                 Some((node, shard)) if node == cx.node => {
                     let micros = deadline.micros_since(cx.steady);
-                    self.own_requests.submit(Asker::Step(number), shard, Operation::Step(step), micros, shards, cx);
+                    self.own_requests.submit(Requester::Step(number), shard, Operation::Step(step), micros, shards, cx);
                 }
                 Some((to, shard)) => cx.send(to, PeerMessage::Step { shard, number, step }),
                 None => shards.map_sync.fetch_soon(),
@@ -311,7 +317,9 @@ impl StepSender {
 
     /// Whether a step is under way for the transaction with this number.
     pub(super) fn has_step_in_flight_for(&self, transaction: u64) -> bool {
-        self.pending.values().any(|pending| matches!(pending.purpose, Purpose::Transaction(of) if of == transaction))
+        self.pending
+            .values()
+            .any(|pending| matches!(pending.purpose, StepPurpose::Transaction(of) if of == transaction))
     }
 
     /// The locks that steps under way resolve, finish or forget.

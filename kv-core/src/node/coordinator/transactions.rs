@@ -13,17 +13,17 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{
     attempt::CommitAttempt,
-    own_requests::Asker,
-    readers::Readers,
+    own_requests::Requester,
+    readers::ReaderQueues,
     sessions::{NoSequence, OwnSessions},
-    step_sender::{Purpose, StepSender},
+    step_sender::{StepPurpose, StepSender},
 };
 use crate::{
     model::{
         command::{
             Transacted, Transaction,
             transaction::TRANSACTION_BYTES_MAX,
-            two_phase::{Decision, NotDone, Prepare, Step, StepAnswer},
+            two_phase::{AbortReason, Decision, Prepare, Step, StepAnswer},
         },
         error::{Error, ErrorKind, Outcome, RETRY_SOON_MS},
         types::{RequestId, ShardId, Time, UserId},
@@ -58,7 +58,7 @@ pub(super) struct Transactions {
     /// Bytes of all of them, with the values that they have read.
     bytes: usize,
     sessions: OwnSessions,
-    readers: Readers,
+    readers: ReaderQueues,
     /// The primary shards in which a retry has ended without an abort since the last tick.
     progressing: BTreeSet<ShardId>,
 }
@@ -144,7 +144,7 @@ impl Transactions {
         }
 
         let primary = shards.replicas.state(shard);
-        let turns = Readers::turns_of(&transaction, primary);
+        let turns = ReaderQueues::turns_of(&transaction, primary);
 
         // The turn comes before the sequence, so that a reader that waits takes no place in the session's window.
         if !self.readers.admit(number, &turns) {
@@ -159,7 +159,7 @@ impl Transactions {
                 self.set_phase(number, Phase::Opening);
                 let open = Operation::OpenSession(UserId::NODE, None);
                 return sender.own_requests.submit(
-                    Asker::Session(shard),
+                    Requester::Session(shard),
                     shard,
                     open,
                     OPEN_SESSION_TIMEOUT_MICROS,
@@ -172,7 +172,7 @@ impl Transactions {
         self.readers.take(&turns);
         let (attempt, step) = CommitAttempt::begin(&transaction, stamp, turns, primary);
         self.set_phase(number, Phase::Attempting(Box::new(attempt)));
-        sender.send(step, Purpose::Transaction(number), shards, cx);
+        sender.send(step, StepPurpose::Transaction(number), shards, cx);
     }
 
     /// Begins the read-only transactions whose turn has come. Their `Prepare`s follow the `Finish` of the one before.
@@ -217,7 +217,7 @@ impl Transactions {
         let budget_bytes = self.remaining_budget_bytes(cx.settings);
         let OpenTransaction { transaction, phase, .. } = self.open.get_mut(&number)?;
         let Phase::Attempting(attempt) = phase else { return None };
-        if let Ok(StepAnswer::GivesWay(key, micros)) = &result {
+        if let Ok(StepAnswer::YieldToWriters(key, micros)) = &result {
             // Writers have this key for a while. Other readers of it wait at this node, and don't lock their other keys
             // in vain.
             self.readers.close(key, *micros, cx.steady);
@@ -249,7 +249,7 @@ impl Transactions {
             failed if matches!(step, Step::Decide(_)) => {
                 assert_eq!(outcome, Outcome::Unknown, "a transaction may commit once its Decide is sent");
                 attempt.fail(failed.err().unwrap_or(ErrorKind::Internal));
-                return sender.send(attempt.resolve(), Purpose::Transaction(number), shards, cx);
+                return sender.send(attempt.resolve(), StepPurpose::Transaction(number), shards, cx);
             }
             // Without a decision the locks stay, for lock recovery.
             _ => {
@@ -266,16 +266,16 @@ impl Transactions {
             (Decision::Committed { revisions, reads, topic }, _) => {
                 transacted(Transacted::Committed { revisions, reads, topic })
             }
-            (Decision::NotDone(NotDone::Unmet { requirement, current }), _) => {
+            (Decision::NotDone(AbortReason::Unmet { requirement, current }), _) => {
                 transacted(Transacted::Unmet { requirement, current })
             }
-            (Decision::NotDone(NotDone::Refused(refusal)), _) => transacted(Transacted::Refused(refusal)),
-            (Decision::NotDone(NotDone::TooLarge), _) => Err(Transaction::too_large()),
-            (Decision::NotDone(NotDone::Aborted), Some(cause)) => Err(cause),
+            (Decision::NotDone(AbortReason::Refused(refusal)), _) => transacted(Transacted::Refused(refusal)),
+            (Decision::NotDone(AbortReason::TooLarge), _) => Err(Transaction::too_large()),
+            (Decision::NotDone(AbortReason::Aborted), Some(cause)) => Err(cause),
             // A retry needs a new sequence. The node can take one from its own session, but a caller with a session
             // must hear of the abort and take its own.
-            (Decision::NotDone(NotDone::Aborted), None) if has_own_session => return self.back_off(number, cx),
-            (Decision::NotDone(NotDone::Aborted), None) => transacted(Transacted::Aborted),
+            (Decision::NotDone(AbortReason::Aborted), None) if has_own_session => return self.back_off(number, cx),
+            (Decision::NotDone(AbortReason::Aborted), None) => transacted(Transacted::Aborted),
             (Decision::Forgotten, _) => {
                 let kind = if has_own_session { ErrorKind::NoQuorum } else { ErrorKind::SessionExpired };
                 Err(Error::unknown(kind, "the transaction's session is no longer known").with_outcome(outcome))
@@ -353,7 +353,7 @@ impl Transactions {
                         sender.has_step_in_flight_for(*number),
                         "an attempt always has a step under way, which will end it"
                     );
-                    attempt.give_up(NotDone::Aborted);
+                    attempt.give_up(AbortReason::Aborted);
                     if let Some(request) = open.request.take() {
                         cx.reply(request, Err(timed_out(attempt.outcome())));
                     }

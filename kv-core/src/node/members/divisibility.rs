@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    checkpoint::job::{CheckpointJob, Slices},
+    checkpoint::job::{CheckpointJob, SliceSizes},
     membership::planner::ShardSize,
     model::types::{LogIndex, ReplicaId, ShardId},
     node::replicas::Replicas,
@@ -29,7 +29,7 @@ struct Measurement {
     /// The confirmed checkpoint and the size for splits with which the last job began.
     basis: Option<(LogIndex, u64)>,
     is_running: bool,
-    slices: Option<Slices>,
+    slices: Option<SliceSizes>,
 }
 
 impl Divisibility {
@@ -69,7 +69,7 @@ impl Divisibility {
     }
 
     /// Takes the checkpoint thread's sums. Without any, the next report requests them again.
-    pub(crate) fn summed(&mut self, replica: ReplicaId, slices: Option<Slices>) {
+    pub(crate) fn summed(&mut self, replica: ReplicaId, slices: Option<SliceSizes>) {
         if let Some(measurement) = self.0.get_mut(&replica) {
             *measurement = Measurement { basis: slices.and(measurement.basis), is_running: false, slices };
         }

@@ -12,7 +12,7 @@ use crate::{
         shard_map::CheckedMap,
         types::{META_SHARD, ShardId},
     },
-    node::{replicas::Replicas, surroundings::view::NodeView},
+    node::{environment::view::NodeView, replicas::Replicas},
     replica::Replica,
     storage::log::record::Recovered,
     turn::{Context, batcher::Batcher, io::Output},
@@ -87,7 +87,7 @@ impl Levels {
         let mut map = view.map.map().clone();
         // The operator of a cluster that an older build may have founded does not expect it to change by itself.
         map.members.awaits_acceptance = peers.has_met_older() || !self.is_first_start;
-        meta::propose(ClusterCommand::Raise { level, map }, replicas);
+        meta::propose(ClusterCommand::RaiseLevel { level, map }, replicas);
     }
 }
 
@@ -99,6 +99,6 @@ pub(crate) fn raise_shards(level: Level, replicas: &mut Replicas) {
     let is_behind = |replica: &&Replica| replica.leads() && replica.state().is_some_and(|state| state.level() < level);
     let behind: Vec<ShardId> = replicas.iter().filter(is_behind).map(Replica::shard).collect();
     for shard in behind.into_iter().filter(|shard| *shard != META_SHARD) {
-        replicas.queue(shard, Command::Raise(level));
+        replicas.queue(shard, Command::RaiseLevel(level));
     }
 }

@@ -25,8 +25,8 @@ use crate::{
         types::{BatchNumber, NodeId, ReplicaId, ShardId},
     },
     node::{
+        environment::{refusal::refuse, view::NodeView},
         replicas::Replicas,
-        surroundings::{refusal::refuse, view::NodeView},
     },
     storage::log::record::{Boundary, Record, Recovered, RecoveredShard},
     turn::{
@@ -37,7 +37,7 @@ use crate::{
 
 /// The replicas that this node is about to have, or has had.
 #[derive(Debug, Default)]
-pub(crate) struct Lifecycle {
+pub(crate) struct ReplicaLifecycle {
     /// New replicas, with their first configurations. Each is created once the disk has nothing left of it.
     pending_creation: BTreeMap<ReplicaId, (ShardId, Configuration)>,
     /// Replicas of split children whose files the checkpoint thread is copying.
@@ -53,7 +53,7 @@ pub(crate) struct Lifecycle {
     unlogged: BTreeSet<ReplicaId>,
 }
 
-impl Lifecycle {
+impl ReplicaLifecycle {
     /// Begins with the tombstones of the log, and has their files deleted: a crash may have left some.
     pub(crate) fn open(log: &Recovered, outputs: &mut Vec<Output>) -> Self {
         outputs.extend(log.tombstones.keys().copied().map(destroy));
@@ -207,12 +207,17 @@ impl Lifecycle {
             let voters: Vec<_> = configuration.voter_places().collect();
             let others = configuration.places().filter(|place| !voters.contains(place)).collect();
             let plan = configuration.plan;
-            meta::report(ClusterCommand::Follow { shard, index, plan, voters, others }, replicas, view, outputs);
+            meta::report(
+                ClusterCommand::ReportReplicas { shard, index, plan, voters, others },
+                replicas,
+                view,
+                outputs,
+            );
         }
 
         let gone = self.find_gone(replicas, view, outputs);
         if !gone.is_empty() {
-            meta::report(ClusterCommand::Gone { node: view.node, replicas: gone }, replicas, view, outputs);
+            meta::report(ClusterCommand::ReplicasDeleted { node: view.node, replicas: gone }, replicas, view, outputs);
         }
     }
 

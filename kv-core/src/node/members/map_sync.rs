@@ -20,8 +20,8 @@ use crate::{
         types::{META_SHARD, MapVersion, NodeId},
     },
     node::{
+        environment::{refusal::refuse, view::NodeView},
         replicas::Replicas,
-        surroundings::{refusal::refuse, view::NodeView},
     },
     state::ShardState,
     turn::{
@@ -195,7 +195,7 @@ impl MapSync {
             self.needs_whole = true;
             return false;
         };
-        point!(MapToldAsChanges);
+        point!(MapReceivedAsDelta);
         self.map_told(from, &told, map, outputs)
     }
 

@@ -12,8 +12,8 @@ use crate::{
         types::{META_SHARD, NodeId, ShardId},
     },
     node::{
+        environment::{refusal::refuse, view::NodeView},
         replicas::Replicas,
-        surroundings::{refusal::refuse, view::NodeView},
     },
     replica::Replica,
     state::meta::downtime::DowntimeHistory,
@@ -71,11 +71,11 @@ pub(crate) fn reported(
 ) {
     let holds = |shard: &ShardId| view.map.replicas_of(*shard).any(|place| place.node == from);
     let is_honest = match &fact {
-        ClusterCommand::Follow { shard, .. }
+        ClusterCommand::ReportReplicas { shard, .. }
         | ClusterCommand::Divide { shard, .. }
         | ClusterCommand::Settle { shard, .. } => holds(shard),
-        ClusterCommand::Ready { shard, node } => *node == from && holds(shard),
-        ClusterCommand::Gone { node, .. } => *node == from,
+        ClusterCommand::SplitReady { shard, node } => *node == from && holds(shard),
+        ClusterCommand::ReplicasDeleted { node, .. } => *node == from,
         _ => false,
     };
     if !is_honest {

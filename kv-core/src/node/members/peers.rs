@@ -10,7 +10,7 @@ use crate::{
         shard_map::{ShardMap, ShardRow, Standing},
         types::NodeId,
     },
-    node::surroundings::view::NodeView,
+    node::environment::view::NodeView,
     turn::io::Operation,
 };
 
@@ -21,7 +21,7 @@ const RETRY_AGREEMENT_MS: u64 = 500;
 #[derive(Debug)]
 pub(crate) struct Peers {
     own: NodeId,
-    contacts: BTreeMap<NodeId, Contact>,
+    contacts: BTreeMap<NodeId, PeerConnection>,
     /// A peer of a lower level than this build's has been met since the start.
     has_met_older: bool,
     /// Silent nodes that a person has left out of the raise of the cluster's level.
@@ -29,7 +29,7 @@ pub(crate) struct Peers {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Contact {
+struct PeerConnection {
     level: Level,
     /// Ticks for which the peer has been connected with this level.
     ticks: u64,
@@ -49,7 +49,7 @@ impl Peers {
 
             // A peer that comes back with another build starts its count anew.
             let ticks = known.filter(|known| known.level == level).map_or(0, |known| known.ticks);
-            self.contacts.insert(peer, Contact { level, ticks });
+            self.contacts.insert(peer, PeerConnection { level, ticks });
         }
     }
 

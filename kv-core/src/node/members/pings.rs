@@ -5,14 +5,14 @@
 //! includes the partner's link and its wait for a CPU.
 //!
 //! A verdict compares one partner with the others, and demands a wide margin. A fixed limit would fit no two kinds of
-//! hardware, and a narrow margin would blame a different node every minute. [`Slowness`] acts on the verdicts.
+//! hardware, and a narrow margin would blame a different node every minute. [`SlowNodeState`] acts on the verdicts.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::{
     peers::Peers,
     setting_sync::SettingSync,
-    slowness::{SlowVotes, Slowness},
+    slowness::{SlowNodeState, SlowVotes},
 };
 use crate::{
     model::{
@@ -20,7 +20,7 @@ use crate::{
         level::Level,
         types::{MapVersion, NodeId, Time},
     },
-    node::surroundings::view::NodeView,
+    node::environment::view::NodeView,
     turn::{
         Context,
         message::{PeerMessage, Ping, Pong, SlowReason},
@@ -46,7 +46,7 @@ pub(crate) struct Pings {
     map_version: Option<MapVersion>,
     /// The end of this node's last sync on the steady clock, and its length.
     last_sync: (Time, u64),
-    slowness: Slowness,
+    slowness: SlowNodeState,
 }
 
 #[derive(Debug, Default)]

@@ -14,7 +14,7 @@ use super::{divisibility::Divisibility, meta, peers::Peers, repair::RepairHold, 
 use crate::{
     membership::{
         bootstrap::BootstrapRecord,
-        planner::{DiskUsage, PlannerInput, ShardSize, Situation, is_another_order, next_commands},
+        planner::{DiskUsage, PlannerContext, PlannerInput, ShardSize, is_another_order, next_commands},
     },
     model::{
         cluster_settings::Setting,
@@ -23,7 +23,7 @@ use crate::{
         shard_map::CheckedMap,
         types::{META_SHARD, MapVersion, NodeId, ShardId},
     },
-    node::{replicas::Replicas, surroundings::view::NodeView},
+    node::{environment::view::NodeView, replicas::Replicas},
     turn::{io::Output, message::PeerMessage},
 };
 
@@ -32,7 +32,7 @@ const PLAN_TICKS: u64 = 20;
 
 /// The reports of the nodes, at the leader of the meta shard.
 #[derive(Debug, Default)]
-pub(crate) struct Planning {
+pub(crate) struct PlannerDriver {
     ticks: u64,
     /// The number of nodes at the founding.
     initial_members: usize,
@@ -67,7 +67,7 @@ pub struct PlannerStatus {
     pub is_reordering: bool,
 }
 
-impl Planning {
+impl PlannerDriver {
     pub(crate) fn new(record: &BootstrapRecord) -> Self {
         Self { initial_members: record.members.len(), ..Self::default() }
     }
@@ -107,7 +107,7 @@ impl Planning {
         let planner_input = &self.planner_input(settings, peers, replicas, view);
         let is_reached = |node: NodeId| peers.hears(node);
         let commands =
-            next_commands(&Situation { map, replication: settings.replication(), is_reached, planner_input });
+            next_commands(&PlannerContext { map, replication: settings.replication(), is_reached, planner_input });
 
         let reorders = |command: &ClusterCommand| match command {
             ClusterCommand::Plan { shard, nodes, .. } => {

@@ -19,7 +19,7 @@ use crate::{
         shard_map::{NodeDescription, ShardMap, ShardRow, Standing},
         types::NodeId,
     },
-    node::{replicas::Replicas, surroundings::view::NodeView},
+    node::{environment::view::NodeView, replicas::Replicas},
     turn::{io::Output, message::PeerMessage},
 };
 
@@ -132,7 +132,7 @@ impl FailureDetector {
         let silent: Vec<NodeId> =
             silent_checks.into_iter().filter(|(_, silent)| 2 * silent > checks).map(|(node, _)| node).collect();
         if !silent.is_empty() || !meta::silences(replicas).is_empty() {
-            meta::propose(ClusterCommand::Minute { silent }, replicas);
+            meta::propose(ClusterCommand::RecordUnreachableMinute { silent }, replicas);
         }
     }
 
@@ -163,14 +163,14 @@ impl FailureDetector {
 
         // A node that has come back goes first, and no hold applies to it. Each check changes one standing at most.
         let change = match (back, dead) {
-            (Some(node), _) => ClusterCommand::Back { node },
+            (Some(node), _) => ClusterCommand::MarkAlive { node },
             (None, Some(node)) if self.hold.is_none() && !map.members.awaits_acceptance => {
                 ClusterCommand::SetMemberState { node, member_state: Standing::Dead }
             }
             _ => return,
         };
         point!(NodeDeclaredDead if matches!(change, ClusterCommand::SetMemberState { .. }));
-        point!(NodeDeclaredBack if matches!(change, ClusterCommand::Back { .. }));
+        point!(NodeDeclaredBack if matches!(change, ClusterCommand::MarkAlive { .. }));
         meta::propose(change, replicas);
     }
 }

@@ -11,13 +11,13 @@ use std::collections::BTreeMap;
 use super::{meta, peers::Peers};
 use crate::{
     model::{
-        command::{ClusterCommand, Newcomer, NotChanged},
+        command::{ClusterCommand, JoiningNode, NoChangeReason},
         error::Error,
         level::Level,
         shard_map::{ShardRow, Standing},
         types::{Incarnation, NodeId},
     },
-    node::{replicas::Replicas, surroundings::view::NodeView},
+    node::{environment::view::NodeView, replicas::Replicas},
 };
 
 /// Time for which a node must keep up its claim. A late request of a node that is gone must not count, nor the moment
@@ -44,14 +44,14 @@ impl AddressClaims {
         let ClusterCommand::Join(newcomer) = command else { return Ok(()) };
         let mut claimed = self.0.iter().filter(|(_, (by, _))| *by == newcomer.incarnation).map(|(member, _)| *member);
         let dead = claimed.find(|member| view.members().standing(*member) == Standing::Dead);
-        dead.map_or(Ok(()), |member| Err(Error::invalid(NotChanged::AddressInUse(member).to_string())))
+        dead.map_or(Ok(()), |member| Err(Error::invalid(NoChangeReason::AddressInUse(member).to_string())))
     }
 
     /// Notes a claim, and has the member removed once that is safe. A claim during a pause of repairs is noted too, so that
     /// [`Self::check_join`] keeps the node out.
     pub(crate) fn claimed(
         &mut self,
-        by: &Newcomer,
+        by: &JoiningNode,
         is_paused: bool,
         peers: &mut Peers,
         replicas: &mut Replicas,

@@ -38,7 +38,7 @@ pub(super) struct SlowVotes {
 
 /// Whether this node is slow, and for how long it will be.
 #[derive(Debug, Default)]
-pub(super) struct Slowness {
+pub(super) struct SlowNodeState {
     reason: Option<SlowReason>,
     /// The end of the present or the last slowness, on the steady clock.
     until: Option<Time>,
@@ -47,7 +47,7 @@ pub(super) struct Slowness {
     busy_thousandths: u32,
 }
 
-impl Slowness {
+impl SlowNodeState {
     pub(super) fn reason(&self) -> Option<SlowReason> {
         self.reason
     }
@@ -100,7 +100,7 @@ mod tests {
     const DISK: SlowVotes = SlowVotes { disk: 2, ..NONE };
     const DELAY: SlowVotes = SlowVotes { delay: 2, ..NONE };
 
-    fn judged(slowness: &mut Slowness, votes: SlowVotes, seconds: u64) -> Option<SlowReason> {
+    fn judged(slowness: &mut SlowNodeState, votes: SlowVotes, seconds: u64) -> Option<SlowReason> {
         slowness.judge(votes, Time(seconds * SECOND));
         slowness.reason()
     }
@@ -115,13 +115,13 @@ mod tests {
             (0, 0, 0, None),
         ] {
             let votes = SlowVotes { partners, disk, delay, ..NONE };
-            assert_eq!(judged(&mut Slowness::default(), votes, 1), expected, "{votes:?}");
+            assert_eq!(judged(&mut SlowNodeState::default(), votes, 1), expected, "{votes:?}");
         }
     }
 
     #[test]
     fn overload_begins_no_slowness_and_ends_none() {
-        let mut slowness = Slowness::default();
+        let mut slowness = SlowNodeState::default();
         assert_eq!(judged(&mut slowness, SlowVotes { has_ineligible_partner: true, ..DELAY }, 1), None);
         slowness.note_busy(400);
         assert_eq!(judged(&mut slowness, DELAY, 2), None);
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn recovery_counts_from_the_last_slow_vote_and_doubles_with_each_relapse() {
-        let mut slowness = Slowness::default();
+        let mut slowness = SlowNodeState::default();
         let mut now = 0;
         for (pause, recovery) in
             [(0, 15), (599, 30), (1, 60), (1, 120), (1, 240), (1, 480), (1, 960), (1, 960), (600, 15)]

@@ -21,7 +21,7 @@ use crate::{
         types::{BatchNumber, META_SHARD, NodeId},
         users::{UserStoreCommand, Users},
     },
-    node::{replicas::Replicas, surroundings::view::NodeView},
+    node::{environment::view::NodeView, replicas::Replicas},
     replica::Replica,
     turn::{Context, io::Output, message::PeerMessage},
 };

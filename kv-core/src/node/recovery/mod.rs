@@ -29,7 +29,7 @@ pub use self::{
 use crate::{
     membership::{bootstrap::BootstrapRecord, identity::Starts},
     model::{
-        backup::Note,
+        backup::NotesUpdate,
         command::{ClusterCommand, Command, encode_batch},
         configuration::{Configuration, ConfigurationChange, ConfigurationStep},
         leap::{LEAP_MIN, Leap},
@@ -82,7 +82,7 @@ impl SurvivingNode {
         let stored = header.map_or(0, |header| header.revision.0);
         later.flat_map(commands).fold(stored, |revision, command| match command {
             Command::Recover { bump: Some(bump), .. } => bump.from(revision),
-            Command::Note(note) => revision.max(note.floor.min(Note::FLOOR_MAX).0),
+            Command::Note(note) => revision.max(note.floor.min(NotesUpdate::FLOOR_MAX).0),
             _ => revision,
         })
     }

@@ -24,20 +24,20 @@ const READS_MAX: usize = 32;
 const KEEP_MICROS_MAX: u64 = 24 * 3_600 * 1_000_000;
 
 /// A replica's part in a backup.
-type Name = (ShardId, CutId);
+type BackupKey = (ShardId, CutId);
 
 /// The checkpoints that a node keeps for backups.
 #[derive(Debug, Default)]
 pub(crate) struct BackupFiles {
-    kept: BTreeMap<Name, Kept>,
+    kept: BTreeMap<BackupKey, RetainedCheckpoint>,
     /// Those that the checkpoint thread keeps, by their numbers there.
-    streams: BTreeMap<u64, Name>,
+    streams: BTreeMap<u64, BackupKey>,
     /// The number of all their reads that wait for the disk.
     reads: usize,
 }
 
 #[derive(Debug, Default)]
-struct Kept {
+struct RetainedCheckpoint {
     index: LogIndex,
     /// Its number at the checkpoint thread, once the checkpoint is confirmed.
     stream: Option<u64>,
@@ -56,7 +56,7 @@ impl BackupFiles {
     pub(crate) fn step(
         &mut self,
         request: RequestId,
-        (shard, id): Name,
+        (shard, id): BackupKey,
         step: BackupStep,
         replicas: &mut Replicas,
         cx: &mut Context<'_>,
@@ -83,7 +83,7 @@ impl BackupFiles {
     fn offer(
         &mut self,
         request: RequestId,
-        name: Name,
+        name: BackupKey,
         index: LogIndex,
         replicas: &mut Replicas,
         cx: &mut Context<'_>,
@@ -92,7 +92,11 @@ impl BackupFiles {
             let what = "four other backups run, or have ended within a minute";
             return Err(Error::overloaded(what, RETRY_MUCH_LATER_MS));
         }
-        let kept = self.kept.entry(name).or_insert_with(|| Kept { index, since: cx.steady, ..Kept::default() });
+        let kept = self.kept.entry(name).or_insert_with(|| RetainedCheckpoint {
+            index,
+            since: cx.steady,
+            ..RetainedCheckpoint::default()
+        });
         if kept.index != index {
             return Err(Error::invalid("this backup has asked for another checkpoint before"));
         }
@@ -111,7 +115,7 @@ impl BackupFiles {
     fn read(
         &mut self,
         request: RequestId,
-        name: Name,
+        name: BackupKey,
         file: u32,
         offset: u64,
         cx: &mut Context<'_>,
@@ -134,7 +138,7 @@ impl BackupFiles {
     }
 
     /// Renews the files, and the pause in the leader's marks. Fails if the replica has neither.
-    fn renew(&mut self, (shard, id): Name, replicas: &mut Replicas, cx: &mut Context<'_>) -> Result<(), Error> {
+    fn renew(&mut self, (shard, id): BackupKey, replicas: &mut Replicas, cx: &mut Context<'_>) -> Result<(), Error> {
         // Work on a replica wakes it, and renewals go on for as long as files are copied.
         let is_paused = replicas.get(shard).is_some_and(|replica| replica.pauses_for(id));
         if is_paused {
@@ -162,7 +166,7 @@ impl BackupFiles {
         }
     }
 
-    fn advance_one(&mut self, name: Name, replicas: &mut Replicas, cx: &mut Context<'_>) {
+    fn advance_one(&mut self, name: BackupKey, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let (shard, id) = name;
         let Some(kept) = self.kept.get_mut(&name) else { return };
 
@@ -176,7 +180,7 @@ impl BackupFiles {
         if kept.stream.is_none() && replica.confirmed_index() == Some(kept.index) {
             let stream = *kept.stream.insert(cx.unique.next_number());
             self.streams.insert(stream, name);
-            cx.start_job(CheckpointJob::Keep { shard, replica: replica.id(), stream });
+            cx.start_job(CheckpointJob::OfferForBackup { shard, replica: replica.id(), stream });
 
             // The files are kept, so a later checkpoint can't take their place. The leader may propose marks again.
             replicas.work_on(shard, cx, |replica, cx| replica.release_backup(id, cx));
@@ -215,7 +219,7 @@ impl BackupFiles {
         None
     }
 
-    fn release(&mut self, name: Name, cx: &mut Context<'_>) {
+    fn release(&mut self, name: BackupKey, cx: &mut Context<'_>) {
         let Some(kept) = self.kept.remove(&name) else { return };
         if let Some(stream) = kept.stream {
             self.streams.remove(&stream);
@@ -228,12 +232,12 @@ impl BackupFiles {
         }
     }
 
-    fn of_shard(&self, shard: ShardId) -> impl Iterator<Item = Name> {
+    fn of_shard(&self, shard: ShardId) -> impl Iterator<Item = BackupKey> {
         self.kept.range((shard, CutId(0))..=(shard, CutId(u64::MAX))).map(|(name, _)| *name)
     }
 }
 
-impl Kept {
+impl RetainedCheckpoint {
     fn renew(&mut self, now: Time) {
         self.until = now.plus_micros(KEEP_MICROS).min(self.since.plus_micros(KEEP_MICROS_MAX));
     }

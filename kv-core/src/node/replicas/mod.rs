@@ -6,16 +6,16 @@
 //! - [`slots`]: the arrays. [`replica_loops`]: the loops over them.
 //! - [`read_rounds`]: one message proves the leadership of many shards.
 //! - [`snapshot_sender`]: checkpoints on their way to other nodes. [`backup_files`]: those that backups read.
-//! - [`upkeep`]: the node's bounds on logs, histories and sessions, and the scrub.
+//! - [`maintenance`]: the node's bounds on logs, histories and sessions, and the scrub.
 
 pub(super) mod backup_files;
-mod long_move;
+mod large_move;
+pub(super) mod maintenance;
 mod piece_window;
 pub(super) mod read_rounds;
 mod replica_loops;
 mod slots;
 pub(super) mod snapshot_sender;
-pub(super) mod upkeep;
 mod write_credit;
 
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use crate::{
         error::{Error, ErrorKind},
         types::{Durability, ReplicaId, ShardId},
     },
-    replica::{Replica, ReplicaOpening},
+    replica::{Replica, ReplicaInit},
     state::ShardState,
     storage::log::record::{Boundary, Record, RecoveredShard},
     turn::{
@@ -172,7 +172,7 @@ impl Replicas {
         let boundary = log.boundary.clone();
         cx.outbox.batcher.push(vec![Record::Create { shard, replica, hard_state, boundary }]);
         let seed = replica_seed(self.seed, shard);
-        match Replica::open(ReplicaOpening { shard, recovered: log, checkpoint, initial: None, seed }, cx.settings) {
+        match Replica::open(ReplicaInit { shard, recovered: log, checkpoint, initial: None, seed }, cx.settings) {
             Ok(opened) => {
                 debug_assert_eq!(opened.table_bytes(), 0, "a replica has no memtable before its state is loaded");
                 self.slots.insert(opened);

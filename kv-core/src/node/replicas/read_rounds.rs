@@ -8,7 +8,7 @@ use crate::{
         level::Level,
         types::{NodeId, ShardId},
     },
-    node::surroundings::{refusal::refuse, view::NodeView},
+    node::environment::{refusal::refuse, view::NodeView},
     turn::{
         Context,
         io::MessageRefusal,

@@ -5,7 +5,7 @@
 //!
 //! Streams to new replicas share the rate `move_bytes_per_second`: a piece waits for the next tick while the node has
 //! sent more than that. A majority may depend on a voter, so streams to voters have no rate, and places of their own.
-//! Shards that take more than a second [move one at a time](super::long_move). Writes to a shard that moves
+//! Shards that take more than a second [move one at a time](super::large_move). Writes to a shard that moves
 //! [add to the rate](super::write_credit).
 //!
 //! Invariant: however often a receiver asks, the node has one piece read at a time for each stream.
@@ -14,7 +14,7 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use bytes::Bytes;
 
-use super::{Replicas, long_move::LongMove, piece_window::PieceWindow, write_credit::WriteCredit};
+use super::{Replicas, large_move::LargeMoveSlot, piece_window::PieceWindow, write_credit::WriteCredit};
 use crate::{
     checkpoint::{
         job::{CheckpointEvent, CheckpointJob, FileDescription, Manifest},
@@ -45,14 +45,14 @@ pub(crate) struct SnapshotSender {
     owed_bytes: u64,
     /// Bytes that this tick allows beyond the rate.
     credit_bytes: u64,
-    long_move: LongMove,
+    large_move: LargeMoveSlot,
 }
 
 #[derive(Debug)]
 struct Stream {
     shard: ShardId,
     to: NodeId,
-    demand: Demand,
+    demand: StreamReason,
     quiet_ticks: u64,
     ticks: u64,
     window: PieceWindow,
@@ -71,7 +71,7 @@ struct Stream {
 
 /// The reason for a stream.
 #[derive(Debug)]
-enum Demand {
+enum StreamReason {
     /// Raft wants a follower to have a snapshot.
     Snapshot { replica: ReplicaId, message: Box<RaftMessage> },
     /// A replica lost its own checkpoint; one at these indexes is of use to it.
@@ -79,9 +79,9 @@ enum Demand {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Ending {
+enum StreamOutcome {
     Complete,
-    GivenUp,
+    Aborted,
 }
 
 impl SnapshotSender {
@@ -99,7 +99,7 @@ impl SnapshotSender {
         let to = replicas.run(shard, cx, |own, _| own.node_of(replica)).flatten();
         let is_begun = to.is_some_and(|to| {
             self.forget_streams(shard, to, replicas, cx);
-            self.open(shard, to, Demand::Snapshot { replica, message: Box::new(message) }, replicas, cx)
+            self.open(shard, to, StreamReason::Snapshot { replica, message: Box::new(message) }, replicas, cx)
         });
 
         // raft waits for the end of every snapshot that it has asked for. If no stream could begin, it hears of a
@@ -130,7 +130,7 @@ impl SnapshotSender {
         let serves = replica.state().is_some();
         match replica.confirmed_index() {
             Some(index) if serves && useful.contains(&index) => {
-                self.open(shard, from, Demand::State(useful), replicas, cx);
+                self.open(shard, from, StreamReason::State(useful), replicas, cx);
             }
             // The peer needs a newer checkpoint than this replica has.
             index if index.is_none_or(|index| index < *useful.start()) => {
@@ -151,7 +151,14 @@ impl SnapshotSender {
     }
 
     /// Has the checkpoint thread choose a checkpoint for a new stream; false if there is no room for one.
-    fn open(&mut self, shard: ShardId, to: NodeId, demand: Demand, replicas: &Replicas, cx: &mut Context<'_>) -> bool {
+    fn open(
+        &mut self,
+        shard: ShardId,
+        to: NodeId,
+        demand: StreamReason,
+        replicas: &Replicas,
+        cx: &mut Context<'_>,
+    ) -> bool {
         debug_assert!(self.streams.len() <= 2 * STREAMS_MAX, "the streams stay within their bound");
 
         // New replicas and voters have separate places, so that moves never keep a voter waiting that a majority may
@@ -161,7 +168,7 @@ impl SnapshotSender {
         let is_in_the_way = |other: &Stream| other.shard == shard && (other.is_new == is_new || other.to == to);
         let bytes = replicas.get(shard).map_or(0, |replica| replica.size().bytes);
         let is_long = is_new && (1..bytes).contains(&cx.settings.move_bytes_per_second);
-        if is_full || self.streams.values().any(is_in_the_way) || (is_long && !self.long_move.admits(shard, to)) {
+        if is_full || self.streams.values().any(is_in_the_way) || (is_long && !self.large_move.admits(shard, to)) {
             point!(StreamRefused);
             return false;
         }
@@ -194,7 +201,7 @@ impl SnapshotSender {
             CheckpointEvent::Offered { stream, manifest, header } => {
                 self.offer(stream, manifest, &header, replicas, cx)
             }
-            CheckpointEvent::OfferFailed { stream } => self.end(stream, Ending::GivenUp, replicas, cx),
+            CheckpointEvent::OfferFailed { stream } => self.end(stream, StreamOutcome::Aborted, replicas, cx),
             CheckpointEvent::PieceRead { stream, file, offset, bytes } => {
                 self.piece_read(stream, file, offset, bytes, cx);
                 self.read_next_piece(stream, cx.settings, cx.outputs);
@@ -220,12 +227,12 @@ impl SnapshotSender {
         let shard = stream.shard;
         let configuration = header.configurations.iter().rev().find(|(from, _)| *from <= header.index);
         let message = match &mut stream.demand {
-            Demand::State(useful) if useful.contains(&manifest.index) => None,
-            Demand::State(_) => return self.end(number, Ending::GivenUp, replicas, cx),
-            Demand::Snapshot { message, .. } => {
+            StreamReason::State(useful) if useful.contains(&manifest.index) => None,
+            StreamReason::State(_) => return self.end(number, StreamOutcome::Aborted, replicas, cx),
+            StreamReason::Snapshot { message, .. } => {
                 // A checkpoint that is older than raft has asked for does not serve, so a newer one is made.
                 let Some((_, configuration)) = configuration.filter(|_| manifest.index >= wanted_index(message)) else {
-                    self.end(number, Ending::GivenUp, replicas, cx);
+                    self.end(number, StreamOutcome::Aborted, replicas, cx);
                     if let Some(replica) = replicas.get_mut(shard) {
                         replica.want_checkpoint();
                     }
@@ -256,7 +263,7 @@ impl SnapshotSender {
     ) {
         let Some(stream) = self.streams.get_mut(&number).filter(|stream| stream.to == from) else { return };
         stream.quiet_ticks = 0;
-        self.long_move.note_request(stream.shard, from);
+        self.large_move.note_request(stream.shard, from);
         stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
         point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
 
@@ -311,15 +318,15 @@ impl SnapshotSender {
         cx: &mut Context<'_>,
     ) {
         if self.streams.get(&number).is_some_and(|stream| stream.to == from) {
-            self.end(number, if is_complete { Ending::Complete } else { Ending::GivenUp }, replicas, cx);
+            self.end(number, if is_complete { StreamOutcome::Complete } else { StreamOutcome::Aborted }, replicas, cx);
         }
     }
 
     /// Ends a stream, and tells raft.
-    fn end(&mut self, number: u64, ending: Ending, replicas: &mut Replicas, cx: &mut Context<'_>) {
+    fn end(&mut self, number: u64, ending: StreamOutcome, replicas: &mut Replicas, cx: &mut Context<'_>) {
         let Some(stream) = self.close(number, replicas, cx) else { return };
-        if let Demand::Snapshot { replica, .. } = stream.demand {
-            replicas.work_on(stream.shard, cx, |own, _| own.snapshot_sent(replica, ending == Ending::Complete));
+        if let StreamReason::Snapshot { replica, .. } = stream.demand {
+            replicas.work_on(stream.shard, cx, |own, _| own.snapshot_sent(replica, ending == StreamOutcome::Complete));
         }
     }
 
@@ -336,7 +343,7 @@ impl SnapshotSender {
     /// Removes a stream. The files that it has sent are pinned before its offer lets go of them.
     fn close(&mut self, number: u64, replicas: &mut Replicas, cx: &mut Context<'_>) -> Option<Stream> {
         let stream = self.streams.remove(&number)?;
-        if let (Demand::Snapshot { replica, .. }, Some(index)) = (&stream.demand, stream.sent_index) {
+        if let (StreamReason::Snapshot { replica, .. }, Some(index)) = (&stream.demand, stream.sent_index) {
             replicas.work_on(stream.shard, cx, |own, cx| own.retain_files_for(*replica, index, cx));
         }
         cx.outputs.push(job(CheckpointJob::Release { stream: number }));
@@ -348,7 +355,7 @@ impl SnapshotSender {
     pub(crate) fn tick(&mut self, replicas: &mut Replicas, cx: &mut Context<'_>) {
         self.pace(replicas, cx);
         // A move is done when the map names the receiver as a replica of the shard.
-        self.long_move.tick(|shard, to| cx.map.row(shard).is_none_or(|row| row.replica_on(to).is_some()));
+        self.large_move.tick(|shard, to| cx.map.row(shard).is_none_or(|row| row.replica_on(to).is_some()));
 
         let mut over = Vec::new();
         for (number, stream) in &mut self.streams {
@@ -356,15 +363,15 @@ impl SnapshotSender {
             stream.quiet_ticks += 1;
             let is_too_slow = stream.ticks > cx.settings.stream_ticks(stream.is_verifying);
             let is_deposed =
-                matches!(stream.demand, Demand::Snapshot { .. }) && replicas.leading(stream.shard).is_none();
+                matches!(stream.demand, StreamReason::Snapshot { .. }) && replicas.leading(stream.shard).is_none();
             point!(StreamOfTheDeposed if is_deposed);
-            point!(StreamUnasked if stream.quiet_ticks > QUIET_TICKS_MAX);
+            point!(StreamReceiverIdle if stream.quiet_ticks > QUIET_TICKS_MAX);
             if stream.quiet_ticks > QUIET_TICKS_MAX || is_too_slow || is_deposed {
                 over.push(*number);
             }
         }
         for number in over {
-            self.end(number, Ending::GivenUp, replicas, cx);
+            self.end(number, StreamOutcome::Aborted, replicas, cx);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::scope::Scope;
+use super::scope::SnapshotScope;
 use crate::{
     model::{
         backup::{HOLD_MICROS_MAX, cover_the_ring},
@@ -77,7 +77,7 @@ pub(super) struct Attempt {
 
 impl Attempt {
     /// Sends `Ready` to all nodes. The map doesn't know who leads, and may lack the child of a split.
-    pub(super) fn begin(purpose: CutPurpose, keys: RangeSet, limit: HoldLimit, scope: &mut Scope<'_>) -> Self {
+    pub(super) fn begin(purpose: CutPurpose, keys: RangeSet, limit: HoldLimit, scope: &mut SnapshotScope<'_>) -> Self {
         let mut attempt = Self {
             name: scope.new_cut(),
             began: scope.time(),
@@ -99,7 +99,13 @@ impl Attempt {
         attempt
     }
 
-    fn send(&mut self, stage: Stage, steps: Vec<(NodeId, CutStep)>, timeout_micros: u64, scope: &mut Scope<'_>) {
+    fn send(
+        &mut self,
+        stage: Stage,
+        steps: Vec<(NodeId, CutStep)>,
+        timeout_micros: u64,
+        scope: &mut SnapshotScope<'_>,
+    ) {
         self.stage = stage;
         self.awaited = steps.iter().map(|(node, _)| *node).collect();
         self.due = scope.time().plus_micros(timeout_micros);
@@ -116,7 +122,7 @@ impl Attempt {
         &mut self,
         from: NodeId,
         answer: CutStep,
-        scope: &mut Scope<'_>,
+        scope: &mut SnapshotScope<'_>,
     ) -> Result<bool, CutRefusal> {
         let takes_part = self.stage == Stage::Ready || self.shards.contains_key(&from);
         match (self.stage, answer) {
@@ -160,7 +166,7 @@ impl Attempt {
     }
 
     /// Begins the holds: first at distant nodes, then at the others, and last here. So nobody waits for a slower node.
-    pub(super) fn hold(&mut self, purpose: CutPurpose, keys: RangeSet, scope: &mut Scope<'_>) {
+    pub(super) fn hold(&mut self, purpose: CutPurpose, keys: RangeSet, scope: &mut SnapshotScope<'_>) {
         self.purpose = purpose;
         self.keys = keys;
         for (node, leader) in self.leaders.values() {
@@ -179,7 +185,7 @@ impl Attempt {
         self.send_next_wave(scope);
     }
 
-    fn send_next_wave(&mut self, scope: &mut Scope<'_>) {
+    fn send_next_wave(&mut self, scope: &mut SnapshotScope<'_>) {
         let longest = self.waves.iter().filter_map(|wave| wave.iter().map(|node| self.round_trips[node]).max());
         let micros = self.limit.micros(longest.sum());
         let Some(wave) = self.waves.pop() else { return };
@@ -190,13 +196,13 @@ impl Attempt {
     }
 
     /// Ends the holds. This is the moment of the cut.
-    pub(super) fn release(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn release(&mut self, scope: &mut SnapshotScope<'_>) {
         let steps = self.tickets.iter().map(|(node, ticket)| (*node, CutStep::Release(*ticket))).collect();
         self.send(Stage::Release, steps, PIN_TIMEOUT_FACTOR * scope.timeout_micros(), scope);
     }
 
     /// Tells each node which of its locks are committed. Only the pins that overlap a `needed` arc stay.
-    pub(super) fn settle(&mut self, needed: &[Arc], scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
+    pub(super) fn settle(&mut self, needed: &[Arc], scope: &mut SnapshotScope<'_>) -> Result<(), CutRefusal> {
         // A split may have stood in a log below the cut index. The keys of its child are in no pin then.
         if !cover_the_ring(self.parts().iter().map(|part| part.arc)) {
             point!(CutMetASplit);
@@ -224,7 +230,7 @@ impl Attempt {
     }
 
     /// The failure, if the attempt has waited in vain.
-    pub(super) fn overdue(&self, scope: &Scope<'_>) -> Option<CutRefusal> {
+    pub(super) fn overdue(&self, scope: &SnapshotScope<'_>) -> Option<CutRefusal> {
         let is_late = scope.time() >= self.due;
         if self.stage == Stage::Ready {
             return is_late.then_some(CutRefusal::NoLeader);
@@ -233,7 +239,7 @@ impl Attempt {
     }
 
     /// Ends the holds and the pins of an attempt that has failed.
-    pub(super) fn abandon(&self, scope: &mut Scope<'_>) {
+    pub(super) fn abandon(&self, scope: &mut SnapshotScope<'_>) {
         for node in self.shards.keys() {
             scope.send(*node, self.name, CutStep::End(Loss::Unknown));
         }

@@ -5,8 +5,8 @@
 
 use super::{
     attempt::{Attempt, HoldLimit, Stage},
-    scope::{Caller, INTERVAL_MICROS, Scope, distinct, keys_of},
-    tables::Tables,
+    scope::{Caller, INTERVAL_MICROS, SnapshotScope, distinct, keys_of},
+    tables::SnapshotRegistry,
 };
 use crate::{
     model::{
@@ -29,7 +29,7 @@ const QUIET_MICROS: u64 = 1_000_000;
 const DOUBLINGS_MAX: u32 = 6;
 
 #[derive(Default)]
-pub(super) struct Cuts {
+pub(super) struct CutScheduler {
     /// The readers that wait for the next `Hold`.
     waiting: Vec<Caller>,
     /// The readers that share the attempt.
@@ -59,12 +59,12 @@ struct Backup {
     since: Time,
 }
 
-impl Cuts {
+impl CutScheduler {
     pub(super) fn queue(&mut self, caller: Caller) {
         self.waiting.push(caller);
     }
 
-    pub(super) fn queue_backup(&mut self, request: RequestId, id: CutId, micros: u64, scope: &mut Scope<'_>) {
+    pub(super) fn queue_backup(&mut self, request: RequestId, id: CutId, micros: u64, scope: &mut SnapshotScope<'_>) {
         if self.last_backup.replace(id) == Some(id) {
             return scope
                 .cx
@@ -84,7 +84,7 @@ impl Cuts {
         self.attempt.is_none() && self.waiting.is_empty() && self.waiting_backup.is_none()
     }
 
-    pub(super) fn begin_if_due(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn begin_if_due(&mut self, scope: &mut SnapshotScope<'_>) {
         let now = scope.time();
         if self.attempt.is_some() || now < self.next_at {
             return;
@@ -119,8 +119,8 @@ impl Cuts {
         cut: CutName,
         from: NodeId,
         answer: CutStep,
-        tables: &mut Tables,
-        scope: &mut Scope<'_>,
+        tables: &mut SnapshotRegistry,
+        scope: &mut SnapshotScope<'_>,
     ) {
         let Some(mut attempt) = self.attempt.take_if(|attempt| attempt.name == cut) else { return };
         match attempt.handle_response(from, answer, scope) {
@@ -131,7 +131,7 @@ impl Cuts {
     }
 
     /// Goes on from a stage that is complete.
-    fn go_on(&mut self, mut attempt: Attempt, tables: &mut Tables, scope: &mut Scope<'_>) {
+    fn go_on(&mut self, mut attempt: Attempt, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         match attempt.stage {
             Stage::Ready => {
                 if self.running_backup.is_none() {
@@ -162,7 +162,7 @@ impl Cuts {
         self.attempt = Some(attempt);
     }
 
-    fn fail(&mut self, attempt: &Attempt, refusal: CutRefusal, scope: &mut Scope<'_>) {
+    fn fail(&mut self, attempt: &Attempt, refusal: CutRefusal, scope: &mut SnapshotScope<'_>) {
         attempt.abandon(scope);
         let now = scope.time();
         let has_waited = |since: Time| now.micros_since(since) >= QUIET_MICROS;
@@ -179,7 +179,7 @@ impl Cuts {
 
         match refusal {
             CutRefusal::Lapsed => self.doublings = (self.doublings + 1).min(DOUBLINGS_MAX),
-            CutRefusal::Resting(micros) => self.rested_at = now.plus_micros(micros.min(QUIET_MICROS)),
+            CutRefusal::Cooldown(micros) => self.rested_at = now.plus_micros(micros.min(QUIET_MICROS)),
             _ => {}
         }
 
@@ -200,7 +200,7 @@ impl Cuts {
         }
     }
 
-    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn tick(&mut self, scope: &mut SnapshotScope<'_>) {
         if let Some(refusal) = self.attempt.as_ref().and_then(|attempt| attempt.overdue(scope))
             && let Some(attempt) = self.attempt.take()
         {

@@ -5,8 +5,8 @@
 
 use super::{
     attempt::{PIN_TIMEOUT_FACTOR, READER_HOLD_MICROS_MAX},
-    pins::{Demand, Pins},
-    scope::{REST_FACTOR, Scope},
+    pins::{PinRequest, Pins},
+    scope::{REST_FACTOR, SnapshotScope},
 };
 use crate::{
     model::{
@@ -47,7 +47,7 @@ enum Stage {
     /// Writes have waited since this time.
     Holding(Time),
     /// Writes go on. The cut can still succeed if none comes.
-    Lapsed,
+    Expired,
     /// The leaders make their pins and proofs.
     Released,
 }
@@ -64,7 +64,7 @@ impl Holds {
         purpose: &CutPurpose,
         keys: &RangeSet,
         pins: &mut Pins,
-        scope: &mut Scope<'_>,
+        scope: &mut SnapshotScope<'_>,
     ) {
         // A duplicate would make room a second time, at the cost of another snapshot.
         if self.last == Some(cut) || pins.has(cut) {
@@ -77,7 +77,7 @@ impl Holds {
             && !shards.is_empty()
             && let Err(refusal) = self
                 .check_rested(scope.time())
-                .and_then(|()| pins.ensure_capacity(Demand { users, keys, shards: &shards }, scope))
+                .and_then(|()| pins.ensure_capacity(PinRequest { users, keys, shards: &shards }, scope))
         {
             return scope.report(cut, CutStep::Refused(refusal));
         }
@@ -93,7 +93,7 @@ impl Holds {
         let is_holding = self.current.as_ref().is_some_and(|hold| matches!(hold.stage, Stage::Holding(_)));
         if is_holding || now < self.rested_at {
             point!(CutWaitedForARest);
-            return Err(CutRefusal::Resting(self.rested_at.micros_since(now)));
+            return Err(CutRefusal::Cooldown(self.rested_at.micros_since(now)));
         }
         Ok(())
     }
@@ -106,7 +106,7 @@ impl Holds {
         shards: Vec<ShardId>,
         micros: u64,
         pins: &mut Pins,
-        scope: &mut Scope<'_>,
+        scope: &mut SnapshotScope<'_>,
     ) {
         let now = scope.time();
         let backup = purpose.backup();
@@ -122,7 +122,7 @@ impl Holds {
         // An earlier cut is still here if its end was lost, or if the meta shard has a new leader.
         self.fail(CutRefusal::NoLeader, pins, scope);
 
-        let Scope { replicas, cx, .. } = scope;
+        let SnapshotScope { replicas, cx, .. } = scope;
         let holds =
             |shard: &ShardId| replicas.work_on(*shard, cx, |replica, cx| replica.hold(backup, cx)) == Some(true);
         let do_all_hold = !shards.is_empty() && shards.is_sorted_by(|a, b| a < b) && shards.iter().all(holds);
@@ -139,19 +139,19 @@ impl Holds {
     }
 
     /// Lets a hold lapse, or gives a cut up, if its time is over or its coordinator is lost.
-    pub(super) fn check_time(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) {
+    pub(super) fn check_time(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let is_over = |hold: &&Hold| hold.due <= scope.time() || scope.cx.health.is_lost(hold.cut.coordinator);
         match self.current.as_ref().filter(is_over).map(|hold| hold.stage) {
             Some(Stage::Holding(_)) => {
                 point!(HoldLapsed);
                 self.stop_holding(scope);
             }
-            Some(Stage::Lapsed | Stage::Released) => self.fail(CutRefusal::Unresponsive, pins, scope),
+            Some(Stage::Expired | Stage::Released) => self.fail(CutRefusal::Unresponsive, pins, scope),
             None => {}
         }
     }
 
-    fn stop_holding(&mut self, scope: &mut Scope<'_>) {
+    fn stop_holding(&mut self, scope: &mut SnapshotScope<'_>) {
         let Some(hold) = &mut self.current else { return };
         let Stage::Holding(since) = hold.stage else { return };
         for shard in &hold.shards {
@@ -167,12 +167,12 @@ impl Holds {
             self.rested_at = self.rested_at.max(now.plus_micros(REST_FACTOR * micros));
         }
 
-        hold.stage = Stage::Lapsed;
+        hold.stage = Stage::Expired;
         hold.due = now.plus_micros(scope.timeout_micros());
     }
 
     /// The moment of the cut has passed.
-    pub(super) fn release(&mut self, cut: CutName, ticket: u64, pins: &mut Pins, scope: &mut Scope<'_>) {
+    pub(super) fn release(&mut self, cut: CutName, ticket: u64, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let is_awaited = |hold: &Hold| (hold.cut, hold.ticket) == (cut, ticket) && hold.stage != Stage::Released;
         if self.current.as_ref().is_some_and(is_awaited) {
             self.stop_holding(scope);
@@ -180,14 +180,15 @@ impl Holds {
         }
     }
 
-    fn release_leaders(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
+    fn release_leaders(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) -> Result<(), CutRefusal> {
         let Some(hold) = &mut self.current else { return Ok(()) };
         hold.stage = Stage::Released;
         hold.due = scope.time().plus_micros(PIN_TIMEOUT_FACTOR * scope.timeout_micros());
 
         // The copies that pins make hold up writers too.
         if let CutPurpose::Snapshots(users) = &hold.purpose {
-            let copy_micros = pins.admit(hold.cut, Demand { users, keys: &hold.keys, shards: &hold.shards }, scope)?;
+            let copy_micros =
+                pins.admit(hold.cut, PinRequest { users, keys: &hold.keys, shards: &hold.shards }, scope)?;
             self.rested_at = self.rested_at.max(scope.time()).plus_micros(REST_FACTOR * copy_micros);
         }
         for shard in &hold.shards {
@@ -200,11 +201,11 @@ impl Holds {
     }
 
     /// Collects the pins, and reports them once all leaders are proven.
-    pub(super) fn collect(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) {
+    pub(super) fn collect(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         self.try_to_collect(pins, scope).unwrap_or_else(|refusal| self.fail(refusal, pins, scope));
     }
 
-    fn try_to_collect(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
+    fn try_to_collect(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) -> Result<(), CutRefusal> {
         let Some(hold) = self.current.as_mut().filter(|hold| hold.stage == Stage::Released) else { return Ok(()) };
         let mut unconfirmed = Vec::new();
         for &shard in &hold.shards {
@@ -231,7 +232,7 @@ impl Holds {
     }
 
     /// Gives the current cut up, and tells its coordinator.
-    fn fail(&mut self, refusal: CutRefusal, pins: &mut Pins, scope: &mut Scope<'_>) {
+    fn fail(&mut self, refusal: CutRefusal, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         let Some(cut) = self.current.as_ref().map(|hold| hold.cut) else { return };
         self.end(cut, scope);
         pins.remove(cut, Loss::Unknown, scope);
@@ -239,7 +240,7 @@ impl Holds {
     }
 
     /// Ends this cut, if it is the current one.
-    pub(super) fn end(&mut self, cut: CutName, scope: &mut Scope<'_>) {
+    pub(super) fn end(&mut self, cut: CutName, scope: &mut SnapshotScope<'_>) {
         if self.current.as_ref().is_some_and(|hold| hold.cut == cut) {
             self.stop_holding(scope);
             for shard in self.current.take().into_iter().flat_map(|hold| hold.shards) {

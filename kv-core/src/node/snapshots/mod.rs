@@ -37,15 +37,15 @@ mod scope;
 mod single_shard;
 mod tables;
 
-pub(super) use self::scope::{Loopback, Scope};
+pub(super) use self::scope::{Loopback, SnapshotScope};
 use self::{
-    cuts::Cuts,
+    cuts::CutScheduler,
     holds::Holds,
     pins::Pins,
     reads::{PinReads, Target},
     scope::Caller,
-    single_shard::SingleShard,
-    tables::Tables,
+    single_shard::SingleShardOpener,
+    tables::SnapshotRegistry,
 };
 use crate::{
     model::{
@@ -84,9 +84,9 @@ pub struct SnapshotStatus {
 pub(super) struct Snapshots {
     /// False only while all parts are idle. A turn then looks at nothing else here.
     is_active: bool,
-    cuts: Cuts,
-    tables: Tables,
-    single_shard: SingleShard,
+    cuts: CutScheduler,
+    tables: SnapshotRegistry,
+    single_shard: SingleShardOpener,
     holds: Holds,
     pins: Pins,
     reads: PinReads,
@@ -101,7 +101,7 @@ impl Snapshots {
         shard: ShardId,
         deadline: Time,
         operation: SnapshotRequest,
-        scope: &mut Scope<'_>,
+        scope: &mut SnapshotScope<'_>,
     ) {
         self.is_active = true;
         let now = scope.time();
@@ -123,7 +123,7 @@ impl Snapshots {
         taken.unwrap_or_else(|error| scope.cx.reply(request, Err(error)));
     }
 
-    fn open(&mut self, caller: Caller, shard: ShardId, scope: &mut Scope<'_>) -> Result<(), Error> {
+    fn open(&mut self, caller: Caller, shard: ShardId, scope: &mut SnapshotScope<'_>) -> Result<(), Error> {
         let replica = scope.replicas.get(shard).expect("the node has looked for the replica");
         let position = (shard != META_SHARD).then(|| caller.range.arc().first);
         replica.check_snapshot(position, &scope.cx)?;
@@ -148,13 +148,13 @@ impl Snapshots {
     }
 
     /// Takes a backup's `Hold` at the meta shard's leader, and answers it when the cut's moment has passed.
-    pub(super) fn cut_for_backup(&mut self, request: RequestId, id: CutId, micros: u64, scope: &mut Scope<'_>) {
+    pub(super) fn cut_for_backup(&mut self, request: RequestId, id: CutId, micros: u64, scope: &mut SnapshotScope<'_>) {
         self.is_active = true;
         self.cuts.queue_backup(request, id, micros, scope);
     }
 
     /// Takes a message that has come from a peer, or from this node itself.
-    pub(super) fn message(&mut self, sender: NodeId, message: CutMessage, scope: &mut Scope<'_>) {
+    pub(super) fn message(&mut self, sender: NodeId, message: CutMessage, scope: &mut SnapshotScope<'_>) {
         if message.to != scope.cx.node {
             // A message is passed on at most once.
             if sender == message.from && scope.peers.hears(message.to) {
@@ -172,13 +172,13 @@ impl Snapshots {
             CutStep::Hold { purpose, shards, micros } => holds.hold(cut, (purpose, keys), shards, micros, pins, scope),
             CutStep::Release(ticket) => holds.release(cut, ticket, pins, scope),
             CutStep::Settle { committed, shards } => pins.settle(cut, committed, shards, scope),
-            CutStep::Keep(users) => pins.renew(cut, users, scope),
+            CutStep::Renew(users) => pins.renew(cut, users, scope),
             CutStep::End(loss) => {
                 holds.end(cut, scope);
                 pins.remove(cut, loss, scope);
             }
 
-            CutStep::Kept => tables.confirm(cut, from, scope.time()),
+            CutStep::Renewed => tables.confirm(cut, from, scope.time()),
             CutStep::Lost(loss) if tables.depends_on(cut, from) => tables.lose(cut, loss, scope),
             CutStep::Refused(CutRefusal::NoCapacity) if tables.depends_on(cut, from) => {
                 tables.end_abandoned_cut(cut, from, scope);
@@ -203,12 +203,12 @@ impl Snapshots {
     }
 
     /// Drops pins until the disk will gain so many bytes, or no pin keeps any. Returns the gain that is to come.
-    pub(super) fn free_disk(&mut self, bytes: u64, scope: &mut Scope<'_>) -> u64 {
+    pub(super) fn free_disk(&mut self, bytes: u64, scope: &mut SnapshotScope<'_>) -> u64 {
         self.pins.free_disk(bytes, scope)
     }
 
     /// Ends all that has run out of time, and renews the rest.
-    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn tick(&mut self, scope: &mut SnapshotScope<'_>) {
         let Self { is_active, cuts, tables, single_shard, holds, pins, reads } = self;
         *is_active = !(cuts.is_idle()
             && tables.users().next().is_none()
@@ -233,7 +233,7 @@ impl Snapshots {
     }
 
     /// Before the pass over the replicas: all work that may give them something to propose.
-    pub(super) fn before_pass(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn before_pass(&mut self, scope: &mut SnapshotScope<'_>) {
         self.holds.check_time(&mut self.pins, scope);
         self.cuts.begin_if_due(scope);
         while let Some(message) = scope.loopback.pop_front() {
@@ -247,14 +247,14 @@ impl Snapshots {
     }
 
     /// After that pass: all work that has waited for entries and proofs.
-    pub(super) fn after_pass(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn after_pass(&mut self, scope: &mut SnapshotScope<'_>) {
         self.holds.collect(&mut self.pins, scope);
         self.single_shard.advance(&mut self.pins, &mut self.tables, scope);
         self.reads.answer(&mut self.pins, scope);
     }
 
     /// At the end of a turn: narrows pins, and drops those that keep too much. Returns the bytes that the rest keeps.
-    pub(super) fn give_way(&mut self, scope: &mut Scope<'_>) -> usize {
+    pub(super) fn give_way(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         self.pins.give_way(scope)
     }
 

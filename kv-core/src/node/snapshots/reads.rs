@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::{pins::Pins, scope::Scope};
+use super::{pins::Pins, scope::SnapshotScope};
 use crate::{
     model::{
         error::{Error, RETRY_SOON_MS},
@@ -15,7 +15,7 @@ use crate::{
     state::{Tree, memtable::tables::RECORD_COST_BYTES, pin::Pin},
     storage::disk::StoreError,
     turn::{
-        fetch::{Fetch, FetchNumber, KEY_MISSES_MAX, MISS_COST_BYTES, Purpose, SPAN_MISSES_MAX, too_many_fetches},
+        fetch::{Fetch, FetchNumber, FetchPurpose, KEY_MISSES_MAX, MISS_COST_BYTES, SPAN_MISSES_MAX, too_many_fetches},
         io::Answer,
     },
 };
@@ -70,7 +70,7 @@ impl PinReads {
 
     /// A read whose fetch has ended comes first, while its bytes are in memory.
     pub(super) fn fetched(&mut self, fetch: &Fetch) {
-        if let Purpose::Read(number) = fetch.purpose
+        if let FetchPurpose::Read(number) = fetch.purpose
             && let Some(read) = self.cold.remove(&number)
         {
             self.queue.push_front(read);
@@ -85,7 +85,7 @@ impl PinReads {
         self.queue.is_empty() && self.cold.is_empty()
     }
 
-    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn tick(&mut self, scope: &mut SnapshotScope<'_>) {
         let mut has_time = |read: &PinRead| {
             let has_time = scope.time() < read.deadline;
             if !has_time {
@@ -98,7 +98,7 @@ impl PinReads {
     }
 
     /// Answers reads as far as the turn's budget allows.
-    pub(super) fn answer(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) {
+    pub(super) fn answer(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) {
         // Plain scans come first, and may use up the budget of every turn.
         scope.cx.budget.allow_one_scan();
 
@@ -122,7 +122,7 @@ impl PinReads {
 }
 
 impl PinRead {
-    fn work(&mut self, pins: &mut Pins, scope: &mut Scope<'_>) -> Result<Progress, Loss> {
+    fn work(&mut self, pins: &mut Pins, scope: &mut SnapshotScope<'_>) -> Result<Progress, Loss> {
         let (position, keys) = match &self.target {
             Target::Key(key) => (ring::position(key.as_bytes()), KeyRange::key(key)),
             Target::Page(page) => (page.arc.first, page.scan.range.clone()),
@@ -132,7 +132,7 @@ impl PinRead {
         };
         pinned.live_state(scope.replicas)?;
 
-        let Scope { replicas, cx, .. } = scope;
+        let SnapshotScope { replicas, cx, .. } = scope;
         let pin = &mut pinned.pin;
         let is_page = matches!(self.target, Target::Page(_)) && !pin.has_locks_to_write();
         if is_page && !pin.is_ordered() {
@@ -161,7 +161,7 @@ impl PinRead {
                 let Some(number) = cx.outbox.fetches.begin() else {
                     return Ok(Progress::Done(Err(too_many_fetches())));
                 };
-                cx.fetch(pinned.shard, pin.tree(), miss.lookup, Purpose::Read(number));
+                cx.fetch(pinned.shard, pin.tree(), miss.lookup, FetchPurpose::Read(number));
                 Ok(Progress::Missed(number))
             }
         }

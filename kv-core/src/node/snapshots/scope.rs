@@ -28,7 +28,7 @@ pub(super) const REST_FACTOR: u64 = 19;
 pub(crate) type Loopback = VecDeque<CutMessage>;
 
 /// The parts of a node that snapshots work on.
-pub(crate) struct Scope<'a> {
+pub(crate) struct SnapshotScope<'a> {
     pub(crate) replicas: &'a mut Replicas,
     pub(crate) peers: &'a Peers,
     pub(crate) loopback: &'a mut Loopback,
@@ -44,7 +44,7 @@ pub(super) struct Caller {
     pub(super) deadline: Time,
 }
 
-impl Scope<'_> {
+impl SnapshotScope<'_> {
     /// The time of the steady clock. All times of snapshots go by it.
     pub(super) fn time(&self) -> Time {
         self.cx.steady

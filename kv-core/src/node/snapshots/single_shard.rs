@@ -6,16 +6,16 @@
 use std::collections::BTreeMap;
 
 use super::{
-    pins::{Demand, Pins},
-    scope::{Caller, INTERVAL_MICROS, REST_FACTOR, Scope, distinct, keys_of},
-    tables::Tables,
+    pins::{PinRequest, Pins},
+    scope::{Caller, INTERVAL_MICROS, REST_FACTOR, SnapshotScope, distinct, keys_of},
+    tables::SnapshotRegistry,
 };
 use crate::{
     model::{
         snapshot::{Loss, SnapshotAnswer, SnapshotPart},
         types::{ShardId, Time},
     },
-    replica::{cut::Origin, requests::ConfirmationId},
+    replica::{cut::PinOrigin, requests::ConfirmationId},
     turn::message::CutRefusal,
 };
 
@@ -23,32 +23,32 @@ use crate::{
 const LOCKED_MICROS_MAX: u64 = 20_000;
 
 #[derive(Default)]
-pub(super) struct SingleShard {
+pub(super) struct SingleShardOpener {
     /// In the order of their arrival.
-    waiting: Vec<Waiting>,
+    waiting: Vec<PendingOpen>,
     /// The shards that were pinned lately, each with the time from which it may be pinned again.
     next_at: BTreeMap<ShardId, Time>,
     /// No shard is pinned before this time, so that the copies leave the node to writers.
     rested_at: Time,
 }
 
-struct Waiting {
+struct PendingOpen {
     caller: Caller,
     shard: ShardId,
-    origin: Origin,
+    origin: PinOrigin,
     confirmation: ConfirmationId,
     locked_since: Option<Time>,
 }
 
-impl SingleShard {
+impl SingleShardOpener {
     /// Takes a caller for a shard that leads here.
-    pub(super) fn queue(&mut self, caller: Caller, shard: ShardId, scope: &mut Scope<'_>) {
+    pub(super) fn queue(&mut self, caller: Caller, shard: ShardId, scope: &mut SnapshotScope<'_>) {
         let arc = caller.range.arc();
         let Some(replica) = scope.replicas.get_mut(shard).filter(|_| arc.first == arc.last) else {
             return scope.answer(caller.request, SnapshotAnswer::NeedsCut);
         };
         let confirmation = replica.request_confirmation();
-        self.waiting.push(Waiting { caller, shard, origin: replica.origin(), confirmation, locked_since: None });
+        self.waiting.push(PendingOpen { caller, shard, origin: replica.origin(), confirmation, locked_since: None });
         scope.replicas.touch(shard);
     }
 
@@ -57,14 +57,14 @@ impl SingleShard {
     }
 
     /// Pins the shards whose callers can have their snapshots now. The callers of one shard share the pin.
-    pub(super) fn advance(&mut self, pins: &mut Pins, tables: &mut Tables, scope: &mut Scope<'_>) {
+    pub(super) fn advance(&mut self, pins: &mut Pins, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         let now = scope.time();
         self.next_at.retain(|_, next_at| now < *next_at);
         if now < self.rested_at {
             return;
         }
 
-        let mut ready: Vec<(ShardId, Vec<Waiting>)> = Vec::new();
+        let mut ready: Vec<(ShardId, Vec<PendingOpen>)> = Vec::new();
         for mut waiting in std::mem::take(&mut self.waiting) {
             let is_resting = self.next_at.contains_key(&waiting.shard);
             match if is_resting { Progress::Waits } else { waiting.check(scope) } {
@@ -93,15 +93,15 @@ impl SingleShard {
         shard: ShardId,
         callers: Vec<Caller>,
         pins: &mut Pins,
-        tables: &mut Tables,
-        scope: &mut Scope<'_>,
+        tables: &mut SnapshotRegistry,
+        scope: &mut SnapshotScope<'_>,
     ) {
         let now = scope.time();
         let cut = scope.new_cut();
         self.next_at.insert(shard, now.plus_micros(INTERVAL_MICROS));
 
         let users = distinct(callers.iter().map(|caller| caller.user));
-        let demand = Demand { users: &users, keys: &keys_of(callers.iter()), shards: &[shard] };
+        let demand = PinRequest { users: &users, keys: &keys_of(callers.iter()), shards: &[shard] };
         let pinned = pins.admit(cut, demand, scope).and_then(|copy_micros| {
             self.rested_at = self.rested_at.max(now).plus_micros(REST_FACTOR * copy_micros);
             scope
@@ -136,8 +136,8 @@ enum Progress {
     Answered,
 }
 
-impl Waiting {
-    fn check(&mut self, scope: &mut Scope<'_>) -> Progress {
+impl PendingOpen {
+    fn check(&mut self, scope: &mut SnapshotScope<'_>) -> Progress {
         let now = scope.time();
         let Caller { request, range, deadline, .. } = &self.caller;
         if *deadline <= now {

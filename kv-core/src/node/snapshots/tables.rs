@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use super::{
     pins::{CONTACT_TIMEOUT_MICROS, ENDED_MAX},
-    scope::{Caller, Scope, distinct},
+    scope::{Caller, SnapshotScope, distinct},
 };
 use crate::{
     model::{
@@ -26,7 +26,7 @@ const ABANDONED_MICROS: u64 = 1_000_000;
 const ABANDONED_LATER_MICROS: u64 = 5_000_000;
 
 #[derive(Default)]
-pub(super) struct Tables {
+pub(super) struct SnapshotRegistry {
     cuts: BTreeMap<CutName, OpenCut>,
     /// The last snapshots that have ended, so that their users hear why.
     ended: VecDeque<(SnapshotId, Loss)>,
@@ -37,7 +37,7 @@ struct OpenCut {
     /// By the numbers in their ids.
     snapshots: BTreeMap<u64, OpenSnapshot>,
     opened: Time,
-    /// The time of the last `Keep`.
+    /// The time of the last `Renew`.
     asked: Time,
     /// The time at which each node has last confirmed its pins.
     confirmed: BTreeMap<NodeId, Time>,
@@ -60,9 +60,15 @@ impl OpenSnapshot {
     }
 }
 
-impl Tables {
+impl SnapshotRegistry {
     /// Gives each caller a snapshot on these pins.
-    pub(super) fn open(&mut self, cut: CutName, parts: Vec<SnapshotPart>, callers: Vec<Caller>, scope: &mut Scope<'_>) {
+    pub(super) fn open(
+        &mut self,
+        cut: CutName,
+        parts: Vec<SnapshotPart>,
+        callers: Vec<Caller>,
+        scope: &mut SnapshotScope<'_>,
+    ) {
         let now = scope.time();
         let mut snapshots = BTreeMap::new();
         for Caller { request, range, user, .. } in callers {
@@ -108,7 +114,7 @@ impl Tables {
     }
 
     /// Ends an abandoned snapshot of a user. Returns whether there was one.
-    pub(super) fn end_abandoned_snapshot(&mut self, user: UserId, scope: &mut Scope<'_>) -> bool {
+    pub(super) fn end_abandoned_snapshot(&mut self, user: UserId, scope: &mut SnapshotScope<'_>) -> bool {
         let now = scope.time();
         let abandoned = self.cuts.iter().flat_map(|(name, cut)| {
             let own = cut.snapshots.iter().filter(|(_, snapshot)| snapshot.user == user);
@@ -120,7 +126,7 @@ impl Tables {
     }
 
     /// A node has no room for the users of a cut. Ends a cut of theirs at that node whose snapshots are all abandoned.
-    pub(super) fn end_abandoned_cut(&mut self, named: CutName, node: NodeId, scope: &mut Scope<'_>) {
+    pub(super) fn end_abandoned_cut(&mut self, named: CutName, node: NodeId, scope: &mut SnapshotScope<'_>) {
         let Some(named) = self.cuts.get(&named) else { return };
         let users = distinct(named.snapshots.values().map(|snapshot| snapshot.user));
         let is_theirs = |cut: &OpenCut| cut.snapshots.values().any(|snapshot| users.contains(&snapshot.user));
@@ -139,7 +145,7 @@ impl Tables {
         &mut self,
         id: SnapshotId,
         user: UserId,
-        scope: &mut Scope<'_>,
+        scope: &mut SnapshotScope<'_>,
     ) -> Result<SnapshotAnswer, Error> {
         self.check_owner(id, user)?;
         self.end(id.cut, Loss::Closed, |number, _| number == id.number, scope);
@@ -163,12 +169,18 @@ impl Tables {
     }
 
     /// Ends all snapshots of a cut.
-    pub(super) fn lose(&mut self, cut: CutName, loss: Loss, scope: &mut Scope<'_>) {
+    pub(super) fn lose(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.end(cut, loss, |_, _| true, scope);
     }
 
     /// Ends the snapshots of a cut that `picks` picks, and the cut's pins if no snapshot is left.
-    fn end(&mut self, name: CutName, loss: Loss, picks: impl Fn(u64, &OpenSnapshot) -> bool, scope: &mut Scope<'_>) {
+    fn end(
+        &mut self,
+        name: CutName,
+        loss: Loss,
+        picks: impl Fn(u64, &OpenSnapshot) -> bool,
+        scope: &mut SnapshotScope<'_>,
+    ) {
         let Some(cut) = self.cuts.get_mut(&name) else { return };
         cut.snapshots.retain(|&number, snapshot| {
             if !picks(number, snapshot) {
@@ -184,14 +196,14 @@ impl Tables {
         self.end_pins_if_unused(name, loss, scope);
     }
 
-    fn end_pins_if_unused(&mut self, name: CutName, loss: Loss, scope: &mut Scope<'_>) {
+    fn end_pins_if_unused(&mut self, name: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         if let Some(cut) = self.cuts.get(&name).filter(|cut| cut.snapshots.is_empty()) {
             cut.confirmed.keys().for_each(|node| scope.send(*node, name, CutStep::End(loss)));
             self.cuts.remove(&name);
         }
     }
 
-    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn tick(&mut self, scope: &mut SnapshotScope<'_>) {
         let now = scope.time();
         for name in self.cuts.keys().copied().collect::<Vec<_>>() {
             self.end(name, Loss::Idle, |_, snapshot| now.micros_since(snapshot.renewed) >= IDLE_MICROS_MAX, scope);
@@ -204,7 +216,7 @@ impl Tables {
             } else if now.micros_since(cut.asked) >= KEEP_MICROS {
                 cut.asked = now;
                 let users = distinct(cut.snapshots.values().map(|snapshot| snapshot.user));
-                cut.confirmed.keys().for_each(|node| scope.send(*node, name, CutStep::Keep(users.clone())));
+                cut.confirmed.keys().for_each(|node| scope.send(*node, name, CutStep::Renew(users.clone())));
             }
         }
     }

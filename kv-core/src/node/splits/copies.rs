@@ -13,9 +13,9 @@ use crate::{
         types::{MapVersion, NodeId, ReplicaId, ShardId},
     },
     node::{
-        members::{lifecycle::Lifecycle, meta},
+        environment::view::NodeView,
+        members::{lifecycle::ReplicaLifecycle, meta},
         replicas::Replicas,
-        surroundings::view::NodeView,
     },
     replica::Replica,
     state::{
@@ -30,7 +30,7 @@ use crate::{
 pub(crate) struct SplitScope<'a> {
     pub(crate) view: NodeView<'a>,
     pub(crate) replicas: &'a mut Replicas,
-    pub(crate) lifecycle: &'a mut Lifecycle,
+    pub(crate) lifecycle: &'a mut ReplicaLifecycle,
     /// Bytes of data for which the disk has room.
     pub(crate) usable_free_bytes: u64,
     pub(crate) outputs: &'a mut Vec<Output>,
@@ -48,7 +48,7 @@ impl SplitScope<'_> {
 
 /// The reason for looking at the copy ahead of a cut.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Occasion {
+pub(super) enum CopyTrigger {
     /// Any step of the split: a copy that is done is reported.
     Step,
     /// A rarer one: a copy that is lacking is begun too.
@@ -73,7 +73,7 @@ impl SplitCopies {
         &mut self,
         parent: ShardId,
         split: &Split,
-        occasion: Occasion,
+        trigger: CopyTrigger,
         scope: &mut SplitScope<'_>,
     ) {
         let node = scope.view.node;
@@ -83,11 +83,16 @@ impl SplitCopies {
         // map shows it, and is made again for each new checkpoint so that little is left to copy after the cut.
         if replica.state().and_then(ShardState::arc).is_none_or(|arc| !arc.contains(split.cut)) {
             self.ahead.remove(&to);
-        } else if self.ahead.contains_key(&to) && occasion != Occasion::NewCheckpoint {
+        } else if self.ahead.contains_key(&to) && trigger != CopyTrigger::NewCheckpoint {
             if !split.ready.contains(&node) {
-                meta::report(ClusterCommand::Ready { shard: parent, node }, scope.replicas, scope.view, scope.outputs);
+                meta::report(
+                    ClusterCommand::SplitReady { shard: parent, node },
+                    scope.replicas,
+                    scope.view,
+                    scope.outputs,
+                );
             }
-        } else if occasion != Occasion::Step
+        } else if trigger != CopyTrigger::Step
             && scope.has_free_space_for_half(replica)
             // After a restart the parent's state may be from before the cut, although the child is here.
             && scope.is_wanted(split.child, to)
@@ -142,7 +147,7 @@ impl SplitCopies {
         child: ShardId,
         footer: Footer,
         replicas: &mut Replicas,
-        lifecycle: &mut Lifecycle,
+        lifecycle: &mut ReplicaLifecycle,
         cx: &mut Context<'_>,
     ) {
         let StateHeader { index, term, configurations, .. } = footer.header;
@@ -222,7 +227,13 @@ fn cut_off_here(child: ShardId, replicas: &Replicas) -> Option<&SplitChild> {
 }
 
 /// Whether this node is to have the replica, and does not have it yet.
-fn is_wanted(child: ShardId, replica: ReplicaId, replicas: &Replicas, lifecycle: &Lifecycle, map: &CheckedMap) -> bool {
+fn is_wanted(
+    child: ShardId,
+    replica: ReplicaId,
+    replicas: &Replicas,
+    lifecycle: &ReplicaLifecycle,
+    map: &CheckedMap,
+) -> bool {
     // The child may have gone on to other replicas meanwhile.
     let is_named = map.row(child).is_none() || map.replicas_of(child).any(|place| place.replica == replica);
     is_named

@@ -60,10 +60,10 @@ mod settling;
 
 pub(super) use self::copies::SplitScope;
 use self::{
-    copies::{Occasion, SplitCopies},
+    copies::{CopyTrigger, SplitCopies},
     cuts::{Cuts, RETRY_TICKS},
     leftovers::Leftovers,
-    settling::Settling,
+    settling::ChildSettler,
 };
 use crate::{
     checkpoint::job::CheckpointEvent,
@@ -73,7 +73,7 @@ use crate::{
         types::{LogIndex, ShardId},
     },
     node::{
-        members::{lifecycle::Lifecycle, meta},
+        members::{lifecycle::ReplicaLifecycle, meta},
         replicas::Replicas,
     },
     replica::Replica,
@@ -90,7 +90,7 @@ pub(super) struct Splits {
     ticks: u64,
     copies: SplitCopies,
     cuts: Cuts,
-    settling: Settling,
+    settling: ChildSettler,
     leftovers: Leftovers,
 }
 
@@ -136,8 +136,8 @@ impl Splits {
         let view = scope.view;
         let is_on_map = view.map.row(child).is_some();
 
-        let occasion = if self.is_retry_tick() { Occasion::Retry } else { Occasion::Step };
-        self.copies.copy_ahead(parent, split, occasion, scope);
+        let trigger = if self.is_retry_tick() { CopyTrigger::Retry } else { CopyTrigger::Step };
+        self.copies.copy_ahead(parent, split, trigger, scope);
         self.make_children(parent, scope);
 
         if let Some(leader) = scope.replicas.leading(parent)
@@ -178,7 +178,7 @@ impl Splits {
     /// A checkpoint of a shard is confirmed: the copies for its children follow it.
     pub(super) fn checkpoint_confirmed(&mut self, parent: ShardId, scope: &mut SplitScope<'_>) {
         if let Some(split) = scope.view.members().splits.get(&parent) {
-            self.copies.copy_ahead(parent, split, Occasion::NewCheckpoint, scope);
+            self.copies.copy_ahead(parent, split, CopyTrigger::NewCheckpoint, scope);
         }
         self.make_children(parent, scope);
     }
@@ -188,7 +188,7 @@ impl Splits {
         &mut self,
         event: CheckpointEvent,
         replicas: &mut Replicas,
-        lifecycle: &mut Lifecycle,
+        lifecycle: &mut ReplicaLifecycle,
         cx: &mut Context<'_>,
     ) {
         match event {

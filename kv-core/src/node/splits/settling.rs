@@ -21,9 +21,9 @@ use crate::{
 
 /// The last sum that each parent's replica here has requested; `None` while the checkpoint thread reads.
 #[derive(Debug, Default)]
-pub(super) struct Settling(BTreeMap<ReplicaId, Option<DroppedChild>>);
+pub(super) struct ChildSettler(BTreeMap<ReplicaId, Option<DroppedChild>>);
 
-impl Settling {
+impl ChildSettler {
     /// Takes the next step for the oldest such child, if this node leads the parent.
     pub(super) fn settle_child(&mut self, parent: ShardId, scope: &mut SplitScope<'_>) {
         let Some(leader) = scope.replicas.leading(parent) else { return };

@@ -53,7 +53,7 @@ impl Operator {
         self.cluster.run_ticks(TICKS_IN_A_SECOND);
 
         for job in std::mem::take(&mut self.cluster.hooks.other_jobs) {
-            let CheckpointJob::Keep { shard, stream, .. } = job else { continue };
+            let CheckpointJob::OfferForBackup { shard, stream, .. } = job else { continue };
             let index = self.cluster.nodes[&NODE].replicas.get(shard).unwrap().confirmed_index().unwrap();
             let manifest = Manifest { files: Vec::new(), index, term: Term(1), digest: Digest(1) };
             let offered = CheckpointEvent::Offered { stream, manifest, header: StateHeader::default() };

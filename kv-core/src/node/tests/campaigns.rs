@@ -19,7 +19,7 @@ fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     cluster.hooks.cut = Some([leader, behind]);
     cluster.ask(leader, shard, put(write("a", "1"), Durability::Sync));
     cluster.settle();
-    cluster.nodes.get_mut(&slow).unwrap().surroundings.pressure.note_slow(true);
+    cluster.nodes.get_mut(&slow).unwrap().environment.pressure.note_slow(true);
 
     // The shorter log makes the slow replica campaign. The fourth follower still trusts the leader, and ignores that.
     let loss = Input::Contact { peer: leader, level: None };

@@ -19,7 +19,7 @@ use crate::{
 type Filter = Box<dyn Fn(NodeId, &PeerMessage) -> bool>;
 
 #[derive(Clone, Default)]
-pub(super) struct Memory {
+pub(super) struct MemoryStore {
     trees: MemoryTrees,
     /// Whether lookups of keys miss.
     pub(super) is_cold: Rc<Cell<bool>>,
@@ -29,7 +29,7 @@ pub(super) struct Memory {
     pub(super) replaced: Rc<Cell<Replaced>>,
 }
 
-impl StateStore for Memory {
+impl StateStore for MemoryStore {
     fn try_get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
         if self.is_cold.get() {
             return Err(NotRead::Cold { record_bytes: 0 });
@@ -75,11 +75,11 @@ impl StateStore for Memory {
     }
 }
 
-pub(super) type Cluster = LockStep<Probe>;
+pub(super) type Cluster = LockStep<TestHooks>;
 
 /// The faults that a test has set, and what the nodes have put out.
 #[derive(Default)]
-pub(super) struct Probe {
+pub(super) struct TestHooks {
     pub(super) replies: BTreeMap<RequestId, Result<Answer, Error>>,
     /// The id of the last request.
     pub(super) next: u64,
@@ -114,8 +114,8 @@ pub(super) struct Probe {
     pub(super) other_jobs: Vec<CheckpointJob>,
 }
 
-impl Hooks for Probe {
-    type Store = Memory;
+impl Hooks for TestHooks {
+    type Store = MemoryStore;
 
     fn send(&mut self, now: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes) {
         if [from, to].map(Some).contains(&self.silent) || [[from, to], [to, from]].map(Some).contains(&self.cut) {
@@ -177,7 +177,7 @@ impl Hooks for Probe {
         }
     }
 
-    fn do_file_job(&mut self, job: CheckpointJob, _: &Memory) -> Option<CheckpointEvent> {
+    fn do_file_job(&mut self, job: CheckpointJob, _: &MemoryStore) -> Option<CheckpointEvent> {
         self.other_jobs.push(job);
         None
     }
@@ -197,7 +197,7 @@ impl Cluster {
     pub(super) fn bootstrap(silent: Option<NodeId>, size: (u64, u32, u32), settings: &Settings) -> Self {
         let (count, shards, replication) = size;
         let mut cluster =
-            Self::open(&record(count, shards, replication), settings, Probe { silent, ..Probe::default() });
+            Self::open(&record(count, shards, replication), settings, TestHooks { silent, ..TestHooks::default() });
         cluster.run_ticks(40);
         cluster
     }
@@ -267,7 +267,7 @@ impl Cluster {
 
     pub(super) fn place(&self, key: &Key) -> (ShardId, NodeId) {
         let shard =
-            self.nodes[&NodeId(1)].surroundings.map.row_at(crate::model::ring::position(key.as_bytes())).unwrap().shard;
+            self.nodes[&NodeId(1)].environment.map.row_at(crate::model::ring::position(key.as_bytes())).unwrap().shard;
         (shard, self.leader(shard))
     }
 }

@@ -38,5 +38,5 @@ fn keys_for_four_expiries_go_within_one_tick() {
     }
     revisions.dedup();
     assert_eq!(revisions, [Revision(1_024), Revision(2_048)]);
-    assert!(points::take().of(Point::ExpiryWentOn) >= 3);
+    assert!(points::take().of(Point::ExpiryContinued) >= 3);
 }

@@ -4,13 +4,13 @@ use super::*;
 use crate::turn::message::RaftMessage;
 
 /// Three nodes with leases, and the shard of `a` with its leader.
-struct Leased {
+struct LeaseFixture {
     cluster: Cluster,
     shard: ShardId,
     leader: NodeId,
 }
 
-impl Leased {
+impl LeaseFixture {
     fn at_first_level(settings: &Settings) -> Self {
         let cluster = Cluster::start(3, 1, settings);
         let (shard, leader) = cluster.place(&key("a"));
@@ -49,7 +49,7 @@ fn with_leases() -> Settings {
 
 #[test]
 fn a_round_gives_a_lease_of_half_an_election_timeout() {
-    let mut leased = Leased::start();
+    let mut leased = LeaseFixture::start();
     assert!(!leased.reads_by_lease());
     leased.keep_questions_back();
     leased.cluster.run_ticks(2);
@@ -64,7 +64,7 @@ fn a_round_gives_a_lease_of_half_an_election_timeout() {
 
 #[test]
 fn steady_reads_renew_the_lease_before_it_ends() {
-    let mut leased = Leased::start();
+    let mut leased = LeaseFixture::start();
     leased.reads_by_lease();
     for _ in 0..100 {
         leased.cluster.run_ticks(1);
@@ -75,9 +75,9 @@ fn steady_reads_renew_the_lease_before_it_ends() {
 
 #[test]
 fn there_is_no_lease_by_default_nor_while_a_node_could_go_back_to_the_first_release() {
-    let mut by_default = Leased::at_first_level(&Settings::default());
+    let mut by_default = LeaseFixture::at_first_level(&Settings::default());
     by_default.cluster.raise_level();
-    for mut leased in [by_default, Leased::at_first_level(&with_leases())] {
+    for mut leased in [by_default, LeaseFixture::at_first_level(&with_leases())] {
         assert!(!leased.reads_by_lease());
         assert!(!leased.reads_by_lease());
     }
@@ -87,7 +87,7 @@ fn there_is_no_lease_by_default_nor_while_a_node_could_go_back_to_the_first_rele
 fn a_pause_of_half_a_lease_or_a_clock_that_goes_back_ends_it() {
     let steps: [fn(Time) -> Time; 2] = [|now| now.plus_micros(130_000), |now| now.minus_micros(1_000)];
     for step in steps {
-        let mut leased = Leased::start();
+        let mut leased = LeaseFixture::start();
         leased.reads_by_lease();
         leased.cluster.now = step(leased.cluster.now);
         assert!(!leased.reads_by_lease());
@@ -97,7 +97,7 @@ fn a_pause_of_half_a_lease_or_a_clock_that_goes_back_ends_it() {
 
 #[test]
 fn a_leader_transfer_waits_for_no_promise() {
-    let mut leased = Leased::start();
+    let mut leased = LeaseFixture::start();
     leased.reads_by_lease();
     let to = leased.follower();
     leased.cluster.ask(leased.leader, leased.shard, Operation::TransferLeader { to });
@@ -107,7 +107,7 @@ fn a_leader_transfer_waits_for_no_promise() {
 
 #[test]
 fn an_aborted_leader_transfer_leaves_the_term_without_leases() {
-    let mut leased = Leased::start();
+    let mut leased = LeaseFixture::start();
     let to = leased.follower();
     leased.cluster.hooks.deaf = Some(to);
     leased.cluster.ask(leased.leader, leased.shard, Operation::TransferLeader { to });
@@ -119,7 +119,7 @@ fn an_aborted_leader_transfer_leaves_the_term_without_leases() {
 
 #[test]
 fn followers_that_hear_no_heartbeat_elect_nobody_until_their_promises_end() {
-    let mut leased = Leased::start();
+    let mut leased = LeaseFixture::start();
     let shard = leased.shard;
     let leader = leased.leader;
     let ShardStatus { term, replica, .. } = leased.cluster.nodes[&leader].shard_status(shard).unwrap();

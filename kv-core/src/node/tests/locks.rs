@@ -13,7 +13,7 @@ const BOUND_MICROS: u64 = 100_000;
 const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: BOUND_MICROS };
 
 /// Three nodes, and two shards with different leaders.
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     /// The shard of the key "home", and its leader.
     primary: ShardId,
@@ -27,7 +27,7 @@ struct Scene {
     free: String,
 }
 
-impl Scene {
+impl Fixture {
     fn new(settings: &Settings) -> Self {
         let mut cluster = Cluster::start(3, 2, settings);
         cluster.raise_level();
@@ -39,9 +39,9 @@ impl Scene {
         let (shard, leader) = cluster.place(&key(&locked));
         assert_ne!(leader, coordinator, "steps must cross the network");
         let follower = *cluster.nodes.keys().find(|node| ![leader, coordinator].contains(node)).unwrap();
-        let mut scene = Self { cluster, primary, coordinator, shard, leader, follower, locked, free };
-        scene.write(write(&scene.locked, "old"));
-        scene
+        let mut fixture = Self { cluster, primary, coordinator, shard, leader, follower, locked, free };
+        fixture.write(write(&fixture.locked, "old"));
+        fixture
     }
 
     /// Asks a replica of the lock's shard, and lets all happen that needs no tick.
@@ -137,165 +137,165 @@ fn for_millis(name: &str, millis: u64) -> Write {
 #[test]
 fn a_leader_that_applies_its_log_again_acknowledges_no_write_early() {
     // A turn applies about one of these writes, so the state stays behind the lock for many turns.
-    let mut scene = Scene::new(&Settings { apply_bytes_max: 1_000, ..Settings::default() });
-    let before = scene.status();
+    let mut fixture = Fixture::new(&Settings { apply_bytes_max: 1_000, ..Settings::default() });
+    let before = fixture.status();
     for _ in 0..40 {
-        scene.write(write(&scene.free, &"v".repeat(1_000)));
+        fixture.write(write(&fixture.free, &"v".repeat(1_000)));
     }
-    let before_lock = scene.status().applied;
-    scene.lock(Some("new"));
-    scene.cluster.hooks.waits_for_inputs = true;
+    let before_lock = fixture.status().applied;
+    fixture.lock(Some("new"));
+    fixture.cluster.hooks.waits_for_inputs = true;
     let reason = "a test says so".to_owned();
-    let failed = CheckpointEvent::TreeFailed { shard: scene.shard, replica: before.replica, reason };
-    scene.cluster.inputs.get_mut(&scene.leader).unwrap().push(Input::Checkpoint(Box::new(failed)));
-    scene.cluster.settle();
+    let failed = CheckpointEvent::TreeFailed { shard: fixture.shard, replica: before.replica, reason };
+    fixture.cluster.inputs.get_mut(&fixture.leader).unwrap().push(Input::Checkpoint(Box::new(failed)));
+    fixture.cluster.settle();
 
     // The state has reached the leader's term, and neither it nor the accounts show the lock.
     let is_amid = |status: ShardStatus| {
         status.live && status.term == before.term && (before.applied..before_lock).contains(&status.applied)
     };
-    assert!(is_amid(scene.status()), "{:?}", scene.status());
-    let asked = scene.ask(scene.leader, put(write(&scene.locked, "async"), Durability::Async));
-    assert!(is_amid(scene.status()), "{:?}", scene.status());
-    scene.assert_waits(asked);
-    scene.cluster.run_ticks(60);
-    assert_eq!(scene.status().applied, scene.status().last_index);
-    scene.assert_waits(asked);
+    assert!(is_amid(fixture.status()), "{:?}", fixture.status());
+    let asked = fixture.ask(fixture.leader, put(write(&fixture.locked, "async"), Durability::Async));
+    assert!(is_amid(fixture.status()), "{:?}", fixture.status());
+    fixture.assert_waits(asked);
+    fixture.cluster.run_ticks(60);
+    assert_eq!(fixture.status().applied, fixture.status().last_index);
+    fixture.assert_waits(asked);
 
-    scene.unlock();
-    assert!(matches!(scene.reply(asked), Ok(Answer::Written { .. })), "{:?}", scene.reply(asked));
-    assert_eq!(scene.read(scene.locked.clone()).as_deref(), Some("async"));
-    let later = scene.ask(scene.leader, put(write(&scene.locked, "later"), Durability::Async));
-    assert!(matches!(scene.reply(later), Ok(Answer::Accepted { .. })), "the state has caught up");
+    fixture.unlock();
+    assert!(matches!(fixture.reply(asked), Ok(Answer::Written { .. })), "{:?}", fixture.reply(asked));
+    assert_eq!(fixture.read(fixture.locked.clone()).as_deref(), Some("async"));
+    let later = fixture.ask(fixture.leader, put(write(&fixture.locked, "later"), Durability::Async));
+    assert!(matches!(fixture.reply(later), Ok(Answer::Accepted { .. })), "the state has caught up");
 }
 
 #[test]
 fn a_locked_key_that_is_due_holds_up_no_other_and_costs_no_entries() {
-    let mut scene = Scene::new(&Settings::default());
-    scene.write(for_millis(&scene.locked, 100));
-    scene.write(for_millis(&scene.free, 300));
-    scene.lock(None);
-    scene.cluster.run_ticks(10);
-    assert_eq!(scene.read(scene.free.clone()), None);
-    assert_eq!(scene.read(scene.locked.clone()).as_deref(), Some("mortal"));
-    let last_index = scene.status().last_index;
-    scene.cluster.run_ticks(10);
-    assert_eq!(scene.status().last_index, last_index, "an expiry would do nothing");
-    scene.unlock();
-    scene.cluster.run_ticks(1);
-    assert_eq!(scene.read(scene.locked.clone()), None);
+    let mut fixture = Fixture::new(&Settings::default());
+    fixture.write(for_millis(&fixture.locked, 100));
+    fixture.write(for_millis(&fixture.free, 300));
+    fixture.lock(None);
+    fixture.cluster.run_ticks(10);
+    assert_eq!(fixture.read(fixture.free.clone()), None);
+    assert_eq!(fixture.read(fixture.locked.clone()).as_deref(), Some("mortal"));
+    let last_index = fixture.status().last_index;
+    fixture.cluster.run_ticks(10);
+    assert_eq!(fixture.status().last_index, last_index, "an expiry would do nothing");
+    fixture.unlock();
+    fixture.cluster.run_ticks(1);
+    assert_eq!(fixture.read(fixture.locked.clone()), None);
 }
 
 #[test]
 fn a_key_that_fell_due_under_a_lock_expires_before_the_next_transaction_gets_it() {
-    let mut scene = Scene::new(&Settings::default());
-    scene.write(for_millis(&scene.locked, 100));
-    scene.lock(None);
-    scene.cluster.run_ticks(5);
-    scene.unlock();
+    let mut fixture = Fixture::new(&Settings::default());
+    fixture.write(for_millis(&fixture.locked, 100));
+    fixture.lock(None);
+    fixture.cluster.run_ticks(5);
+    fixture.unlock();
     // No tick finds the key free before the next transaction asks for it.
-    let next = scene.begin(None);
-    scene.cluster.run_ticks(10);
-    assert_eq!(scene.committed(next).1, None, "a row of transactions could keep the key for ever");
+    let next = fixture.begin(None);
+    fixture.cluster.run_ticks(10);
+    assert_eq!(fixture.committed(next).1, None, "a row of transactions could keep the key for ever");
 }
 
 #[test]
 fn half_of_a_shards_requests_may_wait_for_locks_and_more_are_refused_at_once() {
-    let mut scene = Scene::new(&Settings { waiting_requests_max: 16, ..Settings::default() });
-    let leader = scene.leader;
-    let name = scene.locked.clone();
+    let mut fixture = Fixture::new(&Settings { waiting_requests_max: 16, ..Settings::default() });
+    let leader = fixture.leader;
+    let name = fixture.locked.clone();
     // The second round needs all the room that the first has taken.
     for _ in 0..2 {
-        scene.lock(Some("new"));
+        fixture.lock(Some("new"));
         let mut waiting = Vec::new();
         for _ in 0..4 {
-            waiting.push(scene.ask(leader, get(&name, Consistency::Linearizable)));
-            waiting.push(scene.ask(leader, put(write(&name, "waited"), Durability::Sync)));
+            waiting.push(fixture.ask(leader, get(&name, Consistency::Linearizable)));
+            waiting.push(fixture.ask(leader, put(write(&name, "waited"), Durability::Sync)));
         }
-        waiting.iter().for_each(|id| scene.assert_waits(*id));
+        waiting.iter().for_each(|id| fixture.assert_waits(*id));
         for operation in [
             get(&name, Consistency::Linearizable),
             put(write(&name, "refused"), Durability::Sync),
             put(write(&name, "refused"), Durability::Async),
         ] {
-            let id = scene.ask(leader, operation);
-            scene.assert_overloaded(id);
+            let id = fixture.ask(leader, operation);
+            fixture.assert_overloaded(id);
         }
         // Other keys find room, and so does the step that frees the lock.
-        scene.write(write(&scene.free, "served"));
-        scene.unlock();
-        assert!(waiting.iter().all(|id| scene.reply(*id).is_ok()));
-        assert_eq!(scene.read(name.clone()).as_deref(), Some("waited"));
+        fixture.write(write(&fixture.free, "served"));
+        fixture.unlock();
+        assert!(waiting.iter().all(|id| fixture.reply(*id).is_ok()));
+        assert_eq!(fixture.read(name.clone()).as_deref(), Some("waited"));
     }
 }
 
 #[test]
 fn the_writes_that_wait_for_locks_are_bounded_in_bytes() {
-    let mut scene = Scene::new(&Settings::default());
-    scene.lock(Some("new"));
-    let leader = scene.leader;
-    let name = scene.locked.clone();
+    let mut fixture = Fixture::new(&Settings::default());
+    fixture.lock(Some("new"));
+    let leader = fixture.leader;
+    let name = fixture.locked.clone();
     let large = |letter: &str| put(write(&name, &letter.repeat(1_000_000)), Durability::Sync);
-    let mut waiting: Vec<_> = (0..8).map(|_| scene.ask(leader, large("w"))).collect();
-    waiting.push(scene.ask(leader, put(write(&name, "small"), Durability::Sync)));
-    let refused = scene.ask(leader, large("r"));
-    scene.assert_overloaded(refused);
-    waiting.iter().for_each(|id| scene.assert_waits(*id));
-    scene.unlock();
-    scene.cluster.run_ticks(4);
-    assert!(waiting.iter().all(|id| scene.reply(*id).is_ok()));
-    assert!(scene.read(name).is_some_and(|value| value == "small"));
+    let mut waiting: Vec<_> = (0..8).map(|_| fixture.ask(leader, large("w"))).collect();
+    waiting.push(fixture.ask(leader, put(write(&name, "small"), Durability::Sync)));
+    let refused = fixture.ask(leader, large("r"));
+    fixture.assert_overloaded(refused);
+    waiting.iter().for_each(|id| fixture.assert_waits(*id));
+    fixture.unlock();
+    fixture.cluster.run_ticks(4);
+    assert!(waiting.iter().all(|id| fixture.reply(*id).is_ok()));
+    assert!(fixture.read(name).is_some_and(|value| value == "small"));
 }
 
 #[test]
 fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
     // It is told to stop after the commit, and before the key is locked.
     for picks in [frees_locks, is_step] {
-        let mut scene = Scene::new(&Settings::default());
-        let coordinator = scene.coordinator;
-        scene.cluster.delay(picks);
-        let id = scene.begin(Some("new"));
-        scene.cluster.give(coordinator, Input::PrepareToStop);
-        scene.cluster.run_ticks(8);
-        let node = &scene.cluster.nodes[&coordinator];
+        let mut fixture = Fixture::new(&Settings::default());
+        let coordinator = fixture.coordinator;
+        fixture.cluster.delay(picks);
+        let id = fixture.begin(Some("new"));
+        fixture.cluster.give(coordinator, Input::PrepareToStop);
+        fixture.cluster.run_ticks(8);
+        let node = &fixture.cluster.nodes[&coordinator];
         assert!(node.status().shards.iter().all(|shard| shard.role != Role::Leader), "it has handed all over");
         assert!(!node.is_idle(), "a step is under way");
-        scene.unlock();
-        assert!(scene.cluster.nodes[&coordinator].is_idle());
-        scene.committed(id);
+        fixture.unlock();
+        assert!(fixture.cluster.nodes[&coordinator].is_idle());
+        fixture.committed(id);
         // No tick passes, so no recovery can have freed the key.
-        scene.cluster.hooks.silent = Some(coordinator);
-        assert_eq!(scene.read(scene.locked.clone()).as_deref(), Some("new"));
+        fixture.cluster.hooks.silent = Some(coordinator);
+        assert_eq!(fixture.read(fixture.locked.clone()).as_deref(), Some("new"));
     }
 }
 
 #[test]
 fn a_get_after_the_commit_waits_and_has_the_revision_that_the_commit_answered() {
-    let mut scene = Scene::new(&Settings::default());
-    let revision = scene.lock(Some("new"));
+    let mut fixture = Fixture::new(&Settings::default());
+    let revision = fixture.lock(Some("new"));
     // The shard's revision goes on while the lock stands.
-    scene.write(write(&scene.free, "meanwhile"));
-    let gets = [(scene.leader, Consistency::Linearizable), (scene.leader, BOUNDED), (scene.follower, BOUNDED)];
-    let gets = gets.map(|(node, consistency)| scene.ask(node, get(&scene.locked, consistency)));
-    gets.iter().for_each(|id| scene.assert_waits(*id));
-    scene.unlock();
-    scene.cluster.run_ticks(4);
+    fixture.write(write(&fixture.free, "meanwhile"));
+    let gets = [(fixture.leader, Consistency::Linearizable), (fixture.leader, BOUNDED), (fixture.follower, BOUNDED)];
+    let gets = gets.map(|(node, consistency)| fixture.ask(node, get(&fixture.locked, consistency)));
+    gets.iter().for_each(|id| fixture.assert_waits(*id));
+    fixture.unlock();
+    fixture.cluster.run_ticks(4);
     for id in gets {
-        let Ok(Answer::Got { entry, .. }) = scene.reply(id) else { panic!("{:?}", scene.reply(id)) };
+        let Ok(Answer::Got { entry, .. }) = fixture.reply(id) else { panic!("{:?}", fixture.reply(id)) };
         assert_eq!(*entry, Some(Entry { revision, value: Value::new("new").unwrap() }));
     }
 }
 
 #[test]
 fn a_stale_get_of_a_locked_key_claims_neither_an_age_nor_the_revision_of_the_commit() {
-    let mut scene = Scene::new(&Settings::default());
-    let committed = scene.lock(Some("new"));
+    let mut fixture = Fixture::new(&Settings::default());
+    let committed = fixture.lock(Some("new"));
     // The follower learns the age of its state, which has the lock.
-    scene.ask(scene.follower, get(&scene.free, BOUNDED));
-    let [free, locked] = [scene.free.clone(), scene.locked.clone()]
-        .map(|name| scene.ask(scene.follower, get(&name, Consistency::Stale)));
-    let free = scene.reply(free);
-    let locked = scene.reply(locked);
+    fixture.ask(fixture.follower, get(&fixture.free, BOUNDED));
+    let [free, locked] = [fixture.free.clone(), fixture.locked.clone()]
+        .map(|name| fixture.ask(fixture.follower, get(&name, Consistency::Stale)));
+    let free = fixture.reply(free);
+    let locked = fixture.reply(locked);
     assert!(
         matches!(free, Ok(Answer::Got { revision, age_micros: Some(_), .. }) if *revision == committed),
         "{free:?}"
@@ -309,31 +309,31 @@ fn a_stale_get_of_a_locked_key_claims_neither_an_age_nor_the_revision_of_the_com
 
 #[test]
 fn a_bounded_get_that_waited_longer_than_its_bound_needs_a_new_confirmation() {
-    let mut scene = Scene::new(&Settings::default());
-    let follower = scene.follower;
-    scene.lock(Some("new"));
-    let bounded = scene.ask(follower, get(&scene.locked, BOUNDED));
-    scene.assert_waits(bounded);
+    let mut fixture = Fixture::new(&Settings::default());
+    let follower = fixture.follower;
+    fixture.lock(Some("new"));
+    let bounded = fixture.ask(follower, get(&fixture.locked, BOUNDED));
+    fixture.assert_waits(bounded);
 
     // The follower hears nothing while the lock goes and the key changes again.
-    scene.cluster.end_delay();
-    scene.cluster.delay(move |to, _| to == follower);
-    scene.cluster.settle();
-    scene.write(write(&scene.free, "its entry says that the lock is gone"));
-    let first = std::mem::take(&mut scene.cluster.hooks.delayed);
-    scene.write(write(&scene.locked, "newest"));
-    scene.cluster.run_ticks(4);
+    fixture.cluster.end_delay();
+    fixture.cluster.delay(move |to, _| to == follower);
+    fixture.cluster.settle();
+    fixture.write(write(&fixture.free, "its entry says that the lock is gone"));
+    let first = std::mem::take(&mut fixture.cluster.hooks.delayed);
+    fixture.write(write(&fixture.locked, "newest"));
+    fixture.cluster.run_ticks(4);
 
     // It learns only that the lock is gone. Its value was overwritten twice the bound ago.
-    scene.cluster.inputs.get_mut(&follower).unwrap().extend(first.into_iter().map(|(_, input)| input));
-    scene.cluster.settle();
-    let stale = scene.ask(follower, get(&scene.locked, Consistency::Stale));
-    assert_eq!(value_of(scene.reply(stale)).as_deref(), Some("new"));
-    scene.assert_waits(bounded);
+    fixture.cluster.inputs.get_mut(&follower).unwrap().extend(first.into_iter().map(|(_, input)| input));
+    fixture.cluster.settle();
+    let stale = fixture.ask(follower, get(&fixture.locked, Consistency::Stale));
+    assert_eq!(value_of(fixture.reply(stale)).as_deref(), Some("new"));
+    fixture.assert_waits(bounded);
 
-    scene.cluster.end_delay();
-    scene.cluster.run_ticks(4);
-    let answer = scene.reply(bounded);
+    fixture.cluster.end_delay();
+    fixture.cluster.run_ticks(4);
+    let answer = fixture.reply(bounded);
     assert_eq!(value_of(answer).as_deref(), Some("newest"));
     assert!(matches!(answer, Ok(Answer::Got { age_micros: Some(age), .. }) if *age <= BOUND_MICROS), "{answer:?}");
 }

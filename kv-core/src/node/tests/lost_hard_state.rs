@@ -28,9 +28,9 @@ fn a_start_takes_its_term_from_entries_whose_hard_state_was_lost() {
         install: None,
     };
     let recovered = Recovered { shards: [(ShardId(1), shard)].into(), ..Recovered::default() };
-    let opening = Opening { recovered, ..Opening::first(node, record, Settings::default(), Time(1)) };
+    let opening = OpenParams { recovered, ..OpenParams::first(node, record, Settings::default(), Time(1)) };
     let _before = points::take();
-    let opened = Node::open(opening, Box::new(Memory::default()), &mut Vec::new()).unwrap();
+    let opened = Node::open(opening, Box::new(MemoryStore::default()), &mut Vec::new()).unwrap();
     let status = opened.shard_status(ShardId(1)).unwrap();
     // The vote was of another term.
     assert_eq!((status.term, status.vote, status.last_index), (Term(5), ReplicaId(0), LogIndex(3)));

@@ -69,7 +69,7 @@ fn a_follower_with_less_memory_than_its_leader_gets_marks_and_frees_its_log() {
     let shard = ShardId(1);
     let leader = cluster.leader(shard);
     let follower = NodeId(leader.0 % 3 + 1);
-    let settings = &mut cluster.nodes.get_mut(&follower).unwrap().surroundings.settings;
+    let settings = &mut cluster.nodes.get_mut(&follower).unwrap().environment.settings;
     settings.active_bytes_max = 128 * KIB;
     settings.kept_bytes_max = 128 * KIB;
 

@@ -59,7 +59,7 @@ mod timeouts;
 mod topics;
 mod users;
 
-use cluster::{Cluster, Memory};
+use cluster::{Cluster, MemoryStore};
 
 fn key(text: &str) -> Key {
     Key::new(text.to_owned()).unwrap()

@@ -75,7 +75,7 @@ fn a_write_that_gets_no_budget_is_refused_soon_and_reads_do_not_wait() {
 #[test]
 fn the_oldest_writes_stop_waiting_when_too_many_bytes_wait() {
     let mut cluster = full_node();
-    cluster.nodes.get_mut(&NODE).unwrap().surroundings.settings.uncommitted_bytes_max = 64 * KIB;
+    cluster.nodes.get_mut(&NODE).unwrap().environment.settings.uncommitted_bytes_max = 64 * KIB;
     let writes: Vec<_> = (0..10).map(|_| put_a_new_key(&mut cluster)).collect();
     cluster.settle();
     assert_eq!(Vec::from_iter(cluster.hooks.replies.keys().copied()), writes[..3]);
@@ -114,7 +114,7 @@ fn node_full_of_long_values() -> Cluster {
 #[test]
 fn a_short_write_overtakes_long_ones_of_which_the_newest_are_refused() {
     let mut cluster = node_full_of_long_values();
-    cluster.nodes.get_mut(&NODE).unwrap().surroundings.settings.uncommitted_bytes_max = 200 * KIB;
+    cluster.nodes.get_mut(&NODE).unwrap().environment.settings.uncommitted_bytes_max = 200 * KIB;
     let long: Vec<_> = (0..5).map(|_| put_a_long_value(&mut cluster)).collect();
     let short = put_a_new_key(&mut cluster);
     cluster.settle();

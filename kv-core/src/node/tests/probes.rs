@@ -6,7 +6,7 @@ use super::*;
 const BOUNDED: Consistency = Consistency::Bounded { age_micros_max: 1_000_000 };
 
 /// A cluster of five, of which three hold `a`'s shard.
-struct Place {
+struct Fixture {
     cluster: Cluster,
     shard: ShardId,
     leader: NodeId,
@@ -16,16 +16,16 @@ struct Place {
     stranger: NodeId,
 }
 
-fn place(settings: &Settings) -> Place {
+fn place(settings: &Settings) -> Fixture {
     let cluster = Cluster::start(5, 4, settings);
     let (shard, leader) = cluster.place(&key("a"));
     let (members, strangers): (Vec<NodeId>, Vec<NodeId>) =
         cluster.nodes.keys().copied().partition(|node| cluster.nodes[node].shard_status(shard).is_some());
     let followers: Vec<_> = members.into_iter().filter(|node| *node != leader).collect();
-    Place { shard, leader, followers: followers.try_into().unwrap(), stranger: strangers[0], cluster }
+    Fixture { shard, leader, followers: followers.try_into().unwrap(), stranger: strangers[0], cluster }
 }
 
-impl Place {
+impl Fixture {
     /// One turn of a node; its outputs reach no other.
     fn turn(&mut self, node: NodeId) -> Vec<Output> {
         let mut inputs = std::mem::take(self.cluster.inputs.get_mut(&node).unwrap());

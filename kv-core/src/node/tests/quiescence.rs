@@ -90,7 +90,7 @@ impl Run {
     }
 
     fn shard_of(&self, name: &str) -> ShardId {
-        let checked = &self.cluster.nodes[&NodeId(1)].surroundings.map;
+        let checked = &self.cluster.nodes[&NodeId(1)].environment.map;
         checked.row_at(crate::model::ring::position(name.as_bytes())).unwrap().shard
     }
 }

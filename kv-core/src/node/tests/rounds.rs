@@ -4,7 +4,7 @@ use super::*;
 use crate::turn::message::{ClaimedLeadership, LEADERSHIPS_MAX, LeadershipRound};
 
 /// A question that was sent to a node.
-type Asked = (NodeId, LeadershipRound, Vec<ClaimedLeadership>);
+type SentRound = (NodeId, LeadershipRound, Vec<ClaimedLeadership>);
 
 /// One turn of one node; its outputs reach no other.
 fn turn(cluster: &mut Cluster, node: NodeId) -> Vec<Output> {
@@ -20,7 +20,7 @@ fn hear(cluster: &mut Cluster, node: NodeId, from: NodeId, message: PeerMessage)
     turn(cluster, node)
 }
 
-fn asked(outputs: &[Output]) -> Vec<Asked> {
+fn asked(outputs: &[Output]) -> Vec<SentRound> {
     let sent = outputs.iter().filter_map(|output| match output {
         Output::Send { to, message: PeerMessage::LeadershipAsk { round, leaderships } } => {
             Some((*to, *round, leaderships.clone()))
@@ -45,7 +45,7 @@ fn refusals(outputs: &[Output]) -> Vec<MessageRefusal> {
 }
 
 /// A cluster of five whose leader of `a`'s shard has asked a round for a read of it.
-fn begin() -> (Cluster, ShardId, NodeId, RequestId, Vec<Asked>) {
+fn begin() -> (Cluster, ShardId, NodeId, RequestId, Vec<SentRound>) {
     let mut cluster = Cluster::start(5, 4, &Settings::default());
     let (shard, leader) = cluster.place(&key("a"));
     let read = cluster.ask(leader, shard, get("a", Consistency::Linearizable));

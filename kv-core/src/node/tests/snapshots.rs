@@ -21,7 +21,7 @@ const TICKS_IN_A_SECOND: u64 = 20;
 const BUDGET_BYTES: usize = 800_000;
 
 /// Three nodes, and a key with the value "old" whose leader is not the coordinator.
-struct Scene {
+struct Fixture {
     cluster: Cluster,
     coordinator: NodeId,
     name: String,
@@ -29,7 +29,7 @@ struct Scene {
     leader: NodeId,
 }
 
-impl Scene {
+impl Fixture {
     fn new() -> Self {
         Self::with(&Settings::default())
     }
@@ -43,9 +43,9 @@ impl Scene {
         let name = names.find(|name| cluster.place(&key(name)).1 != coordinator).unwrap();
         let (shard, leader) = cluster.place(&key(&name));
 
-        let mut scene = Self { cluster, coordinator, name, shard, leader };
-        scene.put("old");
-        scene
+        let mut fixture = Self { cluster, coordinator, name, shard, leader };
+        fixture.put("old");
+        fixture
     }
 
     /// Sends a put, and lets all happen that needs no tick.
@@ -142,78 +142,78 @@ fn loss_in(answer: Answer) -> Option<Loss> {
 
 #[test]
 fn a_snapshot_keeps_its_values_until_its_own_user_closes_it() {
-    let mut scene = Scene::new();
-    let table = scene.open(ADA).unwrap();
-    scene.put("new");
-    assert!(scene.call(scene.coordinator, SnapshotRequest::Close(table.id, BOB)).unwrap_err().is_denial());
-    assert_eq!(scene.read(&table).unwrap(), "old");
+    let mut fixture = Fixture::new();
+    let table = fixture.open(ADA).unwrap();
+    fixture.put("new");
+    assert!(fixture.call(fixture.coordinator, SnapshotRequest::Close(table.id, BOB)).unwrap_err().is_denial());
+    assert_eq!(fixture.read(&table).unwrap(), "old");
 
-    scene.call(scene.coordinator, SnapshotRequest::Close(table.id, ADA)).unwrap();
-    assert_eq!(scene.read(&table), Err(Loss::Closed));
-    assert_eq!(scene.pinned_cuts(), 0);
+    fixture.call(fixture.coordinator, SnapshotRequest::Close(table.id, ADA)).unwrap();
+    assert_eq!(fixture.read(&table), Err(Loss::Closed));
+    assert_eq!(fixture.pinned_cuts(), 0);
 }
 
 #[test]
 fn a_hold_lapses_and_the_node_then_rests_nineteen_times_as_long() {
-    let mut scene = Scene::new();
-    scene.hold();
-    let write = scene.put("new");
-    assert!(!scene.has_succeeded(write));
-    scene.cluster.run_ticks(1);
-    assert!(scene.has_succeeded(write));
+    let mut fixture = Fixture::new();
+    fixture.hold();
+    let write = fixture.put("new");
+    assert!(!fixture.has_succeeded(write));
+    fixture.cluster.run_ticks(1);
+    assert!(fixture.has_succeeded(write));
 
-    scene.cluster.end_delay();
-    let began = scene.cluster.now;
+    fixture.cluster.end_delay();
+    let began = fixture.cluster.now;
     let ticks = (0..40).find(|_| {
-        scene.cluster.run_ticks(1);
-        scene.pinned_cuts() > 0
+        fixture.cluster.run_ticks(1);
+        fixture.pinned_cuts() > 0
     });
     assert!(ticks.is_some(), "the next attempt succeeds");
-    assert!(scene.cluster.now.micros_since(began) >= 19 * 50_000);
+    assert!(fixture.cluster.now.micros_since(began) >= 19 * 50_000);
 }
 
 #[test]
 fn a_hold_ends_before_its_queue_is_full() {
-    let mut scene = Scene::new();
-    scene.hold();
-    let writes: Vec<_> = (0..10).map(|_| scene.put(&"x".repeat(1_000_000))).collect();
-    assert!(writes.into_iter().all(|write| scene.has_succeeded(write)));
+    let mut fixture = Fixture::new();
+    fixture.hold();
+    let writes: Vec<_> = (0..10).map(|_| fixture.put(&"x".repeat(1_000_000))).collect();
+    assert!(writes.into_iter().all(|write| fixture.has_succeeded(write)));
 }
 
 #[test]
 fn at_the_limit_the_user_with_the_most_snapshots_loses_its_newest() {
-    let mut scene = Scene::new();
-    let tables: Vec<_> = (0..64).map(|_| scene.open(ADA).unwrap()).collect();
-    assert_eq!(scene.open(ADA).unwrap_err().kind(), ErrorKind::Overloaded);
+    let mut fixture = Fixture::new();
+    let tables: Vec<_> = (0..64).map(|_| fixture.open(ADA).unwrap()).collect();
+    assert_eq!(fixture.open(ADA).unwrap_err().kind(), ErrorKind::Overloaded);
 
-    scene.open(BOB).unwrap();
-    assert_eq!(scene.renew(&tables[63]), Some(Loss::Fairness));
-    assert_eq!(scene.renew(&tables[62]), None);
+    fixture.open(BOB).unwrap();
+    assert_eq!(fixture.renew(&tables[63]), Some(Loss::Fairness));
+    assert_eq!(fixture.renew(&tables[62]), None);
 }
 
 #[test]
 fn a_duplicate_of_ready_ends_no_other_snapshot() {
-    let mut scene = Scene::new();
-    let tables: Vec<_> = (0..63).map(|_| scene.open(ADA).unwrap()).collect();
-    let last = scene.open(BOB).unwrap();
-    scene.cluster.run_ticks(TICKS_IN_A_SECOND);
+    let mut fixture = Fixture::new();
+    let tables: Vec<_> = (0..63).map(|_| fixture.open(ADA).unwrap()).collect();
+    let last = fixture.open(BOB).unwrap();
+    fixture.cluster.run_ticks(TICKS_IN_A_SECOND);
 
-    scene.deliver(&last, scene.coordinator, scene.leader, CutStep::Ready(CutPurpose::Snapshots(vec![BOB])));
-    assert_eq!(scene.renew(&tables[62]), None);
+    fixture.deliver(&last, fixture.coordinator, fixture.leader, CutStep::Ready(CutPurpose::Snapshots(vec![BOB])));
+    assert_eq!(fixture.renew(&tables[62]), None);
 }
 
 #[test]
 fn only_a_node_with_a_part_of_a_snapshot_can_lose_it() {
-    let mut scene = Scene::new();
-    let table = scene.open_range(KeyRange::key(&key(&scene.name)), ADA).unwrap();
-    let bystander = (1..=3).map(NodeId).find(|node| ![scene.coordinator, scene.leader].contains(node)).unwrap();
+    let mut fixture = Fixture::new();
+    let table = fixture.open_range(KeyRange::key(&key(&fixture.name)), ADA).unwrap();
+    let bystander = (1..=3).map(NodeId).find(|node| ![fixture.coordinator, fixture.leader].contains(node)).unwrap();
 
-    scene.deliver(&table, scene.coordinator, bystander, CutStep::Settle { committed: vec![], shards: vec![] });
-    scene.deliver(&table, bystander, scene.coordinator, CutStep::Lost(Loss::Memory));
-    assert_eq!(scene.renew(&table), None);
+    fixture.deliver(&table, fixture.coordinator, bystander, CutStep::Settle { committed: vec![], shards: vec![] });
+    fixture.deliver(&table, bystander, fixture.coordinator, CutStep::Lost(Loss::Memory));
+    assert_eq!(fixture.renew(&table), None);
 
-    scene.deliver(&table, scene.leader, scene.coordinator, CutStep::Lost(Loss::Memory));
-    assert_eq!(scene.renew(&table), Some(Loss::Memory));
+    fixture.deliver(&table, fixture.leader, fixture.coordinator, CutStep::Lost(Loss::Memory));
+    assert_eq!(fixture.renew(&table), Some(Loss::Memory));
 }
 
 #[test]
@@ -225,34 +225,34 @@ fn pins_give_way_for_memory_files_and_disk_space() {
         (Replaced { file_bytes: 1 << 30, ..Replaced::default() }, reserve_bytes - 1, Loss::Disk),
     ];
     for (replaced, free_bytes, loss) in cases {
-        let mut scene = Scene::new();
-        let table = scene.open(ADA).unwrap();
-        scene.cluster.stores[&scene.leader].replaced.set(replaced);
-        scene.cluster.give(scene.leader, Input::DiskFree { bytes: free_bytes });
-        scene.cluster.run_ticks(1);
+        let mut fixture = Fixture::new();
+        let table = fixture.open(ADA).unwrap();
+        fixture.cluster.stores[&fixture.leader].replaced.set(replaced);
+        fixture.cluster.give(fixture.leader, Input::DiskFree { bytes: free_bytes });
+        fixture.cluster.run_ticks(1);
 
-        let write = scene.put("new");
-        assert!(scene.has_succeeded(write), "{loss}");
-        assert_eq!(scene.read(&table), Err(loss));
-        assert_eq!(scene.renew(&table), Some(loss));
-        assert_eq!(scene.pinned_cuts(), 0);
+        let write = fixture.put("new");
+        assert!(fixture.has_succeeded(write), "{loss}");
+        assert_eq!(fixture.read(&table), Err(loss));
+        assert_eq!(fixture.renew(&table), Some(loss));
+        assert_eq!(fixture.pinned_cuts(), 0);
     }
 }
 
 #[test]
 fn a_cut_gets_past_a_broken_link_and_its_snapshot_ends_with_a_silent_node() {
-    let mut scene = Scene::new();
-    scene.cluster.hooks.cut = Some([scene.coordinator, scene.leader]);
-    scene.cluster.give(scene.coordinator, Input::Contact { peer: scene.leader, level: None });
-    scene.cluster.give(scene.leader, Input::Contact { peer: scene.coordinator, level: None });
-    scene.cluster.run_ticks(2 * TICKS_IN_A_SECOND);
-    let table = scene.open(ADA).unwrap();
-    assert!(table.parts.iter().any(|part| part.node == scene.leader));
+    let mut fixture = Fixture::new();
+    fixture.cluster.hooks.cut = Some([fixture.coordinator, fixture.leader]);
+    fixture.cluster.give(fixture.coordinator, Input::Contact { peer: fixture.leader, level: None });
+    fixture.cluster.give(fixture.leader, Input::Contact { peer: fixture.coordinator, level: None });
+    fixture.cluster.run_ticks(2 * TICKS_IN_A_SECOND);
+    let table = fixture.open(ADA).unwrap();
+    assert!(table.parts.iter().any(|part| part.node == fixture.leader));
 
-    scene.cluster.hooks.silent = Some(scene.leader);
-    scene.cluster.run_ticks(31 * TICKS_IN_A_SECOND);
-    assert_eq!(scene.renew(&table), Some(Loss::Silence));
-    assert_eq!(scene.pinned_cuts(), 0);
+    fixture.cluster.hooks.silent = Some(fixture.leader);
+    fixture.cluster.run_ticks(31 * TICKS_IN_A_SECOND);
+    assert_eq!(fixture.renew(&table), Some(Loss::Silence));
+    assert_eq!(fixture.pinned_cuts(), 0);
 }
 
 #[test]
@@ -265,30 +265,30 @@ fn below_its_level_the_refusal_names_the_level() {
 
 #[test]
 fn a_pin_keeps_only_its_range_of_a_replaced_memtable() {
-    let mut scene = Scene::with_small_budget();
-    scene.fill("k/", 5);
-    scene.fill("bulk/", 35);
-    let table = scene.open_prefix("k").unwrap();
-    scene.put("new");
-    scene.fill("more/", 30);
-    scene.cluster.run_ticks(4);
-    assert_eq!(scene.pinned_percent(), 5);
-    assert_eq!(scene.read(&table).unwrap(), "old");
+    let mut fixture = Fixture::with_small_budget();
+    fixture.fill("k/", 5);
+    fixture.fill("bulk/", 35);
+    let table = fixture.open_prefix("k").unwrap();
+    fixture.put("new");
+    fixture.fill("more/", 30);
+    fixture.cluster.run_ticks(4);
+    assert_eq!(fixture.pinned_percent(), 5);
+    assert_eq!(fixture.read(&table).unwrap(), "old");
 
-    let outside = SnapshotRequest::Get(table.id, key(&format!("bulk/{{{}}}0", scene.name)));
-    assert_eq!(scene.call(scene.leader, outside).unwrap_err().kind(), ErrorKind::Invalid);
+    let outside = SnapshotRequest::Get(table.id, key(&format!("bulk/{{{}}}0", fixture.name)));
+    assert_eq!(fixture.call(fixture.leader, outside).unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[test]
 fn many_pins_of_one_range_go_on_sharing_their_memtable() {
-    let mut scene = Scene::with_small_budget();
-    scene.fill("k/", 15);
-    scene.fill("bulk/", 15);
-    let tables: Vec<_> = (0..8).map(|_| scene.open_prefix("k").unwrap()).collect();
-    scene.fill("more/", 40);
-    scene.cluster.run_ticks(4);
-    assert!((30..35).contains(&scene.pinned_percent()), "{}", scene.pinned_percent());
-    assert!(tables.iter().all(|table| scene.read(table).is_ok()));
+    let mut fixture = Fixture::with_small_budget();
+    fixture.fill("k/", 15);
+    fixture.fill("bulk/", 15);
+    let tables: Vec<_> = (0..8).map(|_| fixture.open_prefix("k").unwrap()).collect();
+    fixture.fill("more/", 40);
+    fixture.cluster.run_ticks(4);
+    assert!((30..35).contains(&fixture.pinned_percent()), "{}", fixture.pinned_percent());
+    assert!(tables.iter().all(|table| fixture.read(table).is_ok()));
 }
 
 #[test]
@@ -297,69 +297,69 @@ fn writes_that_outrun_the_disk_leave_pins_their_share_and_keep_to_the_budget() {
     cluster.hooks.has_pins = true;
     cluster.raise_level();
     let (shard, leader) = cluster.place(&key("k"));
-    let mut scene = Scene { cluster, coordinator: leader, name: "k".to_owned(), shard, leader };
+    let mut fixture = Fixture { cluster, coordinator: leader, name: "k".to_owned(), shard, leader };
 
-    scene.put("old");
-    scene.fill("k/", 30);
-    let before = scene.open_prefix("k").unwrap();
-    scene.fill("bulk/", 20);
-    scene.cluster.run_ticks(4);
-    assert_eq!(scene.pinned_percent(), 30);
+    fixture.put("old");
+    fixture.fill("k/", 30);
+    let before = fixture.open_prefix("k").unwrap();
+    fixture.fill("bulk/", 20);
+    fixture.cluster.run_ticks(4);
+    assert_eq!(fixture.pinned_percent(), 30);
 
-    scene.cluster.hooks.unwritten = Some(Default::default());
-    assert_eq!(scene.fill("more/", 100), 70);
-    let during = scene.open_prefix("k").unwrap();
-    assert_eq!(scene.read(&before).unwrap(), "old");
-    assert_eq!(scene.read(&during).unwrap(), "old");
+    fixture.cluster.hooks.unwritten = Some(Default::default());
+    assert_eq!(fixture.fill("more/", 100), 70);
+    let during = fixture.open_prefix("k").unwrap();
+    assert_eq!(fixture.read(&before).unwrap(), "old");
+    assert_eq!(fixture.read(&during).unwrap(), "old");
 
     // If no checkpoint ends at all, only small pins keep their memory.
-    scene.cluster.run_ticks(4 * TICKS_IN_A_SECOND);
-    assert_eq!(scene.read(&before), Err(Loss::Memory));
-    assert_eq!(scene.read(&during).unwrap(), "old");
-    assert_eq!(scene.fill("last/", 20), 20);
+    fixture.cluster.run_ticks(4 * TICKS_IN_A_SECOND);
+    assert_eq!(fixture.read(&before), Err(Loss::Memory));
+    assert_eq!(fixture.read(&during).unwrap(), "old");
+    assert_eq!(fixture.fill("last/", 20), 20);
 }
 
 #[test]
 fn a_small_range_opens_at_once_and_a_large_one_after_the_checkpoint_that_its_refusal_starts() {
-    let mut scene = Scene::with_small_budget();
-    scene.fill("report/", 40);
-    let export = scene.open(ADA).unwrap();
-    scene.fill("bulk/", 10);
-    scene.cluster.run_ticks(4);
-    scene.fill("more/", 25);
+    let mut fixture = Fixture::with_small_budget();
+    fixture.fill("report/", 40);
+    let export = fixture.open(ADA).unwrap();
+    fixture.fill("bulk/", 10);
+    fixture.cluster.run_ticks(4);
+    fixture.fill("more/", 25);
 
-    let checkpoints = scene.cluster.hooks.checkpoints;
-    scene.open_prefix("k").unwrap();
-    assert_eq!(scene.cluster.hooks.checkpoints, checkpoints);
+    let checkpoints = fixture.cluster.hooks.checkpoints;
+    fixture.open_prefix("k").unwrap();
+    assert_eq!(fixture.cluster.hooks.checkpoints, checkpoints);
 
-    assert_eq!(scene.open_prefix("more/").unwrap_err().kind(), ErrorKind::Overloaded);
-    scene.open_prefix("more/").unwrap();
-    assert_eq!(scene.read(&export).unwrap(), "old");
+    assert_eq!(fixture.open_prefix("more/").unwrap_err().kind(), ErrorKind::Overloaded);
+    fixture.open_prefix("more/").unwrap();
+    assert_eq!(fixture.read(&export).unwrap(), "old");
 
     // The next checkpoint is a second away. A small range is not refused along with a large one meanwhile.
-    scene.fill("more/", 25);
+    fixture.fill("more/", 25);
     let [large, small] = ["more/", "k"].map(|prefix| {
         let open = SnapshotRequest::Open(KeyRange::prefix(prefix.as_bytes()), ADA);
-        scene.cluster.ask(scene.coordinator, META_SHARD, Operation::Snapshot(Box::new(open)))
+        fixture.cluster.ask(fixture.coordinator, META_SHARD, Operation::Snapshot(Box::new(open)))
     });
-    scene.cluster.run_ticks(8);
-    assert!(scene.cluster.hooks.replies[&large].is_err());
-    assert!(scene.has_succeeded(small));
+    fixture.cluster.run_ticks(8);
+    assert!(fixture.cluster.hooks.replies[&large].is_err());
+    assert!(fixture.has_succeeded(small));
 }
 
 #[test]
 fn a_refusal_at_any_node_ends_one_abandoned_snapshot_and_none_that_is_in_use() {
-    let mut scene = Scene::new();
-    let tables: Vec<_> = (0..64).map(|_| scene.open(ADA).unwrap()).collect();
-    assert!(scene.call(scene.coordinator, SnapshotRequest::GiveWay(tables[0].id, BOB)).unwrap_err().is_denial());
+    let mut fixture = Fixture::new();
+    let tables: Vec<_> = (0..64).map(|_| fixture.open(ADA).unwrap()).collect();
+    assert!(fixture.call(fixture.coordinator, SnapshotRequest::GiveWay(tables[0].id, BOB)).unwrap_err().is_denial());
     for table in &tables[1..4] {
-        scene.call(scene.coordinator, SnapshotRequest::GiveWay(table.id, ADA)).unwrap();
+        fixture.call(fixture.coordinator, SnapshotRequest::GiveWay(table.id, ADA)).unwrap();
     }
-    scene.renew(&tables[1]);
-    scene.cluster.run_ticks(TICKS_IN_A_SECOND);
+    fixture.renew(&tables[1]);
+    fixture.cluster.run_ticks(TICKS_IN_A_SECOND);
 
-    let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::key(&key(&scene.name)), ADA)));
-    scene.cluster.answer(scene.leader, scene.shard, open.clone()).unwrap_err();
-    scene.cluster.answer(scene.leader, scene.shard, open).unwrap();
-    assert_eq!([0, 1, 2, 3].map(|at| scene.renew(&tables[at])), [None, None, Some(Loss::Fairness), None]);
+    let open = Operation::Snapshot(Box::new(SnapshotRequest::Open(KeyRange::key(&key(&fixture.name)), ADA)));
+    fixture.cluster.answer(fixture.leader, fixture.shard, open.clone()).unwrap_err();
+    fixture.cluster.answer(fixture.leader, fixture.shard, open).unwrap();
+    assert_eq!([0, 1, 2, 3].map(|at| fixture.renew(&tables[at])), [None, None, Some(Loss::Fairness), None]);
 }

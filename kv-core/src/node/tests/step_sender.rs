@@ -24,7 +24,7 @@ fn steps_get_past_any_two_dead_nodes_of_five_whichever_led_last() {
         let mut cluster = Cluster::bootstrap(None, (6, 6, 5), &Settings::default());
         cluster.raise_level();
         let keys: Vec<Key> = (0..40).map(|number| key(&format!("k{number}"))).collect();
-        let row = |key: &Key| cluster.nodes[&NodeId(1)].surroundings.map.row(cluster.place(key).0).unwrap().clone();
+        let row = |key: &Key| cluster.nodes[&NodeId(1)].environment.map.row(cluster.place(key).0).unwrap().clone();
         let mut pairs = keys.iter().flat_map(|primary| keys.iter().map(move |other| [primary.clone(), other.clone()]));
         let keys = pairs.find(|[primary, other]| row(other).replica_on(cluster.place(primary).1).is_none()).unwrap();
         let primary = cluster.place(&keys[0]);

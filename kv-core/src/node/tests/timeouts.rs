@@ -66,7 +66,7 @@ fn start_with_a_slow_follower(position: usize) -> (Cluster, [NodeId; 3]) {
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
     let slow = followers[position];
 
-    cluster.nodes.get_mut(&slow).unwrap().surroundings.pressure.note_slow(true);
+    cluster.nodes.get_mut(&slow).unwrap().environment.pressure.note_slow(true);
     cluster.hooks.silent = Some(leader);
     cluster.delay(|_, _| true);
     (cluster, [leader, slow, followers[1 - position]])

@@ -7,7 +7,7 @@ use crate::model::{
     types::Ttl,
 };
 
-struct Stage {
+struct Fixture {
     cluster: Cluster,
     partition: Partition,
     shard: ShardId,
@@ -26,7 +26,7 @@ fn claim() -> TopicAction {
     TopicAction::Claim { group: group(), count: 1, visibility: Ttl::from_millis(1_000).unwrap() }
 }
 
-impl Stage {
+impl Fixture {
     fn new(nodes: u64, limits: Limits, settings: Settings) -> Self {
         let mut cluster = Cluster::start(nodes, 1, &settings);
         let partition = Partition::new(&group(), 0).unwrap();
@@ -99,70 +99,70 @@ impl Stage {
 
 #[test]
 fn a_message_wakes_all_subscribers_and_one_consumer_and_the_next_when_it_is_due_again() {
-    let mut stage = Stage::new(3, Limits::default(), Settings::default());
-    let consumers = [(); 4].map(|()| stage.wait(Awaited::Claimable(group())));
-    let subscribers = [(); 2].map(|()| stage.wait(Awaited::Offset(0)));
-    assert_eq!((stage.woken(consumers), stage.woken(subscribers)), ([false; 4], [false; 2]));
-    stage.run(append(1));
-    assert_eq!((stage.woken(consumers), stage.woken(subscribers)), ([true, false, false, false], [true; 2]));
-    stage.run(claim());
-    stage.cluster.run_ticks(18);
-    assert_eq!(stage.woken(consumers), [true, false, false, false]);
-    while stage.woken([consumers[1]]) == [false] {
-        assert!(!stage.cluster.hooks.replies.contains_key(&consumers[1]));
-        stage.cluster.run_ticks(1);
+    let mut fixture = Fixture::new(3, Limits::default(), Settings::default());
+    let consumers = [(); 4].map(|()| fixture.wait(Awaited::Claimable(group())));
+    let subscribers = [(); 2].map(|()| fixture.wait(Awaited::Offset(0)));
+    assert_eq!((fixture.woken(consumers), fixture.woken(subscribers)), ([false; 4], [false; 2]));
+    fixture.run(append(1));
+    assert_eq!((fixture.woken(consumers), fixture.woken(subscribers)), ([true, false, false, false], [true; 2]));
+    fixture.run(claim());
+    fixture.cluster.run_ticks(18);
+    assert_eq!(fixture.woken(consumers), [true, false, false, false]);
+    while fixture.woken([consumers[1]]) == [false] {
+        assert!(!fixture.cluster.hooks.replies.contains_key(&consumers[1]));
+        fixture.cluster.run_ticks(1);
     }
-    assert_eq!(stage.woken(consumers), [true, true, false, false]);
-    stage.cluster.run_ticks(2);
-    assert_eq!(stage.woken(consumers), [true; 4], "the second has not claimed it");
+    assert_eq!(fixture.woken(consumers), [true, true, false, false]);
+    fixture.cluster.run_ticks(2);
+    assert_eq!(fixture.woken(consumers), [true; 4], "the second has not claimed it");
 }
 
 #[test]
 fn a_wait_ends_with_its_time_with_the_leadership_and_with_the_topic() {
-    let mut stage = Stage::new(3, Limits::default(), Settings::default());
-    let wait = stage.wait(Awaited::Claimable(group()));
-    stage.cluster.run_ticks(41);
-    assert_eq!(stage.cluster.hooks.replies[&wait], Ok(Answer::Awaited(false)));
-    let wait = stage.wait(Awaited::Offset(0));
-    let to = NodeId(stage.node.0 % 3 + 1);
-    stage.ask(Operation::TransferLeader { to });
-    assert!(stage.cluster.hooks.replies[&wait].is_err());
-    stage.node = to;
-    let waits = [stage.wait(Awaited::Offset(0)), stage.wait(Awaited::Claimable(group()))];
-    stage.run(TopicAction::Close);
-    assert_eq!(stage.woken(waits), [true; 2]);
+    let mut fixture = Fixture::new(3, Limits::default(), Settings::default());
+    let wait = fixture.wait(Awaited::Claimable(group()));
+    fixture.cluster.run_ticks(41);
+    assert_eq!(fixture.cluster.hooks.replies[&wait], Ok(Answer::Awaited(false)));
+    let wait = fixture.wait(Awaited::Offset(0));
+    let to = NodeId(fixture.node.0 % 3 + 1);
+    fixture.ask(Operation::TransferLeader { to });
+    assert!(fixture.cluster.hooks.replies[&wait].is_err());
+    fixture.node = to;
+    let waits = [fixture.wait(Awaited::Offset(0)), fixture.wait(Awaited::Claimable(group()))];
+    fixture.run(TopicAction::Close);
+    assert_eq!(fixture.woken(waits), [true; 2]);
 }
 
 #[test]
 fn all_messages_that_are_due_expire_in_one_tick() {
-    let mut stage =
-        Stage::new(3, Limits { age_max: Ttl::from_millis(1_000).ok(), ..Limits::default() }, Settings::default());
-    (0..20).for_each(|_| stage.run(append(128)));
-    stage.cluster.run_ticks(18);
-    assert_eq!(stage.head().stored.count(), 2_560);
-    stage.cluster.run_ticks(4);
-    let head = stage.head();
+    let mut fixture =
+        Fixture::new(3, Limits { age_max: Ttl::from_millis(1_000).ok(), ..Limits::default() }, Settings::default());
+    (0..20).for_each(|_| fixture.run(append(128)));
+    fixture.cluster.run_ticks(18);
+    assert_eq!(fixture.head().stored.count(), 2_560);
+    fixture.cluster.run_ticks(4);
+    let head = fixture.head();
     assert_eq!((head.stored.count(), head.bytes, head.dropped), (0, 0, 2_560));
 }
 
 #[test]
 fn commands_and_waits_fetch_the_keys_that_they_compute() {
     let limits = Limits { messages_max: 9, drops_oldest: true, ..Limits::default() };
-    let mut stage = Stage::new(1, limits, Settings { active_bytes_max: 4_000, ..Settings::default() });
-    stage.run(append(9));
-    stage.ask(put(write("filler", &"v".repeat(5_000)), Durability::Sync));
-    stage.cluster.stores[&stage.node].is_cold.set(true);
-    let wait = stage.wait(Awaited::Claimable(group()));
-    let sent = stage.send(append(2));
-    stage.send(claim());
+    let mut fixture = Fixture::new(1, limits, Settings { active_bytes_max: 4_000, ..Settings::default() });
+    fixture.run(append(9));
+    fixture.ask(put(write("filler", &"v".repeat(5_000)), Durability::Sync));
+    fixture.cluster.stores[&fixture.node].is_cold.set(true);
+    let wait = fixture.wait(Awaited::Claimable(group()));
+    let sent = fixture.send(append(2));
+    fixture.send(claim());
     let mut fetched = Vec::new();
-    while let Some(fetch) = stage.cluster.hooks.fetches.pop() {
+    while let Some(fetch) = fixture.cluster.hooks.fetches.pop() {
         fetched.push(format!("{:?}", fetch.lookup));
-        stage.cluster.give(stage.node, Input::Fetched(Box::new(fetch)));
-        stage.cluster.settle();
+        fixture.cluster.give(fixture.node, Input::Fetched(Box::new(fetch)));
+        fixture.cluster.settle();
     }
-    assert_eq!(stage.woken([wait]), [true]);
-    assert!(stage.cluster.hooks.replies[&sent].is_ok());
+    assert_eq!(fixture.woken([wait]), [true]);
+    assert!(fixture.cluster.hooks.replies[&sent].is_ok());
     let was_fetched = |end: &str| fetched.iter().any(|key| key.contains(end));
     assert_eq!(
         ["}head", "}extra", "}g/g", "000\"", "001\"", "003\""].map(was_fetched),
@@ -178,71 +178,71 @@ fn delayed(count: usize, bytes: usize) -> TopicAction {
 
 #[test]
 fn all_timers_that_are_due_fire_in_one_tick_and_wake_a_consumer() {
-    let mut stage = Stage::new(3, Limits::default(), Settings::default());
-    (0..20).for_each(|_| stage.run(delayed(128, 1)));
-    (0..12).for_each(|_| stage.run(delayed(1, 1_000_000)));
-    let wait = stage.wait(Awaited::Claimable(group()));
-    stage.cluster.run_ticks(18);
-    assert_eq!(stage.woken([wait]), [false]);
-    assert_eq!(stage.head().next, 0);
+    let mut fixture = Fixture::new(3, Limits::default(), Settings::default());
+    (0..20).for_each(|_| fixture.run(delayed(128, 1)));
+    (0..12).for_each(|_| fixture.run(delayed(1, 1_000_000)));
+    let wait = fixture.wait(Awaited::Claimable(group()));
+    fixture.cluster.run_ticks(18);
+    assert_eq!(fixture.woken([wait]), [false]);
+    assert_eq!(fixture.head().next, 0);
 
-    stage.cluster.run_ticks(4);
-    assert_eq!((stage.head().next, stage.woken([wait])), (2_572, [true]));
+    fixture.cluster.run_ticks(4);
+    assert_eq!((fixture.head().next, fixture.woken([wait])), (2_572, [true]));
 }
 
 #[test]
 fn due_messages_take_only_the_free_space_that_the_disk_has_reported() {
-    let mut stage =
-        Stage::new(1, Limits::default(), Settings { disk_reserve_bytes: 12_000_000, ..Settings::default() });
-    (0..10).for_each(|_| stage.run(delayed(1, 100_000)));
+    let mut fixture =
+        Fixture::new(1, Limits::default(), Settings { disk_reserve_bytes: 12_000_000, ..Settings::default() });
+    (0..10).for_each(|_| fixture.run(delayed(1, 100_000)));
 
     // Three quarters of the reserve and two copies of the memtable leave room for two copies of a few messages.
-    stage.cluster.give(stage.node, Input::DiskFree { bytes: 12_000_000 });
-    stage.cluster.run_ticks(40);
-    let appended = stage.head().next;
+    fixture.cluster.give(fixture.node, Input::DiskFree { bytes: 12_000_000 });
+    fixture.cluster.run_ticks(40);
+    let appended = fixture.head().next;
     assert!((1..=5).contains(&appended), "{appended}");
 
-    stage.cluster.give(stage.node, Input::DiskFree { bytes: 1 << 30 });
-    stage.cluster.run_ticks(2);
-    assert_eq!(stage.head().next, 10);
+    fixture.cluster.give(fixture.node, Input::DiskFree { bytes: 1 << 30 });
+    fixture.cluster.run_ticks(2);
+    assert_eq!(fixture.head().next, 10);
 }
 
 #[test]
 fn commands_on_a_huge_head_are_all_answered() {
-    let mut stage = Stage::new(1, Limits::default(), Settings::default());
-    stage.ask(put(
-        Write { key: stage.partition.head().clone(), ..write("-", &"h".repeat(1_000_000)) },
+    let mut fixture = Fixture::new(1, Limits::default(), Settings::default());
+    fixture.ask(put(
+        Write { key: fixture.partition.head().clone(), ..write("-", &"h".repeat(1_000_000)) },
         Durability::Sync,
     ));
 
-    let topic = Some(Box::new(TopicCommand { partition: stage.partition.clone(), topic_id: 0, action: append(1) }));
+    let topic = Some(Box::new(TopicCommand { partition: fixture.partition.clone(), topic_id: 0, action: append(1) }));
     let operation = Operation::Transact(Box::new(Transaction { topic, ..Transaction::default() }));
-    let requests = [(); 20].map(|()| stage.cluster.ask(stage.node, stage.shard, operation.clone()));
-    stage.cluster.run_ticks(4);
-    assert!(requests.iter().all(|request| stage.cluster.hooks.replies[request].is_ok()));
+    let requests = [(); 20].map(|()| fixture.cluster.ask(fixture.node, fixture.shard, operation.clone()));
+    fixture.cluster.run_ticks(4);
+    assert!(requests.iter().all(|request| fixture.cluster.hooks.replies[request].is_ok()));
 }
 
 #[test]
 fn a_wait_brings_no_messages_across_a_gap_or_of_another_topic() {
     let limits = Limits { messages_max: 2, drops_oldest: true, ..Limits::default() };
-    let mut stage = Stage::new(1, limits, Settings::default());
-    stage.run(append(2));
-    stage.run(append(1));
+    let mut fixture = Fixture::new(1, limits, Settings::default());
+    fixture.run(append(2));
+    fixture.run(append(1));
 
-    let brought = [0, 1, 2, 4, u64::MAX].map(|offset| stage.brought(0, offset));
+    let brought = [0, 1, 2, 4, u64::MAX].map(|offset| fixture.brought(0, offset));
     assert_eq!(brought, [None, Some(2), Some(1), None, None]);
-    assert_eq!(stage.brought(7, 1), None);
+    assert_eq!(fixture.brought(7, 1), None);
 }
 
 #[test]
 fn the_messages_of_a_wait_are_bounded_in_number_bytes_and_copies() {
-    let mut stage = Stage::new(1, Limits::default(), Settings::default());
-    stage.run(append(128));
-    stage.run(append(1));
-    assert_eq!([0, 1].map(|offset| stage.brought(0, offset)), [None, Some(128)]);
+    let mut fixture = Fixture::new(1, Limits::default(), Settings::default());
+    fixture.run(append(128));
+    fixture.run(append(1));
+    assert_eq!([0, 1].map(|offset| fixture.brought(0, offset)), [None, Some(128)]);
 
-    let crowd = [(); 300].map(|()| stage.follow(0, 129));
-    stage.run(TopicAction::Append(vec![Value::new(vec![0; 4_095]).unwrap()]));
-    assert_eq!(stage.woken(crowd), [true; 300]);
-    assert_eq!([128, 129].map(|offset| stage.brought(0, offset)), [None, Some(1)]);
+    let crowd = [(); 300].map(|()| fixture.follow(0, 129));
+    fixture.run(TopicAction::Append(vec![Value::new(vec![0; 4_095]).unwrap()]));
+    assert_eq!(fixture.woken(crowd), [true; 300]);
+    assert_eq!([128, 129].map(|offset| fixture.brought(0, offset)), [None, Some(1)]);
 }

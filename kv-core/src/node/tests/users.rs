@@ -14,7 +14,7 @@ fn a_node_that_has_lost_its_users_takes_only_a_current_table() {
     let first = UserChange::NewAdministrator(User::new(UserId(1), "admin", Rights::all(), TokenHash([0; 32])));
     for is_current in [false, true] {
         let message = PeerMessage::UsersTell { users: Users::default().after(&first, 0).unwrap().into(), is_current };
-        node.turn(node.surroundings.clock.now(), &mut vec![Input::Peer { from: NodeId(2), message }], &mut Vec::new());
+        node.turn(node.environment.clock.now(), &mut vec![Input::Peer { from: NodeId(2), message }], &mut Vec::new());
         assert_eq!(node.users().unwrap().is_locked(), !is_current);
     }
 }

@@ -48,12 +48,12 @@ const VOTE_TICKS: usize = 2;
 pub(super) struct Campaigns {
     /// For how many ticks more the preferred leader campaigns again and again.
     eager_ticks: u64,
-    hurry: Option<Hurry>,
+    hurry: Option<FastElection>,
 }
 
 /// The campaign of a follower that has lost its leader.
 #[derive(Clone, Copy, Debug)]
-struct Hurry {
+struct FastElection {
     /// The term of the lost leader. The hurry ends with it.
     term: Term,
     ticks_left: u64,
@@ -147,20 +147,20 @@ impl Consensus {
             point!(LeaderLost);
             let ticks_left = cx.settings.election_ticks;
             let is_slow = cx.pressure.is_slow();
-            self.campaigns.hurry = Some(Hurry { term: self.term(), ticks_left, has_yielded: false, is_slow });
+            self.campaigns.hurry = Some(FastElection { term: self.term(), ticks_left, has_yielded: false, is_slow });
             self.campaign_unasked(cx.steady);
         }
     }
 
     /// The hurry, unless it has ended because there is a leader or a new term.
-    fn hurry(&self) -> Option<Hurry> {
+    fn hurry(&self) -> Option<FastElection> {
         self.campaigns.hurry.filter(|hurry| hurry.term == self.term() && self.raft.raft.leader_id == 0)
     }
 
     /// Each tick: asks for pre-votes again, until raft's own timeouts take over.
     pub(super) fn tick_fast_election(&mut self, cx: &Context<'_>) {
         let hurry = self.hurry().filter(|hurry| hurry.ticks_left > 0);
-        self.campaigns.hurry = hurry.map(|hurry| Hurry { ticks_left: hurry.ticks_left - 1, ..hurry });
+        self.campaigns.hurry = hurry.map(|hurry| FastElection { ticks_left: hurry.ticks_left - 1, ..hurry });
         self.campaign_unasked(cx.steady);
     }
 
@@ -201,13 +201,13 @@ impl Consensus {
         if sender_rank < own_rank {
             point!(LowerRankIgnored);
             // Once a slow replica campaigns, the others rank it by its hash. It must too, or two would yield to each other.
-            self.campaigns.hurry = Some(Hurry { is_slow: false, ..hurry });
+            self.campaigns.hurry = Some(FastElection { is_slow: false, ..hurry });
             self.campaign_in_a_hurry(cx.steady);
             return false;
         }
 
         point!(YieldedToAHigherRank);
-        self.campaigns.hurry = Some(Hurry { has_yielded: true, ..hurry });
+        self.campaigns.hurry = Some(FastElection { has_yielded: true, ..hurry });
         self.end_pre_candidacy();
         true
     }

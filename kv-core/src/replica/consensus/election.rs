@@ -23,7 +23,7 @@ pub(super) struct ElectionClock {
 
 /// How eager a replica is to lead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Eagerness {
+pub(super) enum CampaignReadiness {
     /// It campaigns after 1 to 2 election timeouts.
     Ready,
     /// Its state is not proven yet: it leaves the others the first chance, and campaigns after 2 to 4.
@@ -55,7 +55,7 @@ impl ElectionClock {
     }
 
     /// The timeout to set before the next tick.
-    pub(super) fn timeout(&mut self, role: StateRole, term: u64, eagerness: Eagerness) -> usize {
+    pub(super) fn timeout(&mut self, role: StateRole, term: u64, eagerness: CampaignReadiness) -> usize {
         if self.seen != Some((role, term)) {
             self.seen = Some((role, term));
             // xorshift64*: it only has to spread.
@@ -66,10 +66,10 @@ impl ElectionClock {
             self.drawn = self.election_ticks + usize::try_from(high).unwrap_or(0) % self.election_ticks;
         }
         match eagerness {
-            Eagerness::Ready => self.drawn,
+            CampaignReadiness::Ready => self.drawn,
             // [1, 2) becomes [2, 4).
-            Eagerness::Unverified => self.drawn * 2,
-            Eagerness::Never => NEVER,
+            CampaignReadiness::Unverified => self.drawn * 2,
+            CampaignReadiness::Never => NEVER,
         }
     }
 }
@@ -84,13 +84,13 @@ mod tests {
         let mut other = ElectionClock::new(8, 10);
         let mut differ = false;
         for term in 0..200 {
-            let ready = clock.timeout(StateRole::Follower, term, Eagerness::Ready);
+            let ready = clock.timeout(StateRole::Follower, term, CampaignReadiness::Ready);
             assert!((10..20).contains(&ready));
-            assert_eq!(ready, clock.timeout(StateRole::Follower, term, Eagerness::Ready));
-            assert!((20..40).contains(&clock.timeout(StateRole::Follower, term, Eagerness::Unverified)));
-            differ |= ready != other.timeout(StateRole::Follower, term, Eagerness::Ready);
+            assert_eq!(ready, clock.timeout(StateRole::Follower, term, CampaignReadiness::Ready));
+            assert!((20..40).contains(&clock.timeout(StateRole::Follower, term, CampaignReadiness::Unverified)));
+            differ |= ready != other.timeout(StateRole::Follower, term, CampaignReadiness::Ready);
         }
         assert!(differ);
-        assert_eq!(clock.timeout(StateRole::Follower, 1, Eagerness::Never), NEVER);
+        assert_eq!(clock.timeout(StateRole::Follower, 1, CampaignReadiness::Never), NEVER);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! A node may have a thousand replicas, and each hears a tick twenty times a second and a heartbeat ten times. A
 //! replica's memory is spread over dozens of places, and fetching those was nearly all of the cost. So a quiescent
-//! replica leaves [`Heartbeats`] in its place: its term, its commit index, its peers, and the tick at which something
+//! replica leaves [`HeartbeatProxy`] in its place: its term, its commit index, its peers, and the tick at which something
 //! is due at the earliest. They take the ticks, and the heartbeats of this term, and send what raft would have sent.
 //! Anything else wakes the replica first: it is given the ticks and the heartbeats that it missed, and is then as if it
 //! had taken each of them when it came.
@@ -31,13 +31,13 @@ const OTHERS_MAX: usize = 4;
 
 /// Takes ticks and heartbeats in place of a quiescent replica.
 #[derive(Clone, Debug)]
-pub(crate) struct Heartbeats {
+pub(crate) struct HeartbeatProxy {
     leads: bool,
     own: ReplicaId,
     term: Term,
     commit: LogIndex,
     /// At a leader all others of the group, at a follower its leader.
-    others: [Option<Other>; OTHERS_MAX],
+    others: [Option<HeartbeatPeer>; OTHERS_MAX],
     /// Ticks that came and that the replica was not given.
     ticks: u64,
     /// Ticks since a follower heard its leader, or since a leader last checked whether it had heard a majority.
@@ -52,7 +52,7 @@ pub(crate) struct Heartbeats {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Other {
+struct HeartbeatPeer {
     replica: ReplicaId,
     node: NodeId,
     /// How many ticks the replica had missed when this one was last heard, and the commit index that it told; `None` if
@@ -71,7 +71,7 @@ pub(crate) enum TickWork {
     Wake,
 }
 
-impl Heartbeats {
+impl HeartbeatProxy {
     pub(crate) fn tick(&mut self) -> TickWork {
         // Only raft may act on a timeout. This tick is not counted here, because the woken replica takes it.
         if self.elapsed_ticks + 1 >= self.elapsed_ticks_max {
@@ -128,7 +128,7 @@ impl Heartbeats {
     pub(crate) fn send(&mut self, shard: ShardId, outputs: &mut Vec<Output>) {
         let Self { leads, own: from, term, commit, .. } = *self;
         for _ in 0..std::mem::take(&mut self.unsent) {
-            for Other { replica: to, node, .. } in self.others.iter().flatten() {
+            for HeartbeatPeer { replica: to, node, .. } in self.others.iter().flatten() {
                 let message = Heartbeat { is_response: !leads, to: *to, from, term, commit }.into();
                 outputs.push(Output::Send { to: *node, message: PeerMessage::Raft { shard, message } });
             }
@@ -140,7 +140,7 @@ impl Heartbeats {
         self.ticks
     }
 
-    fn heard_from(&self, other: &Other, commit: LogIndex) -> RaftMessage {
+    fn heard_from(&self, other: &HeartbeatPeer, commit: LogIndex) -> RaftMessage {
         Heartbeat { is_response: self.leads, to: self.own, from: other.replica, term: self.term, commit }.into()
     }
 
@@ -252,11 +252,11 @@ fn leads_quiescent_followers(consensus: &Consensus, cx: &Context<'_>) -> bool {
         })
 }
 
-fn heartbeat_peers(consensus: &Consensus, leads: bool) -> Option<[Option<Other>; OTHERS_MAX]> {
+fn heartbeat_peers(consensus: &Consensus, leads: bool) -> Option<[Option<HeartbeatPeer>; OTHERS_MAX]> {
     let mut others = [None; OTHERS_MAX];
     let other = |replica: u64| {
         let replica = ReplicaId(replica);
-        consensus.node_of(replica).map(|node| Other { replica, node, heard: None })
+        consensus.node_of(replica).map(|node| HeartbeatPeer { replica, node, heard: None })
     };
     if leads {
         // In the order in which raft has its messages ready.

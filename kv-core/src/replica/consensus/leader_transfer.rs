@@ -368,7 +368,7 @@ impl Consensus {
         let parting = self.transfers.time_at_transfer.take().filter(|(term, _)| *term == self.term());
         if let Some((_, time)) = parting.filter(|_| self.leads() && !self.is_transferring_leadership() && to != self.id)
         {
-            point!(TimeNoted);
+            point!(TimeRecorded);
             // Without the entry keys go later, never earlier.
             let _ = self.propose(encode_batch(&[Command::Time(time)]));
         }

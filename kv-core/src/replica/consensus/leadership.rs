@@ -6,7 +6,7 @@ use super::{
     Consensus,
     campaigns::Campaigns,
     convert::message_to_raft,
-    election::Eagerness,
+    election::CampaignReadiness,
     validate::{self, MessageAction},
 };
 use crate::{
@@ -90,7 +90,7 @@ impl Consensus {
         self.retry_eager_campaign(cx);
         self.tick_fast_election(cx);
         debug_assert!(
-            eagerness != Eagerness::Never || role != StateRole::Follower || self.role() == role,
+            eagerness != CampaignReadiness::Never || role != StateRole::Follower || self.role() == role,
             "a follower does not campaign while it installs a snapshot, stops, or is bound by a promise"
         );
 
@@ -108,17 +108,17 @@ impl Consensus {
         }
     }
 
-    fn eagerness(&self, can_serve: bool, steady: Time) -> Eagerness {
+    fn eagerness(&self, can_serve: bool, steady: Time) -> CampaignReadiness {
         if self.stall.abstains(steady)
             || self.is_installing()
             || self.leadership.is_stopping
             || self.promise.binds(steady)
         {
-            Eagerness::Never
+            CampaignReadiness::Never
         } else if can_serve {
-            Eagerness::Ready
+            CampaignReadiness::Ready
         } else {
-            Eagerness::Unverified
+            CampaignReadiness::Unverified
         }
     }
 

@@ -50,7 +50,7 @@ use self::{
     members::PlanProgress,
     promise::Promise,
     ready::{PendingReadies, SteppedSnapshot},
-    stall::Stall,
+    stall::StallDetector,
 };
 pub(crate) use self::{leadership::RoleChange, log::LogStore, members::change_of};
 use crate::{
@@ -88,7 +88,7 @@ pub(crate) struct Consensus {
     leadership: Leadership,
     campaigns: Campaigns,
     transfers: LeaderTransferState,
-    stall: Stall,
+    stall: StallDetector,
     promise: Promise,
     followers: Followers,
     bulk_followers: Vec<BulkFollower>,
@@ -186,7 +186,7 @@ impl Consensus {
             leadership: Leadership::default(),
             campaigns: Campaigns::default(),
             transfers: LeaderTransferState::default(),
-            stall: Stall::default(),
+            stall: StallDetector::default(),
             promise: Promise::at_start(settings),
             followers: Followers::default(),
             bulk_followers: Vec::new(),

@@ -150,7 +150,7 @@ pub(super) struct SteppedSnapshot {
 
 /// A Ready whose records are synced, and all before it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Released {
+pub(crate) struct PersistedReady {
     /// It brought a snapshot: the staged files may take the place of the replica's own.
     pub(crate) is_install: bool,
 }
@@ -304,7 +304,7 @@ impl Consensus {
         synced: Option<BatchNumber>,
         cx: &mut Context<'_>,
         snapshots: &mut Vec<RaftMessage>,
-    ) -> Option<Released> {
+    ) -> Option<PersistedReady> {
         let pending = self.pending_readies.pop_synced(synced)?;
         for message in pending.messages {
             self.send(message, cx, snapshots);
@@ -317,7 +317,7 @@ impl Consensus {
             self.raft.advance_apply_to(index.0);
             self.snapshot = None;
         }
-        Some(Released { is_install: pending.snapshot.is_some() })
+        Some(PersistedReady { is_install: pending.snapshot.is_some() })
     }
 
     /// Sends raft's messages if they are heartbeats or answers to them, and raft has nothing else ready. False if a

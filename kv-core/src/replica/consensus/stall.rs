@@ -26,7 +26,7 @@ const RELAPSE_FACTOR: u64 = 3;
 
 /// The count by which a leader finds that it commits nothing.
 #[derive(Debug, Default)]
-pub(super) struct Stall {
+pub(super) struct StallDetector {
     /// The commit index at the last tick.
     commit: LogIndex,
     /// For how many ticks an entry has waited above that index.
@@ -37,7 +37,7 @@ pub(super) struct Stall {
     abstains_until: Time,
 }
 
-impl Stall {
+impl StallDetector {
     /// Whether the replica has just stepped down, and must not campaign.
     pub(super) fn abstains(&self, steady: Time) -> bool {
         steady < self.abstains_until

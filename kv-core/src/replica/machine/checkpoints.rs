@@ -48,7 +48,7 @@
 
 use super::{
     Fault, Machine, Phase,
-    marks::{self, Heard, Outvoted},
+    marks::{self, Outvoted, ReportOutcome},
 };
 use crate::{
     checkpoint::job::CheckpointJob,
@@ -84,7 +84,7 @@ const STAGGERED_BYTES_MIN: usize = 4 * 1024 * 1024;
 
 /// A replica's own checkpoints, and the counters by which the next one becomes due.
 #[derive(Debug, Default)]
-pub(super) struct Checkpointing {
+pub(super) struct CheckpointState {
     /// A checkpoint is being written.
     is_writing: bool,
     waiting: Option<DeferredCheckpoint>,
@@ -117,7 +117,7 @@ struct DeferredCheckpoint {
     ticks_left: u64,
 }
 
-impl Checkpointing {
+impl CheckpointState {
     pub(super) fn applied_bytes(&mut self, bytes: usize) {
         self.log_bytes += bytes;
     }
@@ -327,9 +327,9 @@ impl Machine {
             return Ok(());
         }
         match self.marks.take_report(from, report, self.is_disputed(), consensus, cx) {
-            Heard::Nothing => return Ok(()),
-            Heard::Digests => {}
-            Heard::WantsMark => self.want_checkpoint(),
+            ReportOutcome::Ignored => return Ok(()),
+            ReportOutcome::Digests => {}
+            ReportOutcome::WantsMark => self.want_checkpoint(),
         }
         self.compare(consensus, cx)
     }

@@ -254,7 +254,7 @@ impl Machine {
 
     /// Has the replica's checkpoints deleted.
     pub(crate) fn delete_files(&self, cx: &mut Context<'_>) {
-        cx.start_job(CheckpointJob::Forget { replica: self.replica });
+        cx.start_job(CheckpointJob::RemoveCheckpoints { replica: self.replica });
     }
 
     /// The state can't be loaded for now, since the disk has no room or the system no open files left.

@@ -25,25 +25,25 @@
 mod apply;
 mod checkpoints;
 mod clock;
-mod gathering;
 mod history;
 mod load;
 mod marks;
 mod offer;
 mod pieces;
+mod prefetch;
 mod retained;
 mod transfer;
 mod verification;
 
 pub(crate) use self::{apply::Applied, history::History, load::LoadedState, offer::Offer};
 use self::{
-    checkpoints::Checkpointing, clock::ShardClock, gathering::Gathering, load::Loads, marks::Marks, retained::Retained,
-    transfer::Receiver,
+    checkpoints::CheckpointState, clock::ShardClock, load::Loads, marks::Marks, prefetch::Prefetcher,
+    retained::SnapshotRetention, transfer::SnapshotReceiver,
 };
 use super::consensus::Consensus;
 use crate::{
     model::types::{Digest, LogIndex, LogTime, NodeId, ReplicaId, ShardId},
-    state::{Due, ShardState, Tree, pin::Pin, record::StateHeader},
+    state::{DueKeys, ShardState, Tree, pin::Pin, record::StateHeader},
     storage::{disk::StoreError, log::record::Install},
     turn::{Context, message::TimeReport},
 };
@@ -61,11 +61,11 @@ pub(crate) struct Machine {
     /// The state of a shard without entries. It is of use while nothing of the log has been given up.
     initial: Option<StateHeader>,
     loads: Loads,
-    gathering: Gathering,
-    checkpointing: Checkpointing,
+    gathering: Prefetcher,
+    checkpointing: CheckpointState,
     pub(crate) marks: Marks,
-    pub(crate) receiver: Receiver,
-    pub(crate) retained: Retained,
+    pub(crate) receiver: SnapshotReceiver,
+    pub(crate) retained: SnapshotRetention,
     clock: ShardClock,
     pub(crate) history: History,
 }
@@ -128,12 +128,12 @@ impl Machine {
             table_seed,
             phase: Phase::Loading,
             initial,
-            retained: Retained::new(install.as_ref().map(|install| install.index)),
+            retained: SnapshotRetention::new(install.as_ref().map(|install| install.index)),
             loads: Loads::new(install),
-            gathering: Gathering::default(),
-            checkpointing: Checkpointing::default(),
+            gathering: Prefetcher::default(),
+            checkpointing: CheckpointState::default(),
             marks: Marks::default(),
-            receiver: Receiver::new(shard, replica),
+            receiver: SnapshotReceiver::new(shard, replica),
             clock: ShardClock::default(),
             history: History::default(),
         }
@@ -280,9 +280,9 @@ impl Machine {
         tree: &Tree<'_>,
         appended_bytes_max: u64,
         cx: &Context<'_>,
-    ) -> Result<Due, StoreError> {
+    ) -> Result<DueKeys, StoreError> {
         let now = self.time(cx);
-        let Phase::Live(state) = &mut self.phase else { return Ok(Due::default()) };
+        let Phase::Live(state) = &mut self.phase else { return Ok(DueKeys::default()) };
         state.due(tree, now, appended_bytes_max)
     }
 

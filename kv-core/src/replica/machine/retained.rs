@@ -21,8 +21,8 @@ use crate::{
 const IDLE_TICKS: u64 = 200;
 
 #[derive(Debug, Default)]
-pub(crate) struct Retained {
-    receivers: BTreeMap<ReplicaId, Needs>,
+pub(crate) struct SnapshotRetention {
+    receivers: BTreeMap<ReplicaId, ReceiverRetention>,
     /// The snapshot that this replica has installed, until it has caught up itself.
     installed: Option<LogIndex>,
     /// Ticks since it last received or loaded files.
@@ -33,13 +33,13 @@ pub(crate) struct Retained {
 
 /// The log and the files that a leader keeps for one receiver.
 #[derive(Debug, Default)]
-struct Needs {
+struct ReceiverRetention {
     log_above: Option<LogIndex>,
     files_up_to: Option<LogIndex>,
     ticks_left: u64,
 }
 
-impl Retained {
+impl SnapshotRetention {
     /// For a replica that starts, with the last install in its log.
     pub(super) fn new(installed: Option<LogIndex>) -> Self {
         Self { installed, ..Self::default() }

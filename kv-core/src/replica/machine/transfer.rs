@@ -37,7 +37,7 @@ const IDLE_TICKS_MAX: u64 = 400;
 
 /// The receiving end of a replica for checkpoints.
 #[derive(Debug)]
-pub(crate) struct Receiver {
+pub(crate) struct SnapshotReceiver {
     shard: ShardId,
     replica: ReplicaId,
     transfer: Option<Transfer>,
@@ -90,7 +90,7 @@ struct PartialTransfer {
     ticks: u64,
 }
 
-impl Receiver {
+impl SnapshotReceiver {
     pub(super) fn new(shard: ShardId, replica: ReplicaId) -> Self {
         Self { shard, replica, transfer: None, partial: None, stateless_ticks: 0, requests: 0 }
     }
@@ -186,7 +186,7 @@ impl Receiver {
 
             if old.staging == staging {
                 // The same files again, from the same sender or another: the transfer goes on where it is.
-                point!(StreamGoesOn);
+                point!(StreamContinued);
                 old.from = from;
                 old.stream = stream;
                 old.message = message;

@@ -5,14 +5,14 @@ use super::{
     Requests,
     backups::{RESTORE_OVER, check_readable, closed},
     cold::{ColdGet, age_after_fetch, begin_fetch},
-    proposals::Waiting,
+    proposals::CommandWaiter,
     reads::{Read, Target, Waiter},
     refusals::{check_row, hint, not_serving},
 };
 use crate::{
     model::{
         backup::BackupAnswer,
-        command::{ClusterOutcome, Command, CommandOutcome, NotChanged, Transaction},
+        command::{ClusterOutcome, Command, CommandOutcome, NoChangeReason, Transaction},
         error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         types::{Entry, Revision, Time, Token},
         users::UserChangeError,
@@ -23,7 +23,7 @@ use crate::{
     },
     state::{
         ShardState, TokenState, Tree,
-        memtable::tree::Miss,
+        memtable::tree::CacheMiss,
         record::token_state::{flip_tag, tagged_durability},
         transactions::locks::Intent,
     },
@@ -56,7 +56,7 @@ impl Requests {
         let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
         if proposed.term != term {
             // Another leader's entry is committed at this index. That proves that the proposed one never will be.
-            for request in proposed.waiting.iter().filter_map(Waiting::unanswered) {
+            for request in proposed.waiting.iter().filter_map(CommandWaiter::unanswered) {
                 let error = Error::not_applied(ErrorKind::NotLeader, "another leader's entry was decided in its place");
                 let (row, leader) = hint(consensus, cx);
                 cx.reply(request, Err(error.with(|detail| (detail.row, detail.leader) = (row, leader))));
@@ -190,7 +190,7 @@ impl Requests {
 
     /// Lets a get wait for the fetch of its record.
     #[cold]
-    fn put_aside(&mut self, mut get: ColdGet, miss: Miss, consensus: &Consensus, cx: &mut Context<'_>) {
+    fn put_aside(&mut self, mut get: ColdGet, miss: CacheMiss, consensus: &Consensus, cx: &mut Context<'_>) {
         point!(GetWaitedForAFetch);
         // Otherwise one turn could take on any number of large answers.
         cx.budget.take_answer_bytes(miss.record_bytes);
@@ -222,7 +222,7 @@ impl Requests {
                     let index = Some(confirmed.index);
                     cx.send(*from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe: *probe, index });
                 }
-                Waiter::Own(proof) => {
+                Waiter::Internal(proof) => {
                     self.reads.last_confirmed = self.reads.last_confirmed.max((*proof, confirmed.index))
                 }
                 Waiter::Read(read) => match age_if_within(read.consistency, cx.now.micros_since(confirmed.as_of)) {
@@ -470,8 +470,8 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         }
         CommandOutcome::Conflict { current } => Err(Error::conflict(current)),
         CommandOutcome::SessionOpened(session) => Ok(Answer::SessionOpened(session)),
-        CommandOutcome::Counted { revision, number } => Ok(Answer::Counted { revision, number }),
-        CommandOutcome::NotCounted(reason) => Err(reason.into()),
+        CommandOutcome::Incremented { revision, number } => Ok(Answer::Counted { revision, number }),
+        CommandOutcome::IncrementFailed(reason) => Err(reason.into()),
         CommandOutcome::Transacted(transacted) => Ok(Answer::Transacted(transacted)),
         CommandOutcome::Noted(noted) => Ok(Answer::Backup(Box::new(BackupAnswer::Noted(*noted)))),
         CommandOutcome::Closed => Err(closed()),
@@ -481,15 +481,15 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
         CommandOutcome::Locked => Err(Error::overloaded("a transaction has locked the key", RETRY_IMMEDIATELY_MS)),
 
         CommandOutcome::NodeDescribed
-        | CommandOutcome::Timed
+        | CommandOutcome::ClockSet
         | CommandOutcome::Expired(_)
         | CommandOutcome::Marked
-        | CommandOutcome::Raised
+        | CommandOutcome::LevelRaised
         | CommandOutcome::Trimmed
         | CommandOutcome::Recovered
         | CommandOutcome::Divided => Ok(Answer::Durable),
 
-        CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Users(
+        CommandOutcome::Cluster(ClusterOutcome::NotChanged(NoChangeReason::Users(
             reason @ UserChangeError::NoAdministrator,
         ))) => Err(Error::denied(reason.to_string())),
         CommandOutcome::Cluster(ClusterOutcome::NotChanged(reason)) => Err(Error::invalid(reason.to_string())),
@@ -514,7 +514,7 @@ fn answer_of(outcome: CommandOutcome, token: Token, consensus: &Consensus, cx: &
             Err(Error::not_applied(ErrorKind::NotLeader, "the key is not in this shard's arc")
                 .with(|detail| (detail.row, detail.leader) = (row, leader)))
         }
-        CommandOutcome::Misplaced => Err(Error::invalid("the command does not belong to this shard")),
+        CommandOutcome::WrongShardKind => Err(Error::invalid("the command does not belong to this shard")),
     }
 }
 

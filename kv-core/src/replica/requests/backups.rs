@@ -2,7 +2,7 @@
 
 use super::{
     Requests,
-    proposals::{Queued, Waiting},
+    proposals::{CommandWaiter, QueuedCommand},
     refusals::{check_extended, check_leading},
 };
 use crate::{
@@ -67,7 +67,7 @@ impl Requests {
     #[cold]
     pub(super) fn queue_backup(
         &mut self,
-        waiting: Waiting,
+        waiting: CommandWaiter,
         request: BackupRequest,
         consensus: &Consensus,
         machine: &Machine,
@@ -85,7 +85,7 @@ impl Requests {
                 Command::Restore(number, Box::new(puts))
             }
         };
-        self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+        self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
         Ok(())
     }
 }

@@ -12,7 +12,7 @@ use crate::{
     storage::disk::Lookup,
     turn::{
         Context,
-        fetch::{FetchNumber, Purpose, too_many_fetches},
+        fetch::{FetchNumber, FetchPurpose, too_many_fetches},
         io::Consistency,
     },
 };
@@ -64,7 +64,7 @@ pub(super) fn begin_fetch(
         return None;
     };
     read.misses = read.misses.saturating_add(1);
-    cx.fetch(consensus.shard(), consensus.id(), lookup, Purpose::Read(number));
+    cx.fetch(consensus.shard(), consensus.id(), lookup, FetchPurpose::Read(number));
     Some(number)
 }
 

@@ -28,10 +28,10 @@ mod topic_waits;
 pub use self::admission::OWN_COMMANDS_MAX;
 pub(crate) use self::reads::ConfirmationId;
 use self::{
-    blocked::Blocked,
+    blocked::BlockedRequests,
     cold::ColdGets,
     proposals::Proposals,
-    ranges::Ranges,
+    ranges::RangeReads,
     reads::{Read, Reads, Waiter},
     refusals::{not_leading, not_serving},
     topic_waits::TopicWaits,
@@ -63,8 +63,8 @@ pub(crate) struct Requests {
     replica: ReplicaId,
     proposals: Proposals,
     reads: Reads,
-    ranges: Ranges,
-    blocked: Blocked,
+    ranges: RangeReads,
+    blocked: BlockedRequests,
     cold: ColdGets,
     topic_waits: TopicWaits,
     /// Requests that ask whether a write became durable.
@@ -84,8 +84,8 @@ impl Requests {
             replica,
             proposals: Proposals::new(shard),
             reads: Reads::default(),
-            ranges: Ranges::new(shard, replica),
-            blocked: Blocked::default(),
+            ranges: RangeReads::new(shard, replica),
+            blocked: BlockedRequests::default(),
             cold: ColdGets::default(),
             topic_waits: TopicWaits::default(),
             durable_waits: Vec::new(),
@@ -176,7 +176,7 @@ impl Requests {
                     point!(ReadMovedToAFollower);
                     self.reads.follower.waiting.push(read);
                 }
-                Waiter::Probe { .. } | Waiter::Own(_) => {}
+                Waiter::Probe { .. } | Waiter::Internal(_) => {}
             }
         }
         self.reads.forget_probes();

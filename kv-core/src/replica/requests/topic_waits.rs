@@ -26,7 +26,7 @@ use crate::{
     topics::{Moment, Tail},
     turn::{
         Context,
-        fetch::{FetchNumber, KEY_MISSES_MAX, Purpose},
+        fetch::{FetchNumber, FetchPurpose, KEY_MISSES_MAX},
         io::Answer,
     },
 };
@@ -41,7 +41,7 @@ const FAN_OUT_BYTES_MAX: usize = 1024 * 1024;
 #[derive(Debug, Default)]
 pub(super) struct TopicWaits {
     /// By the id of the topic and the awaited messages.
-    lines: BTreeMap<Partition, BTreeMap<(u64, Awaited), Line>>,
+    lines: BTreeMap<Partition, BTreeMap<(u64, Awaited), WaitQueue>>,
     /// The partitions to look at.
     changed: BTreeSet<Partition>,
     fetching: BTreeMap<FetchNumber, Partition>,
@@ -50,7 +50,7 @@ pub(super) struct TopicWaits {
 
 /// The waits for the same messages.
 #[derive(Debug, Default)]
-struct Line {
+struct WaitQueue {
     waiters: VecDeque<Waiter>,
     /// The number of messages that woken consumers are about to claim.
     promised: u64,
@@ -214,7 +214,7 @@ impl TopicWaits {
                         line.fetch = cx.outbox.fetches.begin();
                         line.misses = line.misses.saturating_add(1);
                         if let Some(number) = line.fetch {
-                            cx.fetch(consensus.shard(), consensus.id(), miss.lookup, Purpose::Read(number));
+                            cx.fetch(consensus.shard(), consensus.id(), miss.lookup, FetchPurpose::Read(number));
                             self.fetching.insert(number, partition.clone());
                         }
                     }
@@ -252,7 +252,7 @@ fn tail_at_hand(
     Ok(found.ok().flatten().filter(|_| !is_locked))
 }
 
-impl Line {
+impl WaitQueue {
     /// Answers the subscribers that take this tail, and returns their number.
     fn deliver(&mut self, tail: &Tail, cx: &mut Context<'_>) -> usize {
         let before = self.waiters.len();

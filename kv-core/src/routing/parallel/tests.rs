@@ -13,7 +13,7 @@ use crate::{
         ring::position,
         types::{Entry, Key, Revision, Value},
     },
-    routing::scan::{Found, Merge},
+    routing::scan::{Found, ScanMerger},
 };
 
 #[derive(Clone, Debug)]
@@ -53,7 +53,7 @@ impl Shards {
     }
 
     fn scan(&mut self, Partition { range, arc }: Partition, limit: u64, map: &ShardMap) -> Vec<Bytes> {
-        let mut merge = Merge::new(Scan { range, ..Scan::default() }, Some(limit), map).within(arc);
+        let mut merge = ScanMerger::new(Scan { range, ..Scan::default() }, Some(limit), map).within(arc);
         let mut keys = Vec::new();
         while !merge.is_done() {
             merge.requests().iter().for_each(|request| merge.take(self.page(request)).unwrap());

@@ -27,7 +27,7 @@ mod window;
 mod zone;
 
 pub use attempt::{
-    Attempt, BACKOFF_MICROS_MAX, BACKOFF_MICROS_MIN, Decision, Last, OperationKind, RESPONSE_TIMEOUT_MICROS_MIN,
+    Attempt, BACKOFF_MICROS_MAX, BACKOFF_MICROS_MIN, Decision, LastResult, OperationKind, RESPONSE_TIMEOUT_MICROS_MIN,
     SENDS_PER_ROUND_MAX, SILENCE_TIMEOUT_MICROS,
 };
 pub use relay::{Relay, Retry};
@@ -82,7 +82,7 @@ pub struct Router {
     zone: Option<String>,
     /// At most one entry for a node of the map.
     avoided_until: BTreeMap<NodeId, Time>,
-    witnesses: restore::Witnesses,
+    witnesses: restore::RestoreDetector,
     restores: u64,
     /// The fingerprint of the map that the last restore has replaced.
     dropped: Option<u64>,
@@ -148,7 +148,7 @@ impl Router {
         // again.
         self.map_wanted = false;
         if taken {
-            self.witnesses = restore::Witnesses::of(map);
+            self.witnesses = restore::RestoreDetector::of(map);
         }
         if let (true, Some(map)) = (taken, &self.map) {
             self.health.retain(|node, _| map.node(*node).is_some());

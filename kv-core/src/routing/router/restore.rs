@@ -23,7 +23,7 @@ const DISSENT_MICROS_MAX: u64 = 20_000_000;
 
 /// The answers of nodes since the router took its map.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Witnesses {
+pub(super) struct RestoreDetector {
     /// The fingerprint of the map as it was taken, without rows from refusals.
     pub(super) own: u64,
     /// At most one entry for each node that has answered within [`DISSENT_MICROS_MAX`].
@@ -38,7 +38,7 @@ struct ReportedMap {
     last: Time,
 }
 
-impl Witnesses {
+impl RestoreDetector {
     pub(super) fn of(map: &ShardMap) -> Self {
         Self { own: fingerprint(map), answers: BTreeMap::new() }
     }
@@ -98,7 +98,7 @@ mod tests {
             error::{ErrorKind, Outcome},
             types::{MapVersion, Position},
         },
-        routing::router::{Attempt, Decision, Destination, Last, OperationKind, Router},
+        routing::router::{Attempt, Decision, Destination, LastResult, OperationKind, Router},
     };
 
     fn map(version: u64, nodes: u64, shards: u32) -> ShardMap {
@@ -162,13 +162,13 @@ mod tests {
             let router = &mut router(&map(9, 3, 4));
             let mut attempt =
                 Attempt::new(OperationKind::SessionWrite, Destination::Position(Position(0)), Time(5_000_000));
-            assert!(matches!(attempt.next(router, Last::Nothing, Time(0), 0), Decision::Send { .. }));
+            assert!(matches!(attempt.next(router, LastResult::Nothing, Time(0), 0), Decision::Send { .. }));
             let _wait = attempt.next(router, failure, Time(1), 0);
-            assert!(matches!(attempt.next(router, Last::Nothing, Time(1_000_000), 0), Decision::Send { .. }));
+            assert!(matches!(attempt.next(router, LastResult::Nothing, Time(1_000_000), 0), Decision::Send { .. }));
             attempt.session_dropped()
         };
-        assert_eq!(after(Last::NodeDown), Decision::Renew);
-        let Decision::GiveUp(error) = after(Last::ConnectionLost) else { panic!("it may have been applied") };
+        assert_eq!(after(LastResult::NodeDown), Decision::Renew);
+        let Decision::GiveUp(error) = after(LastResult::ConnectionLost) else { panic!("it may have been applied") };
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::SessionExpired, Outcome::Unknown));
     }
 }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 pub use self::{
     token::WatchToken,
-    watcher::{Ask, FAILING_MICROS_MAX, News, Start, Watcher},
+    watcher::{FAILING_MICROS_MAX, News, Start, WatchCall, Watcher},
 };
 use crate::model::{
     range::KeyRange,

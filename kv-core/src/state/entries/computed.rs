@@ -11,7 +11,7 @@ use crate::{
     model::{
         command::{
             Transaction,
-            two_phase::{Change, Granted},
+            two_phase::{Change, GrantedLock},
         },
         counter,
         level::Level,
@@ -20,7 +20,7 @@ use crate::{
         types::{Entry, Key, Revision, VALUE_BYTES_MAX, Value},
     },
     storage::disk::StoreError,
-    topics::{Expired, Lookup, PlannedWrite, after_expiry},
+    topics::{ExpiredKey, Lookup, PlannedWrite, after_expiry},
 };
 
 /// Each command or expiry may write its partition's head again, and a forged head has up to 1 MiB. So an entry that has
@@ -30,7 +30,7 @@ const HEAD_BYTES_MAX: usize = 4 * 1024 * 1024;
 const SMALL_RECORD_BYTES: usize = 4 * 1024;
 
 /// The result of the command on a topic, and the revision of each increment.
-type Computed = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
+type ComputeResult = Result<(Option<TopicResult>, Vec<Revision>), Refusal>;
 
 /// Whether a timer is larger than its key says, and so is forged. The leader has bounded the expiry by the keys, so
 /// such a timer expires as an ordinary key: its value is neither kept nor written again.
@@ -75,7 +75,11 @@ impl Writer<'_> {
 
     /// Does a transaction's command on a topic and its increments of own keys, or refuses all of them.
     #[inline(never)]
-    pub(super) fn compute(&mut self, transaction: &Transaction, granted: &[Granted]) -> Result<Computed, StoreError> {
+    pub(super) fn compute(
+        &mut self,
+        transaction: &Transaction,
+        granted: &[GrantedLock],
+    ) -> Result<ComputeResult, StoreError> {
         // The sums are computed first and written last, so that a refusal of any step leaves all counters unchanged.
         let mut sums = Vec::new();
         let mut revisions = vec![Revision(0); transaction.increments.len()];
@@ -123,7 +127,7 @@ impl Writer<'_> {
     }
 
     /// Does what follows from keys of topics that have expired.
-    pub(crate) fn note_expired(&mut self, expired: BTreeMap<Partition, Vec<Expired>>) -> Result<(), StoreError> {
+    pub(crate) fn note_expired(&mut self, expired: BTreeMap<Partition, Vec<ExpiredKey>>) -> Result<(), StoreError> {
         for (partition, keys) in expired {
             let moment = self.header.moment();
             let writes = self.look(|lookup| after_expiry(&partition, &keys, moment, lookup))?;

@@ -10,7 +10,7 @@
 //! Invariant: a key is gone when an entry says so, never because a clock does. That entry deletes a key only if it
 //! still has the deadline that the leader saw, and the shard's time has reached it.
 
-use super::due::{Backlog, Kind};
+use super::due::{Backlog, BacklogKind};
 use crate::{
     model::types::{Key, LogTime},
     state::{
@@ -35,7 +35,7 @@ const NOTE_PARTS: u64 = 30;
 pub(crate) struct Deadlines {
     /// No row of a deadline in the arc is below this key, except in the backlogs; `None` if there is no other.
     pub(super) first_row: Option<RecordKey>,
-    pub(super) backlogs: [Option<Backlog>; Kind::ALL.len()],
+    pub(super) backlogs: [Option<Backlog>; BacklogKind::ALL.len()],
     /// The rows that were added since the last search.
     pub(super) added_rows: usize,
 }

@@ -23,7 +23,7 @@ use crate::{
         transactions::locks::Locks,
     },
     storage::disk::{Span, StoreError},
-    topics::Expired,
+    topics::ExpiredKey,
 };
 
 /// Most keys that expire in one entry. A share has as many if no writes have set deadlines since the last expiry.
@@ -41,7 +41,7 @@ type Row = (LogTime, Key);
 
 /// The result of a search.
 #[derive(Debug, Default)]
-pub(crate) struct Due {
+pub(crate) struct DueKeys {
     /// The keys of the next expiry with their deadlines, ascending.
     pub(crate) rows: Vec<Row>,
     /// Those that only a lock keeps out of it.
@@ -54,7 +54,7 @@ pub(crate) struct Due {
 
 /// The kinds of keys. Each has a backlog.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum BacklogKind {
     /// It waits for its own lock.
     Ordinary,
     /// An old message, a retry or a clock. It waits for the locks of its partition.
@@ -63,16 +63,16 @@ pub(super) enum Kind {
     DelayedMessage,
 }
 
-impl Kind {
+impl BacklogKind {
     pub(super) const ALL: [Self; 3] = [Self::Ordinary, Self::OfTopic, Self::DelayedMessage];
 
     /// The kind of a key, and whether a lock keeps it from expiring.
     fn of(key: &Key, locks: &Locks, level: Level) -> (Self, bool) {
         // The kind must not depend on the level, or a raise would hide a row from its backlog.
-        let Some((partition, _)) = Expired::concerns(key, Level::NEWEST) else {
+        let Some((partition, _)) = ExpiredKey::concerns(key, Level::NEWEST) else {
             return (Self::Ordinary, locks.of(key).is_some());
         };
-        let kind = if Expired::appended_bytes(key) > 0 { Self::DelayedMessage } else { Self::OfTopic };
+        let kind = if ExpiredKey::appended_bytes(key) > 0 { Self::DelayedMessage } else { Self::OfTopic };
         (kind, locks.defer_expiry(key, Some(&partition), level))
     }
 }
@@ -85,7 +85,7 @@ pub(super) struct Backlog {
 }
 
 /// One search. A miss of the key index may end it at any page, and the next search then finds the same keys.
-pub(crate) struct Search<'a> {
+pub(crate) struct ExpirySearch<'a> {
     pub(crate) header: &'a StateHeader,
     pub(crate) memtables: &'a mut Memtables,
     pub(crate) tree: &'a Tree<'a>,
@@ -96,7 +96,7 @@ pub(crate) struct Search<'a> {
 }
 
 /// The keys that one walk contributes to an expiry.
-struct Share {
+struct ExpiryShare {
     rows: Vec<Row>,
     count_max: usize,
     key_bytes: usize,
@@ -104,7 +104,7 @@ struct Share {
     budget: usize,
 }
 
-impl Share {
+impl ExpiryShare {
     fn new(count_max: usize, budget: usize) -> Self {
         Self { rows: Vec::new(), count_max, key_bytes: 0, budget }
     }
@@ -118,7 +118,7 @@ impl Share {
         self.rows.len() >= self.count_max || self.key_bytes >= KEY_BYTES_MAX
     }
 
-    fn add_to(mut self, due: &mut Due) {
+    fn add_to(mut self, due: &mut DueKeys) {
         due.is_full |= self.rows.len() >= EXPIRY_KEYS_MAX || self.is_full();
         due.rows.append(&mut self.rows);
     }
@@ -133,12 +133,12 @@ struct Page {
 impl Deadlines {
     /// The first keys that are due. The work is bounded, so it may find none although some are due; the next call goes
     /// on from there.
-    pub(crate) fn due(&mut self, search: &mut Search<'_>) -> Result<Due, StoreError> {
+    pub(crate) fn due(&mut self, search: &mut ExpirySearch<'_>) -> Result<DueKeys, StoreError> {
         let count_max = EXPIRY_KEYS_MAX + self.added_rows.min(EXTRA_KEYS_MAX);
-        let mut due = Due::default();
+        let mut due = DueKeys::default();
         self.walk_new_rows(search, count_max)?.add_to(&mut due);
 
-        for kind in Kind::ALL {
+        for kind in BacklogKind::ALL {
             let backlog = &mut self.backlogs[kind as usize];
             if backlog.is_some() {
                 search.walk_backlog(backlog, kind, count_max, &mut due)?.add_to(&mut due);
@@ -158,21 +158,21 @@ impl Deadlines {
     }
 
     /// Takes the ordinary keys that are due and unlocked, and leaves the other due keys to the backlogs.
-    fn walk_new_rows(&mut self, search: &mut Search<'_>, count_max: usize) -> Result<Share, StoreError> {
+    fn walk_new_rows(&mut self, search: &mut ExpirySearch<'_>, count_max: usize) -> Result<ExpiryShare, StoreError> {
         // The first row may be gone long before its deadline. So before the leader notes the time for that row, the
         // search checks that it is still there.
         let now = search.now;
         let is_doubted = self.is_note_due(search.header, now);
 
-        let mut share = Share::new(count_max, SEARCH_BYTES_MAX);
+        let mut share = ExpiryShare::new(count_max, SEARCH_BYTES_MAX);
         let mut next = self.first_row.clone();
         while let Some(from) = &next
             && (is_doubted || deadline_of_key(from).is_none_or(|(deadline, _)| deadline <= now))
             && let Some(page) = search.page(from, &mut share)?
         {
             for (deadline, key) in page.rows {
-                let (kind, is_locked) = Kind::of(&key, search.locks, search.header.level);
-                if deadline <= now && (kind != Kind::Ordinary || is_locked) {
+                let (kind, is_locked) = BacklogKind::of(&key, search.locks, search.header.level);
+                if deadline <= now && (kind != BacklogKind::Ordinary || is_locked) {
                     self.pass(kind, deadline, &key);
                     continue;
                 }
@@ -197,7 +197,7 @@ impl Deadlines {
     }
 
     /// Widens a backlog to this row.
-    fn pass(&mut self, kind: Kind, deadline: LogTime, key: &Key) {
+    fn pass(&mut self, kind: BacklogKind, deadline: LogTime, key: &Key) {
         let mut wider = Backlog { first_row: deadline_key(deadline, key), last_deadline: deadline };
         if let Some(old) = self.backlogs[kind as usize].take() {
             wider.first_row = wider.first_row.min(old.first_row);
@@ -207,16 +207,16 @@ impl Deadlines {
     }
 }
 
-impl Search<'_> {
+impl ExpirySearch<'_> {
     /// Takes the keys of a backlog that can go now, and narrows the backlog to the rows that are still there.
     fn walk_backlog(
         &mut self,
         backlog: &mut Option<Backlog>,
-        kind: Kind,
+        kind: BacklogKind,
         count_max: usize,
-        due: &mut Due,
-    ) -> Result<Share, StoreError> {
-        let mut share = Share::new(count_max, BACKLOG_SEARCH_BYTES_MAX);
+        due: &mut DueKeys,
+    ) -> Result<ExpiryShare, StoreError> {
+        let mut share = ExpiryShare::new(count_max, BACKLOG_SEARCH_BYTES_MAX);
         let Some(Backlog { first_row, last_deadline }) = backlog.clone() else { return Ok(share) };
         let mut next = Some(first_row);
         let mut has_found_row = false;
@@ -230,7 +230,7 @@ impl Search<'_> {
                     next = None;
                     break;
                 }
-                let (found, is_locked) = Kind::of(&key, self.locks, self.header.level);
+                let (found, is_locked) = BacklogKind::of(&key, self.locks, self.header.level);
                 if found != kind {
                     continue;
                 }
@@ -241,7 +241,8 @@ impl Search<'_> {
                 }
 
                 // The time may have gone back since the row was passed, if another replica has led meanwhile.
-                let is_out_of_space = kind == Kind::DelayedMessage && due.appended_bytes >= self.appended_bytes_max;
+                let is_out_of_space =
+                    kind == BacklogKind::DelayedMessage && due.appended_bytes >= self.appended_bytes_max;
                 if is_out_of_space || deadline > self.now || share.is_full() {
                     due.is_full |= !share.rows.is_empty();
                     return Ok(share);
@@ -251,7 +252,7 @@ impl Search<'_> {
                     continue;
                 }
 
-                if kind == Kind::DelayedMessage {
+                if kind == BacklogKind::DelayedMessage {
                     due.appended_bytes += written_bytes(&key);
                 }
                 share.push(deadline, key);
@@ -265,7 +266,7 @@ impl Search<'_> {
     }
 
     /// The rows from this one on; `None` if the share is full, or its walk has no work left.
-    fn page(&mut self, from: &[u8], share: &mut Share) -> Result<Option<Page>, StoreError> {
+    fn page(&mut self, from: &[u8], share: &mut ExpiryShare) -> Result<Option<Page>, StoreError> {
         if share.is_full() || !self.memtables.order(&mut share.budget) || share.budget == 0 {
             return Ok(None);
         }
@@ -295,5 +296,5 @@ impl Search<'_> {
 /// The bytes that the timer of a delayed message writes: the message with its key, and two tombstones. A forged key
 /// may name any size.
 fn written_bytes(key: &Key) -> u64 {
-    Expired::appended_bytes(key).min(VALUE_BYTES_MAX as u64) + 3 * key.as_bytes().len() as u64
+    ExpiredKey::appended_bytes(key).min(VALUE_BYTES_MAX as u64) + 3 * key.as_bytes().len() as u64
 }

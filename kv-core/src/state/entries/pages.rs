@@ -16,7 +16,7 @@ use crate::{
     state::{
         memtable::{
             gaps::Gap,
-            tables::{Memtables, Tree, Visited},
+            tables::{Memtables, Tree, VisitedRecord},
         },
         record::{
             SPACE_ENTRIES,
@@ -141,7 +141,7 @@ fn visit_entries(
     memtables: &Memtables,
     tree: &Tree<'_>,
     span: &Span<'_>,
-    mut visitor: impl FnMut(Visited<'_>),
+    mut visitor: impl FnMut(VisitedRecord<'_>),
 ) -> Result<(Option<Bytes>, usize), StoreError> {
     let mut gaps = memtables.gaps.borrow_mut();
     let mut span = *span;

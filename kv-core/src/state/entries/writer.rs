@@ -5,7 +5,7 @@ use crate::{
     model::{
         command::{
             Action, Condition, Lifetime, Previous, Transacted, Transaction, Write, counter,
-            two_phase::{Change, Granted},
+            two_phase::{Change, GrantedLock},
         },
         transaction::TRANSACTION_BYTES_MAX,
         types::{Entry, Key, LogTime, Revision, Ttl, Value},
@@ -14,7 +14,7 @@ use crate::{
         memtable::tables::{Memtables, Tree},
         record::{
             StateHeader,
-            codec::{Stored, decode_record, entry_key, record_head},
+            codec::{StoredEntry, decode_record, entry_key, record_head},
         },
         sessions::CachedOutcome,
     },
@@ -38,7 +38,7 @@ pub(crate) struct Writer<'a> {
 
 /// The record of a user's key, whether or not the key is in the arc.
 #[inline]
-pub(crate) fn stored(memtables: &Memtables, tree: &Tree<'_>, key: &Key) -> Result<Option<Stored>, StoreError> {
+pub(crate) fn stored(memtables: &Memtables, tree: &Tree<'_>, key: &Key) -> Result<Option<StoredEntry>, StoreError> {
     let record = memtables.get(tree, &entry_key(key))?;
     record.map(decode_record).transpose().map_err(|error| StoreError(error.to_string()))
 }
@@ -152,7 +152,7 @@ impl Writer<'_> {
     pub(crate) fn first_unmet(
         &mut self,
         transaction: &Transaction,
-        granted: &[Granted],
+        granted: &[GrantedLock],
     ) -> Result<Option<(usize, Revision)>, StoreError> {
         let required = transaction.requirements.iter().enumerate();
         for (requirement, (key, revision)) in required.filter(|(_, (key, _))| find(granted, key).is_none()) {
@@ -168,7 +168,7 @@ impl Writer<'_> {
     pub(crate) fn run_transaction(
         &mut self,
         transaction: &Transaction,
-        granted: &[Granted],
+        granted: &[GrantedLock],
         mut bytes: usize,
     ) -> Result<CachedOutcome, StoreError> {
         if let Some((requirement, current)) = self.first_unmet(transaction, granted)? {
@@ -223,7 +223,7 @@ impl Writer<'_> {
     }
 
     #[inline]
-    pub(crate) fn read(&mut self, key: &Key) -> Result<Option<Stored>, StoreError> {
+    pub(crate) fn read(&mut self, key: &Key) -> Result<Option<StoredEntry>, StoreError> {
         let stored = stored(self.memtables, self.tree, key)?;
         *self.read_bytes += stored.as_ref().map_or(0, |stored| stored.entry.value.as_bytes().len());
         Ok(stored)
@@ -288,7 +288,7 @@ impl Writer<'_> {
     }
 
     /// Deletes a key at the next revision. Returns 0 if it is absent.
-    pub(super) fn delete(&mut self, key: &Key, old: Option<&Stored>) -> Revision {
+    pub(super) fn delete(&mut self, key: &Key, old: Option<&StoredEntry>) -> Revision {
         let Some(old) = old else { return Revision(0) };
         self.memtables.active.set(&entry_key(key), None);
         self.deadlines.move_row(self.memtables, key, old.deadline, None);
@@ -296,10 +296,10 @@ impl Writer<'_> {
     }
 }
 
-fn revision_of(stored: Option<&Stored>) -> Revision {
+fn revision_of(stored: Option<&StoredEntry>) -> Revision {
     stored.map_or(Revision(0), |stored| stored.entry.revision)
 }
 
-pub(super) fn find<'a>(granted: &'a [Granted], key: &Key) -> Option<&'a Granted> {
+pub(super) fn find<'a>(granted: &'a [GrantedLock], key: &Key) -> Option<&'a GrantedLock> {
     granted.binary_search_by(|granted| granted.key.cmp(key)).ok().map(|at| &granted[at])
 }

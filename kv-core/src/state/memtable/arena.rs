@@ -28,16 +28,16 @@ const CHUNK_BYTES: usize = 64 * 1024;
 const CHUNK_BYTES_MIN: usize = 512;
 /// Longest value that is stored in a chunk.
 pub(super) const SHORT_BYTES_MAX: usize = 4096;
-/// Number of bits of a [`Place`] that have the record's offset in its chunk, in units of 8 bytes.
+/// Number of bits of a [`RecordOffset`] that have the record's offset in its chunk, in units of 8 bytes.
 const OFFSET_BITS: u32 = (CHUNK_BYTES / HEAD_BYTES).trailing_zeros();
 
 /// The position of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place(pub(crate) u32);
+pub struct RecordOffset(pub(crate) u32);
 
 /// A point between two records, or behind the last.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Point {
+pub(crate) struct ArenaCursor {
     chunk: usize,
     offset: usize,
 }
@@ -82,7 +82,7 @@ impl Chunk {
 }
 
 #[derive(Clone, Copy)]
-struct Head {
+struct RecordHeader {
     key_bytes: u16,
     capacity: u16,
     kind: ValueKind,
@@ -93,9 +93,9 @@ struct Head {
 enum ValueKind {
     Removed,
     /// The value has this many bytes, and follows the key.
-    Short(u16),
+    Inline(u16),
     /// The value is at this position in `longs`.
-    Long(u32),
+    Large(u32),
 }
 
 impl Arena {
@@ -125,16 +125,16 @@ impl Arena {
     }
 
     /// Adds a record. Its value is given in two parts; `None` makes a tombstone.
-    pub(crate) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
+    pub(crate) fn add(&mut self, key: &[u8], value: Option<[&[u8]; 2]>) -> RecordOffset {
         let short = value.map_or(0, bytes_of);
         self.add_with_capacity(key, if short > SHORT_BYTES_MAX { 0 } else { short }, value)
     }
 
     /// Replaces the value of a record, and returns the record's new position.
-    pub(crate) fn replace(&mut self, place: Place, key: &[u8], value: Option<[&[u8]; 2]>) -> Place {
+    pub(crate) fn replace(&mut self, place: RecordOffset, key: &[u8], value: Option<[&[u8]; 2]>) -> RecordOffset {
         let head = self.head(place);
         let capacity = usize::from(head.capacity);
-        if let ValueKind::Long(number) = head.kind
+        if let ValueKind::Large(number) = head.kind
             && number as usize >= self.sealed_longs
         {
             let old = std::mem::take(&mut self.longs[number as usize]);
@@ -154,8 +154,8 @@ impl Arena {
 
         let kind = self.store(value);
         let record = self.record_mut(place);
-        record[..HEAD_BYTES].copy_from_slice(&Head { kind, ..head }.to_bytes());
-        if let (ValueKind::Short(_), Some([first, rest])) = (kind, value) {
+        record[..HEAD_BYTES].copy_from_slice(&RecordHeader { kind, ..head }.to_bytes());
+        if let (ValueKind::Inline(_), Some([first, rest])) = (kind, value) {
             let into = &mut record[HEAD_BYTES + usize::from(head.key_bytes)..][..short];
             let (into_first, into_rest) = into.split_at_mut(first.len());
             into_first.copy_from_slice(first);
@@ -165,40 +165,40 @@ impl Arena {
     }
 
     /// The key of a record.
-    pub(crate) fn key(&self, place: Place) -> &[u8] {
+    pub(crate) fn key(&self, place: RecordOffset) -> &[u8] {
         let record = self.record(place);
-        &record[HEAD_BYTES..][..usize::from(Head::of(record).key_bytes)]
+        &record[HEAD_BYTES..][..usize::from(RecordHeader::of(record).key_bytes)]
     }
 
     /// The key and value of a record; `None` stands for a tombstone.
-    pub(crate) fn get(&self, place: Place) -> (&[u8], Option<&[u8]>) {
+    pub(crate) fn get(&self, place: RecordOffset) -> (&[u8], Option<&[u8]>) {
         let record = self.record(place);
-        let head = Head::of(record);
+        let head = RecordHeader::of(record);
         let (key, capacity) = record[HEAD_BYTES..].split_at(usize::from(head.key_bytes));
         let value = match head.kind {
             ValueKind::Removed => None,
-            ValueKind::Short(bytes) => Some(&capacity[..usize::from(bytes)]),
-            ValueKind::Long(number) => Some(&self.longs[number as usize][..]),
+            ValueKind::Inline(bytes) => Some(&capacity[..usize::from(bytes)]),
+            ValueKind::Large(number) => Some(&self.longs[number as usize][..]),
         };
         (key, value)
     }
 
     /// The value of a record as independent [`Bytes`]: a copy of a short value, or a reference to a long one.
-    pub(crate) fn share(&self, place: Place) -> Option<Bytes> {
+    pub(crate) fn share(&self, place: RecordOffset) -> Option<Bytes> {
         match self.head(place).kind {
-            ValueKind::Long(number) => Some(self.longs[number as usize].clone()),
+            ValueKind::Large(number) => Some(self.longs[number as usize].clone()),
             _ => self.get(place).1.map(Bytes::copy_from_slice),
         }
     }
 
     /// The next record from this point on, in the order in which they were added; moves the point behind it. A record
     /// that has moved comes again, and its old place still has its key.
-    pub(crate) fn next_added(&self, point: &mut Point) -> Option<Place> {
+    pub(crate) fn next_added(&self, point: &mut ArenaCursor) -> Option<RecordOffset> {
         if !self.has_behind(*point) {
             return None;
         }
         if point.offset == self.chunks[point.chunk].len() {
-            *point = Point { chunk: point.chunk + 1, offset: 0 };
+            *point = ArenaCursor { chunk: point.chunk + 1, offset: 0 };
         }
         let place = place_at(point.chunk, point.offset);
         let head = self.head(place);
@@ -207,14 +207,14 @@ impl Arena {
     }
 
     /// Whether records were added behind this point.
-    pub(crate) fn has_behind(&self, point: Point) -> bool {
+    pub(crate) fn has_behind(&self, point: ArenaCursor) -> bool {
         self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
     }
 
-    fn add_with_capacity(&mut self, key: &[u8], capacity: usize, value: Option<[&[u8]; 2]>) -> Place {
+    fn add_with_capacity(&mut self, key: &[u8], capacity: usize, value: Option<[&[u8]; 2]>) -> RecordOffset {
         let bytes = (HEAD_BYTES + key.len() + capacity).next_multiple_of(HEAD_BYTES);
         let kind = self.store(value);
-        let head = Head {
+        let head = RecordHeader {
             key_bytes: u16::try_from(key.len()).expect("a record's key has little more than a key may have, 4 KiB"),
             capacity: u16::try_from(bytes - HEAD_BYTES - key.len()).expect("a short value has at most 4 KiB"),
             kind,
@@ -226,7 +226,7 @@ impl Arena {
         let at = chunk.len();
         chunk.extend_from_slice(&head.to_bytes());
         chunk.extend_from_slice(key);
-        if let (ValueKind::Short(_), Some(parts)) = (kind, value) {
+        if let (ValueKind::Inline(_), Some(parts)) = (kind, value) {
             parts.iter().for_each(|part| chunk.extend_from_slice(part));
         }
 
@@ -241,7 +241,7 @@ impl Arena {
         let Some(parts) = value else { return ValueKind::Removed };
         let bytes = bytes_of(parts);
         if bytes <= SHORT_BYTES_MAX {
-            return ValueKind::Short(u16::try_from(bytes).expect("a short value has at most 4 KiB"));
+            return ValueKind::Inline(u16::try_from(bytes).expect("a short value has at most 4 KiB"));
         }
         self.bytes += bytes;
         let long = Bytes::from(parts.concat());
@@ -255,7 +255,7 @@ impl Arena {
                 u32::try_from(self.longs.len() - 1).expect("a table has far fewer than 2 billion long values")
             }
         };
-        ValueKind::Long(number)
+        ValueKind::Large(number)
     }
 
     /// The number of a chunk that has room for this many bytes.
@@ -269,30 +269,30 @@ impl Arena {
         self.chunks.len() - 1
     }
 
-    fn head(&self, place: Place) -> Head {
-        Head::of(self.record(place))
+    fn head(&self, place: RecordOffset) -> RecordHeader {
+        RecordHeader::of(self.record(place))
     }
 
     /// The bytes of the chunk from this record on.
-    fn record(&self, place: Place) -> &[u8] {
+    fn record(&self, place: RecordOffset) -> &[u8] {
         let (chunk, at) = split(place);
         &self.chunks[chunk][at..]
     }
 
-    fn record_mut(&mut self, place: Place) -> &mut [u8] {
+    fn record_mut(&mut self, place: RecordOffset) -> &mut [u8] {
         let (chunk, at) = split(place);
         &mut self.chunks[chunk].open()[at..]
     }
 }
 
-impl Head {
+impl RecordHeader {
     fn of(record: &[u8]) -> Self {
         let head = u64::from_le_bytes(*record.first_chunk().expect("a record begins with its head"));
         let [key_bytes, capacity] = [head as u16, (head >> 16) as u16];
         let kind = match (head >> 32) as u32 {
             u32::MAX => ValueKind::Removed,
-            long if long & Self::LONG != 0 => ValueKind::Long(long & !Self::LONG),
-            bytes => ValueKind::Short(bytes as u16),
+            long if long & Self::LONG != 0 => ValueKind::Large(long & !Self::LONG),
+            bytes => ValueKind::Inline(bytes as u16),
         };
         Self { key_bytes, capacity, kind }
     }
@@ -300,8 +300,8 @@ impl Head {
     fn to_bytes(self) -> [u8; HEAD_BYTES] {
         let value = match self.kind {
             ValueKind::Removed => u32::MAX,
-            ValueKind::Short(bytes) => u32::from(bytes),
-            ValueKind::Long(number) => number | Self::LONG,
+            ValueKind::Inline(bytes) => u32::from(bytes),
+            ValueKind::Large(number) => number | Self::LONG,
         };
         (u64::from(self.key_bytes) | (u64::from(self.capacity) << 16) | (u64::from(value) << 32)).to_le_bytes()
     }
@@ -310,12 +310,12 @@ impl Head {
     const LONG: u32 = 1 << 31;
 }
 
-fn place_at(chunk: usize, offset: usize) -> Place {
+fn place_at(chunk: usize, offset: usize) -> RecordOffset {
     let place = (chunk << OFFSET_BITS) | (offset / HEAD_BYTES);
-    Place(u32::try_from(place).expect("a table is far smaller than 32 GiB"))
+    RecordOffset(u32::try_from(place).expect("a table is far smaller than 32 GiB"))
 }
 
-fn split(place: Place) -> (usize, usize) {
+fn split(place: RecordOffset) -> (usize, usize) {
     let place = place.0 as usize;
     (place >> OFFSET_BITS, (place & ((1 << OFFSET_BITS) - 1)) * HEAD_BYTES)
 }

@@ -3,7 +3,7 @@
 //! Tombstones are copied too, since they hide records of the pin's files.
 
 use super::{
-    arena::Point,
+    arena::ArenaCursor,
     table::{FrozenMemtable, Memtable},
     tables::{Memtables, RECORD_COST_BYTES},
 };
@@ -18,13 +18,13 @@ const PASS_COST_BYTES: usize = 32;
 
 /// A copy that is under way. Its memtables must not change meanwhile.
 #[derive(Clone, Debug)]
-pub(crate) struct Extract {
+pub(crate) struct RangeExtractor {
     copy: Memtable,
     /// How far each memtable is copied, the newest first.
-    points: [Point; 2],
+    points: [ArenaCursor; 2],
 }
 
-impl Extract {
+impl RangeExtractor {
     pub(crate) fn new(memtables: &Memtables) -> Self {
         Self { copy: Memtable::with_seed(memtables.active.seed()), points: Default::default() }
     }
@@ -100,7 +100,7 @@ mod tests {
             for [high, low] in (0..1_000).map(u16::to_be_bytes) {
                 memtables.active.set(&[SPACE_ENTRIES, high, low], Some(&[0; 50]));
             }
-            assert!(Extract::estimate(&memtables, &keys) <= 10_000, "seed {seed}");
+            assert!(RangeExtractor::estimate(&memtables, &keys) <= 10_000, "seed {seed}");
         }
     }
 
@@ -123,7 +123,7 @@ mod tests {
             }
 
             let keys = RangeSet::covering(vec![KeyRange { from: vec![3].into(), to: Some(vec![9].into()) }]);
-            let mut extract = Extract::new(&memtables);
+            let mut extract = RangeExtractor::new(&memtables);
             while !extract.advance(&memtables, &keys, &mut { step_bytes }) {}
             extract.finish(&mut memtables);
 

@@ -10,6 +10,6 @@ pub mod tables;
 pub(crate) mod tree;
 
 pub use self::{
-    arena::Place,
+    arena::RecordOffset,
     table::{FrozenMemtable, Memtable},
 };

@@ -7,7 +7,7 @@
 use std::{cmp::Ordering, collections::BinaryHeap};
 
 use super::{
-    arena::{Place, Point},
+    arena::{ArenaCursor, RecordOffset},
     table::Memtable,
 };
 use crate::storage::disk::Span;
@@ -17,13 +17,13 @@ pub(crate) const RUN_RECORDS_MAX: usize = 4_096;
 
 /// The order of one memtable's keys.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Order {
-    runs: Vec<Vec<Place>>,
+pub(crate) struct KeyOrder {
+    runs: Vec<Vec<RecordOffset>>,
     /// The records up to here are in the runs.
-    end: Point,
+    end: ArenaCursor,
 }
 
-impl Order {
+impl KeyOrder {
     /// Whether it has all keys of its memtable.
     pub(crate) fn is_complete(&self, table: &Memtable) -> bool {
         !table.records.has_behind(self.end)
@@ -48,13 +48,13 @@ pub(crate) struct MergedKeys<'a>(BinaryHeap<Run<'a>>);
 /// The rest of a run. The greatest one has the next key.
 struct Run<'a> {
     key: &'a [u8],
-    rest: &'a [Place],
+    rest: &'a [RecordOffset],
     table: &'a Memtable,
     reverse: bool,
 }
 
 impl<'a> MergedKeys<'a> {
-    pub(crate) fn new(memtables: impl Iterator<Item = (&'a Memtable, &'a Order)>, span: &Span<'_>) -> Self {
+    pub(crate) fn new(memtables: impl Iterator<Item = (&'a Memtable, &'a KeyOrder)>, span: &Span<'_>) -> Self {
         let runs = memtables.flat_map(|(table, order)| order.runs.iter().map(move |run| (table, run)));
         let within = runs.filter_map(|(table, run)| {
             let run = &run[run.partition_point(|place| table.records.key(*place) < span.from)..];
@@ -81,7 +81,7 @@ impl<'a> MergedKeys<'a> {
 }
 
 impl<'a> Run<'a> {
-    fn new(table: &'a Memtable, places: &'a [Place], reverse: bool) -> Option<Self> {
+    fn new(table: &'a Memtable, places: &'a [RecordOffset], reverse: bool) -> Option<Self> {
         let (place, rest) = if reverse { places.split_last() } else { places.split_first() }?;
         Some(Self { key: table.records.key(*place), rest, table, reverse })
     }
@@ -123,7 +123,7 @@ mod tests {
             run_records_max in 1..20_usize,
         ) {
             let mut table = Memtable::default();
-            let mut order = Order::default();
+            let mut order = KeyOrder::default();
             let mut all = BTreeSet::new();
             for (key, bytes, is_ordered) in writes {
                 table.set(&[key], (bytes > 20).then_some(&vec![0; bytes][..]));

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::arena::{Arena, Place, SHORT_BYTES_MAX};
+use super::arena::{Arena, RecordOffset, SHORT_BYTES_MAX};
 
 /// Number of slots of the first index. It is a power of two, as all later sizes are.
 const SLOTS_MIN: usize = 16;
@@ -44,12 +44,12 @@ struct Slot {
 }
 
 impl Slot {
-    fn new(hash: u32, place: Place) -> Self {
+    fn new(hash: u32, place: RecordOffset) -> Self {
         Self { hash, record: place.0 + 1 }
     }
 
-    fn place(self) -> Option<Place> {
-        self.record.checked_sub(1).map(Place)
+    fn place(self) -> Option<RecordOffset> {
+        self.record.checked_sub(1).map(RecordOffset)
     }
 }
 
@@ -95,7 +95,7 @@ impl Memtable {
     }
 
     #[inline]
-    pub(crate) fn place_of(&self, key: &[u8]) -> Option<Place> {
+    pub(crate) fn place_of(&self, key: &[u8]) -> Option<RecordOffset> {
         if self.slots.is_empty() {
             return None;
         }
@@ -119,7 +119,7 @@ impl Memtable {
 
     /// The bytes of its [order](super::order), about.
     pub(super) fn order_bytes(&self) -> usize {
-        self.count * size_of::<Place>()
+        self.count * size_of::<RecordOffset>()
     }
 
     /// Estimates the bytes that `weigh` gives all records, from so many in the first slots. The hash makes these a
@@ -139,9 +139,9 @@ impl Memtable {
 
     /// The places of its records, ascending by key, for [`Memtable::record`].
     #[must_use]
-    pub fn order(&self) -> Vec<Place> {
+    pub fn order(&self) -> Vec<RecordOffset> {
         // The keys are scattered over megabytes. With their first bytes at hand, most comparisons miss no CPU cache.
-        let key = |place: Place| self.records.key(place);
+        let key = |place: RecordOffset| self.records.key(place);
         let mut order = Vec::with_capacity(self.count);
         order.extend(self.slots.iter().filter_map(|slot| slot.place()).map(|place| (prefix_of(key(place)), place)));
         assert_eq!(order.len(), self.count, "each record has one slot");
@@ -155,7 +155,7 @@ impl Memtable {
     /// # Panics
     /// Possibly, if the place is not from this memtable.
     #[must_use]
-    pub fn record(&self, place: Place) -> (&[u8], Option<&[u8]>) {
+    pub fn record(&self, place: RecordOffset) -> (&[u8], Option<&[u8]>) {
         self.records.get(place)
     }
 
@@ -166,7 +166,7 @@ impl Memtable {
 
     /// The slot and place of the record with this key, or as an error the free slot where the search ends. There must
     /// be a free slot.
-    fn find(&self, hash: u32, key: &[u8]) -> Result<(usize, Place), usize> {
+    fn find(&self, hash: u32, key: &[u8]) -> Result<(usize, RecordOffset), usize> {
         debug_assert!(self.count < self.slots.len(), "a free slot ends every probe sequence");
         let mask = self.slots.len() - 1;
         let mut at = hash as usize & mask;

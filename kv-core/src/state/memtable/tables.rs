@@ -9,9 +9,9 @@ use bytes::Bytes;
 
 pub use super::tree::Tree;
 use super::{
-    arena::Place,
+    arena::RecordOffset,
     gaps::Gaps,
-    order::{MergedKeys, Order, RUN_RECORDS_MAX},
+    order::{KeyOrder, MergedKeys, RUN_RECORDS_MAX},
     table::{FrozenMemtable, Memtable},
 };
 use crate::{
@@ -26,7 +26,7 @@ const TOMBSTONES_MAX: usize = 4_096;
 pub(crate) const RECORD_COST_BYTES: usize = 128;
 
 /// The first records of a span.
-pub(crate) struct Walked {
+pub(crate) struct WalkResult {
     pub(crate) records: Vec<(Bytes, Bytes)>,
     /// If more may follow: the last key that was looked at.
     pub(crate) last: Option<Bytes>,
@@ -35,12 +35,12 @@ pub(crate) struct Walked {
 }
 
 /// A record or a tombstone, where a walk has met it. Nothing is copied yet.
-pub(crate) enum Visited<'a> {
+pub(crate) enum VisitedRecord<'a> {
     Stored(Bytes, Option<Bytes>),
-    Changed(&'a Memtable, Place),
+    Changed(&'a Memtable, RecordOffset),
 }
 
-impl Visited<'_> {
+impl VisitedRecord<'_> {
     /// Its key and its value; `None` for a tombstone.
     #[inline]
     pub(crate) fn get(&self) -> (&[u8], Option<&[u8]>) {
@@ -88,8 +88,8 @@ pub(crate) struct Memtables {
     number: u64,
     pub(crate) active: Memtable,
     pub(crate) frozen: Option<(LogIndex, FrozenMemtable)>,
-    active_order: Order,
-    frozen_order: Order,
+    active_order: KeyOrder,
+    frozen_order: KeyOrder,
     /// Records of the tree that the next entry reads. They are right until it is applied: a checkpoint changes only
     /// keys of the frozen memtable, which has none of these.
     gathered: BTreeMap<RecordKey, Option<Bytes>>,
@@ -151,7 +151,7 @@ impl Memtables {
 
     pub(crate) fn drop_frozen(&mut self, index: LogIndex) -> Option<FrozenMemtable> {
         let (_, table) = self.frozen.take_if(|(frozen, _)| *frozen == index)?;
-        self.frozen_order = Order::default();
+        self.frozen_order = KeyOrder::default();
         Some(table)
     }
 
@@ -200,14 +200,14 @@ impl Memtables {
     }
 
     /// The first live records of a span. The memtables must be [ordered](Self::order).
-    pub(crate) fn walk(&self, tree: &Tree<'_>, span: &Span<'_>) -> Result<Walked, StoreError> {
+    pub(crate) fn walk(&self, tree: &Tree<'_>, span: &Span<'_>) -> Result<WalkResult, StoreError> {
         let mut records = Vec::new();
         let (last, cost) = self.visit(tree, span, |record| records.extend(record.into_live()))?;
-        Ok(Walked { records, last, cost })
+        Ok(WalkResult { records, last, cost })
     }
 
-    /// Shows `visitor` the records of a [walk](Self::walk), and the tombstones between them. Returns [`Walked::last`] and
-    /// [`Walked::cost`].
+    /// Shows `visitor` the records of a [walk](Self::walk), and the tombstones between them. Returns [`WalkResult::last`] and
+    /// [`WalkResult::cost`].
     ///
     /// The checkpoint thread may write the tree meanwhile. It writes only keys of the frozen memtable, which hides them
     /// here.
@@ -215,7 +215,7 @@ impl Memtables {
         &self,
         tree: &Tree<'_>,
         span: &Span<'_>,
-        mut visitor: impl FnMut(Visited<'_>),
+        mut visitor: impl FnMut(VisitedRecord<'_>),
     ) -> Result<(Option<Bytes>, usize), StoreError> {
         assert!(self.active_order.is_complete(&self.active), "a walk would miss keys that are not ordered yet");
         let Scanned { records: stored, has_more, read_bytes } = tree.scan(span)?;
@@ -233,11 +233,11 @@ impl Memtables {
             // too, but the newest memtable's record is the one shown.
             let next = stored.next_if(|(key, _)| changed.peek().is_none_or(|changed| !comes_first(changed, key)));
             let record = match (next, changed.peek()) {
-                (Some((key, value)), newer) if newer != Some(&key[..]) => Visited::Stored(key, value),
+                (Some((key, value)), newer) if newer != Some(&key[..]) => VisitedRecord::Stored(key, value),
                 (_, Some(key)) => {
                     changed.pass(key);
                     let mut tables = [&self.active].into_iter().chain(frozen.map(|(table, _)| table));
-                    let record = tables.find_map(|table| Some(Visited::Changed(table, table.place_of(key)?)));
+                    let record = tables.find_map(|table| Some(VisitedRecord::Changed(table, table.place_of(key)?)));
                     let record = record.expect("an order has only keys of its memtable");
                     cost += RECORD_COST_BYTES + record.get().1.map_or(0, <[u8]>::len);
                     record

@@ -15,11 +15,11 @@ pub struct Tree<'a> {
     replica: ReplicaId,
     may_wait: bool,
     is_caching: Cell<bool>,
-    miss: Cell<Option<Box<Miss>>>,
+    miss: Cell<Option<Box<CacheMiss>>>,
 }
 
 /// A lookup that would have waited for the disk.
-pub(crate) struct Miss {
+pub(crate) struct CacheMiss {
     pub(crate) lookup: Lookup,
     /// As in [`NotRead::Cold`].
     pub(crate) record_bytes: usize,
@@ -42,7 +42,7 @@ impl<'a> Tree<'a> {
         replica: ReplicaId,
         may_wait: bool,
         read: impl FnOnce(&Self) -> Result<T, StoreError>,
-    ) -> Result<Result<T, Box<Miss>>, StoreError> {
+    ) -> Result<Result<T, Box<CacheMiss>>, StoreError> {
         let tree = Self { store, replica, may_wait, is_caching: Cell::new(false), miss: Cell::new(None) };
         match read(&tree) {
             Ok(found) => Ok(Ok(found)),
@@ -85,7 +85,7 @@ impl<'a> Tree<'a> {
         match reason {
             NotRead::Failed(error) => error,
             NotRead::Cold { record_bytes } => {
-                self.miss.set(Some(Box::new(Miss { lookup, record_bytes })));
+                self.miss.set(Some(Box::new(CacheMiss { lookup, record_bytes })));
                 StoreError(String::new())
             }
         }

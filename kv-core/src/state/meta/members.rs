@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use super::{Changes, ClusterState, KIND_HOST, KIND_MEMBER_STATE, KIND_REMOVED, key};
 use crate::model::{
     codec::put_varint,
-    command::{Newcomer, NotChanged},
+    command::{JoiningNode, NoChangeReason},
     level::Level,
     shard_map::{NodeDescription, Standing},
     types::{MapVersion, NodeId},
@@ -16,15 +16,15 @@ use crate::model::{
 impl ClusterState {
     pub(super) fn join(
         &mut self,
-        newcomer: &Newcomer,
+        newcomer: &JoiningNode,
         level: Level,
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
-    ) -> Result<NodeDescription, NotChanged> {
+    ) -> Result<NodeDescription, NoChangeReason> {
         // A newcomer that asks again gets the id that it was given before.
         if let Some(known) = nodes.values().find(|node| node.incarnation == newcomer.incarnation) {
             return match self.member_state(known.node) {
-                Standing::Removed => Err(NotChanged::WasRemoved(known.node)),
+                Standing::Removed => Err(NoChangeReason::WasRemoved(known.node)),
                 _ => Ok(known.clone()),
             };
         }
@@ -35,10 +35,10 @@ impl ClusterState {
             !goes && node.peer_address == newcomer.peer_address
         };
         if let Some(known) = nodes.values().find(is_in_use) {
-            return Err(NotChanged::AddressInUse(known.node));
+            return Err(NoChangeReason::AddressInUse(known.node));
         }
         if nodes.keys().filter(|node| self.member_state(**node) != Standing::Removed).count() >= level.members_max() {
-            return Err(NotChanged::TooMany);
+            return Err(NoChangeReason::TooManyNodes);
         }
         let member_state =
             newcomer.host.map_or(Ok(Standing::Filling), |host| self.initial_member_state(host, level, nodes))?;
@@ -79,11 +79,11 @@ impl ClusterState {
         host: NodeId,
         level: Level,
         nodes: &BTreeMap<NodeId, NodeDescription>,
-    ) -> Result<Standing, NotChanged> {
+    ) -> Result<Standing, NoChangeReason> {
         match self.member_state(host) {
-            _ if level < Level::HOSTS => Err(NotChanged::Level),
-            _ if !nodes.contains_key(&host) || self.hosts.of(host) != host => Err(NotChanged::NoNode(host)),
-            Standing::Removed => Err(NotChanged::NoNode(host)),
+            _ if level < Level::HOSTS => Err(NoChangeReason::Level),
+            _ if !nodes.contains_key(&host) || self.hosts.of(host) != host => Err(NoChangeReason::NoNode(host)),
+            Standing::Removed => Err(NoChangeReason::NoNode(host)),
             going @ (Standing::Draining | Standing::Leaving) => Ok(going),
             Standing::Active | Standing::Filling | Standing::Dead => Ok(Standing::Filling),
         }
@@ -97,7 +97,7 @@ impl ClusterState {
         (level, version): (Level, MapVersion),
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
-    ) -> Result<(), NotChanged> {
+    ) -> Result<(), NoChangeReason> {
         let host = self.hosts.of(node);
         let host_leaves = self.member_state(host) == Standing::Leaving;
         let had = self.member_state(node);
@@ -135,13 +135,13 @@ impl ClusterState {
         member_state: Standing,
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
-    ) -> Result<(), NotChanged> {
+    ) -> Result<(), NoChangeReason> {
         let present = self.member_state(node);
         if present == member_state || (present.takes_replicas() && member_state.takes_replicas()) {
             return Ok(());
         }
         if !nodes.contains_key(&node) || present == Standing::Removed {
-            return Err(NotChanged::NoNode(node));
+            return Err(NoChangeReason::NoNode(node));
         }
 
         // An operator's command stands above what the cluster has noticed by itself.
@@ -156,7 +156,7 @@ impl ClusterState {
         if member_state == Standing::Removed {
             // A node can't go while a row may name it, nor a first member while others run in its process.
             if self.rows.values().any(|row| row.names(node)) || self.hosts.members(node).len() > 1 {
-                return Err(NotChanged::HoldsReplicas(node));
+                return Err(NoChangeReason::HoldsReplicas(node));
             }
 
             // A removed node will never report that it has deleted these replicas, so they leave the list now.

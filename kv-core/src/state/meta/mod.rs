@@ -2,7 +2,7 @@
 //!
 //! The state has it from [`Level::MEMBERS`] on. Before that all rows are those of the founding.
 //!
-//! Invariant: a shard's group decides which replicas it has. A row follows the group ([`ClusterCommand::Follow`]) and
+//! Invariant: a shard's group decides which replicas it has. A row follows the group ([`ClusterCommand::ReportReplicas`]) and
 //! names the index at which the group has its replicas, so that an earlier report that comes late changes nothing.
 //!
 //! Invariant: ids of nodes and replicas are drawn here, and never twice.
@@ -28,7 +28,7 @@ use bytes::Bytes;
 use crate::{
     model::{
         codec::{CodecError, Reader, put_u8, put_varint},
-        command::{ClusterCommand, ClusterOutcome, NotChanged},
+        command::{ClusterCommand, ClusterOutcome, NoChangeReason},
         level::Level,
         policy::{Policy, PolicyChange},
         shard_map::{
@@ -232,7 +232,7 @@ impl ClusterState {
     ) -> (ClusterOutcome, Option<NodeDescription>) {
         let changed = match command {
             // The state itself has dealt with it.
-            ClusterCommand::Raise { .. } => Ok(()),
+            ClusterCommand::RaiseLevel { .. } => Ok(()),
             // A recovery writes at the level of its own build, so no node can go back.
             ClusterCommand::Recover(_) => self.change_policy(&PolicyChange::HoldLevel(false), changes),
             ClusterCommand::Policy(change) => self.change_policy(change, changes),
@@ -244,7 +244,7 @@ impl ClusterState {
             ClusterCommand::SetMemberState { node, member_state } => {
                 self.set_host_member_states(*node, *member_state, (level, version), nodes, changes)
             }
-            ClusterCommand::Minute { silent } => {
+            ClusterCommand::RecordUnreachableMinute { silent } => {
                 self.note_minute(silent, nodes, changes);
                 Ok(())
             }
@@ -262,13 +262,13 @@ impl ClusterState {
             }
 
             // These two reports may come late or twice, so each changes only the standing that it is about.
-            ClusterCommand::Back { node } => {
+            ClusterCommand::MarkAlive { node } => {
                 if self.member_state(*node) == Standing::Dead {
                     self.record_member_state(*node, Standing::Filling, changes);
                 }
                 Ok(())
             }
-            ClusterCommand::Filled { node } => {
+            ClusterCommand::MarkFilled { node } => {
                 if self.member_state(*node) == Standing::Filling {
                     self.record_member_state(*node, Standing::Active, changes);
                 }
@@ -278,12 +278,12 @@ impl ClusterState {
             ClusterCommand::Plan { shard, epoch, nodes: wanted } => {
                 self.plan(*shard, *epoch, wanted, version, nodes, changes)
             }
-            ClusterCommand::Lead { shard, epoch, nodes: wanted } => {
+            ClusterCommand::SetPreferredLeader { shard, epoch, nodes: wanted } => {
                 self.plan(*shard, *epoch, wanted, version, nodes, changes).map(|()| self.mark_chosen(*shard, changes))
             }
 
             ClusterCommand::Split { shard, epoch } => self.plan_split(*shard, *epoch, level, changes),
-            ClusterCommand::Ready { shard, node } => {
+            ClusterCommand::SplitReady { shard, node } => {
                 self.ready(*shard, *node, changes);
                 Ok(())
             }
@@ -293,10 +293,10 @@ impl ClusterState {
                 Ok(())
             }
 
-            ClusterCommand::Follow { shard, index, plan, voters, others } => {
+            ClusterCommand::ReportReplicas { shard, index, plan, voters, others } => {
                 self.follow(*shard, (*index, *plan), voters, others, changes)
             }
-            ClusterCommand::Gone { node, replicas } => {
+            ClusterCommand::ReplicasDeleted { node, replicas } => {
                 for replica in replicas {
                     // Only the node that had a replica can tell that it is deleted.
                     if self.removed.get(replica) == Some(node) {
@@ -311,10 +311,10 @@ impl ClusterState {
         (changed.map_or_else(ClusterOutcome::NotChanged, |()| ClusterOutcome::Done), None)
     }
 
-    fn change_users(&mut self, command: &UserStoreCommand, changes: &mut Changes) -> Result<(), NotChanged> {
+    fn change_users(&mut self, command: &UserStoreCommand, changes: &mut Changes) -> Result<(), NoChangeReason> {
         let user_store = Arc::make_mut(&mut self.user_store);
         let before = Arc::clone(&user_store.users);
-        for number in user_store.apply(command).map_err(NotChanged::Users)? {
+        for number in user_store.apply(command).map_err(NoChangeReason::Users)? {
             changes.push((key(KIND_AUDIT_EVENT, number), user_store.events.get(&number).map(AuditEvent::encode)));
         }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{Changes, ClusterState, KIND_CHOSEN, key};
 use crate::model::{
-    command::NotChanged,
+    command::NoChangeReason,
     configuration::REPLICAS_MAX,
     shard_map::{NodeDescription, Plan, ReplicaPlace, Split, Standing},
     types::{Epoch, LogIndex, MapVersion, NodeId, ShardId},
@@ -19,23 +19,23 @@ impl ClusterState {
         number: MapVersion,
         nodes: &BTreeMap<NodeId, NodeDescription>,
         changes: &mut Changes,
-    ) -> Result<(), NotChanged> {
-        let row = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
+    ) -> Result<(), NoChangeReason> {
+        let row = self.rows.get(&shard).ok_or(NoChangeReason::NoShard)?;
         // Once a split is prepared, a leader may have proposed it. Only before that can a plan end the split.
         if self.is_splitting(shard) && self.splits.get(&shard).is_none_or(Split::is_prepared) {
-            return Err(NotChanged::InProgress);
+            return Err(NoChangeReason::InProgress);
         }
 
         // The proposer chose the nodes by a row that may have changed since.
         if row.row.epoch != epoch {
-            return Err(NotChanged::Outdated);
+            return Err(NoChangeReason::Outdated);
         }
         if wanted.is_empty() || wanted.len() > REPLICAS_MAX / 2 || !self.hosts.are_apart(wanted) {
-            return Err(NotChanged::Impossible);
+            return Err(NoChangeReason::InvalidPlan);
         }
         let is_member = |node: &NodeId| nodes.contains_key(node) && self.member_state(*node) != Standing::Removed;
         if let Some(unknown) = wanted.iter().find(|node| !is_member(node)) {
-            return Err(NotChanged::NoNode(*unknown));
+            return Err(NoChangeReason::NoNode(*unknown));
         }
 
         // A node keeps the replica that it has or that is planned for it. New ids are drawn from a copy of the counter,
@@ -49,7 +49,9 @@ impl ClusterState {
             let place = match kept {
                 Some(place) => *place,
                 // The node's old replica is still being removed, and a node has at most one replica of a shard.
-                None if known.iter().any(|place| place.node == *node) => return Err(NotChanged::StillThere(*node)),
+                None if known.iter().any(|place| place.node == *node) => {
+                    return Err(NoChangeReason::RemovalPending(*node));
+                }
                 None => {
                     last_replica = last_replica.next();
                     ReplicaPlace { replica: last_replica, node: *node }
@@ -75,7 +77,7 @@ impl ClusterState {
         self.unmark_chosen(shard, changes);
 
         // A new order of the same replicas needs no change in the group, so the row takes it at once.
-        let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
+        let row = self.rows.get_mut(&shard).ok_or(NoChangeReason::NoShard)?;
         let is_another_order = others.is_empty() && replicas.len() == row.row.replicas.len() && row.plan.is_none();
         if is_another_order {
             row.row.replicas = replicas;
@@ -137,8 +139,8 @@ impl ClusterState {
         voters: &[ReplicaPlace],
         others: &[ReplicaPlace],
         changes: &mut Changes,
-    ) -> Result<(), NotChanged> {
-        let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
+    ) -> Result<(), NoChangeReason> {
+        let row = self.rows.get_mut(&shard).ok_or(NoChangeReason::NoShard)?;
 
         // Without a plan the row has nothing to follow. A report that comes late must not take the row back.
         let Some(number) = row.plan.as_ref().map(|plan| plan.number) else { return Ok(()) };
@@ -149,7 +151,7 @@ impl ClusterState {
         let known = row.known();
         // A group has no replicas but those that were planned for it.
         if !voters.iter().chain(others).all(|place| known.contains(place)) {
-            return Err(NotChanged::Outdated);
+            return Err(NoChangeReason::Outdated);
         }
 
         // Until the group has noted this plan, its leader may still carry out an earlier one. So any known replica may

@@ -1,11 +1,11 @@
 //! The record of the cluster's [`Policy`](crate::model::policy::Policy).
 
 use super::{Changes, ClusterState, KIND_POLICY, key};
-use crate::model::{cluster_settings::Setting, command::NotChanged, policy::PolicyChange};
+use crate::model::{cluster_settings::Setting, command::NoChangeReason, policy::PolicyChange};
 
 impl ClusterState {
-    pub(super) fn change_policy(&mut self, change: &PolicyChange, changes: &mut Changes) -> Result<(), NotChanged> {
-        let next = self.policy.after(change).ok_or(NotChanged::TooManyInvited)?;
+    pub(super) fn change_policy(&mut self, change: &PolicyChange, changes: &mut Changes) -> Result<(), NoChangeReason> {
+        let next = self.policy.after(change).ok_or(NoChangeReason::TooManyInvited)?;
         if next != self.policy {
             changes.push((key(KIND_POLICY, 0), Some(next.encode())));
             self.policy = next;

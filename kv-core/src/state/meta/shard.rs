@@ -9,7 +9,7 @@ use crate::{
     model::{
         backup::Restore,
         codec::{CodecError, Reader},
-        command::{ClusterCommand, ClusterOutcome, CommandOutcome, NotChanged},
+        command::{ClusterCommand, ClusterOutcome, CommandOutcome, NoChangeReason},
         level::Level,
         shard_map::{NodeDescription, ShardMap},
         types::{MapVersion, NodeId, Revision},
@@ -57,7 +57,7 @@ impl MetaShard {
         node: &NodeDescription,
     ) -> CommandOutcome {
         if header.arc.is_some() {
-            return CommandOutcome::Misplaced;
+            return CommandOutcome::WrongShardKind;
         }
 
         // The revision is the map's version, so a description that repeats the known one must not raise it.
@@ -83,7 +83,7 @@ impl MetaShard {
         command: &ClusterCommand,
     ) -> CommandOutcome {
         if header.arc.is_some() {
-            return CommandOutcome::Misplaced;
+            return CommandOutcome::WrongShardKind;
         }
 
         let mut changes = Vec::new();
@@ -101,7 +101,7 @@ impl MetaShard {
 
         // The first raise creates the rows of the cluster. Until then there is nothing that another command could
         // change.
-        if let ClusterCommand::Raise { level, map } = command {
+        if let ClusterCommand::RaiseLevel { level, map } = command {
             if header.level < *level {
                 header.level = *level;
                 header.next_revision();
@@ -110,7 +110,7 @@ impl MetaShard {
                 }
             }
         } else if header.level < Level::MEMBERS {
-            return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NotChanged::Level));
+            return CommandOutcome::Cluster(ClusterOutcome::NotChanged(NoChangeReason::Level));
         }
 
         // A plan gets the version of the first map that shows it as its number.
@@ -122,7 +122,9 @@ impl MetaShard {
         // The revision is the map's version, so only changes that show in the map raise it.
         let is_in_map = !matches!(
             command,
-            ClusterCommand::Raise { .. } | ClusterCommand::Minute { .. } | ClusterCommand::UserStore(_)
+            ClusterCommand::RaiseLevel { .. }
+                | ClusterCommand::RecordUnreachableMinute { .. }
+                | ClusterCommand::UserStore(_)
         );
         if is_in_map && (newcomer.is_some() || !changes.is_empty()) {
             header.next_revision();

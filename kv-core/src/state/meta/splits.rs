@@ -11,7 +11,7 @@
 
 use super::{Changes, ClusterRow, ClusterState, KIND_SPLIT, key};
 use crate::model::{
-    command::NotChanged,
+    command::NoChangeReason,
     level::Level,
     shard_map::{Arc, ReplicaPlace, ShardRow, Split},
     types::{Epoch, LogIndex, NodeId, Position, ShardId},
@@ -30,19 +30,19 @@ impl ClusterState {
         epoch: Epoch,
         level: Level,
         changes: &mut Changes,
-    ) -> Result<(), NotChanged> {
-        let ClusterRow { row, plan, .. } = self.rows.get(&shard).ok_or(NotChanged::NoShard)?;
+    ) -> Result<(), NoChangeReason> {
+        let ClusterRow { row, plan, .. } = self.rows.get(&shard).ok_or(NoChangeReason::NoShard)?;
         // The child gets its replicas on the nodes of the row, so those must not change meanwhile.
         if self.is_splitting(shard) || plan.is_some() {
-            return Err(NotChanged::InProgress);
+            return Err(NoChangeReason::InProgress);
         }
         if row.epoch != epoch {
-            return Err(NotChanged::Outdated);
+            return Err(NoChangeReason::Outdated);
         }
-        let arc = row.arc.filter(|arc| arc.first < arc.last).ok_or(NotChanged::Indivisible)?;
+        let arc = row.arc.filter(|arc| arc.first < arc.last).ok_or(NoChangeReason::Indivisible)?;
         // Splits under way count too, because each of them adds a row.
         if self.rows.len() + self.splits.len() > level.shards_max() {
-            return Err(NotChanged::Indivisible);
+            return Err(NoChangeReason::Indivisible);
         }
 
         // `last_shard` covers the ids that have no row: those of splits that gave way, and those lost in a recovery.
@@ -72,7 +72,7 @@ impl ClusterState {
     pub(super) fn give_up_split(&mut self, shard: ShardId, changes: &mut Changes) {
         let Some(split) = self.splits.get(&shard).cloned() else { return };
         assert!(!split.is_prepared(), "no leader can have proposed a split that gives way");
-        point!(SplitGaveWay);
+        point!(SplitAborted);
         self.note_split(shard, None, changes);
         split.replicas.into_iter().for_each(|place| self.note_removed(place, changes));
 
@@ -94,12 +94,17 @@ impl ClusterState {
     }
 
     /// The shard's group has cut its arc.
-    pub(super) fn divide(&mut self, shard: ShardId, child: ShardId, changes: &mut Changes) -> Result<(), NotChanged> {
-        let split = self.splits.get(&shard).filter(|split| split.child == child).ok_or(NotChanged::NoShard)?;
+    pub(super) fn divide(
+        &mut self,
+        shard: ShardId,
+        child: ShardId,
+        changes: &mut Changes,
+    ) -> Result<(), NoChangeReason> {
+        let split = self.splits.get(&shard).filter(|split| split.child == child).ok_or(NoChangeReason::NoShard)?;
 
         // A repeated report finds the child's row, and must not cut the arc again.
         let is_divided = self.rows.contains_key(&child);
-        let row = self.rows.get_mut(&shard).ok_or(NotChanged::NoShard)?;
+        let row = self.rows.get_mut(&shard).ok_or(NoChangeReason::NoShard)?;
         let Some(arc) = row.row.arc.filter(|_| !is_divided) else { return Ok(()) };
 
         row.row.arc = Some(Arc { last: Position(split.cut.0 - 1), ..arc });

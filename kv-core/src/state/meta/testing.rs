@@ -37,7 +37,7 @@ impl TestCluster {
             let row = self.map().shards.into_iter().find(|row| row.shard == shard).unwrap();
             new += plan.replicas.iter().filter(|place| !row.replicas.contains(place)).count();
             self.index = self.index.next();
-            let follow = ClusterCommand::Follow {
+            let follow = ClusterCommand::ReportReplicas {
                 shard,
                 index: self.index,
                 plan: plan.number,
@@ -53,7 +53,10 @@ impl TestCluster {
         }
 
         for (replica, node) in self.map().members.removed {
-            assert_eq!(self.apply(&ClusterCommand::Gone { node, replicas: vec![replica] }), ClusterOutcome::Done);
+            assert_eq!(
+                self.apply(&ClusterCommand::ReplicasDeleted { node, replicas: vec![replica] }),
+                ClusterOutcome::Done
+            );
         }
         new
     }

@@ -115,14 +115,14 @@ pub(crate) fn child_session_key(to: ShardId, session: SessionId) -> RecordKey {
 
 /// The record of a user's key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stored {
+pub struct StoredEntry {
     /// The entry.
     pub entry: Entry,
     /// The shard's time at which the key is due; `None` if it lives for ever.
     pub deadline: Option<LogTime>,
 }
 
-impl Stored {
+impl StoredEntry {
     /// Milliseconds from a time until the key is due, rounded up.
     #[must_use]
     pub fn ttl_millis(&self, now: LogTime) -> Option<u64> {
@@ -165,18 +165,18 @@ pub(crate) fn record_head(revision: Revision, deadline: Option<LogTime>) -> Smal
     SmallVec::from_buf_and_len(head.0, head.1)
 }
 
-/// Decodes what [`Stored::encode`] wrote. The value is a slice of the input.
+/// Decodes what [`StoredEntry::encode`] wrote. The value is a slice of the input.
 ///
 /// # Errors
 /// If the bytes are damaged.
 #[inline]
-pub fn decode_record(bytes: Bytes) -> Result<Stored, CodecError> {
+pub fn decode_record(bytes: Bytes) -> Result<StoredEntry, CodecError> {
     if bytes.first() != Some(&0) {
-        return Ok(Stored { entry: decode_entry(bytes)?, deadline: None });
+        return Ok(StoredEntry { entry: decode_entry(bytes)?, deadline: None });
     }
     let mut reader = Reader::new(bytes);
     let deadline = reader.u8().and_then(|_| reader.varint())?;
-    Ok(Stored { entry: decode_entry(reader.rest())?, deadline: Some(LogTime(deadline)) })
+    Ok(StoredEntry { entry: decode_entry(reader.rest())?, deadline: Some(LogTime(deadline)) })
 }
 
 /// The value that [`decode_record`] would find, without a look at the numbers before it; `None` if they have no end.

@@ -93,7 +93,7 @@ pub fn session_bytes_added_max(command: &Command) -> usize {
         | Command::Mark
         | Command::Time(_)
         | Command::Expire(_)
-        | Command::Raise(_)
+        | Command::RaiseLevel(_)
         | Command::BeginGeneration(_)
         | Command::Recover { .. }
         | Command::Note(_)

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::model::{
     codec::{CodecError, Reader, put_u8, put_u32, put_u64},
-    command::{CommandOutcome, Previous, Transacted, counter::NotCounted, two_phase::NotDone},
+    command::{CommandOutcome, Previous, Transacted, counter::IncrementError, two_phase::AbortReason},
     refusal::Refusal,
     topic::TopicResult,
     types::{Entry, Revision, Value},
@@ -61,7 +61,7 @@ pub enum CachedOutcome {
         number: i64,
     },
     /// The increment changed nothing.
-    NotCounted(NotCounted),
+    NotCounted(IncrementError),
     /// The outcome of a transaction. Its reads are dropped like a previous entry.
     Transacted(Box<Transacted>),
     /// The transaction would have read too much.
@@ -114,15 +114,15 @@ fn transacted_bytes(transacted: &Transacted) -> usize {
         + reads.as_ref().map_or(0, |reads| 4 + reads.iter().map(read).sum::<usize>())
 }
 
-impl From<NotDone> for CachedOutcome {
-    fn from(reason: NotDone) -> Self {
+impl From<AbortReason> for CachedOutcome {
+    fn from(reason: AbortReason) -> Self {
         match reason {
-            NotDone::Unmet { requirement, current } => {
+            AbortReason::Unmet { requirement, current } => {
                 Self::Transacted(Box::new(Transacted::Unmet { requirement, current }))
             }
-            NotDone::Refused(refusal) => Self::Transacted(Box::new(Transacted::Refused(refusal))),
-            NotDone::TooLarge => Self::TooLarge,
-            NotDone::Aborted => Self::Transacted(Box::new(Transacted::Aborted)),
+            AbortReason::Refused(refusal) => Self::Transacted(Box::new(Transacted::Refused(refusal))),
+            AbortReason::TooLarge => Self::TooLarge,
+            AbortReason::Aborted => Self::Transacted(Box::new(Transacted::Aborted)),
         }
     }
 }
@@ -132,8 +132,8 @@ impl From<CachedOutcome> for CommandOutcome {
         match remembered {
             CachedOutcome::Written { revision, previous } => Self::Written { revision, previous },
             CachedOutcome::Conflict { current } => Self::Conflict { current },
-            CachedOutcome::Counted { revision, number } => Self::Counted { revision, number },
-            CachedOutcome::NotCounted(reason) => Self::NotCounted(reason),
+            CachedOutcome::Counted { revision, number } => Self::Incremented { revision, number },
+            CachedOutcome::NotCounted(reason) => Self::IncrementFailed(reason),
             CachedOutcome::Transacted(transacted) => Self::Transacted(transacted),
             CachedOutcome::TooLarge => Self::TooLarge,
         }
@@ -160,8 +160,8 @@ pub(super) fn encode_outcome(outcome: &CachedOutcome, out: &mut Vec<u8>) {
             head(TAG_COUNTED, revision.0);
             put_u64(out, number.cast_unsigned());
         }
-        CachedOutcome::NotCounted(NotCounted::NoNumber) => head(TAG_NO_NUMBER, 0),
-        CachedOutcome::NotCounted(NotCounted::Overflow) => head(TAG_OVERFLOW, 0),
+        CachedOutcome::NotCounted(IncrementError::NoNumber) => head(TAG_NO_NUMBER, 0),
+        CachedOutcome::NotCounted(IncrementError::Overflow) => head(TAG_OVERFLOW, 0),
         CachedOutcome::TooLarge => head(TAG_TOO_LARGE, 0),
 
         CachedOutcome::Transacted(transacted) => match &**transacted {
@@ -208,8 +208,8 @@ pub(super) fn decode_outcome(reader: &mut Reader) -> Result<CachedOutcome, Codec
         (TAG_UNAVAILABLE, _) => CachedOutcome::Written { revision, previous: Previous::Unavailable },
         (TAG_CONFLICT, _) => CachedOutcome::Conflict { current: revision },
         (TAG_COUNTED, _) => CachedOutcome::Counted { revision, number: reader.u64()?.cast_signed() },
-        (TAG_NO_NUMBER, 0) => CachedOutcome::NotCounted(NotCounted::NoNumber),
-        (TAG_OVERFLOW, 0) => CachedOutcome::NotCounted(NotCounted::Overflow),
+        (TAG_NO_NUMBER, 0) => CachedOutcome::NotCounted(IncrementError::NoNumber),
+        (TAG_OVERFLOW, 0) => CachedOutcome::NotCounted(IncrementError::Overflow),
         (TAG_TOO_LARGE, 0) => CachedOutcome::TooLarge,
         (TAG_ABORTED, 0) => transacted(Transacted::Aborted),
         (TAG_UNMET, _) => transacted(Transacted::Unmet { requirement: reader.u32()? as usize, current: revision }),

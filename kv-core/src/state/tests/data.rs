@@ -9,14 +9,14 @@ use crate::{
     },
     routing::{
         parallel::Count,
-        scan::{Merge, Scan},
+        scan::{Scan, ScanMerger},
         totals::Grouping,
     },
 };
 
 fn raised() -> Replica {
     let mut replica = Replica::new(Some(Arc::RING));
-    replica.apply(Term(1), &[Command::Raise(Level::MEMBERS)]);
+    replica.apply(Term(1), &[Command::RaiseLevel(Level::MEMBERS)]);
     replica
 }
 
@@ -35,7 +35,7 @@ fn timed(number: usize, millis: u64) -> Command {
 /// The keys of a whole scan, and the number of pages without an entry that the shard gave for it.
 fn scan(replica: &mut Replica, range: KeyRange, reverse: bool) -> (Vec<Key>, usize) {
     assert!(replica.state.order(&mut (1 << 30)));
-    let mut merge = Merge::new(Scan { range, reverse, keys_only: false }, None, &ShardMap::default());
+    let mut merge = ScanMerger::new(Scan { range, reverse, keys_only: false }, None, &ShardMap::default());
     let mut keys = Vec::new();
     let mut empty = 0;
     while !merge.is_done() {

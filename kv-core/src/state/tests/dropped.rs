@@ -6,7 +6,7 @@ use crate::{
         codec::hex,
         command::{
             Transaction, decode_batch, encode_batch,
-            two_phase::{Owner, Prepare, Step},
+            two_phase::{Prepare, Step, TransactionId},
         },
         shard_map::{DroppedChild, Split},
         types::ShardId,
@@ -36,13 +36,18 @@ fn split_and_drop(child: DroppedChild) -> [Command; 2] {
 /// A shard in which key 0 has a value and key 1 a lock, both in its tree.
 fn parent() -> Replica {
     let mut replica = Replica::new(Some(WHOLE));
-    let owner =
-        Owner { primary: Position(1), session: SessionId(1), sequence: Sequence(1), user: UserId::NOBODY, digest: 2 };
+    let owner = TransactionId {
+        primary: Position(1),
+        session: SessionId(1),
+        sequence: Sequence(1),
+        user: UserId::NOBODY,
+        digest: 2,
+    };
     let part = Transaction { reads: vec![key(1)], ..Transaction::default() };
     let lock = Step::Prepare(Prepare { owner, part, read_bytes_max: 0, is_read_only: false });
     replica.apply(
         Term(1),
-        &[Command::Raise(Level::DROPPED_CHILDREN), Command::Write(put(0, b"v")), Command::Step(Box::new(lock))],
+        &[Command::RaiseLevel(Level::DROPPED_CHILDREN), Command::Write(put(0, b"v")), Command::Step(Box::new(lock))],
     );
     replica.freeze();
     replica.insert();

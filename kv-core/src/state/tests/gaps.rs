@@ -45,12 +45,12 @@ fn range_of(keys: Range<usize>) -> KeyRange {
 }
 
 /// A replica, and the entries that it should have.
-struct Modelled {
+struct ModelledReplica {
     replica: Replica,
     entries: BTreeMap<Key, Value>,
 }
 
-impl Modelled {
+impl ModelledReplica {
     fn new() -> Self {
         Self { replica: Replica::new(Some(Arc::RING)), entries: BTreeMap::new() }
     }
@@ -158,7 +158,7 @@ fn pages_and_totals_equal_a_model_under_deletes_puts_and_freezes() {
     let _before = points::take();
     for seed in 0..20 {
         let mut random = Random { seed, drawn: 0 };
-        let mut modelled = Modelled::new();
+        let mut modelled = ModelledReplica::new();
         modelled.change(0..KEYS, Some(&value(b"first")));
         for _ in 0..200 {
             modelled.take_a_random_step(&mut random);
@@ -173,7 +173,7 @@ fn pages_and_totals_equal_a_model_under_deletes_puts_and_freezes() {
 #[test]
 fn only_the_first_scan_pays_for_the_tombstones_before_its_first_key() {
     for (deleted, reverse) in [(0..9_000, false), (1_000..10_000, true)] {
-        let mut modelled = Modelled::new();
+        let mut modelled = ModelledReplica::new();
         modelled.change(0..10_000, Some(&value(b"v")));
         modelled.change(deleted, None);
 
@@ -186,7 +186,7 @@ fn only_the_first_scan_pays_for_the_tombstones_before_its_first_key() {
 #[test]
 fn the_head_of_a_queue_stays_cheap_while_it_is_emptied_and_filled_again() {
     let message = value(b"message");
-    let mut modelled = Modelled::new();
+    let mut modelled = ModelledReplica::new();
     modelled.change(0..5_000, Some(&message));
     modelled.change(0..5_000, None);
     let first = modelled.check_entries(KeyRange::default(), false, 1);

@@ -21,10 +21,10 @@ impl Model {
                 self.sessions.insert(id, (0, BTreeMap::new()));
                 return CommandOutcome::SessionOpened(SessionId(id));
             }
-            Command::DescribeNode(_) | Command::Cluster(_) => return CommandOutcome::Misplaced,
-            Command::Raise(_) | Command::BeginGeneration(_) => return CommandOutcome::Raised,
+            Command::DescribeNode(_) | Command::Cluster(_) => return CommandOutcome::WrongShardKind,
+            Command::RaiseLevel(_) | Command::BeginGeneration(_) => return CommandOutcome::LevelRaised,
             Command::TrimSessions(_) => return CommandOutcome::Trimmed,
-            Command::Note(_) | Command::Restore(..) => return CommandOutcome::Misplaced,
+            Command::Note(_) | Command::Restore(..) => return CommandOutcome::WrongShardKind,
             Command::Recover { .. } => return CommandOutcome::Recovered,
             Command::Mark => return CommandOutcome::Marked,
             Command::Split(_) | Command::Settle(_) | Command::Drop(_) | Command::Discard(_) | Command::Swept(_) => {

@@ -67,7 +67,7 @@ fn the_digest_shows_every_change() {
     let change = ConfigurationChange { plan: MapVersion(3), step: ConfigurationStep::Note };
     replica.state.apply_configuration(LogIndex(7), Term(2), &change).unwrap();
     check(&replica);
-    replica.apply(Term(2), &[Command::Raise(Level::MEMBERS)]);
+    replica.apply(Term(2), &[Command::RaiseLevel(Level::MEMBERS)]);
     check(&replica);
 }
 
@@ -114,7 +114,7 @@ fn the_meta_shard_records_nodes_and_nothing_else() {
     );
 
     let described = CommandOutcome::NodeDescribed;
-    let misplaced = CommandOutcome::Misplaced;
+    let misplaced = CommandOutcome::WrongShardKind;
     assert_eq!(outcomes, [described.clone(), described.clone(), misplaced.clone(), misplaced.clone(), described]);
     assert_eq!(meta.state.revision(), Revision(2), "an unchanged description gets no revision");
 

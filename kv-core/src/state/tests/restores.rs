@@ -2,10 +2,10 @@
 
 use super::*;
 use crate::model::{
-    backup::{BackupNotes, Note, Restore},
+    backup::{BackupNotes, NotesUpdate, Restore},
     command::{
         ClusterCommand, Lifetime, Mutation, Transaction,
-        two_phase::{Owner, Prepare, Step},
+        two_phase::{Prepare, Step, TransactionId},
     },
     level::Level,
     types::Generation,
@@ -13,7 +13,7 @@ use crate::model::{
 
 fn note(progress: u64) -> Command {
     let restore = Restore { number: 1, backup: 7, progress };
-    Command::Note(Box::new(Note { notes: BackupNotes { backup_seconds: 0, restore }, ..Note::default() }))
+    Command::Note(Box::new(NotesUpdate { notes: BackupNotes { backup_seconds: 0, restore }, ..NotesUpdate::default() }))
 }
 
 fn value(text: &'static str) -> Value {
@@ -28,8 +28,13 @@ fn putting(text: &'static str) -> Transaction {
 fn writes_of_clients() -> [Command; 3] {
     let action = Action::Put(value("client"));
     let condition = Condition::Always;
-    let owner =
-        Owner { primary: Position(1), session: SessionId(1), sequence: Sequence(1), user: UserId::NOBODY, digest: 2 };
+    let owner = TransactionId {
+        primary: Position(1),
+        session: SessionId(1),
+        sequence: Sequence(1),
+        user: UserId::NOBODY,
+        digest: 2,
+    };
     let prepare = Prepare { owner, part: putting("client"), read_bytes_max: 0, is_read_only: false };
     [
         Command::Write(Write { key: key(0), action, condition, return_previous: false, session: None }),

@@ -7,7 +7,8 @@ use crate::{
         command::{
             Mutation, Transaction, decode_batch, encode_batch,
             two_phase::{
-                Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer,
+                AbortReason, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
+                TransactionId,
             },
         },
         types::{Ttl, VALUE_BYTES_MAX},
@@ -22,13 +23,13 @@ use crate::{
 /// A shard with session 1.
 fn shard() -> Replica {
     let mut replica = Replica::new(Some(Arc::RING));
-    replica.apply(Term(1), &[Command::Raise(Level::MEMBERS), Command::OpenSession(UserId::NOBODY)]);
+    replica.apply(Term(1), &[Command::RaiseLevel(Level::MEMBERS), Command::OpenSession(UserId::NOBODY)]);
     replica
 }
 
-fn owner(sequence: usize) -> Owner {
+fn owner(sequence: usize) -> TransactionId {
     let sequence = Sequence(sequence as u64);
-    Owner { primary: Position(1), session: SessionId(1), sequence, user: UserId::NOBODY, digest: 2 }
+    TransactionId { primary: Position(1), session: SessionId(1), sequence, user: UserId::NOBODY, digest: 2 }
 }
 
 fn name(number: usize) -> Key {
@@ -70,7 +71,7 @@ fn locks_have_a_bound_of_bytes_and_give_them_back() {
     let part = Transaction { reads: vec![name(1)], ..Transaction::default() };
     let reading =
         Step::Prepare(Prepare { owner: owner(101), part, read_bytes_max: VALUE_BYTES_MAX - 1, is_read_only: false });
-    assert_eq!(run(&mut replica, reading), StepAnswer::NotGranted(NotDone::TooLarge));
+    assert_eq!(run(&mut replica, reading), StepAnswer::NotGranted(AbortReason::TooLarge));
     assert_eq!(replica.state.lock_of(&name(1)), None);
 }
 
@@ -78,7 +79,8 @@ fn locks_have_a_bound_of_bytes_and_give_them_back() {
 fn a_primary_whose_list_is_full_aborts() {
     let mut replica = shard();
     let mut decide = |sequence: usize| {
-        let lock = |key| Granted { key: name(key), revision: Revision(sequence as u64), is_written: true, entry: None };
+        let lock =
+            |key| GrantedLock { key: name(key), revision: Revision(sequence as u64), is_written: true, entry: None };
         let stamp = SessionStamp { floor: Sequence(sequence as u64), ..owner(sequence).stamp() };
         let decide = Decide { stamp, transaction: putting(0, 1), bytes: 0, granted: (100..228).map(lock).collect() };
         run(&mut replica, Step::Decide(decide))
@@ -98,7 +100,7 @@ fn aborts_pass_the_bound_of_a_session_until_it_is_dropped() {
             Step::Resolve(Resolve {
                 owner: owner(sequence),
                 floor: Sequence(0),
-                reason: NotDone::Aborted,
+                reason: AbortReason::Aborted,
                 locks: Vec::new(),
             }),
         );
@@ -113,7 +115,7 @@ fn an_abort_raises_the_floor_up_to_its_own_sequence() {
     for sequence in 1..10 {
         let owner = owner(sequence);
         let floor = Sequence(u64::MAX);
-        run(&mut replica, Step::Resolve(Resolve { owner, floor, reason: NotDone::Aborted, locks: Vec::new() }));
+        run(&mut replica, Step::Resolve(Resolve { owner, floor, reason: AbortReason::Aborted, locks: Vec::new() }));
     }
     let session = replica.state.session(SessionId(1)).unwrap();
     assert_eq!((session.floor(), session.open()), (Sequence(9), 1));
@@ -128,7 +130,7 @@ fn the_stored_bytes() {
     let lock = LockId { position: Position(2), revision: Revision(3) };
     assert_eq!(hex(&listed_key(Position(1), lock)), "70000000000000000100000000000000020000000000000003");
 
-    let granted = vec![Granted { key: name(7), revision: Revision(4), is_written: true, entry: None }];
+    let granted = vec![GrantedLock { key: name(7), revision: Revision(4), is_written: true, entry: None }];
     let part = "000001013701017600";
     let locked = "020000000000000003";
     let steps = [
@@ -141,7 +143,12 @@ fn the_stored_bytes() {
             format!("0200010300{part}09010137040100"),
         ),
         (
-            Step::Resolve(Resolve { owner: owner(3), floor: Sequence(0), reason: NotDone::Aborted, locks: vec![lock] }),
+            Step::Resolve(Resolve {
+                owner: owner(3),
+                floor: Sequence(0),
+                reason: AbortReason::Aborted,
+                locks: vec![lock],
+            }),
             format!("03{owned}000101{locked}"),
         ),
         (Step::Finish(vec![(lock, Resolution::Commit)]), format!("0401{locked}01")),

@@ -11,7 +11,7 @@ const NOW: LogTime = LogTime(1_000_000);
 
 fn at_level(level: Level) -> Replica {
     let mut replica = Replica::new(Some(Arc::RING));
-    replica.apply(Term(1), &[Command::Raise(level), Command::Time(LogTime(1))]);
+    replica.apply(Term(1), &[Command::RaiseLevel(level), Command::Time(LogTime(1))]);
     replica
 }
 

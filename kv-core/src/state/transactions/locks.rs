@@ -17,7 +17,7 @@ use crate::{
         codec::{CodecError, Reader, put_u8, put_varint},
         command::{
             Lifetime, Transaction,
-            two_phase::{LockId, Owner},
+            two_phase::{LockId, TransactionId},
         },
         level::Level,
         range::KeyRange,
@@ -47,7 +47,7 @@ pub struct KeyLock {
     /// The key.
     pub key: Key,
     /// The transaction that holds it.
-    pub owner: Owner,
+    pub owner: TransactionId,
     /// The revision that it has drawn.
     pub revision: Revision,
     /// The change that a commit makes.
@@ -97,7 +97,7 @@ impl KeyLock {
     pub(crate) fn decode(name: Bytes, record: Bytes) -> Result<Self, CodecError> {
         const NO_LOCK: CodecError = CodecError("a lock");
         let mut reader = Reader::new(record);
-        let owner = Owner::decode(&mut reader)?;
+        let owner = TransactionId::decode(&mut reader)?;
         let revision = Revision(reader.varint()?);
         let intent = match reader.u8()? {
             0 => reader.finish().map(|()| Intent::Keep)?,

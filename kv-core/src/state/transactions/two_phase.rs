@@ -17,8 +17,8 @@ use crate::{
         command::{
             CommandOutcome, Lifetime, counter,
             two_phase::{
-                Change, Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step,
-                StepAnswer, Stepped,
+                AbortReason, Change, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step,
+                StepAnswer, StepOutcome, TransactionId,
             },
         },
         types::{Key, Position, Revision},
@@ -41,7 +41,7 @@ impl Participant<'_> {
     /// Applies a step.
     pub(crate) fn step(&mut self, at: LastApplied, step: &Step) -> Result<CommandOutcome, StoreError> {
         if self.writer.header.arc.is_none() {
-            return Ok(CommandOutcome::Misplaced);
+            return Ok(CommandOutcome::WrongShardKind);
         }
         // After a split this shard knows nothing of the positions that it gave away, and must not answer for them.
         if !step.positions().into_iter().all(|position| self.writer.header.has_position(position)) {
@@ -59,7 +59,7 @@ impl Participant<'_> {
             Step::Prepare(prepare) => self.prepare(prepare)?,
             Step::Decide(decide) => {
                 let decision = self.decide(at, decide, &mut changes)?;
-                self.answer(decision, decide.transaction.position(), decide.granted.iter().map(Granted::id))
+                self.answer(decision, decide.transaction.position(), decide.granted.iter().map(GrantedLock::id))
             }
             Step::Resolve(resolve) => {
                 let decision = self.resolve(resolve);
@@ -79,7 +79,7 @@ impl Participant<'_> {
             }
         };
 
-        Ok(CommandOutcome::Stepped(Box::new(Stepped { answer, changes })))
+        Ok(CommandOutcome::Stepped(Box::new(StepOutcome { answer, changes })))
     }
 
     /// Locks all keys or none. A key that the same transaction has locked keeps its lock.
@@ -95,11 +95,11 @@ impl Participant<'_> {
                 .has_capacity(LOCK_BYTES * keys.len() + part.bytes() + counter::BYTES_MAX * part.increments.len())
         {
             point!(PrepareMetALock);
-            return Ok(StepAnswer::NotGranted(NotDone::Aborted));
+            return Ok(StepAnswer::NotGranted(AbortReason::Aborted));
         }
 
         if let Some((requirement, current)) = self.writer.first_unmet(part, &[])? {
-            return Ok(StepAnswer::NotGranted(NotDone::Unmet { requirement, current }));
+            return Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current }));
         }
 
         // All reads come before the first lock, because a transaction that reads too much must leave none behind.
@@ -115,7 +115,7 @@ impl Participant<'_> {
             let added = by.map(|by| counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), by));
             let sum = match added.transpose() {
                 Ok(sum) => sum,
-                Err(reason) => return Ok(StepAnswer::NotGranted(NotDone::Refused(reason.into()))),
+                Err(reason) => return Ok(StepAnswer::NotGranted(AbortReason::Refused(reason.into()))),
             };
 
             let intent = match put {
@@ -127,7 +127,7 @@ impl Participant<'_> {
             let entry = old.map(|old| old.entry).filter(|_| is_read);
             read_bytes += entry.as_ref().map_or(0, |entry| entry.value.as_bytes().len());
             if read_bytes > *read_bytes_max {
-                return Ok(StepAnswer::NotGranted(NotDone::TooLarge));
+                return Ok(StepAnswer::NotGranted(AbortReason::TooLarge));
             }
             wanted.push((key.clone(), intent, entry));
         }
@@ -145,7 +145,7 @@ impl Participant<'_> {
                 );
                 revision
             });
-            Granted { key, revision, is_written, entry }
+            GrantedLock { key, revision, is_written, entry }
         });
 
         let granted: Vec<_> = granted.collect();
@@ -174,7 +174,7 @@ impl Participant<'_> {
         let is_blocked = is_full || self.locks.in_partition_of(transaction).is_some();
         let done = if is_blocked || !transaction.keys().filter(|key| is_own(key)).all(is_free) {
             point!(DecideMetALock);
-            NotDone::Aborted.into()
+            AbortReason::Aborted.into()
         } else {
             self.writer.run_transaction(transaction, granted, *bytes)?
         };
@@ -232,7 +232,7 @@ impl Participant<'_> {
 }
 
 /// The decision on a transaction whose primary shard has these sessions; `None` while it may still commit.
-pub(crate) fn decision_on(sessions: &Sessions, owner: &Owner) -> Option<Decision> {
+pub(crate) fn decision_on(sessions: &Sessions, owner: &TransactionId) -> Option<Decision> {
     let session = sessions.get(owner.session);
     match session.filter(|session| session.owner() == owner.user && owner.sequence >= session.floor()) {
         Some(session) => session.outcome(owner.sequence).map(|outcome| decision_of(outcome.clone().into())),
@@ -245,7 +245,7 @@ pub(crate) fn decision_on(sessions: &Sessions, owner: &Owner) -> Option<Decision
 fn decision_of(outcome: CommandOutcome) -> Decision {
     match outcome {
         CommandOutcome::Transacted(transacted) => (*transacted).into(),
-        CommandOutcome::TooLarge => Decision::NotDone(NotDone::TooLarge),
+        CommandOutcome::TooLarge => Decision::NotDone(AbortReason::TooLarge),
         _ => Decision::Forgotten,
     }
 }

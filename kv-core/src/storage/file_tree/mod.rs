@@ -88,7 +88,7 @@ pub struct FileTree<F> {
 
 /// The reason for which a key is looked up.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Purpose {
+enum LookupPurpose {
     /// Only this fills the cache of rows. A write is about to replace the record that it reads.
     Get,
     /// A turn will repeat the lookup, and count it then.
@@ -157,7 +157,7 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// If a file can't be read or has changed.
     pub fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.find(key, &F::read, Purpose::Other)
+        self.find(key, &F::read, LookupPurpose::Other)
     }
 
     /// The same by reads that do not wait.
@@ -165,7 +165,7 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// Also at the first read that would.
     pub fn try_get(&self, key: &[u8], read: ReadExtent<'_, F, NotRead>) -> Result<Option<Bytes>, NotRead> {
-        self.find(key, read, Purpose::Other)
+        self.find(key, read, LookupPurpose::Other)
     }
 
     /// The same for a client's get, which offers the rows that it reads to the cache.
@@ -173,7 +173,7 @@ impl<F: OpenFile> FileTree<F> {
     /// # Errors
     /// As [`FileTree::try_get`].
     pub fn try_get_caching(&self, key: &[u8], read: ReadExtent<'_, F, NotRead>) -> Result<Option<Bytes>, NotRead> {
-        self.find(key, read, Purpose::Get)
+        self.find(key, read, LookupPurpose::Get)
     }
 
     /// As [`FileTree::scan_in_turn`], by reads that do not wait.
@@ -190,7 +190,7 @@ impl<F: OpenFile> FileTree<F> {
     /// If a file can't be read or has changed.
     pub fn fetch(&self, lookup: &Lookup, read: ReadExtent<'_, F, StoreError>) -> Result<(), StoreError> {
         match lookup {
-            Lookup::Key(key) => self.find(key, read, Purpose::Fetch).map(drop),
+            Lookup::Key(key) => self.find(key, read, LookupPurpose::Fetch).map(drop),
             Lookup::Span(span) => self.merge(&span.span(), read, true).map(drop),
         }
     }
@@ -199,12 +199,12 @@ impl<F: OpenFile> FileTree<F> {
         &self,
         key: &[u8],
         read: ReadExtent<'_, F, E>,
-        purpose: Purpose,
+        purpose: LookupPurpose,
     ) -> Result<Option<Bytes>, E> {
         let mut has_read = false;
         for file in self.files.iter().rev().filter(|file| file.index.may_have(key)) {
             // A fetch skips the cache, since a row may be evicted before the turn repeats the lookup.
-            let cached = if purpose == Purpose::Fetch { None } else { file.file.cached_row(key)? };
+            let cached = if purpose == LookupPurpose::Fetch { None } else { file.file.cached_row(key)? };
             let row = if let Some(row) = cached {
                 point!(TombstoneCached if matches!(row, Some(None)));
                 row
@@ -212,7 +212,7 @@ impl<F: OpenFile> FileTree<F> {
                 let Some(number) = file.index.section_by_bounds(key) else { continue };
                 let section = file.check(number, read(&file.file, &file.extent(number))?)?;
                 let row = section.find(key)?;
-                if purpose == Purpose::Get {
+                if purpose == LookupPurpose::Get {
                     file.file.offer_row(key, &row);
                 }
                 row
@@ -224,7 +224,7 @@ impl<F: OpenFile> FileTree<F> {
             }
             has_read = true;
         }
-        if purpose != Purpose::Fetch {
+        if purpose != LookupPurpose::Fetch {
             self.count_absent_key(has_read);
         }
         Ok(None)

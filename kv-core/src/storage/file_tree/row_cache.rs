@@ -83,14 +83,14 @@ struct CachedRow {
     /// The key, and then the value.
     buffer: Bytes,
     key_bytes: u16,
-    kind: Kind,
+    kind: RowKind,
     crc: u32,
     /// Whether it was read since the hand passed it.
     is_used: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Kind {
+enum RowKind {
     Absent,
     Tombstone,
     Value,
@@ -133,18 +133,18 @@ impl RowCache {
 
         cached.is_used = true;
         Ok(Some(match cached.kind {
-            Kind::Absent => None,
-            Kind::Tombstone => Some(None),
-            Kind::Value => Some(Some(cached.buffer.slice(key.len()..))),
+            RowKind::Absent => None,
+            RowKind::Tombstone => Some(None),
+            RowKind::Value => Some(Some(cached.buffer.slice(key.len()..))),
         }))
     }
 
     /// Notes that a get has read this row from a checked section, and may keep a copy.
     pub fn offer(&mut self, file: u64, key: &[u8], row: &Row) {
         let (kind, value) = match row {
-            None => (Kind::Absent, &[][..]),
-            Some(None) => (Kind::Tombstone, &[][..]),
-            Some(Some(value)) => (Kind::Value, &value[..]),
+            None => (RowKind::Absent, &[][..]),
+            Some(None) => (RowKind::Tombstone, &[][..]),
+            Some(Some(value)) => (RowKind::Value, &value[..]),
         };
         let Ok(key_bytes) = u16::try_from(key.len()) else { return };
         let row_bytes = key.len() + value.len();
@@ -333,7 +333,7 @@ mod tests {
     #[test]
     fn a_damaged_row_is_an_error_once() {
         let damages: [fn(&mut CachedRow); 2] =
-            [|row| row.buffer = Bytes::from_static(b"key\x06"), |row| row.kind = Kind::Absent];
+            [|row| row.buffer = Bytes::from_static(b"key\x06"), |row| row.kind = RowKind::Absent];
         for damage in damages {
             let mut cache = cache_with(&value(1));
             cache.tables.values_mut().flat_map(|rows| rows.by_hash.values_mut()).for_each(damage);

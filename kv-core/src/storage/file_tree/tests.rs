@@ -18,12 +18,12 @@ const AMPLE: IndexPlan = IndexPlan { bytes_per_mib: 1 << 20, section_bytes: SECT
 
 /// A file in memory that counts its reads. Clones share it.
 #[derive(Clone, Debug, Default)]
-struct Memory {
+struct MemoryFile {
     bytes: Rc<RefCell<Vec<u8>>>,
     reads: Rc<Cell<usize>>,
 }
 
-impl OpenFile for Memory {
+impl OpenFile for MemoryFile {
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
         self.reads.set(self.reads.get() + 1);
         Ok(Bytes::copy_from_slice(&self.bytes.borrow()[usize::try_from(offset).unwrap()..][..count]))
@@ -35,7 +35,7 @@ impl OpenFile for Memory {
 }
 
 /// A file with blocks of so many records, which leads from one state to another. State 0 is none.
-fn file(changes: &Changes, (from, to): (u64, u64), block_records: usize, plan: IndexPlan) -> (Memory, FileIndex) {
+fn file(changes: &Changes, (from, to): (u64, u64), block_records: usize, plan: IndexPlan) -> (MemoryFile, FileIndex) {
     let mut bytes = Vec::new();
     let mut blocks = Vec::new();
     for records in Vec::from_iter(changes).chunks(block_records) {
@@ -53,10 +53,10 @@ fn file(changes: &Changes, (from, to): (u64, u64), block_records: usize, plan: I
     for block in blocks {
         builder.block(block.start as u64, &Bytes::copy_from_slice(&bytes[block])).unwrap();
     }
-    (Memory { bytes: Rc::new(RefCell::new(bytes)), ..Memory::default() }, builder.finish())
+    (MemoryFile { bytes: Rc::new(RefCell::new(bytes)), ..MemoryFile::default() }, builder.finish())
 }
 
-fn tree_of(files: &[Changes], block_records: usize, plan: IndexPlan) -> (FileTree<Memory>, Vec<Memory>) {
+fn tree_of(files: &[Changes], block_records: usize, plan: IndexPlan) -> (FileTree<MemoryFile>, Vec<MemoryFile>) {
     let mut tree = FileTree::default();
     let mut memories = Vec::new();
     for (state, changes) in (0..).zip(files) {
@@ -75,7 +75,7 @@ fn key(number: u32) -> Bytes {
     format!("k{number:015}").into()
 }
 
-fn reads(memories: &[Memory]) -> usize {
+fn reads(memories: &[MemoryFile]) -> usize {
     memories.iter().map(|memory| memory.reads.take()).sum()
 }
 

@@ -38,14 +38,14 @@ const FORMAT_VERSION_FIRST: u16 = 1;
 
 /// The block and segment that a sector belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct SectorStamp {
     /// The segment's number, which is its epoch.
     pub(crate) epoch: SegmentNumber,
     /// The block's number in the segment, from 1.
     pub(crate) number: u32,
 }
 
-impl Stamp {
+impl SectorStamp {
     fn encode(self) -> [u8; STAMP_BYTES] {
         let mut out = [0; STAMP_BYTES];
         out[..8].copy_from_slice(&self.epoch.0.to_le_bytes());
@@ -144,7 +144,7 @@ impl BlockBuffer {
     /// Stamps the sectors and fills in the header. Returns the bytes to write, and the block's CRC.
     pub(crate) fn finish(
         &mut self,
-        stamp: Stamp,
+        stamp: SectorStamp,
         (kind, level): (BlockKind, Level),
         oldest: SegmentNumber,
         previous: u32,
@@ -190,12 +190,12 @@ pub(crate) enum BlockRead {
     /// All sectors have the block's stamp, but the content is damaged.
     Corrupt(&'static str),
     /// A block of an unknown version.
-    Version(u16),
+    UnknownVersion(u16),
 }
 
 /// Reads the block at `offset` of a segment, where a block with this stamp is expected. `level_max` is the newest level
 /// that is understood.
-pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max: Level) -> BlockRead {
+pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: SectorStamp, level_max: Level) -> BlockRead {
     let Some(first) = segment.get(offset..offset + SECTOR_BYTES) else {
         return BlockRead::Corrupt("no room is left for the block that closes the segment");
     };
@@ -203,9 +203,11 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max:
     // A sector is written whole or not at all. So a bad header under the right stamp is damage, and no torn write.
     let header = match read_header(first, stamp, level_max) {
         Ok(Some(header)) => header,
-        Ok(None) if Stamp::read(first) == Some(stamp) => return BlockRead::Corrupt("the header of a block is damaged"),
+        Ok(None) if SectorStamp::read(first) == Some(stamp) => {
+            return BlockRead::Corrupt("the header of a block is damaged");
+        }
         Ok(None) => return BlockRead::Torn,
-        Err(version) => return BlockRead::Version(version),
+        Err(version) => return BlockRead::UnknownVersion(version),
     };
 
     let bytes = block_bytes(header.payload_bytes);
@@ -218,7 +220,7 @@ pub(crate) fn read_block(segment: &[u8], offset: usize, stamp: Stamp, level_max:
 
     // A disk writes each sector whole. If all sectors have the stamp, the block was complete and may have been
     // acknowledged, so it must not be cut off as torn.
-    if block.chunks_exact(SECTOR_BYTES).any(|sector| Stamp::read(sector) != Some(stamp)) {
+    if block.chunks_exact(SECTOR_BYTES).any(|sector| SectorStamp::read(sector) != Some(stamp)) {
         return BlockRead::Torn;
     }
     BlockRead::Corrupt("the content of a block is damaged")
@@ -235,7 +237,7 @@ pub(crate) fn payload(block: &[u8], header: &Header) -> Bytes {
 }
 
 /// Writes the stamp into every sector of a block.
-pub(crate) fn restamp(block: &mut [u8], stamp: Stamp) {
+pub(crate) fn restamp(block: &mut [u8], stamp: SectorStamp) {
     let stamp = stamp.encode();
     for sector in block.chunks_exact_mut(SECTOR_BYTES) {
         sector[..STAMP_BYTES].copy_from_slice(&stamp);
@@ -243,15 +245,15 @@ pub(crate) fn restamp(block: &mut [u8], stamp: Stamp) {
 }
 
 /// Whether every sector of a block has this stamp.
-pub(crate) fn is_stamped(block: &[u8], stamp: Stamp) -> bool {
+pub(crate) fn is_stamped(block: &[u8], stamp: SectorStamp) -> bool {
     let stamp = stamp.encode();
     block.chunks_exact(SECTOR_BYTES).all(|sector| sector.starts_with(&stamp))
 }
 
 /// All stamps in the complete sectors of these bytes, with their offsets.
-pub(crate) fn stamps(bytes: &[u8]) -> impl Iterator<Item = (usize, Stamp)> {
+pub(crate) fn stamps(bytes: &[u8]) -> impl Iterator<Item = (usize, SectorStamp)> {
     let sectors = bytes.chunks_exact(SECTOR_BYTES).enumerate();
-    sectors.filter_map(|(position, sector)| Some((position * SECTOR_BYTES, Stamp::read(sector)?)))
+    sectors.filter_map(|(position, sector)| Some((position * SECTOR_BYTES, SectorStamp::read(sector)?)))
 }
 
 /// Number of bytes on disk of a block with this much payload.
@@ -260,7 +262,7 @@ pub(crate) fn block_bytes(payload_bytes: usize) -> usize {
 }
 
 /// Reads a header. `None` if the CRC or the magic is wrong; the version as an error if it is unknown.
-fn read_header(sector: &[u8], stamp: Stamp, level_max: Level) -> Result<Option<Header>, u16> {
+fn read_header(sector: &[u8], stamp: SectorStamp, level_max: Level) -> Result<Option<Header>, u16> {
     let header = &sector[STAMP_BYTES..PAYLOAD_START];
     let mut hasher = stamp.seed();
     hasher.update(&header[..28]);
@@ -292,7 +294,7 @@ fn read_header(sector: &[u8], stamp: Stamp, level_max: Level) -> Result<Option<H
     }))
 }
 
-fn payload_crc(block: &[u8], stamp: Stamp) -> u32 {
+fn payload_crc(block: &[u8], stamp: SectorStamp) -> u32 {
     let mut hasher = stamp.seed();
     for (position, sector) in block.chunks_exact(SECTOR_BYTES).enumerate() {
         hasher.update(&sector[if position == 0 { PAYLOAD_START } else { STAMP_BYTES }..]);
@@ -312,7 +314,7 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 mod tests {
     use super::*;
 
-    const STAMP: Stamp = Stamp { epoch: SegmentNumber(7), number: 3 };
+    const STAMP: SectorStamp = SectorStamp { epoch: SegmentNumber(7), number: 3 };
 
     fn block(payload: &[u8]) -> Vec<u8> {
         let mut buffer = BlockBuffer::default();
@@ -338,7 +340,7 @@ mod tests {
     #[test]
     fn a_block_is_good_only_at_its_place() {
         let block = block(b"content");
-        for other in [Stamp { epoch: SegmentNumber(8), ..STAMP }, Stamp { number: 4, ..STAMP }] {
+        for other in [SectorStamp { epoch: SegmentNumber(8), ..STAMP }, SectorStamp { number: 4, ..STAMP }] {
             assert_eq!(read_block(&block, 0, other, Level::NEWEST), BlockRead::Torn);
             let mut moved = block.clone();
             restamp(&mut moved, other);
@@ -354,7 +356,7 @@ mod tests {
         let mut hasher = STAMP.seed();
         hasher.update(&block[STAMP_BYTES..PAYLOAD_START - 4]);
         block[PAYLOAD_START - 4..PAYLOAD_START].copy_from_slice(&hasher.finalize().to_le_bytes());
-        assert_eq!(read_block(&block, 0, STAMP, Level::NEWEST), BlockRead::Version(9));
+        assert_eq!(read_block(&block, 0, STAMP, Level::NEWEST), BlockRead::UnknownVersion(9));
     }
 
     #[test]

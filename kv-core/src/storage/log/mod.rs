@@ -52,7 +52,7 @@ use crate::{
 };
 
 use self::{
-    block::{BlockBuffer, BlockKind, SECTOR_BYTES, Stamp},
+    block::{BlockBuffer, BlockKind, SECTOR_BYTES, SectorStamp},
     record::{BLOCK_BYTES_MAX, LogBatch, LogReport, Recovered},
     recover::{begins_a_segment, close_payload},
     table::ShardTable,
@@ -460,7 +460,7 @@ impl Tail {
     ) -> Result<(), LogError> {
         assert_eq!(kind == BlockKind::Table, self.number == 1, "a segment begins with the table, and has no other");
         assert!(self.offset.is_multiple_of(SECTOR_BYTES), "a write never touches a sector of a synced block");
-        let stamp = Stamp { epoch: self.segment, number: self.number };
+        let stamp = SectorStamp { epoch: self.segment, number: self.number };
         let (bytes, crc) = block.finish(stamp, (kind, self.level), oldest, self.chain);
         disk.write(self.segment, self.offset as u64, bytes)?;
         // Recovery relies on this sync: only the last block of a log can be torn.

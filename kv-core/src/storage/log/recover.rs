@@ -33,7 +33,7 @@ use crate::{
 
 use super::{
     LogSettings,
-    block::{self, BlockKind, BlockRead, Header, SECTOR_BYTES, Stamp},
+    block::{self, BlockKind, BlockRead, Header, SECTOR_BYTES, SectorStamp},
     entry_data::EntryData,
     entry_sizes::EntrySizes,
     error::LogError,
@@ -219,7 +219,7 @@ impl Recovery {
     fn read_segment(&mut self, segment: &[u8]) -> Result<bool, LogError> {
         let mut last = None;
         loop {
-            let stamp = Stamp { epoch: self.current, number: self.number };
+            let stamp = SectorStamp { epoch: self.current, number: self.number };
             match block::read_block(segment, self.offset, stamp, self.level_max) {
                 BlockRead::Good { header, bytes } => {
                     let block = &segment[self.offset..self.offset + bytes];
@@ -247,12 +247,12 @@ impl Recovery {
                     return Ok(false);
                 }
                 BlockRead::Corrupt(what) => return Err(self.corrupt(what)),
-                BlockRead::Version(version) => return Err(LogError::Format { segment: self.current, version }),
+                BlockRead::UnknownVersion(version) => return Err(LogError::Format { segment: self.current, version }),
             }
         }
     }
 
-    fn keep_last_block(&mut self, offset: usize, block: &[u8], stamp: Stamp) {
+    fn keep_last_block(&mut self, offset: usize, block: &[u8], stamp: SectorStamp) {
         self.last_block = (self.current, offset);
         self.last_block_bytes = block.to_vec();
         block::restamp(&mut self.last_block_bytes, stamp);
@@ -363,9 +363,10 @@ impl Recovery {
     fn check_that_none_follows(&self, segment: &[u8]) -> Result<(), LogError> {
         // Stamps of earlier epochs are the old content of a recycled segment, and this block's own are its torn
         // remains. Only a later stamp proves that this block was synced.
-        let later =
-            |stamp: &Stamp| stamp.epoch > self.current || stamp.epoch == self.current && stamp.number > self.number;
-        let own = Stamp { epoch: self.current, number: self.number };
+        let later = |stamp: &SectorStamp| {
+            stamp.epoch > self.current || stamp.epoch == self.current && stamp.number > self.number
+        };
+        let own = SectorStamp { epoch: self.current, number: self.number };
         let mut is_torn = false;
         let mut stamps = block::stamps(&segment[self.offset..]).inspect(|(_, stamp)| is_torn |= *stamp == own);
         let follows = stamps.find(|(_, stamp)| later(stamp));
@@ -507,5 +508,5 @@ pub(crate) fn close_payload(segment: SegmentNumber) -> [u8; 8] {
 /// Whether these bytes, the start of a segment, begin with a block. The block may be damaged.
 pub(crate) fn begins_a_segment(bytes: &[u8], number: SegmentNumber, level_max: Level) -> bool {
     bytes.len() >= SECTOR_BYTES
-        && !matches!(block::read_block(bytes, 0, Stamp { epoch: number, number: 1 }, level_max), BlockRead::Torn)
+        && !matches!(block::read_block(bytes, 0, SectorStamp { epoch: number, number: 1 }, level_max), BlockRead::Torn)
 }

@@ -311,7 +311,7 @@ fn a_message_whose_key_is_gone_does_not_fill_the_topic() {
     shard.append(3, 4).unwrap();
     (0..3).for_each(|offset| drop(shard.entries.remove(&partition().message(offset))));
     shard.append(1, 4).unwrap();
-    let expired = [Expired::Message { offset: 2, bytes: 4 }];
+    let expired = [ExpiredKey::Message { offset: 2, bytes: 4 }];
     let writes = after_expiry(&partition(), &expired, shard.moment(), &mut |key| shard.entries.get(key).cloned());
     writes.into_iter().for_each(|write| shard.write(write));
     assert_eq!((shard.messages(), shard.head().dropped), (vec![3], 3));

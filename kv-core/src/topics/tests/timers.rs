@@ -28,7 +28,7 @@ impl Shard {
 
         for keys in due.chunks(256) {
             let kinds: Vec<_> =
-                keys.iter().filter_map(|(_, key)| Some(Expired::concerns(key, self.level)?.1)).collect();
+                keys.iter().filter_map(|(_, key)| Some(ExpiredKey::concerns(key, self.level)?.1)).collect();
             let mut prefetched = BTreeSet::new();
             prefetch_keys(&partition(), &[], &kinds, self.moment(), &mut |key| {
                 prefetched.insert(key.clone());
@@ -37,8 +37,8 @@ impl Shard {
 
             let gone = keys
                 .iter()
-                .filter_map(|(_, key)| Some((self.entries.remove(key)?, Expired::concerns(key, self.level)?.1)));
-            let expired: Vec<_> = gone.map(|(entry, kind)| Expired::of(kind, entry)).collect();
+                .filter_map(|(_, key)| Some((self.entries.remove(key)?, ExpiredKey::concerns(key, self.level)?.1)));
+            let expired: Vec<_> = gone.map(|(entry, kind)| ExpiredKey::of(kind, entry)).collect();
             let writes = after_expiry(&partition(), &expired, self.moment(), &mut |key| {
                 assert!(prefetched.contains(key) || !self.entries.contains_key(partition().head()), "{key:?}");
                 self.entries.get(key).cloned()
@@ -147,7 +147,7 @@ fn thousands_of_retries_hold_up_nothing_and_come_back_once() {
     shard.claim("other", 0);
     shard.postpone("g", 20);
     assert_eq!(shard.drain("other").len(), 2_560);
-    assert_eq!(shard.extra().parked, Amount { count: 2_432, bytes: 2_432 });
+    assert_eq!(shard.extra().parked, MessageTotals { count: 2_432, bytes: 2_432 });
     assert_eq!(shard.head().stored.count(), 128);
 
     shard.append(1, 1).unwrap();
@@ -189,7 +189,7 @@ fn the_pause_doubles_up_to_its_bound_and_the_last_failure_leaves_its_reason() {
     }
 
     let key = partition().reasons(&name("g"));
-    let (_, reasons) = Reasons::decode(shard.entries[&key].clone()).unwrap();
+    let (_, reasons) = DeadLetterReasons::decode(shard.entries[&key].clone()).unwrap();
     assert_eq!(reasons.0[&0], format!("x{}", "ä".repeat(99)));
     shard.run(TopicAction::RetryDead(name("g"), vec![0])).unwrap();
     assert!(!shard.entries.contains_key(&key));
@@ -209,7 +209,7 @@ fn a_delayed_message_counts_against_limits_immediately_and_gets_its_offset_when_
     shard.pass(1);
     shard.pass(4);
     assert_eq!(shard.entries[&partition().message(2)].value.as_bytes(), "late");
-    assert_eq!(shard.extra().delayed, Amount::default());
+    assert_eq!(shard.extra().delayed, MessageTotals::default());
 }
 
 #[test]
@@ -262,7 +262,7 @@ fn a_removed_group_and_the_age_of_messages_leave_no_key_of_a_retry() {
     let mut shard = Shard::with_timers(Limits { age_max: Some(second()), ..QUEUE });
     shard.postpone("g", 2);
     shard.pass(1);
-    assert_eq!((shard.head().dropped, shard.extra().parked), (256, Amount::default()));
+    assert_eq!((shard.head().dropped, shard.extra().parked), (256, MessageTotals::default()));
     shard.pass(HOUR);
     assert_eq!((shard.drain("g"), shard.message_keys()), (Vec::new(), 0));
 }

@@ -173,8 +173,8 @@ pub enum PeerMessage {
         /// The group's configuration, which has it.
         configuration: Configuration,
     },
-    /// Tells the leader of the meta shard a fact that it must record: [`ClusterCommand::Follow`] or
-    /// [`ClusterCommand::Gone`].
+    /// Tells the leader of the meta shard a fact that it must record: [`ClusterCommand::ReportReplicas`] or
+    /// [`ClusterCommand::ReplicasDeleted`].
     ClusterTell(Box<ClusterCommand>),
     /// Tells the leader of the meta shard which members the sender doesn't hear.
     Unheard {

@@ -29,7 +29,7 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-use self::{relay::forwarder, route::Route, scan::Scans, watch::WatchDriver};
+use self::{relay::forwarder, route::Route, scan::ScanDriver, watch::WatchDriver};
 #[cfg(feature = "traces")]
 use crate::telemetry::traces;
 use crate::{access::Caller, net::replies::mailbox::Backlog, shared::Shared, telemetry::metrics::Method};
@@ -45,7 +45,7 @@ pub(crate) struct Gateway {
     calls: Arc<Forwarder>,
     /// For waits for messages, which would fill the streams of calls.
     waits: Arc<Forwarder>,
-    scans: Arc<Scans>,
+    scans: Arc<ScanDriver>,
     watches: Arc<WatchDriver>,
     layouts: Arc<LayoutCache>,
     is_here_only: bool,
@@ -54,7 +54,7 @@ pub(crate) struct Gateway {
 impl Gateway {
     pub(crate) fn new(shared: &Arc<Shared>) -> Self {
         let calls = Arc::new(forwarder(shared));
-        let scans = Scans::new(shared);
+        let scans = ScanDriver::new(shared);
         let watches = WatchDriver::new(shared);
         Self {
             shared: Arc::clone(shared),

@@ -22,7 +22,7 @@ use kv_proto::v1;
 use tonic::transport::Channel;
 
 use crate::{
-    net::dial::{Dialer, Pings},
+    net::dial::{Dialer, PingFrequency},
     shared::{Shared, view::ClusterView},
 };
 
@@ -133,17 +133,20 @@ fn was_not_sent(error: &Error) -> bool {
 
 /// New streams to the other nodes.
 pub(super) fn forwarder(shared: &Shared) -> Forwarder {
-    Forwarder::with_dialer(Arc::new(Members { dialer: Arc::clone(&shared.dialer), view: Arc::clone(&shared.view) }))
+    Forwarder::with_dialer(Arc::new(MemberDialer {
+        dialer: Arc::clone(&shared.dialer),
+        view: Arc::clone(&shared.view),
+    }))
 }
 
 /// Connects to the nodes to which calls of clients are passed on.
-struct Members {
+struct MemberDialer {
     dialer: Arc<Dialer>,
     view: Arc<ClusterView>,
 }
 
-impl Dial for Members {
+impl Dial for MemberDialer {
     fn dial<'a>(&'a self, node: NodeId, address: &'a str) -> BoxFuture<'a, Result<Channel, NotConnected>> {
-        Box::pin(self.dialer.connect_member(self.view.peer_addresses(node), address, Pings::Frequent))
+        Box::pin(self.dialer.connect_member(self.view.peer_addresses(node), address, PingFrequency::Frequent))
     }
 }

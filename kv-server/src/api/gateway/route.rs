@@ -43,23 +43,23 @@ pub(super) struct Route<'a> {
 /// The answer of a replica.
 pub(super) enum Reply {
     /// Of one at this node.
-    Here(Answer),
+    Local(Answer),
     /// Of one at another node.
-    There(v1::result::Result),
+    Remote(v1::result::Result),
 }
 
 impl Reply {
     pub(super) fn into_wire(self) -> Result<v1::result::Result, Error> {
         match self {
-            Self::Here(answer) => answer_to_wire(answer),
-            Self::There(result) => Ok(result),
+            Self::Local(answer) => answer_to_wire(answer),
+            Self::Remote(result) => Ok(result),
         }
     }
 
     pub(super) fn into_page(self, asked: &PageRequest) -> Result<Page, Error> {
         match self {
-            Self::Here(Answer::Page(page)) => Ok(*page),
-            Self::There(v1::result::Result::Page(page)) => page_from_wire(page, asked),
+            Self::Local(Answer::Page(page)) => Ok(*page),
+            Self::Remote(v1::result::Result::Page(page)) => page_from_wire(page, asked),
             _ => Err(unexpected_answer()),
         }
     }
@@ -151,7 +151,7 @@ impl<'a> Route<'a> {
 
             let (node, answer_micros_max) = relay.next(row, clock::now());
             let tried = if node == self.shared.identity.node() {
-                self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Here)
+                self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Local)
             } else {
                 let wait_millis = if let Operation::AwaitMessages(wait) = &*operation { wait.millis } else { 0 };
                 let timeout = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
@@ -160,7 +160,7 @@ impl<'a> Route<'a> {
                 let call = call.as_ref().clone();
                 let fails_if_unresponsive = wait_millis == 0 && relay.ends_at_silence();
                 let remote = RemoteOperation { to: node, shard, user, call, timeout, fails_if_unresponsive };
-                remote.send(row.epoch, self.shared, self.forwarder).await.map(Reply::There)
+                remote.send(row.epoch, self.shared, self.forwarder).await.map(Reply::Remote)
             };
             let error = match tried {
                 Ok(reply) => {

@@ -41,7 +41,7 @@ use super::{Gateway, reader::wait_for_revocation, route::Route};
 use crate::{
     access::{Admission, Caller},
     convert::read_bytes,
-    net::limits::{connection_state::Unread, memory::SHORT_BYTES, permit_queue::QueuePermit},
+    net::limits::{connection_state::UnreadCharge, memory::SHORT_BYTES, permit_queue::QueuePermit},
     shared::clients::TOPIC_READERS_MAX,
     support::{locks::lock, stop::stopping},
 };
@@ -56,7 +56,7 @@ const BEAT: Duration = Duration::from_secs(15);
 const RETRY_MILLIS: u64 = 1_000;
 
 /// An item of a subscription, and the position behind it. The first has only its position, as has one after each [`BEAT`].
-pub(crate) type News = (Option<Received>, String);
+pub(crate) type SubscriptionItem = (Option<Received>, String);
 
 impl Gateway {
     /// A client for one request of this caller. Each operation has this time.
@@ -86,7 +86,7 @@ impl Gateway {
                 format!("the node is at its limit of {TOPIC_READERS_MAX} subscriptions and claims; ask another");
             Error::overloaded(message, RETRY_MILLIS)
         })?;
-        let unread = Mutex::new(Unread::new(caller.connection(), 0));
+        let unread = Mutex::new(UnreadCharge::new(caller.connection(), 0));
         let reader = Arc::new(TopicReader { unread, is_claim, _permit: permit });
         let agent =
             GatewayRelay { gateway: self.clone(), caller, has_begun: false.into(), reader: Some(Arc::clone(&reader)) };
@@ -100,7 +100,7 @@ impl Gateway {
         time: Duration,
         topic: &str,
         start: Start,
-    ) -> kv_client::Result<BoxStream<'static, kv_client::Result<News>>> {
+    ) -> kv_client::Result<BoxStream<'static, kv_client::Result<SubscriptionItem>>> {
         let revoked = wait_for_revocation(&self.shared, &caller);
         let closing = self.shared.lifecycle.closing.clone();
         let ended = async move { closing.run_until_cancelled(revoked).await.unwrap_or_else(stopping) }.boxed();
@@ -207,7 +207,7 @@ fn wire_error(error: &kv_client::Error) -> Error {
 }
 
 struct TopicReader {
-    unread: Mutex<Unread>,
+    unread: Mutex<UnreadCharge>,
     is_claim: bool,
     _permit: QueuePermit,
 }

@@ -21,7 +21,7 @@ use tonic::{metadata::MetadataMap, transport::Channel};
 
 use crate::{
     convert::method_of,
-    net::dial::{Dialer, Pings},
+    net::dial::{Dialer, PingFrequency},
     shared::{Shared, view::ClusterView},
     support::locks::lock,
     telemetry::traces::{Trace, span},
@@ -69,7 +69,8 @@ impl Dial for TracedDial {
             return std::future::ready(Ok(channel.clone())).boxed();
         }
         Box::pin(async move {
-            let channel = self.dialer.connect_member(self.view.peer_addresses(node), address, Pings::Frequent).await?;
+            let channel =
+                self.dialer.connect_member(self.view.peer_addresses(node), address, PingFrequency::Frequent).await?;
             let mut kept = lock(&self.dialer.for_traces);
             kept.retain(|other, _| self.view.map().is_some_and(|map| map.node(*other).is_some()));
             kept.insert(node, channel.clone());

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use kv_core::{
-    backup::{BackupAnswer, BackupNotes, BackupRequest, CutId, Note, Restore},
+    backup::{BackupAnswer, BackupNotes, BackupRequest, CutId, NotesUpdate, Restore},
     error::Error,
     io::{Answer, Operation, Request as CoreRequest},
     types::{META_SHARD, RequestId, Revision, ShardId, UserId},
@@ -67,7 +67,7 @@ impl BackupService {
     ) -> Result<Response<v1::NoteResponse>, Status> {
         let backup_seconds = clock::seconds().saturating_sub(request.get_ref().age_seconds);
         let notes = BackupNotes { backup_seconds, ..BackupNotes::default() };
-        self.counted(self.note(META_SHARD, Note { notes, ..Note::default() })).await
+        self.counted(self.note(META_SHARD, NotesUpdate { notes, ..NotesUpdate::default() })).await
     }
 
     pub(super) async fn note_restore(
@@ -78,7 +78,7 @@ impl BackupService {
         let request = request.into_inner();
         let shard = ShardId(request.shard);
         let restore = restore_from_wire(request.restore);
-        let note = Note { notes: BackupNotes { backup_seconds: 0, restore }, floor: Revision(request.floor) };
+        let note = NotesUpdate { notes: BackupNotes { backup_seconds: 0, restore }, floor: Revision(request.floor) };
 
         let verb = match restore.progress {
             _ if shard != META_SHARD || restore.number == 0 => None,
@@ -124,7 +124,7 @@ impl BackupService {
         counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
     }
 
-    async fn note(&self, shard: ShardId, note: Note) -> Result<v1::NoteResponse, Error> {
+    async fn note(&self, shard: ShardId, note: NotesUpdate) -> Result<v1::NoteResponse, Error> {
         let BackupAnswer::Noted(noted) = self.ask(shard, BackupRequest::Note(note)).await? else {
             return Err(unexpected_answer());
         };

@@ -27,7 +27,7 @@ use crate::{
     access::Caller,
     api::gateway::{Gateway, wait_for_revocation},
     convert::{error_to_status, failure_to_wire},
-    net::{limits::connection_state::Unread, replies::mailbox::Backlog},
+    net::{limits::connection_state::UnreadCharge, replies::mailbox::Backlog},
     support::stop::stopping,
     telemetry::metrics::Method,
 };
@@ -36,7 +36,7 @@ use crate::{
 const REQUEST_BYTES: usize = 256;
 
 /// A request, or the error that ends the requests. A channel allocates room for 32 items at once, so each has a box.
-type Received = Box<Result<(v1::WatchRequest, Unread), Status>>;
+type QueuedRequest = Box<Result<(v1::WatchRequest, UnreadCharge), Status>>;
 
 /// The responses of all watches of a stream.
 pub(super) struct WatchStream {
@@ -44,7 +44,7 @@ pub(super) struct WatchStream {
     caller: Caller,
     backlog: Arc<Backlog>,
     /// `None` once the client has finished sending.
-    requests: Option<mpsc::UnboundedReceiver<Received>>,
+    requests: Option<mpsc::UnboundedReceiver<QueuedRequest>>,
     watches: SelectAll<Abortable<BoxStream<'static, v1::WatchResponse>>>,
     ids: BTreeMap<u64, AbortHandle>,
     closing: BoxFuture<'static, ()>,
@@ -77,7 +77,8 @@ impl WatchStream {
             let read = async {
                 while let Some(request) = inbound.message().await.transpose() {
                     let bytes = request.as_ref().map_or(0, |request| REQUEST_BYTES + request.encoded_len());
-                    let request = request.map(|request| (detached(request), Unread::new(connection.as_ref(), bytes)));
+                    let request =
+                        request.map(|request| (detached(request), UnreadCharge::new(connection.as_ref(), bytes)));
                     if sender.send(Box::new(request)).is_err() || bytes == 0 {
                         return;
                     }

@@ -20,10 +20,10 @@ use crate::{
     access::Caller,
     api::gateway::{
         Gateway,
-        topics::{News, TopicError, delivery_ids, id_texts, nack},
+        topics::{SubscriptionItem, TopicError, delivery_ids, id_texts, nack},
     },
     convert::{error_to_status, refused_call},
-    net::accept::call_accounting::Admitted,
+    net::accept::call_accounting::AdmittedCall,
 };
 
 /// A claim stops waiting so long before its deadline, or at half its time. A message that comes last must still get through.
@@ -123,7 +123,7 @@ impl KvService {
 
     pub(super) async fn claim(self: Arc<Self>, request: Request<v1::ClaimRequest>) -> Answer<v1::ClaimResponse> {
         let mut wait_max = timeout_of(request.metadata()).map(|time| time - CLAIM_MARGIN.min(time / 2));
-        if let Some(Admitted { call, waited }) = request.extensions().get() {
+        if let Some(AdmittedCall { call, waited }) = request.extensions().get() {
             wait_max = wait_max.map(|wait| wait.saturating_sub(*waited));
 
             // A claim that doesn't wait for messages runs like a single call. It may wait for memory, as reads do, so it
@@ -253,7 +253,7 @@ fn message_to_wire(message: &Message) -> v1::TopicMessage {
     v1::TopicMessage { value, key, time_ms: time_ms(message.time).unwrap_or(0) }
 }
 
-fn news_to_wire((received, position): News) -> v1::SubscribeResponse {
+fn news_to_wire((received, position): SubscriptionItem) -> v1::SubscribeResponse {
     let bare = v1::SubscribeResponse { position, ..Default::default() };
     match received {
         None => bare,

@@ -39,7 +39,7 @@ pub(super) async fn read<Q>(
     let mut body = std::mem::take(request.body_mut());
     let first = next_frame(&mut body).await;
     let Some(framed) = data_of(&first).filter(|data| is_one_message(data, bytes_max)) else {
-        *request.body_mut() = Body::new(Prefixed { frames: [first, None], rest: body });
+        *request.body_mut() = Body::new(PrefixedBody { frames: [first, None], rest: body });
         return Ok(None);
     };
 
@@ -53,7 +53,7 @@ pub(super) async fn read<Q>(
     if second.is_none() {
         return Ok(Some(message));
     }
-    *request.body_mut() = Body::new(Prefixed { frames: [Some(Ok(Frame::data(framed))), second], rest: body });
+    *request.body_mut() = Body::new(PrefixedBody { frames: [Some(Ok(Frame::data(framed))), second], rest: body });
     Ok(None)
 }
 
@@ -106,18 +106,18 @@ pub(super) fn respond(mut headers: HeaderMap, framed: Bytes) -> Response<Body> {
     trailers.insert(Status::GRPC_STATUS, HeaderValue::from_static("0"));
 
     let frames = [Some(Ok(Frame::data(framed))), Some(Ok(Frame::trailers(trailers)))];
-    let mut response = Response::new(Body::new(Prefixed { frames, rest: Body::empty() }));
+    let mut response = Response::new(Body::new(PrefixedBody { frames, rest: Body::empty() }));
     *response.headers_mut() = headers;
     response
 }
 
 /// A body that begins with frames at hand.
-struct Prefixed {
+struct PrefixedBody {
     frames: [NextFrame; 2],
     rest: Body,
 }
 
-impl http_body::Body for Prefixed {
+impl http_body::Body for PrefixedBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -137,7 +137,7 @@ mod tests {
 
     fn request(pieces: &[&'static [u8]]) -> Request<Body> {
         Request::new(pieces.iter().rfold(Body::empty(), |rest, piece| {
-            Body::new(Prefixed { frames: [Some(Ok(Frame::data(Bytes::from_static(piece)))), None], rest })
+            Body::new(PrefixedBody { frames: [Some(Ok(Frame::data(Bytes::from_static(piece)))), None], rest })
         }))
     }
 

@@ -45,7 +45,7 @@ async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response
     let response = Grpc::new(StreamCodec::default())
         .accept_compressed(CompressionEncoding::Gzip)
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
-        .streaming(Open { service, opened: &mut opened }, call)
+        .streaming(WatchOpener { service, opened: &mut opened }, call)
         .await;
     match opened {
         Some(watches) => response.map(|_| Body::new(ResponseBody::Open(watches))),
@@ -54,12 +54,12 @@ async fn serve(service: &KvService, call: http::Request<Body>) -> http::Response
 }
 
 /// Opens the stream of watches, and gives tonic an empty one in its place.
-struct Open<'a> {
+struct WatchOpener<'a> {
     service: &'a KvService,
     opened: &'a mut Option<WatchStream>,
 }
 
-impl StreamingService<v1::WatchRequest> for Open<'_> {
+impl StreamingService<v1::WatchRequest> for WatchOpener<'_> {
     type Response = v1::WatchResponse;
     type ResponseStream = stream::Empty<Result<v1::WatchResponse, Status>>;
     type Future = Ready<Result<Response<Self::ResponseStream>, Status>>;

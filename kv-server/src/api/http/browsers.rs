@@ -53,14 +53,14 @@ const PREFLIGHT: [(&str, &str); 3] = [
 ];
 
 /// The state of [`screen`].
-pub(super) struct Rules {
+pub(super) struct OriginPolicy {
     /// The names and origins for which the port serves data; `None` if it serves none.
     pub(super) sites: Option<Sites>,
     pub(super) metrics: Arc<Metrics>,
 }
 
 /// Applies the rules to a request for keys, or for the events of the page. It runs before `access`, because a preflight has no credentials.
-pub(super) async fn screen(State(rules): State<Arc<Rules>>, request: Request, next: Next) -> Response {
+pub(super) async fn screen(State(rules): State<Arc<OriginPolicy>>, request: Request, next: Next) -> Response {
     let is_for_page = request.uri().path() == PAGE_EVENTS;
     if !is_for_page && !request.uri().path().starts_with(HTTP_DATA) {
         return next.run(request).await;

@@ -52,9 +52,9 @@ const RELIST: &str = "relist";
 pub(super) const HEADERS: [(&str, &str); 2] = [("content-type", "text/event-stream"), ("x-accel-buffering", "no")];
 
 /// The responses of a watch that has started.
-pub(super) struct Feed(BoxStream<'static, Result<v1::WatchResponse, Error>>);
+pub(super) struct WatchFeed(BoxStream<'static, Result<v1::WatchResponse, Error>>);
 
-impl Feed {
+impl WatchFeed {
     /// Starts a watch, and returns it with its first response. Every change from then on will come.
     pub(super) async fn start(
         call: &Call<'_>,
@@ -111,11 +111,11 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let id_chars_max = id_chars_max.unwrap_or(ID_CHARS_MAX);
 
     let refused = |error| Problem::of_read(query.name_long_bound(&["prefix", "from", "to"], error));
-    let (feed, started) = Feed::start(&call, request, DEADLINE_MAX).await.map_err(refused)?;
+    let (feed, started) = WatchFeed::start(&call, request, DEADLINE_MAX).await.map_err(refused)?;
     let shared = Arc::clone(call.gateway.shared());
     let token = started.token;
     let events = VecDeque::new();
-    let writer = Writer {
+    let writer = EventWriter {
         shared,
         caller: call.caller,
         keys_only,
@@ -148,7 +148,7 @@ pub(super) fn wrong_start(is_in_header: bool, parameter: &str, cause: &str) -> P
 }
 
 /// Turns responses into text.
-struct Writer {
+struct EventWriter {
     shared: Arc<Shared>,
     caller: Caller,
     keys_only: bool,
@@ -165,7 +165,7 @@ struct Writer {
     rest: Option<(Bytes, String)>,
 }
 
-impl Writer {
+impl EventWriter {
     /// The first piece. `is_lost` says that the caller has come back with [`RELIST`].
     fn beginning(&self, is_lost: bool) -> String {
         let id = self.id(&self.token);
@@ -178,7 +178,7 @@ impl Writer {
     }
 
     /// The next piece.
-    async fn next(&mut self, feed: &mut Feed) -> Result<String, Error> {
+    async fn next(&mut self, feed: &mut WatchFeed) -> Result<String, Error> {
         if self.id_bytes > 0 {
             charge(&self.shared, &self.caller, std::mem::take(&mut self.id_bytes)).await;
         }

@@ -17,7 +17,7 @@ const VALUES_MAX: usize = 4_096;
 /// The fields of a body.
 pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, Error> {
     let mut parser = serde_json::Deserializer::from_slice(body);
-    let parsed = Strict { values: &Cell::new(0) }.deserialize(&mut parser);
+    let parsed = StrictVisitor { values: &Cell::new(0) }.deserialize(&mut parser);
     match parsed.and_then(|value| parser.end().map(|()| value)) {
         Ok(Value::Object(fields)) => Ok(fields),
         Ok(_) => Err(Error::invalid(r#"the body must be a JSON object, such as {"get":[{"key":"a"}]}"#)),
@@ -27,12 +27,12 @@ pub(super) fn object(body: &[u8]) -> Result<Map<String, Value>, Error> {
 }
 
 #[derive(Clone, Copy)]
-struct Strict<'a> {
+struct StrictVisitor<'a> {
     /// The values that were read so far.
     values: &'a Cell<usize>,
 }
 
-impl<'de> DeserializeSeed<'de> for Strict<'_> {
+impl<'de> DeserializeSeed<'de> for StrictVisitor<'_> {
     type Value = Value;
 
     fn deserialize<D: Deserializer<'de>>(self, parser: D) -> Result<Value, D::Error> {
@@ -44,7 +44,7 @@ impl<'de> DeserializeSeed<'de> for Strict<'_> {
     }
 }
 
-impl<'de> Visitor<'de> for Strict<'_> {
+impl<'de> Visitor<'de> for StrictVisitor<'_> {
     type Value = Value;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

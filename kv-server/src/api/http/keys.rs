@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 use super::{
     call::Call,
     conditions::{Condition, etag},
-    events::Feed,
+    events::WatchFeed,
     json,
     problem::{self, Problem},
     query::ttl_millis,
@@ -95,7 +95,7 @@ async fn read_once_it_holds(
 ) -> Result<v1::GetResponse, Error> {
     let range = v1::KeyRange { from: request.key.clone(), to: successor(&request.key), ..Default::default() };
     let watch = v1::WatchRequest { range: Some(range), ..Default::default() };
-    let (mut feed, _started) = Feed::start(call, watch, call.timeout()?).await?;
+    let (mut feed, _started) = WatchFeed::start(call, watch, call.timeout()?).await?;
 
     let holds = |entry: &Option<v1::Entry>| condition.holds(entry.as_ref().map_or(0, |entry| entry.revision));
     let mut last = read(call, request).await?;
@@ -161,7 +161,7 @@ pub(super) async fn put(call: Call<'_>, key: Key, value: Bytes) -> Result<Respon
 }
 
 /// Writes a key only if it exists. The store compares only revisions, so this repeats a compare-and-swap until it wins.
-async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Operation) -> Result<Written, Error> {
+async fn replace(call: &Call<'_>, key: &Key, put_at: impl Fn(Option<u64>) -> Operation) -> Result<WriteResult, Error> {
     let end = Instant::now() + call.timeout()?;
     let request = v1::GetRequest {
         key: key.as_bytes().clone(),
@@ -252,18 +252,18 @@ pub(super) async fn delete(call: Call<'_>, key: Key) -> Result<Response, Problem
 
 /// The answer to a write.
 #[derive(serde::Serialize)]
-struct Written {
+struct WriteResult {
     /// 0 for the delete of an absent key.
     revision: u64,
 }
 
-async fn write(call: &Call<'_>, operation: Operation) -> Result<Written, Error> {
+async fn write(call: &Call<'_>, operation: Operation) -> Result<WriteResult, Error> {
     write_with_timeout(call, call.timeout()?, operation).await
 }
 
-async fn write_with_timeout(call: &Call<'_>, time: Duration, operation: Operation) -> Result<Written, Error> {
+async fn write_with_timeout(call: &Call<'_>, time: Duration, operation: Operation) -> Result<WriteResult, Error> {
     match call.gateway.call(&call.caller, time, operation).await? {
-        Answered::Write(v1::WriteResponse { revision: Some(revision), .. }) => Ok(Written { revision }),
+        Answered::Write(v1::WriteResponse { revision: Some(revision), .. }) => Ok(WriteResult { revision }),
         _ => Err(mismatch()),
     }
 }

@@ -269,7 +269,7 @@ impl http_body::Body for ResponseBody {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
         let polled = Pin::new(&mut self.body).poll_frame(context);
-        polled.map_ok(|frame| frame.map_data(|bytes| Bytes::from_owner(Unsent::new(bytes, &self.request))))
+        polled.map_ok(|frame| frame.map_data(|bytes| Bytes::from_owner(UnsentChunk::new(bytes, &self.request))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -282,13 +282,13 @@ impl http_body::Body for ResponseBody {
 }
 
 /// A piece of a response. It is dropped once it is written or the connection is closed.
-struct Unsent {
+struct UnsentChunk {
     bytes: Bytes,
     timer: AbortHandle,
     _request: Arc<OpenRequest>,
 }
 
-impl Unsent {
+impl UnsentChunk {
     fn new(bytes: Bytes, request: &Arc<OpenRequest>) -> Self {
         let connection = Arc::clone(request.call.connection());
         let bytes = request.call.hold(bytes);
@@ -300,13 +300,13 @@ impl Unsent {
     }
 }
 
-impl AsRef<[u8]> for Unsent {
+impl AsRef<[u8]> for UnsentChunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Unsent {
+impl Drop for UnsentChunk {
     fn drop(&mut self) {
         self.timer.abort();
     }

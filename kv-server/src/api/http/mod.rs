@@ -76,7 +76,7 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
         Router::new().route(HTTP_DATA, any(answer)).route("/v1/{*rest}", any(answer)).route(PAGE_EVENTS, get(answer));
     let router = probes::routes(&shared).merge(files).merge(data.with_state(Arc::clone(&api)));
 
-    let rules = browsers::Rules { sites, metrics: Arc::clone(&shared.metrics) };
+    let rules = browsers::OriginPolicy { sites, metrics: Arc::clone(&shared.metrics) };
     let router = access::guard_http(router, &shared)
         .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
         .layer(from_fn(keep_event_source_retrying))

@@ -43,11 +43,11 @@ pub(super) fn routes(shared: &Arc<Shared>) -> Router {
         .route("/health", get(|| async { "alive\n" }))
         .route("/ready", get(ready))
         .route("/metrics", get(metrics))
-        .with_state(Arc::new(Pages { shared: Arc::clone(shared), metrics: last, topic_scans: Default::default() }))
+        .with_state(Arc::new(ProbeState { shared: Arc::clone(shared), metrics: last, topic_scans: Default::default() }))
 }
 
 /// State of the request handlers.
-struct Pages {
+struct ProbeState {
     shared: Arc<Shared>,
     metrics: Arc<Mutex<RenderedMetrics>>,
     topic_scans: std::sync::Mutex<BTreeMap<NodeId, Arc<Mutex<ScanSchedule>>>>,
@@ -79,14 +79,14 @@ impl RenderedMetrics {
     }
 }
 
-async fn ready(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
+async fn ready(State(pages): State<Arc<ProbeState>>) -> impl IntoResponse {
     match pages.shared.host_unready() {
         None => (StatusCode::OK, "ready\n".to_owned()),
         Some(reason) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {reason}\n")),
     }
 }
 
-async fn metrics(State(pages): State<Arc<Pages>>) -> impl IntoResponse {
+async fn metrics(State(pages): State<Arc<ProbeState>>) -> impl IntoResponse {
     let first = &pages.shared;
     let pages = &pages;
     let members =

@@ -14,7 +14,7 @@ use super::{
 };
 
 /// Adds one step to a transaction.
-type Add<'a> = &'a dyn Fn(Transaction, &mut Params) -> Result<Transaction>;
+type AddStep<'a> = &'a dyn Fn(Transaction, &mut Params) -> Result<Transaction>;
 
 /// Reads the lists of steps. `topic` reads the topic of a publish, and a message without a key gets `default_key`.
 pub(crate) fn read(
@@ -29,7 +29,7 @@ pub(crate) fn read(
     };
 
     // This order is that of the revisions in the answer.
-    let lists: [(&str, Add<'_>); 6] = [
+    let lists: [(&str, AddStep<'_>); 6] = [
         ("require", &require),
         ("get", &|transaction, step| Ok(transaction.get(key(step)?))),
         ("put", &put),
@@ -70,7 +70,7 @@ fn put(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
     Ok(match lifetime(step)? {
         Lifetime::Forever => transaction.put(key, value),
         Lifetime::For(ttl) => transaction.put_with_ttl(key, value, ttl),
-        Lifetime::Kept => transaction.put_keeping_ttl(key, value),
+        Lifetime::Unchanged => transaction.put_keeping_ttl(key, value),
     })
 }
 
@@ -78,14 +78,14 @@ fn put(transaction: Transaction, step: &mut Params) -> Result<Transaction> {
 pub(crate) enum Lifetime {
     Forever,
     For(Duration),
-    Kept,
+    Unchanged,
 }
 
 pub(crate) fn lifetime(params: &mut Params) -> Result<Lifetime> {
     match (params.parsed("ttl", text::ttl)?, params.switch("keep_ttl")?) {
         (None, false) => Ok(Lifetime::Forever),
         (Some(ttl), false) => Ok(Lifetime::For(ttl)),
-        (None, true) => Ok(Lifetime::Kept),
+        (None, true) => Ok(Lifetime::Unchanged),
         (Some(_), true) => Err(both("ttl", "keep_ttl")),
     }
 }

@@ -39,8 +39,8 @@ const EXIT_WAIT: Duration = Duration::from_secs(1);
 /// Longest pause between attempts to write to a non-blocking stream that is full.
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-static STDOUT: Outlet = Outlet::new();
-static STDERR: Outlet = Outlet::new();
+static STDOUT: OutputQueue = OutputQueue::new();
+static STDERR: OutputQueue = OutputQueue::new();
 
 thread_local! {
     /// On the thread that writes the log: lines that this module logs itself. They are written in place and not at the
@@ -99,7 +99,7 @@ pub(crate) fn print_error(line: impl Display) {
     print(&STDERR, &tokens::hidden(shown_lines(&format!("{line}\n")).as_bytes()));
 }
 
-fn print(outlet: &Outlet, line: &[u8]) {
+fn print(outlet: &OutputQueue, line: &[u8]) {
     CAPTURED.with_borrow_mut(|captured| match captured {
         Some(text) => text.push_str(&String::from_utf8_lossy(line)),
         None => outlet.push(line, PRINTED_BYTES_MAX),
@@ -159,14 +159,14 @@ impl Write for Log {
 }
 
 /// The sending side of an output stream.
-struct Outlet {
-    waiting: Mutex<Waiting>,
+struct OutputQueue {
+    waiting: Mutex<QueueState>,
     said: Condvar,
     flushed: Condvar,
     written_async: Notify,
 }
 
-struct Waiting {
+struct QueueState {
     lines: VecDeque<Line>,
     bytes: usize,
     /// Lines lost since the last one in the queue.
@@ -174,7 +174,7 @@ struct Waiting {
     is_writing: bool,
 }
 
-impl Waiting {
+impl QueueState {
     fn is_written(&self) -> bool {
         self.lines.is_empty() && !self.is_writing
     }
@@ -186,9 +186,9 @@ struct Line {
     lost: u64,
 }
 
-impl Outlet {
+impl OutputQueue {
     const fn new() -> Self {
-        let waiting = Waiting { lines: VecDeque::new(), bytes: 0, lost: 0, is_writing: false };
+        let waiting = QueueState { lines: VecDeque::new(), bytes: 0, lost: 0, is_writing: false };
         Self {
             waiting: Mutex::new(waiting),
             said: Condvar::new(),
@@ -197,7 +197,7 @@ impl Outlet {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Waiting> {
+    fn lock(&self) -> MutexGuard<'_, QueueState> {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -223,7 +223,7 @@ impl Outlet {
             self.flushed.notify_all();
             self.written_async.notify_waiters();
         }
-        let has_nothing = |waiting: &mut Waiting| waiting.lines.is_empty() && waiting.lost == 0;
+        let has_nothing = |waiting: &mut QueueState| waiting.lines.is_empty() && waiting.lost == 0;
         let mut waiting = self.said.wait_while(waiting, has_nothing).unwrap_or_else(PoisonError::into_inner);
         waiting.is_writing = true;
         let line = waiting.lines.pop_front();
@@ -235,7 +235,7 @@ impl Outlet {
 
 /// The writing side, on a thread that may block.
 struct Writer<W> {
-    outlet: &'static Outlet,
+    outlet: &'static OutputQueue,
     name: &'static str,
     stream: W,
     /// Whether the last line was cut off.
@@ -338,7 +338,7 @@ mod tests {
     }
 
     fn writer() -> Writer<Stream> {
-        let outlet = Box::leak(Box::new(Outlet::new()));
+        let outlet = Box::leak(Box::new(OutputQueue::new()));
         Writer { outlet, name: "test", stream: Stream::default(), is_torn: false, unsaid: 0 }
     }
 
@@ -349,7 +349,7 @@ mod tests {
 
         /// Writes all waiting lines.
         fn catch_up(&mut self) {
-            let has_more = |waiting: &Waiting| !waiting.lines.is_empty() || waiting.lost > 0;
+            let has_more = |waiting: &QueueState| !waiting.lines.is_empty() || waiting.lost > 0;
             while has_more(&self.outlet.lock()) {
                 let line = self.outlet.next();
                 self.write(line);

@@ -46,9 +46,9 @@ fn step(random: &mut Rng) -> CutStep {
         }),
         6 => CutStep::Settle { committed: some(random, lock), shards },
         7 => CutStep::Settled,
-        8 => CutStep::Refused(CutRefusal::Resting(random.u64(..))),
-        9 => CutStep::Keep(users),
-        10 => CutStep::Kept,
+        8 => CutStep::Refused(CutRefusal::Cooldown(random.u64(..))),
+        9 => CutStep::Renew(users),
+        10 => CutStep::Renewed,
         11 => CutStep::Lost(random.choice(Loss::ALL).unwrap()),
         _ => CutStep::End(random.choice(Loss::ALL).unwrap()),
     }

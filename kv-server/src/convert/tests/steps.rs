@@ -5,8 +5,8 @@ use kv_core::{
     command::{
         Lifetime, Mutation, Transaction,
         two_phase::{
-            Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer,
-            StepFailure,
+            AbortReason, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
+            StepFailure, TransactionId,
         },
     },
     error::ErrorKind,
@@ -17,7 +17,7 @@ pub(super) fn step(random: &mut Rng) -> Step {
     let session = SessionId(random.u64(..));
     let sequence = Sequence(random.u64(..));
     let user = UserId(random.u64(..2));
-    let owner = Owner { primary: Position(random.u64(..)), session, sequence, user, digest: random.u64(..) };
+    let owner = TransactionId { primary: Position(random.u64(..)), session, sequence, user, digest: random.u64(..) };
 
     let mutation = |random: &mut Rng| {
         let lifetime = if random.bool() { Lifetime::Kept } else { Ttl::from_millis(random.u64(..3)).ok().into() };
@@ -49,7 +49,7 @@ pub(super) fn step(random: &mut Rng) -> Step {
 
 pub(super) fn result(random: &mut Rng) -> Result<StepAnswer, StepFailure> {
     let decision = match random.u32(..8) {
-        7 => return Ok(StepAnswer::GivesWay(key(random), random.u64(..))),
+        7 => return Ok(StepAnswer::YieldToWriters(key(random), random.u64(..))),
         0 => return Ok(StepAnswer::Granted(some(random, granted))),
         1 => return Ok(StepAnswer::NotGranted(not_done(random))),
         2 => return Ok(StepAnswer::Done),
@@ -84,11 +84,16 @@ fn entry(random: &mut Rng) -> Option<Entry> {
     random.bool().then(|| Entry { revision: Revision(random.u64(1..)), value: Value::new("read").unwrap() })
 }
 
-fn granted(random: &mut Rng) -> Granted {
-    Granted { key: key(random), revision: Revision(random.u64(..)), is_written: random.bool(), entry: entry(random) }
+fn granted(random: &mut Rng) -> GrantedLock {
+    GrantedLock {
+        key: key(random),
+        revision: Revision(random.u64(..)),
+        is_written: random.bool(),
+        entry: entry(random),
+    }
 }
 
-fn not_done(random: &mut Rng) -> NotDone {
-    let unmet = NotDone::Unmet { requirement: random.usize(..128), current: Revision(random.u64(..)) };
-    random.choice([NotDone::Aborted, NotDone::TooLarge, unmet]).unwrap()
+fn not_done(random: &mut Rng) -> AbortReason {
+    let unmet = AbortReason::Unmet { requirement: random.usize(..128), current: Revision(random.u64(..)) };
+    random.choice([AbortReason::Aborted, AbortReason::TooLarge, unmet]).unwrap()
 }

@@ -1,11 +1,11 @@
 //! Lends the memory that the indexes leave unused to the caches of sections and of rows, and takes it back.
 
-use super::{Share, Used};
+use super::{IndexUsage, SharedIndexState};
 use crate::support::locks::lock;
 
-impl Share {
+impl SharedIndexState {
     /// Fits both caches to the indexes. When it returns, they have freed what is beyond their bounds.
-    pub(super) fn resize_caches(&self, used: Used) {
+    pub(super) fn resize_caches(&self, used: IndexUsage) {
         let (section_bytes, row_bytes) = divide(self.limits.memory_bytes_max, used);
         self.sections.set_extra_bytes(section_bytes);
         self.meters.rows_max.set(row_bytes as f64);
@@ -31,7 +31,7 @@ impl Share {
 }
 
 /// The bytes for decompressed sections, and those for rows.
-fn divide(memory_bytes_max: u64, used: Used) -> (u64, u64) {
+fn divide(memory_bytes_max: u64, used: IndexUsage) -> (u64, u64) {
     // The other half is for the indexes of the files that are being written, and for the cache of hashes.
     let lent_bytes = memory_bytes_max.saturating_sub(used.memory_bytes) / 2;
 
@@ -49,7 +49,7 @@ mod tests {
     fn the_caches_share_half_of_the_unused_memory() {
         let cases = [(0, (0, 800)), (300, (300, 500)), (1_000, (700, 100)), (9_000, (400, 400))];
         for (decompressed_bytes, expected) in cases {
-            let used = Used { memory_bytes: 400, decompressed_bytes, ..Used::default() };
+            let used = IndexUsage { memory_bytes: 400, decompressed_bytes, ..IndexUsage::default() };
             assert_eq!(divide(2_000, used), expected);
             assert_eq!(divide(300, used), (0, 0));
         }

@@ -7,7 +7,7 @@
 //! A replica usually has up to 30 files.
 
 mod caches;
-mod meters;
+mod index_metrics;
 mod pins;
 mod readers;
 mod reads;
@@ -34,7 +34,9 @@ use kv_core::{
 };
 use lru::LruCache;
 
-use self::{meters::Meters, pins::Pins, readers::Readers, section_cache::SectionCache, stalls::Stalls};
+use self::{
+    index_metrics::IndexMetrics, pins::Pins, readers::ReaderPool, section_cache::SectionCache, stalls::StallLimiter,
+};
 use super::{Inventory, bytes_below, page_cache, retry_open, stored::StoredIndexes};
 use crate::{
     support::{faults::Faults, locks::lock, log_rate_limit::LogRateLimit},
@@ -52,7 +54,7 @@ pub(crate) struct KeyIndex {
     /// Never locked during a read, so that a turn does not wait for the checkpoint thread.
     trees: Arc<Mutex<BTreeMap<ReplicaId, Arc<FileTree<TreeFile>>>>>,
     pins: Arc<Pins>,
-    share: Arc<Share>,
+    share: Arc<SharedIndexState>,
     faults: Faults,
 }
 
@@ -64,13 +66,13 @@ struct FileLimits {
     open_max: u64,
 }
 
-struct Share {
+struct SharedIndexState {
     limits: FileLimits,
     /// The size of all files when the store was made, less those that trees have dropped since.
     file_bytes_at_start: Mutex<u64>,
     /// Drawn at each start, so that nobody can choose keys that are false positives.
     seed: u64,
-    used: Mutex<Used>,
+    used: Mutex<IndexUsage>,
     stored: StoredIndexes,
     stored_indexes_fit: bool,
     /// It holds the directory by which sled finds its files, so it is dropped after `stored`.
@@ -81,19 +83,19 @@ struct Share {
     next_number: AtomicU64,
     /// The number of [replaced](pins) files that a pin or a reader still holds.
     replaced_files: AtomicU64,
-    readers: Readers,
+    readers: ReaderPool,
     sections: SectionCache,
     rows: Mutex<RowCache>,
-    stalls: Mutex<Stalls>,
+    stalls: Mutex<StallLimiter>,
     /// Whether the system has turned out to have no reads that fail in place of waiting.
     lacks_cached_reads: AtomicBool,
-    meters: Meters,
+    meters: IndexMetrics,
     too_large: LogRateLimit,
 }
 
 /// The sums over all files in the trees of replicas.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Used {
+struct IndexUsage {
     memory_bytes: u64,
     file_bytes: u64,
     logical_bytes: u64,
@@ -111,15 +113,15 @@ struct TreeFile {
     is_replaced: AtomicBool,
     /// The offset of the last section that the event loop has read.
     last_read: AtomicU64,
-    used: Used,
-    share: Arc<Share>,
+    used: IndexUsage,
+    share: Arc<SharedIndexState>,
 }
 
-impl Share {
+impl SharedIndexState {
     /// Adds or subtracts the part of a file.
-    fn count(&self, part: Used, operation: fn(u64, u64) -> u64) {
+    fn count(&self, part: IndexUsage, operation: fn(u64, u64) -> u64) {
         let mut used = lock(&self.used);
-        *used = Used {
+        *used = IndexUsage {
             memory_bytes: operation(used.memory_bytes, part.memory_bytes),
             file_bytes: operation(used.file_bytes, part.file_bytes),
             logical_bytes: operation(used.logical_bytes, part.logical_bytes),
@@ -204,16 +206,16 @@ impl KeyIndex {
     pub(crate) fn open(files: Inventory, memory_bytes_max: u64, files_max: u64, metrics: &Metrics) -> Self {
         let limits = FileLimits { memory_bytes_max, open_max: files_max / FILES_DIVISOR };
         let meters =
-            Meters::new(|name, text| metrics.own_counter(name, text), |name, text| metrics.own_gauge(name, text));
+            IndexMetrics::new(|name, text| metrics.own_counter(name, text), |name, text| metrics.own_gauge(name, text));
         Self::new(files, limits, meters)
     }
 
-    fn new(files: Inventory, limits: FileLimits, meters: Meters) -> Self {
+    fn new(files: Inventory, limits: FileLimits, meters: IndexMetrics) -> Self {
         let stored = StoredIndexes::open(&files.root.parent().alias().join("index"));
         let open_max = usize::try_from(limits.open_max).ok().and_then(NonZeroUsize::new).unwrap_or(NonZeroUsize::MIN);
         let seed = RandomState::new().hash_one(0);
         let row_bytes_max = usize::try_from(limits.memory_bytes_max / 2).unwrap_or(usize::MAX);
-        let share = Share {
+        let share = SharedIndexState {
             file_bytes_at_start: Mutex::new(bytes_below(&files.root.alias()).unwrap_or(0)),
             seed,
             used: Mutex::default(),
@@ -221,7 +223,7 @@ impl KeyIndex {
             open: Mutex::new(LruCache::sparse(open_max)),
             next_number: AtomicU64::new(0),
             replaced_files: AtomicU64::new(0),
-            readers: Readers::default(),
+            readers: ReaderPool::default(),
             sections: SectionCache::new(),
             rows: Mutex::new(RowCache::new(row_bytes_max, seed)),
             stalls: Mutex::default(),
@@ -232,7 +234,7 @@ impl KeyIndex {
             stored,
             meters,
         };
-        share.resize_caches(Used::default());
+        share.resize_caches(IndexUsage::default());
         Self { trees: Arc::default(), pins: Arc::default(), share: Arc::new(share), faults: Faults::default() }
     }
 
@@ -326,7 +328,7 @@ impl FileTrees for KeyIndex {
         let old = self.tree(tree)?;
         let share = Arc::clone(&self.share);
 
-        let used = Used {
+        let used = IndexUsage {
             memory_bytes: index.memory_bytes(),
             file_bytes: index.file_bytes(),
             logical_bytes: index.logical_bytes(),

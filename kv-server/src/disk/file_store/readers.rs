@@ -32,7 +32,7 @@ pub(super) enum Lane {
 type Job = Box<dyn FnOnce() + Send>;
 
 #[derive(Default)]
-pub(super) struct Readers(Arc<Pool>);
+pub(super) struct ReaderPool(Arc<Pool>);
 
 #[derive(Default)]
 struct Pool {
@@ -65,7 +65,7 @@ impl State {
     }
 }
 
-impl Readers {
+impl ReaderPool {
     /// Queues a job, which must not panic. If the system allows not even one thread, the caller runs it.
     pub(super) fn run(&self, lane: Lane, job: impl FnOnce() + Send + 'static) {
         let mut state = lock(&self.0.state);
@@ -100,7 +100,7 @@ impl Readers {
     }
 }
 
-impl Drop for Readers {
+impl Drop for ReaderPool {
     fn drop(&mut self) {
         self.close();
     }
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn threads_are_bounded_and_scans_that_hang_hold_up_no_get() {
-        let readers = Readers::default();
+        let readers = ReaderPool::default();
         let disk = Arc::new(RwLock::new(()));
         let (done, ended) = mpsc::channel();
         let hangs = disk.write().unwrap();

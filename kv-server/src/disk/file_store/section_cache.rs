@@ -24,7 +24,7 @@ const ENTRY_BYTES: usize = 128;
 const TURN_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The number of a file, which no other ever has, and the offset in it.
-type Place = (u64, u64);
+type SectionKey = (u64, u64);
 
 pub(super) struct SectionCache {
     state: Mutex<State>,
@@ -32,7 +32,7 @@ pub(super) struct SectionCache {
 }
 
 struct State {
-    sections: LruCache<Place, Bytes>,
+    sections: LruCache<SectionKey, Bytes>,
     bytes: usize,
     /// Past these, the section that was used longest ago gives way.
     bytes_max: usize,
@@ -73,11 +73,11 @@ impl SectionCache {
         }
     }
 
-    pub(super) fn get(&self, place: Place) -> Option<Bytes> {
+    pub(super) fn get(&self, place: SectionKey) -> Option<Bytes> {
         lock(&self.state).sections.get(&place).cloned()
     }
 
-    pub(super) fn put(&self, place: Place, section: Bytes) {
+    pub(super) fn put(&self, place: SectionKey, section: Bytes) {
         let mut state = lock(&self.state);
         let bytes = ENTRY_BYTES + section.len();
         if state.sections.put(place, section).is_none() {

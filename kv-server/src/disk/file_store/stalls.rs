@@ -23,38 +23,38 @@ const CACHED_MICROS: u64 = 50;
 const CACHED_BYTES_PER_MICRO: u64 = 256;
 
 #[derive(Default)]
-pub(super) struct Stalls {
+pub(super) struct StallLimiter {
     /// The time by which the slow reads so far are within their share.
     paid_at: Option<Instant>,
     /// As of this turn's first read, or its last slow one. A system call for each read would cost too much.
-    switches: Option<Switches>,
+    switches: Option<ContextSwitches>,
 }
 
 /// The context switches of a thread.
 #[derive(Clone, Copy, Default)]
-struct Switches {
+struct ContextSwitches {
     sleeps: c_long,
     preemptions: c_long,
 }
 
-impl Stalls {
+impl StallLimiter {
     /// The loop sleeps between turns, which says nothing about its reads.
     pub(super) fn begin_turn(&mut self) {
         self.switches = None;
     }
 
     pub(super) fn allow_a_read(&mut self, now: Instant) -> bool {
-        self.switches.get_or_insert_with(Switches::of_this_thread);
+        self.switches.get_or_insert_with(ContextSwitches::of_this_thread);
         self.paid_at.is_none_or(|paid_at| paid_at <= now + BURST * (PARTS - 1))
     }
 
     pub(super) fn note_read(&mut self, began: Instant, took: Duration, bytes: usize) {
         if took > Duration::from_micros(CACHED_MICROS + bytes as u64 / CACHED_BYTES_PER_MICRO) {
-            self.note_slow_read(began, took, Switches::of_this_thread());
+            self.note_slow_read(began, took, ContextSwitches::of_this_thread());
         }
     }
 
-    fn note_slow_read(&mut self, began: Instant, took: Duration, after: Switches) {
+    fn note_slow_read(&mut self, began: Instant, took: Duration, after: ContextSwitches) {
         let before = self.switches.replace(after).unwrap_or(after);
         let was_only_preempted = after.preemptions != before.preemptions && after.sleeps == before.sleeps;
         if !was_only_preempted {
@@ -64,7 +64,7 @@ impl Stalls {
     }
 }
 
-impl Switches {
+impl ContextSwitches {
     #[cfg(target_os = "linux")]
     fn of_this_thread() -> Self {
         use nix::sys::resource::{UsageWho, getrusage};
@@ -87,8 +87,8 @@ mod tests {
     fn a_slow_read_counts_unless_the_loop_was_only_preempted() {
         let now = Instant::now();
         for (sleeps, preemptions, is_excused) in [(0, 1, true), (1, 1, false), (1, 0, false), (0, 0, false)] {
-            let mut stalls = Stalls { switches: Some(Switches::default()), ..Stalls::default() };
-            let after = Switches { sleeps, preemptions };
+            let mut stalls = StallLimiter { switches: Some(ContextSwitches::default()), ..StallLimiter::default() };
+            let after = ContextSwitches { sleeps, preemptions };
             stalls.note_slow_read(now, COUNTED_MAX, after);
             assert_eq!(stalls.allow_a_read(now), is_excused);
 
@@ -100,7 +100,7 @@ mod tests {
     #[test]
     fn slow_reads_get_their_share_of_the_time_and_quick_ones_all() {
         for (micros, expected) in [(5, 8_000..=8_000), (1_000, 1_000..=1_020), (8_000, 1_000..=1_003)] {
-            let mut stalls = Stalls::default();
+            let mut stalls = StallLimiter::default();
             let start = Instant::now();
             let took = Duration::from_micros(micros);
             let mut reads = 0;

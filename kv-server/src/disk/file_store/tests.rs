@@ -24,7 +24,7 @@ use crate::{
 const SHARD: ShardId = ShardId(1);
 
 /// A worker on real files.
-struct Bench {
+struct Fixture {
     directory: TempDir,
     store: KeyIndex,
     worker: Worker,
@@ -40,13 +40,13 @@ fn key(number: u32) -> Vec<u8> {
     format!("k{number:016}").into_bytes()
 }
 
-impl Bench {
+impl Fixture {
     fn new(memory_bytes_max: u64, open_max: u64) -> Self {
         Self::on(tempfile::tempdir().unwrap(), memory_bytes_max, open_max)
     }
 
     fn on(directory: TempDir, memory_bytes_max: u64, open_max: u64) -> Self {
-        let meters = Meters::new(|_, _| unlisted_counter(), |_, _| unlisted_gauge());
+        let meters = IndexMetrics::new(|_, _| unlisted_counter(), |_, _| unlisted_gauge());
         std::fs::write(directory.path().join("lock"), "").unwrap();
         let guard =
             FileGuard::new(DataPath::hold(directory.path()).unwrap(), &Arc::default(), &Metrics::new()).unwrap();
@@ -105,7 +105,7 @@ impl Bench {
         self.store.share.meters.rows.get() as u64
     }
 
-    fn used(&self) -> Used {
+    fn used(&self) -> IndexUsage {
         *lock(&self.store.share.used)
     }
 }
@@ -113,7 +113,7 @@ impl Bench {
 #[test]
 fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
     for open_max in [1, 2, 100] {
-        let mut bench = Bench::new(1 << 20, open_max);
+        let mut bench = Fixture::new(1 << 20, open_max);
         let replica = ReplicaId(1);
         bench.load(replica);
         for index in 2..9 {
@@ -134,15 +134,15 @@ fn trees_read_the_same_with_few_open_files_and_give_everything_back() {
             "a base of five checkpoints, and two deltas"
         );
 
-        bench.run(CheckpointJob::Forget { replica });
-        assert_eq!(bench.used(), Used::default());
+        bench.run(CheckpointJob::RemoveCheckpoints { replica });
+        assert_eq!(bench.used(), IndexUsage::default());
         assert!(bench.store.get(replica, &key(5)).is_err(), "no tree is not an empty tree");
     }
 }
 
 #[test]
 fn a_reader_keeps_the_files_that_a_compaction_removes() {
-    let mut bench = Bench::new(1 << 20, 1);
+    let mut bench = Fixture::new(1 << 20, 1);
     let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..10);
@@ -154,7 +154,7 @@ fn a_reader_keeps_the_files_that_a_compaction_removes() {
 
 #[test]
 fn a_reader_keeps_the_end_of_a_large_file_that_is_removed() {
-    let mut bench = Bench::new(1 << 20, 1);
+    let mut bench = Fixture::new(1 << 20, 1);
     let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..30_000);
@@ -166,7 +166,7 @@ fn a_reader_keeps_the_end_of_a_large_file_that_is_removed() {
 
 #[test]
 fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
-    let mut bench = Bench::new(1 << 20, 100);
+    let mut bench = Fixture::new(1 << 20, 100);
     let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..10);
@@ -180,7 +180,7 @@ fn a_damaged_or_shortened_file_is_an_error_that_names_it() {
 #[test]
 fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
     // Without a limit, the indexes would take 120 KiB.
-    let mut bench = Bench::new(64 * 1024, 100);
+    let mut bench = Fixture::new(64 * 1024, 100);
     let limit = 64 * 1024;
     for replica in (1..=8).map(ReplicaId) {
         bench.load(replica);
@@ -193,7 +193,7 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
 
     drop((bench.store, bench.worker));
     std::fs::remove_dir_all(bench.directory.path().join("index")).unwrap();
-    let mut bench = Bench::on(bench.directory, limit, 100);
+    let mut bench = Fixture::on(bench.directory, limit, 100);
     for replica in 1..=8 {
         let before = bench.used().memory_bytes;
         bench.load(ReplicaId(replica));
@@ -209,7 +209,7 @@ fn indexes_keep_to_a_limit_that_is_too_low_for_them() {
 
 #[test]
 fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
-    let mut bench = Bench::new(1 << 20, 100);
+    let mut bench = Fixture::new(1 << 20, 100);
     let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..2_000);
@@ -240,7 +240,7 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
 
 #[test]
 fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_answer() {
-    let mut bench = Bench::new(1 << 20, 1);
+    let mut bench = Fixture::new(1 << 20, 1);
     let replica = ReplicaId(1);
     bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
     bench.load(replica);
@@ -258,7 +258,7 @@ fn reader_threads_do_the_lookups_of_a_checkpoint_that_the_page_cache_does_not_an
 
 #[test]
 fn the_loop_reads_a_compressed_section_once() {
-    let mut bench = Bench { level: Level::COMPRESSION, ..Bench::new(1 << 20, 100) };
+    let mut bench = Fixture { level: Level::COMPRESSION, ..Fixture::new(1 << 20, 100) };
     let replica = ReplicaId(1);
     bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
     bench.load(replica);
@@ -273,13 +273,13 @@ fn the_loop_reads_a_compressed_section_once() {
     }
     assert_eq!(reads.get() - before, 1);
 
-    bench.run(CheckpointJob::Forget { replica });
-    assert_eq!(bench.used(), Used::default());
+    bench.run(CheckpointJob::RemoveCheckpoints { replica });
+    assert_eq!(bench.used(), IndexUsage::default());
 }
 
 #[test]
 fn reader_threads_find_the_same_in_compressed_files_and_rot_is_named() {
-    let mut bench = Bench { level: Level::COMPRESSION, ..Bench::new(1 << 20, 100) };
+    let mut bench = Fixture { level: Level::COMPRESSION, ..Fixture::new(1 << 20, 100) };
     let replica = ReplicaId(1);
     bench.store.share.lacks_cached_reads.store(true, Ordering::Relaxed);
     bench.load(replica);
@@ -302,7 +302,7 @@ const PINS: [ReplicaId; 2] = [ReplicaId(1 << 63), ReplicaId(1 << 63 | 1)];
 fn pins_keep_the_files_that_compactions_replace_and_the_index_does_not_count_them() {
     let replica = ReplicaId(1);
     let compacted_under = |pins: &[ReplicaId]| {
-        let mut bench = Bench::new(1 << 20, 1);
+        let mut bench = Fixture::new(1 << 20, 1);
         bench.load(replica);
         bench.write(replica, 2, 0..500);
         bench.write(replica, 3, 0..10);
@@ -335,7 +335,7 @@ fn pins_keep_the_files_that_compactions_replace_and_the_index_does_not_count_the
 
 #[test]
 fn replaced_files_take_their_descriptors_from_the_cache_of_open_files() {
-    let mut bench = Bench::new(1 << 20, 4);
+    let mut bench = Fixture::new(1 << 20, 4);
     let replicas = [1, 2, 3, 4, 5].map(ReplicaId);
     for replica in replicas {
         bench.load(replica);
@@ -359,7 +359,7 @@ fn replaced_files_take_their_descriptors_from_the_cache_of_open_files() {
 
 #[test]
 fn cached_rows_follow_checkpoints_compactions_and_pins_and_leave_with_their_files() {
-    let mut bench = Bench::new(1 << 20, 100);
+    let mut bench = Fixture::new(1 << 20, 100);
     let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..10);
@@ -378,7 +378,7 @@ fn cached_rows_follow_checkpoints_compactions_and_pins_and_leave_with_their_file
 #[test]
 fn growing_indexes_take_their_memory_back_from_the_rows() {
     let limit = 64 * 1024;
-    let mut bench = Bench::new(limit, 100);
+    let mut bench = Fixture::new(limit, 100);
     let replica = ReplicaId(1);
     bench.load(replica);
     bench.write(replica, 2, 0..200);

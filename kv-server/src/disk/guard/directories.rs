@@ -50,7 +50,7 @@ impl Locks {
     pub(super) fn probe(&self, path: &DataPath) -> io::Result<Probe> {
         match (if_present(path.stat())?, &self.successor) {
             (None, _) => Ok(Probe::Absent),
-            (Some(found), _) if found.id == self.first => Ok(Probe::Mine),
+            (Some(found), _) if found.id == self.first => Ok(Probe::Own),
             (Some(_), Some(successor)) => path.probe(successor),
             (Some(_), None) => Ok(Probe::Foreign),
         }

@@ -38,7 +38,7 @@ impl OwnFile {
     pub(super) fn probe(&self, path: &DataPath) -> io::Result<Probe> {
         let Some(found) = if_present(path.stat())? else { return Ok(Probe::Absent) };
         let identity = self.identify(found)?;
-        let mismatch = if identity == Probe::Mine { Probe::Changed } else { Probe::Foreign };
+        let mismatch = if identity == Probe::Own { Probe::Changed } else { Probe::Foreign };
         if found.bytes != self.stat.bytes || !found.kind.is_file() {
             return Ok(mismatch);
         }
@@ -46,7 +46,7 @@ impl OwnFile {
         let is_untouched = found.id == self.stat.id && found.modified_nanos == self.stat.modified_nanos;
         match &self.content {
             Some(content) if !is_untouched => Ok(match if_present(read_whole(path))? {
-                Some(found) if found == content => Probe::Mine,
+                Some(found) if found == content => Probe::Own,
                 Some(_) => mismatch,
                 None => Probe::Absent,
             }),
@@ -62,7 +62,7 @@ impl OwnFile {
                 Some(file) => Stat::of(file)?.id == found.id,
                 None => found.bytes == self.stat.bytes && found.modified_nanos == self.stat.modified_nanos,
             };
-        Ok(if is_same { Probe::Mine } else { Probe::Foreign })
+        Ok(if is_same { Probe::Own } else { Probe::Foreign })
     }
 
     /// Returns the handle, unless the file is closed or no longer has its length.
@@ -105,7 +105,7 @@ impl Inventory {
 
         let file = Arc::new(self.root.join(path).try_open(OFlags::RDONLY)?);
         let Some(own) = own else { return Ok(file) };
-        if own.identify(Stat::of(&file)?)? != Probe::Mine {
+        if own.identify(Stat::of(&file)?)? != Probe::Own {
             return Err(io::Error::other("another program has replaced it"));
         }
 

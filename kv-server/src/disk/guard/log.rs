@@ -139,7 +139,7 @@ impl GuardedLog {
             match segment.probe(&self.log.open[&number], &path) {
                 Ok(probe) => {
                     self.guard.record(&path, probe);
-                    lost.extend((probe != Probe::Mine).then_some(number));
+                    lost.extend((probe != Probe::Own).then_some(number));
                 }
                 Err(error) => self.guard.log_failure(&path, &error),
             }
@@ -206,7 +206,7 @@ impl GuardedLog {
     fn repair_if_lost(&mut self, number: SegmentNumber) -> Result<(), DiskError> {
         let probe = self.probe(number)?;
         self.guard.record(&self.log.path(number), probe);
-        if probe != Probe::Mine {
+        if probe != Probe::Own {
             self.check();
         }
         Ok(())
@@ -291,7 +291,7 @@ impl LogDisk for GuardedLog {
         };
 
         let next = self.log.next.path();
-        if next.probe(&file).map_err(|error| next.error("look at", &error))? == Probe::Mine {
+        if next.probe(&file).map_err(|error| next.error("look at", &error))? == Probe::Own {
             self.name(next, segment)?;
         }
         self.segments.insert(segment, Segment::new(bytes, Some(Sample { offset: 0, bytes: [0; SAMPLE_BYTES] })));
@@ -302,7 +302,7 @@ impl LogDisk for GuardedLog {
 
     fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError> {
         self.wait_for_directory()?;
-        if self.probe(from)? == Probe::Mine {
+        if self.probe(from)? == Probe::Own {
             self.name(&self.log.path(from), to)?;
         }
         if let (Some(file), Some(segment)) = (self.log.open.remove(&from), self.segments.remove(&from)) {
@@ -319,7 +319,7 @@ impl LogDisk for GuardedLog {
     fn remove(&mut self, segment: SegmentNumber) -> Result<(), DiskError> {
         let path = self.log.path(segment);
         self.wait_for_directory()?;
-        if self.probe(segment)? == Probe::Mine {
+        if self.probe(segment)? == Probe::Own {
             self.unless_disturbed("remove", &path, path.remove_file())?;
         } else {
             self.guard.set_aside(&path);

@@ -63,7 +63,7 @@ use crate::{
     support::{
         locks::lock,
         log_rate_limit::LogRateLimit,
-        stop::{Ending, Failure, Stop},
+        stop::{Ending, Failure, StopSignal},
     },
     telemetry::metrics::Metrics,
 };
@@ -84,7 +84,7 @@ pub(crate) struct FileGuard {
     has_missing_files: AtomicBool,
     /// Whether the event loop has ended, so that no thread may wait for a repair any more.
     is_ending: AtomicBool,
-    stop: Arc<Stop>,
+    stop: Arc<StopSignal>,
     failures: LogRateLimit,
     lost_total: IntCounter,
     missing: Gauge,
@@ -106,7 +106,7 @@ fn disturbed() -> io::Error {
 
 impl FileGuard {
     /// Guards a directory that this process has locked.
-    pub(crate) fn new(root: DataPath, stop: &Arc<Stop>, metrics: &Metrics) -> Result<Self, DiskError> {
+    pub(crate) fn new(root: DataPath, stop: &Arc<StopSignal>, metrics: &Metrics) -> Result<Self, DiskError> {
         let lock_path = root.join(LOCK_PATH);
         let first = lock_path.stat().map_err(|error| lock_path.error("look at", &error))?.id;
         Ok(Self {
@@ -210,7 +210,7 @@ impl FileGuard {
     /// Records the result of a probe of a needed file: either a loss, or the end of one.
     fn record(&self, path: &DataPath, probe: Probe) {
         let fate = match probe {
-            Probe::Mine => return self.settled(path),
+            Probe::Own => return self.settled(path),
             Probe::Changed => "shortened or overwritten",
             Probe::Absent => "deleted",
             Probe::Foreign => "replaced",
@@ -289,7 +289,7 @@ impl FileGuard {
         let mut locks = lock(&self.locks);
         let probe = locks.probe(&path)?;
         self.record(&path, probe);
-        if probe == Probe::Mine {
+        if probe == Probe::Own {
             return Ok(());
         }
 

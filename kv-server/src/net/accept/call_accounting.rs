@@ -151,7 +151,7 @@ fn admit(
 
 /// A request extension for a client's streaming call that has its permits.
 #[derive(Clone)]
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedCall {
     pub(crate) call: Arc<OpenCall>,
     /// The time for which the call waited. The request's timeout header still includes it.
     pub(crate) waited: Duration,
@@ -183,7 +183,7 @@ async fn route_streaming(
         call.set_finite();
     }
 
-    request.extensions_mut().insert(Admitted { call, waited: began.elapsed() });
+    request.extensions_mut().insert(AdmittedCall { call, waited: began.elapsed() });
     route(request.map(TonicBody::new)).await
 }
 

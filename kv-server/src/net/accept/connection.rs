@@ -13,7 +13,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
 use super::{
     read_buffer::{READ_BYTES_MAX, ReadBuffer},
     socket::Socket,
-    upload::Upload,
+    upload::UploadProgress,
 };
 use crate::net::limits::{connection_state::ConnectionState, rate_limit::RateLimiter};
 
@@ -32,7 +32,7 @@ pub(crate) struct Connection {
     turn_bytes: usize,
     /// The first byte, if it was looked at and is not read yet.
     peeked: Option<u8>,
-    upload: Upload,
+    upload: UploadProgress,
 }
 
 impl Drop for Connection {
@@ -46,7 +46,15 @@ impl Connection {
     /// Wraps an accepted socket.
     pub(crate) fn new(socket: Socket, state: Arc<ConnectionState>, rate_limiter: Option<RateLimiter>) -> Self {
         let read_buffer = rate_limiter.is_none().then(|| ReadBuffer::new(Arc::clone(&state)));
-        Self { socket, state, rate_limiter, read_buffer, turn_bytes: 0, peeked: None, upload: Upload::default() }
+        Self {
+            socket,
+            state,
+            rate_limiter,
+            read_buffer,
+            turn_bytes: 0,
+            peeked: None,
+            upload: UploadProgress::default(),
+        }
     }
 
     /// Its shared state.

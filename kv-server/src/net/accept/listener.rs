@@ -21,7 +21,7 @@ use tokio::{
 
 use crate::{
     net::{
-        accept::{connection::Connection, socket::Opener},
+        accept::{connection::Connection, socket::SocketAcceptor},
         limits::{
             connection_state::ConnectionState,
             eviction::{Evictor, PortLimits, SWEEP_INTERVAL},
@@ -64,7 +64,7 @@ pub(crate) struct PortListener {
     full: LogRateLimit,
     memory: Arc<PortMemory>,
     counts: PortCounters,
-    opener: Arc<Opener>,
+    opener: Arc<SocketAcceptor>,
     port: Port,
 }
 
@@ -84,7 +84,7 @@ impl PortListener {
             Port::Clients | Port::Http => Arc::clone(client_memory),
             Port::Peers => PortMemory::new(UNREAD_BYTES_MAX, metrics.unread_closed()),
         };
-        let opener = Opener::new(port, tls, metrics.sockets(port.name()));
+        let opener = SocketAcceptor::new(port, tls, metrics.sockets(port.name()));
         let counts = metrics.port(port.name());
 
         let listener = listen(listener, (limits.connections_max / 2).clamp(BACKLOG_MIN, BACKLOG_MAX) as u32)?;

@@ -11,7 +11,9 @@ use hyper_util::rt::TokioIo;
 use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::{call_accounting::CountedCalls, connection::Connection, gathered::gather_writes, listener::PortListener};
+use super::{
+    call_accounting::CountedCalls, connection::Connection, listener::PortListener, write_coalescing::gather_writes,
+};
 use crate::net::{http2::Server, limits::eviction::CLOSE_TIMEOUT};
 
 /// A second protocol at a port.

@@ -60,7 +60,7 @@ pub(crate) trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
 impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
 
 /// Opens the sockets of one port.
-pub(crate) struct Opener {
+pub(crate) struct SocketAcceptor {
     port: Port,
     tls: Option<Arc<NodeTls>>,
     /// When the next handshake may begin.
@@ -76,22 +76,22 @@ pub(crate) struct Opener {
 pub(crate) struct Socket {
     phase: Phase,
     /// Present at a node without TLS, until the first bytes have come.
-    unheard: Option<Arc<Opener>>,
+    unheard: Option<Arc<SocketAcceptor>>,
 }
 
 enum Phase {
-    Opening(BoxFuture<'static, io::Result<Opened>>),
-    Open(Opened),
+    Opening(BoxFuture<'static, io::Result<OpenStream>>),
+    Open(OpenStream),
     Failed,
 }
 
-struct Opened {
+struct OpenStream {
     stream: Box<dyn Stream>,
     /// Counts a connection without TLS while it is open.
     plain: Option<Gauge>,
 }
 
-impl Drop for Opened {
+impl Drop for OpenStream {
     fn drop(&mut self) {
         if let Some(plain) = &self.plain {
             plain.dec();
@@ -99,7 +99,7 @@ impl Drop for Opened {
     }
 }
 
-impl Opener {
+impl SocketAcceptor {
     /// Must be called inside a runtime.
     pub(crate) fn new(port: Port, tls: Option<Arc<NodeTls>>, counts: SocketCounters) -> Arc<Self> {
         Arc::new(Self {
@@ -126,14 +126,14 @@ impl Opener {
         }
     }
 
-    fn plain(&self, stream: TcpStream, state: &ConnectionState) -> Opened {
+    fn plain(&self, stream: TcpStream, state: &ConnectionState) -> OpenStream {
         state.set_credentials(Credentials::Plain);
         self.counts.plain.inc();
         self.counts.plain_open.inc();
-        Opened { stream: Box::new(stream), plain: Some(self.counts.plain_open.clone()) }
+        OpenStream { stream: Box::new(stream), plain: Some(self.counts.plain_open.clone()) }
     }
 
-    async fn open(&self, stream: TcpStream, tls: &NodeTls, state: &ConnectionState) -> io::Result<Opened> {
+    async fn open(&self, stream: TcpStream, tls: &NodeTls, state: &ConnectionState) -> io::Result<OpenStream> {
         // A peek leaves the byte in the socket, for TLS or the plain protocol to read.
         let mut first = [0];
         if stream.peek(&mut first).await? == 0 {
@@ -166,7 +166,7 @@ impl Opener {
         state.set_credentials(
             self.timed(|| tls.keys().verify_caller(stream.get_ref().1.peer_certificates().unwrap_or_default())),
         );
-        Ok(Opened { stream: Box::new(stream), plain: None })
+        Ok(OpenStream { stream: Box::new(stream), plain: None })
     }
 
     /// Waits until a handshake may begin.

@@ -14,13 +14,13 @@ const PROGRESS_BYTES_MIN: usize = 1_024;
 
 /// The bytes that a connection has read since its last complete message or sign of progress.
 #[derive(Default)]
-pub(super) struct Upload {
+pub(super) struct UploadProgress {
     whole_bytes: u64,
     read_bytes: usize,
     since: Option<Instant>,
 }
 
-impl Upload {
+impl UploadProgress {
     /// Counts a read. `whole_bytes` is the connection's total of complete messages. Returns whether a sign is due.
     pub(super) fn note_read(&mut self, bytes: usize, whole_bytes: u64) -> bool {
         if whole_bytes != self.whole_bytes {
@@ -48,7 +48,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_further_bytes_of_a_slow_message_are_progress() {
-        let mut upload = Upload::default();
+        let mut upload = UploadProgress::default();
         for (case, pause_ms, bytes, whole_bytes, expected) in [
             ("the first bytes", 0, 5_000, 0, false),
             ("too soon", 50, 5_000, 0, false),

@@ -20,7 +20,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    memory::{Consumer, LONG_BYTES, PortMemory, StreamQueue, Usage},
+    memory::{LONG_BYTES, MemoryConsumer, PortMemory, StreamQueue, Usage},
     permit_queue::{PermitQueue, QueuePermit},
 };
 use crate::{
@@ -339,7 +339,7 @@ impl ConnectionState {
     }
 }
 
-impl Consumer for ConnectionState {
+impl MemoryConsumer for ConnectionState {
     fn usage(&self) -> Option<Usage> {
         if self.is_aborted() {
             return None;
@@ -407,7 +407,7 @@ impl OpenCall {
     /// Returns the same bytes of its response, which count for as long as the connection holds them.
     pub(crate) fn hold(&self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(HeldBytes {
-            _unread: Unread::of_kind(Some(&self.connection), bytes.len(), self.has_one_response),
+            _unread: UnreadCharge::of_kind(Some(&self.connection), bytes.len(), self.has_one_response),
             _stream_permits: self.stream_permits.get().cloned(),
             _running_permit: self.running_permit.get().cloned(),
             bytes,
@@ -455,13 +455,13 @@ impl Drop for Reservation<'_> {
 }
 
 /// Memory that the node holds for a client. It counts as unread responses until this is dropped.
-pub(crate) struct Unread {
+pub(crate) struct UnreadCharge {
     connection: Option<Arc<ConnectionState>>,
     bytes: usize,
     is_of_single_call: bool,
 }
 
-impl Unread {
+impl UnreadCharge {
     /// Counts so many bytes for a connection, if there is one.
     pub(crate) fn new(connection: Option<&Arc<ConnectionState>>, bytes: usize) -> Self {
         Self::of_kind(connection, bytes, false)
@@ -498,7 +498,7 @@ impl Unread {
     }
 }
 
-impl Drop for Unread {
+impl Drop for UnreadCharge {
     fn drop(&mut self) {
         self.set(0);
     }
@@ -507,7 +507,7 @@ impl Drop for Unread {
 /// Response bytes given to a connection. They are dropped once they are sent or the connection is closed.
 struct HeldBytes {
     bytes: Bytes,
-    _unread: Unread,
+    _unread: UnreadCharge,
     _stream_permits: Option<Arc<StreamPermits>>,
     _running_permit: Option<Arc<OwnedSemaphorePermit>>,
 }

@@ -70,7 +70,7 @@ pub(crate) fn no_memory_for_request() -> Error {
 }
 
 /// A connection, as the port's limit sees it.
-pub(super) trait Consumer: Send + Sync {
+pub(super) trait MemoryConsumer: Send + Sync {
     /// The memory that it holds now; `None` once it is aborted, since that memory is free in a moment.
     fn usage(&self) -> Option<Usage>;
 
@@ -115,7 +115,7 @@ pub(crate) struct PortMemory {
     pub(crate) discards: Arc<Semaphore>,
     /// Connections whose reading is slowed down at the moment.
     throttled: AtomicUsize,
-    connections: Mutex<Vec<Weak<dyn Consumer>>>,
+    connections: Mutex<Vec<Weak<dyn MemoryConsumer>>>,
     /// Held while a consumer is chosen and closed, so that two threads don't close two where one is enough.
     enforcing: Mutex<()>,
     next_overdraft: Mutex<Instant>,
@@ -206,13 +206,13 @@ impl PortMemory {
     }
 
     /// Counts one more slowed connection until the returned guard is dropped.
-    pub(crate) fn throttle(self: &Arc<Self>) -> Throttled {
+    pub(crate) fn throttle(self: &Arc<Self>) -> ThrottleGuard {
         self.throttled.fetch_add(1, Ordering::Relaxed);
-        Throttled { port: Arc::clone(self) }
+        ThrottleGuard { port: Arc::clone(self) }
     }
 
     /// Registers a new connection.
-    pub(super) fn add(&self, connection: Weak<dyn Consumer>) {
+    pub(super) fn add(&self, connection: Weak<dyn MemoryConsumer>) {
         let mut connections = lock(&self.connections);
         // Closed connections are removed only when the list would grow. Otherwise each new connection would search them
         // all.
@@ -254,7 +254,7 @@ impl PortMemory {
         }
     }
 
-    fn close_largest(&self, usage: &Usage, connection: &dyn Consumer) {
+    fn close_largest(&self, usage: &Usage, connection: &dyn MemoryConsumer) {
         let stream = usage.fullest.as_ref().filter(|_| usage.queued_bytes > usage.held_bytes);
         let closed = if stream.is_some() { "stream" } else { "connection" };
         if let Some(unsaid) = self.log_limit.check() {
@@ -275,11 +275,11 @@ impl PortMemory {
 }
 
 /// Counts a slowed connection until it is dropped.
-pub(crate) struct Throttled {
+pub(crate) struct ThrottleGuard {
     port: Arc<PortMemory>,
 }
 
-impl Drop for Throttled {
+impl Drop for ThrottleGuard {
     fn drop(&mut self) {
         self.port.throttled.fetch_sub(1, Ordering::Relaxed);
     }

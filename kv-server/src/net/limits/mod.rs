@@ -4,11 +4,11 @@
 //!   largest consumer above the limit.
 //! * [`permit_queue`] makes a connection's bursts of streaming calls wait.
 //! * [`eviction`] closes connections when a port is full.
-//! * [`rate_limit`] slows down a connection that sends frames or bytes in vain, and [`meter`] a user who exceeds its rates.
+//! * [`rate_limit`] slows down a connection that sends frames or bytes in vain, and [`user_limits`] a user who exceeds its rates.
 
 pub(crate) mod connection_state;
 pub(crate) mod eviction;
 pub(crate) mod memory;
-pub(crate) mod meter;
 pub(crate) mod permit_queue;
 pub(crate) mod rate_limit;
+pub(crate) mod user_limits;

@@ -7,7 +7,7 @@
 //! its connection. A further answer is dropped. Its poll is sent again when the reader has come that far. So is a long
 //! answer while the memory of the port is tight, but only [`DEFERRALS_MAX`] times: clients that do not read may be the cause.
 //!
-//! Invariant: a watch keeps its [`Slot`] until its last poll has ended. So the limits also bound the polls of watches
+//! Invariant: a watch keeps its [`WatchSlot`] until its last poll has ended. So the limits also bound the polls of watches
 //! that are opened and closed in quick succession.
 
 use std::{
@@ -28,14 +28,14 @@ use kv_core::{
     settings::shrunk_bytes,
     shard_map,
     types::{Generation, NodeId, RequestId, Revision, ShardId, Time},
-    watch::{Ask, Changes, ChangesRequest, Event},
+    watch::{Changes, ChangesRequest, Event, WatchCall},
 };
 use prometheus::{Gauge, IntCounter};
 
 use crate::{
     convert::unexpected_answer,
     net::limits::{
-        connection_state::{ConnectionState, Unread},
+        connection_state::{ConnectionState, UnreadCharge},
         memory::{PortMemory, SHORT_BYTES},
     },
     support::locks::lock,
@@ -55,7 +55,7 @@ const DEFERRALS_MAX: u8 = 20;
 const DEFERRAL_DELAY: Duration = Duration::from_millis(50);
 
 /// The watches of a node: their limits and their metrics.
-pub(crate) struct Watches {
+pub(crate) struct WatchLimits {
     /// Watches, and the shards that they follow.
     taken: Mutex<(usize, usize)>,
     limits: (usize, usize),
@@ -63,7 +63,7 @@ pub(crate) struct Watches {
     pub(crate) histories_lost: IntCounter,
 }
 
-impl Watches {
+impl WatchLimits {
     /// The limits are so many thousandths of their defaults.
     pub(crate) fn new(thousandths: usize, metrics: &Metrics) -> Arc<Self> {
         let limits = (shrunk_bytes(WATCHES_MAX, thousandths), shrunk_bytes(FOLLOWED_MAX, thousandths));
@@ -80,7 +80,7 @@ impl Watches {
     }
 
     /// Makes room for a watch that follows so many shards.
-    pub(crate) fn slot(self: &Arc<Self>, shards: usize) -> Result<Slot, Error> {
+    pub(crate) fn slot(self: &Arc<Self>, shards: usize) -> Result<WatchSlot, Error> {
         let mut taken = lock(&self.taken);
         let (watches_max, followed_max) = self.limits;
         let refusal = if taken.0 >= watches_max {
@@ -94,19 +94,19 @@ impl Watches {
             )
         } else {
             *taken = (taken.0 + 1, taken.1 + shards);
-            return Ok(Slot { watches: Arc::clone(self), shards });
+            return Ok(WatchSlot { watches: Arc::clone(self), shards });
         };
         Err(Error::overloaded(refusal, 1_000))
     }
 }
 
 /// The part of the limits that one watch has.
-pub(crate) struct Slot {
-    watches: Arc<Watches>,
+pub(crate) struct WatchSlot {
+    watches: Arc<WatchLimits>,
     shards: usize,
 }
 
-impl Drop for Slot {
+impl Drop for WatchSlot {
     fn drop(&mut self) {
         let mut taken = lock(&self.watches.taken);
         *taken = (taken.0 - 1, taken.1 - self.shards);
@@ -126,7 +126,7 @@ impl Backlog {
     }
 
     /// Counts an answer that was put off so many times, unless it finds no room.
-    fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<Kept> {
+    fn add(self: &Arc<Self>, bytes: usize, deferrals: &mut u8) -> Option<BacklogCharge> {
         let port = self.connection.as_ref().map(|connection| connection.port_memory());
         let bytes_max = port.map_or(usize::MAX, |port| port.bytes_max() / BACKLOG_DIVISOR).min(BACKLOG_BYTES_MAX);
         if bytes > 0 && self.bytes.load(Ordering::Relaxed) >= bytes_max {
@@ -140,26 +140,26 @@ impl Backlog {
             return None;
         }
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
-        Some(Kept { backlog: Arc::clone(self), unread: Unread::new(self.connection.as_ref(), bytes) })
+        Some(BacklogCharge { backlog: Arc::clone(self), unread: UnreadCharge::new(self.connection.as_ref(), bytes) })
     }
 }
 
 /// Counts an answer in its backlog until it is dropped.
-pub(crate) struct Kept {
+pub(crate) struct BacklogCharge {
     backlog: Arc<Backlog>,
-    unread: Unread,
+    unread: UnreadCharge,
 }
 
-impl Drop for Kept {
+impl Drop for BacklogCharge {
     fn drop(&mut self) {
         self.backlog.bytes.fetch_sub(self.unread.bytes(), Ordering::Relaxed);
     }
 }
 
 /// An entry of a mailbox.
-pub(crate) enum Mail {
+pub(crate) enum MailboxItem {
     /// The answer to the ask with this id.
-    Answer(u64, Result<Option<Box<Changes>>, Error>, Kept),
+    Answer(u64, Result<Option<Box<Changes>>, Error>, BacklogCharge),
     /// The answer to this poll found no room.
     Retry(Box<Poll>),
 }
@@ -169,15 +169,15 @@ pub(crate) struct Mailbox {
     pub(crate) range: KeyRange,
     keys_only: bool,
     backlog: Arc<Backlog>,
-    slot: Slot,
+    slot: WatchSlot,
     is_closed: AtomicBool,
-    waiting: Mutex<(VecDeque<Mail>, Option<Waker>)>,
-    held_back: Mutex<HeldBack>,
+    waiting: Mutex<(VecDeque<MailboxItem>, Option<Waker>)>,
+    held_back: Mutex<HeldPolls>,
 }
 
 /// The polls of a watch that this node holds back, and for how long it has held back any.
 #[derive(Default)]
-struct HeldBack {
+struct HeldPolls {
     polls: usize,
     /// Since when there have been such polls without a break.
     since: Time,
@@ -186,7 +186,7 @@ struct HeldBack {
 
 impl Mailbox {
     /// Opens the mailbox of a watch. The watch must [close](Self::close) it.
-    pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: Slot) -> Arc<Self> {
+    pub(crate) fn open(range: KeyRange, keys_only: bool, backlog: Arc<Backlog>, slot: WatchSlot) -> Arc<Self> {
         slot.watches.open.inc();
         let (is_closed, waiting, held_back) = Default::default();
         Arc::new(Self { range, keys_only, backlog, slot, is_closed, waiting, held_back })
@@ -224,7 +224,7 @@ impl Mailbox {
     }
 
     /// Takes the oldest entry.
-    pub(crate) fn take(&self) -> Option<Mail> {
+    pub(crate) fn take(&self) -> Option<MailboxItem> {
         let mut waiting = lock(&self.waiting);
         // A quiet watch keeps no buffer.
         waiting.0.pop_front().or_else(|| std::mem::take(&mut waiting.0).pop_front())
@@ -258,8 +258,8 @@ pub(crate) struct Poll {
 
 impl Poll {
     /// The poll for an ask of the mailbox's watch.
-    pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: Ask) -> Box<Self> {
-        let Ask {
+    pub(crate) fn new(mailbox: &Arc<Mailbox>, ask: WatchCall) -> Box<Self> {
+        let WatchCall {
             id,
             node,
             shard,
@@ -333,8 +333,8 @@ impl Poll {
         let mailbox = Arc::clone(&self.mailbox);
         let bytes = events.map(|event| size_of::<Event>() + event.bytes()).sum();
         let mail = match mailbox.backlog.add(bytes, &mut self.deferrals) {
-            Some(kept) => Mail::Answer(self.id, result, kept),
-            None => Mail::Retry(self),
+            Some(kept) => MailboxItem::Answer(self.id, result, kept),
+            None => MailboxItem::Retry(self),
         };
 
         let mut waiting = lock(&mailbox.waiting);
@@ -369,7 +369,7 @@ mod tests {
         let request = ChangesRequest { range, arc, after: None, generation: None, unlisted: None, keys_only: false };
         Poll::new(
             mailbox,
-            Ask { id: 1, backoff_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
+            WatchCall { id: 1, backoff_micros: 0, node: NodeId(1), shard: ShardId(1), deadline_micros: 1, request },
         )
     }
 
@@ -397,7 +397,7 @@ mod tests {
     #[test]
     fn a_long_change_for_many_watchers_is_put_off_for_a_while_and_closes_none() {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unlisted());
-        let watches = Watches::new(1_000, &Metrics::new());
+        let watches = WatchLimits::new(1_000, &Metrics::new());
         let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
         let open = |connection| {
             Mailbox::open(KeyRange::default(), false, Backlog::new(Some(connection)), watches.slot(1).unwrap())
@@ -407,7 +407,7 @@ mod tests {
         assert!(memory.bytes() <= 4 * MIB);
         assert!(!connections.iter().any(|connection| connection.is_aborted()));
         let mut times = 0;
-        while let Some(Mail::Retry(poll)) = mailboxes[19].take() {
+        while let Some(MailboxItem::Retry(poll)) = mailboxes[19].take() {
             times += 1;
             poll.answer(Ok(Answer::Changes(Some(long_change()))));
         }
@@ -417,7 +417,7 @@ mod tests {
     #[test]
     fn a_change_of_medium_length_for_very_many_watchers_closes_none() {
         let memory = PortMemory::new(8 * MIB, UnreadCounters::unlisted());
-        let watches = Watches::new(1_000, &Metrics::new());
+        let watches = WatchLimits::new(1_000, &Metrics::new());
         let connection = ConnectionState::open(&memory, None);
         let open =
             |_| Mailbox::open(KeyRange::default(), false, Backlog::new(Some(&connection)), watches.slot(1).unwrap());
@@ -427,21 +427,21 @@ mod tests {
             poll(mailbox).answer(Ok(Answer::Changes(Some(change(30_000)))));
         }
         assert!(!connection.is_aborted());
-        assert!(matches!(mailboxes[499].take(), Some(Mail::Retry(_))));
+        assert!(matches!(mailboxes[499].take(), Some(MailboxItem::Retry(_))));
     }
 
     #[test]
     fn a_full_backlog_drops_answers_and_a_closed_mailbox_frees_them() {
         let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
         let backlog = Backlog::new(Some(&ConnectionState::open(&memory, None)));
-        let watches = Watches::new(1_000, &Metrics::new());
+        let watches = WatchLimits::new(1_000, &Metrics::new());
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());
         let changes = long_change();
         for _ in 0..12 {
             poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
         }
         assert_eq!(memory.bytes() / MIB, 8);
-        let kept: Vec<_> = (0..9).map(|_| matches!(mailbox.take(), Some(Mail::Answer(..)))).collect();
+        let kept: Vec<_> = (0..9).map(|_| matches!(mailbox.take(), Some(MailboxItem::Answer(..)))).collect();
         assert_eq!((kept.iter().position(|is_kept| !is_kept), memory.bytes()), (Some(8), 0));
 
         poll(&mailbox).answer(Ok(Answer::Changes(Some(changes.clone()))));
@@ -455,7 +455,7 @@ mod tests {
 
     #[test]
     fn watches_are_limited_by_their_number_and_by_their_shards() {
-        let watches = Watches::new(1, &Metrics::new());
+        let watches = WatchLimits::new(1, &Metrics::new());
         let wide = watches.slot(230).unwrap();
         assert!(watches.slot(11).err().unwrap().message().contains("240 shards"));
         drop(wide);

@@ -8,11 +8,11 @@ use kv_core::{
 };
 use kv_proto::v1::{self, result::Result as Answered, snapshot_result::State, transact_response::Outcome};
 
-use crate::{convert::read_bytes, net::limits::meter::Meter, telemetry::audit::PendingLine};
+use crate::{convert::read_bytes, net::limits::user_limits::UserRateLimiter, telemetry::audit::PendingLine};
 
 /// Goes with an operation whose user has limits, or that is audited.
 pub(crate) struct PendingCharge {
-    meter: Option<Arc<Meter>>,
+    meter: Option<Arc<UserRateLimiter>>,
     /// A transaction has a line for each key.
     lines: Vec<PendingLine>,
     opens_snapshot: bool,
@@ -20,7 +20,11 @@ pub(crate) struct PendingCharge {
 
 impl PendingCharge {
     /// `None` if there is nothing to do.
-    pub(crate) fn new(meter: Option<Arc<Meter>>, lines: Vec<PendingLine>, opens_snapshot: bool) -> Option<Box<Self>> {
+    pub(crate) fn new(
+        meter: Option<Arc<UserRateLimiter>>,
+        lines: Vec<PendingLine>,
+        opens_snapshot: bool,
+    ) -> Option<Box<Self>> {
         (meter.is_some() || !lines.is_empty()).then(|| Box::new(Self { meter, lines, opens_snapshot }))
     }
 

@@ -218,11 +218,11 @@ impl Drop for ResponseSender {
 struct ResponseQueue {
     connection: Arc<ConnectionState>,
     outstanding: AtomicUsize,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueState>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueState {
     /// Results that are not flushed yet.
     results: Vec<v1::Result>,
     /// Bytes of the pages, changes and long values among them.
@@ -236,7 +236,7 @@ struct Waiting {
     waker: Option<Waker>,
 }
 
-impl Waiting {
+impl QueueState {
     fn push(&mut self, outgoing: Outgoing) {
         if self.has_ended {
             return;
@@ -280,7 +280,7 @@ impl StreamQueue for ResponseQueue {
 }
 
 impl ResponseQueue {
-    fn clear(&self, waiting: &mut Waiting, reason: Option<Status>) {
+    fn clear(&self, waiting: &mut QueueState, reason: Option<Status>) {
         self.connection.remove_queued(waiting.bytes);
         waiting.bytes = 0;
         waiting.messages = VecDeque::new();
@@ -288,7 +288,7 @@ impl ResponseQueue {
         waiting.end(reason);
     }
 
-    fn send(&self, waiting: &mut Waiting, results: Vec<v1::Result>, map: Option<v1::ShardMap>, bytes: usize) {
+    fn send(&self, waiting: &mut QueueState, results: Vec<v1::Result>, map: Option<v1::ShardMap>, bytes: usize) {
         if waiting.has_ended {
             return;
         }

@@ -59,7 +59,7 @@ impl Files {
 }
 
 /// The settings of rustls for each port and for connections to peers.
-pub(crate) struct Keys {
+pub(crate) struct TlsContext {
     pub(crate) for_clients: Arc<ServerConfig>,
     pub(crate) for_peers: Arc<ServerConfig>,
     pub(crate) for_http: Arc<ServerConfig>,
@@ -69,20 +69,20 @@ pub(crate) struct Keys {
     /// The time in which all certificates of its chain are valid.
     pub(super) valid: RangeInclusive<SystemTime>,
     /// The authorities in `--tls-ca`. rustls ignores their ends, but OpenSSL and Go don't.
-    pub(super) authorities: Vec<AuthorityEnd>,
+    pub(super) authorities: Vec<AuthorityExpiry>,
     pub(super) files: Files,
     verifier: Arc<dyn ClientCertVerifier>,
 }
 
 /// The end of an authority.
-pub(super) struct AuthorityEnd {
+pub(super) struct AuthorityExpiry {
     pub(super) name: String,
     pub(super) expires: SystemTime,
     /// Whether it has signed the node's own chain.
     pub(super) is_own: bool,
 }
 
-impl Keys {
+impl TlsContext {
     /// Checks the files as peers will, who reach this node at `host`.
     pub(super) fn new(files: Files, host: &str, clients: ClientCertificates) -> Result<Self, String> {
         let provider = transport::provider();
@@ -163,7 +163,7 @@ fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>
 }
 
 /// The ends of these authorities. One that was renewed with its name and key counts once, with its later end.
-fn authority_ends(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Vec<AuthorityEnd> {
+fn authority_ends(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Vec<AuthorityExpiry> {
     let chain: Vec<_> = chain.iter().filter_map(parsed).collect();
     let mut ends = BTreeMap::new();
     for authority in authorities.iter().filter_map(parsed) {
@@ -175,7 +175,7 @@ fn authority_ends(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_
             link.issuer().as_raw() == name.as_raw()
                 && link.verify_signature(Some(key)) != Err(X509Error::SignatureVerificationError)
         };
-        let end = AuthorityEnd { name: name.to_string(), expires, is_own: chain.iter().any(has_signed) };
+        let end = AuthorityExpiry { name: name.to_string(), expires, is_own: chain.iter().any(has_signed) };
         let known = ends.entry((name.as_raw().to_vec(), key.raw.to_vec())).or_insert(end);
         known.expires = known.expires.max(expires);
     }
@@ -198,7 +198,7 @@ pub(super) fn server_config(
     Arc::new(config)
 }
 
-/// Checks in the handshake only that a caller has the key of its certificate. [`Keys::verify_caller`] checks the certificate right
+/// Checks in the handshake only that a caller has the key of its certificate. [`TlsContext::verify_caller`] checks the certificate right
 /// after it, before the first byte of a call is read.
 ///
 /// In TLS 1.3 a caller has finished its handshake before the server sees its certificate. An alert then reaches most gRPC

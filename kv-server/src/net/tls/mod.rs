@@ -18,7 +18,7 @@ use kv_client::{text::shown_path, transport::names};
 use prometheus::Gauge;
 use tokio::{task::spawn_blocking, time::sleep};
 
-use self::keys::{DAY, Files, Keys};
+use self::keys::{DAY, Files, TlsContext};
 use crate::{support::locks::lock, telemetry::metrics::Metrics};
 
 pub(crate) use self::keys::Credentials;
@@ -40,7 +40,7 @@ pub(crate) struct NodeTls {
     host: String,
     /// The host that clients are told, if the first certificate has named it.
     client_host: OnceLock<String>,
-    keys: Mutex<Arc<Keys>>,
+    keys: Mutex<Arc<TlsContext>>,
     /// Held during a reload, so that older files never replace newer ones. The event loop never takes it.
     reloading: Mutex<()>,
 }
@@ -48,7 +48,7 @@ pub(crate) struct NodeTls {
 impl NodeTls {
     /// Reads and checks the files.
     pub(crate) fn open(config: &TlsConfig, host: &str) -> Result<Arc<Self>, String> {
-        let keys = Mutex::new(Arc::new(Keys::new(Files::read(config)?, host, config.client_certificates)?));
+        let keys = Mutex::new(Arc::new(TlsContext::new(Files::read(config)?, host, config.client_certificates)?));
         Ok(Arc::new(Self {
             config: config.clone(),
             host: host.to_owned(),
@@ -59,7 +59,7 @@ impl NodeTls {
     }
 
     /// The version for new connections.
-    pub(crate) fn keys(&self) -> Arc<Keys> {
+    pub(crate) fn keys(&self) -> Arc<TlsContext> {
         Arc::clone(&lock(&self.keys))
     }
 
@@ -123,7 +123,7 @@ impl NodeTls {
         if files == self.keys().files {
             return Ok(false);
         }
-        let keys = Arc::new(Keys::new(files, &self.host, self.config.client_certificates)?);
+        let keys = Arc::new(TlsContext::new(files, &self.host, self.config.client_certificates)?);
         if let Some(host) = self.client_host.get().filter(|host| !names(&keys.own, host)) {
             return Err(format!(
                 "{} does not name {host}, so clients would refuse it",

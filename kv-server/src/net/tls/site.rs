@@ -21,10 +21,10 @@ use super::{
 /// A certificate and its key, which follow their files.
 pub(crate) struct SiteTls {
     paths: (PathBuf, PathBuf),
-    current: RefCell<Version>,
+    current: RefCell<LoadedCertificate>,
 }
 
-struct Version {
+struct LoadedCertificate {
     files: (Pem, Pem),
     acceptor: TlsAcceptor,
     expires: SystemTime,
@@ -33,7 +33,7 @@ struct Version {
 impl SiteTls {
     /// Reads and checks the files of the certificate and the key.
     pub(crate) fn open(paths: (PathBuf, PathBuf)) -> Result<Self, String> {
-        let version = Version::new(read(&paths.0, &paths.1)?)?;
+        let version = LoadedCertificate::new(read(&paths.0, &paths.1)?)?;
         Ok(Self { paths, current: RefCell::new(version) })
     }
 
@@ -69,14 +69,14 @@ impl SiteTls {
         let (certificate, key) = self.paths.clone();
         let files = spawn_blocking(move || read(&certificate, &key)).await.map_err(|error| error.to_string())??;
         if files != self.current.borrow().files {
-            self.current.replace(Version::new(files)?);
+            self.current.replace(LoadedCertificate::new(files)?);
             tracing::info!("the server uses its new certificate files");
         }
         Ok(())
     }
 }
 
-impl Version {
+impl LoadedCertificate {
     fn new((certificate, key): (Pem, Pem)) -> Result<Self, String> {
         let certified = certificate.with_key(&key)?;
         let expires = certified.cert.first().and_then(expiry).filter(|expires| *expires > SystemTime::now());

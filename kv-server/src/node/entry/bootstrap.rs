@@ -12,7 +12,7 @@ use kv_core::{
 use crate::{
     config::Config,
     disk::DataDirectory,
-    node::entry::{joining::Joining, known_cluster::Membership},
+    node::entry::{joining::JoinDriver, known_cluster::Membership},
     peers::Peers,
     shared::Shared,
     support::stop::{Failure, Trouble},
@@ -78,14 +78,14 @@ impl BootstrapDriver {
     }
 
     /// Gives up the node's id and begins to join, if the protocol says so.
-    pub(super) fn join_instead(&self) -> Option<Joining> {
+    pub(super) fn join_instead(&self) -> Option<JoinDriver> {
         if !self.bootstrapper.must_join() {
             return None;
         }
         tracing::info!("the cluster exists without this data directory; the node joins it under a new id");
         self.shared.identity.set_node(NodeId(0));
         let (config, own, entropy) = &*self.as_joiner;
-        let joining = Joining::begin(config, self.directory.successor(), *entropy, &self.shared, own);
+        let joining = JoinDriver::begin(config, self.directory.successor(), *entropy, &self.shared, own);
         joining.map_err(|failure| self.shared.stop.fail_with(failure)).ok()
     }
 

@@ -13,7 +13,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use bytes::Bytes;
 use kv_core::{
     bootstrap::{Admittance, JoinerFile},
-    command::NotChanged,
+    command::NoChangeReason,
     error::{Error, ErrorKind},
     identity::ClusterIncarnation,
     level::Level,
@@ -46,7 +46,7 @@ const REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 const WAITING: &str = "waiting to join the cluster";
 
 /// The node's part, with the data directory that it writes to.
-pub(crate) struct Joining {
+pub(crate) struct JoinDriver {
     directory: DataDirectory,
     shared: Arc<Shared>,
     file: JoinerFile,
@@ -55,7 +55,7 @@ pub(crate) struct Joining {
     request: v1::JoinRequest,
 }
 
-impl Joining {
+impl JoinDriver {
     /// Stores the incarnation of a new directory, or continues with that of a used one.
     ///
     /// # Errors
@@ -159,7 +159,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
                 Ok(false) => drop(reasons.insert(address, "it has answered, but this node's disk is full".to_owned())),
                 Err(failure) => return shared.stop.fail_with(failure),
             },
-            Err(error) if has_peer_list && NotChanged::is_address_in_use(error.message()) => {
+            Err(error) if has_peer_list && NoChangeReason::is_address_in_use(error.message()) => {
                 let reason = "a member has this address; the cluster replaces it once it is silent, its peers reach this \
                               node instead, each of its shards has a majority without it, and `repair-paused` is off. Check \
                               --peer and `kv status`";

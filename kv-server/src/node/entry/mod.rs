@@ -20,21 +20,21 @@ use kv_core::{
 use crate::{
     config::Config,
     disk::DataDirectory,
-    node::entry::{bootstrap::BootstrapDriver, joining::Joining, known_cluster::Membership},
+    node::entry::{bootstrap::BootstrapDriver, joining::JoinDriver, known_cluster::Membership},
     peers::Peers,
     shared::Shared,
     support::stop::{Failure, Trouble},
 };
 
 /// The way of a node to its cluster.
-pub(crate) enum Entry {
+pub(crate) enum ClusterEntry {
     /// It takes part in the founding, or took part.
     Bootstrap(BootstrapDriver),
     /// It joins, or has joined.
-    Joining(Joining),
+    Joining(JoinDriver),
 }
 
-impl Entry {
+impl ClusterEntry {
     /// Continues from the state of the directory. The log must exist already. `entropy` is random, and `own` says how
     /// the node is reached.
     ///
@@ -66,8 +66,8 @@ impl Entry {
                 "the cluster gives an id to a node that joins it; leave --node out",
             )),
 
-            (_, Some(_)) => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
-            (None, None) if joins => Joining::begin(config, directory, entropy, shared, own).map(Self::Joining),
+            (_, Some(_)) => JoinDriver::begin(config, directory, entropy, shared, own).map(Self::Joining),
+            (None, None) if joins => JoinDriver::begin(config, directory, entropy, shared, own).map(Self::Joining),
             _ => BootstrapDriver::begin(config, directory, entropy, shared, own).map(Self::Bootstrap),
         }
     }

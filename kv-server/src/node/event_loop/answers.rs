@@ -9,7 +9,7 @@ use kv_core::{
 };
 
 use super::{
-    pending_requests::{Pending, PendingRequests},
+    pending_requests::{PendingRequest, PendingRequests},
     slow_requests::SlowRequests,
 };
 use crate::{
@@ -50,7 +50,7 @@ impl ResponseDispatcher {
     }
 
     /// Gives a request its id, and returns it for the core.
-    pub(super) fn expect(&mut self, pending: Pending, mut request: Request) -> Request {
+    pub(super) fn expect(&mut self, pending: PendingRequest, mut request: Request) -> Request {
         // Only some requests are sampled for the vitals. Each sample says how many to skip.
         self.gap = self.gap.checked_sub(1).unwrap_or_else(|| self.vitals.sample(&request));
         request.id = self.pending.add(pending);
@@ -83,7 +83,7 @@ impl ResponseDispatcher {
     }
 
     /// Counts a result, and keeps it until [`Self::send`].
-    pub(super) fn answer(&mut self, pending: Pending, result: Result<Answer, Error>, now: Time) {
+    pub(super) fn answer(&mut self, pending: PendingRequest, result: Result<Answer, Error>, now: Time) {
         let result = result.map_err(|error| self.inbox.for_caller(error));
         if pending.is_counted_here() {
             let took = Duration::from_micros(now.micros_since(pending.since));

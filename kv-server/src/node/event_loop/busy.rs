@@ -37,7 +37,7 @@ impl BusyMeter {
         self.readings.push_back((now, used));
 
         let share = self.share_since(self.readings.len().checked_sub(2)?)?;
-        Some(Input::Busy { thousandths: (share * 1_000.0) as u32 })
+        Some(Input::CpuUsage { thousandths: (share * 1_000.0) as u32 })
     }
 
     /// The share in the last minute; 0 in the first minute, in which the thread also starts the node.
@@ -68,7 +68,7 @@ mod tests {
             let expected = if second <= 90 { 500 } else { 1_000 };
             used += Duration::from_millis(expected.into());
             let told = meter.note(began + PERIOD * second, used);
-            assert!(matches!(told, Some(Input::Busy { thousandths }) if thousandths == expected), "{told:?}");
+            assert!(matches!(told, Some(Input::CpuUsage { thousandths }) if thousandths == expected), "{told:?}");
             assert_eq!(meter.share_of_minute() > 0.0, second >= 60);
         }
         assert_eq!(meter.share_of_minute(), 0.75);

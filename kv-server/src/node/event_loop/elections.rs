@@ -13,7 +13,7 @@ use kv_core::{
 use crate::telemetry::vitals::disruptions::Cause;
 
 /// The leader that a replica has followed last.
-struct Followed {
+struct LastLeader {
     leader: NodeId,
     term: Term,
     /// Set once the replica has given it up.
@@ -22,9 +22,9 @@ struct Followed {
 
 /// The leaders that this node's replicas follow.
 #[derive(Default)]
-pub(super) struct Elections(BTreeMap<ShardId, Followed>);
+pub(super) struct FailoverTracker(BTreeMap<ShardId, LastLeader>);
 
-impl Elections {
+impl FailoverTracker {
     /// Takes a notice of the core. If it ends the election after a failure, returns the cause with its text.
     pub(super) fn note(&mut self, notice: &Notice, is_connected: impl Fn(NodeId) -> bool) -> Option<(Cause, String)> {
         match *notice {
@@ -37,7 +37,7 @@ impl Elections {
             Notice::Role { shard, term, leader: Some(leader), leads } => {
                 let last = self.0.remove(&shard);
                 if !leads {
-                    self.0.insert(shard, Followed { leader, term, loss: None });
+                    self.0.insert(shard, LastLeader { leader, term, loss: None });
                 }
 
                 let replaced = last.filter(|last| last.term < term)?;
@@ -60,7 +60,7 @@ mod tests {
 
     /// The elections that a follower counts if it knows these leaders in these terms. Node 2 is disconnected.
     fn counted(roles: &[(u64, Option<u64>)]) -> Vec<String> {
-        let mut elections = Elections::default();
+        let mut elections = FailoverTracker::default();
         let mut texts = Vec::new();
         for &(term, leader) in roles {
             let notice = Notice::Role { shard: ShardId(1), leads: false, term: Term(term), leader: leader.map(NodeId) };

@@ -38,8 +38,8 @@ use kv_core::{
 use tokio::time::{MissedTickBehavior, interval};
 
 use self::{
-    answers::ResponseDispatcher, busy::BusyMeter, description::OwnDescription, elections::Elections,
-    pending_requests::Pending, readiness::Readiness,
+    answers::ResponseDispatcher, busy::BusyMeter, description::OwnDescription, elections::FailoverTracker,
+    pending_requests::PendingRequest, readiness::Readiness,
 };
 use crate::{
     convert::FromPeer,
@@ -47,7 +47,7 @@ use crate::{
     net::replies::response_stream::ReplyTo,
     node::{
         entry::{
-            Entry,
+            ClusterEntry,
             known_cluster::{Membership, removed_failure},
         },
         threads::checkpoint_jobs::JobSender,
@@ -56,7 +56,7 @@ use crate::{
     shared::{Shared, identity::Cluster, inbox::Event, run_limits::RunLimits},
     support::{
         clock,
-        slow_steps::SlowSteps,
+        slow_steps::SlowStepLogger,
         stop::{Failure, Trouble, stopping},
     },
     telemetry::status::Report,
@@ -65,7 +65,7 @@ use crate::{
 /// Parts that the event loop is built from.
 pub(crate) struct EventLoopParts {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) entry: Entry,
+    pub(crate) entry: ClusterEntry,
     /// Creates the node once it belongs to a cluster.
     pub(crate) open: Option<OpenNode>,
     pub(crate) batches: mpsc::Sender<LogBatch>,
@@ -122,7 +122,7 @@ impl DiskUse {
 pub(crate) struct EventLoop {
     shared: Arc<Shared>,
     peers: Peers,
-    entry: Entry,
+    entry: ClusterEntry,
     node: Option<Node>,
     open: Option<OpenNode>,
     batches: mpsc::Sender<LogBatch>,
@@ -133,9 +133,9 @@ pub(crate) struct EventLoop {
     headroom_inputs: Vec<Input>,
     readiness: Readiness,
     responses: ResponseDispatcher,
-    slow_turns: SlowSteps,
+    slow_turns: SlowStepLogger,
     busy: BusyMeter,
-    elections: Elections,
+    elections: FailoverTracker,
     disk: DiskUse,
     /// Time at the start of the turn, and later of its outputs. Reading the clock once serves all requests of a turn.
     now: Time,
@@ -164,9 +164,9 @@ impl EventLoop {
             headroom_inputs,
             readiness: Readiness::new(clock::now()),
             responses,
-            slow_turns: SlowSteps::new(SLOW_TURN),
+            slow_turns: SlowStepLogger::new(SLOW_TURN),
             busy: BusyMeter::default(),
-            elections: Elections::default(),
+            elections: FailoverTracker::default(),
             disk: DiskUse::default(),
             now: clock::now(),
             inputs: Vec::new(),
@@ -277,9 +277,9 @@ impl EventLoop {
                     self.inputs.push(input);
                 }
             }
-            Event::Ask(reply_to, request, since) => self.ask(reply_to, request, since),
-            Event::Late(reply_to, request, since) => {
-                let pending = Pending::new(reply_to, &request, since);
+            Event::Request(reply_to, request, since) => self.ask(reply_to, request, since),
+            Event::Expired(reply_to, request, since) => {
+                let pending = PendingRequest::new(reply_to, &request, since);
                 self.responses.answer(
                     pending,
                     Err(self.shared.inbox.expired_error(request.deadline.micros_since(since))),
@@ -310,7 +310,7 @@ impl EventLoop {
     }
 
     fn ask(&mut self, reply_to: ReplyTo, request: Request, since: Time) {
-        let pending = Pending::new(reply_to, &request, since);
+        let pending = PendingRequest::new(reply_to, &request, since);
         if self.node.is_none() {
             self.responses.answer(pending, Err(self.shared.lifecycle.not_bootstrapped()), self.now);
         } else if pending.method.is_poll() && self.shared.lifecycle.closing.is_cancelled() {

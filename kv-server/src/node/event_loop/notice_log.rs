@@ -10,9 +10,9 @@ use crate::{
 };
 
 /// A list as one log field.
-struct Listed(Vec<String>);
+struct DisplayList(Vec<String>);
 
-impl Display for Listed {
+impl Display for DisplayList {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.0.join(", "))
     }
@@ -55,21 +55,21 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         }
         Notice::Diverged { shard, index, own, majority, held_by } => {
             metrics.state_replaced(*shard);
-            let held_by = Listed(held_by.iter().map(|node| format!("n{node}")).collect());
+            let held_by = DisplayList(held_by.iter().map(|node| format!("n{node}")).collect());
             tracing::error!(
                 %shard, %index, digest = %own, majority = %majority, %held_by,
                 "a replica's state differs from that of a majority: it is discarded and copied from one of them"
             );
         }
         Notice::Disputed { shard, index, held } => {
-            let held = Listed(held.iter().map(|(node, digest)| format!("n{node}: {digest}")).collect());
+            let held = DisplayList(held.iter().map(|(node, digest)| format!("n{node}: {digest}")).collect());
             tracing::error!(
                 %shard, %index, %held,
                 "replicas hold different states and no majority agrees on one: the shard serves no requests \
                  until one does; start its other nodes"
             );
         }
-        Notice::Settled { shard } => {
+        Notice::DisputeResolved { shard } => {
             tracing::warn!(%shard, "a majority agrees with the replica's state: it serves again");
         }
 

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 use crate::{convert::method_of, net::replies::response_stream::ReplyTo, telemetry::metrics::Method};
 
 /// A request that waits for its result.
-pub(crate) struct Pending {
+pub(crate) struct PendingRequest {
     /// Where the result goes.
     pub(crate) reply_to: ReplyTo,
     /// The kind of request.
@@ -20,7 +20,7 @@ pub(crate) struct Pending {
     pub(crate) since: Time,
 }
 
-impl Pending {
+impl PendingRequest {
     /// The record of a request that has been waiting since `since`.
     pub(super) fn new(reply_to: ReplyTo, request: &Request, since: Time) -> Self {
         Self { reply_to, method: method_of(&request.operation), shard: request.shard, since }
@@ -44,12 +44,12 @@ pub(crate) struct PendingRequests {
 #[derive(Default)]
 struct Slot {
     uses: u32,
-    pending: Option<Pending>,
+    pending: Option<PendingRequest>,
 }
 
 impl PendingRequests {
     /// Adds a request and assigns its id.
-    pub(crate) fn add(&mut self, pending: Pending) -> RequestId {
+    pub(crate) fn add(&mut self, pending: PendingRequest) -> RequestId {
         let slot = self.free.pop().unwrap_or_else(|| {
             self.slots.push(Slot::default());
             self.slots.len() - 1
@@ -62,7 +62,7 @@ impl PendingRequests {
     }
 
     /// Removes a request, to answer it.
-    pub(crate) fn take(&mut self, id: RequestId) -> Option<Pending> {
+    pub(crate) fn take(&mut self, id: RequestId) -> Option<PendingRequest> {
         let slot = (id.0 & u64::from(u32::MAX)) as usize;
         let taken = self.slots.get_mut(slot).filter(|slot| u64::from(slot.uses) == id.0 >> 32)?;
         let pending = taken.pending.take()?;
@@ -71,12 +71,12 @@ impl PendingRequests {
     }
 
     /// Takes all requests that wait for changes, to answer them early. Their later results go nowhere.
-    pub(crate) fn take_polls(&mut self) -> Vec<Pending> {
+    pub(crate) fn take_polls(&mut self) -> Vec<PendingRequest> {
         let waiting = self.slots.iter_mut().filter_map(|slot| slot.pending.as_mut());
         // The slot stays taken, because the core will still answer the request. That answer goes into a closed channel.
-        let take = |pending: &mut Pending| {
+        let take = |pending: &mut PendingRequest| {
             let reply_to = std::mem::replace(&mut pending.reply_to, ReplyTo::Call(oneshot::channel().0));
-            Pending { reply_to, ..*pending }
+            PendingRequest { reply_to, ..*pending }
         };
         waiting.filter(|pending| pending.method.is_poll()).map(take).collect()
     }
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_request_id_is_answered_once_and_never_reused() {
         let mut requests = PendingRequests::default();
-        let pending = || Pending {
+        let pending = || PendingRequest {
             reply_to: ReplyTo::Call(oneshot::channel().0),
             method: Method::Get,
             shard: ShardId(1),

@@ -4,7 +4,7 @@ use kv_core::types::Time;
 use kv_proto::v1;
 
 use crate::{
-    node::event_loop::pending_requests::Pending,
+    node::event_loop::pending_requests::PendingRequest,
     support::{clock, log_rate_limit::LogRateLimit},
     telemetry::{metrics::Method, vitals::Vitals},
 };
@@ -23,7 +23,7 @@ pub(crate) struct SlowRequests {
 
 impl SlowRequests {
     /// Called when a request is answered.
-    pub(crate) fn answered(&self, pending: &Pending, now: Time, succeeded: bool, vitals: &Vitals) {
+    pub(crate) fn answered(&self, pending: &PendingRequest, now: Time, succeeded: bool, vitals: &Vitals) {
         let took = now.micros_since(pending.since);
         // Waiting for durability, for a cut or for changes is expected to take long.
         if took < SLOW_MICROS

@@ -29,12 +29,12 @@ const FREE_INODES_MIN: u64 = 64;
 
 /// The result of one check.
 #[derive(Clone, Copy)]
-struct Report {
+struct FreeSpaceSample {
     free_bytes: u64,
     at: Instant,
 }
 
-impl Report {
+impl FreeSpaceSample {
     /// A loss of space is reported at once, but a gain only a second after the last report. Otherwise a node near its
     /// threshold would stop and resume puts at every check, and log that each time.
     fn is_due_after(self, last: Self) -> bool {
@@ -46,7 +46,7 @@ impl Report {
 pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics, faults: &Faults) {
     // A failure is logged only the first time in a row.
     let mut is_told = true;
-    let mut last_report: Option<Report> = None;
+    let mut last_report: Option<FreeSpaceSample> = None;
     let mut lacked_inodes = false;
 
     // The node must not take its first write before it knows its room, so the loop waits for this one check.
@@ -69,7 +69,7 @@ pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics
                 let bytes =
                     if lacks_inodes { 0 } else { faults.disk_free(disk.f_bavail.saturating_mul(disk.f_frsize)) };
 
-                let report = Report { free_bytes: bytes, at: Instant::now() };
+                let report = FreeSpaceSample { free_bytes: bytes, at: Instant::now() };
                 if last_report.is_none_or(|last| report.is_due_after(last)) {
                     inbox.push(Event::Input(Input::DiskFree { bytes }));
                     last_report = Some(report);
@@ -125,8 +125,8 @@ mod tests {
 
     #[test]
     fn a_loss_of_space_is_reported_at_once_and_a_gain_after_a_second() {
-        let last = Report { free_bytes: 100, at: Instant::now() };
-        let is_due = |free_bytes, later| Report { free_bytes, at: last.at + later }.is_due_after(last);
+        let last = FreeSpaceSample { free_bytes: 100, at: Instant::now() };
+        let is_due = |free_bytes, later| FreeSpaceSample { free_bytes, at: last.at + later }.is_due_after(last);
 
         assert!(is_due(99, INTERVAL_MIN));
         assert!(!is_due(100, INTERVAL_MIN));

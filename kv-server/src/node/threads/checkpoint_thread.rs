@@ -1,6 +1,6 @@
 //! The thread that writes checkpoints, maintains the key index, and reads and writes the files of snapshots.
 //!
-//! It works in small steps, so that a new job waits for at most one step or [pause](super::pauses).
+//! It works in small steps, so that a new job waits for at most one step or [pause](super::throttle).
 
 use std::{
     panic::{AssertUnwindSafe, catch_unwind},
@@ -19,14 +19,14 @@ use kv_core::{
 
 use crate::{
     disk::{CHECK_INTERVAL, FileGuard, GuardedFiles, KeyIndex},
-    node::threads::{checkpoint_jobs::JobReceiver, pauses::Pauses},
+    node::threads::{checkpoint_jobs::JobReceiver, throttle::BackgroundThrottle},
     shared::{
         identity::NodeIdentity,
         inbox::{Event, Inbox},
     },
     support::{
         clock,
-        stop::{Stop, Trouble},
+        stop::{StopSignal, Trouble},
     },
     telemetry::metrics::Metrics,
 };
@@ -47,7 +47,7 @@ pub(crate) fn start(
     identity: &NodeIdentity,
     metrics: &Metrics,
     inbox: Arc<Inbox>,
-    stop: Arc<Stop>,
+    stop: Arc<StopSignal>,
 ) -> std::io::Result<JoinHandle<()>> {
     let written = metrics.own_counter("kv_checkpoint_written_bytes_total", "Bytes written to checkpoint files.");
     let unverified =
@@ -88,10 +88,10 @@ fn run(
     files: &GuardedFiles,
     jobs: &JobReceiver,
     inbox: &Inbox,
-    stop: &Stop,
+    stop: &StopSignal,
     measure: impl Fn(&Worker, &[CheckpointEvent]),
 ) {
-    let mut pauses = Pauses::new(Instant::now());
+    let mut pauses = BackgroundThrottle::new(Instant::now());
     let mut checked = Instant::now();
     while !stop.is_abrupt() {
         if checked.elapsed() >= CHECK_INTERVAL {

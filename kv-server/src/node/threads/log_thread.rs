@@ -22,7 +22,7 @@ use kv_core::{
 use crate::{
     disk::{CHECK_INTERVAL, GuardedLog},
     shared::{Shared, inbox::Event},
-    support::{log_rate_limit::LogRateLimit, slow_steps::SlowSteps, stop::Failure},
+    support::{log_rate_limit::LogRateLimit, slow_steps::SlowStepLogger, stop::Failure},
 };
 
 /// A longer sync is logged, including the wait for a new segment. It delays writes, but not heartbeats.
@@ -57,7 +57,7 @@ pub(crate) fn start(
 }
 
 fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &Shared) -> Result<(), LogError> {
-    let slow = SlowSteps::new(SLOW);
+    let slow = SlowStepLogger::new(SLOW);
     let mut is_disk_full = false;
     prepare(log, &slow, &mut is_disk_full)?;
     let waits = LogRateLimit::default();
@@ -115,12 +115,12 @@ fn request_checkpoints(shards: Vec<ShardId>, log_limit: &LogRateLimit, shared: &
             "the repair of the log waits for checkpoints of these shards; each needs a majority of its replicas, and disk space"
         );
     }
-    shared.inbox.push(Event::Input(Input::RelieveLog(shards)));
+    shared.inbox.push(Event::Input(Input::VacateLog(shards)));
 }
 
 /// Prepares the next segment in the background. If the disk has no room for it, the log continues until its current
 /// segment is full. This is logged once, and so is the end of the shortage.
-fn prepare(log: &mut Log<GuardedLog>, slow: &SlowSteps, is_disk_full: &mut bool) -> Result<(), LogError> {
+fn prepare(log: &mut Log<GuardedLog>, slow: &SlowStepLogger, is_disk_full: &mut bool) -> Result<(), LogError> {
     let was_disk_full = std::mem::take(is_disk_full);
     let began = Instant::now();
     let prepared = log.prepare_next();

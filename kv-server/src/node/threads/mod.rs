@@ -3,4 +3,4 @@
 pub(crate) mod checkpoint_jobs;
 pub(crate) mod checkpoint_thread;
 pub(crate) mod log_thread;
-mod pauses;
+mod throttle;

@@ -22,7 +22,7 @@ use tokio::{
 use tokio_util::codec::{Decoder, LengthDelimitedCodec};
 use tonic::Status;
 
-use crate::net::{dial::Pings, limits::connection_state::ConnectionState};
+use crate::net::{dial::PingFrequency, limits::connection_state::ConnectionState};
 
 /// The first bytes of such a connection. Neither HTTP nor TLS begins with the first of them.
 pub(crate) const PREFACE: &[u8] = b"kv frames 1\n";
@@ -53,10 +53,10 @@ const RARE: KeepaliveTimeout = KeepaliveTimeout { tick: Duration::from_secs(5), 
 const CALLEE: KeepaliveTimeout = KeepaliveTimeout { ticks: RARE.ticks + 1, ..RARE };
 
 impl KeepaliveTimeout {
-    fn of(pings: Pings) -> Self {
+    fn of(pings: PingFrequency) -> Self {
         match pings {
-            Pings::Frequent => FREQUENT,
-            Pings::Rare => RARE,
+            PingFrequency::Frequent => FREQUENT,
+            PingFrequency::Rare => RARE,
         }
     }
 
@@ -157,18 +157,18 @@ fn io_error_status(error: io::Error) -> Status {
 }
 
 /// The end of a connection that has opened it, and sends.
-pub(super) struct Sending<S> {
+pub(super) struct OutboundConnection<S> {
     stream: S,
     reader: FrameReader,
     /// The time from the greeting to its answer.
     pub(super) handshake_time: Duration,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> OutboundConnection<S> {
     /// Sends the preface and a greeting, and returns the answer.
     pub(super) async fn handshake(
         mut stream: S,
-        pings: Pings,
+        pings: PingFrequency,
         hello: &v1::Envelope,
     ) -> Result<(Self, Option<v1::Envelope>), Status> {
         let began = Instant::now();
@@ -216,7 +216,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Sending<S> {
 }
 
 /// The end of a connection that has accepted it, and reads. Its incomplete frame counts for the memory of the port.
-pub(super) struct Receiving<S> {
+pub(super) struct InboundConnection<S> {
     stream: S,
     reader: FrameReader,
     state: Arc<ConnectionState>,
@@ -224,7 +224,7 @@ pub(super) struct Receiving<S> {
     answered: Instant,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Receiving<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> InboundConnection<S> {
     /// Reads the preface.
     pub(super) async fn open(mut stream: S, state: Arc<ConnectionState>) -> Result<Self, Status> {
         let mut preface = [0; PREFACE.len()];
@@ -272,7 +272,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Receiving<S> {
     }
 }
 
-impl<S> Drop for Receiving<S> {
+impl<S> Drop for InboundConnection<S> {
     fn drop(&mut self) {
         self.state.count_partial(self.counted_bytes, 0);
     }

@@ -27,32 +27,35 @@ fn state() -> Arc<ConnectionState> {
 }
 
 /// Two ends that have greeted each other over a pipe that holds so many bytes.
-async fn pair(pipe_bytes: usize, pings: Pings) -> (Sending<DuplexStream>, Receiving<DuplexStream>) {
+async fn pair(
+    pipe_bytes: usize,
+    pings: PingFrequency,
+) -> (OutboundConnection<DuplexStream>, InboundConnection<DuplexStream>) {
     let (one, other) = duplex(pipe_bytes);
     let callee = async {
-        let mut receiving = Receiving::open(other, state()).await.unwrap();
+        let mut receiving = InboundConnection::open(other, state()).await.unwrap();
         assert_eq!(receiving.next().await.unwrap(), Some(batch(1)));
         receiving.answer(&batch(2)).await.unwrap();
         receiving
     };
     let hello = batch(1);
-    let (handshake, receiving) = tokio::join!(Sending::handshake(one, pings, &hello), callee);
+    let (handshake, receiving) = tokio::join!(OutboundConnection::handshake(one, pings, &hello), callee);
     let (sending, answer) = handshake.unwrap();
     assert_eq!(answer, Some(batch(2)));
     (sending, receiving)
 }
 
 /// A callee that has got these bytes behind the preface, and the caller's end of the pipe.
-async fn after(bytes: &[u8]) -> (Receiving<DuplexStream>, DuplexStream) {
+async fn after(bytes: &[u8]) -> (InboundConnection<DuplexStream>, DuplexStream) {
     let (mut one, other) = duplex(1 << 20);
     one.write_all(&[PREFACE, bytes].concat()).await.unwrap();
-    (Receiving::open(other, state()).await.unwrap(), one)
+    (InboundConnection::open(other, state()).await.unwrap(), one)
 }
 
 #[tokio::test(start_paused = true)]
 async fn envelopes_arrive_whole_and_in_order_however_the_bytes_are_cut() {
     for pipe_bytes in [1, 3, 5, 4_096, 1 << 20] {
-        let (sending, mut receiving) = pair(pipe_bytes, Pings::Frequent).await;
+        let (sending, mut receiving) = pair(pipe_bytes, PingFrequency::Frequent).await;
         let sent = [0, 1, 5_000, 2].map(batch);
         let receive = async {
             for envelope in &sent {
@@ -67,7 +70,7 @@ async fn envelopes_arrive_whole_and_in_order_however_the_bytes_are_cut() {
 
 #[tokio::test(start_paused = true)]
 async fn an_idle_connection_stays() {
-    for pings in [Pings::Frequent, Pings::Rare] {
+    for pings in [PingFrequency::Frequent, PingFrequency::Rare] {
         let (sending, mut receiving) = pair(64, pings).await;
         tokio::select! {
             ended = sending.send(stream::pending()) => panic!("{ended:?}"),
@@ -79,7 +82,9 @@ async fn an_idle_connection_stays() {
 
 #[tokio::test(start_paused = true)]
 async fn a_caller_gives_up_when_nothing_gets_through_whether_or_not_it_can_write() {
-    for (pings, pipe_bytes, secs) in [(Pings::Frequent, 8, 3), (Pings::Frequent, 1 << 20, 3), (Pings::Rare, 8, 15)] {
+    for (pings, pipe_bytes, secs) in
+        [(PingFrequency::Frequent, 8, 3), (PingFrequency::Frequent, 1 << 20, 3), (PingFrequency::Rare, 8, 15)]
+    {
         let (sending, _deaf) = pair(pipe_bytes, pings).await;
         let began = Instant::now();
         let ended = sending.send(stream::iter([batch(100)]).chain(stream::pending())).await;
@@ -89,7 +94,7 @@ async fn a_caller_gives_up_when_nothing_gets_through_whether_or_not_it_can_write
 
 #[tokio::test(start_paused = true)]
 async fn a_stall_of_both_ends_is_no_silence() {
-    let (sending, mut receiving) = pair(64, Pings::Frequent).await;
+    let (sending, mut receiving) = pair(64, PingFrequency::Frequent).await;
     let stall = async {
         sleep(Duration::from_secs(1)).await;
         tokio::time::advance(Duration::from_secs(60)).await;
@@ -135,5 +140,5 @@ async fn bytes_that_are_no_frame_are_refused() {
     assert_eq!(receiving.next().await.unwrap_err().code(), Code::ResourceExhausted);
     let (mut one, other) = duplex(64);
     one.write_all(b"kv frames 2\n").await.unwrap();
-    assert!(Receiving::open(other, state()).await.is_err_and(|status| status.code() == Code::InvalidArgument));
+    assert!(InboundConnection::open(other, state()).await.is_err_and(|status| status.code() == Code::InvalidArgument));
 }

@@ -74,9 +74,9 @@ struct RefusedCaller {
 
 /// How loudly a failed connection is logged.
 #[derive(Debug, PartialEq, Eq)]
-enum Loudness {
+enum FailureLogLevel {
     Silent,
-    News,
+    Info,
     Warning,
 }
 
@@ -120,15 +120,23 @@ impl PeerContacts {
     ) {
         let UnreachablePeer { node: peer, address, reason } = failure;
         match self.update_outage(failure, addresses, is_expected, now) {
-            Loudness::Silent => {}
-            Loudness::News => tracing::info!(%peer, address, reason, "a peer is not reached; the node keeps trying"),
-            Loudness::Warning => {
+            FailureLogLevel::Silent => {}
+            FailureLogLevel::Info => {
+                tracing::info!(%peer, address, reason, "a peer is not reached; the node keeps trying")
+            }
+            FailureLogLevel::Warning => {
                 tracing::warn!(%peer, address, reason, "a peer can't be reached; the node keeps trying");
             }
         }
     }
 
-    fn update_outage(&self, failure: &UnreachablePeer, addresses: &[String], is_expected: bool, now: Time) -> Loudness {
+    fn update_outage(
+        &self,
+        failure: &UnreachablePeer,
+        addresses: &[String],
+        is_expected: bool,
+        now: Time,
+    ) -> FailureLogLevel {
         let mut absent = lock(&self.outages);
         let outage = absent.entry(failure.node).or_insert_with(|| PeerOutage {
             since: now,
@@ -142,11 +150,11 @@ impl PeerContacts {
             outage.since = now;
         }
         if now.micros_since(outage.since) >= OUTAGE_GRACE_MICROS && !std::mem::replace(&mut outage.has_warned, true) {
-            return Loudness::Warning;
+            return FailureLogLevel::Warning;
         }
         let is_news = outage.logged.len() < REASONS_MAX
             && outage.logged.insert(format!("{} {}", failure.address, failure.reason));
-        if is_news { Loudness::News } else { Loudness::Silent }
+        if is_news { FailureLogLevel::Info } else { FailureLogLevel::Silent }
     }
 
     /// The peers to which this node has no connection, once for each address that it has tried.
@@ -239,13 +247,13 @@ mod tests {
         let contacts = PeerContacts::default();
         let addresses = ["a:1".to_owned()];
         let said = |reason, at| contacts.update_outage(&unreachable_peer("a:1", reason), &addresses, false, second(at));
-        assert_eq!([said("refused", 0), said("refused", 1)], [Loudness::News, Loudness::Silent]);
-        assert_eq!([said("no answer", 2), said("refused", 29)], [Loudness::News, Loudness::Silent]);
-        assert_eq!([said("refused", 30), said("refused", 90)], [Loudness::Warning, Loudness::Silent]);
+        assert_eq!([said("refused", 0), said("refused", 1)], [FailureLogLevel::Info, FailureLogLevel::Silent]);
+        assert_eq!([said("no answer", 2), said("refused", 29)], [FailureLogLevel::Info, FailureLogLevel::Silent]);
+        assert_eq!([said("refused", 30), said("refused", 90)], [FailureLogLevel::Warning, FailureLogLevel::Silent]);
         contacts.reach(NodeId(2), "a:1");
-        assert_eq!(said("refused", 91), Loudness::News);
+        assert_eq!(said("refused", 91), FailureLogLevel::Info);
         let expected = contacts.update_outage(&unreachable_peer("a:1", "refused"), &addresses, true, second(900));
-        assert_eq!(expected, Loudness::Silent, "a drained node may be off");
+        assert_eq!(expected, FailureLogLevel::Silent, "a drained node may be off");
     }
 
     #[test]

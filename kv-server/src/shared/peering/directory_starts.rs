@@ -18,7 +18,7 @@ use tokio::{sync::watch, time::sleep};
 use crate::{
     disk::{DataDirectory, DirectoryError, starts_error},
     shared::{small_files::SmallFiles, view::ClusterView},
-    support::{locks::lock, stop::Stop},
+    support::{locks::lock, stop::StopSignal},
 };
 
 /// The known starts of this node and its peers.
@@ -34,12 +34,12 @@ pub(crate) struct DirectoryStarts {
 }
 
 /// A start of a peer counts as running until this is dropped.
-pub(crate) struct Answering<'a> {
+pub(crate) struct ConnectedGuard<'a> {
     starts: &'a DirectoryStarts,
     peer: NodeId,
 }
 
-impl Drop for Answering<'_> {
+impl Drop for ConnectedGuard<'_> {
     fn drop(&mut self) {
         lock(&self.starts.answering).remove(&self.peer);
     }
@@ -95,9 +95,9 @@ impl DirectoryStarts {
     }
 
     /// Notes that this start of a peer answers on the main connection.
-    pub(crate) fn mark_answering(&self, peer: NodeId, start: Start) -> Answering<'_> {
+    pub(crate) fn mark_answering(&self, peer: NodeId, start: Start) -> ConnectedGuard<'_> {
         lock(&self.answering).insert(peer, start.run);
-        Answering { starts: self, peer }
+        ConnectedGuard { starts: self, peer }
     }
 
     /// Whether this peer answers on its main connection.
@@ -156,7 +156,7 @@ impl DirectoryStarts {
         peer: NodeId,
         met: &Introduction,
         view: &ClusterView,
-        stop: &Stop,
+        stop: &StopSignal,
     ) -> Result<(), Refusal> {
         let _changing = self.changing.lock().await;
         let mut starts = self.known.borrow().clone();
@@ -181,7 +181,7 @@ impl DirectoryStarts {
     }
 
     /// Raises the number of this node's start for as long as it runs, so that copies of its directory fall behind.
-    pub(crate) async fn keep_counting(&self, stop: &Stop) {
+    pub(crate) async fn keep_counting(&self, stop: &StopSignal) {
         loop {
             sleep(Duration::from_micros(COUNT_MICROS)).await;
             let _changing = self.changing.lock().await;

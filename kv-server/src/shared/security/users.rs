@@ -16,9 +16,9 @@ use kv_core::{
 use tokio::{sync::watch, time::sleep};
 
 use crate::{
-    net::limits::meter::{Meter, NodeClock},
+    net::limits::user_limits::{NodeClock, UserRateLimiter},
     shared::{identity::NodeIdentity, small_files::SmallFiles},
-    support::{locks::lock, stop::Stop},
+    support::{locks::lock, stop::StopSignal},
 };
 
 /// Pause until the next attempt if the disk has no room.
@@ -32,7 +32,7 @@ pub(crate) struct KnownUsers {
     /// The version on the disk.
     stored: watch::Sender<u64>,
     /// Only users with limits have one.
-    meters: Mutex<BTreeMap<UserId, Arc<Meter>>>,
+    meters: Mutex<BTreeMap<UserId, Arc<UserRateLimiter>>>,
     files: SmallFiles,
 }
 
@@ -54,7 +54,7 @@ impl KnownUsers {
         self.enforced.subscribe()
     }
 
-    pub(crate) fn meter(&self, user: UserId) -> Option<Arc<Meter>> {
+    pub(crate) fn meter(&self, user: UserId) -> Option<Arc<UserRateLimiter>> {
         lock(&self.meters).get(&user).cloned()
     }
 
@@ -76,7 +76,7 @@ impl KnownUsers {
         let mut before = std::mem::take(&mut *meters);
         for user in users.iter().filter(|user| user.limits != Limits::default()) {
             let kept = before.remove(&user.id).filter(|meter| meter.limits == user.limits);
-            meters.insert(user.id, kept.unwrap_or_else(|| Arc::new(Meter::new(user.limits, NodeClock))));
+            meters.insert(user.id, kept.unwrap_or_else(|| Arc::new(UserRateLimiter::new(user.limits, NodeClock))));
         }
         match users.version() {
             0 => tracing::warn!("the file `users` is damaged; the node admits nobody until it has the users again"),
@@ -96,7 +96,7 @@ impl KnownUsers {
     }
 
     /// Stores each new table for as long as the node runs.
-    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &Stop) {
+    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &StopSignal) {
         identity.until_bootstrapped().await;
         let mut tables = self.to_store.subscribe();
         loop {

@@ -23,7 +23,7 @@ use self::{failed_reads::FailedReads, leaders::KnownLeaders, peer_addresses::Pee
 use crate::{
     config::Config,
     shared::{identity::NodeIdentity, lifecycle::Lifecycle, small_files::SmallFiles},
-    support::stop::Stop,
+    support::stop::StopSignal,
 };
 
 /// Pause until the next attempt to store the map if the disk has no room.
@@ -151,7 +151,7 @@ impl ClusterView {
     /// Stores each new map for as long as the node runs, so that it begins with that at its next start. The event loop does
     /// not wait for it, and several changes in a row are stored as one. The map of the founding has version 0 and follows from the
     /// founding record.
-    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &Stop) {
+    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &StopSignal) {
         if identity.level < Level::MEMBERS {
             return;
         }

@@ -12,7 +12,7 @@ const BYTES_MAX: usize = 1024 * 1024;
 
 /// The place of a reader's cursor, as seen from a buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Place {
+pub(crate) enum CursorLocation {
     /// The reader's next event has this index.
     Inside(usize),
     /// The reader has all events.
@@ -61,7 +61,7 @@ impl Buffer {
         self.start = behind;
     }
 
-    pub(crate) fn place_of(&self, cursor: Cursor) -> Place {
+    pub(crate) fn place_of(&self, cursor: Cursor) -> CursorLocation {
         let index = self.events.partition_point(|(_, behind)| behind.next <= cursor.next);
         let own = index.checked_sub(1).map_or(self.start, |last| self.events[last].1);
         let is_last = index == self.events.len();
@@ -69,9 +69,9 @@ impl Buffer {
         // A hash of 0 says that the message was gone, which fits any history.
         let is_same_history = own.last_hash == cursor.last_hash || own.last_hash == 0 || cursor.last_hash == 0;
         if own.next == cursor.next && is_same_history {
-            return if is_last { Place::End } else { Place::Inside(index) };
+            return if is_last { CursorLocation::End } else { CursorLocation::Inside(index) };
         }
-        if is_last && own.next <= cursor.next { Place::Ahead } else { Place::Outside }
+        if is_last && own.next <= cursor.next { CursorLocation::Ahead } else { CursorLocation::Outside }
     }
 
     /// Whether the event at this index exceeds an ordinary notification.

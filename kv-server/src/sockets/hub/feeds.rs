@@ -47,28 +47,28 @@ pub(crate) struct Feed {
 }
 
 /// A feed with its task, which ends when this is dropped.
-pub(super) struct Running {
+pub(super) struct RunningFeed {
     feed: Rc<Feed>,
     task: AbortHandle,
 }
 
-impl Drop for Running {
+impl Drop for RunningFeed {
     fn drop(&mut self) {
         self.task.abort();
     }
 }
 
 /// Keeps a feed running.
-pub(crate) struct Follower(Rc<Feed>);
+pub(crate) struct FeedHandle(Rc<Feed>);
 
-impl Follower {
+impl FeedHandle {
     fn of(feed: &Rc<Feed>) -> Self {
         feed.followers.update(|count| count + 1);
         Self(feed.clone())
     }
 }
 
-impl Deref for Follower {
+impl Deref for FeedHandle {
     type Target = Feed;
 
     fn deref(&self) -> &Feed {
@@ -76,7 +76,7 @@ impl Deref for Follower {
     }
 }
 
-impl Drop for Follower {
+impl Drop for FeedHandle {
     fn drop(&mut self) {
         self.followers.update(|count| count - 1);
         self.last_left.set(Instant::now());
@@ -90,7 +90,7 @@ pub(crate) fn cursor_of(subscriber: &Subscriber) -> Cursor {
 
 impl Hub {
     /// Joins the feed of a subscriber's room, and starts that feed if need be.
-    pub(crate) async fn follow(self: &Rc<Self>, topic: &Topic, mut subscriber: Subscriber) -> Result<Follower> {
+    pub(crate) async fn follow(self: &Rc<Self>, topic: &Topic, mut subscriber: Subscriber) -> Result<FeedHandle> {
         let topic_id = subscriber.position().topic_id();
         let room = (topic.name().to_owned(), topic_id);
         if let Some(follower) = self.join(&room) {
@@ -112,13 +112,13 @@ impl Hub {
         }
     }
 
-    fn join(&self, room: &Room) -> Option<Follower> {
+    fn join(&self, room: &Room) -> Option<FeedHandle> {
         let feeds = self.feeds.borrow();
         let feed = &feeds.get(room)?.feed;
-        feed.fatal_error.get().is_none().then(|| Follower::of(feed))
+        feed.fatal_error.get().is_none().then(|| FeedHandle::of(feed))
     }
 
-    fn start_feed(self: &Rc<Self>, room: Room, subscriber: Subscriber) -> Result<Follower> {
+    fn start_feed(self: &Rc<Self>, room: Room, subscriber: Subscriber) -> Result<FeedHandle> {
         let limit = self.limits.feeds;
         let is_at_limit = || self.feeds.borrow().len() >= limit;
         if is_at_limit() {
@@ -138,9 +138,9 @@ impl Hub {
             followers: Cell::new(0),
             last_left: Cell::new(Instant::now()),
         });
-        let follower = Follower::of(&feed);
+        let follower = FeedHandle::of(&feed);
         let task = spawn_local(self.clone().fill(feed.clone(), subscriber)).abort_handle();
-        self.feeds.borrow_mut().insert(room, Running { feed, task });
+        self.feeds.borrow_mut().insert(room, RunningFeed { feed, task });
         Ok(follower)
     }
 
@@ -182,7 +182,7 @@ impl Hub {
     }
 
     fn end_feeds_idle_for(&self, time: Duration) {
-        self.feeds.borrow_mut().retain(|_, Running { feed, .. }| {
+        self.feeds.borrow_mut().retain(|_, RunningFeed { feed, .. }| {
             let is_needed = feed.followers.get() > 0 || feed.last_left.get().elapsed() < time;
             is_needed && feed.fatal_error.get().is_none()
         });

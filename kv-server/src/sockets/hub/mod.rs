@@ -28,7 +28,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-pub(super) use self::socket::Admitted;
+pub(super) use self::socket::AdmittedSocket;
 use self::{account::Account, socket::Socket, users::User};
 use super::limits::Limits;
 use crate::support::log_rate_limit::LogRateLimit;
@@ -84,11 +84,11 @@ pub(crate) struct Hub {
     socket_left: Notify,
     users: RefCell<HashMap<String, Rc<User>>>,
     /// The sockets by the keys of their tickets, and by their numbers.
-    tickets: RefCell<BTreeMap<(Bytes, u64), Rc<tickets::Alert>>>,
+    tickets: RefCell<BTreeMap<(Bytes, u64), Rc<tickets::ChangeSignal>>>,
     can_read_tickets: Cell<bool>,
 
     topics: RefCell<LruCache<String, Topic>>,
-    feeds: RefCell<HashMap<feeds::Room, feeds::Running>>,
+    feeds: RefCell<HashMap<feeds::Room, feeds::RunningFeed>>,
     pub(super) catch_up_turns: Semaphore,
     pub(super) streams: Rc<Account>,
     unshared_streams: Rc<Account>,

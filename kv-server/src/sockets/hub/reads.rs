@@ -18,7 +18,7 @@ const MEMORY_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The kinds of reads, each with the MiB that it reserves.
 #[derive(Clone, Copy)]
-pub(crate) enum Read {
+pub(crate) enum ReadKind {
     Value = 1,
     /// A page of entries or messages, and what is fetched ahead of it.
     Page = 4,
@@ -26,7 +26,7 @@ pub(crate) enum Read {
 
 /// A permit for each MiB that reads may reserve. Even the smallest budget allows one read.
 pub(super) fn permits(memory_bytes: usize) -> Semaphore {
-    Semaphore::new(((memory_bytes / 4) >> 20).max(Read::Page as usize))
+    Semaphore::new(((memory_bytes / 4) >> 20).max(ReadKind::Page as usize))
 }
 
 pub(crate) struct Reservation<'a>(SemaphorePermit<'a>);
@@ -43,12 +43,12 @@ impl Reservation<'_> {
 }
 
 impl Hub {
-    pub(crate) fn try_reserve(&self, read: Read) -> Option<Reservation<'_>> {
+    pub(crate) fn try_reserve(&self, read: ReadKind) -> Option<Reservation<'_>> {
         self.read_permits.try_acquire_many(read as u32).ok().filter(|_| !self.is_memory_full()).map(Reservation)
     }
 
     /// Waits behind the earlier reads, and while their answers fill the memory.
-    pub(crate) async fn reserve(&self, read: Read) -> Reservation<'_> {
+    pub(crate) async fn reserve(&self, read: ReadKind) -> Reservation<'_> {
         let permit = self.read_permits.acquire_many(read as u32).await.expect("nothing closes the semaphore");
         while self.is_memory_full() {
             sleep(MEMORY_POLL_INTERVAL).await;

@@ -23,7 +23,7 @@ const ANONYMOUS_MIN: Duration = Duration::from_secs(1);
 
 /// The way in which a socket ends.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Ending {
+pub(crate) enum CloseReason {
     /// The client has closed the socket or broken the rules of WebSocket, or the connection has failed.
     ByClient,
     /// The server closes the socket with this code, and a reason of at most 123 bytes.
@@ -41,14 +41,14 @@ pub(crate) struct Socket {
     pub(crate) blocked_since: Cell<Option<Instant>>,
     /// The time until which the socket's ticket is known to be valid.
     trusted_until: Cell<Instant>,
-    ending: OnceCell<Ending>,
+    ending: OnceCell<CloseReason>,
     waker: AtomicWaker,
 }
 
 impl Socket {
     /// Tells the session to close the socket. The first reason counts.
     pub(crate) fn close(&self, code: CloseCode, reason: &'static str) {
-        self.ending.get_or_init(|| Ending::ByServer(code, reason));
+        self.ending.get_or_init(|| CloseReason::ByServer(code, reason));
         self.waker.wake();
     }
 
@@ -62,25 +62,25 @@ impl Socket {
         self.blocked_since.get().is_none() && now < self.trusted_until.get()
     }
 
-    pub(crate) fn ending(&self) -> Option<Ending> {
+    pub(crate) fn ending(&self) -> Option<CloseReason> {
         self.ending.get().copied()
     }
 
-    pub(crate) fn poll_ending(&self, context: &Context<'_>) -> Poll<Ending> {
+    pub(crate) fn poll_ending(&self, context: &Context<'_>) -> Poll<CloseReason> {
         self.waker.register(context.waker());
         self.ending().map_or(Poll::Pending, Poll::Ready)
     }
 }
 
 /// A socket's place at the hub.
-pub(crate) struct Admitted {
+pub(crate) struct AdmittedSocket {
     pub(crate) hub: Rc<Hub>,
     pub(crate) socket: Rc<Socket>,
 }
 
 impl Hub {
     /// Admits a new connection, or says why not. While it waits, further connections queue in the kernel.
-    pub(crate) async fn admit(self: &Rc<Self>, address: SocketAddr) -> Result<Admitted, &'static str> {
+    pub(crate) async fn admit(self: &Rc<Self>, address: SocketAddr) -> Result<AdmittedSocket, &'static str> {
         while let Some(oldest) = self.oldest_of_too_many() {
             if timeout_at(oldest.accepted + ANONYMOUS_MIN, self.socket_left.notified()).await.is_err() {
                 let was_anonymous = self.anonymous.borrow_mut().remove(&oldest.number).is_some();
@@ -114,7 +114,7 @@ impl Hub {
         });
         self.sockets.borrow_mut().insert(socket.number, socket.clone());
         self.anonymous.borrow_mut().insert(socket.number, socket.clone());
-        Ok(Admitted { hub: self.clone(), socket })
+        Ok(AdmittedSocket { hub: self.clone(), socket })
     }
 
     fn oldest_of_too_many(&self) -> Option<Rc<Socket>> {
@@ -123,7 +123,7 @@ impl Hub {
     }
 }
 
-impl Admitted {
+impl AdmittedSocket {
     /// Runs a step before `hello`. Returns `None` if the time is up, or the socket must give way.
     pub(crate) async fn while_anonymous<T>(&self, step: impl Future<Output = T>) -> Option<T> {
         let mut step = pin!(timeout_at(self.socket.accepted + HANDSHAKE_TIMEOUT, step));
@@ -141,7 +141,7 @@ impl Admitted {
     }
 }
 
-impl Drop for Admitted {
+impl Drop for AdmittedSocket {
     fn drop(&mut self) {
         self.hub.sockets.borrow_mut().remove(&self.socket.number);
         self.leave_anonymous();

@@ -38,7 +38,7 @@ const UNREAD_MIN: Duration = Duration::from_millis(50);
 
 /// The news of the watch for one socket.
 #[derive(Default)]
-pub(super) struct Alert {
+pub(super) struct ChangeSignal {
     raised: Notify,
     /// The highest revision that the watch has shown for the ticket.
     revision: Cell<u64>,
@@ -49,7 +49,7 @@ struct Registration {
     hub: Rc<Hub>,
     key: Bytes,
     socket_number: u64,
-    alert: Rc<Alert>,
+    alert: Rc<ChangeSignal>,
 }
 
 impl Registration {
@@ -78,7 +78,7 @@ impl Ticket {
     /// Reads a ticket. Only the ticket's own faults are `Denied`, because clients give up after that error.
     pub(crate) async fn redeem(hub: &Rc<Hub>, socket: &Socket, text: &str) -> Result<(Self, Rights)> {
         let key = Bytes::from(ticket::key_of(text).map_err(Failure::denied)?);
-        let alert = Rc::new(Alert::default());
+        let alert = Rc::new(ChangeSignal::default());
         hub.tickets.borrow_mut().insert((key.clone(), socket.number), alert.clone());
         let registration = Registration { hub: hub.clone(), key, socket_number: socket.number, alert };
 

@@ -18,12 +18,12 @@ const READ_FACTOR: usize = 16;
 const UNSHARED_STREAMS_MAX: usize = 128;
 
 /// A leaky bucket.
-pub(crate) struct Rate {
+pub(crate) struct RateLimiter {
     per_sec: usize,
     empty_at: Cell<Instant>,
 }
 
-impl Rate {
+impl RateLimiter {
     pub(crate) fn new(per_sec: usize) -> Self {
         Self { per_sec, empty_at: Cell::new(Instant::now()) }
     }
@@ -45,9 +45,9 @@ impl Rate {
 
 /// The usage of one user. Tickets with `all` have none.
 pub(crate) struct User {
-    pub(crate) calls: Rate,
-    sent_bytes: Rate,
-    pub(crate) read_bytes: Rate,
+    pub(crate) calls: RateLimiter,
+    sent_bytes: RateLimiter,
+    pub(crate) read_bytes: RateLimiter,
     sockets: Rc<Account>,
     unshared_streams: Rc<Account>,
 }
@@ -76,7 +76,7 @@ impl User {
         self.sockets.used() == 0 && self.rates().iter().all(|(rate, _)| rate.backlog().is_zero())
     }
 
-    fn rates(&self) -> [(&Rate, &'static str); 3] {
+    fn rates(&self) -> [(&RateLimiter, &'static str); 3] {
         [(&self.calls, "calls"), (&self.sent_bytes, "sent bytes"), (&self.read_bytes, "read bytes")]
     }
 }
@@ -88,9 +88,9 @@ impl Hub {
         let mut users = self.users.borrow_mut();
         let user = users.entry(name.to_owned()).or_insert_with(|| {
             Rc::new(User {
-                calls: Rate::new(limits.user_calls_per_sec),
-                sent_bytes: Rate::new(limits.user_bytes_per_sec),
-                read_bytes: Rate::new(limits.user_bytes_per_sec.saturating_mul(READ_FACTOR)),
+                calls: RateLimiter::new(limits.user_calls_per_sec),
+                sent_bytes: RateLimiter::new(limits.user_bytes_per_sec),
+                read_bytes: RateLimiter::new(limits.user_bytes_per_sec.saturating_mul(READ_FACTOR)),
                 sockets: Rc::default(),
                 unshared_streams: self.unshared_streams.child(),
             })

@@ -26,9 +26,9 @@ use tokio_websockets::Message;
 use super::{chains::LastWrite, outbox::Outbox, publish::Queues};
 use crate::sockets::{
     hub::{
-        Admitted, Hub,
+        AdmittedSocket, Hub,
         account::{Account, Charge},
-        reads::{Read, Reservation},
+        reads::{ReadKind, Reservation},
         socket::Socket,
         users::User,
     },
@@ -42,7 +42,7 @@ use crate::sockets::{
 const BACKEND_REQUEST_BYTES: usize = 4 * 1024 * 1024;
 
 /// The limits of one socket.
-pub(super) struct Allowance {
+pub(super) struct SocketLimits {
     pub(super) request_bytes: usize,
     pub(super) open_calls: usize,
     pub(super) streams: usize,
@@ -58,7 +58,7 @@ pub(super) struct Caller {
     pub(super) rights: Rights,
     /// The user's limits, and this socket's place among the user's. A ticket with `all` has neither.
     user: Option<(Rc<User>, Charge)>,
-    pub(super) allowance: Allowance,
+    pub(super) allowance: SocketLimits,
     pub(super) outbox: Outbox,
 
     /// The open calls, and the streams that are still opening.
@@ -78,10 +78,10 @@ pub(super) struct Caller {
 
 impl Caller {
     /// Fails if the ticket's user is at a limit.
-    pub(super) fn new(Admitted { hub, socket }: &Admitted, rights: Rights) -> Result<Self> {
+    pub(super) fn new(AdmittedSocket { hub, socket }: &AdmittedSocket, rights: Rights) -> Result<Self> {
         let user = if rights.all { None } else { Some(hub.admit_user(&rights.user)?) };
         let allowance = if rights.all {
-            Allowance {
+            SocketLimits {
                 request_bytes: BACKEND_REQUEST_BYTES,
                 open_calls: 1_024,
                 streams: 1_024,
@@ -89,7 +89,7 @@ impl Caller {
                 batches: 16,
             }
         } else {
-            Allowance {
+            SocketLimits {
                 request_bytes: hub.limits.request_bytes,
                 open_calls: 64,
                 streams: 64,
@@ -122,7 +122,7 @@ impl Caller {
         self.user.as_ref().map(|(user, _)| &**user)
     }
 
-    pub(super) async fn reserve(&self, read: Read) -> Reservation<'_> {
+    pub(super) async fn reserve(&self, read: ReadKind) -> Reservation<'_> {
         let _turn = self.read_turn.acquire().await;
         self.hub.reserve(read).await
     }

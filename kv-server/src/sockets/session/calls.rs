@@ -12,7 +12,7 @@ use tokio::time::{Instant, timeout_at};
 
 use super::{Job, caller::Caller, chains, keys, publish, streams, topics, transact};
 use crate::sockets::{
-    hub::reads::Read,
+    hub::reads::ReadKind,
     protocol::{
         self, Id, Request,
         failure::{Failure, METHOD_NOT_FOUND, Result, quoted},
@@ -31,13 +31,13 @@ pub(super) type Call = LocalBoxFuture<'static, Result<Value>>;
 pub(super) type Method = fn(&Rc<Caller>, &mut Params, Duration) -> Result<Call>;
 
 /// The job that answers a request.
-pub(super) enum Started {
+pub(super) enum StartedJob {
     Call(Job),
     Stream(Job),
 }
 
 /// Answers a request at once, or returns the job that will.
-pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<Started> {
+pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<StartedJob> {
     caller.hub.calls.update(|count| count + 1);
     let (id, request) = protocol::read(text);
     let result = match request {
@@ -53,7 +53,7 @@ pub(super) fn start(caller: &Rc<Caller>, text: &[u8]) -> Option<Started> {
     None
 }
 
-fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request, bytes: usize) -> Result<Started> {
+fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request, bytes: usize) -> Result<StartedJob> {
     // This comes first, so that the rest of a refused chain does not use up the user's rate.
     let may_chain = chains::METHODS.contains(&method.as_str());
     let predecessor = if may_chain { chains::predecessor(caller, &mut params)? } else { None };
@@ -78,8 +78,8 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
         "history" => topics::history,
         "publish" => publish::publish,
         "publish_batch" => publish::publish_batch,
-        "watch" => return streams::open(caller, id, params, timeout, keys::watch).map(Started::Stream),
-        "subscribe" => return streams::open(caller, id, params, timeout, topics::subscribe).map(Started::Stream),
+        "watch" => return streams::open(caller, id, params, timeout, keys::watch).map(StartedJob::Stream),
+        "subscribe" => return streams::open(caller, id, params, timeout, topics::subscribe).map(StartedJob::Stream),
         "hello" => return Err(Failure::invalid("the socket has a ticket already; open another for a new ticket")),
         _ => {
             let message = format!("there is no method {}", quoted(method.as_bytes()));
@@ -91,8 +91,8 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
     let call = read_call(caller, &mut params, timeout)?;
     params.finish()?;
     let call = match method.as_str() {
-        "get" => within_budget(caller, Read::Value, timeout, call),
-        "scan" | "history" => within_budget(caller, Read::Page, timeout, call),
+        "get" => within_budget(caller, ReadKind::Value, timeout, call),
+        "scan" | "history" => within_budget(caller, ReadKind::Page, timeout, call),
         _ => deferred.unwrap_or(call),
     };
 
@@ -105,7 +105,7 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
     let charges = [caller.open_calls.charge(1), caller.socket.memory.charge(CALL_BYTES + bytes)];
     let caller = caller.clone();
     let id = id.clone();
-    Ok(Started::Call(Box::pin(async move {
+    Ok(StartedJob::Call(Box::pin(async move {
         caller.answer(&id, call.await);
         drop(charges);
     })))
@@ -122,7 +122,7 @@ fn admit(caller: &Caller, bytes: usize) -> Result<()> {
 }
 
 /// Lets a read wait until there is memory for its answer.
-fn within_budget(caller: &Rc<Caller>, read: Read, timeout: Duration, call: Call) -> Call {
+fn within_budget(caller: &Rc<Caller>, read: ReadKind, timeout: Duration, call: Call) -> Call {
     let caller = caller.clone();
     let deadline = Instant::now() + timeout;
     Box::pin(async move {

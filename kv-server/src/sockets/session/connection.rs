@@ -17,7 +17,7 @@ use tokio::{
 };
 use tokio_websockets::{CloseCode, Error, Message, ServerBuilder, WebSocketStream};
 
-use crate::sockets::hub::socket::Ending;
+use crate::sockets::hub::socket::CloseReason;
 
 /// The size of the library's read buffer until a long message enlarges it.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
@@ -35,11 +35,11 @@ pub(crate) trait Io: AsyncRead + AsyncWrite + Unpin {}
 impl<T: AsyncRead + AsyncWrite + Unpin> Io for T {}
 
 /// A WebSocket.
-pub(crate) struct Connection(WebSocketStream<Meter>);
+pub(crate) struct Connection(WebSocketStream<MeteredIo>);
 
 impl Connection {
     pub(crate) fn new(io: Box<dyn Io>, message_bytes_max: usize) -> Self {
-        let meter = Meter { io, read_bytes: 0, partial_bytes: 0, partial_bytes_peak: 0, partial_bytes_max: 0 };
+        let meter = MeteredIo { io, read_bytes: 0, partial_bytes: 0, partial_bytes_peak: 0, partial_bytes_max: 0 };
         let mut connection = Self(ServerBuilder::new().serve(meter));
         connection.limit_messages(message_bytes_max);
         connection
@@ -51,13 +51,13 @@ impl Connection {
     }
 
     /// The next text, binary message, ping or pong.
-    pub(super) fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<Result<Message, Ending>> {
+    pub(super) fn poll_receive(&mut self, context: &mut Context<'_>) -> Poll<Result<Message, CloseReason>> {
         let message = match ready!(self.0.poll_next_unpin(context)) {
             Some(Ok(message)) if !message.is_close() => message,
             Some(Err(Error::PayloadTooLong { .. })) => {
-                return Poll::Ready(Err(Ending::ByServer(CloseCode::MESSAGE_TOO_BIG, "the request is too long")));
+                return Poll::Ready(Err(CloseReason::ByServer(CloseCode::MESSAGE_TOO_BIG, "the request is too long")));
             }
-            _ => return Poll::Ready(Err(Ending::ByClient)),
+            _ => return Poll::Ready(Err(CloseReason::ByClient)),
         };
 
         // Pings and pongs may come between the fragments of a message.
@@ -71,7 +71,7 @@ impl Connection {
     }
 
     /// Flushes, and then waits for the next text, binary message, ping or pong.
-    pub(crate) async fn receive(&mut self) -> Result<Message, Ending> {
+    pub(crate) async fn receive(&mut self) -> Result<Message, CloseReason> {
         poll_fn(|context| {
             ready!(self.poll_flush(context))?;
             self.poll_receive(context)
@@ -84,8 +84,8 @@ impl Connection {
         _ = self.0.start_send_unpin(message);
     }
 
-    pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), Ending>> {
-        self.0.poll_flush_unpin(context).map_err(|_| Ending::ByClient)
+    pub(super) fn poll_flush(&mut self, context: &mut Context<'_>) -> Poll<Result<(), CloseReason>> {
+        self.0.poll_flush_unpin(context).map_err(|_| CloseReason::ByClient)
     }
 
     /// The bytes that have arrived since the last call.
@@ -99,8 +99,8 @@ impl Connection {
     }
 
     /// Sends the queued messages, and closes the socket.
-    pub(crate) async fn close(mut self, ending: Ending) {
-        if let Ending::ByServer(code, reason) = ending {
+    pub(crate) async fn close(mut self, ending: CloseReason) {
+        if let CloseReason::ByServer(code, reason) = ending {
             self.send(Message::close(Some(code), reason));
         }
 
@@ -116,7 +116,7 @@ impl Connection {
 }
 
 /// Counts the bytes that the library reads. The library says nothing about a message before it is whole.
-struct Meter {
+struct MeteredIo {
     io: Box<dyn Io>,
     read_bytes: usize,
     /// The bytes since the last whole message.
@@ -125,7 +125,7 @@ struct Meter {
     partial_bytes_max: usize,
 }
 
-impl AsyncRead for Meter {
+impl AsyncRead for MeteredIo {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -145,7 +145,7 @@ impl AsyncRead for Meter {
     }
 }
 
-impl AsyncWrite for Meter {
+impl AsyncWrite for MeteredIo {
     fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut self.io).poll_write(context, bytes)
     }

@@ -8,8 +8,8 @@ use tokio_websockets::{CloseCode, Message};
 use super::{ONLY_TEXT, caller::Caller, connection::Connection};
 use crate::sockets::{
     hub::{
-        Admitted,
-        socket::Ending,
+        AdmittedSocket,
+        socket::CloseReason,
         tickets::{TICKET_ENDED, Ticket},
     },
     protocol::{
@@ -23,14 +23,14 @@ use crate::sockets::{
 pub(super) const BYTES_MAX: usize = 4 * 1024;
 /// So many pings and pongs may come before `hello`.
 const CONTROL_FRAMES_MAX: usize = 8;
-const MISSING: Ending = Ending::ByServer(CloseCode::POLICY_VIOLATION, "send hello first, within 5 seconds");
+const MISSING: CloseReason = CloseReason::ByServer(CloseCode::POLICY_VIOLATION, "send hello first, within 5 seconds");
 
 /// Waits for `hello`, and answers it. Later messages stay unread meanwhile.
 pub(super) async fn handshake(
-    admitted: &Admitted,
+    admitted: &AdmittedSocket,
     connection: &mut Connection,
     has_origin: bool,
-) -> std::result::Result<(Rc<Caller>, Ticket), Ending> {
+) -> std::result::Result<(Rc<Caller>, Ticket), CloseReason> {
     let socket = &admitted.socket;
     let first = admitted.while_anonymous(first_text(connection)).await;
     let first = first.unwrap_or(Err(socket.ending().unwrap_or(MISSING)));
@@ -40,9 +40,9 @@ pub(super) async fn handshake(
     let (caller, ticket) = identify(admitted, request, has_origin).await.map_err(|failure| {
         let ending = match failure.kind {
             ErrorKind::Denied | ErrorKind::Invalid => {
-                Ending::ByServer(CloseCode::POLICY_VIOLATION, "hello was refused")
+                CloseReason::ByServer(CloseCode::POLICY_VIOLATION, "hello was refused")
             }
-            _ => Ending::ByServer(CloseCode::SERVICE_OVERLOAD, "hello has failed; connect again"),
+            _ => CloseReason::ByServer(CloseCode::SERVICE_OVERLOAD, "hello has failed; connect again"),
         };
         super::log_refusal(admitted, &failure.message);
         connection.send(Message::text(id.answer(&Err(failure))));
@@ -65,7 +65,7 @@ pub(super) async fn handshake(
     Ok((Rc::new(caller), ticket))
 }
 
-async fn first_text(connection: &mut Connection) -> std::result::Result<Message, Ending> {
+async fn first_text(connection: &mut Connection) -> std::result::Result<Message, CloseReason> {
     for _ in 0..=CONTROL_FRAMES_MAX {
         match connection.receive().await? {
             message if message.is_text() => return Ok(message),
@@ -76,7 +76,7 @@ async fn first_text(connection: &mut Connection) -> std::result::Result<Message,
     Err(MISSING)
 }
 
-async fn identify(admitted: &Admitted, request: Result<Request>, has_origin: bool) -> Result<(Caller, Ticket)> {
+async fn identify(admitted: &AdmittedSocket, request: Result<Request>, has_origin: bool) -> Result<(Caller, Ticket)> {
     let Request { method, mut params } = request?;
     if method != "hello" {
         return Err(Failure::denied("the first call must be hello, with a ticket"));

@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::{
     caller::Caller,
     calls::{Call, with_timeout},
-    streams::{Opened, Opening, Source, Stream},
+    streams::{OpenStreamFuture, OpenedStream, Source, Stream},
 };
 use crate::api::json::{
     failure::{Failure, Result},
@@ -43,7 +43,7 @@ pub(super) fn put(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -
     put = match lifetime(params)? {
         Lifetime::Forever => put,
         Lifetime::For(ttl) => put.ttl(ttl),
-        Lifetime::Kept => put.keep_ttl(),
+        Lifetime::Unchanged => put.keep_ttl(),
     };
     if let Some(revision) = params.decimal("if_revision")? {
         put = put.if_revision(Revision(revision));
@@ -107,7 +107,7 @@ pub(super) fn scan(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) 
     Ok(with_timeout(timeout, Outcome::NotApplied, Box::pin(page)))
 }
 
-pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> Result<Opening> {
+pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> Result<OpenStreamFuture> {
     let caller = &stream.caller;
     let keys = match params.bytes("key")? {
         Some(key) => Keys::key(caller.readable_key(key)?),
@@ -133,7 +133,7 @@ pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> R
         }
         let watching = Box::new(watch.await?);
         let answer = Object::default().with("token", watching.token().to_string());
-        Ok(Opened { answer, events: Box::pin(stream.forward(Source::Watch { watching, keys_only }, place)) })
+        Ok(OpenedStream { answer, events: Box::pin(stream.forward(Source::Watch { watching, keys_only }, place)) })
     }))
 }
 

@@ -29,11 +29,11 @@ use tokio_websockets::{CloseCode, Message};
 
 use self::{
     caller::Caller,
-    calls::Started,
+    calls::StartedJob,
     connection::{Connection, Io},
 };
 use super::{
-    hub::{Admitted, account::Charge, socket::Ending, tickets::Ticket, users::Rate},
+    hub::{AdmittedSocket, account::Charge, socket::CloseReason, tickets::Ticket, users::RateLimiter},
     protocol::{BEAT, BEAT_BEFORE_CLOSE, LEAVE},
 };
 
@@ -52,13 +52,13 @@ const READS_AT_ONCE: usize = 16;
 /// Refusals and pongs cost time too. So the server reads at most so many times a user's rates from a socket.
 const INTAKE_FACTOR: usize = 10;
 
-const ONLY_TEXT: Ending = Ending::ByServer(CloseCode::UNSUPPORTED_DATA, "send JSON in text frames");
+const ONLY_TEXT: CloseReason = CloseReason::ByServer(CloseCode::UNSUPPORTED_DATA, "send JSON in text frames");
 
 /// A call, a stream or a timer of a socket.
 type Job = LocalBoxFuture<'static, ()>;
 
 /// Serves a socket from its upgrade to its end. The first and last steps are boxed, so that an idle socket stays small.
-pub(super) async fn run(admitted: Admitted, io: Box<dyn Io>, has_origin: bool) {
+pub(super) async fn run(admitted: AdmittedSocket, io: Box<dyn Io>, has_origin: bool) {
     let mut connection = Connection::new(io, hello::BYTES_MAX);
     let handshake_result = Box::pin(hello::handshake(&admitted, &mut connection, has_origin)).await;
     let ending = match handshake_result {
@@ -66,7 +66,7 @@ pub(super) async fn run(admitted: Admitted, io: Box<dyn Io>, has_origin: bool) {
             let mut session = Session::new(caller, ticket);
             let ending = poll_fn(|context| session.poll(&mut connection, context)).await;
             log_ending(&admitted, ending);
-            if matches!(ending, Ending::ByServer(code, _) if code == CloseCode::POLICY_VIOLATION) {
+            if matches!(ending, CloseReason::ByServer(code, _) if code == CloseCode::POLICY_VIOLATION) {
                 Box::pin(session.finish_calls(&mut connection)).await;
             }
             session.caller.outbox.move_to(&mut connection);
@@ -81,15 +81,15 @@ pub(super) async fn run(admitted: Admitted, io: Box<dyn Io>, has_origin: bool) {
     }
 }
 
-fn log_ending(admitted: &Admitted, ending: Ending) {
-    if let Ending::ByServer(code, reason) = ending
+fn log_ending(admitted: &AdmittedSocket, ending: CloseReason) {
+    if let CloseReason::ByServer(code, reason) = ending
         && code != CloseCode::SERVICE_RESTART
     {
         log_refusal(admitted, reason);
     }
 }
 
-fn log_refusal(Admitted { hub, socket }: &Admitted, reason: &str) {
+fn log_refusal(AdmittedSocket { hub, socket }: &AdmittedSocket, reason: &str) {
     hub.log_refusal(socket.address, socket.user.get().map_or("", String::as_str), reason);
 }
 
@@ -100,8 +100,8 @@ struct Session {
     calls: FuturesUnordered<Job>,
     last_heard: Instant,
     read_buffer: Charge,
-    message_intake: Rate,
-    byte_intake: Rate,
+    message_intake: RateLimiter,
+    byte_intake: RateLimiter,
     /// Holds reading back while the socket is beyond these two rates.
     intake_pause: Option<Pin<Box<Sleep>>>,
 }
@@ -120,14 +120,14 @@ impl Session {
             calls: FuturesUnordered::new(),
             last_heard: Instant::now(),
             read_buffer: caller.socket.memory.charge(0),
-            message_intake: Rate::new(limits.user_calls_per_sec.saturating_mul(INTAKE_FACTOR)),
-            byte_intake: Rate::new(limits.user_bytes_per_sec.saturating_mul(INTAKE_FACTOR)),
+            message_intake: RateLimiter::new(limits.user_calls_per_sec.saturating_mul(INTAKE_FACTOR)),
+            byte_intake: RateLimiter::new(limits.user_bytes_per_sec.saturating_mul(INTAKE_FACTOR)),
             intake_pause: None,
             caller,
         }
     }
 
-    fn poll(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<Ending> {
+    fn poll(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<CloseReason> {
         if let Poll::Ready(ending) = self.caller.socket.poll_ending(context) {
             return Poll::Ready(ending);
         }
@@ -135,7 +135,7 @@ impl Session {
         // elsewhere so long ago that the topic has forgotten the id.
         let now = Instant::now();
         if now - self.last_heard >= IDLE_TIMEOUT {
-            return Poll::Ready(Ending::ByServer(
+            return Poll::Ready(CloseReason::ByServer(
                 CloseCode::GOING_AWAY,
                 "the socket was silent or blocked for a minute",
             ));
@@ -169,7 +169,7 @@ impl Session {
     }
 
     /// Reads requests, and starts their calls.
-    fn poll_requests(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<Ending> {
+    fn poll_requests(&mut self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<CloseReason> {
         for _ in 0..READS_AT_ONCE {
             if let Some(pause) = &mut self.intake_pause {
                 ready!(pause.as_mut().poll(context));
@@ -178,8 +178,8 @@ impl Session {
 
             match ready!(connection.poll_receive(context)) {
                 Ok(message) if message.is_text() => match calls::start(&self.caller, message.as_payload()) {
-                    Some(Started::Call(call)) => self.calls.push(call),
-                    Some(Started::Stream(stream)) => self.jobs.push(stream),
+                    Some(StartedJob::Call(call)) => self.calls.push(call),
+                    Some(StartedJob::Stream(stream)) => self.jobs.push(stream),
                     None => {}
                 },
                 Ok(message) if message.is_binary() => return Poll::Ready(ONLY_TEXT),
@@ -201,7 +201,7 @@ impl Session {
     }
 
     /// Writes the frames that the jobs have made.
-    fn poll_frames(&self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<Ending> {
+    fn poll_frames(&self, connection: &mut Connection, context: &mut Context<'_>) -> Poll<CloseReason> {
         let caller = &self.caller;
         let blocked_since = &caller.socket.blocked_since;
         caller.outbox.move_to(connection);

@@ -42,7 +42,7 @@ pub(super) fn publish(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
     let attempt = Attempt::read(params, timeout)?;
     let publish = with_delay_and_id(read_message(caller, &topic, params)?, caller, params, attempt)?;
 
-    let place = Place::last(caller, topic);
+    let place = QueueSlot::last(caller, topic);
     let call = async move {
         attempt.begin(&place, &publish).await?;
         Ok(Object::of_published(&attempt.store(publish).await?).into())
@@ -75,7 +75,7 @@ pub(super) fn publish_batch(caller: &Rc<Caller>, params: &mut Params, timeout: D
     if let Some(user) = caller.user() {
         user.calls.spend(publishes.len() - 1);
     }
-    let batch = Batch { place: Place::last(caller, topic), attempt, shared_id, publishes };
+    let batch = Batch { place: QueueSlot::last(caller, topic), attempt, shared_id, publishes };
     Ok(Box::pin(async move { batch.run().await.map_err(|failure| attempt.as_told(failure)) }))
 }
 
@@ -117,7 +117,7 @@ impl Attempt {
     }
 
     /// Waits for the call's turn.
-    async fn begin(self, place: &Place, publish: &Publish) -> Result<()> {
+    async fn begin(self, place: &QueueSlot, publish: &Publish) -> Result<()> {
         if self.is_resend {
             timeout_at(self.deadline, Box::pin(check_window(publish))).await.map_err(|_| Failure::timeout())??;
         }
@@ -139,7 +139,7 @@ impl Attempt {
 }
 
 struct Batch {
-    place: Place,
+    place: QueueSlot,
     attempt: Attempt,
     /// A partition remembers one id for each write. So only messages that share their id can share a write.
     shared_id: Option<Digest>,
@@ -231,13 +231,13 @@ fn deduplication_id(user: &str, id: &str) -> Result<Digest> {
 }
 
 /// The place of a publish in its queue.
-struct Place {
+struct QueueSlot {
     caller: Rc<Caller>,
     topic: Topic,
     is_first: Rc<Notify>,
 }
 
-impl Place {
+impl QueueSlot {
     fn last(caller: &Rc<Caller>, topic: Topic) -> Self {
         let is_first = Rc::new(Notify::new());
         let mut queues = caller.publishes.borrow_mut();
@@ -248,7 +248,7 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for QueueSlot {
     fn drop(&mut self) {
         let mut queues = self.caller.publishes.borrow_mut();
         let queue = queues.get_mut(self.topic.name()).expect("a queue lasts as long as its places");

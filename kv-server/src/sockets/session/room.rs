@@ -14,9 +14,9 @@ use tokio::time::{Instant, timeout};
 use super::streams::{BATCH_BYTES, Batch, Source, SourceError, Stream};
 use crate::sockets::{
     hub::{
-        buffer::Place,
-        feeds::{Follower, cursor_of},
-        reads::Read,
+        buffer::CursorLocation,
+        feeds::{FeedHandle, cursor_of},
+        reads::ReadKind,
         users::User,
     },
     protocol::failure::{Failure, Result},
@@ -29,7 +29,7 @@ pub(super) struct Reader {
     stream: Stream,
     topic: Topic,
     topic_id: u64,
-    feed: Follower,
+    feed: FeedHandle,
     cursor: Cursor,
     /// Messages below this offset were gone when the reader began. It must not get them from the buffer.
     shared_from: u64,
@@ -58,10 +58,10 @@ impl Reader {
     async fn step(&mut self) -> Result<()> {
         let place = self.feed.buffer.borrow().place_of(self.cursor);
         match (place, self.feed.fatal_error.get()) {
-            (Place::Inside(_), _) if self.cursor.next >= self.shared_from => self.copy().await,
-            (Place::Inside(_) | Place::Outside, None) => Box::pin(self.catch_up()).await?,
-            (Place::End | Place::Ahead, None) => self.wait().await,
-            (Place::End, Some(failure)) => return Err(failure.clone()),
+            (CursorLocation::Inside(_), _) if self.cursor.next >= self.shared_from => self.copy().await,
+            (CursorLocation::Inside(_) | CursorLocation::Outside, None) => Box::pin(self.catch_up()).await?,
+            (CursorLocation::End | CursorLocation::Ahead, None) => self.wait().await,
+            (CursorLocation::End, Some(failure)) => return Err(failure.clone()),
             (_, Some(_)) => return Err(Box::pin(self.own_failure()).await),
         }
         Ok(())
@@ -73,7 +73,7 @@ impl Reader {
         let turn = caller.outbox.turn().await;
         {
             let buffer = self.feed.buffer.borrow();
-            let Place::Inside(index) = buffer.place_of(self.cursor) else { return };
+            let CursorLocation::Inside(index) = buffer.place_of(self.cursor) else { return };
             if !(buffer.is_long(index) && caller.hub.is_memory_tight()) {
                 let (notification, count, behind) = buffer.copy(index, &self.stream.id);
                 self.cursor = behind;
@@ -107,7 +107,7 @@ impl Reader {
         self.stream.wait_for_allowance().await;
         let server_turn = caller.hub.catch_up_turns.acquire().await;
         caller.hub.wait_for_memory().await;
-        let reservation = caller.reserve(Read::Page).await;
+        let reservation = caller.reserve(ReadKind::Page).await;
         if self.feed.last_error.borrow().as_ref().is_some_and(|(time, _)| *time > started) {
             return Ok(());
         }
@@ -125,7 +125,7 @@ impl Reader {
         let caller = &self.stream.caller;
         caller.hub.catch_ups.update(|count| count + 1);
         let mut source = Source::Topic(subscriber);
-        let mut reading = Reading(caller.user());
+        let mut reading = CancelledReadGuard(caller.user());
         let batch = poll_fn(|context| self.stream.poll_batch(&mut source, context)).await;
         reading.0.take();
 
@@ -149,9 +149,9 @@ impl Reader {
 }
 
 /// Charges a user for a read that a cancel cuts off. The nodes have done its work all the same.
-struct Reading<'a>(Option<&'a User>);
+struct CancelledReadGuard<'a>(Option<&'a User>);
 
-impl Drop for Reading<'_> {
+impl Drop for CancelledReadGuard<'_> {
     fn drop(&mut self) {
         if let Some(user) = self.0 {
             user.read_bytes.spend(BATCH_BYTES / 2);

@@ -21,7 +21,7 @@ use tokio_websockets::Message;
 
 use super::{Job, caller::Caller};
 use crate::sockets::{
-    hub::{account::Charge, reads::Read, users::User},
+    hub::{account::Charge, reads::ReadKind, users::User},
     protocol::{
         Id, events,
         failure::{Failure, Result},
@@ -40,9 +40,9 @@ const QUOTA_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const ERROR_BACKOFF: Duration = Duration::from_secs(1);
 
 /// The start of a stream.
-pub(super) type Opening = LocalBoxFuture<'static, Result<Opened>>;
+pub(super) type OpenStreamFuture = LocalBoxFuture<'static, Result<OpenedStream>>;
 
-pub(super) struct Opened {
+pub(super) struct OpenedStream {
     pub(super) answer: Object,
     /// Sends the events, and returns the error that ends them.
     pub(super) events: LocalBoxFuture<'static, Failure>,
@@ -54,7 +54,7 @@ pub(super) fn open(
     id: &Id,
     mut params: Params,
     time: Duration,
-    method: fn(Stream, &mut Params, Duration) -> Result<Opening>,
+    method: fn(Stream, &mut Params, Duration) -> Result<OpenStreamFuture>,
 ) -> Result<Job> {
     let stream = Stream { caller: caller.clone(), id: id.clone() };
     let opening = method(stream.clone(), &mut params, time)?;
@@ -95,7 +95,7 @@ pub(super) struct Stream {
 }
 
 impl Stream {
-    async fn run(self, opening: Opening, cancelled: Rc<Notify>) {
+    async fn run(self, opening: OpenStreamFuture, cancelled: Rc<Notify>) {
         let Self { caller, id } = &self;
         let _counted = caller.hub.streams.charge(1);
         let mut is_answered = false;
@@ -140,7 +140,7 @@ impl Stream {
                 false => Poll::Ready(None),
             });
             let batch = if has_backlog {
-                Box::pin(async { self.caller.reserve(Read::Page).await.hold_during(reading).await }).await
+                Box::pin(async { self.caller.reserve(ReadKind::Page).await.hold_during(reading).await }).await
             } else {
                 reading.await
             };

@@ -14,7 +14,7 @@ use super::{
     caller::Caller,
     calls::{Call, with_timeout},
     room::Reader,
-    streams::{Opened, Opening, Source, Stream},
+    streams::{OpenStreamFuture, OpenedStream, Source, Stream},
 };
 use crate::sockets::protocol::{failure::Result, object::Object, params::Params};
 
@@ -91,7 +91,7 @@ pub(super) fn history(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
 }
 
 /// The cluster places each start, also if a feed runs. A feed may lag, and knows nothing of a deletion yet.
-pub(super) fn subscribe(stream: Stream, params: &mut Params, _timeout: Duration) -> Result<Opening> {
+pub(super) fn subscribe(stream: Stream, params: &mut Params, _timeout: Duration) -> Result<OpenStreamFuture> {
     let topic = stream.caller.readable_topic(params)?;
     let start = params.text("from")?.map_or(Ok(Start::Now), |from| from.parse())?;
 
@@ -100,10 +100,10 @@ pub(super) fn subscribe(stream: Stream, params: &mut Params, _timeout: Duration)
         let answer = Object::default().with("position", subscriber.position().to_string());
         if subscriber.position().cursors().len() == 1 {
             let reader = Reader::join(stream, topic, subscriber).await?;
-            return Ok(Opened { answer, events: Box::pin(reader.run()) });
+            return Ok(OpenedStream { answer, events: Box::pin(reader.run()) });
         }
 
         let place = stream.caller.hub.admit_unshared_stream(stream.caller.user())?;
-        Ok(Opened { answer, events: Box::pin(stream.forward(Source::Topic(subscriber), place)) })
+        Ok(OpenedStream { answer, events: Box::pin(stream.forward(Source::Topic(subscriber), place)) })
     }))
 }

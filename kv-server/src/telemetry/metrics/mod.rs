@@ -26,19 +26,19 @@ use prometheus::{Gauge, Histogram, IntCounter, IntCounterVec};
 
 use self::{
     gauges::{Gauges, label},
-    process::Process,
+    process::ProcessMetrics,
     registry::{Registry, sum_of, take_over},
-    security::Security,
-    snapshots::Snapshots,
+    security::SecurityMetrics,
+    snapshots::SnapshotMetrics,
 };
 use crate::telemetry::status::Report;
 pub(crate) use kv_proto::methods::Method;
 
 pub(crate) use self::{
     registry::Buckets,
-    requests::Requests,
+    requests::RequestMetrics,
     security::SocketCounters,
-    topics::{TopicFigures, TopicGauges, TopicTable},
+    topics::{TopicGauges, TopicStats, TopicTable},
 };
 
 /// In seconds, from the sync of a fast disk to a delay that stops a node.
@@ -96,22 +96,22 @@ pub(crate) struct Totals {
 /// A node's registry, with the handles that are used often.
 pub(crate) struct Metrics {
     /// Requests of clients.
-    pub(crate) requests: Requests,
+    pub(crate) requests: RequestMetrics,
     /// The topics whose partitions it leads.
     pub(crate) topics: TopicGauges,
     /// Snapshots, and holds of writes.
-    pub(crate) snapshots: Snapshots,
+    pub(crate) snapshots: SnapshotMetrics,
     registry: Registry,
     gauges: Gauges,
-    process: Process,
-    work: Work,
-    refusals: Refusals,
-    security: Security,
+    process: ProcessMetrics,
+    work: WorkMetrics,
+    refusals: RefusalCounters,
+    security: SecurityMetrics,
     log_lines_lost: IntCounter,
 }
 
 /// Metrics of turns and of the log.
-struct Work {
+struct WorkMetrics {
     turns: IntCounter,
     turn_inputs: Histogram,
     turn_seconds: Histogram,
@@ -122,7 +122,7 @@ struct Work {
     framed: IntCounter,
 }
 
-impl Work {
+impl WorkMetrics {
     fn new(registry: &Registry) -> Self {
         let seconds = |name, help| registry.histogram(name, help, &SYNC_BUCKETS);
         let counts = |name, help| registry.histogram(name, help, &COUNT_BUCKETS);
@@ -142,7 +142,7 @@ impl Work {
 }
 
 /// Counters of what was refused, dropped or closed.
-struct Refusals {
+struct RefusalCounters {
     undelivered: IntCounter,
     messages: IntCounterVec,
     peers: IntCounterVec,
@@ -153,7 +153,7 @@ struct Refusals {
     connections: [IntCounterVec; 3],
 }
 
-impl Refusals {
+impl RefusalCounters {
     fn new(registry: &Registry) -> Self {
         let by = |label, name, help| registry.counters(name, help, &[label]);
         let peers = by("reason", "kv_peers_refused_total", "Nodes that were refused in the handshake, by reason.");
@@ -194,14 +194,14 @@ impl Metrics {
         let build = registry.gauges("kv_build_info", "1, with what the node runs.", &["version", "commit"]);
         build.with_label_values(&[env!("CARGO_PKG_VERSION"), option_env!("KV_COMMIT").unwrap_or("unknown")]).set(1.0);
         Self {
-            requests: Requests::new(&registry),
+            requests: RequestMetrics::new(&registry),
             topics: TopicGauges::new(&registry),
-            snapshots: Snapshots::new(&registry),
+            snapshots: SnapshotMetrics::new(&registry),
             gauges: Gauges::new(&registry),
-            process: Process::new(&registry),
-            work: Work::new(&registry),
-            refusals: Refusals::new(&registry),
-            security: Security::new(&registry),
+            process: ProcessMetrics::new(&registry),
+            work: WorkMetrics::new(&registry),
+            refusals: RefusalCounters::new(&registry),
+            security: SecurityMetrics::new(&registry),
             log_lines_lost: registry.counter(
                 "kv_log_lines_lost_total",
                 "Lines of the log and of other output that were lost because nobody read them.",

@@ -6,9 +6,9 @@ use super::registry::{Registry, take_over};
 use crate::telemetry::metrics::process_usage;
 
 /// The metrics; `None` where the system provides no values.
-pub(super) struct Process(Option<Known>);
+pub(super) struct ProcessMetrics(Option<ProcessCollectors>);
 
-struct Known {
+struct ProcessCollectors {
     cpu_seconds: Counter,
     resident_bytes: Gauge,
     voluntary_switches: IntCounter,
@@ -16,14 +16,14 @@ struct Known {
     files_max: Gauge,
 }
 
-impl Process {
+impl ProcessMetrics {
     pub(super) fn new(registry: &Registry) -> Self {
         if let Some(seconds) = process_usage::started_unix_seconds() {
             let help = "When the process started, in seconds since 1970.";
             registry.gauge("process_start_time_seconds", help).set(seconds);
         }
         Self(process_usage::of_this_process().map(|_| {
-            Known {
+            ProcessCollectors {
                 cpu_seconds: registry.counter_of_parts(
                     "process_cpu_seconds_total",
                     "CPU time of the process, in user code and in the kernel.",
@@ -66,6 +66,6 @@ pub(crate) fn text_with(samples: &[Sample]) -> String {
             registry.gauge(name, help).set(value);
         }
     }
-    Process::new(&registry).set();
+    ProcessMetrics::new(&registry).set();
     registry.text()
 }

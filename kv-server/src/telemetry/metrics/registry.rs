@@ -15,11 +15,11 @@ use crate::support::locks::lock;
 pub(super) struct Registry {
     families: prometheus::Registry,
     /// Those that other modules keep. They may be requested more than once.
-    own: Mutex<Own>,
+    own: Mutex<CustomMetrics>,
 }
 
 #[derive(Default)]
-struct Own {
+struct CustomMetrics {
     counters: BTreeMap<&'static str, IntCounter>,
     gauges: BTreeMap<&'static str, Gauge>,
 }

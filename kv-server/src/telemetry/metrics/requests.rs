@@ -25,7 +25,7 @@ const AT_LIMIT: &str = "the user is at its limit";
 
 /// Outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum End {
+enum RequestOutcome {
     /// It succeeded.
     Ok,
     /// The condition of a write did not hold.
@@ -36,7 +36,7 @@ enum End {
     Unknown,
 }
 
-impl End {
+impl RequestOutcome {
     const ALL: [Self; 4] = [Self::Ok, Self::Conflict, Self::Refused, Self::Unknown];
 
     fn of(error: Option<&Error>) -> Self {
@@ -61,17 +61,17 @@ impl End {
 }
 
 /// Metrics of client requests.
-pub(crate) struct Requests {
+pub(crate) struct RequestMetrics {
     taken: IntCounter,
     from_nodes: IntCounter,
     limited: IntCounter,
     /// In the order of [`ErrorKind::ALL`]. Each kind has a counter from the start.
     failed: [IntCounter; ErrorKind::ALL.len()],
-    /// In the order of [`Method::ALL`] and [`End::ALL`]. Entries with the same labels are one histogram.
-    seconds: [[Histogram; End::ALL.len()]; Method::ALL.len()],
+    /// In the order of [`Method::ALL`] and [`RequestOutcome::ALL`]. Entries with the same labels are one histogram.
+    seconds: [[Histogram; RequestOutcome::ALL.len()]; Method::ALL.len()],
 }
 
-impl Requests {
+impl RequestMetrics {
     pub(super) fn new(registry: &Registry) -> Self {
         let help = "Requests of clients that were answered with an error, by kind. A single call whose client stopped waiting \
                     counts as Timeout.";
@@ -90,7 +90,7 @@ impl Requests {
             ),
             failed: ErrorKind::ALL.map(|kind| failed.with_label_values(&[kind.name()])),
             seconds: Method::ALL
-                .map(|method| End::ALL.map(|end| seconds.with_label_values(&[method.label(), end.name(method)]))),
+                .map(|method| RequestOutcome::ALL.map(|end| seconds.with_label_values(&[method.label(), end.name(method)]))),
         }
     }
 
@@ -102,7 +102,7 @@ impl Requests {
 
     /// Counts a response to a client, with its duration and error.
     pub(crate) fn record_response(&self, method: Method, took: Duration, error: Option<&Error>) {
-        self.seconds[method as usize][End::of(error) as usize].observe(took.as_secs_f64());
+        self.seconds[method as usize][RequestOutcome::of(error) as usize].observe(took.as_secs_f64());
         if let Some(error) = error {
             let kind = ErrorKind::ALL.iter().position(|kind| *kind == error.kind());
             let kind = kind.unwrap_or(ErrorKind::ALL.len() - 1);
@@ -119,7 +119,8 @@ impl Requests {
             method.label() != "other" && !matches!(method, Method::WaitDurable | Method::Snapshot) && !method.is_poll()
         };
         let histograms = Method::ALL.into_iter().filter(is_timed).flat_map(|method| {
-            let last = if method.effect() == Effect::ConditionalWrite { End::Conflict } else { End::Ok };
+            let last =
+                if method.effect() == Effect::ConditionalWrite { RequestOutcome::Conflict } else { RequestOutcome::Ok };
             &self.seconds[method as usize][..=last as usize]
         });
         sum_of(&BUCKETS, histograms)
@@ -127,7 +128,7 @@ impl Requests {
 
     /// The number of a method's requests that have succeeded.
     pub(crate) fn succeeded(&self, method: Method) -> u64 {
-        self.seconds[method as usize][End::Ok as usize].get_sample_count()
+        self.seconds[method as usize][RequestOutcome::Ok as usize].get_sample_count()
     }
 
     /// The number of failures. A condition that does not hold is none, nor is a redirection.
@@ -157,7 +158,7 @@ impl Requests {
 
 /// A single call that is running. If it is dropped without a response, its client is gone or its deadline has passed.
 pub(crate) struct Call<'a> {
-    requests: &'a Requests,
+    requests: &'a RequestMetrics,
     method: Method,
     since: Instant,
     is_answered: bool,
@@ -186,9 +187,9 @@ mod tests {
     use super::*;
     use kv_proto::v1;
 
-    fn text(work: impl FnOnce(&Requests)) -> String {
+    fn text(work: impl FnOnce(&RequestMetrics)) -> String {
         let registry = Registry::default();
-        work(&Requests::new(&registry));
+        work(&RequestMetrics::new(&registry));
         registry.text()
     }
 

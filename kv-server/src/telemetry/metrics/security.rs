@@ -13,14 +13,14 @@ pub(crate) struct SocketCounters {
     pub(crate) handshakes_failed: IntCounter,
 }
 
-pub(super) struct Security {
+pub(super) struct SecurityMetrics {
     plain: IntCounterVec,
     plain_open: GaugeVec,
     handshakes_failed: IntCounterVec,
     pub(super) denied: IntCounterVec,
 }
 
-impl Security {
+impl SecurityMetrics {
     pub(super) fn new(registry: &Registry) -> Self {
         let by_port = |name, help| registry.counters(name, help, &["port"]);
         Self {

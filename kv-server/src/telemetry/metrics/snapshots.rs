@@ -9,7 +9,7 @@ use super::registry::Registry;
 const HOLD_BUCKETS: [f64; 13] = [0.000_25, 0.000_5, 0.001, 0.002, 0.003, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5, 1.0];
 
 /// Those of one node.
-pub(crate) struct Snapshots {
+pub(crate) struct SnapshotMetrics {
     open: Gauge,
     pinned_cuts: Gauge,
     memory_bytes: Gauge,
@@ -19,7 +19,7 @@ pub(crate) struct Snapshots {
     lost: IntCounterVec,
 }
 
-impl Snapshots {
+impl SnapshotMetrics {
     pub(super) fn new(registry: &Registry) -> Self {
         let help = "Bytes that this node keeps only for snapshots, in memory and on the disk.";
         let pinned = registry.gauges("kv_snapshot_pinned_bytes", help, &["place"]);

@@ -14,7 +14,7 @@ const OTHERS: &str = "(others)";
 
 /// The figures of a partition, or of several.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TopicFigures {
+pub(crate) struct TopicStats {
     pub(crate) messages: f64,
     pub(crate) bytes: f64,
     pub(crate) delayed: f64,
@@ -25,7 +25,7 @@ pub(crate) struct TopicFigures {
     pub(crate) backlog_seconds: f64,
 }
 
-impl TopicFigures {
+impl TopicStats {
     fn add(&mut self, other: Self) {
         self.messages += other.messages;
         self.bytes += other.bytes;
@@ -38,7 +38,7 @@ impl TopicFigures {
     }
 }
 
-type Family = (&'static str, &'static str, fn(&TopicFigures) -> f64);
+type Family = (&'static str, &'static str, fn(&TopicStats) -> f64);
 
 const FAMILIES: [Family; 8] = [
     ("kv_topic_messages", "Stored messages.", |it| it.messages),
@@ -53,11 +53,11 @@ const FAMILIES: [Family; 8] = [
 
 /// The figures by the label of their topic.
 #[derive(Default)]
-pub(crate) struct TopicTable(BTreeMap<String, TopicFigures>);
+pub(crate) struct TopicTable(BTreeMap<String, TopicStats>);
 
 impl TopicTable {
     /// Adds a partition.
-    pub(crate) fn add(&mut self, topic: &str, figures: TopicFigures) {
+    pub(crate) fn add(&mut self, topic: &str, figures: TopicStats) {
         self.0.entry(topic.to_owned()).or_default().add(figures);
         // `OTHERS` sorts before all names.
         if self.0.len() - usize::from(self.0.contains_key(OTHERS)) > TOPICS_MAX
@@ -110,7 +110,7 @@ mod tests {
         let mut table = TopicTable::default();
         let gauges = TopicGauges::new(&registry);
         for number in (0..TOPICS_MAX + 3).rev().chain(0..TOPICS_MAX + 3) {
-            table.add(&format!("-{number:03}"), TopicFigures { dead: 1.0, ..TopicFigures::default() });
+            table.add(&format!("-{number:03}"), TopicStats { dead: 1.0, ..TopicStats::default() });
         }
         let scrape = |table| {
             gauges.publish(table);

@@ -22,7 +22,7 @@ const PREFIX_BYTES_MAX: usize = 32;
 const TOLD_MAX: usize = 10;
 
 #[derive(Default)]
-pub(super) struct Busiest {
+pub(super) struct HotspotSampler {
     since: Option<Instant>,
     samples: u32,
     /// The requests that were skipped before the next sample.
@@ -43,7 +43,7 @@ pub(super) fn key_of(operation: &Operation) -> Option<&[u8]> {
     }
 }
 
-impl Busiest {
+impl HotspotSampler {
     /// Counts a request, and returns the next gap.
     pub(super) fn sample(&mut self, shard: ShardId, key: Option<&[u8]>) -> u32 {
         if let Some(key) = key.map(|key| &key[..key.len().min(PREFIX_BYTES_MAX)]) {
@@ -94,7 +94,7 @@ mod tests {
     #[test]
     fn a_hot_prefix_is_found_among_a_million_others_from_a_small_sample() {
         fastrand::seed(1);
-        let mut busiest = Busiest::default();
+        let mut busiest = HotspotSampler::default();
         let began = Instant::now();
         let mut request = 0;
         busiest.roll(began);

@@ -12,7 +12,7 @@ use kv_core::{io::Request, node::ShardStatus, shard_map::ShardMap};
 use kv_proto::v1;
 
 use self::{
-    busiest::Busiest,
+    busiest::HotspotSampler,
     disruptions::{Disruptions, Kind},
     growth::Growth,
     rates::Rates,
@@ -28,7 +28,7 @@ const SLOW_MAX: usize = 20;
 pub(crate) struct Vitals {
     pub(crate) disruptions: Disruptions,
     rates: Mutex<Rates>,
-    busiest: Mutex<Busiest>,
+    busiest: Mutex<HotspotSampler>,
     growth: Mutex<Growth>,
     slow: Mutex<VecDeque<v1::SlowOperation>>,
 }

@@ -11,7 +11,7 @@ use kv_core::{
     command::{Action, Condition, SessionStamp, Write},
     io::{Answer, Consistency, Input, Operation, Output, Request},
     log::{Log, LogSettings},
-    node::{Node, Opening},
+    node::{Node, OpenParams},
     ring,
     settings::Settings,
     shard_map::ShardMap,
@@ -58,7 +58,7 @@ impl Cluster {
         let mut hosts = BTreeMap::new();
         let now = Time(1);
         for node in (1..=nodes).map(NodeId) {
-            let opening = Opening::first(node, record.clone(), Settings::default(), now);
+            let opening = OpenParams::first(node, record.clone(), Settings::default(), now);
             let (node_itself, describe, outputs) = open_node(opening, Box::new(Empty));
             let log = Log::create(MemoryLog::default(), LogSettings::default()).expect("memory does not fail");
             hosts.insert(node, Host { node: node_itself, log, inputs: vec![describe], outputs });

@@ -7,7 +7,7 @@
 
 use kv_core::types::Revision;
 
-use super::{Status, words::counted};
+use super::{Status, formatting::counted};
 use crate::{
     consistency::revisions::highest_told,
     history::{Answer, Call, Consistency, Operation, index::Index, run::Settings},
@@ -76,7 +76,7 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
     }
 
     match judged {
-        0 => Status::NotAsked("no read allowed an old state"),
+        0 => Status::NotApplicable("no read allowed an old state"),
         _ => Status::Held(format!("{}, the oldest of {:.1} ms", counted(judged, "read"), oldest_micros as f64 / 1e3)),
     }
 }

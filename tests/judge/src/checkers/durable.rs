@@ -14,12 +14,12 @@ use std::{
 
 use kv_core::types::{LogIndex, ShardId, Term, Token};
 
-use super::{Status, words::counted};
+use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Durability, Name, Operation, Previous, index::token_of, run::Settings};
 
 /// The facts about one leader's term.
 #[derive(Default)]
-struct Reign {
+struct TermFacts {
     /// The first place that is known to be lost, and the operation that was told so.
     first_lost: Option<(LogIndex, usize)>,
     /// The places that are known to be kept, and the operations that were told so.
@@ -48,7 +48,7 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
         })
     };
     let truth = truth.or_else(lost_and_kept).unwrap_or(match answers {
-        0 => Status::NotAsked("wait_durable was not called"),
+        0 => Status::NotApplicable("wait_durable was not called"),
         _ => Status::Held(counted(answers, "answer")),
     });
     (suffix(operations, reigns, settings), truth)
@@ -56,9 +56,9 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
 
 /// The first answer of `wait_durable` for each token with its operation, and two contradicting answers for one token,
 /// if there are any.
-type Said = (HashMap<Token, (Durability, usize)>, Option<(usize, usize)>);
+type DurabilityAnswers = (HashMap<Token, (Durability, usize)>, Option<(usize, usize)>);
 
-fn said(operations: &[Operation]) -> Said {
+fn said(operations: &[Operation]) -> DurabilityAnswers {
     let mut said: HashMap<Token, (Durability, usize)> = HashMap::new();
     let mut contradiction = None;
     for (place, operation) in operations.iter().enumerate() {
@@ -77,8 +77,11 @@ fn said(operations: &[Operation]) -> Said {
     (said, contradiction)
 }
 
-fn reigns(operations: &[Operation], said: &HashMap<Token, (Durability, usize)>) -> BTreeMap<(ShardId, Term), Reign> {
-    let mut reigns: BTreeMap<(ShardId, Term), Reign> = BTreeMap::new();
+fn reigns(
+    operations: &[Operation],
+    said: &HashMap<Token, (Durability, usize)>,
+) -> BTreeMap<(ShardId, Term), TermFacts> {
+    let mut reigns: BTreeMap<(ShardId, Term), TermFacts> = BTreeMap::new();
     let mut by_value: HashMap<&Name, Token> = HashMap::new();
 
     for (place, operation) in operations.iter().enumerate() {
@@ -142,7 +145,7 @@ pub fn kept_early(operations: &[Operation]) -> HashMap<usize, usize> {
 }
 
 /// Two places of one shard that can't both be committed as clients were told.
-fn two_logs(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), Reign>) -> Option<Status> {
+fn two_logs(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), TermFacts>) -> Option<Status> {
     let kept = reigns.iter().flat_map(|((shard, term), reign)| {
         reign.kept.iter().map(move |(index, place)| (*shard, *index, *term, *place))
     });
@@ -159,7 +162,7 @@ fn two_logs(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), Reign>)
     Some(Status::violated(why, &[&operations[by], &operations[other]], operations.len()))
 }
 
-fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), Reign>, settings: &Settings) -> Status {
+fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), TermFacts>, settings: &Settings) -> Status {
     if let Some(broken) = two_logs(operations, &reigns) {
         return broken;
     }
@@ -197,7 +200,7 @@ fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), Reign>, se
     }
 
     match accepted {
-        0 => Status::NotAsked("no write was acknowledged before it was committed"),
+        0 => Status::NotApplicable("no write was acknowledged before it was committed"),
         _ => Status::Held(format!(
             "{} acknowledged early, {lost_most} lost at most with one leader",
             counted(accepted, "write")

@@ -12,13 +12,13 @@ use kv_core::{
 };
 
 use crate::history::{
-    Answer, Call, Consistency, Durability, History, Mode, Moment, Name, Previous, Seen, Stamp,
-    run::{About, Run, RunEvent, What},
+    Answer, Call, Consistency, Durability, History, Mode, Moment, Name, ObservedEntry, Previous, Stamp,
+    run::{Run, RunEvent, RunEventData, RunMetadata},
 };
 
 /// The size of a made-up run.
 #[derive(Clone, Copy, Debug)]
-pub struct Shape {
+pub struct RunParams {
     /// Operations.
     pub operations: u64,
     /// Clients, each with one operation open.
@@ -37,7 +37,7 @@ const LATENCY_MICROS: std::ops::Range<u64> = 400..4_000;
 const DEADLINE_MICROS: u64 = 50_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Due {
+enum ScheduledEvent {
     Effect(usize),
     Answer(usize),
     Call(u64),
@@ -55,7 +55,7 @@ struct PendingOperation {
 
 struct Store {
     rng: fastrand::Rng,
-    held: Vec<Option<Seen>>,
+    held: Vec<Option<ObservedEntry>>,
     revisions: Vec<u64>,
     /// The last index of each shard's log. Places follow the order of effects.
     indexes: Vec<u64>,
@@ -63,7 +63,7 @@ struct Store {
 
 /// Makes a run up.
 #[must_use]
-pub fn run(shape: Shape) -> Run {
+pub fn run(shape: RunParams) -> Run {
     let mut store = Store {
         rng: fastrand::Rng::with_seed(shape.seed),
         held: vec![None; shape.keys.max(1) as usize],
@@ -73,8 +73,8 @@ pub fn run(shape: Shape) -> Run {
     let keys: Vec<Name> = (0..shape.keys.max(1)).map(|key| Name::of(format!("k{key}").as_bytes())).collect();
 
     let mut history = History::default();
-    let mut queue: BinaryHeap<Reverse<(u64, Due)>> = BinaryHeap::new();
-    queue.extend((0..shape.clients.max(1)).map(|client| Reverse((client * 7, Due::Call(client)))));
+    let mut queue: BinaryHeap<Reverse<(u64, ScheduledEvent)>> = BinaryHeap::new();
+    queue.extend((0..shape.clients.max(1)).map(|client| Reverse((client * 7, ScheduledEvent::Call(client)))));
     let mut opens: Vec<PendingOperation> = Vec::new();
     let mut event = 0;
     let mut last_micros = 0;
@@ -82,8 +82,8 @@ pub fn run(shape: Shape) -> Run {
     while let Some(Reverse((micros, due))) = queue.pop() {
         last_micros = micros;
         match due {
-            Due::Call(_) if opens.len() as u64 >= shape.operations => {}
-            Due::Call(client) => {
+            ScheduledEvent::Call(_) if opens.len() as u64 >= shape.operations => {}
+            ScheduledEvent::Call(client) => {
                 event += 1;
                 let key = store.rng.usize(0..keys.len());
                 let call = store.call(opens.len(), &keys[key], key);
@@ -94,19 +94,19 @@ pub fn run(shape: Shape) -> Run {
                 let until = if is_unknown { DEADLINE_MICROS } else { store.rng.u64(LATENCY_MICROS) };
                 // A write of unknown outcome may take effect after its caller gave up.
                 let effect = if is_unknown { store.rng.u64(0..2 * until) } else { store.rng.u64(0..until) };
-                queue.push(Reverse((micros + effect, Due::Effect(opens.len()))));
-                queue.push(Reverse((micros + until, Due::Answer(opens.len()))));
+                queue.push(Reverse((micros + effect, ScheduledEvent::Effect(opens.len()))));
+                queue.push(Reverse((micros + until, ScheduledEvent::Answer(opens.len()))));
 
                 let shard = key as u64 % SHARDS;
                 opens.push(PendingOperation { id, client, call, shard, answer: None, takes_effect, is_unknown });
             }
-            Due::Effect(open) => {
+            ScheduledEvent::Effect(open) => {
                 if opens[open].takes_effect {
                     let answer = store.take_effect(&opens[open], key_number(&opens[open].call));
                     opens[open].answer = Some(answer);
                 }
             }
-            Due::Answer(open) => {
+            ScheduledEvent::Answer(open) => {
                 let open = &mut opens[open];
                 let unknown = Answer::Failed { kind: ErrorKind::Timeout, outcome: Outcome::Unknown, current: None };
                 let answer = if open.is_unknown { unknown } else { open.answer.take().unwrap_or(unknown) };
@@ -117,19 +117,19 @@ pub fn run(shape: Shape) -> Run {
                     history.stamp(open.id, Stamp { shard: ShardId(open.shard + 1), session, sequence });
                 }
                 history.complete(open.id, answer, Moment { event, micros });
-                queue.push(Reverse((micros + store.rng.u64(1..200), Due::Call(open.client))));
+                queue.push(Reverse((micros + store.rng.u64(1..200), ScheduledEvent::Call(open.client))));
             }
         }
     }
 
-    let about = About {
+    let about = RunMetadata {
         program: "check --generate".into(),
         version: env!("CARGO_PKG_VERSION").into(),
         seed: shape.seed,
         workload: "made-up".into(),
         nodes: ["n1", "n2", "n3"].map(Into::into).to_vec(),
         shards: SHARDS,
-        ..About::default()
+        ..RunMetadata::default()
     };
     Run { about, history, transactions: Vec::new(), events: events(last_micros, &mut store.rng) }
 }
@@ -145,7 +145,7 @@ fn events(until_micros: u64, rng: &mut fastrand::Rng) -> Vec<RunEvent> {
         let mut at = 0;
         let mut term = 2;
         while at < until_micros {
-            let what = What::Leader { shard, node: rng.u64(1..=3), term };
+            let what = RunEventData::Leader { shard, node: rng.u64(1..=3), term };
             events.push(RunEvent { from_micros: at, until_micros: None, what });
             at += rng.u64(until_micros / 6..=until_micros / 2 + 1).max(1);
             term += 1;
@@ -154,7 +154,7 @@ fn events(until_micros: u64, rng: &mut fastrand::Rng) -> Vec<RunEvent> {
     let names = ["kill", "partition", "pause", "power cut", "slow disk"];
     for (turn, name) in (0..).zip(names) {
         let from_micros = until_micros / 6 * turn + until_micros / 15;
-        let what = What::Fault { name: name.into(), nodes: vec![rng.u64(1..=3)], detail: String::new() };
+        let what = RunEventData::Fault { name: name.into(), nodes: vec![rng.u64(1..=3)], detail: String::new() };
         events.push(RunEvent { from_micros, until_micros: Some(from_micros + until_micros / 12), what });
     }
     events
@@ -208,14 +208,14 @@ impl Store {
                 }
 
                 let previous = match held {
-                    _ if !return_previous => Previous::Untold,
+                    _ if !return_previous => Previous::Unknown,
                     None => Previous::Absent,
                     Some(seen) => Previous::Entry(seen),
                 };
                 let changes = value.is_some() || current != Revision(0);
                 *last += u64::from(changes);
                 let revision = if changes { Revision(*last) } else { Revision(0) };
-                self.held[key] = value.clone().map(|value| Seen { revision, value });
+                self.held[key] = value.clone().map(|value| ObservedEntry { revision, value });
 
                 let index = &mut self.indexes[open.shard as usize];
                 *index += 1;

@@ -2,7 +2,7 @@
 //!
 //! The checks of kv-sim's `invariants` look into the nodes of a simulation. These have only a history, which real processes
 //! or another store made. So "held" means that *these* answers can be explained, and not that there is no fault.
-//! [`judge`] returns a [`Finding`] for each [`Promise`]:
+//! [`judge`] returns a [`Finding`] for each [`Guarantee`]:
 //!
 //! | Promise | File |
 //! |---|---|
@@ -28,6 +28,7 @@ pub mod age;
 pub mod appends;
 pub mod cycles;
 pub mod durable;
+pub mod formatting;
 pub mod generate;
 pub mod once;
 pub mod order;
@@ -37,17 +38,16 @@ pub mod register;
 pub mod revisions;
 pub mod text;
 pub mod values;
-pub mod words;
 
 use crate::history::{
     Name, Operation,
     index::{Index, shard_told},
-    run::{Run, What},
+    run::{Run, RunEventData},
 };
 
 /// The result of judging a run.
 #[derive(Clone, Debug, Default)]
-pub struct Judged {
+pub struct CheckResults {
     /// One for each promise, in the order of the table. That of transactions is there only if the run has any.
     pub findings: Vec<Finding>,
 }
@@ -56,14 +56,14 @@ pub struct Judged {
 #[derive(Clone, Debug)]
 pub struct Finding {
     /// The promise.
-    pub promise: Promise,
+    pub promise: Guarantee,
     /// Its status.
     pub status: Status,
 }
 
 /// A promise of the store, in words that a caller would use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Promise {
+pub enum Guarantee {
     /// Linearizability of each key.
     Order,
     /// Revisions grow.
@@ -92,16 +92,16 @@ pub enum Status {
     /// It was held. The text says how much was checked.
     Held(String),
     /// Nothing in the history asks for it, for this reason.
-    NotAsked(&'static str),
+    NotApplicable(&'static str),
     /// It can't be decided, for this reason.
     Undecided(String),
     /// It was broken.
-    Violated(Violated),
+    Violated(Counterexample),
 }
 
 /// How a promise was broken.
 #[derive(Clone, Debug)]
-pub struct Violated {
+pub struct Counterexample {
     /// The reason why this is impossible, in words.
     pub why: String,
     /// The key that it concerns.
@@ -127,7 +127,7 @@ pub enum Verdict {
 
 /// Judges a run by all promises.
 #[must_use]
-pub fn judge(run: &Run) -> Judged {
+pub fn judge(run: &Run) -> CheckResults {
     let index = Index::of(&run.history);
     // Keys that one shard answered before its split have revisions of two shards afterwards.
     judge_by(run, &if has_split(run) { index.apart() } else { index })
@@ -137,21 +137,21 @@ pub fn judge(run: &Run) -> Judged {
 fn has_split(run: &Run) -> bool {
     let is_new = |shard: u64| run.about.shards > 0 && shard > run.about.shards;
     run.history.operations().iter().filter_map(shard_told).any(|shard| is_new(shard.0))
-        || run.events.iter().any(|event| matches!(event.what, What::Leader { shard, .. } if is_new(shard)))
+        || run.events.iter().any(|event| matches!(event.what, RunEventData::Leader { shard, .. } if is_new(shard)))
 }
 
 /// Judges a run with an index that may know the shards of more keys than the answers tell. The promises about a shard
 /// are then judged over all of its keys.
 #[must_use]
-pub fn judge_by(run: &Run, index: &Index) -> Judged {
+pub fn judge_by(run: &Run, index: &Index) -> CheckResults {
     let mut findings = Vec::new();
     if run.transactions.is_empty() || !run.history.operations().is_empty() {
         findings = judge_operations(run, index);
     }
     if !run.transactions.is_empty() {
-        findings.push(Finding { promise: Promise::Serializable, status: appends::judge(&run.transactions) });
+        findings.push(Finding { promise: Guarantee::Serializable, status: appends::judge(&run.transactions) });
     }
-    Judged { findings }
+    CheckResults { findings }
 }
 
 fn judge_operations(run: &Run, index: &Index) -> Vec<Finding> {
@@ -171,20 +171,20 @@ fn judge_operations(run: &Run, index: &Index) -> Vec<Finding> {
     };
 
     let findings = [
-        (Promise::Order, order),
-        (Promise::Revisions, revisions),
-        (Promise::Forward, forward),
-        (Promise::Once, once),
-        (Promise::Present, present::judge(operations, index, run.final_reads_from())),
-        (Promise::Suffix, suffix),
-        (Promise::Durable, durable),
-        (Promise::Age, age::judge(operations, index, settings)),
-        (Promise::Values, values::judge(operations, index, &run.about.workload)),
+        (Guarantee::Order, order),
+        (Guarantee::Revisions, revisions),
+        (Guarantee::Forward, forward),
+        (Guarantee::Once, once),
+        (Guarantee::Present, present::judge(operations, index, run.final_reads_from())),
+        (Guarantee::Suffix, suffix),
+        (Guarantee::Durable, durable),
+        (Guarantee::Age, age::judge(operations, index, settings)),
+        (Guarantee::Values, values::judge(operations, index, &run.about.workload)),
     ];
     findings.map(|(promise, status)| Finding { promise, status }).to_vec()
 }
 
-impl Judged {
+impl CheckResults {
     /// The verdict on the whole.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
@@ -201,7 +201,7 @@ impl Judged {
     }
 
     /// The broken promises.
-    pub fn violations(&self) -> impl Iterator<Item = (Promise, &Violated)> {
+    pub fn violations(&self) -> impl Iterator<Item = (Guarantee, &Counterexample)> {
         self.findings.iter().filter_map(|finding| match &finding.status {
             Status::Violated(violated) => Some((finding.promise, violated)),
             _ => None,
@@ -209,7 +209,7 @@ impl Judged {
     }
 }
 
-impl Promise {
+impl Guarantee {
     /// Its usual term.
     #[must_use]
     pub fn term(self) -> &'static str {
@@ -244,7 +244,7 @@ impl Status {
         operations.sort_by_key(|operation| operation.invoked);
         operations.dedup_by_key(|operation| operation.id);
         let key = operations.iter().find_map(|operation| operation.call.key().cloned());
-        Self::Violated(Violated { why, key, operations, among, anomaly: None })
+        Self::Violated(Counterexample { why, key, operations, among, anomaly: None })
     }
 }
 

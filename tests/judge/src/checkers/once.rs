@@ -8,8 +8,8 @@ use std::collections::HashMap;
 
 use kv_core::{error::Outcome, types::Revision};
 
-use super::{Status, words::counted};
-use crate::history::{Answer, Call, Durability, Name, Operation, Previous, Seen, Stamp, index::token_of};
+use super::{Status, formatting::counted};
+use crate::history::{Answer, Call, Durability, Name, ObservedEntry, Operation, Previous, Stamp, index::token_of};
 
 /// A put, and the first operation that saw it with its revision.
 struct Put {
@@ -86,7 +86,7 @@ pub fn judge(operations: &[Operation], Puts(mut puts): Puts<'_>) -> Status {
     }
 
     match judged {
-        0 => Status::NotAsked("no value was seen"),
+        0 => Status::NotApplicable("no value was seen"),
         _ => Status::Held(format!("{}, {}", counted(puts.len(), "put"), counted(judged, "observed value"))),
     }
 }
@@ -103,7 +103,7 @@ fn lost_token(operation: &Operation) -> Option<kv_core::types::Token> {
 }
 
 /// The entry that an answer shows.
-fn seen_by(operation: &Operation) -> Option<&Seen> {
+fn seen_by(operation: &Operation) -> Option<&ObservedEntry> {
     match operation.answer()? {
         Answer::Read { entry, .. } => entry.as_ref(),
         Answer::Written { previous: Previous::Entry(seen), .. } => Some(seen),

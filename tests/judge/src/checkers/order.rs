@@ -4,7 +4,7 @@
 //! async write must have taken effect if its leader's log is known to be kept up to its place. The steps of a search
 //! are bounded. If many writes of unknown outcome hit one key, there may be too many orders to try.
 
-use super::{Status, Violated, durable, words::counted};
+use super::{Counterexample, Status, durable, formatting::counted};
 use crate::{
     consistency::linearizability::{judge as judge_key, search::Verdict, shrink},
     history::{
@@ -32,7 +32,7 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
 #[must_use]
 pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings, steps_max: u64) -> Status {
     if !operations.iter().any(|operation| operation.call.key().is_some() && tells(operation)) {
-        return Status::NotAsked("nobody was told anything of a key");
+        return Status::NotApplicable("nobody was told anything of a key");
     }
 
     let kept_early = durable::kept_early(operations);
@@ -101,7 +101,7 @@ fn kept(place: usize, by: &Operation, operations: &[Operation]) -> Option<Operat
 fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> Status {
     let among = own.len();
     let key = own.iter().find_map(|operation| operation.call.key().cloned());
-    let shrink::Core { operations: mut core, is_cut_short, .. } = shrink::shrink(own, verdict);
+    let shrink::MinimalHistory { operations: mut core, is_cut_short, .. } = shrink::shrink(own, verdict);
     let kept_by_another = core.iter().any(|operation| operations.iter().all(|told| told.id != operation.id));
 
     let mut why = match judge_key(&core, STEPS_LATER_MAX) {
@@ -128,5 +128,5 @@ fn explain(own: Vec<Operation>, verdict: &Verdict, operations: &[Operation]) -> 
 
     core.sort_by_key(|operation| operation.invoked);
     core.dedup_by_key(|operation| operation.id);
-    Status::Violated(Violated { why, key, operations: core, among, anomaly: None })
+    Status::Violated(Counterexample { why, key, operations: core, among, anomaly: None })
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use super::{Judged, Status, Verdict, text};
+use super::{CheckResults, Status, Verdict, text};
 
 /// The result of a run. It has passed if it has no problem.
 #[derive(Clone, Debug, Default)]
@@ -48,7 +48,7 @@ impl Outcome {
     }
 
     /// Adds the problems of a history.
-    pub fn add_history(&mut self, judged: &Judged) {
+    pub fn add_history(&mut self, judged: &CheckResults) {
         for finding in &judged.findings {
             let promise = finding.promise.words();
             match &finding.status {
@@ -57,7 +57,7 @@ impl Outcome {
                     self.problems.push(Problem { kind: Kind::Violation, what: promise.to_owned(), evidence });
                 }
                 Status::Undecided(why) => self.add(Kind::Undecided, format!("{promise}: {why}")),
-                Status::Held(_) | Status::NotAsked(_) => {}
+                Status::Held(_) | Status::NotApplicable(_) => {}
             }
         }
 

@@ -6,12 +6,12 @@
 
 use kv_core::types::Revision;
 
-use super::{Status, words::counted};
+use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Consistency, Operation, Previous, index::Index};
 
 /// The facts that clients were told of a key before its final read.
 #[derive(Clone, Copy, Default)]
-struct Known {
+struct KeyFacts {
     revision: Revision,
     is_delete: bool,
     by: usize,
@@ -24,9 +24,9 @@ struct Known {
 /// Judges a history whose operations from the event `final_reads_from` on hold the final reads.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u64>) -> Status {
-    let Some(from) = final_reads_from else { return Status::NotAsked("the run has no final reads") };
+    let Some(from) = final_reads_from else { return Status::NotApplicable("the run has no final reads") };
 
-    let mut keys = vec![Known::default(); index.keys.len()];
+    let mut keys = vec![KeyFacts::default(); index.keys.len()];
     for (place, operation) in operations.iter().enumerate() {
         let is_answered = matches!(operation.answer(), Some(Answer::Read { .. }));
         if let (Some(key), Call::Get { consistency: Consistency::Linearizable, .. }) =
@@ -59,13 +59,13 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
     }
 
     match (judged, unread) {
-        (0, 0) => Status::NotAsked("no write was acknowledged"),
+        (0, 0) => Status::NotApplicable("no write was acknowledged"),
         (_, 0) => Status::Held(format!("{} read in the end", counted(judged, "key"))),
         _ => Status::Undecided(format!("{} not read in the end, {judged} read", counted(unread, "written key"))),
     }
 }
 
-impl Known {
+impl KeyFacts {
     /// Adds the facts that clients were told before the event at which the final read was called. Of writes that were
     /// open then, only their existence counts.
     fn learn(&mut self, operation: &Operation, place: usize, read_from: u64) {

@@ -4,28 +4,28 @@
 //! The first two concern a whole shard. The check is the one of simulations, [`crate::consistency::revisions`]; the index
 //! knows shards only as far as the answers tell them.
 
-use super::{Status, words::counted};
+use super::{Status, formatting::counted};
 use crate::{
-    consistency::revisions::{self, Broken, highest_told},
+    consistency::revisions::{self, RevisionViolation, highest_told},
     history::{Operation, index::Index},
 };
 
 /// Judges the revisions of shards, and the reads of single keys.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index) -> (Status, Status) {
-    let violated = |broken: Broken| {
+    let violated = |broken: RevisionViolation| {
         let shown: Vec<_> = broken.places.iter().map(|place| &operations[*place]).collect();
         Status::violated(broken.why, &shown, operations.len())
     };
     let shards = revisions::judge(operations, index).map(violated);
     let shards = shards.unwrap_or_else(|| match operations.iter().filter_map(highest_told).count() {
-        0 => Status::NotAsked("nobody was told a revision"),
+        0 => Status::NotApplicable("nobody was told a revision"),
         told => {
             Status::Held(format!("{} in {} of revisions", counted(told, "answer"), counted(index.groups, "sequence")))
         }
     });
     let forward = match revisions::forward(operations, index) {
-        Ok(0) => Status::NotAsked("no key was read after something was known of it"),
+        Ok(0) => Status::NotApplicable("no key was read after something was known of it"),
         Ok(judged) => Status::Held(counted(judged, "read")),
         Err(broken) => violated(broken),
     };

@@ -2,10 +2,10 @@
 
 use std::fmt::Write;
 
-use super::{Judged, Status, Verdict, Violated, appends::Anomaly, words};
+use super::{CheckResults, Counterexample, Status, Verdict, appends::Anomaly, formatting};
 use crate::history::{
     Answer, Call, End, Operation,
-    run::{Run, What},
+    run::{Run, RunEventData},
     transactions::Step,
 };
 
@@ -74,7 +74,7 @@ pub fn how(operation: &Operation) -> End {
 
 /// The verdict in a line.
 #[must_use]
-pub fn headline(judged: &Judged) -> String {
+pub fn headline(judged: &CheckResults) -> String {
     let held = judged.findings.iter().filter(|finding| matches!(finding.status, Status::Held(_))).count();
     match judged.verdict() {
         Verdict::Ok if held == 1 => "ok: the one promise that this history asks for was held".into(),
@@ -92,7 +92,7 @@ pub fn headline(judged: &Judged) -> String {
 pub fn about(run: &Run) -> Vec<(&'static str, String)> {
     let about = &run.about;
     let counts = Counts::of(run);
-    let number = words::number;
+    let number = formatting::number;
 
     let mut what = Vec::new();
     if !about.workload.is_empty() {
@@ -105,10 +105,10 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
         what.push(format!("seed {}", about.seed));
     }
     if !about.nodes.is_empty() {
-        what.push(words::counted(about.nodes.len(), "node"));
+        what.push(formatting::counted(about.nodes.len(), "node"));
     }
     if about.shards > 0 {
-        what.push(words::counted(about.shards, "shard"));
+        what.push(formatting::counted(about.shards, "shard"));
     }
     if !about.started.is_empty() {
         what.push(about.started.clone());
@@ -122,10 +122,14 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
         "history",
         format!(
             "{} of {} on {}{}: {} ok, {} failed, {} unknown",
-            words::counted(counts.operations, "operation"),
-            words::counted(counts.clients, "client"),
-            words::counted(counts.keys, "key"),
-            if run.until_micros() == 0 { String::new() } else { format!(" in {}", words::span(run.until_micros())) },
+            formatting::counted(counts.operations, "operation"),
+            formatting::counted(counts.clients, "client"),
+            formatting::counted(counts.keys, "key"),
+            if run.until_micros() == 0 {
+                String::new()
+            } else {
+                format!(" in {}", formatting::span(run.until_micros()))
+            },
             number(counts.ok),
             number(counts.fail),
             number(counts.unknown)
@@ -134,7 +138,7 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
 
     let mut faults: std::collections::BTreeMap<&str, usize> = std::collections::BTreeMap::new();
     for event in &run.events {
-        if let What::Fault { name, .. } = &event.what {
+        if let RunEventData::Fault { name, .. } = &event.what {
             *faults.entry(name).or_default() += 1;
         }
     }
@@ -147,7 +151,7 @@ pub fn about(run: &Run) -> Vec<(&'static str, String)> {
 
 /// The whole report.
 #[must_use]
-pub fn report(run: &Run, judged: &Judged) -> String {
+pub fn report(run: &Run, judged: &CheckResults) -> String {
     let mut out = String::new();
     for (label, text) in about(run) {
         let _ = writeln!(out, "{label:<9}{text}");
@@ -156,7 +160,7 @@ pub fn report(run: &Run, judged: &Judged) -> String {
     for finding in &judged.findings {
         let (status, detail) = match &finding.status {
             Status::Held(judged) => ("held", judged.as_str()),
-            Status::NotAsked(why) => ("-", *why),
+            Status::NotApplicable(why) => ("-", *why),
             Status::Undecided(why) => ("UNDECIDED", why.as_str()),
             Status::Violated(_) => ("VIOLATED", "see below"),
         };
@@ -170,7 +174,7 @@ pub fn report(run: &Run, judged: &Judged) -> String {
 
 /// A violation in words, with its operations.
 #[must_use]
-pub fn violation(violated: &Violated) -> String {
+pub fn violation(violated: &Counterexample) -> String {
     let mut out = String::new();
     if let Some(key) = &violated.key {
         let _ = write!(out, "key {key}: ");
@@ -180,7 +184,7 @@ pub fn violation(violated: &Violated) -> String {
         return out + &describe_anomaly(anomaly);
     }
 
-    let _ = writeln!(out, "{}:\n", words::enough(violated.operations.len(), violated.among, ""));
+    let _ = writeln!(out, "{}:\n", formatting::enough(violated.operations.len(), violated.among, ""));
     let rows: Vec<_> = violated.operations.iter().map(row).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let widths: [usize; 4] = [0, 1, 2, 3].map(width);
@@ -216,7 +220,7 @@ fn row(operation: &Operation) -> [String; 5] {
         seconds(operation.invoked.micros),
         answered,
         format!("client {}", operation.client),
-        words::call(&operation.call),
-        words::answer(operation),
+        formatting::call(&operation.call),
+        formatting::answer(operation),
     ]
 }

@@ -5,11 +5,11 @@
 
 use kv_core::{error::Outcome, types::Revision};
 
-use super::{Status, words::counted};
+use super::{Status, formatting::counted};
 use crate::history::{Answer, Call, Operation, Previous, index::Index};
 
 /// A value that a key is known to have had, with its revision and the operation that told it.
-type Sight<'a> = (Revision, &'a str, usize);
+type Observation<'a> = (Revision, &'a str, usize);
 
 /// Judges a run of the workload `append` or `counter`.
 #[must_use]
@@ -25,7 +25,7 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
         };
         keys += 1;
 
-        let mut sights: Vec<Sight<'_>> = Vec::new();
+        let mut sights: Vec<Observation<'_>> = Vec::new();
         for place in places {
             sights.extend(sights_of(&operations[*place], *place));
         }
@@ -40,7 +40,7 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
     }
 
     match keys {
-        0 => Status::NotAsked("values of this workload say nothing"),
+        0 => Status::NotApplicable("values of this workload say nothing"),
         _ => Status::Held(format!(
             "{} with a list or counter, {}",
             counted(keys, "key"),
@@ -54,7 +54,7 @@ fn may_have_put(operation: &Operation) -> bool {
     matches!(operation.call, Call::Write { value: Some(_), .. }) && !is_refused
 }
 
-fn sights_of(operation: &Operation, place: usize) -> Vec<Sight<'_>> {
+fn sights_of(operation: &Operation, place: usize) -> Vec<Observation<'_>> {
     let mut sights = Vec::new();
     match (&operation.call, operation.answer()) {
         (_, Some(Answer::Read { entry: Some(seen), .. })) => sights.push((seen.revision, seen.value.as_str(), place)),
@@ -69,9 +69,9 @@ fn sights_of(operation: &Operation, place: usize) -> Vec<Sight<'_>> {
     sights
 }
 
-type Broken = Option<(String, Vec<usize>)>;
+type MaybeViolation = Option<(String, Vec<usize>)>;
 
-fn list(sights: &[Sight<'_>], _: &[Operation], _: u64) -> Broken {
+fn list(sights: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViolation {
     for pair in sights.windows(2) {
         let ((_, shorter, by), (revision, longer, place)) = (pair[0], pair[1]);
         let goes_on = longer.strip_prefix(shorter).is_some_and(|rest| rest.is_empty() || rest.starts_with(','));
@@ -92,7 +92,7 @@ fn list(sights: &[Sight<'_>], _: &[Operation], _: u64) -> Broken {
 }
 
 /// Each put of a counter adds one. So the count is higher at each revision, and never higher than the number of puts.
-fn counter(sights: &[Sight<'_>], operations: &[Operation], possible: u64) -> Broken {
+fn counter(sights: &[Observation<'_>], operations: &[Operation], possible: u64) -> MaybeViolation {
     let count = |value: &str| value.split('/').next().and_then(|count| count.parse::<u64>().ok());
     let mut increments = 0;
 

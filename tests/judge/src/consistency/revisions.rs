@@ -16,7 +16,7 @@ use crate::history::{Answer, Call, Consistency, History, Name, Operation, Previo
 
 /// A contradiction between revisions, and the operations that show it, by their places in the history.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Broken {
+pub struct RevisionViolation {
     /// A description.
     pub why: String,
     /// The places; none of them can be left out.
@@ -39,7 +39,7 @@ pub fn check(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(
 
 /// Checks the revisions of each shard, as far as the index knows which keys belong to one.
 #[must_use]
-pub fn judge(operations: &[Operation], index: &Index) -> Option<Broken> {
+pub fn judge(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
     stands_for_two(operations, index).or_else(|| goes_back(operations, index))
 }
 
@@ -47,7 +47,7 @@ pub fn judge(operations: &[Operation], index: &Index) -> Option<Broken> {
 ///
 /// # Errors
 /// If a read returned an earlier state of its key.
-pub fn forward(operations: &[Operation], index: &Index) -> Result<usize, Broken> {
+pub fn forward(operations: &[Operation], index: &Index) -> Result<usize, RevisionViolation> {
     let mut judged = 0;
     let is_forward = |operation: &Operation, floor: Revision, by: &Operation| {
         let Call::Get { consistency: Consistency::Linearizable, .. } = operation.call else { return true };
@@ -60,12 +60,12 @@ pub fn forward(operations: &[Operation], index: &Index) -> Result<usize, Broken>
         None => Ok(judged),
         Some((by, place)) => {
             let why = "the second was called after the first was answered, and saw the key as it was before".into();
-            Err(Broken { why, places: vec![by, place] })
+            Err(RevisionViolation { why, places: vec![by, place] })
         }
     }
 }
 
-fn goes_back(operations: &[Operation], index: &Index) -> Option<Broken> {
+fn goes_back(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
     let group = |place: usize| index.key_of[place].map(|key| index.group_of[key]);
     let grows = |operation: &Operation, floor: Revision, _: &Operation| match (&operation.call, operation.answer()) {
         (Call::Write { .. }, Some(Answer::Written { revision, .. })) => *revision == Revision(0) || *revision > floor,
@@ -77,10 +77,10 @@ fn goes_back(operations: &[Operation], index: &Index) -> Option<Broken> {
     let (by, place) = before_each_call(operations, index.groups, group, highest_told, grows)?;
     let why = "the second was called after the first was answered, in the same shard, and was given no higher revision"
         .into();
-    Some(Broken { why, places: vec![by, place] })
+    Some(RevisionViolation { why, places: vec![by, place] })
 }
 
-fn stands_for_two(operations: &[Operation], index: &Index) -> Option<Broken> {
+fn stands_for_two(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
     let mut entries: Vec<Entry<'_>> = Vec::with_capacity(operations.len());
     for (place, operation) in operations.iter().enumerate() {
         let (Some(key), Some(answer)) = (index.key_of[place], operation.answer()) else { continue };
@@ -89,20 +89,22 @@ fn stands_for_two(operations: &[Operation], index: &Index) -> Option<Broken> {
             (_, Answer::Read { entry: Some(entry), at, .. }) => {
                 if at.is_some_and(|at| entry.revision > at) {
                     let why = "it tells an entry that is newer than the state in which it found it".into();
-                    return Some(Broken { why, places: vec![place] });
+                    return Some(RevisionViolation { why, places: vec![place] });
                 }
-                seen(entry.revision, Held::Value(&entry.value));
+                seen(entry.revision, Contents::Value(&entry.value));
             }
             (Call::Write { value, condition, .. }, Answer::Written { revision, previous, .. }) => {
-                seen(*revision, value.as_ref().map_or(Held::Nothing, Held::Value));
+                seen(*revision, value.as_ref().map_or(Contents::Deleted, Contents::Value));
                 if let Previous::Entry(entry) = previous {
-                    seen(entry.revision, Held::Value(&entry.value));
+                    seen(entry.revision, Contents::Value(&entry.value));
                 }
                 if let Condition::RevisionIs(revision) = condition {
-                    seen(*revision, Held::Something);
+                    seen(*revision, Contents::UnknownValue);
                 }
             }
-            (Call::Write { .. }, Answer::Failed { current: Some(current), .. }) => seen(*current, Held::Something),
+            (Call::Write { .. }, Answer::Failed { current: Some(current), .. }) => {
+                seen(*current, Contents::UnknownValue)
+            }
             _ => {}
         }
     }
@@ -116,7 +118,8 @@ fn stands_for_two(operations: &[Operation], index: &Index) -> Option<Broken> {
     let differ = entries.chunk_by(is_same).find_map(|same| {
         let (_, _, key, held, _) = same[0];
         let other = same[1..].iter().find(|(_, _, other_key, other_held, _)| {
-            let is_other_value = *other_held != held && (*other_held != Held::Something || held == Held::Nothing);
+            let is_other_value =
+                *other_held != held && (*other_held != Contents::UnknownValue || held == Contents::Deleted);
             *other_key != key || is_other_value
         });
         Some((same[0], *other?))
@@ -124,24 +127,24 @@ fn stands_for_two(operations: &[Operation], index: &Index) -> Option<Broken> {
 
     let ((_, revision, .., one), (.., other)) = differ?;
     let why = format!("revision {revision} stands for two different entries of one shard");
-    Some(Broken { why, places: vec![one, other] })
+    Some(RevisionViolation { why, places: vec![one, other] })
 }
 
 /// An answer's information about an entry: group, revision, key, contents, and the operation.
-type Entry<'a> = (usize, Revision, usize, Held<'a>, usize);
+type Entry<'a> = (usize, Revision, usize, Contents<'a>, usize);
 
 /// The contents of a key at a revision, as far as an answer tells.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Held<'a> {
+enum Contents<'a> {
     /// No value: the key was deleted.
-    Nothing,
+    Deleted,
     Value(&'a Name),
     /// Some value: a condition met this revision.
-    Something,
+    UnknownValue,
 }
 
 /// An answer with a revision: its event, group and revision, and the operation.
-struct Told {
+struct ReportedRevision {
     event: u64,
     group: usize,
     revision: Revision,
@@ -152,10 +155,10 @@ fn told_in_order(
     operations: &[Operation],
     group: impl Fn(usize) -> Option<usize>,
     of: fn(&Operation) -> Option<Revision>,
-) -> Vec<Told> {
+) -> Vec<ReportedRevision> {
     let told = |(place, operation): (usize, &Operation)| {
         let (at, _) = operation.completed.as_ref()?;
-        Some(Told { event: at.event, group: group(place)?, revision: of(operation)?, place })
+        Some(ReportedRevision { event: at.event, group: group(place)?, revision: of(operation)?, place })
     };
     let mut all: Vec<_> = operations.iter().enumerate().filter_map(told).collect();
     all.sort_unstable_by_key(|told| told.event);

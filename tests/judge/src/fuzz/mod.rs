@@ -95,7 +95,7 @@ impl Target<'_> {
         let files = self.corpus();
         let mut kept = self.seeds.clone();
         kept.extend(files.iter().map(|(_, bytes)| bytes.clone()));
-        let mut seen = Seen::default();
+        let mut seen = Coverage::default();
         for (number, input) in kept.iter().enumerate() {
             let name = number.checked_sub(self.seeds.len()).map(|file| files[file].0.as_str());
             let said = self.check(&test, input, name.unwrap_or("a valid encoding"), 0);
@@ -241,13 +241,13 @@ fn output_directory() -> PathBuf {
 
 /// The effects of all inputs so far.
 #[derive(Default)]
-struct Seen {
+struct Coverage {
     sentences: BTreeSet<u64>,
     /// Named points of the core, each with the logarithm of how often a single input reached it.
     points: BTreeSet<(Point, u32)>,
 }
 
-impl Seen {
+impl Coverage {
     /// Finds something new among these effects: a line, or a point of the core that was reached for the first time or
     /// far more often.
     fn news(&mut self, said: &str, counts: &Counts) -> Option<String> {
@@ -307,7 +307,7 @@ mod tests {
 
     #[test]
     fn a_new_line_is_news_once() {
-        let mut seen = Seen::default();
+        let mut seen = Coverage::default();
         let none = Counts::default();
         assert_eq!(seen.news("one\ntwo 1", &none).as_deref(), Some("two 1"));
         assert_eq!(seen.news("two 2", &none), None);

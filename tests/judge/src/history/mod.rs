@@ -175,7 +175,7 @@ pub enum Answer {
     /// The read succeeded.
     Read {
         /// The entry; `None` if the key was absent.
-        entry: Option<Seen>,
+        entry: Option<ObservedEntry>,
         /// The shard's revision at that state, if the answer says it.
         at: Option<Revision>,
         /// Maximum age of the state when the answer was made, in microseconds of *simulated* time. A recorder that has
@@ -211,7 +211,7 @@ pub enum Answer {
 
 /// An entry as a client saw it.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub struct Seen {
+pub struct ObservedEntry {
     /// Its revision.
     pub revision: Revision,
     /// Its value.
@@ -222,11 +222,11 @@ pub struct Seen {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Previous {
     /// Unknown: the client did not ask for it, or the node no longer remembers it.
-    Untold,
+    Unknown,
     /// The key was absent.
     Absent,
     /// It held this.
-    Entry(Seen),
+    Entry(ObservedEntry),
 }
 
 /// The answer of `wait_durable`.

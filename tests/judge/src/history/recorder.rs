@@ -16,7 +16,7 @@ use std::{
 use super::{
     Answer, Call, End, Moment, Stamp,
     json::Writer,
-    run::{About, RunEvent, What},
+    run::{RunEvent, RunEventData, RunMetadata},
     transactions::Step,
 };
 
@@ -54,7 +54,7 @@ impl Recorder {
     ///
     /// # Errors
     /// If the file can't be made or written.
-    pub fn start(path: &Path, about: &About) -> io::Result<Self> {
+    pub fn start(path: &Path, about: &RunMetadata) -> io::Result<Self> {
         let writer = Writer::new(BufWriter::with_capacity(1 << 20, File::create(path)?), about)?;
         let state = Mutex::new(State { writer, events: 0, calls: 0, write_error: None });
         Ok(Self { shared: Arc::new(Shared { began: Instant::now(), path: path.to_owned(), state }) })
@@ -116,7 +116,7 @@ impl Recorder {
     pub fn final_reads(&self) {
         let mut state = self.lock();
         let at = self.next(&mut state);
-        let what = What::FinalReads { event: at.event };
+        let what = RunEventData::FinalReads { event: at.event };
         let written = state.writer.event(&RunEvent { from_micros: at.micros, until_micros: None, what });
         state.note(written);
     }
@@ -168,7 +168,7 @@ mod tests {
     #[test]
     fn what_many_clients_record_is_a_run() {
         let directory = tempfile::tempdir().unwrap();
-        let about = About { workload: "register".into(), seed: 3, ..About::default() };
+        let about = RunMetadata { workload: "register".into(), seed: 3, ..RunMetadata::default() };
         let recorder = Recorder::start(&directory.path().join("run.jsonl"), &about).unwrap();
         std::thread::scope(|scope| {
             for client in 0..4 {
@@ -192,9 +192,9 @@ mod tests {
     fn an_event_is_in_the_file_before_the_run_ends() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("run.jsonl");
-        let recorder = Recorder::start(&path, &About::default()).unwrap();
+        let recorder = Recorder::start(&path, &RunMetadata::default()).unwrap();
 
-        recorder.event(&RunEvent { from_micros: 1, until_micros: None, what: What::FinalReads { event: 7 } });
+        recorder.event(&RunEvent { from_micros: 1, until_micros: None, what: RunEventData::FinalReads { event: 7 } });
         let run = Run::read(BufReader::new(File::open(path).unwrap())).unwrap();
         assert_eq!(run.final_reads_from(), Some(7));
     }
@@ -210,7 +210,7 @@ mod tests {
             return recorder.complete(open, &answer, &[]);
         }
         let stamp = Stamp { shard: ShardId(1), session: SessionId(client), sequence: Sequence(turn) };
-        let answer = Answer::Written { revision: Revision(turn), previous: Previous::Untold, token: None };
+        let answer = Answer::Written { revision: Revision(turn), previous: Previous::Unknown, token: None };
         recorder.complete(open, &answer, &[stamp]);
     }
 }

@@ -17,7 +17,7 @@ pub const FORMAT: u32 = 1;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Run {
     /// The description.
-    pub about: About,
+    pub about: RunMetadata,
     /// The operations.
     pub history: History,
     /// The transactions on lists. Their keys are not those of the operations.
@@ -29,7 +29,7 @@ pub struct Run {
 /// The description of a run.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct About {
+pub struct RunMetadata {
     /// The format of the file: [`FORMAT`].
     pub format: u32,
     /// The program that made the history.
@@ -88,12 +88,12 @@ pub struct RunEvent {
     /// Its end; `None` if it was a single moment, or never ended.
     pub until_micros: Option<u64>,
     /// The event.
-    pub what: What,
+    pub what: RunEventData,
 }
 
 /// The kinds of events.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum What {
+pub enum RunEventData {
     /// A fault was injected.
     Fault {
         /// The short name of its kind, such as `kill` or `partition`.
@@ -122,7 +122,7 @@ pub enum What {
     Note(String),
 }
 
-impl Default for About {
+impl Default for RunMetadata {
     fn default() -> Self {
         Self {
             format: FORMAT,
@@ -177,7 +177,7 @@ impl Run {
     pub fn final_reads_from(&self) -> Option<u64> {
         self.events
             .iter()
-            .filter_map(|event| if let What::FinalReads { event } = event.what { Some(event) } else { None })
+            .filter_map(|event| if let RunEventData::FinalReads { event } = event.what { Some(event) } else { None })
             .max()
     }
 
@@ -185,7 +185,8 @@ impl Run {
     /// run without faults, there may have been none, or nothing recorded them.
     #[must_use]
     pub fn records_faults(&self) -> bool {
-        self.about.program == "chaos" || self.events.iter().any(|event| matches!(event.what, What::Fault { .. }))
+        self.about.program == "chaos"
+            || self.events.iter().any(|event| matches!(event.what, RunEventData::Fault { .. }))
     }
 
     /// The moment of the last event, in microseconds since the run began.

@@ -14,7 +14,8 @@ use kv_core::{
 };
 
 use super::{
-    Answer, Call, Consistency, Durability, History, Mode, Moment, Name, Operation, Previous, ReadError, Seen, Stamp,
+    Answer, Call, Consistency, Durability, History, Mode, Moment, Name, ObservedEntry, Operation, Previous, ReadError,
+    Stamp,
 };
 
 impl fmt::Display for History {
@@ -87,7 +88,7 @@ impl fmt::Display for Answer {
             Self::Written { revision, previous, token } => {
                 write!(f, "written {revision}")?;
                 match previous {
-                    Previous::Untold => {}
+                    Previous::Unknown => {}
                     Previous::Absent => f.write_str(" absent")?,
                     Previous::Entry(seen) => write!(f, " entry:{}:{}", seen.revision, seen.value)?,
                 }
@@ -117,7 +118,7 @@ impl std::str::FromStr for History {
         let mut operations = Vec::new();
         for (number, line) in text.lines().enumerate() {
             if !line.trim().is_empty() && !line.starts_with('#') {
-                let operation = Words { rest: line.split_ascii_whitespace().peekable() }.operation();
+                let operation = LineParser { rest: line.split_ascii_whitespace().peekable() }.operation();
                 operations.push(
                     operation
                         .map_err(|expected| ReadError { line: number + 1, what: format!("expected {expected}") })?,
@@ -129,13 +130,13 @@ impl std::str::FromStr for History {
 }
 
 /// The words of one line, read from left to right.
-struct Words<'a> {
+struct LineParser<'a> {
     rest: std::iter::Peekable<std::str::SplitAsciiWhitespace<'a>>,
 }
 
 type Parsed<T> = Result<T, &'static str>;
 
-impl<'a> Words<'a> {
+impl<'a> LineParser<'a> {
     fn operation(mut self) -> Parsed<Operation> {
         let id = number(self.word("a number")?)?;
         let client = number(self.word("a client")?.strip_prefix('c').ok_or("a client such as c3")?)?;
@@ -222,7 +223,7 @@ impl<'a> Words<'a> {
                 } else if let Some(word) = self.rest.next_if(|word| word.starts_with("entry:")) {
                     Previous::Entry(seen(&word[6..])?)
                 } else {
-                    Previous::Untold
+                    Previous::Unknown
                 };
                 let token = self.rest.next().map(token).transpose()?;
                 Ok(Answer::Written { revision, previous, token })
@@ -277,9 +278,9 @@ fn moment(word: &str) -> Parsed<Moment> {
     Ok(Moment { event: number(event)?, micros: number(micros)? })
 }
 
-fn seen(word: &str) -> Parsed<Seen> {
+fn seen(word: &str) -> Parsed<ObservedEntry> {
     let (revision, value) = word.split_once(':').ok_or("an entry such as 4:value")?;
-    Ok(Seen { revision: Revision(number(revision)?), value: name(value) })
+    Ok(ObservedEntry { revision: Revision(number(revision)?), value: name(value) })
 }
 
 fn token(word: &str) -> Parsed<Token> {

@@ -2,8 +2,8 @@
 
 use super::svg::{line, rect, text};
 use crate::{
-    checkers::words::span,
-    history::run::{Run, RunEvent, What},
+    checkers::formatting::span,
+    history::run::{Run, RunEvent, RunEventData},
 };
 
 /// Width of every picture.
@@ -58,12 +58,12 @@ impl Axis {
         for event in &run.events {
             let from = self.x(event.from_micros);
             match event.what {
-                What::Fault { .. } => {
+                RunEventData::Fault { .. } => {
                     let to = self.x(self.end_micros(run, event));
                     svg += &rect("band", (from, top), ((to - from).max(1.5), bottom - top), "");
                 }
-                What::FinalReads { .. } => svg += &line("end", (from, top), (from, bottom)),
-                What::Leader { .. } | What::Note(_) => {}
+                RunEventData::FinalReads { .. } => svg += &line("end", (from, top), (from, bottom)),
+                RunEventData::Leader { .. } | RunEventData::Note(_) => {}
             }
         }
         svg

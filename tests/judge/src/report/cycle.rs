@@ -3,7 +3,7 @@
 //! It is drawn with HTML and borders instead of SVG, so that the browser wraps keys and lists of any length.
 
 use super::svg::escaped;
-use crate::checkers::{Promise, appends::Anomaly, cycles::Dependency};
+use crate::checkers::{Guarantee, appends::Anomaly, cycles::Dependency};
 
 pub(super) const STYLE: &str = "
 .proof{position:relative;max-width:760px;overflow-wrap:anywhere}.cycle{padding-left:44px}
@@ -17,7 +17,7 @@ pub(super) const STYLE: &str = "
 ";
 
 /// The section of one anomaly.
-pub(super) fn section(promise: Promise, anomaly: &Anomaly) -> String {
+pub(super) fn section(promise: Guarantee, anomaly: &Anomaly) -> String {
     let mut edges = anomaly.cycle.iter().zip(&anomaly.sentences);
     let mut explanation = String::new();
     for transaction in &anomaly.transactions {

@@ -7,8 +7,8 @@ use super::{
     svg::{line, rect, text},
 };
 use crate::{
-    checkers::words::span,
-    history::run::{Run, What},
+    checkers::formatting::span,
+    history::run::{Run, RunEventData},
 };
 
 const TOP: f64 = 44.0;
@@ -21,15 +21,15 @@ const SHARDS_SHOWN_MAX: usize = 64;
 const COLOURS: u64 = 7;
 
 /// A fault in the picture: its beginning, its end, and its tooltip.
-type Spell = (u64, u64, String);
+type FaultSpan = (u64, u64, String);
 
 /// The faults, with a lane for each kind. Empty if there were none.
 pub(super) fn faults(run: &Run, axis: &Axis) -> String {
-    let mut lanes: BTreeMap<&str, Vec<Spell>> = BTreeMap::new();
+    let mut lanes: BTreeMap<&str, Vec<FaultSpan>> = BTreeMap::new();
     let mut notes = Vec::new();
     for event in &run.events {
         match &event.what {
-            What::Fault { name, nodes, detail } => {
+            RunEventData::Fault { name, nodes, detail } => {
                 let nodes: Vec<_> = nodes.iter().map(|node| node_name(run, *node)).collect();
                 let nodes = nodes.join(" ");
                 let until = event
@@ -42,8 +42,8 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
                     says.trim().to_owned(),
                 ));
             }
-            What::Note(text) => notes.push((event.from_micros, text.as_str())),
-            What::Leader { .. } | What::FinalReads { .. } => {}
+            RunEventData::Note(text) => notes.push((event.from_micros, text.as_str())),
+            RunEventData::Leader { .. } | RunEventData::FinalReads { .. } => {}
         }
     }
     if lanes.is_empty() && notes.is_empty() {
@@ -77,13 +77,13 @@ pub(super) fn faults(run: &Run, axis: &Axis) -> String {
 }
 
 /// The time of one leader: its beginning, the term, the node.
-type Reign = (u64, u64, u64);
+type LeaderSpan = (u64, u64, u64);
 
 /// The leaders, with a lane for each shard, coloured by node. Empty if none are known.
 pub(super) fn leaders(run: &Run, axis: &Axis) -> String {
-    let mut shards: BTreeMap<u64, Vec<Reign>> = BTreeMap::new();
+    let mut shards: BTreeMap<u64, Vec<LeaderSpan>> = BTreeMap::new();
     for event in &run.events {
-        if let What::Leader { shard, node, term } = event.what {
+        if let RunEventData::Leader { shard, node, term } = event.what {
             shards.entry(shard).or_default().push((event.from_micros, term, node));
         }
     }

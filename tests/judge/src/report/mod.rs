@@ -7,11 +7,11 @@
 pub mod svg;
 
 mod axis;
-mod clash;
 mod cycle;
 mod lanes;
 mod rates;
 mod slices;
+mod violation;
 
 use axis::Axis;
 use slices::Slices;
@@ -19,16 +19,16 @@ use svg::escaped;
 
 use crate::{
     checkers::{
-        Judged, Status, Verdict,
+        CheckResults, Status, Verdict, formatting,
         outcome::{Kind, Outcome},
-        text, words,
+        text,
     },
-    history::run::{Run, What},
+    history::run::{Run, RunEventData},
 };
 
 /// The page of a run. `outcome` includes the problems of `judged`, and `command` judges the history again.
 #[must_use]
-pub fn html(run: &Run, judged: &Judged, outcome: &Outcome, command: &str) -> String {
+pub fn html(run: &Run, judged: &CheckResults, outcome: &Outcome, command: &str) -> String {
     let axis = Axis::of(run.until_micros());
     let slices = Slices::of(run, &axis);
     let title = if run.about.workload.is_empty() { "A history".to_owned() } else { run.about.workload.clone() };
@@ -44,7 +44,7 @@ pub fn html(run: &Run, judged: &Judged, outcome: &Outcome, command: &str) -> Str
     for (promise, violated) in judged.violations() {
         body += &match &violated.anomaly {
             Some(anomaly) => cycle::section(promise, anomaly),
-            None => clash::section(promise, violated),
+            None => violation::section(promise, violated),
         };
     }
 
@@ -84,7 +84,7 @@ fn marks(verdict: Verdict) -> (&'static str, &'static str) {
     }
 }
 
-fn banner(judged: &Judged, outcome: &Outcome) -> String {
+fn banner(judged: &CheckResults, outcome: &Outcome) -> String {
     let (class, sign) = marks(match outcome.worst() {
         None => Verdict::Ok,
         Some(Kind::Violation | Kind::Application) => Verdict::Violated,
@@ -109,9 +109,9 @@ fn heading(run: &Run) -> String {
     let faults: std::collections::BTreeSet<_> = run
         .events
         .iter()
-        .filter_map(|event| if let What::Fault { name, .. } = &event.what { Some(name.as_str()) } else { None })
+        .filter_map(|event| if let RunEventData::Fault { name, .. } = &event.what { Some(name.as_str()) } else { None })
         .collect();
-    let span = words::span(run.until_micros());
+    let span = formatting::span(run.until_micros());
     match faults.len() {
         0 if run.until_micros() == 0 => "A history without times".to_owned(),
         0 if !run.records_faults() => format!("{span}, faults not recorded"),
@@ -124,23 +124,27 @@ fn heading(run: &Run) -> String {
 fn tiles(run: &Run, slices: &Slices) -> String {
     let counts = text::Counts::of(run);
     let seconds = (run.until_micros() as f64 / 1e6).max(1e-6);
-    let faults = run.events.iter().filter(|event| matches!(event.what, What::Fault { .. })).count();
+    let faults = run.events.iter().filter(|event| matches!(event.what, RunEventData::Fault { .. })).count();
     let tile = |figure: &str, what: &str| format!("<div><b>{figure}</b><span>{what}</span></div>");
-    let latency = |share: f64| slices.quantile(share).map_or("-".to_owned(), words::span);
+    let latency = |share: f64| slices.quantile(share).map_or("-".to_owned(), formatting::span);
     let tiles = [
-        tile(&words::number(counts.operations), "operations"),
+        tile(&formatting::number(counts.operations), "operations"),
         tile(&svg::short(counts.ok as f64 / seconds), "done a second"),
-        tile(&words::number(counts.fail), "refused"),
-        tile(&words::number(counts.unknown), "outcome unknown"),
+        tile(&formatting::number(counts.fail), "refused"),
+        tile(&formatting::number(counts.unknown), "outcome unknown"),
         tile(&latency(0.5), "median latency"),
         tile(&latency(0.99), "99th percentile"),
-        if run.records_faults() { tile(&words::number(faults), "faults") } else { tile("-", "faults not recorded") },
-        tile(&words::span(slices.longest_silence_micros()), "longest without an answer"),
+        if run.records_faults() {
+            tile(&formatting::number(faults), "faults")
+        } else {
+            tile("-", "faults not recorded")
+        },
+        tile(&formatting::span(slices.longest_silence_micros()), "longest without an answer"),
     ];
     format!("<div class=\"tiles\">{}</div>\n", tiles.concat())
 }
 
-fn promises(judged: &Judged, outcome: &Outcome) -> String {
+fn promises(judged: &CheckResults, outcome: &Outcome) -> String {
     let mut rows = String::new();
     let mut row = |(class, sign), words: &str, detail: &str| {
         let words = escaped(words);
@@ -152,7 +156,7 @@ fn promises(judged: &Judged, outcome: &Outcome) -> String {
         let words = finding.promise.words();
         match &finding.status {
             Status::Held(judged) => row(marks(Verdict::Ok), words, judged),
-            Status::NotAsked(why) => row(("none", "&#8211;"), words, &format!("not asked for: {why}")),
+            Status::NotApplicable(why) => row(("none", "&#8211;"), words, &format!("not asked for: {why}")),
             Status::Undecided(why) => row(marks(Verdict::Undecided), words, why),
             Status::Violated(violated) => row(marks(Verdict::Violated), words, &violated.why),
         }

@@ -5,14 +5,14 @@ use super::{
     slices::{Slice, Slices},
     svg::{Scale, along, line, rect, short, text},
 };
-use crate::{checkers::words::span, history::run::Run};
+use crate::{checkers::formatting::span, history::run::Run};
 
 const HEIGHT: f64 = 236.0;
 const TOP: f64 = 44.0;
 const BOTTOM: f64 = HEIGHT - 32.0;
 
 /// The lower and the upper end of a layer in a slice.
-type Ends = fn(&Slice) -> (u64, u64);
+type LayerBounds = fn(&Slice) -> (u64, u64);
 /// A latency of a slice.
 type Latency = fn(&Slice) -> Option<u64>;
 
@@ -30,7 +30,7 @@ pub(super) fn operations(run: &Run, slices: &Slices, axis: &Axis) -> String {
         svg += &line("grid", (LEFT, y(tick)), (END, y(tick)));
         svg += &text(LEFT - 8.0, y(tick) + 4.0, "end", "tick", &if tick > 0.0 { short(tick) } else { "0".into() });
     }
-    let layers: [(&str, Ends); 3] = [
+    let layers: [(&str, LayerBounds); 3] = [
         ("sok", |slice| (0, slice.ok)),
         ("sunknown", |slice| (slice.ok, slice.ok + slice.unknown)),
         ("sfail", |slice| (slice.ok + slice.unknown, slice.ok + slice.unknown + slice.fail)),
@@ -43,7 +43,7 @@ pub(super) fn operations(run: &Run, slices: &Slices, axis: &Axis) -> String {
 }
 
 /// The area between two counts of each slice, in steps.
-fn layer(class: &str, slices: &Slices, axis: &Axis, ends: Ends, y: &impl Fn(f64) -> f64) -> String {
+fn layer(class: &str, slices: &Slices, axis: &Axis, ends: LayerBounds, y: &impl Fn(f64) -> f64) -> String {
     let mut there = String::new();
     let mut back = Vec::new();
     let mut is_empty = true;

@@ -3,7 +3,7 @@
 use super::html;
 use crate::{
     checkers::{generate, judge, outcome::Outcome},
-    history::run::{Run, RunEvent, What},
+    history::run::{Run, RunEvent, RunEventData},
 };
 
 fn page(run: &Run) -> String {
@@ -26,7 +26,7 @@ fn assert_whole(page: &str) {
 
 #[test]
 fn a_good_run_has_all_pictures() {
-    let shape = generate::Shape { operations: 2_000, clients: 8, keys: 10, unknown_percent: 5, seed: 3 };
+    let shape = generate::RunParams { operations: 2_000, clients: 8, keys: 10, unknown_percent: 5, seed: 3 };
     let run = generate::run(shape);
     let page = page(&run);
     assert_whole(&page);
@@ -36,7 +36,7 @@ fn a_good_run_has_all_pictures() {
     assert!(page.contains("power cut"));
     assert_eq!(
         page.matches("leads shard").count(),
-        run.events.iter().filter(|event| matches!(event.what, What::Leader { .. })).count()
+        run.events.iter().filter(|event| matches!(event.what, RunEventData::Leader { .. })).count()
     );
 }
 
@@ -66,12 +66,12 @@ fn a_page_says_that_there_were_no_faults_only_where_it_knows() {
 
 #[test]
 fn an_empty_run_and_odd_events_make_a_page() {
-    let fault = What::Fault { name: "kill \"now\"".into(), nodes: vec![0, 9], detail: "<>".into() };
+    let fault = RunEventData::Fault { name: "kill \"now\"".into(), nodes: vec![0, 9], detail: "<>".into() };
     let event = |from_micros, until_micros, what| RunEvent { from_micros, until_micros, what };
     let events = vec![
         event(5, Some(2), fault),
-        event(7, None, What::Leader { shard: 0, node: 99, term: 1 }),
-        event(9, None, What::Note("<note>".into())),
+        event(7, None, RunEventData::Leader { shard: 0, node: 99, term: 1 }),
+        event(9, None, RunEventData::Note("<note>".into())),
     ];
     assert_whole(&page(&Run::default()));
     assert_whole(&page(&Run { events, ..Run::default() }));
@@ -97,7 +97,7 @@ fn a_fault_that_was_never_undone_is_drawn_to_the_end() {
     let bars = |until_micros| {
         let mut run = Run { history: "0 c1 1@0 put k a sync => 2@100 written 1".parse().unwrap(), ..Run::default() };
         run.about.program = "check".into();
-        let what = What::Fault { name: "kill".into(), nodes: Vec::new(), detail: String::new() };
+        let what = RunEventData::Fault { name: "kill".into(), nodes: Vec::new(), detail: String::new() };
         run.events.push(RunEvent { from_micros: 50, until_micros, what });
         page(&run).split('<').filter(|tag| tag.starts_with("rect")).collect::<String>()
     };

@@ -5,7 +5,7 @@ use kv_core::{
     shard_map::{Arc, ShardMap},
     types::{Epoch, LogIndex, Position, Revision, ShardId, Term, Token, UserId},
 };
-use kv_judge::history::Seen;
+use kv_judge::history::ObservedEntry;
 
 use super::{
     Checkers,
@@ -23,7 +23,7 @@ fn every_judge_of_facts_is_asked() {
     let promised_to_hold =
         |index| Fact::Promised { place: place(1), term: Term(1), vote: None, accepted: Some(LogIndex(index)) };
     let twice = |index| put(index, 2, index, "a");
-    let read = Seen { revision: Revision(7), value: "v".into() };
+    let read = ObservedEntry { revision: Revision(7), value: "v".into() };
 
     let streams = [
         ("election safety", vec![leads(1, 2, 1), leads(2, 2, 1)]),
@@ -38,7 +38,7 @@ fn every_judge_of_facts_is_asked() {
         ("async loss", vec![Fact::AcceptedAsync { place: place(1), token, bytes: 1 << 30, held_micros: 0 }]),
         (
             "bounded age",
-            vec![Fact::AnsweredOldRead {
+            vec![Fact::AnsweredStaleRead {
                 place: place(1),
                 at: Revision(7),
                 asked_micros_max: Some(1),
@@ -50,7 +50,7 @@ fn every_judge_of_facts_is_asked() {
             "the model of the state",
             vec![model::tests::first_applied(2, &[Command::OpenSession(UserId::NOBODY)]), applied(1, 2, 2, vec![])],
         ),
-        ("wait_durable", vec![Fact::SaidDurable { place: place(1), token, durable: true }]),
+        ("wait_durable", vec![Fact::AnsweredWaitDurable { place: place(1), token, durable: true }]),
         (
             "nothing read vanishes",
             vec![Fact::AnsweredRead { place: place(1), key: "k".into(), entry: Some(read), at: Revision(7) }],

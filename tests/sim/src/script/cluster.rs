@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
     bootstrap::{BootstrapRecord, WEIGHT_MAX},
-    command::{ClusterCommand, ClusterOutcome, Newcomer},
+    command::{ClusterCommand, ClusterOutcome, JoiningNode},
     error::Error,
     io::{Answer, Input, Notice, Operation, Output, Request},
     level::Level,
@@ -133,7 +133,7 @@ impl Cluster {
     pub fn join(&mut self, through: NodeId) -> Result<NodeId, String> {
         let incarnation = Incarnation(1_000 + self.hosts.len() as u128);
         let address = |port: u16| format!("n{}:{port}", self.hosts.len() + 1);
-        let newcomer = Newcomer {
+        let newcomer = JoiningNode {
             incarnation,
             peer_address: address(7201),
             client_address: address(7101),

@@ -43,7 +43,7 @@
 
 use bytes::Bytes;
 use kv_core::{
-    backup::{BackupNotes, BackupRequest, Note, Restore},
+    backup::{BackupNotes, BackupRequest, NotesUpdate, Restore},
     command::{Action, ClusterCommand, Condition, SessionStamp, Write},
     io::{Answer, Consistency, Input, Operation, SnapshotRequest},
     message::{Heartbeat, PeerMessage, RaftMessage, RaftMessageKind},
@@ -223,7 +223,8 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         "close" => Operation::Snapshot(Box::new(SnapshotRequest::Close(snapshot(cluster, what)?, UserId::NOBODY))),
         "restore" => {
             let restore = Restore { number: 1, backup: 1, progress: Restore::CHECKING };
-            let note = Note { notes: BackupNotes { restore, ..BackupNotes::default() }, ..Note::default() };
+            let note =
+                NotesUpdate { notes: BackupNotes { restore, ..BackupNotes::default() }, ..NotesUpdate::default() };
             Operation::Backup(Box::new(BackupRequest::Note(note)))
         }
         "open" => Operation::OpenSession(UserId::NOBODY, None),

@@ -185,7 +185,9 @@ impl Formatter {
             CheckpointJob::Write { shard, header, .. } if *shard == self.shard => {
                 Some(format!("freezes its table at {}", header.index))
             }
-            CheckpointJob::Forget { replica } if is_ours(replica) => Some("throws its checkpoints away".to_owned()),
+            CheckpointJob::RemoveCheckpoints { replica } if is_ours(replica) => {
+                Some("throws its checkpoints away".to_owned())
+            }
             CheckpointJob::Load { shard, install, .. } if *shard == self.shard => Some(match install {
                 Some(install) => format!("loads its state, install {}", install.index),
                 None => "loads its state".to_owned(),
@@ -239,7 +241,7 @@ impl Formatter {
             Notice::Disputed { shard, index, .. } if ours(shard) => {
                 format!("can't tell at {index} which state is right")
             }
-            Notice::Settled { shard } if ours(shard) => "knows again that its state is right".to_owned(),
+            Notice::DisputeResolved { shard } if ours(shard) => "knows again that its state is right".to_owned(),
             Notice::Refused { from, shard: Some(shard), reason } if ours(shard) => {
                 format!("refuses what n{from} says: {reason}")
             }

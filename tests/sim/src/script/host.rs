@@ -8,7 +8,7 @@ use kv_core::{
     checkpoint::{Worker, job::CheckpointEvent, newest_footers},
     io::{Input, Output},
     log::{Log, LogSettings, record::LogBatch},
-    node::{Node, Opening},
+    node::{Node, OpenParams},
     settings::Settings,
     shard_map::ShardMap,
     types::{NodeId, ShardId, Time},
@@ -105,7 +105,7 @@ impl Host {
 
         let mut files = self.disk.files();
         let footers = newest_footers(&mut files).map_err(|error| error.to_string())?;
-        let opening = Opening {
+        let opening = OpenParams {
             users: None,
             node: self.id,
             record: self.record.clone(),

@@ -13,13 +13,13 @@
 use kv_judge::history::History;
 
 use super::{
-    plan::{Kept, Plan},
+    plan::{FaultSelection, Plan},
     report::{Counts, Report, trace::Trace},
     run,
 };
 
 /// A failing run, as small as the search could make it.
-pub struct Shrunk {
+pub struct ShrunkRun {
     /// The report of its end.
     pub report: Report,
     /// The history of its clients.
@@ -33,9 +33,9 @@ pub struct Shrunk {
 /// # Panics
 /// If the run did not fail.
 #[must_use]
-pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> bool) -> Shrunk {
+pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> bool) -> ShrunkRun {
     let property = report.failure.as_ref().expect("only what fails is shrunk").property;
-    let mut search = Search { best: Shrunk { report, history, trials: 0 }, property, may_go_on };
+    let mut search = Search { best: ShrunkRun { report, history, trials: 0 }, property, may_go_on };
     loop {
         let before = search.best.report.plan.to_text();
         search.shorten();
@@ -100,7 +100,7 @@ const SMALLER: &[(&str, &[u64])] = &[
 ];
 
 struct Search<'a> {
-    best: Shrunk,
+    best: ShrunkRun,
     property: &'static str,
     may_go_on: &'a mut dyn FnMut() -> bool,
 }
@@ -205,10 +205,10 @@ impl Search<'_> {
 
     /// Leaves out single faults by their numbers, beginning with the last, since the faults before a removed one stay
     /// the same.
-    fn leave_some_out(&mut self, name: &str, kept: Kept, drawn: fn(&Counts) -> u64) {
+    fn leave_some_out(&mut self, name: &str, kept: FaultSelection, drawn: fn(&Counts) -> u64) {
         let mut kept: Vec<u64> = match kept {
-            Kept::All => (1..=drawn(&self.best.report.counts)).collect(),
-            Kept::Only(numbers) => numbers,
+            FaultSelection::All => (1..=drawn(&self.best.report.counts)).collect(),
+            FaultSelection::Only(numbers) => numbers,
         };
         let mut piece = kept.len();
         while piece > 0 {

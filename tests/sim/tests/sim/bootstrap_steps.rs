@@ -2,7 +2,7 @@
 
 use kv_sim::simulator::{
     scenarios::bootstrap_steps::{Outcome, enumerate},
-    world::{bootstrap::steps::BootstrapFault, cluster::member::Cut},
+    world::{bootstrap::steps::BootstrapFault, cluster::member::Interruption},
 };
 
 fn all_hold(nodes: u64) -> Vec<Outcome> {
@@ -10,7 +10,7 @@ fn all_hold(nodes: u64) -> Vec<Outcome> {
     println!("{} places in a founding of {nodes}", outcomes.len());
     for outcome in &outcomes {
         assert!(outcome.failure.is_none(), "{:?}: {}", outcome.place, outcome.failure.as_ref().unwrap());
-        let is_wipe = outcome.place.what == BootstrapFault::Cut(Cut::Disk);
+        let is_wipe = outcome.place.what == BootstrapFault::Cut(Interruption::Disk);
         let may_be_away = |node: &usize| is_wipe && *node == outcome.place.node;
         assert!(outcome.away.iter().all(may_be_away), "{:?}: {:?} are away", outcome.place, outcome.away);
     }
@@ -34,7 +34,7 @@ fn a_cluster_of_three_bootstraps_whatever_happens_at_each_step() {
     assert_eq!(reached, outcomes.len(), "{reached} of {} reached", outcomes.len());
     // If a disk is lost before the record names it, nothing follows from that. Later its node can't come back,
     // except for the lowest member while no other has adopted its record.
-    let wiped = || outcomes.iter().filter(|outcome| outcome.place.what == BootstrapFault::Cut(Cut::Disk));
+    let wiped = || outcomes.iter().filter(|outcome| outcome.place.what == BootstrapFault::Cut(Interruption::Disk));
     let away = wiped().filter(|outcome| !outcome.away.is_empty()).count();
     assert!(away > 5, "{away} of {} nodes with a lost disk are away", wiped().count());
     assert!(wiped().count() - away > 5, "{away} of {} nodes with a lost disk are away", wiped().count());

@@ -1,11 +1,11 @@
 //! Visits a small part of the crash points; `sim --crash-points` visits many more.
 
-use kv_sim::simulator::scenarios::crash_points::{Effort, Kind, run};
+use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 
 #[test]
 #[ignore = "slow"]
 fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
-    let summary = run(Effort { kind: Kind::Faults, seed: 1, states: 1_200, clusters: 2 });
+    let summary = run(CrashTestConfig { kind: Kind::Faults, seed: 1, states: 1_200, clusters: 2 });
     println!("{summary}");
     assert_eq!(summary.failure, None);
     let looks = summary.looks;
@@ -24,7 +24,7 @@ fn a_crash_at_any_step_of_a_disk_leaves_what_was_promised() {
 #[test]
 #[ignore = "slow"]
 fn a_crash_in_a_join_a_move_or_a_split_leaves_what_was_promised() {
-    let summary = run(Effort { kind: Kind::Growth, seed: 1, states: 1_600, clusters: 4 });
+    let summary = run(CrashTestConfig { kind: Kind::Growth, seed: 1, states: 1_600, clusters: 4 });
     println!("{summary}");
     assert_eq!(summary.failure, None);
     let visited: Vec<_> = summary.parts.iter().filter(|part| part.states > 0).map(|part| part.name).collect();

@@ -4,8 +4,8 @@
 mod bootstrap_steps;
 mod checkpoint;
 mod crash_points;
+mod edge_cases;
 mod fuzz;
-mod hard_places;
 mod listed_nodes;
 mod log;
 mod manual;

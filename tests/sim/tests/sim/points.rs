@@ -9,7 +9,7 @@ use std::{
 use kv_core::points::{self, Point};
 use kv_sim::{
     script,
-    simulator::report::points_reached::{ELSEWHERE, Elsewhere, RARE},
+    simulator::report::points_reached::{CoveringTest, ELSEWHERE, RARE},
 };
 
 /// Appends all source files under a directory to a text.
@@ -51,18 +51,18 @@ fn what_no_run_comes_to_is_reached_by_its_script_or_test() {
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     for (point, elsewhere) in ELSEWHERE {
         let path = match elsewhere {
-            Elsewhere::Script(name) => here.join("scripts").join(name),
-            Elsewhere::Test(path) => here.join("../..").join(path),
+            CoveringTest::Script(name) => here.join("scripts").join(name),
+            CoveringTest::Test(path) => here.join("../..").join(path),
         };
         let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{elsewhere}: {error}"));
         let comes_to_it = match elsewhere {
-            Elsewhere::Script(_) => {
+            CoveringTest::Script(_) => {
                 let _before = points::take();
                 script::run(&text).unwrap();
                 points::take().of(*point) > 0
             }
             // The test must assert that itself.
-            Elsewhere::Test(_) => text.contains(&format!("points::take().of(Point::{})", point.name())),
+            CoveringTest::Test(_) => text.contains(&format!("points::take().of(Point::{})", point.name())),
         };
         assert!(comes_to_it, "{elsewhere} does not come to {point:?}: {}", point.sentence());
     }

@@ -7,15 +7,15 @@ use kv_sim::{
         plan::{Options, Plan},
         report::trace::Trace,
         scenarios::{
-            changes::{self, Played},
-            digraphs, every_network, limits, overload, pauses, sustained_faults, wakes,
+            changes::{self, ScenarioOutcome},
+            digraphs, every_network, limits, overload, pauses, sustained_faults, wakeups,
         },
     },
     sweep,
 };
 
 /// Plays each scenario twice. The small sweep has only the first few scenarios.
-fn play_twice(scenarios: u64, run: fn(u64, Trace) -> Played) {
+fn play_twice(scenarios: u64, run: fn(u64, Trace) -> ScenarioOutcome) {
     for seed in 1..=sweep::size(3, 2 * scenarios) {
         let played = run(seed, Trace::new(None));
         assert_eq!((played.failure, played.missed), (None, None), "seed {seed}: {}", played.name);
@@ -30,12 +30,12 @@ fn faults_at_single_steps_of_moves_and_splits_break_no_promise() {
 #[test]
 #[ignore = "slow"]
 fn nothing_that_a_caller_waits_for_needs_a_tick() {
-    play_twice(wakes::SEEDS_FOR_ALL, wakes::run);
+    play_twice(wakeups::SEEDS_FOR_ALL, wakeups::run);
 }
 
 #[test]
 fn a_wait_for_durability_needs_no_tick_behind_the_probe_of_a_read() {
-    assert_eq!(wakes::run(14, Trace::new(None)).failure, None);
+    assert_eq!(wakeups::run(14, Trace::new(None)).failure, None);
 }
 
 #[test]

@@ -20,7 +20,7 @@ use kv_sim::{
         report::trace::Trace,
         run,
         scenarios::{
-            recovery::{self, Told},
+            recovery::{self, RecoveryStats},
             restores::{self, Restore},
         },
     },
@@ -68,7 +68,7 @@ fn clusters_that_lost_a_majority_go_on() {
             panic!("{what}\nagain: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace")
         })
     });
-    let told = told.reduce(Told::and).unwrap();
+    let told = told.reduce(RecoveryStats::and).unwrap();
     assert!(told.whole > 0, "{told:?}");
     assert!(told.shortened > 0, "{told:?}");
     assert!(told.anew > 0, "{told:?}");
@@ -82,7 +82,7 @@ fn clusters_that_lost_their_logs_go_on_from_checkpoints() {
     let told = (1..=sweep::size(12, 60)).map(|seed| {
         recovery::run_without_logs(seed, Trace::new(None)).unwrap_or_else(|what| panic!("seed {seed}: {what}"))
     });
-    let told = told.reduce(Told::and).unwrap();
+    let told = told.reduce(RecoveryStats::and).unwrap();
     assert!(told.shortened > 0, "{told:?}");
     assert!(told.interrupted > 0, "{told:?}");
 }
@@ -106,9 +106,9 @@ fn a_restore_does_no_harm_to_clients_that_live_on() {
 
 /// A buffer that the test still holds after the trace is gone.
 #[derive(Clone, Default)]
-struct Shared(Rc<RefCell<Vec<u8>>>);
+struct SharedBuffer(Rc<RefCell<Vec<u8>>>);
 
-impl Write for Shared {
+impl Write for SharedBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0.borrow_mut().extend_from_slice(bytes);
         Ok(bytes.len())
@@ -124,7 +124,7 @@ fn a_seed_does_the_same_each_time_byte_for_byte() {
     // Seed 15 has a topic.
     for seed in sweep::size(vec![5], vec![1, 5, 9, 15]) {
         let once = || {
-            let text = Shared::default();
+            let text = SharedBuffer::default();
             let options = Options { sim_secs: Some(20), ..Options::default() };
             let (report, history) = run(Plan::draw(seed, options), Trace::new(Some(Box::new(text.clone()))));
             let text = text.0.take();

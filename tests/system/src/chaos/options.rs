@@ -8,7 +8,7 @@ use crate::{
             namespaces::Namespaces,
             tools::{self, Tool},
         },
-        nemesis::{Need, Nemesis},
+        nemesis::{Nemesis, Requirement},
     },
     workloads::Workload,
 };
@@ -180,7 +180,7 @@ impl Options {
             return Err("asked for by --loopback".to_owned());
         }
         let named: Vec<_> = self.names().into_iter().filter_map(Nemesis::named).collect();
-        if Self::need(&named, Need::ClientProxies) {
+        if Self::need(&named, Requirement::ClientProxies) {
             return Err("clients reach the nodes through proxies".to_owned());
         }
         if !tools::is_root() {
@@ -196,7 +196,7 @@ impl Options {
             return Some("with --secure, nodes forward calls to the peer ports, past its proxies".to_owned());
         }
 
-        let lacks_older = nemesis.needs().contains(&Need::Older) && self.older.is_none();
+        let lacks_older = nemesis.needs().contains(&Requirement::Older) && self.older.is_none();
         nemesis.lacks(namespaces).or_else(|| lacks_older.then(|| "it needs an older server, see --older".to_owned()))
     }
 
@@ -219,19 +219,20 @@ impl Options {
             if let Some(lacks) = self.lacks(nemesis, namespaces) {
                 return Err(format!("{nemesis}: {lacks}"));
             }
-            if nemesis.needs().contains(&Need::Command) && self.command.is_empty() {
+            if nemesis.needs().contains(&Requirement::Command) && self.command.is_empty() {
                 return Err(format!("{nemesis}: it needs your command, after --"));
             }
             chosen.push(nemesis);
         }
 
         // Nodes that join are known under one address everywhere, and proxies give each link one of its own.
-        let has_proxies = Self::need(&chosen, Need::Proxies) || (!namespaces && Self::need(&chosen, Need::Links));
-        if has_proxies && Self::need(&chosen, Need::Direct) {
+        let has_proxies =
+            Self::need(&chosen, Requirement::Proxies) || (!namespaces && Self::need(&chosen, Requirement::Links));
+        if has_proxies && Self::need(&chosen, Requirement::Direct) {
             if !self.names().contains(&"all") {
                 return Err("join and replace can't go with slow and cut, nor with partitions on loopback".to_owned());
             }
-            chosen.retain(|nemesis| !nemesis.needs().contains(&Need::Direct));
+            chosen.retain(|nemesis| !nemesis.needs().contains(&Requirement::Direct));
             lacking.push("join and replace are left out: proxies are between the nodes".to_owned());
         }
 
@@ -243,14 +244,14 @@ impl Options {
         let mut flags: Vec<_> = self.server_flags.split_whitespace().map(str::to_owned).collect();
         let is_set = flags.iter().any(|flag| flag.starts_with("--checkpoint-ticks"));
         // Checkpoints would save the writes that lying syncs are meant to lose.
-        if Self::need(nemeses, Need::Checkpoints) && !is_set && !self.lying_syncs {
+        if Self::need(nemeses, Requirement::Checkpoints) && !is_set && !self.lying_syncs {
             flags.push("--checkpoint-ticks=20".to_owned());
         }
         flags
     }
 
     /// Whether any of these nemeses has this requirement.
-    pub(crate) fn need(nemeses: &[Nemesis], need: Need) -> bool {
+    pub(crate) fn need(nemeses: &[Nemesis], need: Requirement) -> bool {
         nemeses.iter().any(|nemesis| nemesis.needs().contains(&need))
     }
 

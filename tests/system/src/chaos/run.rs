@@ -15,20 +15,20 @@ use kv_judge::{
     checkers::outcome::{Kind, Outcome},
     history::{
         recorder::Recorder,
-        run::{About, Settings},
+        run::{RunMetadata, Settings},
     },
 };
 use tokio::time::{sleep, timeout};
 
 use crate::{
     chaos::{
-        application::{Application, Contacts},
+        application::{Application, ConnectionInfo},
         campaign, end,
         machines::{
             cluster::{Cluster, Setup},
             disks, namespaces, tools,
         },
-        nemesis::{self, Need, Nemesis},
+        nemesis::{self, Nemesis, Requirement},
         options::Options,
         verdict::{self, Report},
         waits::PATIENT_DEADLINE,
@@ -36,8 +36,8 @@ use crate::{
     },
     harness::Interrupts,
     workloads::{
-        Load, Shape, Workload,
-        data::{Chosen, DataLoad, Dialer},
+        Load, LoadConfig, Workload,
+        data::{DataLoad, Dialer, WorkloadSelection},
     },
 };
 
@@ -142,14 +142,14 @@ fn spares(nemeses: &[Nemesis]) -> usize {
     if nemeses.contains(&Nemesis::Join) { 2 } else { 0 }
 }
 
-fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespaces: bool) -> About {
+fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespaces: bool) -> RunMetadata {
     let mut settings = Settings::default();
     let names: Vec<_> = nemeses.iter().map(|nemesis| nemesis.name()).collect();
     settings.others.insert("nemeses".to_owned(), names.join(",").into());
     settings.others.insert("namespaces".to_owned(), namespaces.into());
     settings.others.insert("secure".to_owned(), options.secure.into());
     let workload = if workloads.len() == 1 { workloads[0].name() } else { "mixed" };
-    About {
+    RunMetadata {
         program: "chaos".to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         seed: options.seed,
@@ -158,7 +158,7 @@ fn about(options: &Options, nemeses: &[Nemesis], workloads: &[Workload], namespa
         shards: u64::from(options.shards),
         started: campaign::now(),
         settings,
-        ..About::default()
+        ..RunMetadata::default()
     }
 }
 
@@ -180,12 +180,12 @@ async fn run_in(
         spares: spares(nemeses),
         shards: options.shards,
         namespaces: namespaces.is_ok(),
-        proxies: Options::need(nemeses, Need::Proxies)
-            || (namespaces.is_err() && !Options::need(nemeses, Need::Direct)),
-        client_proxies: Options::need(nemeses, Need::ClientProxies),
+        proxies: Options::need(nemeses, Requirement::Proxies)
+            || (namespaces.is_err() && !Options::need(nemeses, Requirement::Direct)),
+        client_proxies: Options::need(nemeses, Requirement::ClientProxies),
         http_data: !options.command.is_empty(),
-        disks: Options::need(nemeses, Need::Disks),
-        clocks: Options::need(nemeses, Need::Clocks),
+        disks: Options::need(nemeses, Requirement::Disks),
+        clocks: Options::need(nemeses, Requirement::Clocks),
         lies: options.lying_syncs,
         secure: options.secure,
         flags: options.flags_of_servers(nemeses),
@@ -219,7 +219,7 @@ async fn run_in(
     for _ in 0..CLIENTS {
         clients.push(builder.clone().connect().await.map_err(|error| error.to_string())?);
     }
-    let shape = Shape {
+    let shape = LoadConfig {
         workloads,
         tasks: options.tasks,
         keys: options.keys,
@@ -237,7 +237,7 @@ async fn run_in(
             Box::pin(async move { access.channel(address).await })
         })));
     }
-    let chosen = Chosen {
+    let chosen = WorkloadSelection {
         data: options.data,
         topics: options.topics,
         publish_dialers,
@@ -282,10 +282,10 @@ async fn run_in(
     Ok(())
 }
 
-fn contacts(cluster: &Cluster, token: Option<String>) -> Contacts {
+fn contacts(cluster: &Cluster, token: Option<String>) -> ConnectionInfo {
     let scheme = if cluster.setup().secure { "https" } else { "http" };
     let http = cluster.for_command(|addresses| addresses.http).into_iter().take(cluster.setup().nodes);
-    Contacts {
+    ConnectionInfo {
         url: cluster.access.url(&cluster.for_command(|addresses| addresses.client)),
         http: http.map(|address| format!("{scheme}://{address}")).collect(),
         token,

@@ -9,7 +9,7 @@ use std::{
 
 use kv_judge::{
     checkers::{
-        self, Judged,
+        self, CheckResults,
         outcome::{Kind, Outcome},
     },
     history::{Answer, End, Name, index::Index, run::Run, transactions::Step},
@@ -22,7 +22,7 @@ use crate::{
         campaign, end,
         nemesis::Nemesis,
         options::Options,
-        waits::{self, PATIENT_DEADLINE, Waits},
+        waits::{self, LongestWaits, PATIENT_DEADLINE},
         world::World,
     },
     workloads::Workload,
@@ -33,7 +33,7 @@ use crate::{
 pub(super) struct Report {
     pub(super) outcome: Outcome,
     run: Run,
-    judged: Judged,
+    judged: CheckResults,
     /// The totals of `--campaign`.
     campaign: Option<String>,
 }
@@ -148,7 +148,7 @@ impl Report {
         if let Some(world) = world {
             println!("operations  {}: {:?}", self.operations(), answers(&self.run));
             world.findings.borrow().iter().for_each(|finding| println!("{finding}"));
-            println!("waits       {}", Waits::of(self.run.history.operations()));
+            println!("waits       {}", LongestWaits::of(self.run.history.operations()));
             println!("faults      {:?}", world.faults.borrow());
             let resident: Vec<_> =
                 world.resident_bytes_max.borrow().values().map(|bytes| bytes / 1024 / 1024).collect();

@@ -17,14 +17,14 @@ const DEADLINE_SHARE: f64 = 0.9;
 
 /// The longest waits of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Waits {
+pub(crate) struct LongestWaits {
     /// Of one call that succeeded.
     call: Duration,
     /// Between two acknowledged writes of any clients.
     silence: Duration,
 }
 
-impl Waits {
+impl LongestWaits {
     pub(crate) fn of(operations: &[Operation]) -> Self {
         let done =
             operations.iter().filter(|operation| !matches!(operation.answer(), None | Some(Answer::Failed { .. })));
@@ -37,7 +37,7 @@ impl Waits {
     }
 }
 
-impl fmt::Display for Waits {
+impl fmt::Display for LongestWaits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let call = self.call.as_secs_f64();
         let silence = self.silence.as_secs_f64();
@@ -99,7 +99,7 @@ mod tests {
     fn the_longest_waits_are_found() {
         let text = "0 c1 1@0 put k a sync => 2@1000 written 1 absent\n1 c1 3@2000 put k b sync => 4@9000 written 2 absent\n\
                     2 c1 5@9000 get k linearizable => 6@99000 failed Timeout NotApplied\n";
-        let waits = Waits::of(&operations(text));
-        assert_eq!(waits, Waits { call: Duration::from_millis(7), silence: Duration::from_millis(8) });
+        let waits = LongestWaits::of(&operations(text));
+        assert_eq!(waits, LongestWaits { call: Duration::from_millis(7), silence: Duration::from_millis(8) });
     }
 }

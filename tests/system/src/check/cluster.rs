@@ -7,10 +7,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use kv_client::{Client, ClientBuilder};
 use kv_judge::{
-    checkers::words::counted,
+    checkers::formatting::counted,
     history::{
         recorder::Recorder,
-        run::{About, RunEvent, Settings, What},
+        run::{RunEvent, RunEventData, RunMetadata, Settings},
     },
 };
 use tokio::time::sleep;
@@ -19,8 +19,8 @@ use crate::{
     check::{Arguments, faults::Faults, say, target},
     harness::Interrupts,
     workloads::{
-        Load, Shape, Workload,
-        data::{Chosen, DataLoad, Finding},
+        Load, LoadConfig, Workload,
+        data::{DataLoad, Finding, WorkloadSelection},
     },
 };
 
@@ -45,7 +45,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// What a run has found apart from its history.
 #[derive(Default)]
-pub(super) struct Ran {
+pub(super) struct LiveRunResult {
     /// Those of the workloads of `--data`.
     pub(super) findings: Vec<Finding>,
     /// Why the run is not the one that was asked for. Its history can still show a violation.
@@ -53,13 +53,13 @@ pub(super) struct Ran {
 }
 
 /// Runs a load and records it into the file.
-pub(super) fn record(arguments: &Arguments) -> Result<Ran, String> {
+pub(super) fn record(arguments: &Arguments) -> Result<LiveRunResult, String> {
     let workloads = Workload::named(&arguments.workload)?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|fault| format!("no runtime: {fault}"))?;
     let deadline = DEADLINE;
     let seed = arguments.seed;
-    let shape = Shape { workloads, tasks: TASKS, keys: KEYS, pause: PAUSE, deadline, key_secs: KEY_SECS, seed };
+    let shape = LoadConfig { workloads, tasks: TASKS, keys: KEYS, pause: PAUSE, deadline, key_secs: KEY_SECS, seed };
     let ran = runtime.block_on(run(arguments, &shape))?;
 
     // Tokio never gives signals back, and Ctrl-C must still end a long search.
@@ -74,7 +74,7 @@ pub(super) fn record(arguments: &Arguments) -> Result<Ran, String> {
     Ok(ran)
 }
 
-async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
+async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult, String> {
     let Arguments { cluster, context, workload, file, .. } = arguments;
     let secs = arguments.secs;
     let builder = target::builder(cluster.as_deref().unwrap_or_default(), context.as_deref())?;
@@ -95,7 +95,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
 
     // Each node may have a clock of its own. Quartz clocks differ by less than this.
     let settings = Settings { clock_drift_ppm: CLOCK_DRIFT_PPM, ..Settings::default() };
-    let about = About {
+    let about = RunMetadata {
         program: "check".into(),
         version: env!("CARGO_PKG_VERSION").into(),
         seed: shape.seed,
@@ -103,7 +103,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
         nodes,
         shards: shards as u64,
         settings,
-        ..About::default()
+        ..RunMetadata::default()
     };
     let recorder = Recorder::start(file, &about).map_err(|fault| format!("{}: {fault}", file.display()))?;
 
@@ -111,7 +111,7 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
     for _ in 0..CLIENTS {
         clients.push(connected(connect(DEADLINE)).await?);
     }
-    let chosen = Chosen { data: arguments.data, topics: arguments.topics, ..Chosen::default() };
+    let chosen = WorkloadSelection { data: arguments.data, topics: arguments.topics, ..WorkloadSelection::default() };
     let data = DataLoad::start(&clients, chosen, shape.seed).await?;
     say(&format!("check: {TASKS} tasks for {secs} s"));
     let mut interrupts = Interrupts::catch()?;
@@ -138,13 +138,13 @@ async fn run(arguments: &Arguments, shape: &Shape) -> Result<Ran, String> {
         () = interrupts.next() => Err(format!("interrupted; keys that end with {suffix} may be left")),
     };
     recorder.finish().map_err(|fault| format!("{}: {fault}", file.display()))?;
-    let mut ran = finished.unwrap_or_else(|why| Ran { cut_short: vec![why], ..Ran::default() });
+    let mut ran = finished.unwrap_or_else(|why| LiveRunResult { cut_short: vec![why], ..LiveRunResult::default() });
     ran.cut_short.extend(cut_short);
     Ok(ran)
 }
 
 /// Stops the workloads, reads their keys a last time, and deletes them.
-async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<Ran, String> {
+async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<LiveRunResult, String> {
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
     say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
@@ -166,7 +166,7 @@ async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Resu
         say(&format!("check: some keys of this run stay: {fault}"));
     }
     let cut_short = unread.first().map(|key| format!("{key} could not be read in the end; is the cluster back?"));
-    Ok(Ran { findings, cut_short: Vec::from_iter(cut_short) })
+    Ok(LiveRunResult { findings, cut_short: Vec::from_iter(cut_short) })
 }
 
 async fn connected(builder: ClientBuilder) -> Result<Client, String> {
@@ -181,7 +181,7 @@ async fn watch(client: &Client, recorder: &Recorder) {
             for shard in &status.shards {
                 let Some(leader) = shard.leader else { continue };
                 if leaders.insert(shard.shard.0, (shard.term, leader.0)) != Some((shard.term, leader.0)) {
-                    let what = What::Leader { shard: shard.shard.0, node: leader.0, term: shard.term };
+                    let what = RunEventData::Leader { shard: shard.shard.0, node: leader.0, term: shard.term };
                     recorder.event(&RunEvent { from_micros: recorder.micros(), until_micros: None, what });
                 }
             }

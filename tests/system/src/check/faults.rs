@@ -13,7 +13,7 @@ use std::{
 
 use kv_judge::history::{
     recorder::Recorder,
-    run::{RunEvent, What},
+    run::{RunEvent, RunEventData},
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 
@@ -87,7 +87,7 @@ fn repeat(commands: &[String], time: Duration, recorder: &Recorder, stop: &Recei
         let ended = run(end).map_err(|error| format!("{error}; the fault may still be active, so end it yourself"));
 
         let name = begin.split_whitespace().next().and_then(|program| program.rsplit('/').next()).unwrap_or("fault");
-        let what = What::Fault { name: name.to_owned(), nodes: Vec::new(), detail: begin.clone() };
+        let what = RunEventData::Fault { name: name.to_owned(), nodes: Vec::new(), detail: begin.clone() };
         recorder.event(&RunEvent { from_micros, until_micros: ended.is_ok().then(|| recorder.micros()), what });
         match (begun, ended) {
             (Err(first), Err(second)) => return Err(format!("{first}, and {second}")),

@@ -7,13 +7,13 @@ use std::{
 };
 
 use kv_client::text;
-use kv_judge::history::{History, ReadError, jepsen::Jepsen, run::Run};
+use kv_judge::history::{History, ReadError, jepsen::JepsenHistory, run::Run};
 
 /// Maximum size of a history in another form than JSON lines, in bytes, since these are read as a whole.
 const TEXT_BYTES_MAX: u64 = 1 << 30;
 
 /// Reads Jepsen's forms, in the order of their lines or of their times.
-type JepsenReader = fn(&str) -> Result<Jepsen, ReadError>;
+type JepsenReader = fn(&str) -> Result<JepsenHistory, ReadError>;
 
 /// A history.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ pub(crate) enum Input {
     /// A run of our own programs.
     Run(Box<Run>),
     /// A history of Jepsen.
-    Jepsen(Jepsen),
+    Jepsen(JepsenHistory),
 }
 
 /// Reads a file in any encoding that editors write: UTF-8 or UTF-16, with or without a byte-order mark, with any line
@@ -68,7 +68,7 @@ pub(crate) fn read(path: &Path, read_jepsen: JepsenReader) -> Result<Input, Stri
 /// The possible beginnings of UTF-8.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
-fn has_replaced_bytes(log: &Jepsen) -> bool {
+fn has_replaced_bytes(log: &JepsenHistory) -> bool {
     format!("{log:?}").contains(char::REPLACEMENT_CHARACTER)
 }
 

@@ -26,13 +26,13 @@ use std::{
 use input::Input;
 use kv_judge::{
     checkers::{
-        self, Judged, Verdict, generate,
+        self, CheckResults, Verdict, generate,
         outcome::{Kind, Outcome},
         register, text,
     },
     history::{
         Name, edn,
-        jepsen::{self, Jepsen},
+        jepsen::{self, JepsenHistory},
         run::Run,
     },
     report,
@@ -52,7 +52,7 @@ pub(crate) struct Arguments {
     /// The value of each register before its first write, such as 0, nil or '"none"'. By default nil, but a history that
     /// is right only with 0 is undecided.
     #[arg(long, value_name = "VALUE", value_parser = initial, allow_hyphen_values = true)]
-    initial: Option<register::Initial>,
+    initial: Option<register::InitialValue>,
     /// Order the entries by their :time, as for the joined files of several processes. All must have read one clock.
     #[arg(long)]
     by_time: bool,
@@ -116,8 +116,8 @@ pub(crate) struct Arguments {
     unknown: u64,
 }
 
-fn initial(text: &str) -> Result<register::Initial, String> {
-    jepsen::read_value(text).map(register::Initial::Given).map_err(|fault| fault.what)
+fn initial(text: &str) -> Result<register::InitialValue, String> {
+    jepsen::read_value(text).map(register::InitialValue::Given).map_err(|fault| fault.what)
 }
 
 pub(crate) fn main(arguments: &Arguments) -> ExitCode {
@@ -139,7 +139,7 @@ fn run(arguments: &Arguments) -> Result<Outcome, String> {
     let shown = arguments.file.display();
     if let Some(operations) = arguments.generate {
         let Arguments { seed, clients, keys, unknown: unknown_percent, .. } = *arguments;
-        let made_up = generate::run(generate::Shape { operations, clients, keys, unknown_percent, seed });
+        let made_up = generate::run(generate::RunParams { operations, clients, keys, unknown_percent, seed });
         let file = File::create(&arguments.file).map_err(|fault| format!("{shown}: {fault}"))?;
         made_up.write(BufWriter::new(file)).map_err(|fault| format!("{shown}: {fault}"))?;
     }
@@ -203,7 +203,7 @@ fn judge_run(run: &Run, arguments: &Arguments, outcome: &mut Outcome) -> Result<
     write_files(run, &judged, outcome, arguments)
 }
 
-fn write_files(run: &Run, judged: &Judged, outcome: &Outcome, arguments: &Arguments) -> Result<(), String> {
+fn write_files(run: &Run, judged: &CheckResults, outcome: &Outcome, arguments: &Arguments) -> Result<(), String> {
     if let Some(out) = &arguments.page {
         let page = report::html(run, judged, outcome, &format!("kv-test check {}", arguments.file.display()));
         std::fs::write(out, page).map_err(|fault| format!("{}: {fault}", out.display()))?;
@@ -214,8 +214,8 @@ fn write_files(run: &Run, judged: &Judged, outcome: &Outcome, arguments: &Argume
     Ok(())
 }
 
-fn judge_jepsen(history: Jepsen, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
-    let Jepsen { registers, transactions, remarks, missing_values, unreadable_times } = history;
+fn judge_jepsen(history: JepsenHistory, arguments: &Arguments, outcome: &mut Outcome) -> Result<(), String> {
+    let JepsenHistory { registers, transactions, remarks, missing_values, unreadable_times } = history;
     if !registers.is_empty() && (arguments.page.is_some() || arguments.edn.is_some()) {
         return Err("Jepsen's histories of registers get only a report as text; leave out --page and --edn".into());
     }

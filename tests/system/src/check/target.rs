@@ -31,7 +31,7 @@ struct Context {
 
 /// An entry of the file beside it: the id of the cluster that has answered at a context's endpoints.
 #[derive(Deserialize)]
-struct Remembered {
+struct KnownCluster {
     endpoints: String,
     cluster: String,
 }
@@ -81,7 +81,7 @@ fn saved(name: &str) -> Result<Context, String> {
 
     let mut beside = path.into_os_string();
     beside.push(".clusters");
-    let clusters: BTreeMap<String, Remembered> = read(Path::new(&beside))?;
+    let clusters: BTreeMap<String, KnownCluster> = read(Path::new(&beside))?;
     if let Some(known) = clusters.get(name).filter(|known| known.endpoints == context.endpoints) {
         let joint = if known.endpoints.contains('?') { '&' } else { '?' };
         context.endpoints = format!("{}{joint}cluster={}", known.endpoints.trim_end(), known.cluster);

@@ -18,6 +18,6 @@ pub use self::{
     ports::free_ports,
     process::{Process, last_lines},
     server::find_server,
-    tamper::Tampered,
+    tamper::SyscallInjector,
     wait::until,
 };

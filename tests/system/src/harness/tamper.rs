@@ -12,7 +12,7 @@ use super::Process;
 
 /// A node whose system calls are tampered with until this is dropped.
 #[derive(Debug)]
-pub struct Tampered {
+pub struct SyscallInjector {
     strace: Process,
     trace: PathBuf,
 }
@@ -20,7 +20,7 @@ pub struct Tampered {
 /// The marks of strace on calls that it tampered with.
 const MARKS: [&str; 2] = ["(INJECTED)", "(DELAYED)"];
 
-impl Tampered {
+impl SyscallInjector {
     /// Attaches to the process. From about now on this is injected into these calls, and all of them are recorded in
     /// the file.
     ///
@@ -48,7 +48,7 @@ impl Tampered {
     }
 }
 
-impl Drop for Tampered {
+impl Drop for SyscallInjector {
     fn drop(&mut self) {
         // On SIGTERM strace detaches from the node before it ends.
         self.strace.signal(Signal::TERM);

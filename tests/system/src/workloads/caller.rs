@@ -11,7 +11,9 @@ use kv_core::{
     error::{ErrorKind, Outcome},
     types::Revision,
 };
-use kv_judge::history::{Answer, Call, Consistency, Durability, Mode, Name, Previous, Seen, recorder::Recorder};
+use kv_judge::history::{
+    Answer, Call, Consistency, Durability, Mode, Name, ObservedEntry, Previous, recorder::Recorder,
+};
 
 /// Bytes of a long value.
 const LONG_BYTES: usize = 700;
@@ -189,7 +191,7 @@ fn written(receipt: &Receipt) -> (Answer, WriteResult) {
     match (receipt.revision, receipt.token) {
         (Some(revision), token) => {
             let previous = match &receipt.previous {
-                kv_client::Previous::NotAsked | kv_client::Previous::Unavailable => Previous::Untold,
+                kv_client::Previous::NotAsked | kv_client::Previous::Unavailable => Previous::Unknown,
                 kv_client::Previous::Absent => Previous::Absent,
                 kv_client::Previous::Entry(entry) => Previous::Entry(seen(entry)),
             };
@@ -204,8 +206,8 @@ fn written(receipt: &Receipt) -> (Answer, WriteResult) {
     }
 }
 
-fn seen(entry: &Entry) -> Seen {
-    Seen { revision: entry.revision, value: value(&entry.value) }
+fn seen(entry: &Entry) -> ObservedEntry {
+    ObservedEntry { revision: entry.revision, value: value(&entry.value) }
 }
 
 /// The value of an entry that was read.

@@ -11,7 +11,7 @@ use kv_judge::history::{
     transactions::{Element, Step},
 };
 
-use super::{Caller, Common};
+use super::{Caller, SharedState};
 
 /// The beginning of all keys.
 pub(super) const PREFIX: &str = "transactions/";
@@ -31,7 +31,7 @@ pub(super) enum Method {
 }
 
 /// Makes one random transaction.
-pub(super) async fn transact(common: &Common, caller: &Caller, random: &mut fastrand::Rng) {
+pub(super) async fn transact(common: &SharedState, caller: &Caller, random: &mut fastrand::Rng) {
     // Snapshots are rare, since each pauses the writes of all shards.
     let method = match random.u8(..20) {
         0 => Method::Snapshot,

@@ -116,7 +116,7 @@ impl fmt::Display for Workload {
 
 /// The size of a load.
 #[derive(Clone, Debug)]
-pub struct Shape {
+pub struct LoadConfig {
     /// The workloads. The tasks take them in turn.
     pub workloads: Vec<Workload>,
     /// Number of tasks.
@@ -134,7 +134,7 @@ pub struct Shape {
     pub seed: u64,
 }
 
-impl Shape {
+impl LoadConfig {
     /// The workload of each task.
     fn assignments(&self) -> Vec<Workload> {
         let mut tasks: Vec<_> = self.workloads.iter().copied().cycle().take(self.tasks).collect();
@@ -151,14 +151,14 @@ pub struct Load {
     recorder: Recorder,
     deadline: Duration,
     suffix: String,
-    common: Arc<Common>,
+    common: Arc<SharedState>,
     tasks: Vec<JoinHandle<()>>,
 }
 
 /// The state that the tasks share.
 #[derive(Debug)]
-struct Common {
-    shape: Shape,
+struct SharedState {
+    shape: LoadConfig,
     recorder: Recorder,
     stops: AtomicBool,
     /// All keys that were written.
@@ -172,14 +172,14 @@ struct Common {
 impl Load {
     /// Starts the tasks on these clients, in turn. Must be called in a runtime of Tokio.
     #[must_use]
-    pub fn start(clients: &[Client], recorder: &Recorder, shape: &Shape) -> Self {
+    pub fn start(clients: &[Client], recorder: &Recorder, shape: &LoadConfig) -> Self {
         Self::start_with_suffix(clients, recorder, shape, "")
     }
 
     /// The same on a cluster that has other keys. In the store, but not in the history, each key ends with `suffix`.
     #[must_use]
-    pub fn start_with_suffix(clients: &[Client], recorder: &Recorder, shape: &Shape, suffix: &str) -> Self {
-        let common = Arc::new(Common {
+    pub fn start_with_suffix(clients: &[Client], recorder: &Recorder, shape: &LoadConfig, suffix: &str) -> Self {
+        let common = Arc::new(SharedState {
             shape: shape.clone(),
             recorder: recorder.clone(),
             stops: AtomicBool::new(false),
@@ -283,7 +283,7 @@ async fn read_finally(caller: &Caller, key: &str) -> bool {
     caller.get(key, Consistency::Linearizable).await.is_some()
 }
 
-impl Common {
+impl SharedState {
     fn written(&self, key: &str) {
         let mut keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         if !keys.contains(key) {
@@ -302,7 +302,7 @@ mod tests {
         consistency::linearizability,
         history::{
             Mode,
-            run::{About, Run},
+            run::{Run, RunMetadata},
         },
     };
 
@@ -310,7 +310,7 @@ mod tests {
 
     /// Begins a run in a directory.
     fn recorder(directory: &std::path::Path) -> Recorder {
-        Recorder::start(&directory.join("run.jsonl"), &About::default()).unwrap()
+        Recorder::start(&directory.join("run.jsonl"), &RunMetadata::default()).unwrap()
     }
 
     fn recorded(recorder: &Recorder) -> Run {
@@ -323,7 +323,7 @@ mod tests {
         let recorder = recorder(directory.path());
         let kv = MemoryKv::new();
 
-        let shape = Shape {
+        let shape = LoadConfig {
             workloads: Workload::ALL.to_vec(),
             tasks: 12,
             keys: 2,

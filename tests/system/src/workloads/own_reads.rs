@@ -9,7 +9,7 @@ use kv_core::{
     error::{ErrorKind, Outcome},
     types::Revision,
 };
-use kv_judge::history::{Answer, Call, Consistency, Name, Seen, recorder::Recorder};
+use kv_judge::history::{Answer, Call, Consistency, Name, ObservedEntry, recorder::Recorder};
 use kv_proto::{
     HERE_ONLY,
     v1::{self, kv_client::KvClient},
@@ -56,7 +56,7 @@ pub async fn read_at(channel: Channel, recorder: &Recorder, number: u64, keys: &
 fn read(response: &v1::GetResponse) -> Answer {
     let entry = response.entry.as_ref();
     Answer::Read {
-        entry: entry.map(|entry| Seen { revision: Revision(entry.revision), value: value(&entry.value) }),
+        entry: entry.map(|entry| ObservedEntry { revision: Revision(entry.revision), value: value(&entry.value) }),
         at: Some(Revision(response.revision)),
         age_micros: response.age_ms.map_or(u64::MAX, |age| age.saturating_mul(1_000)),
     }

@@ -10,7 +10,7 @@ use kv_core::{command::Condition, types::Revision};
 use kv_judge::history::{Consistency, Mode};
 use tokio::time::sleep;
 
-use super::{Caller, Change, Common, Workload, WriteResult, lists};
+use super::{Caller, Change, SharedState, Workload, WriteResult, lists};
 
 /// Maximum number of elements in a list, since each append writes all of them.
 const LIST_ELEMENTS_MAX: usize = 60;
@@ -23,7 +23,7 @@ const HASTY_MS: std::ops::Range<u64> = 1..40;
 const TOKENS_KEPT: usize = 16;
 
 /// Runs until the load is stopped.
-pub(super) async fn run(common: Arc<Common>, workload: Workload, caller: Caller) {
+pub(super) async fn run(common: Arc<SharedState>, workload: Workload, caller: Caller) {
     let number = caller.number();
     let random = fastrand::Rng::with_seed(common.shape.seed ^ (number + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
     let mut task = Task { common, workload, caller, random, tokens: Vec::new() };
@@ -42,7 +42,7 @@ pub(super) async fn run(common: Arc<Common>, workload: Workload, caller: Caller)
 }
 
 struct Task {
-    common: Arc<Common>,
+    common: Arc<SharedState>,
     workload: Workload,
     caller: Caller,
     random: fastrand::Rng,

@@ -78,14 +78,14 @@ impl NearCacheStatistics {
 
 /// The entries, and the knowledge of their age.
 pub(super) struct State {
-    entries: LruCache<Bytes, Cached>,
+    entries: LruCache<Bytes, CachedEntry>,
     bytes_max: usize,
     /// By their first position. They cover the positions of all keys that are cached.
-    arcs: BTreeMap<Position, Followed>,
+    arcs: BTreeMap<Position, ArcState>,
     statistics: NearCacheStatistics,
 }
 
-struct Cached {
+struct CachedEntry {
     entry: Option<Entry>,
     /// The shard's revision at which it was read.
     read_at: Revision,
@@ -93,7 +93,7 @@ struct Cached {
 
 /// The knowledge of one arc. It has at most one question under way.
 #[derive(Clone, Default)]
-struct Followed {
+struct ArcState {
     last: Position,
     /// All changes above `start` and up to `place` have dropped their entries. Entries from before `start` are void.
     start: Revision,
@@ -117,7 +117,7 @@ struct Followed {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Step {
     /// Ask this, and give the result to [`State::answered`].
-    Ask(Question),
+    Ask(Query),
     /// Wait so many microseconds.
     Wait(u64),
     /// End. A later read starts another task.
@@ -126,7 +126,7 @@ pub(super) enum Step {
 
 /// A question to the shard that has the beginning of an arc.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Question {
+pub(super) struct Query {
     pub(super) arc: Arc,
     /// Asks for the changes behind this revision; without one, for the leader's revision.
     pub(super) after: Option<Revision>,
@@ -149,7 +149,7 @@ pub(super) enum Reply {
 impl State {
     /// An empty cache for the keys in these adjacent arcs.
     pub(super) fn new(arcs: &[Arc], bytes_max: usize) -> Self {
-        let arcs = arcs.iter().map(|arc| (arc.first, Followed { last: arc.last, ..Followed::default() })).collect();
+        let arcs = arcs.iter().map(|arc| (arc.first, ArcState { last: arc.last, ..ArcState::default() })).collect();
         Self { entries: LruCache::unbounded(), bytes_max, arcs, statistics: NearCacheStatistics::default() }
     }
 
@@ -207,7 +207,7 @@ impl State {
         }
         // A value shares its memory with the whole message that has brought it.
         let copy = |entry: &Entry| Entry { value: Bytes::copy_from_slice(&entry.value), revision: entry.revision };
-        let cached = Cached { entry: read.entry.as_ref().map(copy), read_at: read.revision };
+        let cached = CachedEntry { entry: read.entry.as_ref().map(copy), read_at: read.revision };
         self.entries.put(Bytes::copy_from_slice(key), cached);
         self.statistics.bytes += bytes;
     }
@@ -223,8 +223,8 @@ impl State {
         self.statistics.bytes = 0;
         for arc in self.arcs.values_mut() {
             self.statistics.resets += u64::from(arc.place.is_some());
-            let Followed { last, pace_micros, wanted_until, .. } = *arc;
-            *arc = Followed { last, pace_micros, wanted_until, ..Followed::default() };
+            let ArcState { last, pace_micros, wanted_until, .. } = *arc;
+            *arc = ArcState { last, pace_micros, wanted_until, ..ArcState::default() };
         }
     }
 
@@ -244,27 +244,27 @@ impl State {
             return Step::End;
         }
         if followed.round.is_some() {
-            return Step::Ask(Question { arc, after: followed.place, asked_at: now });
+            return Step::Ask(Query { arc, after: followed.place, asked_at: now });
         }
         let due = followed.last_round.map_or(now, |last| last.plus_micros(followed.pace_micros));
         match due.max(followed.paused_until).micros_since(now) {
             0 => {
                 followed.last_round = Some(now);
-                Step::Ask(Question { arc, after: None, asked_at: now })
+                Step::Ask(Query { arc, after: None, asked_at: now })
             }
             micros => Step::Wait(micros),
         }
     }
 
     /// Takes the result of a question.
-    pub(super) fn handle_reply(&mut self, question: Question, reply: Reply, now: Time) {
+    pub(super) fn handle_reply(&mut self, question: Query, reply: Reply, now: Time) {
         let first = question.arc.first;
         let Some(mut arc) = self.arcs.remove(&first) else { return };
 
         match reply {
             Reply::Changes(changes) => {
                 if let Some(rest) = question.arc.behind(changes.arc) {
-                    self.arcs.insert(rest.first, Followed { has_task: false, round: None, ..arc.clone() });
+                    self.arcs.insert(rest.first, ArcState { has_task: false, round: None, ..arc.clone() });
                     arc.last = changes.arc.last;
                 }
                 match question.after {
@@ -294,7 +294,7 @@ impl State {
         self.arcs.insert(first, arc);
     }
 
-    fn begin_round(&mut self, arc: &mut Followed, asked_at: Time, revision: Revision) {
+    fn begin_round(&mut self, arc: &mut ArcState, asked_at: Time, revision: Revision) {
         arc.round = Some((asked_at, revision));
         if arc.place > Some(revision) {
             // The nodes run on older copies of their data. The revisions of the entries mean nothing any more.
@@ -307,7 +307,7 @@ impl State {
     }
 
     /// Skips the changes up to the revision of the round. That makes all entries from before it void.
-    fn begin_anew(&mut self, arc: &mut Followed) {
+    fn begin_anew(&mut self, arc: &mut ArcState) {
         let Some((_, revision)) = arc.round else { return };
         self.statistics.resets += u64::from(arc.place.is_some());
         arc.start = revision;
@@ -315,7 +315,7 @@ impl State {
         arc.place = Some(revision);
     }
 
-    fn pass(&mut self, arc: &mut Followed, changes: &Changes) {
+    fn pass(&mut self, arc: &mut ArcState, changes: &Changes) {
         for change in &changes.changes {
             let key = &change.key.as_bytes()[..];
             if self.entries.peek(key).is_some_and(|cached| cached.read_at < change.place) {

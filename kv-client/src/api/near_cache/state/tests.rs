@@ -29,8 +29,8 @@ struct Version {
 /// Something that happens at some later step.
 enum Pending {
     Task(Position),
-    Question(Question),
-    Reply(Question, Reply),
+    Query(Query),
+    Reply(Query, Reply),
     Read(&'static str, Read),
 }
 
@@ -117,11 +117,11 @@ impl World {
     fn carry_out(&mut self, pending: Pending) {
         match pending {
             Pending::Task(first) => match self.cache.next(first, self.now) {
-                Step::Ask(question) => self.pending.push(Pending::Question(question)),
+                Step::Ask(question) => self.pending.push(Pending::Query(question)),
                 Step::Wait(_) => self.pending.push(Pending::Task(first)),
                 Step::End => {}
             },
-            Pending::Question(question) => {
+            Pending::Query(question) => {
                 let reply = self.serve(question);
                 self.pending.push(Pending::Reply(question, reply));
             }
@@ -133,7 +133,7 @@ impl World {
         }
     }
 
-    fn serve(&mut self, question: Question) -> Reply {
+    fn serve(&mut self, question: Query) -> Reply {
         let Shard { arc, revision: newest, since } = *self.shard(question.arc.first);
         let arc = question.arc.beginning_in(arc).unwrap();
         let revision = match (self.rng.u32(..200), question.after) {

@@ -34,7 +34,7 @@ use crate::{
     },
     net::{
         claim::{Claim, Moment},
-        driven::runtime_ended,
+        spawned_future::runtime_ended,
     },
 };
 

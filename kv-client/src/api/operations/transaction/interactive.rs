@@ -17,7 +17,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use kv_core::{
     command::{Lifetime, transaction::TRANSACTION_KEYS_MAX},
-    counter::{self, NotCounted},
+    counter::{self, IncrementError},
     error::Error as CoreError,
     types::Key,
 };
@@ -76,7 +76,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
         let mut conflicts = 0;
 
         loop {
-            let notes = Arc::new(Mutex::new(Notes::default()));
+            let notes = Arc::new(Mutex::new(TxnState::default()));
             let result = body(Txn { backend: backend.clone(), deadline, notes: notes.clone() }).await;
             let commit = std::mem::take(&mut *lock(&notes)).into_commit(result.is_ok());
             let Some(commit) = commit else { return result };
@@ -143,7 +143,7 @@ impl<T, E> fmt::Debug for Interactive<'_, T, E> {
 pub struct Txn {
     backend: Backend,
     deadline: Instant,
-    notes: Arc<Mutex<Notes>>,
+    notes: Arc<Mutex<TxnState>>,
 }
 
 impl fmt::Debug for Txn {
@@ -153,7 +153,7 @@ impl fmt::Debug for Txn {
 }
 
 #[derive(Debug, Default)]
-struct Notes {
+struct TxnState {
     /// The entries that came from the store.
     reads: BTreeMap<Key, Option<Entry>>,
     /// The fences, and the last write of each key.
@@ -225,8 +225,10 @@ impl Txn {
                 let value = sum(value.as_ref().map(|value| value.as_bytes()), by);
                 commit.write(value.and_then(|value| mutation(key, Some((value, Ok(lifetime.unwrap_or_default()))))))
             } else if let Some(at) = steps.increments.iter().position(|(earlier, _)| earlier.as_bytes() == key) {
-                let by =
-                    steps.increments[at].1.checked_add(by).ok_or_else(|| CoreError::from(NotCounted::Overflow).into());
+                let by = steps.increments[at]
+                    .1
+                    .checked_add(by)
+                    .ok_or_else(|| CoreError::from(IncrementError::Overflow).into());
                 commit.with(by, |steps, by| steps.increments[at].1 = by)
             } else {
                 commit.increment(key, by)
@@ -255,7 +257,7 @@ impl Txn {
     }
 }
 
-impl Notes {
+impl TxnState {
     fn known(&self, key: &Key) -> Option<Option<Entry>> {
         let Some(written) = self.commit.steps.mutations.iter().find(|mutation| mutation.key == *key) else {
             return self.reads.get(key).cloned();

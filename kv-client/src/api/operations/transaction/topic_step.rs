@@ -6,7 +6,7 @@ use std::{any::Any, fmt::Debug, panic::RefUnwindSafe, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use kv_core::{
-    counter::NotCounted,
+    counter::IncrementError,
     error::Error as CoreError,
     refusal::Refusal,
     topic::{GROUPS_MAX, Partition, Publication, TopicCommand, TopicResult},
@@ -65,8 +65,8 @@ impl Error {
     /// The error for a refused transaction, which may have had a command on this topic.
     pub(crate) fn of_refusal(refusal: Refusal, topic: &str) -> Self {
         let (kind, message) = match refusal {
-            Refusal::NoNumber => return CoreError::from(NotCounted::NoNumber).into(),
-            Refusal::Overflow => return CoreError::from(NotCounted::Overflow).into(),
+            Refusal::NoNumber => return CoreError::from(IncrementError::NoNumber).into(),
+            Refusal::Overflow => return CoreError::from(IncrementError::Overflow).into(),
             Refusal::NoTopic => (ErrorKind::NotFound, "was deleted; a new topic of that name has none of its messages".to_owned()),
             Refusal::Damaged => (
                 ErrorKind::Invalid,

@@ -15,7 +15,7 @@ use tokio::{
 
 use super::{JobError, Signal, Trouble};
 use crate::{
-    api::topics::{Delivery, Nack, Verdict, group::Ending, turns::RETRY_DELAY},
+    api::topics::{Delivery, Nack, Verdict, group::Disposition, scheduler::RETRY_DELAY},
     model::error::{Error, ErrorKind, Outcome, Result},
 };
 
@@ -46,7 +46,7 @@ impl Job {
 }
 
 /// All that the jobs of one worker share.
-pub(super) struct Rules {
+pub(super) struct JobContext {
     pub(super) handler: Handler,
     pub(super) visibility: Duration,
     pub(super) hold: Duration,
@@ -60,7 +60,7 @@ pub(super) struct Rules {
 }
 
 /// The end of a job.
-pub(super) enum End {
+pub(super) enum JobOutcome {
     Done,
     Failed,
     Released,
@@ -68,7 +68,7 @@ pub(super) enum End {
 }
 
 /// The end of a handler.
-enum Handled {
+enum HandlerOutcome {
     Succeeded,
     Failed(Nack),
     /// The worker stops, and the message is not at fault.
@@ -77,7 +77,7 @@ enum Handled {
     Lost,
 }
 
-pub(super) async fn run(delivery: Arc<Delivery>, rules: Arc<Rules>) -> Result<End> {
+pub(super) async fn run(delivery: Arc<Delivery>, rules: Arc<JobContext>) -> Result<JobOutcome> {
     let delivery = &*delivery;
 
     // The claim may have taken so long that another consumer has the message by now.
@@ -94,20 +94,20 @@ pub(super) async fn run(delivery: Arc<Delivery>, rules: Arc<Rules>) -> Result<En
     };
     let handled = match is_held {
         Some(true) => handle(delivery, &rules).await?,
-        Some(false) => Handled::Lost,
-        None => Handled::Stopped,
+        Some(false) => HandlerOutcome::Lost,
+        None => HandlerOutcome::Stopped,
     };
 
     let (ending, end) = match handled {
-        Handled::Succeeded => (Ending::of(Verdict::Done)?, End::Done),
-        Handled::Stopped => (Ending::of(Verdict::Release)?, End::Released),
-        Handled::Failed(nack) => {
+        HandlerOutcome::Succeeded => (Disposition::of(Verdict::Done)?, JobOutcome::Done),
+        HandlerOutcome::Stopped => (Disposition::of(Verdict::Release)?, JobOutcome::Released),
+        HandlerOutcome::Failed(nack) => {
             (rules.report)(Trouble::Failed(delivery, &nack.reason));
-            (delivery.group.ending_of(&acceptable(nack, delivery).await?).await?, End::Failed)
+            (delivery.group.ending_of(&acceptable(nack, delivery).await?).await?, JobOutcome::Failed)
         }
-        Handled::Lost => {
+        HandlerOutcome::Lost => {
             (rules.report)(Trouble::Lost(delivery));
-            return Ok(End::Lost);
+            return Ok(JobOutcome::Lost);
         }
     };
     settle(delivery, &ending, end, &rules).await
@@ -125,7 +125,7 @@ fn has_come(signal: &Signal) -> bool {
 }
 
 /// Runs the handler to its end, and keeps its message meanwhile.
-async fn handle(delivery: &Delivery, rules: &Arc<Rules>) -> Result<Handled> {
+async fn handle(delivery: &Delivery, rules: &Arc<JobContext>) -> Result<HandlerOutcome> {
     // In a task of its own, the handler can neither hold up the extensions nor end the worker by a panic.
     let (cancel, is_cancelled) = watch::channel(false);
     let job = Job { delivery: delivery.clone(), is_cancelled };
@@ -137,14 +137,14 @@ async fn handle(delivery: &Delivery, rules: &Arc<Rules>) -> Result<Handled> {
     let cause = tokio::select! {
         biased;
         Some(ended) = task.join_next() => return Ok(match nack_of(ended) {
-            None => Handled::Succeeded,
+            None => HandlerOutcome::Succeeded,
             // The stop may be the cause, as when one signal has reached a whole group of processes.
-            Some(_) if has_come(&rules.stop) => Handled::Stopped,
-            Some(nack) => Handled::Failed(nack),
+            Some(_) if has_come(&rules.stop) => HandlerOutcome::Stopped,
+            Some(nack) => HandlerOutcome::Failed(nack),
         }),
-        () = rules.cancel.clone() => Ok(Handled::Stopped),
-        kept = &mut keeping => kept.map(|()| Handled::Lost),
-        () = sleep(rules.hold) => Ok(Handled::Failed(Nack::new(format!("the job was cancelled after {:?}", rules.hold)))),
+        () = rules.cancel.clone() => Ok(HandlerOutcome::Stopped),
+        kept = &mut keeping => kept.map(|()| HandlerOutcome::Lost),
+        () = sleep(rules.hold) => Ok(HandlerOutcome::Failed(Nack::new(format!("the job was cancelled after {:?}", rules.hold)))),
     };
 
     cancel.send_replace(true);
@@ -160,7 +160,7 @@ async fn handle(delivery: &Delivery, rules: &Arc<Rules>) -> Result<Handled> {
     task.shutdown().await;
 
     let has_succeeded = ended.is_some_and(|ended| nack_of(ended).is_none());
-    cause.map(|cause| if has_succeeded { Handled::Succeeded } else { cause })
+    cause.map(|cause| if has_succeeded { HandlerOutcome::Succeeded } else { cause })
 }
 
 /// `None` if the handler has succeeded.
@@ -176,7 +176,7 @@ fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinErr
 }
 
 /// Extends the visibility time. It ends only when the delivery is lost.
-async fn keep(delivery: &Delivery, rules: &Rules) -> Result<()> {
+async fn keep(delivery: &Delivery, rules: &JobContext) -> Result<()> {
     delivery.keep_and_report(&|error| (rules.report)(Trouble::Outage(error))).await?;
 
     // The handler has settled the message itself, and may have more to do.
@@ -188,7 +188,7 @@ async fn keep(delivery: &Delivery, rules: &Rules) -> Result<()> {
 
 /// Sends a verdict until the cluster takes it. It counts even after the visibility time, unless another consumer has
 /// claimed the message. So a job that has ended during an outage does not run again.
-async fn settle(delivery: &Delivery, ending: &Ending, end: End, rules: &Rules) -> Result<End> {
+async fn settle(delivery: &Delivery, ending: &Disposition, end: JobOutcome, rules: &JobContext) -> Result<JobOutcome> {
     let began = Instant::now();
     // After an unknown outcome, it may be this very verdict that makes the next try late.
     let mut may_be_settled = delivery.is_settling();
@@ -198,7 +198,7 @@ async fn settle(delivery: &Delivery, ending: &Ending, end: End, rules: &Rules) -
             Err(error) if is_late(&error) && may_be_settled => return Ok(end),
             Err(error) if is_late(&error) => {
                 (rules.report)(Trouble::Lost(delivery));
-                return Ok(End::Lost);
+                return Ok(JobOutcome::Lost);
             }
             Err(error) if error.may_pass() => error,
             Err(error) => return Err(error),
@@ -208,7 +208,7 @@ async fn settle(delivery: &Delivery, ending: &Ending, end: End, rules: &Rules) -
         (rules.report)(Trouble::Outage(&error));
         if has_come(&rules.cancel) || (!rules.retries_outages && began.elapsed() > rules.visibility) {
             (rules.report)(Trouble::Unsettled(delivery));
-            return Ok(End::Lost);
+            return Ok(JobOutcome::Lost);
         }
         sleep(RETRY_DELAY).await;
     }

@@ -25,12 +25,12 @@ use tokio::{
 };
 
 pub use self::job::Job;
-use self::job::{End, Handler, Rules};
+use self::job::{Handler, JobContext, JobOutcome};
 use super::{
     BATCH_MAX, Consume, Delivery,
     claims::{Batch, Claims},
     invalid,
-    turns::{RETRY_DELAY, ended},
+    scheduler::{RETRY_DELAY, ended},
 };
 use crate::{
     api::operations::Call,
@@ -199,7 +199,7 @@ impl Work {
         let drain = self.drain;
         let cancel = either(stop.clone().then(move |()| sleep(drain)), cancel);
 
-        let rules = Rules {
+        let rules = JobContext {
             handler: self.handler,
             visibility: self.consume.visibility,
             hold: self.hold,
@@ -246,12 +246,12 @@ impl IntoFuture for Work {
 
 struct Worker {
     consume: Consume,
-    rules: Arc<Rules>,
+    rules: Arc<JobContext>,
     concurrency: usize,
     idle: Option<Duration>,
     /// The number of deliveries that it may still claim.
     left: u64,
-    jobs: JoinSet<Result<End>>,
+    jobs: JoinSet<Result<JobOutcome>>,
     /// The deliveries of its jobs.
     held: Vec<Weak<Delivery>>,
     worked: Worked,
@@ -351,12 +351,12 @@ impl Worker {
         Ok(())
     }
 
-    fn count(&mut self, end: std::result::Result<Result<End>, JoinError>) -> Result<()> {
+    fn count(&mut self, end: std::result::Result<Result<JobOutcome>, JoinError>) -> Result<()> {
         match end.map_err(|_| ended())?? {
-            End::Done => self.worked.done += 1,
-            End::Failed => self.worked.failed += 1,
-            End::Released => self.worked.released += 1,
-            End::Lost => self.worked.lost += 1,
+            JobOutcome::Done => self.worked.done += 1,
+            JobOutcome::Failed => self.worked.failed += 1,
+            JobOutcome::Released => self.worked.released += 1,
+            JobOutcome::Lost => self.worked.lost += 1,
         }
         Ok(())
     }

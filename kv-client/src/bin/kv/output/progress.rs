@@ -37,7 +37,7 @@ impl Submittable for Removal {
 
 /// The sentences about an operation.
 #[derive(Debug)]
-pub(crate) struct Sentences {
+pub(crate) struct OperationMessages {
     /// While it is carried out, and if it is not waited for: "node 2 is being drained".
     pub(crate) begun: String,
     /// When it is carried out: "node 2 is drained".
@@ -50,10 +50,10 @@ pub(crate) struct Sentences {
 pub(crate) async fn submit(
     operation: impl Submittable,
     wait: Option<Duration>,
-    told: Sentences,
+    told: OperationMessages,
     output: &Output,
 ) -> Result<(), Exit> {
-    let Sentences { begun, done, look } = told;
+    let OperationMessages { begun, done, look } = told;
     let Some(time) = wait else {
         operation.await.map_err(Exit::Admin)?;
         return report(&format!("{begun}; `{look}` shows how far it is"), false, output);
@@ -122,13 +122,13 @@ pub(crate) struct Display {
     /// `None` if standard error is no terminal.
     bar: Option<ProgressBar>,
     /// The last line, and when it was written.
-    last: Option<(News, Instant)>,
+    last: Option<(ProgressKey, Instant)>,
     /// The earliest time for the next line of [`Display::tell`].
     quiet_until: Instant,
 }
 
 /// A change in these makes a new line at once.
-type News = (usize, Vec<Step>);
+type ProgressKey = (usize, Vec<Step>);
 
 impl Display {
     pub(crate) fn new(what: &str) -> Self {
@@ -174,7 +174,7 @@ impl Display {
             step
         };
         let news = (progress.done, progress.steps.iter().map(steady).collect());
-        let is_old = |(last, at): &(News, Instant)| *last == news && now.duration_since(*at) < LINE_EVERY;
+        let is_old = |(last, at): &(ProgressKey, Instant)| *last == news && now.duration_since(*at) < LINE_EVERY;
         if progress.is_done() || progress.steps.is_empty() || self.last.as_ref().is_some_and(is_old) {
             return None;
         }

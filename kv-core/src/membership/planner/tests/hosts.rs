@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 use crate::{
     membership::bootstrap::{Placement, tests::zoned},
-    model::{command::NotChanged, level::Level},
+    model::{command::NoChangeReason, level::Level},
 };
 
 impl Cluster {
@@ -129,10 +129,13 @@ fn a_host_joins_drains_and_leaves_as_one() {
     assert_eq!((cluster.partners(), cluster.held()), (2, [0, 12].into()));
     cluster.set_member_state(2, Standing::Leaving);
     let early = ClusterCommand::SetMemberState { node: NodeId(2), member_state: Standing::Removed };
-    assert_eq!(cluster.meta.apply(&early), ClusterOutcome::NotChanged(NotChanged::HoldsReplicas(NodeId(2))));
+    assert_eq!(cluster.meta.apply(&early), ClusterOutcome::NotChanged(NoChangeReason::HoldsReplicas(NodeId(2))));
     cluster.settle();
     assert_eq!((cluster.map().nodes.len(), cluster.map().members.hosts.0.len()), (12, 9));
-    assert_eq!(cluster.ask_to_join("", 1, Some(NodeId(2))), ClusterOutcome::NotChanged(NotChanged::NoNode(NodeId(2))));
+    assert_eq!(
+        cluster.ask_to_join("", 1, Some(NodeId(2))),
+        ClusterOutcome::NotChanged(NoChangeReason::NoNode(NodeId(2)))
+    );
 }
 
 #[test]
@@ -153,9 +156,9 @@ fn two_votes_on_a_host_are_refused_and_so_is_a_further_member_below_the_level() 
     let mut cluster = Cluster::of_three_hosts(2);
     let row = cluster.map().shards[1].clone();
     let plan = ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes: [1, 2, 4].map(NodeId).into() };
-    assert_eq!(cluster.meta.apply(&plan), ClusterOutcome::NotChanged(NotChanged::Impossible));
+    assert_eq!(cluster.meta.apply(&plan), ClusterOutcome::NotChanged(NoChangeReason::InvalidPlan));
     cluster.meta.level = Level::MEMBERS;
-    assert_eq!(cluster.ask_to_join("", 1, Some(NodeId(1))), ClusterOutcome::NotChanged(NotChanged::Level));
+    assert_eq!(cluster.ask_to_join("", 1, Some(NodeId(1))), ClusterOutcome::NotChanged(NoChangeReason::Level));
 }
 
 #[test]
@@ -163,7 +166,7 @@ fn the_limit_of_members_rises_with_the_level() {
     let mut cluster = Cluster::new(1, 1, 1);
     for (level, members) in [(Level::MEMBERS, 100), (Level::LARGE_CLUSTERS, 1_024)] {
         cluster.meta.level = level;
-        while cluster.ask_to_join("", 1, None) != ClusterOutcome::NotChanged(NotChanged::TooMany) {}
+        while cluster.ask_to_join("", 1, None) != ClusterOutcome::NotChanged(NoChangeReason::TooManyNodes) {}
         assert_eq!(cluster.map().nodes.len(), members);
     }
 }

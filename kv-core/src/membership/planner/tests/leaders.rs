@@ -31,7 +31,7 @@ fn choose(cluster: &mut Cluster, shard: ShardId, leader: NodeId) {
     let mut nodes = row.nodes();
     nodes.sort_by_key(|node| *node != leader);
 
-    cluster.plan(&ClusterCommand::Lead { shard, epoch: row.epoch, nodes });
+    cluster.plan(&ClusterCommand::SetPreferredLeader { shard, epoch: row.epoch, nodes });
     cluster.planner_input.chosen.insert(shard);
 }
 

@@ -9,7 +9,7 @@ use super::*;
 use crate::{
     membership::bootstrap::{BootstrapRecord, tests::record},
     model::{
-        command::{ClusterOutcome, Newcomer},
+        command::{ClusterOutcome, JoiningNode},
         types::Incarnation,
     },
     state::meta::testing::TestCluster,
@@ -52,7 +52,7 @@ impl Cluster {
 
     fn ask_to_join(&mut self, zone: &str, weight: u32, host: Option<NodeId>) -> ClusterOutcome {
         let number = u128::from(self.map().version.0) + 10_000;
-        let newcomer = Newcomer {
+        let newcomer = JoiningNode {
             incarnation: Incarnation(number),
             peer_address: format!("new-{number}:1"),
             client_address: String::new(),
@@ -74,7 +74,12 @@ impl Cluster {
     fn commands(&self) -> Vec<ClusterCommand> {
         let map = &self.map();
         let is_reached = |node: NodeId| !self.silent.contains(&node);
-        next_commands(&Situation { map, replication: self.replication, planner_input: &self.planner_input, is_reached })
+        next_commands(&PlannerContext {
+            map,
+            replication: self.replication,
+            planner_input: &self.planner_input,
+            is_reached,
+        })
     }
 
     /// Carries out commands until there is none, and counts new replicas.
@@ -293,7 +298,7 @@ fn one_never_becomes_two() {
     cluster.join(1);
     let map = cluster.map();
     // The third has an id, and is not connected yet.
-    let commands = next_commands(&Situation {
+    let commands = next_commands(&PlannerContext {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -365,7 +370,7 @@ fn plans_that_hang_stop_no_others() {
     let other = map.shards[0].replicas.iter().map(|place| place.node).find(|node| !pair.contains(node)).unwrap();
     cluster.set_member_state(other.0, Standing::Leaving);
     let map = cluster.map();
-    let commands = next_commands(&Situation {
+    let commands = next_commands(&PlannerContext {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -383,7 +388,7 @@ fn a_removed_node_is_replaced_before_it_goes() {
     let mut cluster = Cluster::new(4, 24, 3);
     cluster.set_member_state(2, Standing::Leaving);
     let map = cluster.map();
-    let commands = next_commands(&Situation {
+    let commands = next_commands(&PlannerContext {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -414,7 +419,7 @@ fn a_group_that_has_grown_does_not_shrink_again() {
     // The group may have three voters by now. The row does not show it yet.
     cluster.set_member_state(3, Standing::Draining);
     let map = cluster.map();
-    let commands = next_commands(&Situation {
+    let commands = next_commands(&PlannerContext {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -438,7 +443,7 @@ fn a_plan_ends_for_a_node_that_leaves_meanwhile() {
     cluster.set_member_state(nodes[1].0, Standing::Leaving);
 
     let map = cluster.map();
-    let commands = next_commands(&Situation {
+    let commands = next_commands(&PlannerContext {
         map: &map,
         replication: 3,
         planner_input: &cluster.planner_input,
@@ -460,7 +465,7 @@ fn a_larger_cluster_moves_more_shards_at_a_time() {
         for _ in 0..6 {
             let map = &cluster.map();
             let planner_input = &PlannerInput::default();
-            let commands = next_commands(&Situation { map, replication: 3, planner_input, is_reached: |_| true });
+            let commands = next_commands(&PlannerContext { map, replication: 3, planner_input, is_reached: |_| true });
             assert!(commands.len() <= PLANS_MAX);
             commands.iter().for_each(|command| cluster.plan(command));
         }

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use super::{
-    Decide, Decision, Granted, LockId, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer, StepFailure,
+    AbortReason, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer, StepFailure,
+    TransactionId,
 };
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u64, put_varint},
@@ -44,7 +45,7 @@ impl Step {
                 put_u8(out, 3);
                 owner.encode(out);
                 put_varint(out, floor.0);
-                put_not_done(out, *reason);
+                put_abort_reason(out, *reason);
                 put_list(out, locks, put_lock);
             }
 
@@ -74,7 +75,7 @@ impl Step {
         Ok(match reader.u8()? {
             tag @ (1 | 6) => Self::Prepare(Prepare {
                 is_read_only: tag == 6,
-                owner: Owner::decode(reader)?,
+                owner: TransactionId::decode(reader)?,
                 part: Transaction::decode_steps(reader)?,
                 read_bytes_max: size(reader)?,
             }),
@@ -85,9 +86,9 @@ impl Step {
                 granted: decode_list(reader, granted)?,
             }),
             3 => Self::Resolve(Resolve {
-                owner: Owner::decode(reader)?,
+                owner: TransactionId::decode(reader)?,
                 floor: Sequence(reader.varint()?),
-                reason: not_done(reader)?,
+                reason: abort_reason(reader)?,
                 locks: decode_list(reader, lock)?,
             }),
             4 => Self::Finish(decode_list(reader, |reader| Ok((lock(reader)?, Resolution::of(reader.bool()?))))?),
@@ -97,7 +98,7 @@ impl Step {
     }
 }
 
-impl Owner {
+impl TransactionId {
     /// Appends its encoding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         [self.primary.0, self.user.0, self.digest].into_iter().for_each(|number| put_u64(out, number));
@@ -135,7 +136,7 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
         }
         Ok(StepAnswer::NotGranted(reason)) => {
             put_u8(out, 2);
-            put_not_done(out, *reason);
+            put_abort_reason(out, *reason);
         }
         Ok(StepAnswer::Decided(decision, listed)) => {
             put_u8(out, 3);
@@ -143,7 +144,7 @@ pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
             put_list(out, listed, put_lock);
         }
         Ok(StepAnswer::Done) => put_u8(out, 4),
-        Ok(StepAnswer::GivesWay(key, micros)) => {
+        Ok(StepAnswer::YieldToWriters(key, micros)) => {
             put_u8(out, 5);
             put_bytes(out, key.as_bytes());
             put_varint(out, *micros);
@@ -167,10 +168,10 @@ pub fn decode_step_result(bytes: Bytes) -> Decoded<Result<StepAnswer, StepFailur
             Err(StepFailure { kind: kind.ok_or(CodecError("a known kind of error"))?, leader })
         }
         1 => Ok(StepAnswer::Granted(decode_list(&mut reader, granted)?)),
-        2 => Ok(StepAnswer::NotGranted(not_done(&mut reader)?)),
+        2 => Ok(StepAnswer::NotGranted(abort_reason(&mut reader)?)),
         3 => Ok(StepAnswer::Decided(decision(&mut reader)?, decode_list(&mut reader, lock)?)),
         4 => Ok(StepAnswer::Done),
-        5 => Ok(StepAnswer::GivesWay(decode_key(&mut reader)?, reader.varint()?)),
+        5 => Ok(StepAnswer::YieldToWriters(decode_key(&mut reader)?, reader.varint()?)),
         _ => return Err(CodecError("a known answer to a step")),
     };
     reader.finish().map(|()| result)
@@ -204,25 +205,25 @@ fn entry(reader: &mut Reader) -> Decoded<Option<Entry>> {
     })
 }
 
-fn put_granted(out: &mut Vec<u8>, granted: &Granted) {
+fn put_granted(out: &mut Vec<u8>, granted: &GrantedLock) {
     put_bytes(out, granted.key.as_bytes());
     put_varint(out, granted.revision.0);
     put_u8(out, u8::from(granted.is_written));
     put_entry(out, &granted.entry);
 }
 
-fn granted(reader: &mut Reader) -> Decoded<Granted> {
+fn granted(reader: &mut Reader) -> Decoded<GrantedLock> {
     let key = decode_key(reader)?;
     let revision = Revision(reader.varint()?);
-    Ok(Granted { key, revision, is_written: reader.bool()?, entry: entry(reader)? })
+    Ok(GrantedLock { key, revision, is_written: reader.bool()?, entry: entry(reader)? })
 }
 
-fn put_not_done(out: &mut Vec<u8>, reason: NotDone) {
+fn put_abort_reason(out: &mut Vec<u8>, reason: AbortReason) {
     match reason {
-        NotDone::Aborted => put_u8(out, 1),
-        NotDone::TooLarge => put_u8(out, 2),
-        NotDone::Refused(refusal) => out.extend([4, refusal as u8]),
-        NotDone::Unmet { requirement, current } => {
+        AbortReason::Aborted => put_u8(out, 1),
+        AbortReason::TooLarge => put_u8(out, 2),
+        AbortReason::Refused(refusal) => out.extend([4, refusal as u8]),
+        AbortReason::Unmet { requirement, current } => {
             put_u8(out, 3);
             put_varint(out, requirement as u64);
             put_varint(out, current.0);
@@ -230,12 +231,12 @@ fn put_not_done(out: &mut Vec<u8>, reason: NotDone) {
     }
 }
 
-fn not_done(reader: &mut Reader) -> Decoded<NotDone> {
+fn abort_reason(reader: &mut Reader) -> Decoded<AbortReason> {
     match reader.u8()? {
-        1 => Ok(NotDone::Aborted),
-        2 => Ok(NotDone::TooLarge),
-        3 => Ok(NotDone::Unmet { requirement: size(reader)?, current: Revision(reader.varint()?) }),
-        4 => Refusal::of(reader.u8()?.into()).map(NotDone::Refused),
+        1 => Ok(AbortReason::Aborted),
+        2 => Ok(AbortReason::TooLarge),
+        3 => Ok(AbortReason::Unmet { requirement: size(reader)?, current: Revision(reader.varint()?) }),
+        4 => Refusal::of(reader.u8()?.into()).map(AbortReason::Refused),
         _ => Err(CodecError("a known reason")),
     }
 }
@@ -251,7 +252,7 @@ fn put_decision(out: &mut Vec<u8>, decision: &Decision) {
         }
         Decision::NotDone(reason) => {
             put_u8(out, 2);
-            put_not_done(out, *reason);
+            put_abort_reason(out, *reason);
         }
         Decision::Forgotten => put_u8(out, 3),
     }
@@ -265,7 +266,7 @@ fn decision(reader: &mut Reader) -> Decoded<Decision> {
             let reads = if reader.bool()? { Some(decode_list(reader, entry)?) } else { None };
             Ok(Decision::Committed { revisions, reads, topic })
         }
-        2 => Ok(Decision::NotDone(not_done(reader)?)),
+        2 => Ok(Decision::NotDone(abort_reason(reader)?)),
         3 => Ok(Decision::Forgotten),
         _ => Err(CodecError("a known decision")),
     }

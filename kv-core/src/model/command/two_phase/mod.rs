@@ -84,7 +84,7 @@ pub struct LockId {
 
 /// The identity of a transaction over shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Owner {
+pub struct TransactionId {
     /// The position of its primary key.
     pub primary: Position,
     /// Its session in the primary shard.
@@ -101,7 +101,7 @@ pub struct Owner {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Prepare {
     /// The transaction.
-    pub owner: Owner,
+    pub owner: TransactionId,
     /// Its requirements, reads and writes in this shard.
     pub part: Transaction,
     /// Most bytes of values that it may read.
@@ -121,25 +121,25 @@ pub struct Decide {
     /// Its bytes with those values.
     pub bytes: usize,
     /// The locks of all keys outside the primary shard, ascending by key.
-    pub granted: Vec<Granted>,
+    pub granted: Vec<GrantedLock>,
 }
 
 /// The arguments of [`Step::Resolve`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Resolve {
     /// The transaction.
-    pub owner: Owner,
+    pub owner: TransactionId,
     /// The floor of its session, as its client has named it; 0 if the sender does not know it.
     pub floor: Sequence,
     /// Its outcome, if it is undecided.
-    pub reason: NotDone,
+    pub reason: AbortReason,
     /// The locks whose fate the sender asks for.
     pub locks: Vec<LockId>,
 }
 
 /// A lock, as its shard has given it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Granted {
+pub struct GrantedLock {
     /// The key.
     pub key: Key,
     /// The revision that the lock has drawn.
@@ -152,7 +152,7 @@ pub struct Granted {
 
 /// The reason why a transaction over shards is not done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum NotDone {
+pub enum AbortReason {
     /// A requirement did not hold.
     Unmet {
         /// Its position.
@@ -181,7 +181,7 @@ pub enum Decision {
         topic: Option<TopicResult>,
     },
     /// It is not done, and never will be.
-    NotDone(NotDone),
+    NotDone(AbortReason),
     /// The session does not know any more. The transaction can't commit from now on.
     Forgotten,
 }
@@ -190,11 +190,11 @@ pub enum Decision {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StepAnswer {
     /// To `Prepare`: all keys are locked. They are in ascending order.
-    Granted(Vec<Granted>),
+    Granted(Vec<GrantedLock>),
     /// To `Prepare`: it has locked nothing. An unmet requirement has its position in the part.
-    NotGranted(NotDone),
+    NotGranted(AbortReason),
     /// To a read-only `Prepare`, from the leader and without an entry: writers have this key for so many microseconds.
-    GivesWay(Key, u64),
+    YieldToWriters(Key, u64),
     /// To `Decide` and `Resolve`, with those of their locks that are on the list.
     Decided(Decision, Vec<LockId>),
     /// To `Finish` and `Forget`.
@@ -203,7 +203,7 @@ pub enum StepAnswer {
 
 /// The outcome of a step that was applied.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Stepped {
+pub struct StepOutcome {
     /// The answer to its sender.
     pub answer: StepAnswer,
     /// The changes that it has made in this shard, for watches.
@@ -233,7 +233,7 @@ pub struct StepFailure {
     pub leader: Option<NodeId>,
 }
 
-impl Owner {
+impl TransactionId {
     /// The identity of a transaction with this place in a session.
     #[must_use]
     pub fn of(transaction: &Transaction, stamp: SessionStamp) -> Self {
@@ -258,7 +258,7 @@ impl Resolve {
     }
 }
 
-impl Granted {
+impl GrantedLock {
     /// The name of the lock.
     #[must_use]
     pub fn id(&self) -> LockId {
@@ -276,9 +276,9 @@ impl From<Transacted> for Decision {
     fn from(transacted: Transacted) -> Self {
         match transacted {
             Transacted::Committed { revisions, reads, topic } => Self::Committed { revisions, reads, topic },
-            Transacted::Unmet { requirement, current } => Self::NotDone(NotDone::Unmet { requirement, current }),
-            Transacted::Refused(refusal) => Self::NotDone(NotDone::Refused(refusal)),
-            Transacted::Aborted => Self::NotDone(NotDone::Aborted),
+            Transacted::Unmet { requirement, current } => Self::NotDone(AbortReason::Unmet { requirement, current }),
+            Transacted::Refused(refusal) => Self::NotDone(AbortReason::Refused(refusal)),
+            Transacted::Aborted => Self::NotDone(AbortReason::Aborted),
         }
     }
 }
@@ -297,7 +297,7 @@ impl StepAnswer {
                     + 18 * listed.len()
             }
             Self::Decided(_, listed) => 18 * listed.len(),
-            Self::GivesWay(key, _) => 16 + key.as_bytes().len(),
+            Self::YieldToWriters(key, _) => 16 + key.as_bytes().len(),
             Self::NotGranted(_) | Self::Done => 0,
         }
     }

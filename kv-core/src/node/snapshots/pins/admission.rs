@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    CUTS_MAX, Pins, Scope,
+    CUTS_MAX, Pins, SnapshotScope,
     costs::{Cost, PinBudget, final_bytes, replaced},
 };
 use crate::{
@@ -25,13 +25,13 @@ const CHECKPOINT_MICROS: u64 = 1_000_000;
 
 /// The pins that a cut wants at this node.
 #[derive(Clone, Copy)]
-pub(crate) struct Demand<'a> {
+pub(crate) struct PinRequest<'a> {
     pub(crate) users: &'a [UserId],
     pub(crate) keys: &'a RangeSet,
     pub(crate) shards: &'a [ShardId],
 }
 
-impl<'a> Demand<'a> {
+impl<'a> PinRequest<'a> {
     pub(super) fn states(self, replicas: &'a Replicas) -> impl Iterator<Item = (&'a Replica, &'a ShardState)> {
         let replicas = self.shards.iter().filter_map(|shard| replicas.get(*shard));
         replicas.filter_map(|replica| Some((replica, replica.state()?)))
@@ -49,7 +49,7 @@ impl<'a> Demand<'a> {
 
 /// The last refusal for lack of memory that has started checkpoints.
 #[derive(Clone, Copy)]
-pub(super) struct Shortage {
+pub(super) struct MemoryShortage {
     at: Time,
     /// Whether the checkpoints just before these have not helped.
     has_lasted: bool,
@@ -57,7 +57,11 @@ pub(super) struct Shortage {
 
 impl Pins {
     /// Checks that the node has room for these pins, if need be in place of another user's.
-    pub(crate) fn ensure_capacity(&mut self, demand: Demand<'_>, scope: &mut Scope<'_>) -> Result<(), CutRefusal> {
+    pub(crate) fn ensure_capacity(
+        &mut self,
+        demand: PinRequest<'_>,
+        scope: &mut SnapshotScope<'_>,
+    ) -> Result<(), CutRefusal> {
         if self.freeing.len() >= FREEING_MAX {
             return Err(CutRefusal::NoCapacity);
         }
@@ -67,11 +71,11 @@ impl Pins {
         let freeing_bytes: u64 = self.freeing.values().map(|kept| kept.memory_bytes).sum();
         let is_behind = self.is_narrowing() && self.kept.memory_bytes > shares.assured as u64;
         if is_behind || freeing_bytes > shares.small as u64 {
-            return Err(CutRefusal::Resting(0));
+            return Err(CutRefusal::Cooldown(0));
         }
 
         // Mostly there is room even for all keys, and no memtable has to be sampled.
-        let all_keys = Demand { keys: &RangeSet::default(), ..demand };
+        let all_keys = PinRequest { keys: &RangeSet::default(), ..demand };
         loop {
             let has_memory = self.has_memory(all_keys, scope) || self.has_memory(demand, scope);
             let has_place = self.cuts.len() < CUTS_MAX;
@@ -93,7 +97,7 @@ impl Pins {
         }
     }
 
-    fn has_memory(&self, demand: Demand<'_>, scope: &Scope<'_>) -> bool {
+    fn has_memory(&self, demand: PinRequest<'_>, scope: &SnapshotScope<'_>) -> bool {
         let shares = PinBudget::of(scope);
         let new = demand.costs(scope.replicas);
         if final_bytes(new.iter().copied()) <= shares.of_a_cut || self.final_bytes(&new, scope) <= shares.assured {
@@ -107,7 +111,7 @@ impl Pins {
     }
 
     /// The memory that all pins and these new ones will keep, once checkpoints have replaced all memtables.
-    fn final_bytes(&self, new: &[Cost], scope: &Scope<'_>) -> usize {
+    fn final_bytes(&self, new: &[Cost], scope: &SnapshotScope<'_>) -> usize {
         let costs = self.all().map(|pinned| pinned.cost()).chain(new.iter().copied());
         replaced(self.all(), scope).memory_bytes as usize + final_bytes(costs)
     }
@@ -120,7 +124,7 @@ impl Pins {
     }
 
     /// Has the memtables with many of the wanted keys written to files, where a pin needs no memory for them.
-    fn start_checkpoints(&mut self, demand: Demand<'_>, scope: &mut Scope<'_>) -> Shortage {
+    fn start_checkpoints(&mut self, demand: PinRequest<'_>, scope: &mut SnapshotScope<'_>) -> MemoryShortage {
         let now = scope.time();
         let last_within = |micros| self.shortage.filter(|last| now.micros_since(last.at) < micros);
         if let Some(shortage) = last_within(CHECKPOINT_MICROS) {
@@ -134,11 +138,11 @@ impl Pins {
             point!(CheckpointForAPin);
             scope.replicas.work_on(shard, &mut scope.cx, |replica, _| replica.want_checkpoint());
         }
-        *self.shortage.insert(Shortage { at: now, has_lasted })
+        *self.shortage.insert(MemoryShortage { at: now, has_lasted })
     }
 
     /// Drops the newest cut of the user who has the most, if these users have fewer. Returns whether it did.
-    fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut Scope<'_>) -> bool {
+    fn drop_for_fairness(&mut self, users: &[UserId], scope: &mut SnapshotScope<'_>) -> bool {
         let Some(own) = self.cuts_of(users) else { return false };
         let greediest = self.cuts.iter().map(|(name, cut)| (self.cuts_of(&cut.users), cut.made, *name)).max();
 
@@ -154,7 +158,7 @@ impl Pins {
     }
 
     /// Only a coordinator knows which snapshots are abandoned. Each is told through its oldest cut of these users.
-    fn ask_for_abandoned(&self, users: &[UserId], scope: &mut Scope<'_>) {
+    fn ask_for_abandoned(&self, users: &[UserId], scope: &mut SnapshotScope<'_>) {
         let mut oldest = BTreeMap::new();
         for (name, cut) in &self.cuts {
             if cut.is_readable && cut.users.iter().any(|user| users.contains(user)) {

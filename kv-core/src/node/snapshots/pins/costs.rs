@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use super::{CUTS_MAX, PinnedShard, Scope};
-use crate::{replica::cut::Origin, state::memtable::tables::Footprint, storage::disk::Replaced};
+use super::{CUTS_MAX, PinnedShard, SnapshotScope};
+use crate::{replica::cut::PinOrigin, state::memtable::tables::Footprint, storage::disk::Replaced};
 
 /// The parts of the memtables' budget by which pins are judged, in bytes.
 pub(super) struct PinBudget {
@@ -18,7 +18,7 @@ pub(super) struct PinBudget {
 }
 
 impl PinBudget {
-    pub(super) fn of(scope: &Scope<'_>) -> Self {
+    pub(super) fn of(scope: &SnapshotScope<'_>) -> Self {
         let budget = scope.cx.settings.tables_bytes_max;
         Self { most: budget / 8 * 7, assured: budget / 2, small: budget / 8, of_a_cut: budget / 2 / CUTS_MAX }
     }
@@ -27,7 +27,7 @@ impl PinBudget {
 /// The memory of one pin, as it is and once it has narrowed.
 #[derive(Clone, Copy)]
 pub(super) struct Cost {
-    pub(super) origin: Origin,
+    pub(super) origin: PinOrigin,
     pub(super) footprint: Footprint,
     pub(super) narrow_bytes: usize,
 }
@@ -39,7 +39,7 @@ impl PinnedShard {
     }
 
     /// Its footprint without the memtables that its replica still has.
-    pub(super) fn unshared(&self, scope: &Scope<'_>) -> Footprint {
+    pub(super) fn unshared(&self, scope: &SnapshotScope<'_>) -> Footprint {
         let own = self.pin.footprint();
         self.live_state(scope.replicas).map_or(own, |state| own.without(state.footprint()))
     }
@@ -51,7 +51,7 @@ pub(super) struct ReplicaCost {
     pub(super) narrow_bytes: usize,
 }
 
-pub(super) fn by_replica(costs: impl Iterator<Item = Cost>) -> BTreeMap<Origin, ReplicaCost> {
+pub(super) fn by_replica(costs: impl Iterator<Item = Cost>) -> BTreeMap<PinOrigin, ReplicaCost> {
     let mut costs: Vec<_> = costs.collect();
     costs.sort_by_key(|cost| cost.origin);
 
@@ -68,19 +68,22 @@ pub(super) fn final_bytes(costs: impl Iterator<Item = Cost>) -> usize {
 }
 
 /// The memory and the files that these pins keep, and their replicas don't.
-pub(super) fn kept_by<'a>(pinned: impl Iterator<Item = &'a PinnedShard> + Clone, scope: &Scope<'_>) -> Replaced {
+pub(super) fn kept_by<'a>(
+    pinned: impl Iterator<Item = &'a PinnedShard> + Clone,
+    scope: &SnapshotScope<'_>,
+) -> Replaced {
     let unshared = pinned.clone().map(|pinned| (pinned.origin, pinned.unshared(scope)));
     let mut kept = replaced(pinned, scope);
     kept.memory_bytes += sum(unshared) as u64;
     kept
 }
 
-pub(super) fn replaced<'a>(pinned: impl Iterator<Item = &'a PinnedShard>, scope: &Scope<'_>) -> Replaced {
+pub(super) fn replaced<'a>(pinned: impl Iterator<Item = &'a PinnedShard>, scope: &SnapshotScope<'_>) -> Replaced {
     scope.cx.store.replaced(&pinned.map(|pinned| pinned.pin.tree()).collect::<Vec<_>>())
 }
 
 /// The bytes of several footprints. Of the pins of one memtable, the last has all records of the others.
-fn sum(footprints: impl Iterator<Item = (Origin, Footprint)>) -> usize {
+fn sum(footprints: impl Iterator<Item = (PinOrigin, Footprint)>) -> usize {
     let mut memtables = BTreeMap::new();
     let mut copied_bytes = 0;
     for (origin, footprint) in footprints {

@@ -14,9 +14,9 @@ mod reclaim;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-pub(super) use self::admission::Demand;
-use self::admission::Shortage;
-use super::scope::Scope;
+use self::admission::MemoryShortage;
+pub(super) use self::admission::PinRequest;
+use super::scope::SnapshotScope;
 use crate::{
     model::{
         command::two_phase::LockId,
@@ -25,7 +25,7 @@ use crate::{
         types::{NodeId, Position, ReplicaId, ShardId, Time, UserId},
     },
     node::replicas::Replicas,
-    replica::cut::Origin,
+    replica::cut::PinOrigin,
     state::{ShardState, pin::Pin},
     storage::disk::Replaced,
     turn::message::{CUT_ITEMS_MAX, CutRefusal, CutStep, PinReport},
@@ -52,7 +52,7 @@ pub(super) struct Pins {
     freeing: BTreeMap<ReplicaId, Replaced>,
     /// The pins that are to narrow, the next one last.
     narrowing: Vec<(CutName, Position)>,
-    shortage: Option<Shortage>,
+    shortage: Option<MemoryShortage>,
     /// The time since which the memtables have been full beside pins.
     full_since: Option<Time>,
 }
@@ -70,7 +70,7 @@ struct PinnedCut {
 
 pub(super) struct PinnedShard {
     pub(super) shard: ShardId,
-    origin: Origin,
+    origin: PinOrigin,
     pub(super) pin: Pin,
     /// The memory that it would take once it has narrowed, about; `None` if it has.
     narrow_bytes: Option<usize>,
@@ -87,7 +87,12 @@ impl PinnedShard {
 /// The life of a cut's pins.
 impl Pins {
     /// Reserves the place for the pins of a cut. Returns the microseconds that making them will take, about.
-    pub(super) fn admit(&mut self, cut: CutName, demand: Demand<'_>, scope: &mut Scope<'_>) -> Result<u64, CutRefusal> {
+    pub(super) fn admit(
+        &mut self,
+        cut: CutName,
+        demand: PinRequest<'_>,
+        scope: &mut SnapshotScope<'_>,
+    ) -> Result<u64, CutRefusal> {
         self.ensure_capacity(demand, scope)?;
         let now = scope.time();
         let users = demand.users.to_vec();
@@ -102,7 +107,14 @@ impl Pins {
     }
 
     /// Keeps a pin, unless its cut has ended.
-    pub(super) fn add(&mut self, cut: CutName, shard: ShardId, origin: Origin, pin: Pin, scope: &mut Scope<'_>) {
+    pub(super) fn add(
+        &mut self,
+        cut: CutName,
+        shard: ShardId,
+        origin: PinOrigin,
+        pin: Pin,
+        scope: &mut SnapshotScope<'_>,
+    ) {
         self.must_recount = true;
         let narrow_bytes = self.cuts.get(&cut).map(|cut| pin.bytes_needed_for(&cut.keys));
         let pinned = PinnedShard { shard, origin, pin, narrow_bytes };
@@ -133,7 +145,7 @@ impl Pins {
         name: CutName,
         committed: Vec<LockId>,
         shards: Vec<ShardId>,
-        scope: &mut Scope<'_>,
+        scope: &mut SnapshotScope<'_>,
     ) {
         let Some(cut) = self.cuts.get_mut(&name) else {
             // A node whose pins are not needed forgets the cut. A duplicate of this step must not end the snapshot.
@@ -178,15 +190,15 @@ impl Pins {
             .filter(|pinned| pinned.pin.arc.contains(position) && !pinned.pin.is_in_doubt(keys)))
     }
 
-    pub(super) fn renew(&mut self, name: CutName, users: Vec<UserId>, scope: &mut Scope<'_>) {
+    pub(super) fn renew(&mut self, name: CutName, users: Vec<UserId>, scope: &mut SnapshotScope<'_>) {
         let Some(cut) = self.cuts.get_mut(&name) else { return scope.report(name, CutStep::Lost(self.loss_of(name))) };
         cut.users = users;
         cut.renewed = scope.time();
-        scope.report(name, CutStep::Kept);
+        scope.report(name, CutStep::Renewed);
     }
 
     /// Drops the pins that nobody renews, and those that have lost their replica.
-    pub(super) fn tick(&mut self, scope: &mut Scope<'_>) {
+    pub(super) fn tick(&mut self, scope: &mut SnapshotScope<'_>) {
         // Merges replace files without telling the node.
         self.recount_soon();
 
@@ -203,12 +215,12 @@ impl Pins {
     }
 
     /// Drops the pins of a cut, and tells its coordinator.
-    pub(super) fn lose(&mut self, cut: CutName, loss: Loss, scope: &mut Scope<'_>) {
+    pub(super) fn lose(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.remove(cut, loss, scope);
         scope.report(cut, CutStep::Lost(loss));
     }
 
-    pub(super) fn remove(&mut self, name: CutName, loss: Loss, scope: &mut Scope<'_>) {
+    pub(super) fn remove(&mut self, name: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         let Some(cut) = self.cuts.remove(&name) else { return };
         self.unpin(cut.shards.into_values().collect(), scope);
         self.ended.truncate(ENDED_MAX - 1);

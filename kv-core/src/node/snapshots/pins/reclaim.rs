@@ -1,7 +1,7 @@
 //! Gives the room of pins back to writers: first by narrowing pins, and then by dropping them.
 
 use super::{
-    PinnedCut, PinnedShard, Pins, Scope,
+    PinnedCut, PinnedShard, Pins, SnapshotScope,
     costs::{PinBudget, by_replica, kept_by, replaced},
 };
 use crate::{
@@ -28,7 +28,7 @@ impl Pins {
     }
 
     /// Narrows and drops pins until the rest fits beside the memtables. Returns the memory that those must leave to it.
-    pub(crate) fn give_way(&mut self, scope: &mut Scope<'_>) -> usize {
+    pub(crate) fn give_way(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         let shares = PinBudget::of(scope);
         let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.tables_bytes());
         let assured_bytes = if self.are_checkpoints_stuck(scope) { shares.small } else { shares.assured };
@@ -53,7 +53,7 @@ impl Pins {
     }
 
     /// Whether writers would wait in vain for checkpoints to make room. Even the deletes that free a disk need some.
-    fn are_checkpoints_stuck(&mut self, scope: &Scope<'_>) -> bool {
+    fn are_checkpoints_stuck(&mut self, scope: &SnapshotScope<'_>) -> bool {
         let now = scope.time();
         let is_full = scope.cx.pressure.are_memtables_full() && !self.cuts.is_empty();
         self.full_since = is_full.then(|| self.full_since.unwrap_or(now));
@@ -61,7 +61,7 @@ impl Pins {
     }
 
     /// Chooses the pins that free memory if they narrow, unless the last ones are still at it.
-    fn plan_narrowing(&mut self, scope: &Scope<'_>) {
+    fn plan_narrowing(&mut self, scope: &SnapshotScope<'_>) {
         if self.is_narrowing() {
             return;
         }
@@ -94,7 +94,7 @@ impl Pins {
     }
 
     /// Does one turn's part of the narrowing. It has its own budget, since writers may wait for it.
-    fn narrow(&mut self, scope: &mut Scope<'_>) {
+    fn narrow(&mut self, scope: &mut SnapshotScope<'_>) {
         let mut budget = scope.cx.settings.apply_bytes_max / 2 + 1;
         while let Some((name, position)) = self.narrowing.last() {
             if let Some(cut) = self.cuts.get_mut(name)
@@ -110,7 +110,7 @@ impl Pins {
     }
 
     /// Drops pins until the disk will gain so many bytes, or no pin keeps any. Returns the gain that is to come.
-    pub(crate) fn free_disk(&mut self, wanted_bytes: u64, scope: &mut Scope<'_>) -> u64 {
+    pub(crate) fn free_disk(&mut self, wanted_bytes: u64, scope: &mut SnapshotScope<'_>) -> u64 {
         loop {
             let freeing_bytes = self.freeing.values().map(|kept| kept.file_bytes).sum();
             if freeing_bytes >= wanted_bytes || replaced(self.all(), scope).file_bytes == 0 {
@@ -122,7 +122,7 @@ impl Pins {
     }
 
     /// Has the checkpoint thread free pins, since freeing a memtable or closing a deleted file takes a while.
-    pub(super) fn unpin(&mut self, dropped: Vec<PinnedShard>, scope: &mut Scope<'_>) {
+    pub(super) fn unpin(&mut self, dropped: Vec<PinnedShard>, scope: &mut SnapshotScope<'_>) {
         let Some(first) = dropped.first() else { return };
         let before = kept_by(self.all().chain(&dropped), scope);
         self.kept = kept_by(self.all(), scope);
@@ -144,7 +144,12 @@ impl Pins {
         self.freeing.remove(&first);
     }
 
-    fn lose_largest(&mut self, size: fn(&PinnedCut, &Scope<'_>) -> u64, loss: Loss, scope: &mut Scope<'_>) {
+    fn lose_largest(
+        &mut self,
+        size: fn(&PinnedCut, &SnapshotScope<'_>) -> u64,
+        loss: Loss,
+        scope: &mut SnapshotScope<'_>,
+    ) {
         let largest = self.cuts.iter().max_by_key(|(_, cut)| size(cut, scope));
         let (&name, _) = largest.expect("only pins keep anything");
         self.lose(name, loss, scope);
@@ -152,7 +157,7 @@ impl Pins {
 }
 
 /// The memory that a cut keeps. A pin of few keys is not to blame for a memtable that it shares with a larger pin.
-fn memory_of(cut: &PinnedCut, scope: &Scope<'_>) -> u64 {
+fn memory_of(cut: &PinnedCut, scope: &SnapshotScope<'_>) -> u64 {
     let pins = cut.shards.values();
     let table_bytes: usize =
         pins.clone().map(|pinned| pinned.cost().narrow_bytes.min(pinned.unshared(scope).bytes())).sum();

@@ -9,13 +9,13 @@
 //!
 //! Invariant: the history has every change above its beginning, deletes included, and nothing that was not applied.
 
-mod forgotten;
+mod evicted;
 
 use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use self::forgotten::Forgotten;
+use self::evicted::EvictedChanges;
 use crate::{
     model::{
         command::{Action, Command, CommandOutcome, Transacted, counter, decode_batch, two_phase::Change},
@@ -35,17 +35,17 @@ const LONG_CHANGE_BYTES: u64 = 1_024;
 pub(crate) struct History {
     /// All changes above this revision are kept.
     since: Revision,
-    entries: VecDeque<Kept>,
+    entries: VecDeque<HistoryEntry>,
     bytes: usize,
     /// The splits from the history's beginning on.
     splits: Vec<SplitChild>,
-    forgotten: Forgotten,
+    forgotten: EvictedChanges,
     is_cut: bool,
 }
 
 /// The changes of one entry.
 #[derive(Debug)]
-struct Kept {
+struct HistoryEntry {
     /// The revision of the last change.
     last: Revision,
     /// The entry's data.
@@ -56,7 +56,7 @@ struct Kept {
     beside: usize,
 }
 
-impl Kept {
+impl HistoryEntry {
     fn bytes(&self) -> usize {
         2 * size_of::<Self>() + self.data.len() + size_of_val(&*self.events) + self.beside
     }
@@ -67,7 +67,7 @@ impl History {
     pub(super) fn new(state: &ShardState) -> Self {
         let since = state.revision();
         let splits = state.header().offshoots.clone();
-        Self { since, splits, forgotten: Forgotten::up_to(since), ..Self::default() }
+        Self { since, splits, forgotten: EvictedChanges::up_to(since), ..Self::default() }
     }
 
     /// Records an entry that was applied to a state of the revision `before`.
@@ -119,7 +119,7 @@ impl History {
             let beside = computed_bytes
                 + events.iter().filter(|event| event.place > event.revision).map(Event::bytes).sum::<usize>();
             let last = events.last().map_or(last, |event| event.place);
-            let kept = Kept { last, data: data.clone(), events: events.into(), beside };
+            let kept = HistoryEntry { last, data: data.clone(), events: events.into(), beside };
             debug_assert!(self.entries.back().is_none_or(|earlier| earlier.last < last), "the history ascends");
             self.bytes += kept.bytes();
             self.entries.push_back(kept);
@@ -155,7 +155,7 @@ impl History {
             if is_watched || is_long {
                 events_of(&oldest).iter().for_each(|event| self.forgotten.note(event.key.as_bytes(), event.place));
             } else {
-                self.forgotten = Forgotten::up_to(oldest.last);
+                self.forgotten = EvictedChanges::up_to(oldest.last);
             }
             self.since = oldest.last;
         }
@@ -181,7 +181,7 @@ impl History {
     }
 }
 
-fn events_of(kept: &Kept) -> Vec<Event> {
+fn events_of(kept: &HistoryEntry) -> Vec<Event> {
     if !kept.events.is_empty() {
         return kept.events.to_vec();
     }
@@ -232,10 +232,10 @@ fn add_events(command: &Command, outcome: &CommandOutcome, before: Revision, eve
             // These change no value. Their outcome has the key's revision, which a computed change of this entry may
             // have given it.
             Action::Renew(_) | Action::Persist => {}
-            // Its own outcome is `Counted`.
+            // Its own outcome is `Incremented`.
             Action::Increment(..) => {}
         },
-        (Command::Write(write), CommandOutcome::Counted { revision, number }) => {
+        (Command::Write(write), CommandOutcome::Incremented { revision, number }) => {
             add(&write.key, *revision, Some(&counter::value_of(*number)), EventKind::Delete);
         }
         (Command::Transact(transaction) | Command::Restore(_, transaction), CommandOutcome::Transacted(transacted)) => {

@@ -35,7 +35,7 @@
 
 mod reports;
 
-use self::reports::{Agreement, Asking, OwnCheckpoint, Report, Reports};
+use self::reports::{Agreement, OwnCheckpoint, Report, Reports, StateRequestTimes};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, NodeId, ReplicaId, Time},
@@ -109,9 +109,9 @@ pub(crate) struct Marks {
 pub(super) struct Outvoted;
 
 /// What another replica's report has brought.
-pub(super) enum Heard {
+pub(super) enum ReportOutcome {
     /// It was refused, or a later one has overtaken it.
-    Nothing,
+    Ignored,
     Digests,
     /// Digests, and a request for a mark that this leader grants.
     WantsMark,
@@ -119,7 +119,7 @@ pub(super) enum Heard {
 
 /// What a report requests from its receiver.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Wants {
+enum ReportRequest {
     Nothing,
     Answer,
     Mark,
@@ -168,7 +168,7 @@ impl Marks {
         point!(MarkSkipped);
         self.skipped = index;
         cx.notice(Notice::MarkSkipped { shard: consensus.shard(), index });
-        self.report_to_all(Wants::Nothing, consensus, cx);
+        self.report_to_all(ReportRequest::Nothing, consensus, cx);
     }
 
     /// Adds a durable checkpoint of this replica.
@@ -192,13 +192,13 @@ impl Marks {
 
     /// Notes that another replica has requested a state.
     pub(super) fn note_state_request(&mut self, asker: ReplicaId, steady: Time) {
-        self.reports.asking.entry(asker).or_insert(Asking { first: steady, last: steady }).last = steady;
+        self.reports.asking.entry(asker).or_insert(StateRequestTimes { first: steady, last: steady }).last = steady;
     }
 
     /// Requests the reports of the others now and then. The report that ends a doubt is sent once, and may be lost.
     pub(crate) fn ask_for_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.since_told_ticks >= RESEND_TICKS {
-            self.report_to_all(Wants::Answer, consensus, cx);
+            self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
     }
 
@@ -215,7 +215,7 @@ impl Marks {
         is_disputed: bool,
         consensus: &Consensus,
         cx: &mut Context<'_>,
-    ) -> Heard {
+    ) -> ReportOutcome {
         let MarkReport { number, checkpoints, skipped, wants_mark, wants_answer } = report;
         let rises = checkpoints.is_sorted_by(|one, next| one.index < next.index);
         let Some(sender) = consensus.replica_on(from).filter(|_| rises && checkpoints.len() <= MARKS_TOLD_MAX) else {
@@ -225,14 +225,14 @@ impl Marks {
                 MessageRefusal::SenderNotInGroup
             };
             cx.refuse_message(from, consensus.shard(), reason);
-            return Heard::Nothing;
+            return ReportOutcome::Ignored;
         };
 
         // Report numbers count up from a random one at each start of a node. So a number far away is from another
         // start, and a number close behind is from a report that a newer one has overtaken.
         let is_overtaken = |known: &Report| known.number.wrapping_sub(number) < OVERTAKEN_NUMBERS;
         if self.reports.others.get(&sender).is_some_and(is_overtaken) {
-            return Heard::Nothing;
+            return ReportOutcome::Ignored;
         }
 
         let newest = self.reports.newest();
@@ -261,9 +261,9 @@ impl Marks {
 
         // A replica without checkpoints has nothing to tell. It reports by itself once it has loaded a state.
         if wants_answer && !self.reports.own.is_empty() {
-            self.report_to(from, Wants::Nothing, consensus, cx);
+            self.report_to(from, ReportRequest::Nothing, consensus, cx);
         }
-        if grants_mark { Heard::WantsMark } else { Heard::Digests }
+        if grants_mark { ReportOutcome::WantsMark } else { ReportOutcome::Digests }
     }
 
     /// Compares this replica's checkpoints with all reports, the newest first.
@@ -282,13 +282,13 @@ impl Marks {
         // Newest first: agreement on a later state settles all earlier ones.
         for own in self.reports.own.iter().rev().take_while(is_news) {
             match self.reports.agreement(own, consensus.id(), configuration) {
-                Agreement::Open => {}
+                Agreement::Undecided => {}
                 Agreement::Split => split = split.or(Some(own.place.index)),
                 Agreement::Confirmed => {
                     confirmed = Some(own.place.index);
                     break;
                 }
-                Agreement::Against(majority) => {
+                Agreement::Outvoted(majority) => {
                     point!(StateDivergedFromQuorum);
                     let shard = consensus.shard();
                     let index = own.place.index;
@@ -331,7 +331,7 @@ impl Marks {
             }
             (Some(_), None) => {
                 point!(DisputeSettled);
-                cx.notice(Notice::Settled { shard });
+                cx.notice(Notice::DisputeResolved { shard });
             }
             _ => {}
         }
@@ -358,29 +358,29 @@ impl Marks {
     /// Reports a checkpoint that was just made. Called after [`Self::compare`]: if the last report that was lacking has
     /// come, there is nothing to request any more.
     pub(crate) fn report_checkpoint(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        let wants = if self.is_newest_open(consensus) { Wants::Answer } else { Wants::Nothing };
+        let wants = if self.is_newest_open(consensus) { ReportRequest::Answer } else { ReportRequest::Nothing };
         self.report_to_all(wants, consensus, cx);
     }
 
     /// Reports the checkpoints of a state that was just loaded, and requests the reports of the others.
     pub(super) fn report_loaded(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        self.report_to_all(Wants::Answer, consensus, cx);
+        self.report_to_all(ReportRequest::Answer, consensus, cx);
     }
 
-    fn report_to_all(&mut self, wants: Wants, consensus: &Consensus, cx: &mut Context<'_>) {
+    fn report_to_all(&mut self, wants: ReportRequest, consensus: &Consensus, cx: &mut Context<'_>) {
         self.since_told_ticks = 0;
         for to in consensus.other_nodes() {
             self.report_to(to, wants, consensus, cx);
         }
     }
 
-    fn report_to(&self, to: NodeId, wants: Wants, consensus: &Consensus, cx: &mut Context<'_>) {
+    fn report_to(&self, to: NodeId, wants: ReportRequest, consensus: &Consensus, cx: &mut Context<'_>) {
         let report = MarkReport {
             number: cx.unique.next_number(),
             checkpoints: self.reports.own_digests(),
             skipped: self.skipped,
-            wants_mark: wants == Wants::Mark,
-            wants_answer: wants == Wants::Answer,
+            wants_mark: wants == ReportRequest::Mark,
+            wants_answer: wants == ReportRequest::Answer,
         };
         cx.send(to, PeerMessage::Marks { shard: consensus.shard(), report });
     }
@@ -408,7 +408,7 @@ impl Marks {
         if self.since_told_ticks >= RESEND_TICKS && self.is_newest_open(consensus) {
             // The disk may have had no room to note the confirmation.
             self.note_confirmed(consensus, cx);
-            self.report_to_all(Wants::Answer, consensus, cx);
+            self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
 
         let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.checkpoint_log_bytes_max();
@@ -461,7 +461,7 @@ impl Marks {
             && self.since_asked_ticks >= RESEND_TICKS
         {
             self.since_asked_ticks = 0;
-            self.report_to(leader, Wants::Mark, consensus, cx);
+            self.report_to(leader, ReportRequest::Mark, consensus, cx);
         }
         false
     }

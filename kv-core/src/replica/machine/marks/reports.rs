@@ -51,7 +51,7 @@ pub(super) struct Reports {
     /// The last report of each other replica.
     pub(super) others: BTreeMap<ReplicaId, Report>,
     /// Replicas that have requested a state, and reported no checkpoint since.
-    pub(super) asking: BTreeMap<ReplicaId, Asking>,
+    pub(super) asking: BTreeMap<ReplicaId, StateRequestTimes>,
 }
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ pub(super) struct OwnCheckpoint {
 
 /// When a replica requested a state first, and when last.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Asking {
+pub(super) struct StateRequestTimes {
     pub(super) first: Time,
     pub(super) last: Time,
 }
@@ -89,13 +89,13 @@ impl Report {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Agreement {
     /// No voter contradicts, but those that agree are no majority yet.
-    Open,
+    Undecided,
     /// A majority of the voters agrees.
     Confirmed,
     /// A voter contradicts, and there is no majority either way.
     Split,
     /// A majority of the voters, this replica not counted, agrees on another digest.
-    Against(Digest),
+    Outvoted(Digest),
 }
 
 impl Reports {
@@ -123,7 +123,7 @@ impl Reports {
             |digest: &&Digest| configuration.is_majority(|voter| voter != me && said(voter) == Some(**digest));
         // One replica that differs shows that a state is wrong, not which. Only a majority of the others does.
         if let Some(digest) = others.iter().find(is_against) {
-            return Agreement::Against(*digest);
+            return Agreement::Outvoted(*digest);
         }
 
         let agrees = |voter: ReplicaId| voter == me || said(voter) == Some(own.digest);
@@ -133,7 +133,7 @@ impl Reports {
         if configuration.is_majority(agrees) || is_undisputed {
             Agreement::Confirmed
         } else if others.is_empty() {
-            Agreement::Open
+            Agreement::Undecided
         } else {
             Agreement::Split
         }

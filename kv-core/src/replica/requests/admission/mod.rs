@@ -4,7 +4,7 @@ use super::{
     DurableWait, Requests,
     answers::too_many_answers,
     backups::check_for_client,
-    proposals::{Queued, Waiting, check_async},
+    proposals::{CommandWaiter, QueuedCommand, check_async},
     reads::{Read, Target, Waiter},
     refusals::{NEXT_COMMIT_RETRY_MS, check_extended, check_leading, check_row, not_leading, not_serving},
 };
@@ -22,7 +22,7 @@ use crate::{
         consensus::Consensus,
         machine::{Machine, Phase},
     },
-    state::{Due, Tree},
+    state::{DueKeys, Tree},
     storage::disk::StoreError,
     turn::{
         Context, ShardPressure, WriteKind,
@@ -60,7 +60,7 @@ impl Requests {
             !machine.is_quarantined() || matches!(operation, Operation::TransferLeader { .. }),
             "no request waits for a replica that is out of service"
         );
-        let waiting = Waiting { request: id, deadline, answered: false };
+        let waiting = CommandWaiter { request: id, deadline, answered: false };
         let read = |target, consistency| Read {
             request: id,
             target,
@@ -98,21 +98,21 @@ impl Requests {
 
             Operation::Transact(transaction) => {
                 let command = Command::Transact(transaction);
-                self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+                self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
             }
             Operation::AwaitMessages(wait) => self.topic_waits.queue(id, deadline, *wait, cx),
             Operation::Step(step) => self.queue_step(waiting, step, machine, cx),
             Operation::Write { write, durability } => {
                 let durability = durability_of(&write, durability, default);
-                self.proposals.queue(Queued { waiting, command: Command::Write(write), durability });
+                self.proposals.queue(QueuedCommand { waiting, command: Command::Write(write), durability });
             }
             Operation::OpenSession(user, _) => {
                 let command = Command::OpenSession(user);
-                self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+                self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
             }
             Operation::ChangeCluster(command) => {
                 let command = Command::Cluster(Box::new(mark_choice(*command, cx.map)));
-                self.proposals.queue(Queued { waiting, command, durability: Durability::Sync });
+                self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
             }
 
             Operation::Backup(request) => {
@@ -254,7 +254,7 @@ impl Requests {
         if is_too_much {
             return false;
         }
-        self.proposals.queue(Queued::own(command));
+        self.proposals.queue(QueuedCommand::own(command));
         true
     }
 
@@ -274,13 +274,13 @@ impl Requests {
     }
 
     /// Keeps new transactions away from the keys whose expiry has met a lock.
-    pub(crate) fn reserve_overdue(&mut self, due: &Due, now: LogTime) {
+    pub(crate) fn reserve_overdue(&mut self, due: &DueKeys, now: LogTime) {
         self.blocked.overdue.update(due, now);
     }
 
     /// Queues an expiry, whatever else waits.
     pub(crate) fn queue_expiry(&mut self, command: Command) {
-        self.proposals.queue(Queued::own(command));
+        self.proposals.queue(QueuedCommand::own(command));
     }
 
     fn queue_read(
@@ -379,13 +379,13 @@ impl Requests {
     }
 
     /// Queues a step, unless it would lock a key that it must leave to others.
-    fn queue_step(&mut self, waiting: Waiting, step: Box<Step>, machine: &Machine, cx: &mut Context<'_>) {
+    fn queue_step(&mut self, waiting: CommandWaiter, step: Box<Step>, machine: &Machine, cx: &mut Context<'_>) {
         if let (Step::Prepare(prepare), Some(state)) = (&*step, machine.state())
             && let Some(refusal) = self.blocked.refusal(prepare, state, cx.steady)
         {
             return cx.reply(waiting.request, Ok(Answer::Stepped(Box::new(refusal))));
         }
-        self.proposals.queue(Queued { waiting, command: Command::Step(step), durability: Durability::Sync });
+        self.proposals.queue(QueuedCommand { waiting, command: Command::Step(step), durability: Durability::Sync });
     }
 
     /// A shard that is split off inherits only the sessions that were opened before the split. So a session for a key
@@ -454,7 +454,7 @@ fn mark_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCommand {
             if map.map().members.level >= Level::LEADER_PLACEMENT
                 && map.row(shard).is_some_and(|row| is_another_order(row, &nodes)) =>
         {
-            ClusterCommand::Lead { shard, epoch, nodes }
+            ClusterCommand::SetPreferredLeader { shard, epoch, nodes }
         }
         other => other,
     }

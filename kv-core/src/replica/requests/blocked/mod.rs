@@ -10,24 +10,24 @@
 //!
 //! Invariant: at most half of a shard's requests wait here, so that the steps that free the locks find room.
 
-mod contested;
+mod contended;
 mod overdue;
 
 use std::collections::BTreeMap;
 
 use self::{
-    contested::Contested,
-    overdue::{Overdue, head_beside},
+    contended::ContendedKeys,
+    overdue::{OverdueKeys, head_beside},
 };
 use super::{
-    proposals::{Queued, Waiting},
+    proposals::{CommandWaiter, QueuedCommand},
     reads::{Read, Target},
 };
 use crate::{
     model::{
         command::{
             Command, CommandOutcome, Transaction, encoded_bytes_about,
-            two_phase::{Decision, LockId, NotDone, Prepare, Step, StepAnswer},
+            two_phase::{AbortReason, Decision, LockId, Prepare, Step, StepAnswer},
         },
         error::{Error, RETRY_SOON_MS},
         types::{Key, LogIndex, Revision, Time},
@@ -49,13 +49,13 @@ const BLOCKED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// The requests of one replica that wait for locks.
 #[derive(Debug, Default)]
-pub(super) struct Blocked {
+pub(super) struct BlockedRequests {
     waiting: BTreeMap<LockId, Waiters>,
     count: usize,
     /// Bytes of the writes.
     bytes: usize,
-    pub(super) overdue: Overdue,
-    contested: Contested,
+    pub(super) overdue: OverdueKeys,
+    contested: ContendedKeys,
 }
 
 /// The requests that wait for one lock.
@@ -64,7 +64,7 @@ struct Waiters {
     /// A state that is loaded again must reach this index before a missing lock means that it is gone.
     index: LogIndex,
     reads: Vec<BlockedRead>,
-    writes: Vec<Queued>,
+    writes: Vec<QueuedCommand>,
 }
 
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl BlockedRead {
     }
 }
 
-impl Blocked {
+impl BlockedRequests {
     pub(super) fn len(&self) -> usize {
         self.count
     }
@@ -135,7 +135,7 @@ impl Blocked {
     /// If too many wait.
     pub(super) fn hold_write(
         &mut self,
-        waiting: Waiting,
+        waiting: CommandWaiter,
         command: &Command,
         state: &ShardState,
         settings: &Settings,
@@ -151,7 +151,7 @@ impl Blocked {
         };
         // A later command of the same entry may have freed the lock. No lock has the default name.
         let waiters = self.at(lock.map(KeyLock::id).unwrap_or_default(), state);
-        waiters.writes.push(Queued { waiting, command: command.clone(), durability: Durability::Sync });
+        waiters.writes.push(QueuedCommand { waiting, command: command.clone(), durability: Durability::Sync });
         Ok(())
     }
 
@@ -168,7 +168,7 @@ impl Blocked {
         if prepare.is_read_only
             && let Some((micros, key)) = prepare.part.keys().filter_map(reserved).max()
         {
-            return Some(StepAnswer::GivesWay(key, micros));
+            return Some(StepAnswer::YieldToWriters(key, micros));
         }
 
         // A key that a write or an expiry waits for goes to no new transaction. Otherwise a stream of transactions
@@ -188,7 +188,7 @@ impl Blocked {
             }
             is_read
         };
-        prepare.part.keys().any(is_wanted).then_some(StepAnswer::NotGranted(NotDone::Aborted))
+        prepare.part.keys().any(is_wanted).then_some(StepAnswer::NotGranted(AbortReason::Aborted))
     }
 
     /// Notes the keys on which a command that writes has met the lock of a reader.
@@ -202,7 +202,8 @@ impl Blocked {
         let is_held_up = match outcome {
             CommandOutcome::Stepped(stepped) => matches!(
                 stepped.answer,
-                StepAnswer::NotGranted(NotDone::Aborted) | StepAnswer::Decided(Decision::NotDone(NotDone::Aborted), _)
+                StepAnswer::NotGranted(AbortReason::Aborted)
+                    | StepAnswer::Decided(Decision::NotDone(AbortReason::Aborted), _)
             ),
             outcome => *outcome == CommandOutcome::Locked,
         };
@@ -237,7 +238,7 @@ impl Blocked {
     }
 
     /// Keeps only the writes for which `keep` says so.
-    pub(super) fn retain_writes(&mut self, mut keep: impl FnMut(&Waiting) -> bool) {
+    pub(super) fn retain_writes(&mut self, mut keep: impl FnMut(&CommandWaiter) -> bool) {
         self.waiting.values_mut().for_each(|waiters| waiters.writes.retain(|queued| keep(&queued.waiting)));
         self.count_again();
     }
@@ -277,7 +278,7 @@ impl Blocked {
     }
 
     /// Takes out the reads and the writes that wait for a lock.
-    pub(super) fn take(&mut self, lock: LockId) -> (Vec<BlockedRead>, Vec<Queued>) {
+    pub(super) fn take(&mut self, lock: LockId) -> (Vec<BlockedRead>, Vec<QueuedCommand>) {
         let Waiters { reads, writes, .. } = self.waiting.remove(&lock).unwrap_or_default();
         self.count -= reads.len() + writes.len();
         self.bytes -= writes.iter().map(|queued| encoded_bytes_about(&queued.command)).sum::<usize>();

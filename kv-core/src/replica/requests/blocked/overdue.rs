@@ -12,17 +12,17 @@ use crate::{
         topic::{Partition, TOPICS},
         types::{Key, LogTime},
     },
-    state::Due,
-    topics::Expired,
+    state::DueKeys,
+    topics::ExpiredKey,
 };
 
 /// The reserved keys, each with the beginning of its reservation. All are from the last search, which bounds them.
 #[derive(Debug, Default)]
-pub(crate) struct Overdue(BTreeMap<Key, LogTime>);
+pub(crate) struct OverdueKeys(BTreeMap<Key, LogTime>);
 
-impl Overdue {
+impl OverdueKeys {
     /// Takes the result of a search.
-    pub(crate) fn update(&mut self, due: &Due, now: LogTime) {
+    pub(crate) fn update(&mut self, due: &DueKeys, now: LogTime) {
         if self.0.is_empty() && due.locked.is_empty() {
             return;
         }
@@ -48,7 +48,7 @@ impl Overdue {
 }
 
 fn reserved_for(key: &Key) -> Key {
-    match Expired::concerns(key, Level::NEWEST) {
+    match ExpiredKey::concerns(key, Level::NEWEST) {
         Some((partition, _)) => partition.head().clone(),
         None => key.clone(),
     }

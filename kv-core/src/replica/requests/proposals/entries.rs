@@ -3,7 +3,9 @@
 
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{OwnGeneration, Proposals, Proposed, Queued, Share, Waiting, entry_size::entry_commands};
+use super::{
+    CommandWaiter, EntryTotals, OwnGeneration, Proposals, ProposedEntry, QueuedCommand, entry_size::entry_commands,
+};
 use crate::{
     model::{
         command::{Command, encode_commands, encoded_bytes_about},
@@ -83,7 +85,7 @@ impl Proposals {
             return None;
         }
         let index = consensus.last_index().next();
-        self.propose_group(vec![Queued::own(Command::Mark)], consensus, machine, cx);
+        self.propose_group(vec![QueuedCommand::own(Command::Mark)], consensus, machine, cx);
         (consensus.last_index() == index).then_some(index)
     }
 
@@ -99,14 +101,14 @@ impl Proposals {
 
         // `propose_group` does not report a refusal. Only a longer log shows that raft has taken the entry.
         let last = consensus.last_index();
-        self.propose_group(vec![Queued::own(Command::BeginGeneration(generation))], consensus, machine, cx);
+        self.propose_group(vec![QueuedCommand::own(Command::BeginGeneration(generation))], consensus, machine, cx);
         if consensus.last_index() > last {
             self.generation = proposed;
         }
         self.generation == proposed
     }
 
-    fn refuse_group(&mut self, group: Vec<Queued>, cx: &mut Context<'_>) {
+    fn refuse_group(&mut self, group: Vec<QueuedCommand>, cx: &mut Context<'_>) {
         point!(ProposedTooMuch);
         for request in group.iter().filter_map(|queued| queued.waiting.unanswered()) {
             let error = Error::overloaded(
@@ -117,13 +119,13 @@ impl Proposals {
         }
 
         // The search for the leftover records of a split has moved on, and would not queue these commands again.
-        let is_of_sweep = |queued: &Queued| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
+        let is_of_sweep = |queued: &QueuedCommand| matches!(queued.command, Command::Discard(_) | Command::Swept(_));
         group.into_iter().filter(is_of_sweep).for_each(|queued| self.queue(queued));
     }
 
     fn propose_group(
         &mut self,
-        mut group: Vec<Queued>,
+        mut group: Vec<QueuedCommand>,
         consensus: &mut Consensus,
         machine: &Machine,
         cx: &mut Context<'_>,
@@ -131,7 +133,7 @@ impl Proposals {
         // A shard that is split off goes on from the time of the split.
         let has_deadlines =
             machine.state().is_some_and(|state| state.has_deadlines() && state.applied().1 == consensus.term());
-        let needs_time = |queued: &Queued| match &queued.command {
+        let needs_time = |queued: &QueuedCommand| match &queued.command {
             Command::Split(_) => has_deadlines,
             command => command.needs_time(),
         };
@@ -139,7 +141,7 @@ impl Proposals {
         // Replicas must apply an entry alike, so none may read its own clock. The leader puts its time before the
         // commands.
         if group.iter().any(needs_time) {
-            group.insert(0, Queued::own(Command::Time(machine.time(cx))));
+            group.insert(0, QueuedCommand::own(Command::Time(machine.time(cx))));
         }
         let data = encode_commands(group.iter().map(|queued| &queued.command));
         let bytes = data.len();
@@ -147,12 +149,12 @@ impl Proposals {
         cx.pressure.note_proposed(bytes);
 
         let term = consensus.term();
-        let mut share = Share { stamps: Vec::with_capacity(group.len()), ..Share::default() };
+        let mut share = EntryTotals { stamps: Vec::with_capacity(group.len()), ..EntryTotals::default() };
         let mut kept = Vec::with_capacity(group.len());
 
         // Each command joins the totals before the next is judged, since it may keep a later one from an early
         // acknowledgement.
-        for Queued { mut waiting, command, durability } in group {
+        for QueuedCommand { mut waiting, command, durability } in group {
             let early = durability == Durability::Async && self.may_acknowledge_early(&command, consensus, machine, cx);
             if early {
                 debug_assert!(!waiting.answered, "a request is answered once");
@@ -175,7 +177,7 @@ impl Proposals {
         );
 
         self.count += kept.len();
-        self.proposed.insert(index, Proposed { term, waiting: kept, share });
+        self.proposed.insert(index, ProposedEntry { term, waiting: kept, share });
     }
 
     /// Whether a write may be acknowledged before its entry is committed: only if the entry's commit is all that it
@@ -229,7 +231,7 @@ impl Proposals {
         while let Some(first) = self.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
         {
             let waiting = self.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
-            for request in waiting.iter().filter_map(Waiting::unanswered) {
+            for request in waiting.iter().filter_map(CommandWaiter::unanswered) {
                 let message = "the replica took its state over from another one that had applied the write already";
                 cx.reply(request, Err(Error::unknown(ErrorKind::NoQuorum, message)));
             }

@@ -37,14 +37,14 @@ const QUEUED_BYTES_MAX: usize = 8 * 1024 * 1024;
 
 /// A command that waits to be proposed, or for its entry to be applied.
 #[derive(Debug)]
-pub(super) struct Waiting {
+pub(super) struct CommandWaiter {
     pub(super) request: RequestId,
     pub(super) deadline: Time,
     /// Already answered: as async, or because its deadline passed.
     pub(super) answered: bool,
 }
 
-impl Waiting {
+impl CommandWaiter {
     /// The request to answer; `None` if it was answered, or if the command is the node's own. The number of an own
     /// command's request means nothing: another request may have it.
     pub(super) fn unanswered(&self) -> Option<RequestId> {
@@ -54,31 +54,31 @@ impl Waiting {
 
 /// A command of this turn.
 #[derive(Debug)]
-pub(super) struct Queued {
-    pub(super) waiting: Waiting,
+pub(super) struct QueuedCommand {
+    pub(super) waiting: CommandWaiter,
     pub(super) command: Command,
     pub(super) durability: Durability,
 }
 
-impl Queued {
+impl QueuedCommand {
     /// A command of the node's own. No request waits for it.
     pub(super) fn own(command: Command) -> Self {
-        let waiting = Waiting { request: RequestId(0), deadline: Time(0), answered: true };
+        let waiting = CommandWaiter { request: RequestId(0), deadline: Time(0), answered: true };
         Self { waiting, command, durability: Durability::Sync }
     }
 }
 
 /// An entry of this leader's that is not applied yet.
 #[derive(Debug)]
-pub(super) struct Proposed {
+pub(super) struct ProposedEntry {
     pub(super) term: Term,
-    pub(super) waiting: Vec<Waiting>,
+    pub(super) waiting: Vec<CommandWaiter>,
     /// Its share of the totals.
-    share: Share,
+    share: EntryTotals,
 }
 
 #[derive(Debug, Default)]
-struct Share {
+struct EntryTotals {
     stamps: Vec<SessionStamp>,
     session_bytes: usize,
     sessions: usize,
@@ -97,7 +97,7 @@ struct Share {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum OwnGeneration {
     #[default]
-    Owed,
+    Needed,
     Proposed(Term),
     Applied,
 }
@@ -106,11 +106,11 @@ enum OwnGeneration {
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     /// Of this turn, or waiting for a hand-over or a hold to end.
-    queued: Vec<Queued>,
+    queued: Vec<QueuedCommand>,
     /// Their bytes, about.
     queued_bytes: usize,
     /// By the index of their entry.
-    proposed: BTreeMap<LogIndex, Proposed>,
+    proposed: BTreeMap<LogIndex, ProposedEntry>,
     /// How many commands are in both.
     count: usize,
     /// Entries with writes acknowledged early, and when the first of each was; `None` if the clock has gone back since.
@@ -139,7 +139,7 @@ pub(super) struct Proposals {
 impl Proposals {
     pub(super) fn new(shard: ShardId) -> Self {
         Self {
-            generation: if shard == META_SHARD { OwnGeneration::Applied } else { OwnGeneration::Owed },
+            generation: if shard == META_SHARD { OwnGeneration::Applied } else { OwnGeneration::Needed },
             ..Self::default()
         }
     }
@@ -155,7 +155,7 @@ impl Proposals {
     }
 
     /// Queues a command, to be proposed at the end of the turn.
-    pub(super) fn queue(&mut self, queued: Queued) {
+    pub(super) fn queue(&mut self, queued: QueuedCommand) {
         self.count += 1;
         self.queued_bytes += encoded_bytes_about(&queued.command);
         self.queued.push(queued);
@@ -204,14 +204,14 @@ impl Proposals {
     }
 
     /// Takes out all commands that are not proposed yet.
-    pub(super) fn take_queued(&mut self) -> Vec<Queued> {
+    pub(super) fn take_queued(&mut self) -> Vec<QueuedCommand> {
         self.count -= self.queued.len();
         self.queued_bytes = 0;
         super::take_batch(&mut self.queued)
     }
 
     /// Keeps only those of the commands not proposed yet for which `keep` says so.
-    pub(super) fn retain_queued(&mut self, keep: impl FnMut(&Queued) -> bool) {
+    pub(super) fn retain_queued(&mut self, keep: impl FnMut(&QueuedCommand) -> bool) {
         let before = self.queued.len();
         self.queued.retain(keep);
         self.count -= before - self.queued.len();
@@ -236,7 +236,7 @@ impl Proposals {
     }
 
     /// Adds a command of the entry at `index` to the totals.
-    fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, share: &mut Share) {
+    fn add(&mut self, index: LogIndex, command: &Command, early: Option<Time>, share: &mut EntryTotals) {
         // Each amount is added twice: to the totals, and to the entry's share, which `take` subtracts when the entry is
         // applied.
         let session_bytes = sessions::session_bytes_added_max(command);
@@ -289,7 +289,7 @@ impl Proposals {
     }
 
     /// Takes the entry at an index out of the totals.
-    pub(super) fn take(&mut self, index: LogIndex) -> Option<Proposed> {
+    pub(super) fn take(&mut self, index: LogIndex) -> Option<ProposedEntry> {
         let proposed = self.proposed.remove(&index)?;
         let share = &proposed.share;
         self.taken = self.taken.max(index);
@@ -355,7 +355,7 @@ impl Proposals {
     }
 
     /// The commands that are proposed and not applied.
-    pub(super) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Waiting> {
+    pub(super) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
         self.proposed.values_mut().flat_map(|proposed| &mut proposed.waiting)
     }
 
@@ -370,7 +370,7 @@ impl Proposals {
     }
 
     /// Takes all entries out of the totals: the leadership is lost.
-    pub(super) fn take_all(&mut self) -> Vec<Waiting> {
+    pub(super) fn take_all(&mut self) -> Vec<CommandWaiter> {
         let proposed = std::mem::take(&mut self.proposed);
         // Commands that were never proposed stay queued. They are in no log, so their outcome is not in doubt.
         let queued = std::mem::take(&mut self.queued);
@@ -433,7 +433,7 @@ impl Proposals {
 fn is_upkeep(command: &Command) -> bool {
     matches!(
         command,
-        Command::Raise(_)
+        Command::RaiseLevel(_)
             | Command::TrimSessions(_)
             | Command::Split(_)
             | Command::Settle(_)

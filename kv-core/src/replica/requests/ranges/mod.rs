@@ -54,7 +54,7 @@ const LISTED_BYTES_MAX: usize = 128 * 1024;
 
 /// The reads of ranges that wait at one replica.
 #[derive(Debug)]
-pub(super) struct Ranges {
+pub(super) struct RangeReads {
     shard: ShardId,
     replica: ReplicaId,
     /// Those that wait only for their turn, oldest first.
@@ -93,7 +93,7 @@ enum ConfirmationState {
     Confirmed,
 }
 
-impl Ranges {
+impl RangeReads {
     pub(super) fn new(shard: ShardId, replica: ReplicaId) -> Self {
         Self {
             shard,

@@ -40,13 +40,13 @@ struct Grant {
 
 /// How much is left of a lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Left {
+pub(super) enum LeaseRemaining {
     /// Reads need a round.
-    Nothing,
+    Expired,
     /// Less than half: reads need no round, but one should renew the lease.
-    Little,
+    UnderHalf,
     /// More than half.
-    Much,
+    OverHalf,
 }
 
 impl Lease {
@@ -63,13 +63,13 @@ impl Lease {
     }
 
     /// The rest of the lease at a time of the steady clock. The node has run without a pause since `awake_since`.
-    pub(super) fn left(&self, steady: Time, awake_since: Time, consensus: &Consensus) -> Left {
+    pub(super) fn left(&self, steady: Time, awake_since: Time, consensus: &Consensus) -> LeaseRemaining {
         if self.grants.is_empty() {
-            return Left::Nothing;
+            return LeaseRemaining::Expired;
         }
         if !consensus.may_trust_promises() {
             point!(LeaseGivenUp);
-            return Left::Nothing;
+            return LeaseRemaining::Expired;
         }
         let is_within_part = |part: u64| {
             // A grant from before a pause of the node does not count, since the clock may have missed some of that
@@ -80,9 +80,9 @@ impl Lease {
             consensus.configuration().is_majority(has_promised)
         };
         match () {
-            () if is_within_part(2) => Left::Much,
-            () if is_within_part(1) => Left::Little,
-            () => Left::Nothing,
+            () if is_within_part(2) => LeaseRemaining::OverHalf,
+            () if is_within_part(1) => LeaseRemaining::UnderHalf,
+            () => LeaseRemaining::Expired,
         }
     }
 }

@@ -16,7 +16,7 @@ mod probes;
 use std::collections::{BTreeMap, VecDeque};
 
 use self::{
-    lease::{Lease, Left},
+    lease::{Lease, LeaseRemaining},
     probes::FollowerReads,
 };
 use crate::{
@@ -74,7 +74,7 @@ pub(super) enum Waiter {
     /// Another replica's probe.
     Probe { from: NodeId, probe: u64 },
     /// The replica's own request, for a snapshot or a backup. No lease proves it.
-    Own(ConfirmationId),
+    Internal(ConfirmationId),
 }
 
 /// The number of such a request. The proof of a later one holds for it too.
@@ -147,7 +147,7 @@ impl Reads {
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         let mut waiter = |waiter: &Waiter| match waiter {
             Waiter::Read(read) => keep(read),
-            Waiter::Probe { .. } | Waiter::Own(_) => true,
+            Waiter::Probe { .. } | Waiter::Internal(_) => true,
         };
         self.waiting.retain(&mut waiter);
         for round in &mut self.rounds {
@@ -165,7 +165,7 @@ impl Reads {
         self.start_again();
         let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {
             Waiter::Read(read) => Some(read),
-            Waiter::Probe { .. } | Waiter::Own(_) => None,
+            Waiter::Probe { .. } | Waiter::Internal(_) => None,
         });
         for read in reads.chain(&mut self.follower.waiting).chain(&mut self.needs_reconfirmation) {
             read.deadline = read.deadline.minus_micros(micros);
@@ -204,7 +204,7 @@ impl Reads {
                 Waiter::Probe { from, probe } => {
                     self.probes.entry(from).or_insert(probe);
                 }
-                Waiter::Read(_) | Waiter::Own(_) => self.waiting.push(waiter),
+                Waiter::Read(_) | Waiter::Internal(_) => self.waiting.push(waiter),
             }
         }
     }
@@ -229,13 +229,13 @@ impl Reads {
     /// Such requests have no deadline, and would pile up while the log stalls. So the new one replaces the earlier ones,
     /// for which its proof holds too. The oldest proven one stays, or a stream of requests could put off every answer.
     pub(super) fn request_confirmation(&mut self) -> ConfirmationId {
-        let is_own = |waiter: &Waiter| matches!(waiter, Waiter::Own(_));
+        let is_own = |waiter: &Waiter| matches!(waiter, Waiter::Internal(_));
         let mut is_oldest = true;
         self.waiting.retain(|waiter| !is_own(waiter));
         self.confirmed.retain(|confirmed| !is_own(&confirmed.waiter) || std::mem::take(&mut is_oldest));
 
         self.last_requested.0 += 1;
-        self.waiting.push(Waiter::Own(self.last_requested));
+        self.waiting.push(Waiter::Internal(self.last_requested));
         self.last_requested
     }
 
@@ -292,15 +292,15 @@ impl Reads {
 
         // Under a lease no other replica can have been elected, so the commit index is current without a round.
         let left = self.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
-        let needs_round = || waiters.iter().any(|waiter| matches!(waiter, Waiter::Own(_)));
-        if left != Left::Nothing && consensus.term() == self.term && !needs_round() {
+        let needs_round = || waiters.iter().any(|waiter| matches!(waiter, Waiter::Internal(_)));
+        if left != LeaseRemaining::Expired && consensus.term() == self.term && !needs_round() {
             point!(ReadByLease);
             cx.outbox.rounds.count_leased(waiters.len());
             assert!(cx.settings.read_lease, "reads rely on clocks only if the operator has allowed it");
             self.confirm(consensus.commit(), acknowledged, cx.now, std::mem::take(&mut waiters));
 
             // A lease that runs low is renewed by a round without reads, unless a round is under way already.
-            if left == Left::Much || !self.rounds.is_empty() {
+            if left == LeaseRemaining::OverHalf || !self.rounds.is_empty() {
                 return;
             }
             point!(LeaseRenewed);

@@ -73,13 +73,13 @@ pub enum OperationKind {
 
 /// The result of the last decision.
 #[derive(Clone, Copy, Debug)]
-pub enum Last<'a> {
-    /// There was no decision, or it was to wait. After a [`Decision::Send`] it counts as [`Last::NoAnswer`].
+pub enum LastResult<'a> {
+    /// There was no decision, or it was to wait. After a [`Decision::Send`] it counts as [`LastResult::NoAnswer`].
     Nothing,
     /// The node answered with an error.
     Refused(&'a Error),
     /// The operation was not sent, because the local queue for the node is too long. The error says how long to wait.
-    HeldHere(&'a Error),
+    LocalQueueFull(&'a Error),
     /// The node could not be reached. The operation was not sent.
     NodeDown,
     /// The operation could not be sent within the time that the decision gave.
@@ -110,7 +110,7 @@ pub enum Decision {
         micros: u64,
     },
     /// The session has expired, and the write certainly had no effect. Give it a stamp in another session, then ask for
-    /// the next decision with [`Last::Nothing`].
+    /// the next decision with [`LastResult::Nothing`].
     Renew,
     /// The operation has failed. The outcome of the error covers all its attempts.
     GiveUp(Error),
@@ -124,7 +124,7 @@ pub struct Attempt {
     deadline: Time,
     /// Whether an earlier attempt may have taken effect.
     unknown: bool,
-    sent: Option<Sent>,
+    sent: Option<SentRequest>,
     /// Nodes that need not be asked again in this round. At most one entry for an attempt.
     tried: Vec<NodeId>,
     sends_in_round: u32,
@@ -139,7 +139,7 @@ pub struct Attempt {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Sent {
+struct SentRequest {
     node: NodeId,
     shard: ShardId,
     at: Time,
@@ -176,7 +176,7 @@ impl Attempt {
     /// Decides the next step, given the result of the last one. `random` is 64 random bits, used to spread load and
     /// waits.
     #[must_use]
-    pub fn next(&mut self, router: &mut Router, last: Last<'_>, now: Time, random: u64) -> Decision {
+    pub fn next(&mut self, router: &mut Router, last: LastResult<'_>, now: Time, random: u64) -> Decision {
         if self.sent.is_some() {
             self.first_failure.get_or_insert(now);
         }
@@ -184,8 +184,8 @@ impl Attempt {
         let asked = self.sent.map(|sent| sent.node);
         let reaction = match (last, self.sent.take()) {
             (_, None) => Reaction::Retry,
-            (Last::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
-            (Last::HeldHere(error), Some(_)) => {
+            (LastResult::Refused(error), Some(sent)) => self.refused(router, sent, error, now),
+            (LastResult::LocalQueueFull(error), Some(_)) => {
                 self.last_error = Some(error.clone());
                 Reaction::Wait { micros_min: micros(error) }
             }
@@ -209,7 +209,7 @@ impl Attempt {
     }
 
     /// Whether the caller should end this attempt once the node has sent nothing for [`SILENCE_TIMEOUT_MICROS`], counted from
-    /// the sending at the earliest. It then reports [`Last::NoAnswer`] or [`Last::NotSent`].
+    /// the sending at the earliest. It then reports [`LastResult::NoAnswer`] or [`LastResult::NotSent`].
     #[must_use]
     pub fn ends_at_silence(&self) -> bool {
         self.kind != OperationKind::Write && self.unanswered == 0
@@ -252,7 +252,7 @@ impl Attempt {
         self.unknown
     }
 
-    fn refused(&mut self, router: &mut Router, sent: Sent, error: &Error, now: Time) -> Reaction {
+    fn refused(&mut self, router: &mut Router, sent: SentRequest, error: &Error, now: Time) -> Reaction {
         router.node_answered(sent.node, now);
         router.node_took(sent.node, error.kind() == ErrorKind::Overloaded, now);
 
@@ -309,12 +309,19 @@ impl Attempt {
         }
     }
 
-    fn failed(&mut self, router: &mut Router, sent: Sent, failure: Last<'_>, now: Time, random: u64) -> Reaction {
+    fn failed(
+        &mut self,
+        router: &mut Router,
+        sent: SentRequest,
+        failure: LastResult<'_>,
+        now: Time,
+        random: u64,
+    ) -> Reaction {
         let node = sent.node;
         let (outcome, message) = match failure {
-            Last::NodeDown => (Outcome::NotApplied, format!("node {node} can't be reached")),
-            Last::NotSent => (Outcome::NotApplied, format!("it could not be sent to node {node} in time")),
-            Last::ConnectionLost => {
+            LastResult::NodeDown => (Outcome::NotApplied, format!("node {node} can't be reached")),
+            LastResult::NotSent => (Outcome::NotApplied, format!("it could not be sent to node {node} in time")),
+            LastResult::ConnectionLost => {
                 (Outcome::Unknown, format!("the connection to node {node} broke before the answer"))
             }
             _ => (Outcome::Unknown, format!("node {node} did not answer in time")),
@@ -322,7 +329,7 @@ impl Attempt {
 
         self.note(outcome);
         let problem = Error::unknown(ErrorKind::Timeout, message);
-        let is_down = if matches!(failure, Last::NodeDown | Last::ConnectionLost) {
+        let is_down = if matches!(failure, LastResult::NodeDown | LastResult::ConnectionLost) {
             router.node_failed(node, now, random);
             // It may have restarted at another address, or have left the cluster, and all other nodes of this row with
             // it.
@@ -343,7 +350,7 @@ impl Attempt {
             // An operation that has no time left, or whose caller has given up, can't look for the new leader. The next
             // one may come after the node's pause, and must not begin with that node again.
             let was_cut_short = now >= self.deadline || now.micros_since(sent.at) < SILENCE_TIMEOUT_MICROS;
-            if was_cut_short && matches!(failure, Last::NoAnswer | Last::NotSent) {
+            if was_cut_short && matches!(failure, LastResult::NoAnswer | LastResult::NotSent) {
                 router.guess_leader_after(sent.shard, node);
             }
         } else {
@@ -442,7 +449,7 @@ impl Attempt {
         debug_assert!(now < self.deadline, "an operation is sent only before its deadline");
         router.begin_trial(node, now);
         self.sends_in_round += 1;
-        self.sent = Some(Sent { node, shard, at: now });
+        self.sent = Some(SentRequest { node, shard, at: now });
 
         // A write without a session can't be repeated once it may have arrived, so ending its attempt early would gain
         // nothing.
@@ -475,7 +482,7 @@ impl Attempt {
         Decision::Wait { micros }
     }
 
-    fn skip_node(&mut self, router: &mut Router, sent: Sent) {
+    fn skip_node(&mut self, router: &mut Router, sent: SentRequest) {
         router.forget_leader(sent.shard, sent.node);
         self.tried.push(sent.node);
     }

@@ -60,7 +60,7 @@ pub enum News {
 
 /// A request to send. Its result must be given to [`Watcher::handle_response`], also if it could not be sent.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ask {
+pub struct WatchCall {
     /// Its number.
     pub id: u64,
     /// Microseconds to wait before it is sent.
@@ -152,7 +152,7 @@ impl Watcher {
     /// The requests to send now. Each goes to the replica that answered last. At first it goes to one on the node `near`,
     /// or else in that node's zone.
     #[must_use]
-    pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<Ask> {
+    pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<WatchCall> {
         debug_assert_eq!(self.retries.len(), self.token.places.len(), "each place has its tries");
         let mut asks = Vec::new();
         let mut listing = self.arcs_being_listed();
@@ -191,7 +191,7 @@ impl Watcher {
                 unlisted,
                 keys_only: self.keys_only,
             };
-            asks.push(Ask { id: self.last_id, backoff_micros, node, shard, deadline_micros, request });
+            asks.push(WatchCall { id: self.last_id, backoff_micros, node, shard, deadline_micros, request });
         }
         asks
     }

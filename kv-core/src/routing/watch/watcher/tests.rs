@@ -42,7 +42,7 @@ fn a_slow_reader_gives_up_nothing_before_all_replicas_were_asked() {
     assert_eq!((count, failed.unwrap_err().kind()), (7, ErrorKind::NoQuorum));
 }
 
-fn nothing_up_to(revision: u64, ask: &Ask, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
+fn nothing_up_to(revision: u64, ask: &WatchCall, unlisted: Option<Bytes>) -> Result<Option<Changes>, Error> {
     let arc = ask.request.arc;
     let shard = ask.shard;
     let revision = Revision(revision);

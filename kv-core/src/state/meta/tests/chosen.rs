@@ -7,13 +7,13 @@ const FIRST: ShardId = ShardId(1);
 const SECOND: ShardId = ShardId(2);
 
 /// The state of four nodes and two shards, with all records that it has written.
-struct Stored {
+struct Fixture {
     state: ClusterState,
     nodes: BTreeMap<NodeId, NodeDescription>,
     changes: Changes,
 }
 
-impl Stored {
+impl Fixture {
     fn new() -> Self {
         let mut state = ClusterState::default();
         let mut changes = Vec::new();
@@ -45,7 +45,7 @@ impl Stored {
     }
 
     fn lead(&mut self, shard: ShardId, nodes: Vec<NodeId>) {
-        let command = ClusterCommand::Lead { shard, epoch: self.row(shard).epoch, nodes };
+        let command = ClusterCommand::SetPreferredLeader { shard, epoch: self.row(shard).epoch, nodes };
         assert_eq!(self.apply(&command), ClusterOutcome::Done);
     }
 
@@ -89,7 +89,7 @@ impl Stored {
 
 #[test]
 fn a_choice_reorders_the_row_and_marks_it_and_a_plan_only_reorders() {
-    let mut stored = Stored::new();
+    let mut stored = Fixture::new();
     let chosen = stored.reordered(FIRST);
     stored.lead(FIRST, chosen.clone());
     let planned = stored.reordered(SECOND);
@@ -102,7 +102,7 @@ fn a_choice_reorders_the_row_and_marks_it_and_a_plan_only_reorders() {
 
 #[test]
 fn a_state_with_marks_is_read_back_from_its_records() {
-    let mut stored = Stored::new();
+    let mut stored = Fixture::new();
     stored.set(Setting::Leaders, Some(1));
     stored.choose_all();
 
@@ -112,7 +112,7 @@ fn a_state_with_marks_is_read_back_from_its_records() {
 
 #[test]
 fn the_choice_of_the_present_leader_marks_the_row_and_does_not_change_it() {
-    let mut stored = Stored::new();
+    let mut stored = Fixture::new();
     let before = stored.row(FIRST);
     stored.lead(FIRST, before.nodes());
 
@@ -122,19 +122,19 @@ fn the_choice_of_the_present_leader_marks_the_row_and_does_not_change_it() {
 
 #[test]
 fn a_choice_for_an_outdated_row_marks_nothing() {
-    let mut stored = Stored::new();
+    let mut stored = Fixture::new();
     let before = stored.row(FIRST);
     let nodes = stored.reordered(FIRST);
     stored.plan(FIRST, nodes);
 
-    let late = ClusterCommand::Lead { shard: FIRST, epoch: before.epoch, nodes: before.nodes() };
-    assert_eq!(stored.apply(&late), ClusterOutcome::NotChanged(NotChanged::Outdated));
+    let late = ClusterCommand::SetPreferredLeader { shard: FIRST, epoch: before.epoch, nodes: before.nodes() };
+    assert_eq!(stored.apply(&late), ClusterOutcome::NotChanged(NoChangeReason::Outdated));
     stored.assert_chosen(&[]);
 }
 
 #[test]
 fn a_choice_during_a_move_marks_nothing() {
-    let mut stored = Stored::new();
+    let mut stored = Fixture::new();
     let moved = stored.moved(FIRST);
     stored.plan(FIRST, moved);
 
@@ -145,7 +145,7 @@ fn a_choice_during_a_move_marks_nothing() {
 
 #[test]
 fn a_later_plan_clears_the_mark_of_its_shard_if_it_changes_anything() {
-    let mut stored = Stored::new();
+    let mut stored = Fixture::new();
     stored.choose_all();
 
     let same = stored.row(FIRST).nodes();
@@ -164,7 +164,7 @@ fn a_later_plan_clears_the_mark_of_its_shard_if_it_changes_anything() {
 #[test]
 fn a_setting_for_leaders_clears_all_marks_even_if_its_value_stays() {
     for (setting, value) in [(Setting::Leaders, 1), (Setting::LeaderZone, zone_hash("east"))] {
-        let mut stored = Stored::new();
+        let mut stored = Fixture::new();
         for next in [Some(value), Some(value), None] {
             stored.choose_all();
             stored.assert_chosen(&[FIRST, SECOND]);
@@ -177,7 +177,7 @@ fn a_setting_for_leaders_clears_all_marks_even_if_its_value_stays() {
 
 #[test]
 fn other_settings_keep_the_marks() {
-    let mut stored = Stored::new();
+    let mut stored = Fixture::new();
     stored.choose_all();
     stored.set(Setting::SlowMs, Some(0));
     stored.set(Setting::RepairMinutes, Some(30));

@@ -3,7 +3,7 @@
 mod chosen;
 
 use super::*;
-use crate::model::command::Newcomer;
+use crate::model::command::JoiningNode;
 use crate::{
     membership::bootstrap::tests::record,
     model::{
@@ -20,7 +20,7 @@ fn the_account_is_read_back_from_its_records() {
     let mut nodes: BTreeMap<_, _> =
         state.bootstrap(&map, &BTreeMap::new(), &mut changes).into_iter().map(|node| (node.node, node)).collect();
 
-    let newcomer = Newcomer {
+    let newcomer = JoiningNode {
         incarnation: Incarnation(77),
         peer_address: "d:1".into(),
         client_address: "d:2".into(),
@@ -34,7 +34,7 @@ fn the_account_is_read_back_from_its_records() {
     for command in [
         ClusterCommand::Join(newcomer),
         ClusterCommand::Plan { shard: ShardId(1), epoch: Epoch(1), nodes: [1, 2, 4].map(NodeId).to_vec() },
-        ClusterCommand::Follow {
+        ClusterCommand::ReportReplicas {
             shard: ShardId(1),
             index: LogIndex(300),
             plan: MapVersion(300),
@@ -70,7 +70,7 @@ fn a_late_account_ends_no_later_plan() {
     let plan = |nodes: Vec<NodeId>| ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes };
 
     // The leader tells this at the end of an earlier plan, again and again until it hears that it is known.
-    let told = ClusterCommand::Follow {
+    let told = ClusterCommand::ReportReplicas {
         shard: row.shard,
         index: LogIndex(50),
         plan: MapVersion(0),
@@ -97,7 +97,7 @@ fn a_wrong_account_spoils_no_map() {
     let nodes = vec![row.replicas[0].node, row.replicas[1].node, free];
     user_store.apply(&ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes });
     let voters = vec![ReplicaPlace { replica: ReplicaId(9_999), node: NodeId(77) }];
-    let _ = user_store.apply(&ClusterCommand::Follow {
+    let _ = user_store.apply(&ClusterCommand::ReportReplicas {
         shard: row.shard,
         index: LogIndex(u64::MAX),
         plan: MapVersion(3),
@@ -112,7 +112,7 @@ fn a_wrong_account_spoils_no_map() {
 #[test]
 fn a_node_that_was_kept_is_not_removed() {
     let mut user_store = testing::TestCluster::new(&record(3, 1, 2).layout());
-    let newcomer = Newcomer {
+    let newcomer = JoiningNode {
         incarnation: Incarnation(77),
         peer_address: "d:1".into(),
         client_address: "d:2".into(),
@@ -138,13 +138,16 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     let refused = |told, reason| assert_eq!(told, ClusterOutcome::NotChanged(reason));
     let split_command = ClusterCommand::Split { shard, epoch };
     assert_eq!(user_store.apply(&split_command), ClusterOutcome::Done);
-    refused(user_store.apply(&split_command), NotChanged::InProgress);
+    refused(user_store.apply(&split_command), NoChangeReason::InProgress);
     for node in [NodeId(1), NodeId(2)] {
-        user_store.apply(&ClusterCommand::Ready { shard, node });
+        user_store.apply(&ClusterCommand::SplitReady { shard, node });
     }
     let nodes = vec![NodeId(1)];
-    refused(user_store.apply(&ClusterCommand::Plan { shard, epoch, nodes }), NotChanged::InProgress);
-    refused(user_store.apply(&ClusterCommand::Split { shard: META_SHARD, epoch: Epoch(1) }), NotChanged::Indivisible);
+    refused(user_store.apply(&ClusterCommand::Plan { shard, epoch, nodes }), NoChangeReason::InProgress);
+    refused(
+        user_store.apply(&ClusterCommand::Split { shard: META_SHARD, epoch: Epoch(1) }),
+        NoChangeReason::Indivisible,
+    );
 
     let split = user_store.map().members.splits[&shard].clone();
     let known: BTreeSet<_> = user_store.map().shards.iter().flat_map(|row| row.replicas.clone()).collect();
@@ -163,7 +166,7 @@ fn a_split_is_planned_once_and_gives_the_upper_half_away() {
     assert_eq!(arc_of(shard).last.0 + 1, arc_of(split.child).first.0);
     assert_eq!(user_store.apply(&settle), ClusterOutcome::Done);
     assert_eq!(user_store.map().members, Members { splits: BTreeMap::new(), ..map.members });
-    refused(user_store.apply(&split_command), NotChanged::Outdated);
+    refused(user_store.apply(&split_command), NoChangeReason::Outdated);
 }
 
 #[test]
@@ -173,7 +176,7 @@ fn a_plan_ends_a_split_that_is_not_prepared_and_its_ids_are_not_given_again() {
     let other = ShardId(2);
     let epoch = Epoch(1);
     user_store.apply(&ClusterCommand::Split { shard, epoch });
-    user_store.apply(&ClusterCommand::Ready { shard, node: NodeId(1) });
+    user_store.apply(&ClusterCommand::SplitReady { shard, node: NodeId(1) });
     let split = user_store.map().members.splits[&shard].clone();
     assert_eq!(user_store.apply(&ClusterCommand::Plan { shard, epoch, nodes: vec![NodeId(1)] }), ClusterOutcome::Done);
     let members = user_store.map().members;

@@ -7,7 +7,7 @@ use crc32fast::Hasher;
 use fastbloom::BloomFilter;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{FileIndex, HASHES_MAX, IndexPlan, PackedPlace, part};
+use super::{FileIndex, HASHES_MAX, IndexPlan, PackedSectionHandle, part};
 use crate::{
     model::{codec::CodecError, types::LogIndex},
     storage::file_tree::section::Section,
@@ -129,7 +129,8 @@ impl IndexBuilder {
         let mut crc = Hasher::new_with_initial(place.crc);
         crc.update(records);
 
-        self.index.places[number] = PackedPlace::new(place.offset..end, false, crc.finalize(), self.index.keys.len())?;
+        self.index.places[number] =
+            PackedSectionHandle::new(place.offset..end, false, crc.finalize(), self.index.keys.len())?;
         self.index.decompressed[number] += records.len() as u32;
         last_key.clone_into(&mut self.last_key);
         Ok(())
@@ -143,7 +144,7 @@ impl IndexBuilder {
 
     /// Whether the file up to this offset has earned the memory for two more sections with a bound of so many bytes.
     fn fits_budget(&self, offset: u64, key_bytes: usize) -> bool {
-        let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedPlace>()) as u64;
+        let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedSectionHandle>()) as u64;
         needed <= part(self.sections_bytes_max, offset, self.index.file_bytes)
     }
 
@@ -164,7 +165,7 @@ impl IndexBuilder {
         self.index.keys.extend_from_slice(bound);
         last.clone_into(&mut self.last_key);
 
-        let place = PackedPlace::new(extent, first == last, crc32fast::hash(records), self.index.keys.len())?;
+        let place = PackedSectionHandle::new(extent, first == last, crc32fast::hash(records), self.index.keys.len())?;
         self.index.places.push(place);
         Ok(())
     }

@@ -11,7 +11,7 @@
 
 use fastbloom::BloomFilter;
 
-use super::{FileIndex, HASHES_MAX, PackedPlace};
+use super::{FileIndex, HASHES_MAX, PackedSectionHandle};
 use crate::{
     model::{
         codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
@@ -66,7 +66,7 @@ impl FileIndex {
 
         let keys = reader.bytes()?.to_vec();
         let places = list(reader, |reader| {
-            Ok(PackedPlace { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
+            Ok(PackedSectionHandle { extent: reader.u64()?, crc: reader.u32()?, key_end: reader.u32()? })
         })?;
 
         // Lookups slice the bounds at these offsets without a further check.

@@ -49,16 +49,16 @@ pub struct FileIndex {
     filter: Option<BloomFilter>,
     /// The bounds of all sections, one after the other.
     keys: Vec<u8>,
-    places: Vec<PackedPlace>,
+    places: Vec<PackedSectionHandle>,
     /// The decompressed size of each section, 0 for a raw one. Empty if all are raw.
     decompressed: Vec<u32>,
     /// Of the filter, the keys and the places.
     checksum: u64,
 }
 
-/// A [`Place`] in 16 bytes.
+/// A [`SectionHandle`] in 16 bytes.
 #[derive(Clone, Copy, Debug)]
-struct PackedPlace {
+struct PackedSectionHandle {
     /// From the lowest bit on: the offset, whether the section has one record, its length less one.
     extent: u64,
     /// Of its records, after decompression.
@@ -67,7 +67,7 @@ struct PackedPlace {
     key_end: u32,
 }
 
-impl PackedPlace {
+impl PackedSectionHandle {
     fn new(extent: Range<u64>, is_single: bool, crc: u32, key_end: usize) -> Result<Self, CodecError> {
         let key_end = u32::try_from(key_end).ok().filter(|_| extent.start >> OFFSET_BITS == 0);
         let key_end = key_end.ok_or(CodecError("a file of at most 1 TiB, with at most 4 GiB of bounds"))?;
@@ -80,7 +80,7 @@ impl PackedPlace {
 
 /// The place of a section in its file.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Place {
+pub(super) struct SectionHandle {
     pub(super) offset: u64,
     pub(super) bytes: u32,
     pub(super) crc: u32,
@@ -143,20 +143,20 @@ impl FileIndex {
         (self.keys.len() + size_of_val(&self.places[..]) + size_of_val(&self.decompressed[..])) as u64
     }
 
-    pub(super) fn place(&self, number: usize) -> Place {
-        let PackedPlace { extent, crc, .. } = self.places[number];
+    pub(super) fn place(&self, number: usize) -> SectionHandle {
+        let PackedSectionHandle { extent, crc, .. } = self.places[number];
         let offset = extent & ((1 << OFFSET_BITS) - 1);
         let rest = (extent >> OFFSET_BITS) as u32;
-        Place { offset, bytes: (rest >> 1) + 1, crc, number, is_single: rest & 1 == 1 }
+        SectionHandle { offset, bytes: (rest >> 1) + 1, crc, number, is_single: rest & 1 == 1 }
     }
 
     /// The size of a section's records.
-    pub(super) fn record_bytes(&self, place: Place) -> u32 {
+    pub(super) fn record_bytes(&self, place: SectionHandle) -> u32 {
         self.decompressed.get(place.number).map_or(place.bytes, |decompressed| place.bytes.max(*decompressed))
     }
 
     /// The key of a section with one record.
-    pub(super) fn first_key(&self, place: Place) -> &[u8] {
+    pub(super) fn first_key(&self, place: SectionHandle) -> &[u8] {
         assert!(place.is_single, "other sections keep only a prefix of their first key");
         self.bound(place.number)
     }

@@ -76,15 +76,15 @@ fn put_step(out: &mut Vec<u8>, step: &CutStep) {
         }
         CutStep::Settled => put_u8(out, 8),
 
-        CutStep::Keep(users) => {
+        CutStep::Renew(users) => {
             put_u8(out, 9);
             put_list(out, users, |out, user| put_u64(out, user.0));
         }
-        CutStep::Kept => put_u8(out, 10),
+        CutStep::Renewed => put_u8(out, 10),
         CutStep::Lost(loss) => out.extend([11, *loss as u8]),
         CutStep::End(loss) => out.extend([12, *loss as u8]),
 
-        CutStep::Refused(CutRefusal::Resting(micros)) => put_tagged(out, 13, *micros),
+        CutStep::Refused(CutRefusal::Cooldown(micros)) => put_tagged(out, 13, *micros),
         CutStep::Refused(CutRefusal::NoCapacity) => put_u8(out, 14),
         CutStep::Refused(CutRefusal::Lapsed) => put_u8(out, 15),
         CutStep::Refused(CutRefusal::NoLeader) => put_u8(out, 16),
@@ -104,12 +104,12 @@ fn step(reader: &mut Reader) -> Decoded<CutStep> {
         7 => CutStep::Settle { committed: reader.list(CUT_ITEMS_MAX, lock)?, shards: shards(reader)? },
         8 => CutStep::Settled,
 
-        9 => CutStep::Keep(users(reader)?),
-        10 => CutStep::Kept,
+        9 => CutStep::Renew(users(reader)?),
+        10 => CutStep::Renewed,
         11 => CutStep::Lost(loss(reader)?),
         12 => CutStep::End(loss(reader)?),
 
-        13 => CutStep::Refused(CutRefusal::Resting(reader.u64()?)),
+        13 => CutStep::Refused(CutRefusal::Cooldown(reader.u64()?)),
         14 => CutStep::Refused(CutRefusal::NoCapacity),
         15 => CutStep::Refused(CutRefusal::Lapsed),
         16 => CutStep::Refused(CutRefusal::NoLeader),
@@ -236,10 +236,10 @@ mod tests {
             CutStep::Pinned(report),
             CutStep::Settle { committed: vec![lock], shards: vec![ShardId(1)] },
             CutStep::Settled,
-            CutStep::Keep(vec![UserId(9)]),
-            CutStep::Kept,
+            CutStep::Renew(vec![UserId(9)]),
+            CutStep::Renewed,
             CutStep::End(Loss::Closed),
-            CutStep::Refused(CutRefusal::Resting(19)),
+            CutStep::Refused(CutRefusal::Cooldown(19)),
             CutStep::Refused(CutRefusal::NoCapacity),
         ];
         steps.extend(Loss::ALL.map(CutStep::Lost));

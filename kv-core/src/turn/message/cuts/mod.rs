@@ -69,9 +69,9 @@ pub enum CutStep {
     /// end an abandoned snapshot of the same users.
     Refused(CutRefusal),
     /// Renews the pins, which these users still read.
-    Keep(Vec<UserId>),
+    Renew(Vec<UserId>),
     /// The node still has them.
-    Kept,
+    Renewed,
     /// The node has dropped them.
     Lost(Loss),
     /// Ends the hold, and drops the pins.
@@ -119,7 +119,7 @@ pub struct PinReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CutRefusal {
     /// The node holds no writes for readers for so many microseconds more.
-    Resting(u64),
+    Cooldown(u64),
     /// The node has no room for further pins.
     NoCapacity,
     /// A log has grown between `Hold` and `Release`.
@@ -135,7 +135,7 @@ pub enum CutRefusal {
 impl fmt::Display for CutRefusal {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::Resting(_) => "a node leaves its writers time after another snapshot",
+            Self::Cooldown(_) => "a node leaves its writers time after another snapshot",
             Self::NoCapacity => {
                 "a node has no room for a further snapshot beside its others and its writes; close one, or wait"
             }
@@ -152,7 +152,7 @@ impl CutMessage {
     #[must_use]
     pub fn bytes_about(&self) -> usize {
         let items = match &self.step {
-            CutStep::Ready(CutPurpose::Snapshots(users)) | CutStep::Keep(users) => users.len(),
+            CutStep::Ready(CutPurpose::Snapshots(users)) | CutStep::Renew(users) => users.len(),
             CutStep::Leaders(leaders) => leaders.len(),
             CutStep::Hold { purpose: CutPurpose::Snapshots(users), shards, .. } => users.len() + shards.len(),
             CutStep::Hold { shards, .. } => shards.len(),

@@ -12,7 +12,7 @@ use kv_core::{
     error::{Error, ErrorKind},
     io::{Consistency, Operation},
     range::KeyRange,
-    scan::{Found, Merge, Page, PageRequest},
+    scan::{Found, Page, PageRequest, ScanMerger},
     types::UserId,
 };
 use kv_proto::{
@@ -36,7 +36,7 @@ use super::{
 use crate::{
     access::Caller,
     convert::{ScanConsistency, found_to_wire, page_request_to_wire, scan_from_wire},
-    net::limits::{connection_state::Unread, memory::no_memory_for_value, permit_queue::QueuePermit},
+    net::limits::{connection_state::UnreadCharge, memory::no_memory_for_value, permit_queue::QueuePermit},
     shared::Shared,
     telemetry::{audit::PendingLine, metrics::Method},
 };
@@ -64,13 +64,13 @@ pub(crate) struct ScanPages {
 
 /// The state of the shards that a scan reads.
 #[derive(Clone)]
-enum State {
+enum ScanSource {
     Current(Consistency),
     Snapshot(Arc<Snapshot>),
 }
 
 /// The state that all scans of a gateway share.
-pub(super) struct Scans {
+pub(super) struct ScanDriver {
     shared: Arc<Shared>,
     /// Pages are long and would delay the answers to calls, so they have streams of their own.
     pub(super) pages: Forwarder,
@@ -78,24 +78,24 @@ pub(super) struct Scans {
 }
 
 struct OpenScan {
-    scans: Arc<Scans>,
+    scans: Arc<ScanDriver>,
     is_here_only: bool,
     reader: RangeReader,
-    merge: Merge,
-    state: State,
+    merge: ScanMerger,
+    state: ScanSource,
     /// The task that [renews](renew) its snapshot, if it reads one.
     renewal: JoinSet<Error>,
     /// Tells that task that the caller wants another page.
     progress: Arc<Notify>,
     /// The entries in `merge`.
-    unread: Unread,
+    unread: UnreadCharge,
     line: Option<PendingLine>,
     /// It is kept between pages, while the connection sends them.
     turn: Option<Turn>,
     _snapshot_permit: Option<QueuePermit>,
 }
 
-impl Scans {
+impl ScanDriver {
     pub(super) fn new(shared: &Arc<Shared>) -> Arc<Self> {
         let turns = Turns::new(shared.clients.memory.bytes_max());
         Arc::new(Self { shared: Arc::clone(shared), pages: forwarder(shared), turns })
@@ -121,11 +121,11 @@ pub(super) async fn open(
         Some(connection) => connection.snapshot_scans.acquire().await.inspect(QueuePermit::set_finite),
         None => None,
     };
-    let state = State::open(gateway, reader.user, timeout, consistency, &scan.range).await;
+    let state = ScanSource::open(gateway, reader.user, timeout, consistency, &scan.range).await;
     let state = state.inspect_err(|error| line.take().into_iter().for_each(|line| line.end(Some(error))))?;
     let snapshot = match &state {
-        State::Current(_) => None,
-        State::Snapshot(snapshot) => Some(Arc::clone(snapshot)),
+        ScanSource::Current(_) => None,
+        ScanSource::Snapshot(snapshot) => Some(Arc::clone(snapshot)),
     };
 
     let progress = Arc::new(Notify::new());
@@ -141,8 +141,8 @@ pub(super) async fn open(
     let scan = OpenScan {
         scans: Arc::clone(&gateway.scans),
         is_here_only: gateway.is_here_only,
-        merge: Merge::new(scan, limit, map.map()).fetching_ahead(ahead_bytes),
-        unread: Unread::new(reader.caller.connection(), 0),
+        merge: ScanMerger::new(scan, limit, map.map()).fetching_ahead(ahead_bytes),
+        unread: UnreadCharge::new(reader.caller.connection(), 0),
         renewal,
         progress,
         turn: None,
@@ -154,7 +154,7 @@ pub(super) async fn open(
     Ok(ScanPages { pages: reader::items(scan, revoked), snapshot })
 }
 
-impl State {
+impl ScanSource {
     async fn open(
         gateway: &Gateway,
         user: UserId,
@@ -243,7 +243,7 @@ impl OpenScan {
             for request in requests.by_ref().take(CONCURRENT_SHARDS_MAX - pages.len()) {
                 let page =
                     page(Arc::clone(&self.scans), self.is_here_only, self.reader.user, request, self.state.clone());
-                let mut unread = Unread::new(self.reader.caller.connection(), 0);
+                let mut unread = UnreadCharge::new(self.reader.caller.connection(), 0);
                 pages.spawn(async move {
                     let page = page.await?;
                     unread.set(memory_bytes(&page.entries));
@@ -293,15 +293,15 @@ async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> 
 
 /// Reads the page of one shard. An overload does not end the scan while the page has time left.
 async fn page(
-    scans: Arc<Scans>,
+    scans: Arc<ScanDriver>,
     is_here_only: bool,
     user: UserId,
     request: PageRequest,
-    state: State,
+    state: ScanSource,
 ) -> Result<Page, Error> {
     let consistency = match state {
-        State::Current(consistency) => consistency,
-        State::Snapshot(snapshot) => return Box::pin(snapshot.page(request)).await,
+        ScanSource::Current(consistency) => consistency,
+        ScanSource::Snapshot(snapshot) => return Box::pin(snapshot.page(request)).await,
     };
 
     let deadline = Instant::now() + DEADLINE_DEFAULT;

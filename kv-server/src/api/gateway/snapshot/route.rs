@@ -106,7 +106,7 @@ impl SnapshotRoute {
             let request = Request { id: RequestId(0), shard, epoch, deadline: self.deadline, operation };
             return Ok(match shared.inbox.call(request).await? {
                 Answer::Snapshot(answer) => SnapshotReply::State(*answer),
-                read => SnapshotReply::Read(Reply::Here(read)),
+                read => SnapshotReply::Read(Reply::Local(read)),
             });
         }
 
@@ -116,7 +116,7 @@ impl SnapshotRoute {
         let remote = RemoteOperation { to: node, shard, user: self.user, call, timeout, fails_if_unresponsive: false };
         match remote.send(epoch.unwrap_or(Epoch(0)), shared, forwarder).await {
             Ok(v1::result::Result::Snapshot(state)) => snapshot_answer_from_wire(state).map(SnapshotReply::State),
-            Ok(read) => Ok(SnapshotReply::Read(Reply::There(read))),
+            Ok(read) => Ok(SnapshotReply::Read(Reply::Remote(read))),
             Err(error) if error.message().contains(UNKNOWN_OPERATION) => Err(Error::invalid(format!(
                 "snapshots need level {}, and node {node} runs an older version; upgrade all nodes first",
                 Level::SNAPSHOTS

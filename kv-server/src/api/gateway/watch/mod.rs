@@ -2,11 +2,11 @@
 //!
 //! New polls leave only when the reader has taken all news of the answers that have come. Those for other nodes pass the [`Outbox`].
 //!
-//! Invariant: a task drives the start, and not the reader. So a reader that stalls keeps no turn of [`Starts`] from others.
+//! Invariant: a task drives the start, and not the reader. So a reader that stalls keeps no turn of [`StartLimiter`] from others.
 
 mod lanes;
 mod outbox;
-mod starts;
+mod start_limiter;
 
 use std::{
     pin::pin,
@@ -26,8 +26,8 @@ use tokio::{sync::oneshot, time::sleep};
 
 use self::{
     lanes::Lanes,
-    outbox::{Line, Outbox, Outgoing},
-    starts::Starts,
+    outbox::{Outbox, OutgoingPoll, WindowKey},
+    start_limiter::StartLimiter,
 };
 use super::{
     reader::{self, RangeReader, Source},
@@ -36,7 +36,7 @@ use super::{
 use crate::{
     access::Caller,
     convert::{changes_from_wire, changes_request_to_wire, news_to_wire, unexpected_answer, watch_from_wire},
-    net::replies::mailbox::{Backlog, Kept, Mail, Mailbox, Poll},
+    net::replies::mailbox::{Backlog, BacklogCharge, Mailbox, MailboxItem, Poll},
     shared::Shared,
     support::{clock, stop::stopping},
     telemetry::metrics::Method,
@@ -45,14 +45,14 @@ use crate::{
 /// So many bytes of a token count as one followed shard. A caller can make a token with a key for each arc.
 const FOLLOWED_BYTES: usize = 1024;
 
-type AllNews = Vec<(News, WatchToken)>;
+type NewsBatch = Vec<(News, WatchToken)>;
 
 /// The state that all watches of a gateway share.
 pub(super) struct WatchDriver {
     shared: Arc<Shared>,
     polls: Lanes,
     outbox: Outbox,
-    starts: Starts,
+    starts: StartLimiter,
 }
 
 struct OpenWatch {
@@ -65,7 +65,7 @@ struct OpenWatch {
     mailbox: Arc<Mailbox>,
     /// News that the reader has not taken, and the account of the answer that has brought them.
     news: std::vec::IntoIter<(News, WatchToken)>,
-    kept: Option<Kept>,
+    kept: Option<BacklogCharge>,
     /// Polls whose answers found no room.
     #[expect(clippy::vec_box, reason = "a poll is passed on in its box")]
     polls_to_retry: Vec<Box<Poll>>,
@@ -75,7 +75,7 @@ struct OpenWatch {
 
 enum Stage {
     /// A task has the watcher until its first news. The task ends when this is dropped.
-    Starting(oneshot::Receiver<Result<(Watcher, AllNews), Error>>),
+    Starting(oneshot::Receiver<Result<(Watcher, NewsBatch), Error>>),
     Running(Watcher),
 }
 
@@ -160,16 +160,16 @@ impl WatchDriver {
         user: UserId,
         mailbox: &Arc<Mailbox>,
         watcher: &mut Watcher,
-    ) -> Result<AllNews, Error> {
+    ) -> Result<NewsBatch, Error> {
         loop {
             match mailbox.take() {
-                Some(Mail::Answer(id, result, _)) => {
+                Some(MailboxItem::Answer(id, result, _)) => {
                     let news = self.handle_response(mailbox, watcher, id, result)?;
                     if !news.is_empty() {
                         return Ok(news);
                     }
                 }
-                Some(Mail::Retry(poll)) => self.send(user, Duration::ZERO, poll),
+                Some(MailboxItem::Retry(poll)) => self.send(user, Duration::ZERO, poll),
                 None => {
                     self.ask(user, mailbox, watcher)?;
                     mailbox.filled().await;
@@ -185,7 +185,7 @@ impl WatchDriver {
         watcher: &mut Watcher,
         id: u64,
         result: Result<Option<Box<Changes>>, Error>,
-    ) -> Result<AllNews, Error> {
+    ) -> Result<NewsBatch, Error> {
         // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
         let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
         watcher.handle_response(id, result.map(|found| found.map(|boxed| *boxed)), &*self.shared.view.known_map()?, now)
@@ -220,10 +220,10 @@ impl WatchDriver {
     }
 
     /// Sends a poll that has a place in its window, and passes the place on.
-    fn send_there(self: Arc<Self>, (user, poll): Outgoing) {
+    fn send_there(self: Arc<Self>, (user, poll): OutgoingPoll) {
         tokio::spawn(async move {
             let result = {
-                let line = Line::of(&poll);
+                let line = WindowKey::of(&poll);
                 let mut asked = pin!(self.ask_there(user, &poll));
                 let early = tokio::select! {
                     biased;
@@ -322,11 +322,11 @@ impl OpenWatch {
             self.kept = None;
             let Stage::Running(watcher) = &mut self.stage else { return Ok(None) };
             match self.mailbox.take() {
-                Some(Mail::Answer(id, result, kept)) => {
+                Some(MailboxItem::Answer(id, result, kept)) => {
                     self.news = self.driver.handle_response(&self.mailbox, watcher, id, result)?.into_iter();
                     self.kept = Some(kept);
                 }
-                Some(Mail::Retry(poll)) => self.polls_to_retry.push(poll),
+                Some(MailboxItem::Retry(poll)) => self.polls_to_retry.push(poll),
                 None => match watcher.progress() {
                     news if news.is_empty() => return Ok(None),
                     news => self.news = news.into_iter(),

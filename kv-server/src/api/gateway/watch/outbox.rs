@@ -27,13 +27,13 @@ const PLACE_KEPT_MAX: Duration = Duration::from_millis(250);
 
 /// The polls that share a window. Watches that run do not wait behind those that begin.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Line {
+pub(super) struct WindowKey {
     node: NodeId,
     shard: ShardId,
     waits_for_changes: bool,
 }
 
-impl Line {
+impl WindowKey {
     pub(super) fn of(poll: &Poll) -> Self {
         Self { node: poll.node, shard: poll.shard, waits_for_changes: poll.waits_for_changes() }
     }
@@ -46,23 +46,23 @@ impl Line {
 }
 
 /// A poll, and the user for which it is sent.
-pub(super) type Outgoing = (UserId, Box<Poll>);
+pub(super) type OutgoingPoll = (UserId, Box<Poll>);
 
 #[derive(Default)]
 struct Window {
     in_flight: usize,
-    waiting: VecDeque<Outgoing>,
+    waiting: VecDeque<OutgoingPoll>,
 }
 
 /// The windows in which a poll has a place.
 #[derive(Default)]
-pub(super) struct Outbox(Mutex<BTreeMap<Line, Window>>);
+pub(super) struct Outbox(Mutex<BTreeMap<WindowKey, Window>>);
 
 impl Outbox {
     /// Returns the poll if it has got a place, and otherwise keeps it. The cluster has so many shards.
-    pub(super) fn enter(&self, (user, poll): Outgoing, shards: usize, now: Time) -> Option<Outgoing> {
+    pub(super) fn enter(&self, (user, poll): OutgoingPoll, shards: usize, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
-        let window = windows.entry(Line::of(&poll)).or_default();
+        let window = windows.entry(WindowKey::of(&poll)).or_default();
         if window.in_flight < (PLACES / shards.max(1)).clamp(WINDOW.0, WINDOW.1) {
             window.in_flight += 1;
             return Some((user, poll));
@@ -73,7 +73,7 @@ impl Outbox {
     }
 
     /// Gives up a place. Returns the poll that gets it.
-    pub(super) fn leave(&self, line: Line, now: Time) -> Option<Outgoing> {
+    pub(super) fn leave(&self, line: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.get_mut(&line)?;
         if let Some((user, poll)) = std::iter::from_fn(|| window.waiting.pop_front()).find(|(_, poll)| poll.is_wanted())
@@ -97,12 +97,12 @@ mod tests {
         range::KeyRange,
         shard_map,
         types::Revision,
-        watch::{Ask, ChangesRequest},
+        watch::{ChangesRequest, WatchCall},
     };
 
     use super::*;
     use crate::{
-        net::replies::mailbox::{Backlog, Mailbox, Watches},
+        net::replies::mailbox::{Backlog, Mailbox, WatchLimits},
         telemetry::metrics::Metrics,
     };
 
@@ -110,18 +110,21 @@ mod tests {
     const SHARDS: usize = 1_000;
 
     fn mailboxes(count: usize) -> Vec<Arc<Mailbox>> {
-        let watches = Watches::new(1_000, &Metrics::new());
+        let watches = WatchLimits::new(1_000, &Metrics::new());
         let open = |_| Mailbox::open(KeyRange::default(), false, Backlog::new(None), watches.slot(1).unwrap());
         (0..count).map(open).collect()
     }
 
-    fn poll(mailbox: &Arc<Mailbox>, node: u64, shard: u64, after: Option<Revision>) -> Outgoing {
+    fn poll(mailbox: &Arc<Mailbox>, node: u64, shard: u64, after: Option<Revision>) -> OutgoingPoll {
         let range = KeyRange::default();
         let arc = shard_map::Arc::RING;
         let request = ChangesRequest { range, arc, after, generation: None, unlisted: None, keys_only: false };
         let node = NodeId(node);
         let shard = ShardId(shard);
-        (UserId::NOBODY, Poll::new(mailbox, Ask { id: 1, backoff_micros: 0, node, shard, deadline_micros: 1, request }))
+        (
+            UserId::NOBODY,
+            Poll::new(mailbox, WatchCall { id: 1, backoff_micros: 0, node, shard, deadline_micros: 1, request }),
+        )
     }
 
     #[test]
@@ -132,10 +135,10 @@ mod tests {
         assert_eq!(sent.collect::<Vec<_>>(), [true, true, true, true, false, false, false]);
         for (node, shard, after) in [(3, 1, None), (2, 2, None), (2, 1, Some(Revision(1)))] {
             let other = outbox.enter(poll(&watches[0], node, shard, after), SHARDS, Time(0)).unwrap();
-            assert!(outbox.leave(Line::of(&other.1), Time(0)).is_none());
+            assert!(outbox.leave(WindowKey::of(&other.1), Time(0)).is_none());
         }
         watches[5].close();
-        let line = Line::of(&poll(&watches[0], 2, 1, None).1);
+        let line = WindowKey::of(&poll(&watches[0], 2, 1, None).1);
         let next = |_| {
             let (_, poll) = outbox.leave(line, Time(0))?;
             watches.iter().position(|watch| Arc::ptr_eq(watch, &poll.mailbox))
@@ -151,7 +154,7 @@ mod tests {
         let [first, second] = [(1, 10), (2, 20)].map(|(shard, since)| {
             (0..4).for_each(|_| drop(outbox.enter(poll(&watches[0], 2, shard, None), SHARDS, Time(0))));
             assert!(outbox.enter(poll(&watches[1], 2, shard, None), SHARDS, Time(since)).is_none());
-            Line::of(&poll(&watches[1], 2, shard, None).1)
+            WindowKey::of(&poll(&watches[1], 2, shard, None).1)
         });
         assert!(outbox.leave(second, Time(30)).is_some());
         assert_eq!(watches[1].own_time(Time(40)), Time(10));

@@ -4,15 +4,15 @@
 //! event has the HTML of its screen. Keys come from `/v1/`, as for any other caller.
 //!
 //! * [`poller`] asks all nodes for their status while a page is open, and makes one [`view`] for all pages.
-//! * [`screens`] renders it for one user, with the [`pictures`], the node's [`journal`] and the user's [`topics`].
+//! * [`screens`] renders it for one user, with the [`charts`], the node's [`journal`] and the user's [`topics`].
 //!
 //! The token stays in the tab's memory, and nothing is loaded from other hosts. The editor saves a key only if that key
 //! is unchanged, and keeps the key's deadline.
 //!
 //! Invariant: text reaches a browser only through a template, which escapes it, or as `textContent`.
 
+mod charts;
 mod journal;
-mod pictures;
 mod poller;
 mod screens;
 mod topics;
@@ -37,7 +37,7 @@ use tokio::time::timeout;
 use self::{
     journal::Journal,
     poller::StatusPoller,
-    screens::{Viewer, Wanted},
+    screens::{ScreenRequest, Viewer},
     topics::Topics,
     view::View,
 };
@@ -110,7 +110,7 @@ impl Page {
 
     /// Streams a screen until the node stops or the user loses a right. A viewer that lags skips views.
     pub(super) fn events(self: &Arc<Self>, call: Call<'_>) -> Result<Response, Problem> {
-        let wanted = Wanted::parse(&call.query)?;
+        let wanted = ScreenRequest::parse(&call.query)?;
         let shared = Arc::clone(&self.shared);
         let caller = call.caller.clone();
         let ended = async move {
@@ -135,7 +135,7 @@ impl Page {
         Ok((HEADERS, Body::from_stream(events.take_until(ended))).into_response())
     }
 
-    fn event(&self, view: &View, wanted: Wanted, caller: &Caller, topics: Option<&Topics>) -> String {
+    fn event(&self, view: &View, wanted: ScreenRequest, caller: &Caller, topics: Option<&Topics>) -> String {
         let security = &self.shared.security;
         let viewer = Viewer {
             name: caller.line(security, "").user,

@@ -33,7 +33,7 @@ use super::{
     journal::answering,
     view::{TOO_OLD, View},
 };
-use crate::{admin::status, convert::id_to_wire, net::dial::Pings, shared::Shared};
+use crate::{admin::status, convert::id_to_wire, net::dial::PingFrequency, shared::Shared};
 
 /// The time from one poll to the next, at least and for each replica.
 const PERIOD_MIN: Duration = Duration::from_secs(1);
@@ -142,6 +142,6 @@ fn connect(shared: &Arc<Shared>, node: &NodeDescription) -> Connection {
     let dialer = Arc::clone(&shared.dialer);
     let peers = shared.view.peer_addresses(node.node);
     let address = node.client_address.clone();
-    let task = tokio::spawn(async move { dialer.connect_member(peers, &address, Pings::Frequent).await });
+    let task = tokio::spawn(async move { dialer.connect_member(peers, &address, PingFrequency::Frequent).await });
     task.map(|ended| ended.map_err(|error| error.to_string())?.map_err(|reason| reason.to_string())).boxed().shared()
 }

@@ -19,8 +19,8 @@ use kv_core::{
 use kv_proto::v1;
 
 use super::{
+    charts::{State, curve},
     journal::Journal,
-    pictures::{State, curve},
     topics::{Topics, oldest_age, stored_size},
     view::{Traffic, View, is_sound},
 };
@@ -34,7 +34,7 @@ const COLOURS: u64 = 8;
 
 /// The screen that a page asks for.
 #[derive(Clone, Copy)]
-pub(super) struct Wanted {
+pub(super) struct ScreenRequest {
     pub(super) screen: &'static str,
     /// Only the shards of this node.
     node: Option<u64>,
@@ -42,7 +42,7 @@ pub(super) struct Wanted {
     from: Option<u64>,
 }
 
-impl Wanted {
+impl ScreenRequest {
     pub(super) fn parse(query: &Query) -> Result<Self, Error> {
         query.allow("the page", &["screen", "node", "from"])?;
         let screens = ["overview", "nodes", "shards", "keys", "topics", "hot"];
@@ -72,12 +72,12 @@ pub(super) struct Viewer<'a> {
 #[template(path = "screen.html", whitespace = "minimize")]
 struct Screen<'a> {
     view: &'a View,
-    wanted: Wanted,
+    wanted: ScreenRequest,
     viewer: &'a Viewer<'a>,
     journal: &'a Journal,
 }
 
-pub(super) fn render(view: &View, wanted: Wanted, viewer: &Viewer<'_>, journal: &Journal) -> String {
+pub(super) fn render(view: &View, wanted: ScreenRequest, viewer: &Viewer<'_>, journal: &Journal) -> String {
     Screen { view, wanted, viewer, journal }.to_string()
 }
 
@@ -156,7 +156,7 @@ impl Screen<'_> {
 
     /// The rows of the table of shards, and the number of further ones.
     fn shards(&self) -> (Vec<(&Shard, &ShardStatus, State)>, usize) {
-        let Wanted { node, from, .. } = self.wanted;
+        let ScreenRequest { node, from, .. } = self.wanted;
         let detail = &self.view.checkup.detail;
         let all = detail.layout.shards.iter().zip(&detail.status.shards).zip(&self.view.states);
         let mut rows: Vec<_> = all.map(|((shard, status), state)| (shard, status, *state)).collect();

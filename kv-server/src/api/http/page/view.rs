@@ -16,7 +16,7 @@ use kv_core::{
 };
 use kv_proto::v1;
 
-use super::pictures::{self, POINTS_MAX, Piece, State};
+use super::charts::{self, POINTS_MAX, RingSegment, State};
 use crate::support::clock;
 
 /// Stands for the answer of an older node with TLS, which tells its status only to clients.
@@ -31,7 +31,7 @@ pub(super) struct View {
     pub(super) vitals: BTreeMap<NodeId, v1::Vitals>,
     /// The state of each shard of the layout. The meta shard is the first.
     pub(super) states: Vec<State>,
-    pub(super) ring: Vec<Piece>,
+    pub(super) ring: Vec<RingSegment>,
     /// The traffic of this poll, and of those before.
     pub(super) traffic: Vec<Traffic>,
 }
@@ -95,14 +95,14 @@ impl View {
         let states: Vec<_> = states.collect();
 
         let pieces = layout.shards.iter().zip(&states).filter_map(|(shard, state)| {
-            Some(Piece::new(
+            Some(RingSegment::new(
                 shard.arc.as_ref()?,
                 *state,
                 shard.shard,
                 shard.leader.filter(|_| *state != State::Unserved).map(|leader| layout.host_of(leader)),
             ))
         });
-        let ring = pictures::ring(pieces.collect());
+        let ring = charts::ring(pieces.collect());
 
         let mut traffic = vec![Traffic::of(vitals.values())];
         traffic.extend(before.into_iter().flat_map(|before| &before.traffic).take(POINTS_MAX - 1));

@@ -2,11 +2,11 @@
 //! A flag overrides a variable, a variable overrides the file, and the file overrides the default.
 
 mod file;
+mod flag_values;
 mod help;
 mod keys;
 mod sockets;
 mod toml_values;
-mod typed;
 
 use std::path::PathBuf;
 
@@ -142,7 +142,7 @@ impl Serve {
     /// Merges all sources.
     pub(crate) fn keys(self) -> Result<Keys, Failure> {
         let file = match &self.config {
-            Some(path) => file::read(&typed::path(path.clone()))?.tidied(),
+            Some(path) => file::read(&flag_values::path(path.clone()))?.tidied(),
             None => Keys::default(),
         };
         Ok(self.keys.tidied().or(file))

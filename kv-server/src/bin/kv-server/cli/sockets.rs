@@ -6,7 +6,7 @@ use clap::{Arg, Args, Command};
 use kv_client::text::{duration, number_within};
 use kv_server::sockets::Settings;
 
-use super::typed;
+use super::flag_values;
 
 #[derive(Debug, Args)]
 pub(crate) struct Sockets {
@@ -31,7 +31,7 @@ pub(crate) struct Sockets {
     #[arg(long, env = "KV_SOCKETS_TLS_KEY", hide_env_values = true, requires = "tls_cert", value_name = "FILE")]
     tls_key: Option<PathBuf>,
     /// Let other machines connect without TLS, such as a proxy in a trusted network.
-    #[arg(long, env = "KV_SOCKETS_INSECURE", value_parser = typed::switch)]
+    #[arg(long, env = "KV_SOCKETS_INSECURE", value_parser = flag_values::switch)]
     insecure: bool,
     /// After SIGTERM, ask all sockets to leave within this time. The last can close 80 s later [default: 20s].
     #[arg(long, env = "KV_SOCKETS_DRAIN", value_name = "TIME", value_parser = duration)]
@@ -87,11 +87,11 @@ impl Sockets {
     }
 
     pub(crate) fn settings(self) -> Settings {
-        let mut settings = Settings::new(typed::text(&self.endpoints));
-        settings.listen = self.listen.as_deref().map_or(settings.listen, typed::text);
-        settings.http = self.http.as_deref().map(typed::text);
+        let mut settings = Settings::new(flag_values::text(&self.endpoints));
+        settings.listen = self.listen.as_deref().map_or(settings.listen, flag_values::text);
+        settings.http = self.http.as_deref().map(flag_values::text);
         settings.origins = self.origins;
-        settings.tls = self.tls_cert.map(typed::path).zip(self.tls_key.map(typed::path));
+        settings.tls = self.tls_cert.map(flag_values::path).zip(self.tls_key.map(flag_values::path));
         settings.insecure = self.insecure;
         settings.drain = self.drain.unwrap_or(settings.drain);
 
@@ -118,7 +118,7 @@ fn count(text: &str) -> Result<usize, String> {
 }
 
 fn size(text: &str) -> Result<usize, String> {
-    let bytes: usize = typed::size(text).map_err(|error| error.to_string())?;
+    let bytes: usize = flag_values::size(text).map_err(|error| error.to_string())?;
     let is_usable = (1 << 10..=1 << 40).contains(&(bytes as u64));
     if is_usable { Ok(bytes) } else { Err("it can be 1KiB to 1TiB".to_owned()) }
 }

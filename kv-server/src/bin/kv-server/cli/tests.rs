@@ -242,7 +242,7 @@ fn values_mean_the_same_however_they_were_typed_or_pasted() {
     }
     let odd = directory.path().join("data ");
     std::fs::create_dir(&odd).unwrap();
-    assert_eq!(typed::path(odd.clone()), odd, "a node may have its data there");
+    assert_eq!(flag_values::path(odd.clone()), odd, "a node may have its data there");
 }
 
 #[test]

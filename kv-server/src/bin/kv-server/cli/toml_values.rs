@@ -7,7 +7,7 @@ use serde::{
 };
 use toml::Value;
 
-use super::typed;
+use super::flag_values;
 
 /// Accepts a number with or without quotes, since programs that generate such files often quote
 /// everything.
@@ -21,8 +21,8 @@ pub(super) fn optionally_quoted<'de, D: Deserializer<'de>, T: DeserializeOwned>(
 /// Accepts the same numbers, or a size with a unit.
 pub(super) fn size<'de, D: Deserializer<'de>, T: TryFrom<u64>>(deserializer: D) -> Result<Option<T>, D::Error> {
     let read = match unquoted(Value::deserialize(deserializer)?) {
-        Value::Integer(bytes) => typed::size(&bytes.to_string()),
-        Value::String(text) => typed::size(&text),
+        Value::Integer(bytes) => flag_values::size(&bytes.to_string()),
+        Value::String(text) => flag_values::size(&text),
         _ => Err(NotSize::Malformed),
     };
     read.map(Some).map_err(D::Error::custom)
@@ -34,12 +34,12 @@ pub(super) fn millis<'de, D: Deserializer<'de>, T: TryFrom<u128>>(deserializer: 
         Value::String(text) => text,
         other => other.to_string(),
     };
-    typed::whole_millis(&text).map(Some).map_err(D::Error::custom)
+    flag_values::whole_millis(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// The number, if the value is one in quotes; otherwise the value.
 fn unquoted(value: Value) -> Value {
-    match value.as_str().and_then(|text| typed::text(text).to_ascii_lowercase().parse().ok()) {
+    match value.as_str().and_then(|text| flag_values::text(text).to_ascii_lowercase().parse().ok()) {
         Some(number @ Value::Integer(_)) => number,
         _ => value,
     }
@@ -49,7 +49,7 @@ fn unquoted(value: Value) -> Value {
 pub(super) fn switch<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<bool>, D::Error> {
     let value = Value::deserialize(deserializer)?;
     let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
-    typed::switch(&text).map(Some).map_err(D::Error::custom)
+    flag_values::switch(&text).map(Some).map_err(D::Error::custom)
 }
 
 /// Accepts a name, also one of digits without quotes.

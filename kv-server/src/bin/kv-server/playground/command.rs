@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use kv_client::console::{self, shown};
 
-use super::data::Data;
+use super::data::DataCommand;
 
 /// A command.
 #[derive(Debug, PartialEq, Eq)]
@@ -17,7 +17,7 @@ pub(super) enum Command {
     PutKeepingTtl(String, String),
     Get(String),
     Delete(String),
-    Data(Box<Data>),
+    Data(Box<DataCommand>),
     Status,
     Kill(u64),
     Restart(u64),
@@ -75,7 +75,7 @@ impl Command {
             rest => whole(rest),
         };
         let node = || rest.parse().map_err(|_| format!("which node? Give its number: {word} 2"));
-        let data = || Data::of_line(line).map(|data| Self::Data(Box::new(data)));
+        let data = || DataCommand::of_line(line).map(|data| Self::Data(Box::new(data)));
 
         match word {
             "put" => match first(rest)? {
@@ -261,7 +261,7 @@ mod tests {
 
     #[test]
     fn the_options_are_those_of_kv() {
-        <Data as clap::CommandFactory>::command().debug_assert();
+        <DataCommand as clap::CommandFactory>::command().debug_assert();
         for line in ["scan 'a b' --reverse --limit 2", "incr k -5", "del --prefix a -y", "lock -x", "\\sleep 1.5s"] {
             assert!(matches!(Command::parse(line), Ok(Command::Data(_))), "{line}");
         }

@@ -35,7 +35,7 @@ const EVENTS_TIME_MAX: Duration = Duration::from_secs(1);
 /// A command with options.
 #[derive(Debug, PartialEq, Eq, Parser)]
 #[command(multicall = true, color = clap::ColorChoice::Never)]
-pub(super) enum Data {
+pub(super) enum DataCommand {
     /// List keys and their values in byte order
     Scan(options::Scan),
     /// Show, set or remove the time that a key has left
@@ -81,7 +81,7 @@ pub(super) enum Data {
     },
 }
 
-impl Data {
+impl DataCommand {
     /// Parses a line. The error is a mistake with its cause, or the help that was asked for.
     pub(super) fn of_line(line: &str) -> Result<Self, String> {
         let words = words::split(line)?;
@@ -99,8 +99,8 @@ impl Data {
 
 /// The things that outlast a command.
 #[derive(Default)]
-pub(super) struct Open {
-    transaction: Option<Draft>,
+pub(super) struct SessionState {
+    transaction: Option<PendingTransaction>,
     /// The lines of all watches and subscriptions.
     watches: SelectAll<BoxStream<'static, String>>,
     locks: BTreeMap<OsString, LockGuard>,
@@ -108,29 +108,29 @@ pub(super) struct Open {
 
 /// A transaction that is being typed.
 #[derive(Default)]
-struct Draft {
+struct PendingTransaction {
     statements: Vec<Statement>,
     /// A line was refused. The rest of a pasted block must not run without it.
     has_error: bool,
 }
 
-impl Open {
+impl SessionState {
     /// Runs a command and returns its status.
-    pub(super) async fn run(&mut self, client: &Client, command: Data) -> Result<u8, Error> {
+    pub(super) async fn run(&mut self, client: &Client, command: DataCommand) -> Result<u8, Error> {
         match command {
-            Data::Scan(options) => return scan(client, &options).await,
-            Data::Ttl(ttl) => match ttl.run(client).await? {
+            DataCommand::Scan(options) => return scan(client, &options).await,
+            DataCommand::Ttl(ttl) => match ttl.run(client).await? {
                 Some((_, left)) => print_line(console::time_left(left)),
                 None => {
                     print_line("(absent)");
                     return Ok(status::NOT_FOUND);
                 }
             },
-            Data::Incr(incr) => print_line(incr.run(client).await?),
-            Data::Del { prefix, yes, .. } => return delete(client, prefix, yes).await,
-            Data::Txn => self.transaction = Some(Draft::default()),
+            DataCommand::Incr(incr) => print_line(incr.run(client).await?),
+            DataCommand::Del { prefix, yes, .. } => return delete(client, prefix, yes).await,
+            DataCommand::Txn => self.transaction = Some(PendingTransaction::default()),
 
-            Data::Watch(watch) => {
+            DataCommand::Watch(watch) => {
                 let keys_only = watch.keys_only;
                 let lines = watch.start(client).await?.filter_map(move |event| {
                     std::future::ready(match &event {
@@ -143,17 +143,17 @@ impl Open {
                 self.watches.push(lines.map(|line| format!("watch: {line}")).boxed());
                 print_line("watching; `unwatch` ends it");
             }
-            Data::Unwatch => {
+            DataCommand::Unwatch => {
                 self.watches.clear();
                 print_line("all watches are ended");
             }
 
-            Data::Lock(lock) => {
+            DataCommand::Lock(lock) => {
                 let guard = lock.take(client, "playground".to_owned()).await?;
                 print_line(format_args!("OK fencing number {}; `unlock` releases it", guard.token()));
                 self.locks.insert(lock.name, guard);
             }
-            Data::Unlock { name } => {
+            DataCommand::Unlock { name } => {
                 let Some(guard) = self.locks.remove(&name) else {
                     return Ok(refuse("this prompt does not hold that lock"));
                 };
@@ -161,8 +161,8 @@ impl Open {
                 print_line("OK released");
             }
 
-            Data::Topics(command) => return command.run(client, &mut self.watches).await,
-            Data::Sleep { time } => self.show_news(time, time).await,
+            DataCommand::Topics(command) => return command.run(client, &mut self.watches).await,
+            DataCommand::Sleep { time } => self.show_news(time, time).await,
         }
         Ok(0)
     }

@@ -186,10 +186,10 @@ fn above_prompt(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
     above
 }
 
-type Typed = Result<String, ReadlineError>;
+type InputLine = Result<String, ReadlineError>;
 
 /// Starts a thread that reads a line for each prompt that it is sent. Reading blocks, and signals must not wait for it.
-fn lines(mut editor: DefaultEditor) -> (blocking::Sender<&'static str>, mpsc::Receiver<Typed>) {
+fn lines(mut editor: DefaultEditor) -> (blocking::Sender<&'static str>, mpsc::Receiver<InputLine>) {
     let (ask, asked) = blocking::channel();
     let (lines, typed) = mpsc::channel(1);
     thread::spawn(move || {

@@ -11,7 +11,7 @@ use kv_server::{Failure, Trouble, testing::TestCluster};
 
 use super::{
     command::{Command, HELP},
-    data::{Open, refuse},
+    data::{SessionState, refuse},
     status,
 };
 use crate::output::{print_error, print_line};
@@ -23,14 +23,14 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct Session {
     pub(super) cluster: TestCluster,
     pub(super) client: Client,
-    pub(super) open: Open,
+    pub(super) open: SessionState,
 }
 
 impl Session {
     /// Connects to a cluster that is ready.
     pub(super) async fn begin(cluster: TestCluster) -> Result<Self, Failure> {
         let client = cluster.client().await.map_err(|error| Failure::new(Trouble::Internal, error.to_string()))?;
-        Ok(Self { cluster, client, open: Open::default() })
+        Ok(Self { cluster, client, open: SessionState::default() })
     }
 
     /// Runs a line and returns its status, 0 if it succeeded; `None` if the line ends the playground.
@@ -110,7 +110,7 @@ impl Session {
     }
 
     async fn join(&mut self) -> u8 {
-        let news = News::new();
+        let news = ProgressTracker::new();
         match news.follow(self.cluster.join_with(|_| {}, |waits| news.tell(waits))).await {
             Some(Ok(node)) => told(Ok(()), &format!("node {node} has joined; replicas come to it by and by")),
             Some(Err(failure)) => told(Err(failure), ""),
@@ -119,7 +119,7 @@ impl Session {
     }
 
     async fn drain(&self, node: u64) -> u8 {
-        let news = News::new();
+        let news = ProgressTracker::new();
         match news.follow(self.cluster.drain_with(node, |waits| news.tell(waits))).await {
             Some(drained) => told(drained, &format!("node {node} has no replicas any more; it is still a member")),
             None => self.stalled(&format!("node {node} is not drained yet")).await,
@@ -127,7 +127,7 @@ impl Session {
     }
 
     async fn remove(&mut self, node: u64) -> u8 {
-        let news = News::new();
+        let news = ProgressTracker::new();
         match news.follow(self.cluster.remove_with(node, |waits| news.tell(waits))).await {
             Some(removed) => told(removed, &format!("node {node} is no member any more")),
             None => self.stalled(&format!("node {node} is not removed yet")).await,
@@ -178,9 +178,9 @@ impl Session {
 }
 
 /// The time of the last news about a change of members.
-struct News(Cell<Instant>);
+struct ProgressTracker(Cell<Instant>);
 
-impl News {
+impl ProgressTracker {
     fn new() -> Self {
         Self(Cell::new(Instant::now()))
     }

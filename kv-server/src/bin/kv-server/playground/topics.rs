@@ -23,7 +23,7 @@ use crate::output::print_line;
 pub(super) enum Topics {
     /// Create, list, show or delete topics
     #[command(subcommand)]
-    Topic(Manage),
+    Topic(TopicAdminCommand),
     /// Publish a message
     Publish {
         /// The topic
@@ -51,7 +51,7 @@ pub(super) enum Topics {
 }
 
 #[derive(Debug, PartialEq, Eq, Subcommand)]
-pub(super) enum Manage {
+pub(super) enum TopicAdminCommand {
     /// Create a topic
     Create(Create),
     /// List all topics
@@ -79,15 +79,15 @@ impl Topics {
         news: &mut SelectAll<BoxStream<'static, String>>,
     ) -> Result<u8, Error> {
         match self {
-            Self::Topic(Manage::Create(create)) => {
+            Self::Topic(TopicAdminCommand::Create(create)) => {
                 client.topic(&create.topic).create(create.options()).await?;
                 print_line("OK created");
             }
-            Self::Topic(Manage::List) => client.topics().await?.into_iter().for_each(print_line),
-            Self::Topic(Manage::Show { topic }) => {
+            Self::Topic(TopicAdminCommand::List) => client.topics().await?.into_iter().for_each(print_line),
+            Self::Topic(TopicAdminCommand::Show { topic }) => {
                 print_line(status_lines(&client.topic(topic).describe().await?).join("\n"))
             }
-            Self::Topic(Manage::Delete { topic, .. }) => {
+            Self::Topic(TopicAdminCommand::Delete { topic, .. }) => {
                 client.topic(topic).delete().await?;
                 print_line("OK deleted");
             }

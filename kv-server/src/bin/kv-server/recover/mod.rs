@@ -25,7 +25,7 @@ use crate::{cli::Recover, output::print_line};
 /// Says what can be lost, and recovers the cluster if that is asked for.
 pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
     let cluster = read(&arguments.directories)?;
-    let needed = Needed::of(&cluster);
+    let needed = RequiredConfirmations::of(&cluster);
     if let Err(failure) = cluster.check_logs()
         && !arguments.from_checkpoints
     {
@@ -73,13 +73,13 @@ fn read(directories: &[PathBuf]) -> Result<LeftCluster, Failure> {
 
 /// The facts that a person must confirm before anything is changed.
 #[derive(Debug, PartialEq, Eq)]
-struct Needed {
+struct RequiredConfirmations {
     lost: BTreeSet<u64>,
     empty_shards: usize,
     has_lost_logs: bool,
 }
 
-impl Needed {
+impl RequiredConfirmations {
     fn of(cluster: &LeftCluster) -> Self {
         let recovery = cluster.recovery();
         Self {

@@ -119,36 +119,36 @@ fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
         ));
     }
 
-    let mut alike: BTreeMap<Fate, Vec<ShardId>> = BTreeMap::new();
+    let mut alike: BTreeMap<ShardOutcome, Vec<ShardId>> = BTreeMap::new();
     let mut undecided = 0;
     for shard in &recovery.shards {
         let (fate, more) = match &shard.left {
-            Left::Everything { undecided } => (Fate::Whole, *undecided),
-            Left::UpTo { .. } if lost_logs.contains(&shard.place.node) => (Fate::Checkpoint, 0),
+            Left::Everything { undecided } => (ShardOutcome::Whole, *undecided),
+            Left::UpTo { .. } if lost_logs.contains(&shard.place.node) => (ShardOutcome::Checkpoint, 0),
             Left::UpTo { undecided, voters_left, voters, .. } => {
-                (Fate::Shortened { node: shard.place.node, left: *voters_left, all: *voters }, *undecided)
+                (ShardOutcome::Shortened { node: shard.place.node, left: *voters_left, all: *voters }, *undecided)
             }
-            Left::Nothing => (Fate::Gone, 0),
+            Left::Nothing => (ShardOutcome::Gone, 0),
         };
         undecided += more;
         alike.entry(fate).or_default().push(shard.shard);
     }
 
-    let is_whole = alike.keys().all(|fate| *fate == Fate::Whole);
+    let is_whole = alike.keys().all(|fate| *fate == ShardOutcome::Whole);
     for (fate, shards) in &alike {
         let has = if shards.len() == 1 { "has" } else { "have" };
         let names = names(shards);
         lines.push(match fate {
-            Fate::Whole => format!("{names} {has} all acknowledged writes: a majority of the replicas is left."),
-            Fate::Shortened { node, left, all } => format!(
+            ShardOutcome::Whole => format!("{names} {has} all acknowledged writes: a majority of the replicas is left."),
+            ShardOutcome::Shortened { node, left, all } => format!(
                 "{names} can have lost the last acknowledged writes: {left} of {all} replicas {} left, and the newest is that \
                  of node {node}.",
                 if *left == 1 { "is" } else { "are" }
             ),
-            Fate::Checkpoint => format!(
+            ShardOutcome::Checkpoint => format!(
                 "{names} {has} lost every write since the last checkpoint that is whole. Deleted keys can come back."
             ),
-            Fate::Gone => format!("{names} {has} lost everything, and will begin empty: no replica is left."),
+            ShardOutcome::Gone => format!("{names} {has} lost everything, and will begin empty: no replica is left."),
         });
     }
 
@@ -191,7 +191,7 @@ fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
 
 /// Tells what has become of a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Fate {
+enum ShardOutcome {
     Whole,
     Shortened { node: NodeId, left: usize, all: usize },
     Checkpoint,

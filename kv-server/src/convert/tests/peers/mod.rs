@@ -10,7 +10,7 @@ use kv_core::{
     bootstrap::{BootstrapMessage, BootstrapRecord, BootstrapRefusal, Member},
     checkpoint::job::{FileDescription, Manifest},
     cluster_settings::{ClusterSettings, Setting},
-    command::{ClusterCommand, Newcomer},
+    command::{ClusterCommand, JoiningNode},
     configuration::Configuration,
     error::Error,
     level::Level,
@@ -335,8 +335,8 @@ fn cluster_command(random: &mut Rng) -> ClusterCommand {
     let shard = ShardId(number_of(random));
     let node = NodeId(number_of(random));
     match random.usize(..14) {
-        0 => ClusterCommand::Raise { level: Level::MEMBERS, map: map(random) },
-        1 => ClusterCommand::Join(Newcomer {
+        0 => ClusterCommand::RaiseLevel { level: Level::MEMBERS, map: map(random) },
+        1 => ClusterCommand::Join(JoiningNode {
             incarnation: Incarnation(random.u128(..)),
             peer_address: text(random),
             client_address: text(random),
@@ -352,19 +352,21 @@ fn cluster_command(random: &mut Rng) -> ClusterCommand {
         4 => {
             let index = LogIndex(number_of(random));
             let plan = MapVersion(number_of(random));
-            ClusterCommand::Follow { shard, index, plan, voters: places(random), others: places(random) }
+            ClusterCommand::ReportReplicas { shard, index, plan, voters: places(random), others: places(random) }
         }
-        13 => ClusterCommand::Lead { shard, epoch: Epoch(number_of(random)), nodes: vec![node] },
-        5 => ClusterCommand::Filled { node },
-        7 => ClusterCommand::Back { node },
+        13 => ClusterCommand::SetPreferredLeader { shard, epoch: Epoch(number_of(random)), nodes: vec![node] },
+        5 => ClusterCommand::MarkFilled { node },
+        7 => ClusterCommand::MarkAlive { node },
         8 => ClusterCommand::Split { shard, epoch: Epoch(number_of(random)) },
         9 => ClusterCommand::Divide { shard, child: ShardId(number_of(random)) },
-        11 => ClusterCommand::Ready { shard, node },
+        11 => ClusterCommand::SplitReady { shard, node },
         10 => ClusterCommand::Settle { shard, child: ShardId(number_of(random)) },
-        6 => ClusterCommand::Minute { silent: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect() },
+        6 => ClusterCommand::RecordUnreachableMinute {
+            silent: (0..random.usize(..4)).map(|_| NodeId(number_of(random))).collect(),
+        },
         _ => {
             let replicas = (0..random.usize(..4)).map(|_| ReplicaId(number_of(random))).collect();
-            ClusterCommand::Gone { node, replicas }
+            ClusterCommand::ReplicasDeleted { node, replicas }
         }
     }
 }

@@ -126,7 +126,7 @@ impl FileDisk for GuardedFiles {
         let Some(own) = files.inventory.get(path) else { return true };
         let place = files.at(path);
         // A failed probe returns false, so the core reports a disk failure and the node stops.
-        own.probe(&place).is_ok_and(|probe| probe != Probe::Mine)
+        own.probe(&place).is_ok_and(|probe| probe != Probe::Own)
             || place.stat().is_ok_and(|now| now.modified_nanos != own.stat.modified_nanos)
     }
 
@@ -134,7 +134,7 @@ impl FileDisk for GuardedFiles {
         below(&self.inventory().root, to)?;
 
         // The core fetches a received file again if it is not found.
-        let exists = |files: &Files| Ok(files.inventory.probe(from)? == Probe::Mine || files.at(from).is_directory()?);
+        let exists = |files: &Files| Ok(files.inventory.probe(from)? == Probe::Own || files.at(from).is_directory()?);
         if !is_unfinished(from) && self.look("rename", from, exists)? != Some(true) {
             return Err(self.not_found("rename", from));
         }
@@ -146,7 +146,7 @@ impl FileDisk for GuardedFiles {
             let source = files.at(from);
             let target = files.at(to);
             let Some(own) = files.inventory.get(from) else { return Ok(false) };
-            if own.probe(&source)? != Probe::Mine {
+            if own.probe(&source)? != Probe::Own {
                 return Ok(false);
             }
 
@@ -178,7 +178,7 @@ impl Files {
         let opened = self.at(path).open(OFlags::RDONLY).map(Arc::new);
         let Some(own) = self.inventory.get(path) else { return opened };
         match opened {
-            Ok(file) if own.identify(Stat::of(&file)?)? == Probe::Mine => Ok(file),
+            Ok(file) if own.identify(Stat::of(&file)?)? == Probe::Own => Ok(file),
             Ok(_foreign) => own.handle.upgrade().ok_or_else(|| io::ErrorKind::NotFound.into()),
             Err(error) => own.handle.upgrade().ok_or(error),
         }
@@ -232,7 +232,7 @@ impl Files {
         let (file, bytes, content) = match self.inventory.get(path) {
             Some(own) => {
                 let file = place.open(OFlags::RDWR)?;
-                if own.probe(&place)? != Probe::Mine || place.probe(&file)? != Probe::Mine {
+                if own.probe(&place)? != Probe::Own || place.probe(&file)? != Probe::Own {
                     return Err(disturbed());
                 }
                 (unshare(&place, &file)?.unwrap_or(file), own.stat.bytes, own.content)
@@ -304,11 +304,11 @@ impl Files {
 
         if self.area.has_directory(from) {
             self.guard.make_directory(&source)?;
-        } else if self.inventory.probe(from)? != Probe::Mine {
+        } else if self.inventory.probe(from)? != Probe::Own {
             return Err(disturbed());
         }
 
-        if self.inventory.probe(to)? == Probe::Mine {
+        if self.inventory.probe(to)? == Probe::Own {
             source.rename_over(&target)?;
         } else {
             self.guard.directories.clear(&target)?;
@@ -350,7 +350,7 @@ impl Files {
         let Some(found) = if_present(place.lstat())? else { return Ok(()) };
         self.guard.make_directory(&place.parent())?;
 
-        if self.inventory.probe(path)? == Probe::Mine {
+        if self.inventory.probe(path)? == Probe::Own {
             // While the file is open, the removal of its name frees no block.
             let file = self.inventory.open(path);
             place.remove_file()?;

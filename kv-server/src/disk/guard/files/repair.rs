@@ -28,7 +28,7 @@ impl Files {
     pub(super) fn is_any_missing(&self, paths: &[impl AsRef<str>]) -> io::Result<bool> {
         for path in paths.iter().map(AsRef::as_ref).filter(|path| is_needed(path)) {
             if let Some(own) = self.inventory.get(path)
-                && own.probe(&self.at(path))? != Probe::Mine
+                && own.probe(&self.at(path))? != Probe::Own
             {
                 return Ok(true);
             }
@@ -43,7 +43,7 @@ impl Files {
         for path in self.inventory.below("").into_iter().filter(|path| is_needed(path)) {
             let Some(own) = self.inventory.get(&path) else { continue };
             match self.probe_and_hold(&path, &own) {
-                Ok(Probe::Mine) => {}
+                Ok(Probe::Own) => {}
                 Ok(_) => lost.push((path, own)),
                 Err(error) => self.guard.log_failure(&self.at(&path), &error),
             }
@@ -65,7 +65,7 @@ impl Files {
     fn probe_and_hold(&mut self, path: &str, own: &OwnFile) -> io::Result<Probe> {
         let place = self.at(path);
         let probe = own.probe(&place)?;
-        if probe == Probe::Mine {
+        if probe == Probe::Own {
             self.rescued.remove(path);
         } else {
             self.rescued.extend(own.handle.upgrade().map(|file| (path.to_owned(), file)));
@@ -79,7 +79,7 @@ impl Files {
         // Nothing is given up behind a broken link. If the link works again by now, the file may be back.
         let place = self.at(path);
         self.guard.make_directory(&place.parent())?;
-        if self.probe_and_hold(path, &own)? == Probe::Mine {
+        if self.probe_and_hold(path, &own)? == Probe::Own {
             return Ok(false);
         }
 

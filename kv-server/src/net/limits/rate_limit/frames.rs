@@ -52,7 +52,7 @@ pub(crate) struct FrameLimiter {
 
 /// Result of reading a piece.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Scanned {
+pub(crate) struct FrameScan {
     /// Bytes that were scanned. Fewer than given if reading stopped at the last allowed reset.
     pub(crate) bytes: usize,
     /// Length of the data frames that begin in them.
@@ -112,7 +112,7 @@ impl FrameLimiter {
     }
 
     /// Scans bytes that are being read, up to the last allowed reset.
-    pub(crate) fn read(&mut self, bytes: &[u8]) -> Scanned {
+    pub(crate) fn read(&mut self, bytes: &[u8]) -> FrameScan {
         let mut left = bytes;
         let mut data_bytes = 0;
         while !left.is_empty() && self.resets_left > 0 {
@@ -134,7 +134,7 @@ impl FrameLimiter {
                 data_bytes += if kind == DATA { self.skip } else { 0 };
             }
         }
-        Scanned { bytes: bytes.len() - left.len(), data_bytes }
+        FrameScan { bytes: bytes.len() - left.len(), data_bytes }
     }
 
     fn frame(&mut self, kind: u8) {

@@ -28,7 +28,7 @@ use self::{
     bytes::{ByteLimiter, Traffic},
     frames::FrameLimiter,
 };
-use crate::net::limits::{connection_state::ConnectionState, memory::Throttled};
+use crate::net::limits::{connection_state::ConnectionState, memory::ThrottleGuard};
 
 /// Resets in a portion.
 const PORTION_RESETS: usize = 32;
@@ -44,7 +44,7 @@ pub(crate) struct RateLimiter {
     byte_limit: ByteLimiter,
     pause: Option<Pin<Box<Sleep>>>,
     /// Present while the connection owes more bytes than its credit, or pauses in a flood of resets.
-    throttled: Option<Throttled>,
+    throttled: Option<ThrottleGuard>,
     /// Counts pauses.
     slowed: IntCounter,
     /// Portions of resets since the socket was last empty.

@@ -5,8 +5,8 @@
 use std::time::{Duration, Instant};
 
 use kv_core::{
-    command::{ClusterCommand, Command, Newcomer},
-    planner::{PlannerInput, Situation, next_commands},
+    command::{ClusterCommand, Command, JoiningNode},
+    planner::{PlannerContext, PlannerInput, next_commands},
     router::Router,
     shard_map::{CheckedMap, ShardMap, ShardRow},
     state::{ShardState, Tree, record::StateHeader},
@@ -40,9 +40,17 @@ impl Meta {
         for (&shard, plan) in &map.members.plans {
             let index = self.0.applied().0;
             let voters = plan.replicas.clone();
-            commands.push(ClusterCommand::Follow { shard, index, plan: plan.number, voters, others: Vec::new() });
+            commands.push(ClusterCommand::ReportReplicas {
+                shard,
+                index,
+                plan: plan.number,
+                voters,
+                others: Vec::new(),
+            });
             commands.extend(
-                plan.others.iter().map(|old| ClusterCommand::Gone { node: old.node, replicas: vec![old.replica] }),
+                plan.others
+                    .iter()
+                    .map(|old| ClusterCommand::ReplicasDeleted { node: old.node, replicas: vec![old.replica] }),
             );
         }
         self.apply(commands)
@@ -58,7 +66,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     let state = ShardState::from_header(StateHeader::default(), Vec::new(), Vec::new()).map_err(text)?;
     let mut meta = Meta(state, MemoryStore::default());
     let join = |node: NodeId| {
-        ClusterCommand::Join(Newcomer {
+        ClusterCommand::Join(JoiningNode {
             incarnation: Incarnation(node.0.into()),
             peer_address: format!("node-{node}:7201"),
             client_address: format!("node-{node}:7101"),
@@ -73,8 +81,8 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     let new = NodeId(map.nodes.len() as u64 + 1);
     let old = (1..=map.nodes.len() as u64).map(NodeId);
     let founded = ShardMap { nodes: map.nodes[..1].to_vec(), ..map };
-    meta.apply(vec![ClusterCommand::Raise { level: founded.members.level, map: founded }])?;
-    meta.apply(old.clone().skip(1).map(join).chain(old.map(|node| ClusterCommand::Filled { node })).collect())?;
+    meta.apply(vec![ClusterCommand::RaiseLevel { level: founded.members.level, map: founded }])?;
+    meta.apply(old.clone().skip(1).map(join).chain(old.map(|node| ClusterCommand::MarkFilled { node })).collect())?;
     let mut map = meta.apply((new.0..new.0 + MEMBERS).map(NodeId).map(join).collect())?;
 
     let mut node = CheckedMap::new(map.clone()).map_err(text)?;
@@ -89,7 +97,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
     let mut taking = Duration::ZERO;
     while !map.members.standings.is_empty() {
         let began = Instant::now();
-        let commands = next_commands(&Situation {
+        let commands = next_commands(&PlannerContext {
             map: &map,
             replication: REPLICATION,
             is_reached: |_| true,

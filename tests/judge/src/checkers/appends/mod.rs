@@ -14,9 +14,9 @@ use std::collections::{BTreeMap, HashMap};
 
 pub use self::anomaly::{Anomaly, Class};
 use super::{
-    Status, Violated,
+    Counterexample, Status,
     cycles::{Dependency, Graph},
-    words::counted,
+    formatting::counted,
 };
 use crate::history::{
     End, Name,
@@ -35,7 +35,13 @@ pub fn judge(history: &[Transaction]) -> Status {
     if let Some(anomaly) = checked.err().or_else(|| find_cycle(history, &lists)) {
         let why = anomaly.summary();
         let anomaly = Some(Box::new(anomaly));
-        return Status::Violated(Violated { why, key: None, operations: Vec::new(), among: history.len(), anomaly });
+        return Status::Violated(Counterexample {
+            why,
+            key: None,
+            operations: Vec::new(),
+            among: history.len(),
+            anomaly,
+        });
     }
 
     match history.iter().filter(|transaction| transaction.end() == End::Ok).count() {

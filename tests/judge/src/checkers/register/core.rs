@@ -10,7 +10,7 @@ use std::{
     collections::{HashMap, HashSet},
 };
 
-use super::{NIL, Plain, steps};
+use super::{NIL, RegisterEffect, steps};
 use crate::{
     consistency::linearizability::search::{Verdict, attempt, stuck_at},
     history::{
@@ -26,7 +26,7 @@ const STEPS_MAX: u64 = 2_000_000;
 
 /// Operations that no order explains.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Core {
+pub struct MinimalHistory {
     /// The operations, in the order of their calls.
     pub operations: Vec<RegisterOperation>,
     /// Whether a smaller set may exist, because the search for one was given up.
@@ -37,14 +37,14 @@ pub struct Core {
 
 /// Returns operations that no order explains; `None` if none are found within the steps. `furthest` is the furthest
 /// point of the search for an order.
-pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option<Core> {
+pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option<MinimalHistory> {
     let all = steps(operations);
     let stuck = stuck_at(&all, furthest)?;
     // With many operations of unknown outcome the search may get stuck long before the violation. Each answer is
     // examined then.
     core_at(operations, stuck.id as usize, usize::MAX, 0).or_else(|| {
         let mut steps = 0;
-        all.must.iter().filter(|step| !matches!(step.effect, Plain::Write(_))).find_map(|step| {
+        all.must.iter().filter(|step| !matches!(step.effect, RegisterEffect::Write(_))).find_map(|step| {
             steps += operations.len() as u64;
             (steps < STEPS_MAX).then(|| core_at(operations, step.id as usize, 1, steps))?
         })
@@ -52,27 +52,27 @@ pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option
 }
 
 /// The same, with the operation that was called at this event as the last, and up to this many operations before it.
-fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<Core> {
+fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<MinimalHistory> {
     let (end, _) = operations.iter().find(|operation| operation.event == last)?.end?;
     let beginning = until(operations, end);
-    let mut trials = Trials { last, steps, were_given_up: false };
+    let mut trials = Shrinker { last, steps, were_given_up: false };
     // A write without a condition depends on nothing.
     let is_plain =
         |one: &RegisterOperation| matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, End::Ok))));
     let kept = trials.near(&beginning, before_max, is_plain);
     let kept = kept.or_else(|| trials.near(&beginning, before_max, |_| true))?;
     let operations = trials.drop_some(kept, &beginning);
-    Some(Core { operations, is_cut_short: trials.were_given_up, steps: trials.steps })
+    Some(MinimalHistory { operations, is_cut_short: trials.were_given_up, steps: trials.steps })
 }
 
-struct Trials {
+struct Shrinker {
     /// The call of the operation that is not explained.
     last: usize,
     steps: u64,
     were_given_up: bool,
 }
 
-impl Trials {
+impl Shrinker {
     /// The last operation with as few as possible of the latest before it that are of this kind, and all that these depend on.
     fn near(
         &mut self,
@@ -150,7 +150,7 @@ impl Trials {
 /// Whether all other operations can be left out, including earlier ones: a remaining operation may need them again
 /// after another was left out.
 fn holds_all_needed(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
-    let needs = Needs::of(left);
+    let needs = NeededValues::of(left);
     let is_left = |event| left.binary_search_by_key(&event, |operation| operation.event).is_ok();
     is_left(last) && beginning.iter().all(|operation| needs.may_go(operation) || is_left(operation.event))
 }
@@ -159,7 +159,7 @@ fn holds_all_needed(left: &[RegisterOperation], last: usize, beginning: &[Regist
 fn with_what_they_need(operations: &[RegisterOperation], mut events: HashSet<usize>) -> Vec<RegisterOperation> {
     loop {
         let kept: Vec<_> = operations.iter().filter(|operation| events.contains(&operation.event)).cloned().collect();
-        let needs = Needs::of(&kept);
+        let needs = NeededValues::of(&kept);
         let needed = operations.iter().filter(|operation| !needs.may_go(operation)).map(|operation| operation.event);
         events.extend(needed);
         if events.len() == kept.len() {
@@ -178,13 +178,13 @@ fn until(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOperatio
 }
 
 /// The values that the remaining operations need, which shows the writes that are not needed.
-struct Needs<'a> {
+struct NeededValues<'a> {
     /// For each value that an operation finds or compares with, the event up to which its writes can't be the one that
     /// was seen, since another write lies between; 0 if every write may be.
     superseded: HashMap<&'a Option<String>, usize>,
 }
 
-impl<'a> Needs<'a> {
+impl<'a> NeededValues<'a> {
     fn of(left: &'a [RegisterOperation]) -> Self {
         // The writes that happened, sorted by their ends, each with the latest call among those up to it.
         let mut writes: Vec<(usize, usize)> = left.iter().filter_map(write_that_happened).collect();
@@ -299,7 +299,7 @@ mod tests {
     fn no_operation_of_a_good_log_is_shown_to_be_wrong() {
         for seed in 0..40 {
             let log = busy(60, 1 + seed as usize % 8, seed);
-            assert_eq!(super::super::judge(&log), super::super::Judged::Ok, "seed {seed}");
+            assert_eq!(super::super::judge(&log), super::super::RegisterVerdict::Ok, "seed {seed}");
             for last in log.iter().filter(|operation| matches!(operation.end, Some((_, End::Ok)))) {
                 assert_eq!(core_at(&log, last.event, usize::MAX, 0), None, "seed {seed}, {last}");
             }
@@ -316,7 +316,7 @@ mod tests {
             };
             let stale = log.iter().rposition(is_read).expect("there are reads");
             log[stale].call = RegisterCall::Read(Some("first".into()));
-            let super::super::Judged::Violated(core) = super::super::judge(&log) else {
+            let super::super::RegisterVerdict::Violated(core) = super::super::judge(&log) else {
                 panic!("seed {seed}: it is stale")
             };
             assert!(core.operations.len() <= 4, "seed {seed}: {core:?}");

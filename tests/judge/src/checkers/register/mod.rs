@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::words::{counted, enough};
+use super::formatting::{counted, enough};
 use crate::{
     consistency::linearizability::{
         search::{Model, Verdict, attempt},
@@ -23,7 +23,7 @@ use crate::{
     },
 };
 
-pub use self::core::Core;
+pub use self::core::MinimalHistory;
 
 /// Steps after which the search is given up. A step takes about 100 ns.
 pub const STEPS_MAX: u64 = 20_000_000;
@@ -35,13 +35,13 @@ const NIL: usize = 0;
 
 /// The effect of a step on the register. Values are numbers, [`NIL`] among them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Plain {
+enum RegisterEffect {
     Read(usize),
     Write(usize),
     Cas(usize, usize),
 }
 
-impl Model for Plain {
+impl Model for RegisterEffect {
     type State = usize;
 
     fn after(&self, state: usize) -> Option<usize> {
@@ -71,39 +71,39 @@ impl Model for Plain {
 
 /// The result of judging a register.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Judged {
+pub enum RegisterVerdict {
     /// An order explains it.
     Ok,
     /// No order explains these.
-    Violated(Core),
+    Violated(MinimalHistory),
     /// The search was given up.
     Undecided,
 }
 
 /// Judges a history.
 #[must_use]
-pub fn judge(operations: &[RegisterOperation]) -> Judged {
+pub fn judge(operations: &[RegisterOperation]) -> RegisterVerdict {
     let all = steps(operations);
     for steps_max in [FIRST_STEPS_MAX, STEPS_MAX] {
         let found = attempt(&all, NIL, steps_max);
         if found.verdict == Verdict::Linearizable {
-            return Judged::Ok;
+            return RegisterVerdict::Ok;
         }
         if let Some(core) = core::find(operations, &found.furthest) {
-            return Judged::Violated(core);
+            return RegisterVerdict::Violated(core);
         }
         if found.verdict != Verdict::Undecided {
             let operations = operations.to_vec();
             let steps = found.steps;
-            return Judged::Violated(Core { operations, is_cut_short: true, steps });
+            return RegisterVerdict::Violated(MinimalHistory { operations, is_cut_short: true, steps });
         }
     }
-    Judged::Undecided
+    RegisterVerdict::Undecided
 }
 
 /// The value that registers hold before their first write.
 #[derive(Clone, Debug, Default)]
-pub enum Initial {
+pub enum InitialValue {
     /// Nobody has said it. It is `nil`, but many tests begin with 0, so a history that fits 0 is no violation.
     #[default]
     Assumed,
@@ -112,7 +112,7 @@ pub enum Initial {
 }
 
 /// Judges a history whose register holds this value at first.
-fn judge_from(value: Option<&str>, operations: &[RegisterOperation]) -> Judged {
+fn judge_from(value: Option<&str>, operations: &[RegisterOperation]) -> RegisterVerdict {
     let Some(value) = value else { return judge(operations) };
     let call = RegisterCall::Write(Some(value.to_owned()));
     let first = RegisterOperation { event: 1, lines: [0; 2], process: String::new(), call, end: Some((2, End::Ok)) };
@@ -128,7 +128,7 @@ fn judge_from(value: Option<&str>, operations: &[RegisterOperation]) -> Judged {
 #[must_use]
 pub fn judge_all(
     registers: &BTreeMap<Option<String>, Vec<RegisterOperation>>,
-    initial: &Initial,
+    initial: &InitialValue,
 ) -> (super::Verdict, String) {
     let ends = || registers.values().flatten().map(|operation| operation.end.map_or(End::Info, |(_, end)| end));
     let [ok, failed, unknown] = [End::Ok, End::Fail, End::Info].map(|kind| ends().filter(|end| *end == kind).count());
@@ -147,20 +147,22 @@ pub fn judge_all(
         return (super::Verdict::Undecided, out + &format!("verdict  UNDECIDED, which is no pass: {why}\n"));
     }
 
-    let first_value = if let Initial::Given(value) = initial { value.as_deref() } else { None };
-    let is_assumed = matches!(initial, Initial::Assumed);
+    let first_value = if let InitialValue::Given(value) = initial { value.as_deref() } else { None };
+    let is_assumed = matches!(initial, InitialValue::Assumed);
     let mut undecided = None;
     for (key, operations) in registers {
         let of_key = key.as_ref().map(|key| format!(" of key {key}")).unwrap_or_default();
         match judge_from(first_value, operations) {
-            Judged::Ok => {}
-            Judged::Undecided => undecided = Some(format!("the search{of_key} was given up after {STEPS_MAX} steps")),
-            Judged::Violated(_) if is_assumed && judge_from(Some("0"), operations) == Judged::Ok => {
+            RegisterVerdict::Ok => {}
+            RegisterVerdict::Undecided => {
+                undecided = Some(format!("the search{of_key} was given up after {STEPS_MAX} steps"))
+            }
+            RegisterVerdict::Violated(_) if is_assumed && judge_from(Some("0"), operations) == RegisterVerdict::Ok => {
                 let doubt =
                     format!("the history{of_key} is right only if the register begins with 0, and not with nil");
                 undecided = Some(format!("{doubt}; say which with --initial 0 or --initial nil"));
             }
-            Judged::Violated(core) => {
+            RegisterVerdict::Violated(core) => {
                 out += "verdict  VIOLATED: linearizability: no order of the operations explains every answer\n\n";
                 out += &format!("{}:\n\n", enough(core.operations.len(), operations.len(), &of_key));
                 core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
@@ -182,14 +184,14 @@ pub fn judge_all(
 }
 
 /// Events of the register, certain and possible.
-fn steps(operations: &[RegisterOperation]) -> Steps<Plain> {
+fn steps(operations: &[RegisterOperation]) -> Steps<RegisterEffect> {
     let mut steps = Steps::default();
-    let mut names = Names::default();
+    let mut names = ValueInterner::default();
     for operation in operations {
         let effect = match &operation.call {
-            RegisterCall::Read(value) => Plain::Read(names.number(value)),
-            RegisterCall::Write(value) => Plain::Write(names.number(value)),
-            RegisterCall::Cas(old, new) => Plain::Cas(names.number(old), names.number(new)),
+            RegisterCall::Read(value) => RegisterEffect::Read(names.number(value)),
+            RegisterCall::Write(value) => RegisterEffect::Write(names.number(value)),
+            RegisterCall::Cas(old, new) => RegisterEffect::Cas(names.number(old), names.number(new)),
         };
         let id = operation.event as u64;
         let from = operation.event as u64;
@@ -208,17 +210,17 @@ fn steps(operations: &[RegisterOperation]) -> Steps<Plain> {
 ///
 /// The verdict stays the same: in a valid order, each remaining read or compare-and-set finds a value that a remaining
 /// step wrote, so the order is still valid without the removed steps.
-fn drop_unobserved(steps: &mut Steps<Plain>) {
+fn drop_unobserved(steps: &mut Steps<RegisterEffect>) {
     let mut sources: HashMap<usize, Vec<usize>> = HashMap::new();
     for step in &steps.may {
-        if let Plain::Cas(old, new) = step.effect {
+        if let RegisterEffect::Cas(old, new) = step.effect {
             sources.entry(new).or_default().push(old);
         }
     }
 
-    let found = |step: &Step<Plain>| match step.effect {
-        Plain::Read(value) | Plain::Cas(value, _) => Some(value),
-        Plain::Write(_) => None,
+    let found = |step: &Step<RegisterEffect>| match step.effect {
+        RegisterEffect::Read(value) | RegisterEffect::Cas(value, _) => Some(value),
+        RegisterEffect::Write(_) => None,
     };
     let mut pending: Vec<_> = steps.must.iter().filter_map(found).collect();
     let mut observed = HashSet::new();
@@ -227,15 +229,15 @@ fn drop_unobserved(steps: &mut Steps<Plain>) {
         pending.extend(sources.remove(&value).unwrap_or_default());
     }
 
-    steps.may.retain(|step| matches!(step.effect, Plain::Write(new) | Plain::Cas(_, new) if observed.contains(&new)));
+    steps.may.retain(|step| matches!(step.effect, RegisterEffect::Write(new) | RegisterEffect::Cas(_, new) if observed.contains(&new)));
 }
 
 #[derive(Default)]
-struct Names<'a> {
+struct ValueInterner<'a> {
     known: HashMap<&'a str, usize>,
 }
 
-impl<'a> Names<'a> {
+impl<'a> ValueInterner<'a> {
     fn number(&mut self, value: &'a Option<String>) -> usize {
         let next = self.known.len() + 1;
         value.as_ref().map_or(0, |value| *self.known.entry(value).or_insert(next))
@@ -247,7 +249,7 @@ mod tests {
     use super::*;
     use crate::history::jepsen::read;
 
-    fn judged(text: &str) -> Judged {
+    fn judged(text: &str) -> RegisterVerdict {
         judge(&read(text).unwrap().registers[&None])
     }
 
@@ -259,13 +261,13 @@ mod tests {
                  2 :invoke :read nil\n2 :ok :read {found}\n"
             ))
         };
-        assert_eq!(then(":ok", 2), Judged::Ok);
-        assert_eq!(then(":info", 1), Judged::Ok);
-        assert_eq!(then(":info", 2), Judged::Ok);
-        assert_eq!(then(":fail", 1), Judged::Ok);
-        assert!(matches!(then(":fail", 2), Judged::Violated(_)));
-        assert!(matches!(then(":ok", 1), Judged::Violated(_)));
-        assert!(matches!(then(":info", 3), Judged::Violated(_)));
+        assert_eq!(then(":ok", 2), RegisterVerdict::Ok);
+        assert_eq!(then(":info", 1), RegisterVerdict::Ok);
+        assert_eq!(then(":info", 2), RegisterVerdict::Ok);
+        assert_eq!(then(":fail", 1), RegisterVerdict::Ok);
+        assert!(matches!(then(":fail", 2), RegisterVerdict::Violated(_)));
+        assert!(matches!(then(":ok", 1), RegisterVerdict::Violated(_)));
+        assert!(matches!(then(":info", 3), RegisterVerdict::Violated(_)));
     }
 
     /// Forty calls that time out, generated from the numbers 100 to 139.
@@ -287,9 +289,9 @@ mod tests {
         for (before, after) in [(&writes, ""), (&chains, ""), (&writes, &later_reads)] {
             for found in [1, 2] {
                 let start = format!("{before}{race}{}", read_of(found));
-                assert_eq!(judged(&format!("{start}{after}")), Judged::Ok);
+                assert_eq!(judged(&format!("{start}{after}")), RegisterVerdict::Ok);
                 let stale = format!("{start}{}{after}", read_of(3 - found));
-                assert!(matches!(judged(&stale), Judged::Violated(_)), "{stale}");
+                assert!(matches!(judged(&stale), RegisterVerdict::Violated(_)), "{stale}");
             }
         }
     }
@@ -297,12 +299,12 @@ mod tests {
     #[test]
     fn a_timed_out_write_is_kept_only_if_an_operation_can_observe_it() {
         let history = timeouts(|n| format!(":write {n}")) + "1 :invoke :cas [107 1]\n1 :info :cas [107 1]\n";
-        let kept = |text: &str| -> Vec<Plain> {
+        let kept = |text: &str| -> Vec<RegisterEffect> {
             steps(&read(text).unwrap().registers[&None]).may.iter().map(|step| step.effect).collect()
         };
         assert_eq!(kept(&history), []);
         assert!(
-            matches!(kept(&(history + &read_of(1)))[..], [Plain::Write(value), Plain::Cas(old, _)] if value == old)
+            matches!(kept(&(history + &read_of(1)))[..], [RegisterEffect::Write(value), RegisterEffect::Cas(old, _)] if value == old)
         );
     }
 
@@ -343,9 +345,9 @@ mod tests {
 
             let is_valid = has_order(&history.iter().collect::<Vec<_>>(), &None);
             match judge(&history) {
-                Judged::Ok => assert!(is_valid, "seed {seed}"),
-                Judged::Violated(_) => assert!(!is_valid, "seed {seed}"),
-                Judged::Undecided => panic!("seed {seed} is undecided"),
+                RegisterVerdict::Ok => assert!(is_valid, "seed {seed}"),
+                RegisterVerdict::Violated(_) => assert!(!is_valid, "seed {seed}"),
+                RegisterVerdict::Undecided => panic!("seed {seed} is undecided"),
             }
             valid += usize::from(is_valid);
         }
@@ -357,17 +359,17 @@ mod tests {
         use crate::checkers::Verdict::{Ok, Undecided, Violated};
 
         let verdict = |text: &str, initial| judge_all(&read(text).unwrap().registers, &initial).0;
-        let given = |value: &str| Initial::Given(Some(value.to_owned()));
-        assert_eq!(verdict("0 :invoke :write 1\n0 :info :write 1", Initial::Assumed), Undecided);
+        let given = |value: &str| InitialValue::Given(Some(value.to_owned()));
+        assert_eq!(verdict("0 :invoke :write 1\n0 :info :write 1", InitialValue::Assumed), Undecided);
         let blind = "0 :invoke :write 1\n0 :ok :write 1\n0 :invoke :read nil\n0 :fail :read nil";
-        assert_eq!(verdict(blind, Initial::Assumed), Undecided);
+        assert_eq!(verdict(blind, InitialValue::Assumed), Undecided);
 
         let from_zero = "0 :invoke :cas [0 3]\n0 :ok :cas [0 3]\n0 :invoke :read nil\n0 :ok :read 3";
-        assert_eq!(verdict(from_zero, Initial::Assumed), Undecided);
+        assert_eq!(verdict(from_zero, InitialValue::Assumed), Undecided);
         assert_eq!(verdict(from_zero, given("0")), Ok);
         assert_eq!(verdict(from_zero, given("1")), Violated);
-        assert_eq!(verdict(from_zero, Initial::Given(None)), Violated);
-        assert_eq!(verdict(&from_zero.replace("read 3", "read 0"), Initial::Assumed), Violated);
+        assert_eq!(verdict(from_zero, InitialValue::Given(None)), Violated);
+        assert_eq!(verdict(&from_zero.replace("read 3", "read 0"), InitialValue::Assumed), Violated);
     }
 
     #[test]
@@ -378,9 +380,9 @@ mod tests {
             text +=
                 &format!("0 :invoke :write {value}\n0 :ok :write {value}\n1 :invoke :read nil\n1 :ok :read {value}\n");
         }
-        assert_eq!(judged(&text), Judged::Ok);
+        assert_eq!(judged(&text), RegisterVerdict::Ok);
         text += "2 :invoke :read nil\n2 :ok :read 3\n0 :invoke :write 1\n0 :ok :write 1\n";
-        let Judged::Violated(core) = judged(&text) else { panic!("the last read is stale") };
+        let RegisterVerdict::Violated(core) = judged(&text) else { panic!("the last read is stale") };
         let shown: Vec<_> = core.operations.iter().map(ToString::to_string).collect();
         assert_eq!(
             shown,

@@ -7,7 +7,7 @@ use crate::{
     checkers::*,
     history::{
         History,
-        run::{RunEvent, What},
+        run::{RunEvent, RunEventData},
     },
 };
 
@@ -16,7 +16,7 @@ fn run(history: &str) -> Run {
 }
 
 #[track_caller]
-fn assert_bad(promise: Promise, history: &str) {
+fn assert_bad(promise: Guarantee, history: &str) {
     let run = run(history);
     let judged = judge(&run);
     assert!(judged.violations().any(|(broken, _)| broken == promise), "{}", text::report(&run, &judged));
@@ -38,12 +38,12 @@ fn after_two_puts(then: &str) -> String {
 
 #[test]
 fn stale_reads_and_reads_from_the_future() {
-    for promise in [Promise::Order, Promise::Forward] {
+    for promise in [Guarantee::Order, Guarantee::Forward] {
         assert_bad(promise, &after_two_puts("get k linearizable => 6@500 read 1:a age:0"));
     }
-    assert_bad(Promise::Order, &after_two_puts("get k linearizable => 6@500 read absent age:0"));
+    assert_bad(Guarantee::Order, &after_two_puts("get k linearizable => 6@500 read absent age:0"));
     assert_bad(
-        Promise::Order,
+        Guarantee::Order,
         "0 c1 1@0 get k stale => 2@9 read 1:a age:9\n1 c1 3@200 put k a sync => 4@300 written 1\n",
     );
     assert_good(&after_two_puts("get k linearizable => 6@500 read 2:b age:0"));
@@ -60,7 +60,7 @@ fn stale_reads_and_reads_from_the_future() {
 fn lost_updates_and_conditions_that_were_not_met() {
     for wrong in ["put k c if=rev:1 sync", "put k c if=absent sync", "delete k if=rev:1 sync", "put k c if=rev:9 sync"]
     {
-        assert_bad(Promise::Order, &after_two_puts(&format!("{wrong} => 6@500 written 3")));
+        assert_bad(Guarantee::Order, &after_two_puts(&format!("{wrong} => 6@500 written 3")));
         assert_good(&after_two_puts(&format!("{wrong} => 6@500 failed Conflict NotApplied current:2")));
     }
     for refused in [
@@ -68,23 +68,23 @@ fn lost_updates_and_conditions_that_were_not_met() {
         "put k c if=rev:3 sync => 6@500 failed Conflict NotApplied current:1",
         "put k c if=rev:3 sync => 6@500 failed Conflict NotApplied current:0",
     ] {
-        assert_bad(Promise::Order, &after_two_puts(refused));
+        assert_bad(Guarantee::Order, &after_two_puts(refused));
     }
 }
 
 #[test]
 fn what_a_write_is_told_of_the_entry_before_and_of_its_own_revision() {
     for wrong in ["written 3 absent", "written 3 entry:1:a", "written 2 entry:2:b", "written 0", "written 1"] {
-        assert_bad(Promise::Order, &after_two_puts(&format!("put k c previous sync => 6@500 {wrong}")));
+        assert_bad(Guarantee::Order, &after_two_puts(&format!("put k c previous sync => 6@500 {wrong}")));
     }
     for wrong in ["written 0 entry:2:b", "written 0", "written 3 absent", "written 2", "written 1"] {
-        assert_bad(Promise::Order, &after_two_puts(&format!("delete k previous sync => 6@500 {wrong}")));
+        assert_bad(Guarantee::Order, &after_two_puts(&format!("delete k previous sync => 6@500 {wrong}")));
     }
     assert_good(&after_two_puts("put k c previous sync => 6@500 written 7 entry:2:b"));
     assert_good(&after_two_puts("delete k previous sync => 6@500 written 7 entry:2:b"));
     // A deleted key is absent, so there is nothing to change.
     let absent = "0 c1 1@0 get k linearizable => 2@100 read absent age:0\n1 c1 3@200 delete k sync => 4@300 written";
-    assert_bad(Promise::Order, &format!("{absent} 3\n"));
+    assert_bad(Guarantee::Order, &format!("{absent} 3\n"));
     assert_good(&format!("{absent} 0\n"));
 }
 
@@ -92,13 +92,13 @@ fn what_a_write_is_told_of_the_entry_before_and_of_its_own_revision() {
 fn writes_without_effect_that_have_one() {
     let refused = "failed Overloaded NotApplied";
     assert_bad(
-        Promise::Order,
+        Guarantee::Order,
         &format!(
             "{}3 c2 7@600 get k linearizable => 8@700 read absent age:0\n",
             after_two_puts(&format!("delete k sync => 6@500 {refused}"))
         ),
     );
-    for promise in [Promise::Order, Promise::Once] {
+    for promise in [Guarantee::Order, Guarantee::Once] {
         assert_bad(
             promise,
             &format!(
@@ -128,15 +128,15 @@ fn writes_of_unknown_outcome_take_effect_late_and_not_twice() {
     assert_good(&late("put k a sync", ["5:b", "7:a", "7:a"]));
     assert_good(&late("put k a sync", ["5:b", "5:b", "5:b"]));
     assert_good(&late("delete k sync", ["5:b", "absent", "absent"]));
-    for promise in [Promise::Order, Promise::Forward] {
+    for promise in [Guarantee::Order, Guarantee::Forward] {
         assert_bad(promise, &late("put k a sync", ["5:b", "7:a", "5:b"]));
     }
-    assert_bad(Promise::Once, &late("put k a sync", ["4:a", "5:b", "7:a"]));
+    assert_bad(Guarantee::Once, &late("put k a sync", ["4:a", "5:b", "7:a"]));
     // Deleted before the put, seen by a fourth read, and again after it.
     let first = "0 c0 1@0 put k o sync => 2@9 written 1\n1 c1 3@10 delete k sync => 4@90 failed Timeout Unknown\n\
                  2 c0 5@100 get k linearizable => 6@110 read absent age:0\n3 c1 7@200 put k b sync => 8@300 written 5\n";
     assert_good(&format!("{first}4 c0 9@400 get k linearizable => 10@410 read 5:b age:0\n"));
-    assert_bad(Promise::Order, &format!("{first}4 c0 9@400 get k linearizable => 10@410 read absent age:0\n"));
+    assert_bad(Guarantee::Order, &format!("{first}4 c0 9@400 get k linearizable => 10@410 read absent age:0\n"));
 }
 
 /// An async write of one key at index 5 of term 2.
@@ -156,7 +156,7 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
         "1 c1 3@200 put j b async => 4@300 accepted 1/2/6\n2 c1 5@310 get j stale => 6@320 read 2:b age:0\n",
         "1 c1 3@200 wait_durable 1/2/5 => 4@300 durable\n",
     ] {
-        assert_bad(Promise::Order, &format!("{EARLY}{kept}{}", read(10, "absent")));
+        assert_bad(Guarantee::Order, &format!("{EARLY}{kept}{}", read(10, "absent")));
         assert_good(&format!("{EARLY}{kept}{}", read(10, "1:a")));
         // The write may take effect between the read and the answer that reveals it.
         assert_good(&format!(
@@ -185,7 +185,7 @@ fn an_early_write_is_kept_with_all_that_its_leader_acknowledged_before_what_is_k
 #[test]
 fn what_was_called_lost_and_had_an_effect() {
     assert_bad(
-        Promise::Order,
+        Guarantee::Order,
         "0 c1 1@0 put k a sync => 2@100 written 1 1/2/4\n1 c1 3@200 delete k async => 4@300 accepted 1/2/5\n\
          2 c1 5@310 wait_durable 1/2/5 => 6@320 lost\n3 c1 7@330 get k linearizable => 8@340 read absent age:0\n",
     );
@@ -196,9 +196,9 @@ fn a_shard_has_one_log() {
     let two = |one: &str, other: &str| {
         format!("0 c1 1@0 put k a sync => 2@100 written 1 {one}\n1 c1 3@200 put j b sync => 4@300 written 2 {other}\n")
     };
-    assert_bad(Promise::Suffix, &two("1/2/6", "1/3/6"));
-    assert_bad(Promise::Suffix, &two("1/3/5", "1/2/6"));
-    assert_bad(Promise::Suffix, &two("1/2/6", "1/3/5"));
+    assert_bad(Guarantee::Suffix, &two("1/2/6", "1/3/6"));
+    assert_bad(Guarantee::Suffix, &two("1/3/5", "1/2/6"));
+    assert_bad(Guarantee::Suffix, &two("1/2/6", "1/3/5"));
     // Many writes go into one entry.
     assert_good(&two("1/2/6", "1/2/6"));
     assert_good(&two("1/2/6", "1/3/7"));
@@ -215,12 +215,12 @@ fn a_revision_that_a_condition_met_is_one_of_its_key() {
                  2 c2 5@400 put k c sync => never\n3 c2 6@400 put k d if=rev:{what}\n"
         )
     };
-    assert_bad(Promise::Revisions, &met("9 sync => 7@500 failed Conflict NotApplied current:2"));
-    assert_bad(Promise::Revisions, &met("2 sync => 7@500 written 4 1/2/8"));
+    assert_bad(Guarantee::Revisions, &met("9 sync => 7@500 failed Conflict NotApplied current:2"));
+    assert_bad(Guarantee::Revisions, &met("2 sync => 7@500 written 4 1/2/8"));
     assert_good(&met("9 sync => 7@500 failed Conflict NotApplied current:3"));
     assert_good(&met("3 sync => 7@500 written 4 1/2/8"));
     assert_bad(
-        Promise::Revisions,
+        Guarantee::Revisions,
         "0 c1 1@0 put k a sync => 3@100 written 7\n1 c1 2@0 delete k if=rev:7 sync => 4@100 written 7\n",
     );
 }
@@ -233,7 +233,7 @@ fn an_old_read_knows_what_anybody_was_told_before() {
                  2 c1 5@200 get j linearizable => 6@300 read absent at:7 age:0\n3 c2 7@1900 get k stale => 8@9000 read 1:a at:{at} age:500\n"
         )
     };
-    assert_bad(Promise::Age, &old(6));
+    assert_bad(Guarantee::Age, &old(6));
     assert_good(&old(7));
 }
 
@@ -248,15 +248,15 @@ fn counters_count_what_nobody_acknowledged_too() {
         )
     };
     assert_good(&counter(["1/a", "2/b"], "2:2/b"));
-    assert_bad(Promise::Values, &counter(["1/a", "1/b"], "2:1/b"));
-    assert_bad(Promise::Values, &counter(["1/a", "3/b"], "2:3/b"));
+    assert_bad(Guarantee::Values, &counter(["1/a", "1/b"], "2:1/b"));
+    assert_bad(Guarantee::Values, &counter(["1/a", "3/b"], "2:3/b"));
 }
 
 #[test]
 fn the_last_look_is_held_against_what_was_told_before_it() {
     let judged = |history: &str| {
         let mut run = run(history);
-        run.events.push(RunEvent { from_micros: 350, until_micros: None, what: What::FinalReads { event: 5 } });
+        run.events.push(RunEvent { from_micros: 350, until_micros: None, what: RunEventData::FinalReads { event: 5 } });
         let judged = judge(&run);
         let report = text::report(&run, &judged);
         (judged.verdict(), report)

@@ -3,7 +3,7 @@
 use crate::{
     checkers::{
         self, Verdict,
-        register::{Initial, Judged, judge, judge_all},
+        register::{InitialValue, RegisterVerdict, judge, judge_all},
     },
     history::{History, Name, edn::write, jepsen::read, run::Run},
 };
@@ -32,9 +32,12 @@ fn one_key_is_a_register_with_compare_and_set() {
     assert_eq!(text.lines().count(), 11, "{text}");
     assert!(text.contains(":type :ok, :f :cas, :value [\"v0\" \"v1\"]}"), "{text}");
     assert!(text.contains(":type :invoke, :f :write, :value nil}"), "{text}");
-    assert_eq!(judge(&read(&text).unwrap().registers[&None]), Judged::Ok);
-    assert_eq!(judge(&read(&written(Some("k"), "absent")).unwrap().registers[&None]), Judged::Ok);
-    assert!(matches!(judge(&read(&written(Some("k"), "6:v0")).unwrap().registers[&None]), Judged::Violated(_)));
+    assert_eq!(judge(&read(&text).unwrap().registers[&None]), RegisterVerdict::Ok);
+    assert_eq!(judge(&read(&written(Some("k"), "absent")).unwrap().registers[&None]), RegisterVerdict::Ok);
+    assert!(matches!(
+        judge(&read(&written(Some("k"), "6:v0")).unwrap().registers[&None]),
+        RegisterVerdict::Violated(_)
+    ));
 }
 
 #[test]
@@ -50,7 +53,7 @@ fn of_many_keys_each_value_has_its_key_and_no_process_lives_on() {
 
 #[test]
 fn a_history_of_many_keys_keeps_its_verdict() {
-    let verdict = |found| judge_all(&read(&written(None, found)).unwrap().registers, &Initial::Assumed).0;
+    let verdict = |found| judge_all(&read(&written(None, found)).unwrap().registers, &InitialValue::Assumed).0;
     assert_eq!(verdict("7:v1"), Verdict::Ok);
     assert_eq!(verdict("6:v0"), Verdict::Violated);
 }

@@ -8,7 +8,7 @@ mod edn;
 use super::*;
 use crate::history::{
     History,
-    run::{RunEvent, What},
+    run::{RunEvent, RunEventData},
 };
 
 fn run(history: &str) -> Run {
@@ -16,13 +16,13 @@ fn run(history: &str) -> Run {
 }
 
 /// The promises that are broken, each with the numbers of the operations that show it.
-fn broken(run: &Run) -> Vec<(Promise, Vec<u64>)> {
+fn broken(run: &Run) -> Vec<(Guarantee, Vec<u64>)> {
     let judged = judge(run);
-    let shown = |violated: &Violated| violated.operations.iter().map(|operation| operation.id).collect();
+    let shown = |violated: &Counterexample| violated.operations.iter().map(|operation| operation.id).collect();
     judged.violations().map(|(promise, violated)| (promise, shown(violated))).collect()
 }
 
-fn assert_broken(history: &str, promise: Promise, shown: &[u64]) {
+fn assert_broken(history: &str, promise: Guarantee, shown: &[u64]) {
     let found = broken(&run(history));
     assert!(
         found.contains(&(promise, shown.to_vec())),
@@ -50,12 +50,12 @@ fn a_good_run_is_ok_and_every_promise_was_looked_at() {
         "{GOOD}10 c9 31@9100 get k linearizable => 32@9200 read 3:c at:4 age:0\n\
                                 11 c9 33@9100 get j linearizable => 34@9200 read 5:d at:5 age:0\n"
     ));
-    run.events.push(RunEvent { from_micros: 9_050, until_micros: None, what: What::FinalReads { event: 30 } });
+    run.events.push(RunEvent { from_micros: 9_050, until_micros: None, what: RunEventData::FinalReads { event: 30 } });
     let judged = judge(&run);
     assert_eq!(judged.verdict(), Verdict::Ok, "{}", text::report(&run, &judged));
     for finding in &judged.findings {
         let is_asked = matches!(finding.status, Status::Held(_));
-        assert_eq!(is_asked, finding.promise != Promise::Values, "{finding:?}");
+        assert_eq!(is_asked, finding.promise != Guarantee::Values, "{finding:?}");
     }
     let report = text::report(&run, &judged);
     assert!(report.contains("verdict  ok: all 8 promises"), "{report}");
@@ -68,7 +68,7 @@ fn answers_without_an_order_are_bad() {
                    1 c2 2@0 put k b sync => 3@800 written 2\n\
                    2 c2 5@1000 put k c sync => 6@1100 written 3\n\
                    3 c2 7@1200 get k linearizable => 8@1300 read 2:b age:0\n",
-        Promise::Order,
+        Guarantee::Order,
         &[1, 2, 3],
     );
     // A stale read of an entry that was deleted for longer than the answer says.
@@ -76,7 +76,7 @@ fn answers_without_an_order_are_bad() {
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c1 3@200 put k b sync => 4@300 written 2\n\
                    2 c2 5@9000 get k stale => 6@9100 read 1:a age:500\n",
-        Promise::Order,
+        Guarantee::Order,
         &[0, 1, 2],
     );
 }
@@ -89,7 +89,7 @@ fn the_halves_of_a_split_shard_count_their_revisions_apart() {
     run.about.shards = 1;
     assert_eq!(broken(&run), []);
     run.about.shards = 2;
-    assert_eq!(broken(&run), [(Promise::Revisions, vec![1, 2])]);
+    assert_eq!(broken(&run), [(Guarantee::Revisions, vec![1, 2])]);
 }
 
 #[test]
@@ -100,18 +100,18 @@ fn revisions_over_keys_are_judged_where_tokens_tell_the_shard() {
                  1 c1 3@200 put j b sync => 4@300 written 6 {shard}/2/6\n"
         )
     };
-    assert_broken(&history(1), Promise::Revisions, &[0, 1]);
+    assert_broken(&history(1), Guarantee::Revisions, &[0, 1]);
     assert_eq!(broken(&run(&history(2))), []);
     assert_broken(
         "0 c1 1@0 put k a sync => 3@100 written 7 1/2/5\n\
                    1 c2 2@0 put j b sync => 4@300 written 7 1/2/5\n",
-        Promise::Revisions,
+        Guarantee::Revisions,
         &[0, 1],
     );
     assert_broken(
         "0 c1 1@0 put k a sync => 2@100 written 7 1/2/5\n\
                    1 c2 3@200 get k linearizable => 4@300 read 7:a at:6 age:0\n",
-        Promise::Revisions,
+        Guarantee::Revisions,
         &[1],
     );
 }
@@ -122,7 +122,7 @@ fn a_key_that_goes_back_is_bad() {
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c1 3@200 put k b sync => 4@300 written 2\n\
                    2 c2 5@400 get k linearizable => 6@500 read 1:a age:0\n",
-        Promise::Forward,
+        Guarantee::Forward,
         &[1, 2],
     );
 }
@@ -133,23 +133,23 @@ fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
         "0 c1 1@0 put k a sync => 9@100 failed Timeout Unknown\n\
                    1 c2 2@0 get k linearizable => 3@10 read 1:a age:0\n\
                    2 c2 4@20 get k linearizable => 5@30 read 2:a age:0\n",
-        Promise::Once,
+        Guarantee::Once,
         &[0, 1, 2],
     );
 
     assert_broken(
         "0 c1 1@0 put k a sync => 2@100 failed Overloaded NotApplied\n\
                    1 c2 3@200 get k stale => 4@300 read 1:a age:0\n",
-        Promise::Once,
+        Guarantee::Once,
         &[0, 1],
     );
 
-    assert_broken("0 c2 3@200 get k stale => 4@300 read 1:a age:0\n", Promise::Once, &[0]);
+    assert_broken("0 c2 3@200 get k stale => 4@300 read 1:a age:0\n", Guarantee::Once, &[0]);
 
     assert_broken(
         "0 c1 1@0 put k a sync => 2@100 written 1\n\
                    1 c2 3@200 get j linearizable => 4@300 read 1:a age:0\n",
-        Promise::Once,
+        Guarantee::Once,
         &[0, 1],
     );
 
@@ -157,14 +157,14 @@ fn a_write_that_takes_effect_twice_or_against_its_answer_is_bad() {
         "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n\
                    1 c1 3@200 wait_durable 1/2/5 => 4@300 lost\n\
                    2 c2 5@400 get k stale => 6@500 read 1:a age:0\n",
-        Promise::Once,
+        Guarantee::Once,
         &[0, 1, 2],
     );
 
     assert_broken(
         "0 c1 1@0 put k a sync 1/7/3 => 2@100 written 1\n\
                    1 c1 3@200 put k b sync 1/7/3 => 4@300 written 2\n",
-        Promise::Once,
+        Guarantee::Once,
         &[0, 1],
     );
 }
@@ -183,14 +183,14 @@ fn what_is_gone_in_the_end_is_bad() {
             "0 c1 1@0 put k a sync => 2@100 written 1\n\
                                     1 c1 3@200 put k b sync => 4@300 written 2\n{last}"
         ));
-        run.events.push(RunEvent { from_micros: 400, until_micros: None, what: What::FinalReads { event: 5 } });
+        run.events.push(RunEvent { from_micros: 400, until_micros: None, what: RunEventData::FinalReads { event: 5 } });
         run
     };
     let last = |found: &str| format!("2 c9 6@500 get k linearizable => 7@600 read {found} age:0\n");
     assert_eq!(broken(&judged(&last("2:b"))), []);
     for found in ["1:a", "absent"] {
         let broken = broken(&judged(&last(found)));
-        assert!(broken.contains(&(Promise::Present, vec![1, 2])), "{broken:?}");
+        assert!(broken.contains(&(Guarantee::Present, vec![1, 2])), "{broken:?}");
     }
     assert_eq!(judge(&judged("")).verdict(), Verdict::Undecided, "nobody looked");
     let deleted = "2 c1 5@320 delete k sync => never\n3 c9 6@500 get k linearizable => 7@600 read absent age:0\n";
@@ -202,27 +202,27 @@ fn an_async_loss_that_is_no_suffix_or_too_long_is_bad() {
     let accepted = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n1 c1 3@200 put j b async => 4@300 accepted 1/2/6\n\
                     2 c1 5@400 wait_durable 1/2/5 => 6@500 lost\n";
     assert_eq!(broken(&run(accepted)), []);
-    assert_broken(&format!("{accepted}3 c1 7@600 wait_durable 1/2/6 => 8@700 durable\n"), Promise::Suffix, &[2, 3]);
-    assert_broken(&format!("{accepted}3 c1 7@600 get j stale => 8@700 read 3:b age:0\n"), Promise::Suffix, &[2, 3]);
-    assert_broken(&format!("{accepted}3 c1 7@600 put i c sync => 8@700 written 9 1/2/7\n"), Promise::Suffix, &[2, 3]);
+    assert_broken(&format!("{accepted}3 c1 7@600 wait_durable 1/2/6 => 8@700 durable\n"), Guarantee::Suffix, &[2, 3]);
+    assert_broken(&format!("{accepted}3 c1 7@600 get j stale => 8@700 read 3:b age:0\n"), Guarantee::Suffix, &[2, 3]);
+    assert_broken(&format!("{accepted}3 c1 7@600 put i c sync => 8@700 written 9 1/2/7\n"), Guarantee::Suffix, &[2, 3]);
     assert_eq!(broken(&run(&format!("{accepted}3 c1 7@600 put i c sync => 8@700 written 9 1/3/7\n"))), []);
     let mut run = run(accepted);
     run.about.settings.async_commands_max = 1;
-    assert_eq!(broken(&run), [(Promise::Suffix, vec![0, 1, 2])]);
+    assert_eq!(broken(&run), [(Guarantee::Suffix, vec![0, 1, 2])]);
 }
 
 #[test]
 fn wait_durable_that_contradicts_itself_or_an_answer_is_bad() {
     let twice = "0 c1 1@0 put k a async => 2@100 accepted 1/2/5\n1 c1 3@200 wait_durable 1/2/5 => 4@300 durable\n\
                  2 c1 5@400 wait_durable 1/2/5 => 6@500 lost\n";
-    assert_broken(twice, Promise::Durable, &[1, 2]);
+    assert_broken(twice, Guarantee::Durable, &[1, 2]);
     let written = "0 c1 1@0 put k a sync => 2@100 written 1 1/2/5\n1 c1 3@200 wait_durable 1/2/5 => 4@300 lost\n";
-    assert_broken(written, Promise::Durable, &[0, 1]);
+    assert_broken(written, Guarantee::Durable, &[0, 1]);
 }
 
 #[test]
 fn a_read_that_is_older_than_it_says_or_than_was_asked_is_bad() {
-    assert_broken("0 c1 1@0 get k bounded:500 => 2@100 read absent age:501\n", Promise::Age, &[0]);
+    assert_broken("0 c1 1@0 get k bounded:500 => 2@100 read absent age:501\n", Guarantee::Age, &[0]);
     let of_another_key = |called_micros: u64| {
         run(&format!(
             "0 c1 1@0 put k a sync => 2@100 written 1 1/2/5\n1 c1 3@200 put j b sync => 4@300 written 2 1/2/6\n\
@@ -230,7 +230,7 @@ fn a_read_that_is_older_than_it_says_or_than_was_asked_is_bad() {
         ))
     };
     assert_eq!(broken(&of_another_key(1_700)), [], "500 us and the clock's rounding before");
-    assert_eq!(broken(&of_another_key(1_900)), [(Promise::Age, vec![1, 2])]);
+    assert_eq!(broken(&of_another_key(1_900)), [(Guarantee::Age, vec![1, 2])]);
     let mut drifting = of_another_key(1_900);
     drifting.about.settings.clock_drift_ppm = 500_000;
     assert_eq!(broken(&drifting), []);
@@ -243,7 +243,7 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
         run.about.workload = workload.into();
         broken(&run)
             .into_iter()
-            .filter(|(promise, _)| *promise == Promise::Values)
+            .filter(|(promise, _)| *promise == Guarantee::Values)
             .map(|(_, shown)| shown)
             .collect::<Vec<_>>()
     };
@@ -270,7 +270,7 @@ fn lists_that_lose_or_double_and_counters_that_miscount_are_bad() {
 
 #[test]
 fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
-    let shape = generate::Shape { operations: 4_000, clients: 16, keys: 10, unknown_percent: 5, seed: 7 };
+    let shape = generate::RunParams { operations: 4_000, clients: 16, keys: 10, unknown_percent: 5, seed: 7 };
     let good = generate::run(shape);
     let judged = judge(&good);
     assert_eq!(judged.verdict(), Verdict::Ok, "{}", text::report(&good, &judged));
@@ -290,7 +290,7 @@ fn a_made_up_run_is_ok_and_with_one_answer_changed_it_is_not() {
     operations[late].completed.as_mut().unwrap().1 = answer;
     let bad = Run { history: History::from_operations(operations), ..good };
     let judged = judge(&bad);
-    let shown = judged.violations().find(|(promise, _)| *promise == Promise::Order).unwrap().1;
+    let shown = judged.violations().find(|(promise, _)| *promise == Guarantee::Order).unwrap().1;
     assert!((2..=3).contains(&shown.operations.len()), "{}", text::report(&bad, &judged));
 }
 
@@ -310,6 +310,6 @@ fn a_search_that_explodes_is_given_up_and_is_no_pass() {
         matches!(&status, Status::Undecided(why) if why.contains("41 of them writes of unknown outcome")),
         "{status:?}"
     );
-    let judged = Judged { findings: vec![Finding { promise: Promise::Order, status }] };
+    let judged = CheckResults { findings: vec![Finding { promise: Guarantee::Order, status }] };
     assert_eq!(judged.verdict(), Verdict::Undecided);
 }

@@ -74,7 +74,7 @@ fn explain(key: &Name, operations: Vec<Operation>, verdict: Verdict) -> Violatio
         return Violation { property: NAME, what, at: at.unwrap_or_default() };
     }
     let total = operations.len();
-    let shrink::Core { operations: core, is_cut_short, .. } = shrink::shrink(operations, &verdict);
+    let shrink::MinimalHistory { operations: core, is_cut_short, .. } = shrink::shrink(operations, &verdict);
     let mut what = format!("key {key}: no order explains these {} of {total} operations:", core.len());
     for operation in &core {
         what.push_str(&format!("\n  {operation}"));

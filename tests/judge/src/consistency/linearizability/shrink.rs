@@ -11,7 +11,7 @@ use super::{
     search::{Verdict, stuck_at},
     steps::prepare,
 };
-use crate::history::{Answer, Call, Name, Operation, Previous, Seen};
+use crate::history::{Answer, Call, Name, ObservedEntry, Operation, Previous};
 
 /// The number of steps after which a trial of a smaller history is given up and the larger one kept.
 const TRIAL_STEPS_MAX: u64 = 20_000;
@@ -25,7 +25,7 @@ pub const CUT_SHORT: &str = "fewer may be enough: the search for them was given 
 
 /// Operations without an order.
 #[derive(Clone, Debug)]
-pub struct Core {
+pub struct MinimalHistory {
     /// The operations.
     pub operations: Vec<Operation>,
     /// Whether the search for a smaller core was given up.
@@ -36,14 +36,14 @@ pub struct Core {
 
 /// Reduces the operations of one key, which have no order according to this verdict, to fewer that have none.
 #[must_use]
-pub fn shrink(operations: Vec<Operation>, verdict: &Verdict) -> Core {
-    let mut trials = Trials::default();
+pub fn shrink(operations: Vec<Operation>, verdict: &Verdict) -> MinimalHistory {
+    let mut trials = Shrinker::default();
     let small = where_it_stood_still(&operations, verdict).and_then(|beginning| trials.small_core(&beginning));
     let (operations, is_cut_short) = match small {
         Some(core) => (core, false),
         None => trials.core_of_beginning(operations),
     };
-    Core { operations, is_cut_short, steps: trials.steps }
+    MinimalHistory { operations, is_cut_short, steps: trials.steps }
 }
 
 /// The history as it was known at the answer at which the search was stuck.
@@ -56,12 +56,12 @@ fn where_it_stood_still(operations: &[Operation], verdict: &Verdict) -> Option<V
 
 /// Judges smaller histories, and counts the steps.
 #[derive(Default)]
-struct Trials {
+struct Shrinker {
     steps: u64,
     were_given_up: bool,
 }
 
-impl Trials {
+impl Shrinker {
     fn judge(&mut self, operations: &[Operation]) -> Verdict {
         let left = STEPS_MAX.saturating_sub(self.steps);
         if left == 0 {
@@ -178,7 +178,7 @@ impl Trials {
 fn told_less(operation: &Operation) -> Operation {
     let mut operation = operation.clone();
     if let Some((_, Answer::Written { previous, .. })) = &mut operation.completed {
-        *previous = Previous::Untold;
+        *previous = Previous::Unknown;
     }
     operation
 }
@@ -243,7 +243,7 @@ fn may_go(operation: &Operation, left: &[Operation]) -> bool {
     }
 }
 
-fn seen(operation: &Operation) -> Option<&Seen> {
+fn seen(operation: &Operation) -> Option<&ObservedEntry> {
     match operation.answer()? {
         Answer::Read { entry, .. } => entry.as_ref(),
         Answer::Written { previous: Previous::Entry(seen), .. } => Some(seen),

@@ -12,7 +12,7 @@ use kv_core::{
     types::{Revision, Token},
 };
 
-use crate::history::{Answer, Call, Consistency, Durability, Moment, Name, Operation, Previous, Seen};
+use crate::history::{Answer, Call, Consistency, Durability, Moment, Name, ObservedEntry, Operation, Previous};
 
 /// The operations of one key, ready for the search.
 #[derive(Debug)]
@@ -50,7 +50,7 @@ pub enum Effect {
     /// The condition must fail because the register has this revision; 0 if it is empty.
     Conflict {
         /// The condition.
-        condition: Required,
+        condition: RequiredRevision,
         /// The revision.
         current: Revision,
     },
@@ -67,29 +67,29 @@ pub struct Change {
     /// Whether the change empties the register.
     pub delete: bool,
     /// The condition that must hold.
-    pub condition: Required,
+    pub condition: RequiredRevision,
     /// The entry that the register must hold before; the outer `None` if it is unknown.
-    pub previous: Told,
+    pub previous: ReportedPrevious,
     /// The revision of the change if it is known; 0 for a delete of an empty register.
     pub revision: Option<Revision>,
 }
 
 /// The previous entry in the answer to a write; the outer `None` if the answer has none.
-type Told = Option<Option<(u64, Revision)>>;
+type ReportedPrevious = Option<Option<(u64, Revision)>>;
 
 /// The revision that a condition requires, 0 for an empty register; `None` without a condition.
-pub type Required = Option<Revision>;
+pub type RequiredRevision = Option<Revision>;
 
 /// The knowledge about one write.
 struct Write<'a> {
     operation: &'a Operation,
-    fate: Fate,
+    fate: EffectCertainty,
     revision: Option<Revision>,
     until: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum EffectCertainty {
     Must,
     May,
     MustNot,
@@ -104,18 +104,18 @@ pub fn prepare(operations: &[Operation]) -> Result<Steps, String> {
     let mut writes = writes_of(operations)?;
     settle_durability(operations, &mut writes)?;
     let by_value = by_value(&writes)?;
-    let mut observed = |seen: &Seen, at: Moment| -> Result<(u64, Revision), String> {
+    let mut observed = |seen: &ObservedEntry, at: Moment| -> Result<(u64, Revision), String> {
         let id =
             *by_value.get(&seen.value).ok_or_else(|| format!("value {} was seen but never written", seen.value))?;
         let write = writes.get_mut(&id).expect("values are indexed from these writes");
-        if write.fate == Fate::MustNot {
+        if write.fate == EffectCertainty::MustNot {
             return Err(format!("value {} was seen, though operation {id} that wrote it took no effect", seen.value));
         }
         if let Some(revision) = write.revision.filter(|revision| *revision != seen.revision) {
             return Err(format!("value {} was seen at revisions {revision} and {}", seen.value, seen.revision));
         }
         write.revision = Some(seen.revision);
-        write.fate = Fate::Must;
+        write.fate = EffectCertainty::Must;
         write.until = write.until.min(at.event);
         Ok((id, seen.revision))
     };
@@ -142,7 +142,7 @@ pub fn prepare(operations: &[Operation]) -> Result<Steps, String> {
             }
             (Call::Write { .. }, Answer::Written { previous, .. }) => {
                 let previous = match previous {
-                    Previous::Untold => None,
+                    Previous::Unknown => None,
                     Previous::Absent => Some(None),
                     Previous::Entry(seen) => Some(Some(observed(seen, *at)?)),
                 };
@@ -157,7 +157,7 @@ pub fn prepare(operations: &[Operation]) -> Result<Steps, String> {
 }
 
 /// Adds the steps of the writes, once all facts about them are known.
-fn add_writes(steps: &mut Steps, writes: &BTreeMap<u64, Write<'_>>, previous_of: &BTreeMap<u64, Told>) {
+fn add_writes(steps: &mut Steps, writes: &BTreeMap<u64, Write<'_>>, previous_of: &BTreeMap<u64, ReportedPrevious>) {
     for (id, write) in writes {
         let Call::Write { value, condition, .. } = &write.operation.call else { continue };
         let change = Change {
@@ -170,14 +170,14 @@ fn add_writes(steps: &mut Steps, writes: &BTreeMap<u64, Write<'_>>, previous_of:
         let step =
             Step { id: *id, from: write.operation.invoked.event, until: write.until, effect: Effect::Write(change) };
         match write.fate {
-            Fate::Must => steps.must.push(step),
-            Fate::May => steps.may.push(step),
-            Fate::MustNot => {}
+            EffectCertainty::Must => steps.must.push(step),
+            EffectCertainty::May => steps.may.push(step),
+            EffectCertainty::MustNot => {}
         }
     }
 }
 
-fn required(condition: Condition) -> Required {
+fn required(condition: Condition) -> RequiredRevision {
     match condition {
         Condition::Always => None,
         Condition::Absent => Some(Revision(0)),
@@ -195,11 +195,13 @@ fn writes_of(operations: &[Operation]) -> Result<BTreeMap<u64, Write<'_>>, Strin
                 if value.is_some() && *revision == Revision(0) {
                     return Err(format!("operation {} put a value and was told revision 0", operation.id));
                 }
-                (Fate::Must, Some(*revision), at.event)
+                (EffectCertainty::Must, Some(*revision), at.event)
             }
-            Some((_, Answer::Failed { outcome: Outcome::NotApplied, .. })) => (Fate::MustNot, None, u64::MAX),
+            Some((_, Answer::Failed { outcome: Outcome::NotApplied, .. })) => {
+                (EffectCertainty::MustNot, None, u64::MAX)
+            }
             None | Some((_, Answer::Accepted { .. } | Answer::Failed { outcome: Outcome::Unknown, .. })) => {
-                (Fate::May, None, u64::MAX)
+                (EffectCertainty::May, None, u64::MAX)
             }
             Some((_, answer)) => return Err(format!("operation {} is a write and was told: {answer}", operation.id)),
         };
@@ -224,16 +226,16 @@ fn settle_durability(operations: &[Operation], writes: &mut BTreeMap<u64, Write<
         for id in accepted.get(&asked).into_iter().flatten() {
             let write = writes.get_mut(id).expect("tokens are indexed from these writes");
             let fate = match told {
-                Durability::Durable => Fate::Must,
-                Durability::Lost => Fate::MustNot,
+                Durability::Durable => EffectCertainty::Must,
+                Durability::Lost => EffectCertainty::MustNot,
                 Durability::Unknown => continue,
             };
 
-            if write.fate != Fate::May && write.fate != fate {
+            if write.fate != EffectCertainty::May && write.fate != fate {
                 return Err(format!("operation {id} was called both durable and lost"));
             }
             write.fate = fate;
-            if fate == Fate::Must {
+            if fate == EffectCertainty::Must {
                 write.until = write.until.min(at.event);
             }
         }

@@ -21,10 +21,10 @@ pub(super) struct Entry<'a> {
     pub(super) has_unreadable_time: bool,
 }
 
-type Take<'t, 'a> = &'t mut dyn FnMut(Entry<'a>) -> Result<(), ReadError>;
+type EntryCallback<'t, 'a> = &'t mut dyn FnMut(Entry<'a>) -> Result<(), ReadError>;
 
 /// Passes each entry to `take`. Returns the number of a log's lines that hold no entry.
-pub(super) fn for_each<'a>(text: &'a str, take: Take<'_, 'a>) -> Result<usize, ReadError> {
+pub(super) fn for_each<'a>(text: &'a str, take: EntryCallback<'_, 'a>) -> Result<usize, ReadError> {
     let parser = Parser::new(text, 1);
     if begins_with_map(parser.clone())? { read_maps(parser, take).map(|()| 0) } else { read_log(text, take) }
 }
@@ -37,7 +37,7 @@ fn begins_with_map(mut parser: Parser<'_>) -> Result<bool, ReadError> {
     Ok(matches!(parser.peek()?, Some(b'{' | b'[' | b'(')))
 }
 
-fn read_maps<'a>(mut parser: Parser<'a>, take: Take<'_, 'a>) -> Result<(), ReadError> {
+fn read_maps<'a>(mut parser: Parser<'a>, take: EntryCallback<'_, 'a>) -> Result<(), ReadError> {
     let mut enclosing = None;
     while let Some(byte) = parser.peek()? {
         let line = parser.line;
@@ -88,7 +88,7 @@ fn entry_of_map(map: Value<'_>, line: usize) -> Result<Entry<'_>, String> {
     })
 }
 
-fn read_log<'a>(text: &'a str, take: Take<'_, 'a>) -> Result<usize, ReadError> {
+fn read_log<'a>(text: &'a str, take: EntryCallback<'_, 'a>) -> Result<usize, ReadError> {
     let mut others = 0;
     let mut has_logged_entries = false;
     for (line, text) in (1..).zip(text.lines().map(str::trim)).filter(|(_, text)| !text.is_empty()) {

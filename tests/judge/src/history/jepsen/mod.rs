@@ -24,7 +24,7 @@ use std::{
 use self::{
     entries::Entry,
     syntax::{Parser, Value},
-    times::Times,
+    times::TimeOrderCheck,
 };
 use super::{
     End, Moment, Name, ReadError,
@@ -33,7 +33,7 @@ use super::{
 
 /// A history of Jepsen.
 #[derive(Debug, Default)]
-pub struct Jepsen {
+pub struct JepsenHistory {
     /// The operations of each register. The only register of a history has no key.
     pub registers: BTreeMap<Option<String>, Vec<RegisterOperation>>,
     /// The transactions on lists.
@@ -100,8 +100,8 @@ impl fmt::Display for RegisterOperation {
 ///
 /// # Errors
 /// The first line that is malformed or fits no model; an end without a call; a text without any operation.
-pub fn read(text: &str) -> Result<Jepsen, ReadError> {
-    let mut pairing = Pairing::default();
+pub fn read(text: &str) -> Result<JepsenHistory, ReadError> {
+    let mut pairing = HistoryBuilder::default();
     let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
     pairing.finish(other_lines)
 }
@@ -110,10 +110,10 @@ pub fn read(text: &str) -> Result<Jepsen, ReadError> {
 ///
 /// # Errors
 /// As [`read`].
-pub fn read_by_line(text: &str) -> Result<Jepsen, ReadError> {
-    let mut pairing = Pairing::default();
+pub fn read_by_line(text: &str) -> Result<JepsenHistory, ReadError> {
+    let mut pairing = HistoryBuilder::default();
     let other_lines = entries::for_each(text, &mut |entry| pairing.take_line(&entry))?;
-    pairing.times = Times::default();
+    pairing.times = TimeOrderCheck::default();
     pairing.finish(other_lines)
 }
 
@@ -121,7 +121,7 @@ pub fn read_by_line(text: &str) -> Result<Jepsen, ReadError> {
 ///
 /// # Errors
 /// As [`read`], and an entry without a time.
-pub fn read_by_time(text: &str) -> Result<Jepsen, ReadError> {
+pub fn read_by_time(text: &str) -> Result<JepsenHistory, ReadError> {
     let mut all = Vec::new();
     let other_lines = entries::for_each(text, &mut |entry| {
         all.push(entry);
@@ -129,7 +129,7 @@ pub fn read_by_time(text: &str) -> Result<Jepsen, ReadError> {
     })?;
     let of_nemesis = all.extract_if(.., |entry| entry.process == "nemesis").count();
 
-    let mut pairing = Pairing::default();
+    let mut pairing = HistoryBuilder::default();
     times::sorted(all)?.iter().try_for_each(|entry| pairing.take_line(entry))?;
     pairing.finish(other_lines + of_nemesis)
 }
@@ -149,8 +149,8 @@ pub fn read_value(text: &str) -> Result<Option<String>, ReadError> {
 
 /// Joins each call with its end.
 #[derive(Default)]
-struct Pairing<'a> {
-    history: Jepsen,
+struct HistoryBuilder<'a> {
+    history: JepsenHistory,
     /// The function and place of the open call of each process.
     open: HashMap<&'a str, (&'a str, Place)>,
     /// A number for each process.
@@ -159,7 +159,7 @@ struct Pairing<'a> {
     keys: HashMap<String, Name>,
     events: usize,
     first_nanos: Option<f64>,
-    times: Times<'a>,
+    times: TimeOrderCheck<'a>,
     /// For writes and for answers to reads: the line of the first without a `:value`, until one has it.
     without_values: BTreeMap<&'a str, Option<usize>>,
 }
@@ -169,8 +169,8 @@ enum Place {
     Transaction(usize),
 }
 
-impl<'a> Pairing<'a> {
-    fn finish(self, other_lines: usize) -> Result<Jepsen, ReadError> {
+impl<'a> HistoryBuilder<'a> {
+    fn finish(self, other_lines: usize) -> Result<JepsenHistory, ReadError> {
         let mut history = self.history;
         history.remarks += other_lines;
         if history.registers.is_empty() && history.transactions.is_empty() {

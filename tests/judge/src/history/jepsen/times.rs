@@ -15,20 +15,20 @@ const SLACK_NANOS_MAX: f64 = 1e8;
 const SLACK_SHARE_MAX: f64 = 0.1;
 
 /// A time, and the line of its entry.
-type Stamp = (f64, usize);
+type TimedLine = (f64, usize);
 
 /// Finds the answer that contradicts the order of the entries most.
 #[derive(Default)]
-pub(super) struct Times<'a> {
+pub(super) struct TimeOrderCheck<'a> {
     earliest: Option<f64>,
-    latest: Option<Stamp>,
+    latest: Option<TimedLine>,
     /// For each open call, the latest entry before it.
-    before_calls: HashMap<&'a str, Stamp>,
+    before_calls: HashMap<&'a str, TimedLine>,
     /// How much too old that answer is, its line, and the line that is later.
     worst: Option<(f64, usize, usize)>,
 }
 
-impl<'a> Times<'a> {
+impl<'a> TimeOrderCheck<'a> {
     /// Takes the next call or answer.
     pub(super) fn note(&mut self, entry: &Entry<'a>) {
         let before_call = self.before_calls.remove(entry.process);

@@ -112,7 +112,7 @@ struct Line<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     revision: Option<u64>,
     #[serde(borrow, skip_serializing_if = "Option::is_none", deserialize_with = "present")]
-    previous: Option<Told<'a>>,
+    previous: Option<PreviousField<'a>>,
     #[serde(skip_serializing_if = "Option::is_none")]
     token: Option<[u64; 3]>,
     #[serde(borrow, skip_serializing_if = "Option::is_none")]
@@ -155,7 +155,7 @@ struct Entry<'a> {
 /// In a call `previous` is a question (true); in a completion it is the answer (an entry, or `null`).
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(untagged)]
-enum Told<'a> {
+enum PreviousField<'a> {
     Asked(bool),
     #[serde(borrow)]
     Was(Option<Entry<'a>>),

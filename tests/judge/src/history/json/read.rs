@@ -13,11 +13,11 @@ use kv_core::{
 };
 use serde_json::Value;
 
-use super::{Entry, LINE_BYTES_MAX, Line, Told};
+use super::{Entry, LINE_BYTES_MAX, Line, PreviousField};
 use crate::history::{
-    Answer, Call, Consistency, Durability, End, History, Mode, Moment, Name, Operation, Previous, ReadError, Seen,
-    Stamp,
-    run::{About, FORMAT, Run, RunEvent, What},
+    Answer, Call, Consistency, Durability, End, History, Mode, Moment, Name, ObservedEntry, Operation, Previous,
+    ReadError, Stamp,
+    run::{FORMAT, Run, RunEvent, RunEventData, RunMetadata},
     transactions::{Element, Step, Transaction},
 };
 
@@ -55,7 +55,7 @@ impl Run {
 /// The part of a run that was read so far.
 #[derive(Debug, Default)]
 struct RunReader {
-    about: Option<About>,
+    about: Option<RunMetadata>,
     operations: Vec<Operation>,
     /// The place of the operation of each id.
     places: HashMap<u64, usize>,
@@ -179,8 +179,8 @@ impl RunReader {
         };
         let return_previous = match line.previous {
             None => false,
-            Some(Told::Asked(asked)) => asked,
-            Some(Told::Was(_)) => return Err("expected `previous` of a call to be true or false".into()),
+            Some(PreviousField::Asked(asked)) => asked,
+            Some(PreviousField::Was(_)) => return Err("expected `previous` of a call to be true or false".into()),
         };
         let mode = match line.mode.as_deref() {
             None => self.about.as_ref().map_or(Mode::Sync, |about| about.settings.durability.into()),
@@ -242,10 +242,10 @@ impl RunReader {
             }
             Call::Write { .. } => {
                 let previous = match &line.previous {
-                    None => Previous::Untold,
-                    Some(Told::Was(None)) => Previous::Absent,
-                    Some(Told::Was(Some(entry))) => Previous::Entry(self.seen(entry)),
-                    Some(Told::Asked(_)) => {
+                    None => Previous::Unknown,
+                    Some(PreviousField::Was(None)) => Previous::Absent,
+                    Some(PreviousField::Was(Some(entry))) => Previous::Entry(self.seen(entry)),
+                    Some(PreviousField::Asked(_)) => {
                         return Err("expected `previous` of a completion to be an entry or null".into());
                     }
                 };
@@ -263,8 +263,8 @@ impl RunReader {
         }
     }
 
-    fn seen(&mut self, entry: &Entry<'_>) -> Seen {
-        Seen { revision: Revision(entry.revision), value: self.name(&entry.value) }
+    fn seen(&mut self, entry: &Entry<'_>) -> ObservedEntry {
+        ObservedEntry { revision: Revision(entry.revision), value: self.name(&entry.value) }
     }
 
     /// A name. The same text gives the same shared name.
@@ -301,7 +301,7 @@ impl RunReader {
     }
 }
 
-fn about(bytes: &[u8]) -> Parsed<About> {
+fn about(bytes: &[u8]) -> Parsed<RunMetadata> {
     let expected = |fault| format!("expected an `about` line: {fault}");
     let mut line: Value = serde_json::from_slice(bytes).map_err(|fault| expected(fault.to_string()))?;
     let kind = line.as_object_mut().and_then(|fields| fields.remove("type"));
@@ -310,7 +310,7 @@ fn about(bytes: &[u8]) -> Parsed<About> {
             "its `type` is another; a line in Jepsen's form needs a field `process`, in lower case".into(),
         ));
     }
-    let about: About = serde_json::from_value(line).map_err(|fault| expected(fault.to_string()))?;
+    let about: RunMetadata = serde_json::from_value(line).map_err(|fault| expected(fault.to_string()))?;
     if about.format != FORMAT {
         return Err(format!("expected format {FORMAT}, found {}", about.format));
     }
@@ -320,18 +320,18 @@ fn about(bytes: &[u8]) -> Parsed<About> {
 fn event(line: &Line<'_>) -> Parsed<RunEvent> {
     let words = |text: &Option<Cow<'_, str>>| text.as_deref().unwrap_or_default().to_owned();
     let what = match &*line.kind_of_line {
-        "fault" => What::Fault {
+        "fault" => RunEventData::Fault {
             name: needed(line.name.as_deref(), "name")?.to_owned(),
             nodes: line.nodes.clone(),
             detail: words(&line.detail),
         },
-        "leader" => What::Leader {
+        "leader" => RunEventData::Leader {
             shard: needed(line.shard, "shard")?,
             node: needed(line.node, "node")?,
             term: needed(line.term, "term")?,
         },
-        "final_reads" => What::FinalReads { event: needed(line.event, "event")? },
-        "note" => What::Note(words(&line.text)),
+        "final_reads" => RunEventData::FinalReads { event: needed(line.event, "event")? },
+        "note" => RunEventData::Note(words(&line.text)),
         other => {
             return Err(format!(
                 "expected `type` to be invoke, ok, fail, unknown, fault, leader, final_reads or note, found {other:?}"

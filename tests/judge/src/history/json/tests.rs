@@ -2,20 +2,21 @@
 
 use crate::history::{
     ReadError,
-    run::{About, Run, RunEvent, What},
+    run::{Run, RunEvent, RunEventData, RunMetadata},
     text::tests::SAMPLE,
 };
 
 fn sample() -> Run {
-    let fault = What::Fault { name: "kill".into(), nodes: vec![2, 3], detail: "kill -9 \"now\"".into() };
+    let fault = RunEventData::Fault { name: "kill".into(), nodes: vec![2, 3], detail: "kill -9 \"now\"".into() };
     let events = [
         (5, Some(9), fault),
-        (7, None, What::Leader { shard: 3, node: 1, term: 8 }),
-        (11, None, What::FinalReads { event: 23 }),
-        (12, None, What::Note("a < b".into())),
+        (7, None, RunEventData::Leader { shard: 3, node: 1, term: 8 }),
+        (11, None, RunEventData::FinalReads { event: 23 }),
+        (12, None, RunEventData::Note("a < b".into())),
     ];
     let event = |(from_micros, until_micros, what)| RunEvent { from_micros, until_micros, what };
-    let mut about = About { program: "chaos".into(), seed: 7, nodes: vec!["n1".into()], ..About::default() };
+    let mut about =
+        RunMetadata { program: "chaos".into(), seed: 7, nodes: vec!["n1".into()], ..RunMetadata::default() };
     about.settings.others.insert("keys".into(), 12.into());
     Run { about, history: SAMPLE.parse().unwrap(), transactions: Vec::new(), events: events.map(event).to_vec() }
 }

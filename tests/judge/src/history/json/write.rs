@@ -5,10 +5,10 @@ use std::io::{self, Write};
 use kv_core::{command::Condition, error::Outcome, types::Token};
 use serde_json::Value;
 
-use super::{Entry, Line, Told};
+use super::{Entry, Line, PreviousField};
 use crate::history::{
-    Answer, Call, Consistency, Durability, End, Mode, Moment, Previous, Seen, Stamp,
-    run::{About, Run, RunEvent, What},
+    Answer, Call, Consistency, Durability, End, Mode, Moment, ObservedEntry, Previous, Stamp,
+    run::{Run, RunEvent, RunEventData, RunMetadata},
     transactions::{Element, Step},
 };
 
@@ -23,7 +23,7 @@ impl<W: Write> Writer<W> {
     ///
     /// # Errors
     /// If writing fails.
-    pub fn new(mut out: W, about: &About) -> io::Result<Self> {
+    pub fn new(mut out: W, about: &RunMetadata) -> io::Result<Self> {
         let mut first = serde_json::to_value(about)?;
         if let Some(fields) = first.as_object_mut() {
             fields.insert("type".into(), "about".into());
@@ -62,7 +62,7 @@ impl<W: Write> Writer<W> {
                     Condition::Absent => line.if_absent = Some(true),
                     Condition::RevisionIs(revision) => line.if_revision = Some(revision.0),
                 }
-                line.previous = return_previous.then_some(Told::Asked(true));
+                line.previous = return_previous.then_some(PreviousField::Asked(true));
                 line.mode = Some(if *mode == Mode::Sync { "sync" } else { "async" }.into());
             }
             Call::WaitDurable { token } => {
@@ -95,9 +95,9 @@ impl<W: Write> Writer<W> {
             Answer::Written { revision, previous, token } => {
                 line.revision = Some(revision.0);
                 line.previous = match previous {
-                    Previous::Untold => None,
-                    Previous::Absent => Some(Told::Was(None)),
-                    Previous::Entry(seen) => Some(Told::Was(Some(entry_of(seen)))),
+                    Previous::Unknown => None,
+                    Previous::Absent => Some(PreviousField::Was(None)),
+                    Previous::Entry(seen) => Some(PreviousField::Was(Some(entry_of(seen)))),
                 };
                 line.token = token.map(numbers);
             }
@@ -155,23 +155,23 @@ impl<W: Write> Writer<W> {
         let mut line =
             Line { from_micros: Some(event.from_micros), until_micros: event.until_micros, ..Line::default() };
         match &event.what {
-            What::Fault { name, nodes, detail } => {
+            RunEventData::Fault { name, nodes, detail } => {
                 line.kind_of_line = "fault".into();
                 line.name = Some(name.into());
                 line.nodes = nodes.clone();
                 line.detail = Some(detail).filter(|detail| !detail.is_empty()).map(Into::into);
             }
-            What::Leader { shard, node, term } => {
+            RunEventData::Leader { shard, node, term } => {
                 line.kind_of_line = "leader".into();
                 line.shard = Some(*shard);
                 line.node = Some(*node);
                 line.term = Some(*term);
             }
-            What::FinalReads { event } => {
+            RunEventData::FinalReads { event } => {
                 line.kind_of_line = "final_reads".into();
                 line.event = Some(*event);
             }
-            What::Note(text) => {
+            RunEventData::Note(text) => {
                 line.kind_of_line = "note".into();
                 line.text = Some(text.into());
             }
@@ -243,7 +243,7 @@ fn step_of(step: &Step) -> (String, String, Value) {
     }
 }
 
-fn entry_of(seen: &Seen) -> Entry<'_> {
+fn entry_of(seen: &ObservedEntry) -> Entry<'_> {
     Entry { revision: seen.revision.0, value: seen.value.as_str().into() }
 }
 

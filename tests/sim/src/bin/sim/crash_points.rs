@@ -3,7 +3,7 @@
 
 use std::process::ExitCode;
 
-use kv_sim::simulator::scenarios::crash_points::{Effort, Kind, run};
+use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 
 use super::out::say;
 
@@ -18,8 +18,12 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
     for (seed, kind) in (seed..seed.saturating_add(runs)).flat_map(|seed| [(seed, Kind::Growth), (seed, Kind::Faults)])
     {
         let before = super::cpu_seconds();
-        let summary =
-            run(Effort { kind, seed, states: states / 2, clusters: (states / 2).div_ceil(STATES_PER_CLUSTER) });
+        let summary = run(CrashTestConfig {
+            kind,
+            seed,
+            states: states / 2,
+            clusters: (states / 2).div_ceil(STATES_PER_CLUSTER),
+        });
         let seconds = super::cpu_seconds() - before;
         say(format_args!(
             "story {seed}, {kind:?}: {summary}\n{seconds:.1} s of CPU, {:.0} states a second",

@@ -11,11 +11,11 @@ use kv_sim::simulator::{
 use crate::{
     Arguments,
     out::say,
-    seeds::{self, Ended},
+    seeds::{self, FinishedRun},
 };
 
 /// Shrinks a failed run and explains it, with the command that repeats it.
-pub(crate) fn tell(arguments: &Arguments, failed: Ended) {
+pub(crate) fn tell(arguments: &Arguments, failed: FinishedRun) {
     let began = seeds::cpu_seconds();
     let most = arguments.shrink_secs;
     let whole = failed.report.plan.clone();

@@ -22,14 +22,14 @@ use std::{fs::File, io::BufWriter, path::PathBuf, process::ExitCode};
 use clap::Parser;
 use kv_sim::simulator::{
     plan::{Options, Plan},
-    report::{Report, points_reached::Reach, trace::Trace},
-    scenarios::{changes, limits, pauses, sustained_faults, wakes},
+    report::{Report, points_reached::PointCoverage, trace::Trace},
+    scenarios::{changes, limits, pauses, sustained_faults, wakeups},
 };
 
 use self::{
     campaign::Campaign,
     out::say,
-    seeds::{Ended, cpu_seconds},
+    seeds::{FinishedRun, cpu_seconds},
 };
 
 /// Runs the whole algorithm under faults in simulated time
@@ -154,7 +154,7 @@ struct Arguments {
     /// Fails if a required point was never reached: `day` requires the points that each simulated day reaches, `runs`
     /// all that any run reaches.
     #[arg(long, value_name = "WHICH")]
-    points_required: Option<points::Which>,
+    points_required: Option<points::RequiredPoints>,
     /// Ends after this many seconds of CPU time, with status 3 if nothing failed by then.
     #[arg(long)]
     cpu_secs: Option<f64>,
@@ -196,7 +196,7 @@ fn main() -> ExitCode {
         return scenarios::play_all(&arguments, "--troubles", sustained_faults::run);
     }
     if arguments.wakes {
-        return scenarios::play_all(&arguments, "--wakes", wakes::run);
+        return scenarios::play_all(&arguments, "--wakes", wakeups::run);
     }
     if arguments.recoveries {
         return recoveries::recover_all(&arguments);
@@ -217,8 +217,8 @@ fn run_all(arguments: &Arguments) -> ExitCode {
     let runs = if campaign.is_some() || arguments.days.is_some() { u64::MAX } else { arguments.runs };
     let plans =
         |number| (number < runs).then(|| plan(arguments, first + number).expect("the settings were just tried"));
-    let reach = Reach::default();
-    let mut told = Told { campaign, failed: 0, simulated_micros: 0, reach, began: cpu_seconds() };
+    let reach = PointCoverage::default();
+    let mut told = RunTotals { campaign, failed: 0, simulated_micros: 0, reach, began: cpu_seconds() };
     let jobs = if arguments.trace.is_some() { 1 } else { arguments.jobs };
     seeds::run_each(jobs, plans, || trace(arguments), |run| told.take(arguments, run));
     told.end(arguments)
@@ -266,17 +266,17 @@ fn plan(arguments: &Arguments, seed: u64) -> Result<Plan, String> {
 const DAY_MICROS: f64 = 86_400e6;
 
 /// The totals of all runs.
-struct Told {
+struct RunTotals {
     campaign: Option<Campaign>,
     failed: u64,
     simulated_micros: u64,
-    reach: Reach,
+    reach: PointCoverage,
     began: f64,
 }
 
-impl Told {
+impl RunTotals {
     /// Adds and reports a run; returns false if it was the last.
-    fn take(&mut self, arguments: &Arguments, run: Ended) -> bool {
+    fn take(&mut self, arguments: &Arguments, run: FinishedRun) -> bool {
         self.simulated_micros += run.report.simulated_micros;
         self.reach.add(&run.report);
         if let Some(path) = &arguments.history

@@ -15,7 +15,7 @@ use std::{
 
 use kv_sim::{
     planted::{self, Bug, SEARCHES, VARIABLE, search_arguments},
-    simulator::scenarios::{changes, limits, pauses, sustained_faults, wakes},
+    simulator::scenarios::{changes, limits, pauses, sustained_faults, wakeups},
 };
 
 use super::out::say;
@@ -27,7 +27,7 @@ const CPU_SECS_MAX: f64 = 60.0;
 const CONTROL_RUNS: u64 = 5;
 
 /// The copy of the workspace that has the bugs.
-struct Variant {
+struct MutantWorkspace {
     /// Holds the sources and their build.
     folder: PathBuf,
     bugs: Vec<Bug>,
@@ -35,7 +35,7 @@ struct Variant {
 
 /// The result of some runs.
 #[derive(Default)]
-struct Searched {
+struct SearchResult {
     failure: Option<Failure>,
     seconds: String,
 }
@@ -54,7 +54,7 @@ pub(crate) fn is_planted() -> bool {
 
 /// Runs this process's command line in the copy, with one bug switched on.
 pub(crate) fn run_with(bug: &str) -> Result<ExitCode, String> {
-    let variant = Variant::build(&[bug.to_owned()])?;
+    let variant = MutantWorkspace::build(&[bug.to_owned()])?;
     let status = variant.sim(Some(bug)).args(env::args_os().skip(1)).status();
     let code = status.map_err(|error| format!("the copy can't be run: {error}"))?.code();
     Ok(code.and_then(|code| u8::try_from(code).ok()).map_or(ExitCode::FAILURE, ExitCode::from))
@@ -62,7 +62,7 @@ pub(crate) fn run_with(bug: &str) -> Result<ExitCode, String> {
 
 /// Searches for the named bugs, or for all. Succeeds only if each is found and the control runs hold.
 pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
-    let variant = Variant::build(only)?;
+    let variant = MutantWorkspace::build(only)?;
     let bugs: Vec<_> = variant.bugs.iter().filter(|bug| only.is_empty() || only.contains(&bug.name)).collect();
 
     row(["bug", "what is planted", "found", "CPU s", "seed", "by which check"]);
@@ -82,7 +82,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
 
     for bug in &bugs {
         let name = format!("[{0}](../sim/bugs/{1}/{0}.bug)", bug.name, bug.area);
-        let Searched { failure, seconds } = variant.find(bug).unwrap_or_default();
+        let SearchResult { failure, seconds } = variant.find(bug).unwrap_or_default();
         let Some(Failure { seed, by }) = failure else {
             failed += 1;
             row([&name, &bug.what, "NO", &seconds, "", ""]);
@@ -116,7 +116,7 @@ fn row(cells: [&str; 6]) {
     say(format_args!("| {} |", cells.join(" | ")));
 }
 
-impl Variant {
+impl MutantWorkspace {
     /// Plants all bugs and builds the copy, unless one of `wanted` is no bug.
     fn build(wanted: &[String]) -> Result<Self, String> {
         let root = root();
@@ -146,7 +146,7 @@ impl Variant {
     }
 
     /// Plays the bug's witness, or searches for a new one.
-    fn find(&self, bug: &Bug) -> Option<Searched> {
+    fn find(&self, bug: &Bug) -> Option<SearchResult> {
         let from = |seed| {
             let mut sim = self.sim(Some(&bug.name));
             sim.args(search_arguments(&bug.search, &bug.hint, seed));
@@ -188,13 +188,13 @@ impl Variant {
     }
 
     /// Runs the first seeds of a search without any bug.
-    fn control(&self, search: &str) -> Option<Searched> {
+    fn control(&self, search: &str) -> Option<SearchResult> {
         let scenarios = match search {
             "changes" => changes::SEEDS_FOR_ALL,
             "limits" => limits::SEEDS_FOR_ALL,
             "pauses" => pauses::SEEDS_FOR_ALL,
             "troubles" => sustained_faults::SEEDS_FOR_ALL,
-            "wakes" => wakes::SEEDS_FOR_ALL,
+            "wakes" => wakeups::SEEDS_FOR_ALL,
             _ => 1,
         };
         let runs = (CONTROL_RUNS * scenarios).to_string();
@@ -203,7 +203,7 @@ impl Variant {
 }
 
 /// Runs the copy from the seed `first` on; `None` if it could not be run, or failed without a verdict.
-fn run(sim: &mut Command, first: u64) -> Option<Searched> {
+fn run(sim: &mut Command, first: u64) -> Option<SearchResult> {
     let output = sim.stderr(Stdio::inherit()).output().ok()?;
     let text = String::from_utf8_lossy(&output.stdout);
     let seconds = text.lines().last()?.split(" s of CPU").next()?.rsplit(' ').next()?.to_owned();
@@ -214,7 +214,7 @@ fn run(sim: &mut Command, first: u64) -> Option<Searched> {
 
     // Status 3 means that the time was over before a seed failed.
     let is_verdict = failure.is_some() || matches!(output.status.code(), Some(0 | 3));
-    is_verdict.then_some(Searched { failure, seconds })
+    is_verdict.then_some(SearchResult { failure, seconds })
 }
 
 /// The first seed that the output of `sim` reports as failed.

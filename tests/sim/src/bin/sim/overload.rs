@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use kv_sim::simulator::scenarios::overload::{self, Measured};
+use kv_sim::simulator::scenarios::overload::{self, LoadMeasurement};
 
 use super::{Arguments, cpu_seconds, out::say};
 
@@ -29,8 +29,8 @@ pub(super) fn overload(arguments: &Arguments) -> ExitCode {
     if broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn line(measured: &Measured) {
-    let Measured { offered, goodput, attempts, elections, queues, .. } = measured;
+fn line(measured: &LoadMeasurement) {
+    let LoadMeasurement { offered, goodput, attempts, elections, queues, .. } = measured;
     say(format_args!(
         "{offered:>9}  {goodput:>9}  {attempts:>10}  {elections:>9}  {:>11}  {:>9}  {:>8}  {:>6}",
         queues.requests, queues.waiting, queues.table_bytes, queues.kept_bytes

@@ -1,13 +1,13 @@
 //! `sim --points` and `sim --points-required`: the named points of the core that the runs reached.
 
 use clap::ValueEnum;
-use kv_sim::simulator::report::points_reached::{Reach, Required};
+use kv_sim::simulator::report::points_reached::{PointCoverage, Required};
 
 use crate::out::say;
 
 /// The points that must have been reached.
 #[derive(Clone, Copy, Debug, ValueEnum)]
-pub(crate) enum Which {
+pub(crate) enum RequiredPoints {
     /// Those that each simulated day reaches.
     Day,
     /// All that any run reaches.
@@ -15,13 +15,13 @@ pub(crate) enum Which {
 }
 
 /// Prints the table on request; returns false if a required point was never reached.
-pub(crate) fn tell(reach: &Reach, table: bool, required: Option<Which>) -> bool {
+pub(crate) fn tell(reach: &PointCoverage, table: bool, required: Option<RequiredPoints>) -> bool {
     if table {
         say(reach);
     }
     let required = required.map(|which| match which {
-        Which::Day => Required::Day,
-        Which::Runs => Required::Runs,
+        RequiredPoints::Day => Required::Day,
+        RequiredPoints::Runs => Required::Runs,
     });
     let missing = required.map_or_else(Vec::new, |required| reach.missing(required));
     for point in &missing {

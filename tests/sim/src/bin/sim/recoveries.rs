@@ -9,7 +9,7 @@ use super::{Arguments, cpu_seconds, out::say, trace};
 
 /// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
 pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
-    let mut sum = recovery::Told::default();
+    let mut sum = recovery::RecoveryStats::default();
     let mut failed = 0;
     let mut restores = 0;
     let began = cpu_seconds();
@@ -34,7 +34,7 @@ pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
         }
     }
 
-    let recovery::Told { anew, shortened, whole, interrupted } = sum;
+    let recovery::RecoveryStats { anew, shortened, whole, interrupted } = sum;
     say(format_args!(
         "{failed} failures; {whole} shards kept everything, {shortened} lost their last entries, {anew} began anew; {interrupted} \
          recoveries were interrupted; {restores} clusters were restored; {:.2} s of CPU",

@@ -2,19 +2,19 @@
 
 use std::process::ExitCode;
 
-use kv_sim::simulator::{report::trace::Trace, scenarios::changes::Played};
+use kv_sim::simulator::{report::trace::Trace, scenarios::changes::ScenarioOutcome};
 
 use super::{Arguments, cpu_seconds, out::say, trace};
 
 /// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
-pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> Played) -> ExitCode {
+pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> ScenarioOutcome) -> ExitCode {
     let mut runs = 0;
     let mut failed = 0;
     let mut in_vain = 0;
     let began = cpu_seconds();
 
     for seed in arguments.seed..arguments.seed.saturating_add(arguments.runs) {
-        let Played { name, failure, missed } = run(seed, trace(arguments));
+        let ScenarioOutcome { name, failure, missed } = run(seed, trace(arguments));
         runs += 1;
         if let Some(violation) = failure {
             failed += 1;

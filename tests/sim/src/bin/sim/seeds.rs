@@ -18,7 +18,7 @@ use kv_sim::simulator::{
 };
 
 /// A finished run.
-pub(crate) struct Ended {
+pub(crate) struct FinishedRun {
     pub(crate) report: Report,
     pub(crate) history: History,
     /// The CPU seconds that it took.
@@ -35,7 +35,7 @@ pub(crate) fn run_each(
     jobs: usize,
     plans: impl Fn(u64) -> Option<Plan> + Sync,
     trace: impl Fn() -> Trace,
-    mut take: impl FnMut(Ended) -> bool,
+    mut take: impl FnMut(FinishedRun) -> bool,
 ) {
     if jobs <= 1 {
         (0..).map_while(&plans).all(|plan| take(run_one(plan, trace())));
@@ -82,10 +82,10 @@ pub(crate) fn run_each(
 }
 
 /// Runs a plan on this thread.
-pub(crate) fn run_one(plan: Plan, trace: Trace) -> Ended {
+pub(crate) fn run_one(plan: Plan, trace: Trace) -> FinishedRun {
     let before = thread_seconds();
     let (report, history) = run(plan, trace);
-    Ended { report, history, seconds: thread_seconds() - before }
+    FinishedRun { report, history, seconds: thread_seconds() - before }
 }
 
 /// The CPU time of this process, in seconds.

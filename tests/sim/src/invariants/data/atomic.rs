@@ -19,7 +19,7 @@ pub const NAME: &str = "atomic";
 
 /// The calls of a run. No two have the same command.
 #[derive(Debug, Default)]
-pub struct Atomic(BTreeMap<Vec<u8>, Call>);
+pub struct AtomicityChecker(BTreeMap<Vec<u8>, Call>);
 
 #[derive(Debug)]
 struct Call {
@@ -42,7 +42,7 @@ fn name_of(command: &Command) -> Vec<u8> {
     encode_batch(&[command]).to_vec()
 }
 
-impl Atomic {
+impl AtomicityChecker {
     /// A caller is about to send a command. False if one has sent the same before; then it must not.
     #[must_use]
     pub fn called(&mut self, command: &Command, at: Moment) -> bool {
@@ -92,7 +92,7 @@ impl Atomic {
                 Some(CommandOutcome::Written { revision: ran, previous: held }),
             ) => revision == ran && (previous == held || *previous == Previous::Unavailable),
             (Ok(Answer::Counted { revision, number }), ran) => {
-                *ran == Some(CommandOutcome::Counted { revision: *revision, number: *number })
+                *ran == Some(CommandOutcome::Incremented { revision: *revision, number: *number })
             }
             (Ok(Answer::Transacted(told)), Some(CommandOutcome::Transacted(ran))) => match (&**told, &**ran) {
                 (
@@ -106,7 +106,7 @@ impl Atomic {
                 *ran == error.current().map(|current| CommandOutcome::Conflict { current })
             }
             (Err(error), _) if error.outcome() == Outcome::Unknown => true,
-            (Err(error), Some(CommandOutcome::NotCounted(_) | CommandOutcome::TooLarge)) => {
+            (Err(error), Some(CommandOutcome::IncrementFailed(_) | CommandOutcome::TooLarge)) => {
                 error.kind() == ErrorKind::Invalid
             }
             (Err(_), ran) => {
@@ -138,8 +138,11 @@ mod tests {
         };
         let ran = CommandOutcome::Transacted(committed(7));
         let refused = Err(Error::overloaded("full", 1));
-        let called =
-            || Some(Atomic::default()).and_then(|mut atomic| atomic.called(&command, at(1)).then_some(atomic)).unwrap();
+        let called = || {
+            Some(AtomicityChecker::default())
+                .and_then(|mut atomic| atomic.called(&command, at(1)).then_some(atomic))
+                .unwrap()
+        };
 
         let mut atomic = called();
         atomic.answered(&command, &Ok(Answer::Transacted(committed(7)))).expect_err("it has not run");

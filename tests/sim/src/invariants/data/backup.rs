@@ -22,11 +22,11 @@ pub const ATOMIC: &str = "a backup tears no transaction";
 
 /// The writes of all committed transactions.
 #[derive(Debug, Default)]
-pub struct BackupJudge {
+pub struct BackupChecker {
     transactions: Vec<Vec<(Key, Revision)>>,
 }
 
-impl BackupJudge {
+impl BackupChecker {
     /// A transaction has its outcome.
     pub fn ran(&mut self, transaction: &Transaction, outcome: &Transacted) {
         if let Transacted::Committed { revisions, .. } = outcome {
@@ -106,7 +106,7 @@ mod tests {
     fn broken(began: u64, together: &[(&'static str, u64)], backup: &[(&'static str, u64)]) -> Option<&'static str> {
         let put = |&(key, revision): &(&'static str, u64)| event(EventKind::Put, key, revision);
         let judge =
-            BackupJudge { transactions: vec![together.iter().map(put).map(|put| (put.key, put.revision)).collect()] };
+            BackupChecker { transactions: vec![together.iter().map(put).map(|put| (put.key, put.revision)).collect()] };
         let entries = backup.iter().map(put).map(|put| (put.key, Entry { revision: put.revision, value: put.value }));
         judge.judge(&two_keys(), at(began), entries.collect()).err().map(|(property, _)| property)
     }

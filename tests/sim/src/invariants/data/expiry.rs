@@ -13,14 +13,14 @@ pub const NAME: &str = "no key goes early";
 
 /// The times to live of all keys.
 #[derive(Debug, Default)]
-pub struct Expiry {
+pub struct ExpiryChecker {
     /// For each key: the simulated time of the last call that gave it one.
     timed: BTreeMap<Key, (u64, Ttl)>,
     /// The simulated times at which a clock has jumped forward.
     jumps: Vec<u64>,
 }
 
-impl Expiry {
+impl ExpiryChecker {
     /// A command that was called at this time has given a key a time to live.
     pub fn timed(&mut self, key: Key, ttl: Ttl, called_micros: u64) {
         self.timed.insert(key, (called_micros, ttl));
@@ -59,7 +59,7 @@ mod tests {
     #[test]
     fn only_a_fast_clock_or_a_jump_explains_an_early_expiry() {
         let key = Key::new("k").unwrap();
-        let mut expiry = Expiry::default();
+        let mut expiry = ExpiryChecker::default();
         expiry.expired(&key, 9, 1_000_000).expect_err("it has no time to live");
         expiry.timed(key.clone(), Ttl::from_millis(2_000).unwrap(), 5_000_000);
         assert_eq!(expiry.expired(&key, 7_000_000, 1_000_000), Ok(()));

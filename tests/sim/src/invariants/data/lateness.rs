@@ -15,11 +15,11 @@ pub const LATE_MICROS_MAX: u64 = 2_000_000;
 
 /// The simulated time at which each deadline is due.
 #[derive(Debug, Default)]
-pub struct Lateness {
+pub struct LatenessChecker {
     due_micros: BTreeMap<(LogTime, Key), u64>,
 }
 
-impl Lateness {
+impl LatenessChecker {
     /// Takes all present deadlines. The first look at a deadline decides when it is due, so a shard whose clock stands
     /// still has no excuse.
     ///
@@ -49,7 +49,7 @@ mod tests {
     fn a_key_is_late_although_the_clock_of_its_shard_stands_still() {
         let key = Key::new("k").unwrap();
         let deadlines = [Deadline { key: &key, at: LogTime(50), shard_time: LogTime(20) }];
-        let mut lateness = Lateness::default();
+        let mut lateness = LatenessChecker::default();
 
         assert_eq!(lateness.look(1_000, &deadlines, 5), Ok(()));
         assert_eq!(lateness.look(1_035, &deadlines, 5), Ok(()));

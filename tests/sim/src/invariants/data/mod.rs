@@ -2,12 +2,12 @@
 
 pub mod atomic;
 pub mod backup;
+pub mod cross_shard;
 pub mod expiry;
 pub mod lateness;
 pub mod moment;
 pub mod scan;
 pub mod snapshot;
-pub mod spread;
 pub mod topics;
 pub mod undo;
 pub mod watch;

@@ -21,7 +21,7 @@ pub const NAME: &str = "a cut is one moment";
 
 /// A cut, as its caller has seen it. All times here are simulated microseconds.
 #[derive(Clone, Debug)]
-pub struct SeenCut {
+pub struct ObservedCut {
     /// The time of the call.
     pub called: u64,
     /// The time of the answer.
@@ -32,13 +32,13 @@ pub struct SeenCut {
 
 /// The times of all entries, reads and cuts.
 #[derive(Debug, Default)]
-pub struct Moments {
-    shards: BTreeMap<ShardId, Times>,
-    cuts: Vec<SeenCut>,
+pub struct CutOrderChecker {
+    shards: BTreeMap<ShardId, ShardTimeline>,
+    cuts: Vec<ObservedCut>,
 }
 
 #[derive(Debug, Default)]
-struct Times {
+struct ShardTimeline {
     /// When the log of each term's leader first ended at an index.
     proposed: BTreeMap<(Term, LogIndex), u64>,
     /// When an async write in an entry was first acknowledged. The entry may yet be lost.
@@ -49,7 +49,7 @@ struct Times {
     read: BTreeMap<LogIndex, u64>,
 }
 
-impl Moments {
+impl CutOrderChecker {
     /// A leader's log ends at this index.
     pub fn proposed(&mut self, shard: ShardId, term: Term, index: LogIndex, now: u64) {
         self.shards.entry(shard).or_default().proposed.entry((term, index)).or_insert(now);
@@ -80,7 +80,7 @@ impl Moments {
     ///
     /// # Errors
     /// If no moment fits.
-    pub fn cut(&mut self, cut: SeenCut) -> Result<(), String> {
+    pub fn cut(&mut self, cut: ObservedCut) -> Result<(), String> {
         let earliest = self.earliest_moment(&cut)?;
         for (shard, index) in &cut.indexes {
             self.read(*shard, *index, earliest);
@@ -97,7 +97,7 @@ impl Moments {
         self.cuts.iter().try_for_each(|cut| self.earliest_moment(cut).map(drop))
     }
 
-    fn earliest_moment(&self, cut: &SeenCut) -> Result<u64, String> {
+    fn earliest_moment(&self, cut: &ObservedCut) -> Result<u64, String> {
         let mut after = (cut.called, "its call", None);
         let mut before = (cut.answered, "its answer", None);
         for &(shard, index) in &cut.indexes {
@@ -131,8 +131,8 @@ mod tests {
     const TERM: Term = Term(2);
 
     /// Entry 2 of the fast shard is proposed at 20 and applied at 30. That of the slow shard is applied at 60.
-    fn two_writes(slow_proposed: u64) -> Moments {
-        let mut moments = Moments::default();
+    fn two_writes(slow_proposed: u64) -> CutOrderChecker {
+        let mut moments = CutOrderChecker::default();
         for (shard, proposed, applied) in [(FAST, 20, 30), (SLOW, slow_proposed, 60)] {
             moments.proposed(shard, TERM, LogIndex(2), proposed);
             moments.applied(shard, TERM, LogIndex(2), applied);
@@ -140,8 +140,8 @@ mod tests {
         moments
     }
 
-    fn only_the_slow_write(called: u64) -> SeenCut {
-        SeenCut { called, answered: 100, indexes: vec![(FAST, LogIndex(1)), (SLOW, LogIndex(2))] }
+    fn only_the_slow_write(called: u64) -> ObservedCut {
+        ObservedCut { called, answered: 100, indexes: vec![(FAST, LogIndex(1)), (SLOW, LogIndex(2))] }
     }
 
     #[test]

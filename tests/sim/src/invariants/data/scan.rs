@@ -14,7 +14,7 @@ pub const NAME: &str = "scan";
 
 /// A scan that has just ended, or failed.
 #[derive(Clone, Debug)]
-pub struct Scanned {
+pub struct ObservedScan {
     /// Its arguments.
     pub scan: Scan,
     /// Most entries.
@@ -31,8 +31,8 @@ pub struct Scanned {
 ///
 /// # Errors
 /// If an entry is wrong, out of order or missing.
-pub fn check(scanned: &Scanned, versions: &Versions) -> Result<(), String> {
-    let Scanned { scan, limit, began, found, is_complete } = scanned;
+pub fn check(scanned: &ObservedScan, versions: &Versions) -> Result<(), String> {
+    let ObservedScan { scan, limit, began, found, is_complete } = scanned;
     let keys = || found.iter().map(|found| &found.key).collect::<Vec<_>>();
     if !keys().is_sorted_by(|key, next| if scan.reverse { key > next } else { key < next }) {
         return Err(format!("{scan:?} is out of order: {:?}", keys()));
@@ -89,7 +89,10 @@ mod tests {
             ttl_millis: None,
         });
         let began = Some(at(began));
-        check(&Scanned { scan: Scan::default(), limit, began, found: found.collect(), is_complete: true }, &two_keys())
+        check(
+            &ObservedScan { scan: Scan::default(), limit, began, found: found.collect(), is_complete: true },
+            &two_keys(),
+        )
     }
 
     #[test]

@@ -22,7 +22,7 @@ pub const NAME: &str = "a cut has the model's state";
 
 /// The entries that a cut must have.
 #[derive(Debug, Default)]
-pub struct Contents {
+pub struct ExpectedContents {
     /// Each with the longest time that it may have to live, in milliseconds.
     entries: BTreeMap<Key, (Entry, Option<u64>)>,
     /// The keys with locks whose primary shards are not among the states.
@@ -31,7 +31,7 @@ pub struct Contents {
     told_ttls: BTreeMap<Key, Option<u64>>,
 }
 
-impl Contents {
+impl ExpectedContents {
     /// The keys of a range in the states of a cut, which are ascending by arc.
     ///
     /// # Errors
@@ -158,7 +158,7 @@ mod tests {
     use kv_core::{
         scan::Scan,
         shard_map::Arc,
-        state::record::codec::Stored,
+        state::record::codec::StoredEntry,
         types::{LogTime, Position, Revision},
     };
 
@@ -172,13 +172,13 @@ mod tests {
     /// One key of revision 1, with 5 ms to live.
     fn state(arc: Arc) -> EarlierState {
         let Found { key, entry, .. } = found(1, None);
-        let entries = [(key, Stored { entry, deadline: Some(LogTime(5_000)) })].into();
+        let entries = [(key, StoredEntry { entry, deadline: Some(LogTime(5_000)) })].into();
         EarlierState { arc, time: LogTime(0), entries, locks: [].into(), list: [].into() }
     }
 
     #[test]
     fn a_page_has_each_entry_of_the_model_and_its_first_time_to_live() {
-        let mut contents = Contents::of(&[state(Arc::RING)], &KeyRange::default()).unwrap();
+        let mut contents = ExpectedContents::of(&[state(Arc::RING)], &KeyRange::default()).unwrap();
         let request = PageRequest {
             scan: Scan::default(),
             arc: Arc::RING,
@@ -198,6 +198,6 @@ mod tests {
     #[test]
     fn a_gap_in_the_ring_is_refused() {
         let states = [Arc { last: Position(5), ..Arc::RING }, Arc { first: Position(7), ..Arc::RING }].map(state);
-        assert!(Contents::of(&states, &KeyRange::default()).is_err());
+        assert!(ExpectedContents::of(&states, &KeyRange::default()).is_err());
     }
 }

@@ -8,7 +8,7 @@ use kv_core::{
     types::{Entry, Key},
 };
 
-use super::snapshot::Contents;
+use super::snapshot::ExpectedContents;
 
 /// The name of the property.
 pub const NAME: &str = "an undo finds the model's changes";
@@ -20,7 +20,12 @@ type State<'a> = Option<(&'a Entry, bool)>;
 ///
 /// # Errors
 /// The first key for which the model has another difference, or none.
-pub fn judge(earlier: &Contents, later: &Contents, prefix: &[u8], differences: &[Difference]) -> Result<(), String> {
+pub fn judge(
+    earlier: &ExpectedContents,
+    later: &ExpectedContents,
+    prefix: &[u8],
+    differences: &[Difference],
+) -> Result<(), String> {
     let keys = earlier.keys().chain(later.keys()).filter(|key| key.as_bytes().starts_with(prefix));
     let right = keys.map(|key| (key, [earlier.get(key), later.get(key)]));
     check(&right.collect(), differences)

@@ -20,7 +20,7 @@ pub const NAME: &str = "watch";
 
 /// The knowledge of one watcher, over all the times that it resumes.
 #[derive(Debug)]
-pub struct Watched {
+pub struct WatchChecker {
     range: KeyRange,
     /// The moment of its call, or of the last loss of history.
     began: Moment,
@@ -33,7 +33,7 @@ pub struct Watched {
     known: BTreeMap<Key, usize>,
 }
 
-impl Watched {
+impl WatchChecker {
     /// A watch that is called now, with or without the entries that exist.
     #[must_use]
     pub fn new(range: KeyRange, is_initial: bool, now: Moment) -> Self {
@@ -131,7 +131,7 @@ mod tests {
     /// Judges a whole watch that is called at 25. A listing ends behind its last entry.
     fn judged(is_initial: bool, events: &[(EventKind, &'static str, u64)]) -> Result<(), String> {
         let versions = two_keys();
-        let mut watched = Watched::new(KeyRange::default(), is_initial, at(25));
+        let mut watched = WatchChecker::new(KeyRange::default(), is_initial, at(25));
         watched.started(at(26));
         events.iter().try_for_each(|(kind, key, revision)| watched.told(&event(*kind, key, *revision), &versions))?;
         if is_initial {

@@ -17,11 +17,11 @@ const BOOTSTRAP_INDEX: LogIndex = LogIndex(1);
 
 /// The configurations of all groups, each with the index from which on it is in force.
 #[derive(Clone, Debug, Default)]
-pub struct Groups {
+pub struct ConfigurationHistory {
     shards: BTreeMap<ShardId, Vec<(LogIndex, Configuration)>>,
 }
 
-impl Groups {
+impl ConfigurationHistory {
     /// The groups of a cluster that is founded with this layout.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
@@ -80,7 +80,7 @@ mod tests {
 
     #[test]
     fn each_index_has_its_configurations() {
-        let mut groups = Groups::default();
+        let mut groups = ConfigurationHistory::default();
         for (index, voters) in [(1, &[1][..]), (5, &[2]), (9, &[3])] {
             groups.see(&configured(index, voters));
         }

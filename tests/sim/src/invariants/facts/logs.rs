@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use kv_core::types::{LogIndex, Term};
 
-use super::{Fact, Place};
+use super::{Fact, ReplicaLocation};
 
 /// One replica's log: a boundary, and the terms of the entries after it.
 #[derive(Clone, Debug)]
@@ -17,7 +17,7 @@ pub struct Log {
 /// The logs of all replicas.
 #[derive(Debug, Default)]
 pub struct Logs {
-    logs: BTreeMap<Place, Log>,
+    logs: BTreeMap<ReplicaLocation, Log>,
 }
 
 impl Default for Log {
@@ -56,7 +56,7 @@ impl Log {
 impl Logs {
     /// The log of a replica.
     #[must_use]
-    pub fn of(&self, place: Place) -> Option<&Log> {
+    pub fn of(&self, place: ReplicaLocation) -> Option<&Log> {
         self.logs.get(&place)
     }
 

@@ -21,7 +21,7 @@ use kv_core::{
     state::sessions::SessionBounds,
     types::{Digest, Epoch, LogIndex, NodeId, ReplicaId, Revision, Sequence, SessionId, ShardId, Term, Token},
 };
-use kv_judge::history::{Name, Seen};
+use kv_judge::history::{Name, ObservedEntry};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The limits of a run, as far as the checks need them.
@@ -40,7 +40,7 @@ pub struct Bounds {
 
 /// A replica and its place.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place {
+pub struct ReplicaLocation {
     /// The node.
     pub node: NodeId,
     /// The shard.
@@ -49,7 +49,7 @@ pub struct Place {
     pub replica: ReplicaId,
 }
 
-impl std::fmt::Display for Place {
+impl std::fmt::Display for ReplicaLocation {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "replica {} of shard {} on node {}", self.replica, self.shard, self.node)
     }
@@ -73,7 +73,7 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaView {
     /// The replica.
-    pub place: Place,
+    pub place: ReplicaLocation,
     /// Its role.
     pub role: Role,
     /// Its term.
@@ -98,7 +98,7 @@ pub struct ReplicaView {
 
 /// An entry of a log, identified by all three fields.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct EntryMark {
+pub struct EntryFingerprint {
     /// Its index.
     pub index: LogIndex,
     /// Its term.
@@ -138,7 +138,7 @@ pub enum SyncedRecord {
         term: Term,
     },
     /// The log begins after this index: a state replaces all entries up to it.
-    Stands {
+    Boundary {
         /// The index.
         index: LogIndex,
     },
@@ -157,7 +157,7 @@ pub enum Fact {
     /// A replica started, in the `start`th process of its node. It remembers nothing from before.
     Started {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The number of the node's process, from 1.
         start: u64,
         /// The term of the hard state that recovery found.
@@ -169,19 +169,19 @@ pub enum Fact {
         /// Index and term of the log's boundary: a checkpoint replaces the entries up to it.
         boundary: (LogIndex, Term),
         /// The entries of the recovered log, from the one after the boundary on.
-        entries: Vec<EntryMark>,
+        entries: Vec<EntryFingerprint>,
     },
     /// A process started, and its disk lacks a replica that the previous process had: the replica was created and not
     /// yet synced. If it was synced all the same, the loss shows when the replica is created again, which is reported
     /// as a start too.
     NotFound {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
     },
     /// The tombstone of a replica was synced: it is gone from its node for good.
     Removed {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
     },
     /// A change of a group's configuration is committed. These facts come in the order of the log, before any that rests on
     /// the new configuration. The first configuration of each group is that of the founding.
@@ -197,27 +197,27 @@ pub enum Fact {
     /// that again.
     StateLost {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
     },
     /// An entry was handed to the disk. It replaces all entries at or above its index. These facts come in the order of
     /// the log.
     Appended {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The entry.
-        entry: EntryMark,
+        entry: EntryFingerprint,
     },
     /// A block was synced. This fact comes before the node hears of the sync.
     Synced {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The records that the block holds of this replica, in their order.
         records: Vec<SyncedRecord>,
     },
     /// A snapshot was installed: the log now begins at this boundary, and has no entries.
     Installed {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// Index of the snapshot.
         index: LogIndex,
         /// Its term.
@@ -228,7 +228,7 @@ pub enum Fact {
     /// A replica became the leader of a term. This fact comes before any of its messages of that term.
     BecameLeader {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The term.
         term: Term,
         /// The last index of its log when it won, before the entry that opens its term.
@@ -239,7 +239,7 @@ pub enum Fact {
     /// sent before their term is synced.
     Promised {
         /// The replica that made the promise.
-        place: Place,
+        place: ReplicaLocation,
         /// The message's term.
         term: Term,
         /// The candidate, if the message grants a vote or asks for votes (which is a vote for oneself).
@@ -250,7 +250,7 @@ pub enum Fact {
     /// A replica learned that its log is committed up to an index. This fact comes when its commit index changes.
     Committed {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The new commit index.
         index: LogIndex,
         /// The replica's term at that time: the entry was committed in this term or before.
@@ -259,9 +259,9 @@ pub enum Fact {
     /// An entry was applied to a replica's state.
     Applied {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The entry.
-        entry: EntryMark,
+        entry: EntryFingerprint,
         /// Its commands in order, with their outcomes; empty if the entry has none.
         commands: Vec<AppliedCommand>,
     },
@@ -280,9 +280,9 @@ pub enum Fact {
         change: Option<ConfigurationChange>,
     },
     /// A replica that was not altered reported the digest of its whole state.
-    Held {
+    ReportedDigest {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The applied index of that state.
         index: LogIndex,
         /// Its digest.
@@ -291,7 +291,7 @@ pub enum Fact {
     /// A leader acknowledged an async write before it was committed.
     AcceptedAsync {
         /// The leader.
-        place: Place,
+        place: ReplicaLocation,
         /// The place of the write in the log.
         token: Token,
         /// The size of its command, as the leader counts it against the limit.
@@ -300,9 +300,9 @@ pub enum Fact {
         held_micros: u64,
     },
     /// A replica answered `wait_durable`.
-    SaidDurable {
+    AnsweredWaitDurable {
         /// The replica that answered.
-        place: Place,
+        place: ReplicaLocation,
         /// The token in question.
         token: Token,
         /// `true` for durable, `false` for lost. The answer "too old to tell" is not reported.
@@ -311,25 +311,25 @@ pub enum Fact {
     /// A replica answered a read of one key.
     AnsweredRead {
         /// The replica that answered.
-        place: Place,
+        place: ReplicaLocation,
         /// The key.
         key: Name,
         /// The entry in the answer.
-        entry: Option<Seen>,
+        entry: Option<ObservedEntry>,
         /// The shard's revision in the state that was read.
         at: Revision,
     },
     /// A leader acknowledged a write that is committed.
     AcknowledgedWrite {
         /// The leader.
-        place: Place,
+        place: ReplicaLocation,
         /// The revision that the write got; 0 if it changed nothing.
         revision: Revision,
     },
     /// A replica answered a read that may return old data. This fact comes after [`Fact::AnsweredRead`].
-    AnsweredOldRead {
+    AnsweredStaleRead {
         /// The replica that answered.
-        place: Place,
+        place: ReplicaLocation,
         /// The shard's revision in the state that was read.
         at: Revision,
         /// The greatest age that the client accepts, in microseconds of the replica's own clock; `None` for any.
@@ -341,16 +341,16 @@ pub enum Fact {
     },
     /// A replica's state was proven anew, or was altered by the simulator and is no longer watched. The next entry that
     /// it applies follows this index.
-    StateBegins {
+    StateReset {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The applied index of its state.
         index: LogIndex,
     },
     /// A replica has a durable checkpoint.
     Checkpointed {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The checkpoint's index.
         index: LogIndex,
         /// The digest of its state.
@@ -359,7 +359,7 @@ pub enum Fact {
     /// A replica offered a checkpoint to another one.
     Offered {
         /// The replica that made the offer.
-        place: Place,
+        place: ReplicaLocation,
         /// The checkpoint's index.
         index: LogIndex,
         /// The digest of its state.
@@ -368,7 +368,7 @@ pub enum Fact {
     /// A replica discarded its state because a majority holds another one.
     Discarded {
         /// The replica.
-        place: Place,
+        place: ReplicaLocation,
         /// The index at which the states differed.
         index: LogIndex,
     },

@@ -8,7 +8,7 @@ use kv_core::{
 };
 use kv_judge::{consistency::Violation, history::Moment};
 
-use super::{AppliedCommand, AppliedWrite, Bounds, EntryMark, Fact, Place};
+use super::{AppliedCommand, AppliedWrite, Bounds, EntryFingerprint, Fact, ReplicaLocation};
 
 pub(crate) const SESSIONS: SessionBounds = SessionBounds {
     sessions_max: SESSIONS_MAX,
@@ -26,12 +26,12 @@ pub(crate) const BOUNDS: Bounds = Bounds {
 };
 
 /// The replica of shard 1 on this node; its id equals the node's.
-pub(crate) fn place(node: u64) -> Place {
-    Place { node: NodeId(node), shard: ShardId(1), replica: ReplicaId(node) }
+pub(crate) fn place(node: u64) -> ReplicaLocation {
+    ReplicaLocation { node: NodeId(node), shard: ShardId(1), replica: ReplicaId(node) }
 }
 
-pub(crate) fn mark(index: u64, term: u64, hash: u64) -> EntryMark {
-    EntryMark { index: LogIndex(index), term: Term(term), hash }
+pub(crate) fn mark(index: u64, term: u64, hash: u64) -> EntryFingerprint {
+    EntryFingerprint { index: LogIndex(index), term: Term(term), hash }
 }
 
 pub(crate) fn appended(node: u64, index: u64, term: u64, hash: u64) -> Fact {
@@ -62,7 +62,7 @@ pub(crate) fn put(index: u64, term: u64, revision: u64, value: &str) -> Fact {
 }
 
 /// A start that finds these entries in a log whose boundary is index 1 of term 1.
-pub(crate) fn started(node: u64, term: u64, vote: Option<u64>, commit: u64, entries: &[EntryMark]) -> Fact {
+pub(crate) fn started(node: u64, term: u64, vote: Option<u64>, commit: u64, entries: &[EntryFingerprint]) -> Fact {
     Fact::Started {
         place: place(node),
         start: 1,

@@ -40,7 +40,7 @@ use kv_judge::{consistency::Violation, history::Moment};
 
 pub use self::shard::earlier::EarlierState;
 use self::{meta::Meta, shard::Shard};
-use super::facts::{AppliedCommand, Fact, Place, TopicRun, TopicStep};
+use super::facts::{AppliedCommand, Fact, ReplicaLocation, TopicRun, TopicStep};
 
 /// A deadline that its shard has not expired yet.
 #[derive(Clone, Copy, Debug)]
@@ -62,7 +62,7 @@ pub enum Effect {
     /// A key has changed.
     Changed(Event),
     /// A key has got a time to live from the command that is told next.
-    Timed(Key, Ttl),
+    TtlSet(Key, Ttl),
     /// A write or a transaction was run, with this outcome. Those that a session answers are not.
     Ran(Command, CommandOutcome),
     /// A write met a lock in the entry at this place, and did nothing.
@@ -74,22 +74,22 @@ pub enum Effect {
     /// Keys of a partition have expired. These changes, and all that follow from them, were told before.
     ExpiredInTopic(Partition, Box<TopicStep>),
     /// A lock is freed, with the change that it makes.
-    Freed(LockId, Option<Event>),
+    LockReleased(LockId, Option<Event>),
 }
 
 /// The right state of all shards.
 #[derive(Debug, Default)]
 pub struct Model {
-    shards: BTreeMap<ShardId, Past>,
+    shards: BTreeMap<ShardId, ShardHistory>,
     /// Digests of states that no committed entry has produced yet, with the replicas that reported them.
-    early: BTreeMap<(ShardId, LogIndex), Vec<(Place, Digest)>>,
+    early: BTreeMap<(ShardId, LogIndex), Vec<(ReplicaLocation, Digest)>>,
     /// Effects that nobody has taken yet, with the moments at which they were committed.
     effects: Vec<(Moment, Effect)>,
 }
 
 /// The right state of one shard, and what became of it at each index.
 #[derive(Debug)]
-struct Past {
+struct ShardHistory {
     state: State,
     term: Term,
     /// The index of its first state.
@@ -108,7 +108,7 @@ enum State {
 
 const PROPERTY: &str = "the model of the state";
 
-impl Past {
+impl ShardHistory {
     fn bootstrapped(row: &ShardRow, bounds: SessionBounds) -> Self {
         let header = StateHeader {
             index: BOOTSTRAP_INDEX,
@@ -193,13 +193,13 @@ impl Model {
     /// The shards of a newly founded cluster, with these limits for sessions.
     #[must_use]
     pub fn new(layout: &ShardMap, bounds: SessionBounds) -> Self {
-        let shards = layout.shards.iter().map(|row| (row.shard, Past::bootstrapped(row, bounds))).collect();
+        let shards = layout.shards.iter().map(|row| (row.shard, ShardHistory::bootstrapped(row, bounds))).collect();
         Self { shards, ..Self::default() }
     }
 
     /// Begins a shard anew, with this first state.
     pub fn begin(&mut self, shard: ShardId, first: StateHeader, bounds: SessionBounds) {
-        self.shards.insert(shard, Past::begun(first, bounds));
+        self.shards.insert(shard, ShardHistory::begun(first, bounds));
     }
 
     /// Takes one shard from another model. Gives its arc.
@@ -230,11 +230,11 @@ impl Model {
 
     /// Begins the shards that the last entry has split off.
     fn begin_split_off(&mut self, shard: ShardId) {
-        let Some(Past { state: State::Users(users), term, .. }) = self.shards.get_mut(&shard) else { return };
+        let Some(ShardHistory { state: State::Users(users), term, .. }) = self.shards.get_mut(&shard) else { return };
         let new = users.take_split_off();
         let term = *term;
         for (shard, index, state) in new {
-            self.shards.insert(shard, Past::at(index, term, State::Users(Box::new(state))));
+            self.shards.insert(shard, ShardHistory::at(index, term, State::Users(Box::new(state))));
         }
     }
 
@@ -312,13 +312,13 @@ impl Model {
                     return Ok(());
                 }
                 let committed = self.commit(*shard, (*index, *term), commands, change.as_ref());
-                if let Some(Past { state: State::Users(users), .. }) = self.shards.get_mut(shard) {
+                if let Some(ShardHistory { state: State::Users(users), .. }) = self.shards.get_mut(shard) {
                     self.effects.extend(users.effects.drain(..).map(|effect| (at, effect)));
                 }
                 committed.and_then(|()| self.told_before(*shard, *index))
             }
             Fact::Applied { place, entry, commands, .. } => self.same_outcomes(*place, entry.index, commands),
-            Fact::Held { place, index, digest } => self.same_state(*place, *index, *digest),
+            Fact::ReportedDigest { place, index, digest } => self.same_state(*place, *index, *digest),
             _ => Ok(()),
         };
         judged.map_err(|what| Violation { property: PROPERTY, what, at })
@@ -327,7 +327,7 @@ impl Model {
     /// The index after the last one that is committed.
     #[must_use]
     pub fn next(&self, shard: ShardId) -> LogIndex {
-        self.shards.get(&shard).map_or(LogIndex(0), Past::index).next()
+        self.shards.get(&shard).map_or(LogIndex(0), ShardHistory::index).next()
     }
 
     /// The digest of the state at an index, if the index is committed.
@@ -355,7 +355,7 @@ impl Model {
     /// The digests of all states so far.
     #[must_use]
     pub fn digests(&self) -> BTreeMap<(ShardId, LogIndex), Digest> {
-        let of_shard = |(shard, past): (&ShardId, &Past)| {
+        let of_shard = |(shard, past): (&ShardId, &ShardHistory)| {
             let shard = *shard;
             let indexes = (past.first.0..).map(LogIndex);
             let digests = indexes.zip(past.digests.clone());
@@ -382,7 +382,12 @@ impl Model {
         })
     }
 
-    fn same_outcomes(&self, place: Place, index: LogIndex, commands: &[AppliedCommand]) -> Result<(), String> {
+    fn same_outcomes(
+        &self,
+        place: ReplicaLocation,
+        index: LogIndex,
+        commands: &[AppliedCommand],
+    ) -> Result<(), String> {
         let Some(model) = self.shards.get(&place.shard) else { return Ok(()) };
         let expected = model.outcomes_at(index);
         let told = commands.iter().map(|command| &command.outcome);
@@ -392,7 +397,7 @@ impl Model {
         Err(format!("at {index} {place} came to {:?}, the model to {expected:?}", told.collect::<Vec<_>>()))
     }
 
-    fn same_state(&mut self, place: Place, index: LogIndex, digest: Digest) -> Result<(), String> {
+    fn same_state(&mut self, place: ReplicaLocation, index: LogIndex, digest: Digest) -> Result<(), String> {
         let Some(model) = self.shards.get(&place.shard) else { return Ok(()) };
         match model.digest_at(index) {
             Some(known) if known == digest => Ok(()),

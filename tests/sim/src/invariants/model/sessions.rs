@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_core::{
     codec::{put_u32, put_u64},
     command::{CommandOutcome, Previous, SessionStamp, Transacted},
-    counter::NotCounted,
+    counter::IncrementError,
     state::{
         record::{codec::session_key, digest::RecordSum},
         sessions::SessionBounds,
@@ -22,20 +22,20 @@ use kv_core::{
 const SESSION_BYTES: usize = (1 + 8) + 8 + 4 + 8 + 4;
 
 /// The place of a command: the index of its entry, and its position in it.
-type At = (LogIndex, u32);
+type CommandPosition = (LogIndex, u32);
 
 /// The answer of a session to a write.
-pub(super) enum Answered {
+pub(super) enum SessionLookup {
     /// The write is not run; this is its outcome.
-    Already(CommandOutcome),
+    Cached(CommandOutcome),
     /// The write must be run.
-    NotYet,
+    Miss,
 }
 
 #[derive(Clone, Debug)]
 struct Session {
     owner: UserId,
-    used: At,
+    used: CommandPosition,
     floor: Sequence,
     outcomes: BTreeMap<Sequence, CommandOutcome>,
     /// The record that the sum contains; empty if it contains none.
@@ -71,7 +71,7 @@ impl Sessions {
         self.sessions.len()
     }
 
-    pub(super) fn open(&mut self, id: SessionId, used: At, owner: UserId) {
+    pub(super) fn open(&mut self, id: SessionId, used: CommandPosition, owner: UserId) {
         let session = Session { owner, used, floor: Sequence(0), outcomes: BTreeMap::new(), counted: Vec::new() };
         self.sessions.insert(id, session);
         self.bytes += SESSION_BYTES + owner_of(owner).len();
@@ -80,24 +80,24 @@ impl Sessions {
     }
 
     /// Handles a write that arrives in a session.
-    pub(super) fn ask(&mut self, stamp: SessionStamp, at: At) -> Answered {
+    pub(super) fn ask(&mut self, stamp: SessionStamp, at: CommandPosition) -> SessionLookup {
         let Some(session) = self.sessions.get_mut(&stamp.session).filter(|session| session.owner == stamp.user) else {
-            return Answered::Already(CommandOutcome::SessionExpired);
+            return SessionLookup::Cached(CommandOutcome::SessionExpired);
         };
         session.used = at;
         self.changed.insert(stamp.session);
         let remembered = session.outcomes.get(&stamp.sequence).cloned();
         self.bytes -= session.raise_floor(stamp.floor);
         if let Some(remembered) = remembered {
-            return Answered::Already(remembered);
+            return SessionLookup::Cached(remembered);
         }
         if stamp.sequence < session.floor {
-            return Answered::Already(CommandOutcome::BelowSessionFloor);
+            return SessionLookup::Cached(CommandOutcome::BelowSessionFloor);
         }
         if session.outcomes.len() >= self.bounds.open_max {
-            return Answered::Already(CommandOutcome::SessionFull);
+            return SessionLookup::Cached(CommandOutcome::SessionFull);
         }
-        Answered::NotYet
+        SessionLookup::Miss
     }
 
     /// Remembers the outcome of a write that was run.
@@ -113,12 +113,12 @@ impl Sessions {
     }
 
     /// The outcome of a transaction over shards, without a use of its session.
-    pub(super) fn peek(&self, stamp: SessionStamp) -> Answered {
+    pub(super) fn peek(&self, stamp: SessionStamp) -> SessionLookup {
         match self.sessions.get(&stamp.session) {
             Some(session) if session.owner == stamp.user && stamp.sequence >= session.floor => {
-                session.outcomes.get(&stamp.sequence).cloned().map_or(Answered::NotYet, Answered::Already)
+                session.outcomes.get(&stamp.sequence).cloned().map_or(SessionLookup::Miss, SessionLookup::Cached)
             }
-            _ => Answered::Already(CommandOutcome::SessionExpired),
+            _ => SessionLookup::Cached(CommandOutcome::SessionExpired),
         }
     }
 
@@ -246,9 +246,9 @@ fn outcome_record(outcome: &CommandOutcome) -> Vec<u8> {
         CommandOutcome::Written { revision, previous: Previous::Entry(held) } => (3, revision.0, entry(Some(held))),
         CommandOutcome::Written { revision, previous: Previous::Unavailable } => (4, revision.0, Vec::new()),
         CommandOutcome::Conflict { current } => (5, current.0, Vec::new()),
-        CommandOutcome::Counted { revision, number } => (6, revision.0, number.to_le_bytes().to_vec()),
-        CommandOutcome::NotCounted(NotCounted::NoNumber) => (7, 0, Vec::new()),
-        CommandOutcome::NotCounted(NotCounted::Overflow) => (8, 0, Vec::new()),
+        CommandOutcome::Incremented { revision, number } => (6, revision.0, number.to_le_bytes().to_vec()),
+        CommandOutcome::IncrementFailed(IncrementError::NoNumber) => (7, 0, Vec::new()),
+        CommandOutcome::IncrementFailed(IncrementError::Overflow) => (8, 0, Vec::new()),
         CommandOutcome::TooLarge => (9, 0, Vec::new()),
         CommandOutcome::Transacted(transacted) => match &**transacted {
             Transacted::Aborted => (13, 0, Vec::new()),

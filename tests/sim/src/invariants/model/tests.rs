@@ -43,7 +43,7 @@ fn outcome(index: u64, outcomes: &[CommandOutcome]) -> Fact {
 }
 
 fn held(index: u64, digest: Digest) -> Fact {
-    Fact::Held { place: place(1), index: LogIndex(index), digest }
+    Fact::ReportedDigest { place: place(1), index: LogIndex(index), digest }
 }
 
 fn verdict(facts: &[Fact]) -> Result<(), Violation> {

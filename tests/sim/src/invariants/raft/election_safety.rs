@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use kv_core::types::{ShardId, Term};
 use kv_judge::{consistency::Violation, history::Moment};
 
-use crate::invariants::facts::{Fact, Place, ReplicaView, Role};
+use crate::invariants::facts::{Fact, ReplicaLocation, ReplicaView, Role};
 
 /// The leader of each shard in each term.
 #[derive(Debug, Default)]
 pub struct ElectionSafety {
-    leaders: BTreeMap<(ShardId, Term), Place>,
+    leaders: BTreeMap<(ShardId, Term), ReplicaLocation>,
 }
 
 impl ElectionSafety {

@@ -12,18 +12,18 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_core::types::{LogIndex, ReplicaId, Term};
 use kv_judge::{consistency::Violation, history::Moment};
 
-use crate::invariants::facts::{Fact, Place};
+use crate::invariants::facts::{Fact, ReplicaLocation};
 
 /// The promises of each replica.
 #[derive(Debug, Default)]
 pub struct KeptPromises {
-    said: BTreeMap<Place, Said>,
-    votes: BTreeMap<(Place, Term), ReplicaId>,
-    removed: BTreeSet<Place>,
+    said: BTreeMap<ReplicaLocation, PromisedState>,
+    votes: BTreeMap<(ReplicaLocation, Term), ReplicaId>,
+    removed: BTreeSet<ReplicaLocation>,
 }
 
 #[derive(Debug, Default)]
-struct Said {
+struct PromisedState {
     term: Term,
     /// The index up to which the replica has acknowledged its leader's log. An overwritten entry lowers it.
     accepted: LogIndex,
@@ -73,7 +73,7 @@ impl KeptPromises {
 
     fn promise(
         &mut self,
-        place: Place,
+        place: ReplicaLocation,
         term: Term,
         vote: Option<ReplicaId>,
         accepted: Option<LogIndex>,
@@ -93,7 +93,13 @@ impl KeptPromises {
         (first != vote).then(|| format!("{place} voted for {vote} in term {term}, in which it voted for {first}"))
     }
 
-    fn come_back(&mut self, place: Place, term: Term, vote: Option<ReplicaId>, last: LogIndex) -> Option<String> {
+    fn come_back(
+        &mut self,
+        place: ReplicaLocation,
+        term: Term,
+        vote: Option<ReplicaId>,
+        last: LogIndex,
+    ) -> Option<String> {
         let said = self.said.get(&place)?;
         if term < said.term {
             return Some(format!("{place} comes back in term {term}, having spoken in term {}", said.term));
@@ -106,7 +112,7 @@ impl KeptPromises {
             .then(|| format!("{place} comes back in term {term} with the vote {vote:?}, having voted for {promised}"))
     }
 
-    fn take_back(&mut self, place: Place, index: LogIndex) {
+    fn take_back(&mut self, place: ReplicaLocation, index: LogIndex) {
         if let Some(said) = self.said.get_mut(&place) {
             said.accepted = said.accepted.min(index);
         }

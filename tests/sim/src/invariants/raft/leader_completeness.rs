@@ -12,7 +12,7 @@ use kv_core::types::{LogIndex, ShardId, Term};
 use kv_judge::{consistency::Violation, history::Moment};
 
 use crate::invariants::facts::{
-    Fact, Place,
+    Fact, ReplicaLocation,
     logs::{Log, Logs},
 };
 
@@ -22,7 +22,7 @@ pub struct LeaderCompleteness {
     logs: Logs,
     /// For each term, the last index that was committed in it or before, with the term of the entry itself.
     committed: BTreeMap<(ShardId, Term), (LogIndex, Term)>,
-    known: BTreeMap<Place, LogIndex>,
+    known: BTreeMap<ReplicaLocation, LogIndex>,
 }
 
 impl LeaderCompleteness {
@@ -50,7 +50,7 @@ impl LeaderCompleteness {
         }
     }
 
-    fn commit(&mut self, place: Place, index: LogIndex, learned: Term) -> Result<(), String> {
+    fn commit(&mut self, place: ReplicaLocation, index: LogIndex, learned: Term) -> Result<(), String> {
         self.known.insert(place, index);
         let empty = Log::default();
         let log = self.logs.of(place).unwrap_or(&empty);
@@ -80,7 +80,7 @@ impl LeaderCompleteness {
         self.committed.range((shard, Term(0))..(shard, term)).map(|(_, last)| last)
     }
 
-    fn lead(&self, place: Place, term: Term) -> Result<(), String> {
+    fn lead(&self, place: ReplicaLocation, term: Term) -> Result<(), String> {
         let Some((index, committed_term)) = self.before(place.shard, term).max() else { return Ok(()) };
         let empty = Log::default();
         let log = self.logs.of(place).unwrap_or(&empty);

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use kv_core::types::{LogIndex, ShardId, Term};
 use kv_judge::{consistency::Violation, history::Moment};
 
-use crate::invariants::facts::{EntryMark, Fact, Place, logs::Logs};
+use crate::invariants::facts::{EntryFingerprint, Fact, ReplicaLocation, logs::Logs};
 
 /// Every entry that was ever appended.
 #[derive(Debug, Default)]
@@ -44,7 +44,7 @@ impl LogMatching {
     }
 
     /// Checks that the entries recovered from a disk were once appended, in the same order.
-    fn recover(&self, place: Place, boundary_term: Term, entries: &[EntryMark]) -> Result<(), String> {
+    fn recover(&self, place: ReplicaLocation, boundary_term: Term, entries: &[EntryFingerprint]) -> Result<(), String> {
         let mut before = boundary_term;
         for entry in entries {
             let known = self.entries.get(&(place.shard, entry.index, entry.term));

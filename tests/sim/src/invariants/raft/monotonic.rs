@@ -9,12 +9,12 @@ use std::collections::BTreeMap;
 use kv_core::types::LogIndex;
 use kv_judge::{consistency::Violation, history::Moment};
 
-use crate::invariants::facts::{Fact, Place, ReplicaView};
+use crate::invariants::facts::{Fact, ReplicaLocation, ReplicaView};
 
 /// The last view of each replica since its start.
 #[derive(Debug, Default)]
 pub struct Monotonic {
-    last: BTreeMap<Place, ReplicaView>,
+    last: BTreeMap<ReplicaLocation, ReplicaView>,
 }
 
 impl Monotonic {
@@ -34,7 +34,7 @@ impl Monotonic {
                 }
                 Ok(())
             }
-            Fact::StateBegins { place, index } => {
+            Fact::StateReset { place, index } => {
                 if let Some(last) = self.last.get_mut(place) {
                     last.applied = last.applied.min(*index);
                 }

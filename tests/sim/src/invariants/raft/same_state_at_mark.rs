@@ -12,12 +12,12 @@ use kv_core::{
 };
 use kv_judge::{consistency::Violation, history::Moment};
 
-use crate::invariants::facts::{Fact, Place, groups::Groups};
+use crate::invariants::facts::{Fact, ReplicaLocation, groups::ConfigurationHistory};
 
 /// The replicas that held each digest at an index.
 #[derive(Debug, Default)]
 pub struct SameStateAtMark {
-    groups: Groups,
+    groups: ConfigurationHistory,
     held: BTreeMap<(ShardId, LogIndex), BTreeMap<Digest, BTreeSet<ReplicaId>>>,
     /// The last digest that a replica held there. It may have held another state before: the right one, whose files then
     /// rotted.
@@ -30,7 +30,7 @@ impl SameStateAtMark {
     /// The check for a cluster that is founded with this layout.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
-        Self { groups: Groups::new(layout), ..Self::default() }
+        Self { groups: ConfigurationHistory::new(layout), ..Self::default() }
     }
 
     /// Checks a fact.
@@ -86,11 +86,11 @@ impl SameStateAtMark {
 
     /// Whether this holds for a majority of the voters at an index, or of those at any time since. A mark is judged by
     /// the configuration in force at that moment.
-    fn is_quorum(&self, place: Place, index: LogIndex, is_such: impl Fn(ReplicaId) -> bool) -> bool {
+    fn is_quorum(&self, place: ReplicaLocation, index: LogIndex, is_such: impl Fn(ReplicaId) -> bool) -> bool {
         self.groups.since(place.shard, index).iter().any(|(_, configuration)| configuration.is_majority(&is_such))
     }
 
-    fn holders(&self, place: Place, index: LogIndex) -> BTreeMap<Digest, BTreeSet<ReplicaId>> {
+    fn holders(&self, place: ReplicaLocation, index: LogIndex) -> BTreeMap<Digest, BTreeSet<ReplicaId>> {
         self.held.get(&(place.shard, index)).cloned().unwrap_or_default()
     }
 }

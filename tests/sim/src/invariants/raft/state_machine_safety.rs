@@ -6,20 +6,20 @@ use std::collections::BTreeMap;
 use kv_core::types::{LogIndex, ShardId};
 use kv_judge::{consistency::Violation, history::Moment};
 
-use crate::invariants::facts::{AppliedCommand, EntryMark, Fact, Place};
+use crate::invariants::facts::{AppliedCommand, EntryFingerprint, Fact, ReplicaLocation};
 
 /// The entry that was applied first at each index, and the last index of each replica.
 #[derive(Debug, Default)]
 pub struct StateMachineSafety {
-    applied: BTreeMap<(ShardId, LogIndex), First>,
-    last: BTreeMap<Place, LogIndex>,
+    applied: BTreeMap<(ShardId, LogIndex), FirstApplication>,
+    last: BTreeMap<ReplicaLocation, LogIndex>,
 }
 
 #[derive(Debug)]
-struct First {
-    entry: EntryMark,
+struct FirstApplication {
+    entry: EntryFingerprint,
     commands: Vec<AppliedCommand>,
-    by: Place,
+    by: ReplicaLocation,
 }
 
 impl StateMachineSafety {
@@ -34,7 +34,7 @@ impl StateMachineSafety {
                 self.last.remove(place);
                 Ok(())
             }
-            Fact::StateBegins { place, index } => {
+            Fact::StateReset { place, index } => {
                 self.last.insert(*place, *index);
                 Ok(())
             }
@@ -51,16 +51,21 @@ impl StateMachineSafety {
     }
 
     /// After a start or the loss of its state, a replica may begin at any index: that of its checkpoint.
-    fn in_order(&mut self, place: Place, index: LogIndex) -> Result<(), String> {
+    fn in_order(&mut self, place: ReplicaLocation, index: LogIndex) -> Result<(), String> {
         match self.last.insert(place, index) {
             Some(last) if last.next() != index => Err(format!("{place} applied {index} after {last}")),
             _ => Ok(()),
         }
     }
 
-    fn same_entry(&mut self, place: Place, entry: EntryMark, commands: &[AppliedCommand]) -> Result<(), String> {
+    fn same_entry(
+        &mut self,
+        place: ReplicaLocation,
+        entry: EntryFingerprint,
+        commands: &[AppliedCommand],
+    ) -> Result<(), String> {
         let index = entry.index;
-        let first = self.applied.entry((place.shard, index)).or_insert_with(|| First {
+        let first = self.applied.entry((place.shard, index)).or_insert_with(|| FirstApplication {
             entry,
             commands: commands.to_vec(),
             by: place,

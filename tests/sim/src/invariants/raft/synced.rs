@@ -16,13 +16,13 @@ use kv_core::{
 };
 use kv_judge::{consistency::Violation, history::Moment};
 
-use crate::invariants::facts::{Fact, Place, SyncedRecord, groups::Groups};
+use crate::invariants::facts::{Fact, ReplicaLocation, SyncedRecord, groups::ConfigurationHistory};
 
 /// The synced contents of all disks.
 #[derive(Debug, Default)]
-pub struct Synced {
-    groups: Groups,
-    replicas: BTreeMap<Place, Disk>,
+pub struct SyncChecker {
+    groups: ConfigurationHistory,
+    replicas: BTreeMap<ReplicaLocation, Disk>,
     shards: BTreeMap<ShardId, Shard>,
 }
 
@@ -45,11 +45,11 @@ struct Shard {
     holders: BTreeMap<(LogIndex, Term), Vec<ReplicaId>>,
 }
 
-impl Synced {
+impl SyncChecker {
     /// The check for a cluster that is founded with this layout.
     #[must_use]
     pub fn new(layout: &ShardMap) -> Self {
-        Self { groups: Groups::new(layout), ..Self::default() }
+        Self { groups: ConfigurationHistory::new(layout), ..Self::default() }
     }
 
     /// Checks a fact.
@@ -80,14 +80,14 @@ impl Synced {
         what.map_or(Ok(()), |what| Err(Violation { property: "synced before it counts", what, at }))
     }
 
-    fn record(&mut self, place: Place, record: &SyncedRecord) {
+    fn record(&mut self, place: ReplicaLocation, record: &SyncedRecord) {
         let disk = self.replicas.entry(place).or_default();
         match record {
             SyncedRecord::Entry { index, term } => {
                 disk.last = *index;
                 self.hold(place, *index, *term);
             }
-            SyncedRecord::Stands { index } => {
+            SyncedRecord::Boundary { index } => {
                 disk.stands = disk.stands.max(*index);
                 disk.last = *index;
             }
@@ -95,7 +95,7 @@ impl Synced {
         }
     }
 
-    fn hold(&mut self, place: Place, index: LogIndex, term: Term) {
+    fn hold(&mut self, place: ReplicaLocation, index: LogIndex, term: Term) {
         let Some(shard) = self.shards.get_mut(&place.shard) else { return };
         if index > shard.committed {
             let holders = shard.holders.entry((index, term)).or_default();
@@ -105,7 +105,13 @@ impl Synced {
         }
     }
 
-    fn promise(&self, place: Place, term: Term, vote: Option<ReplicaId>, accepted: Option<LogIndex>) -> Option<String> {
+    fn promise(
+        &self,
+        place: ReplicaLocation,
+        term: Term,
+        vote: Option<ReplicaId>,
+        accepted: Option<LogIndex>,
+    ) -> Option<String> {
         let none = Disk::default();
         let disk = self.replicas.get(&place).unwrap_or(&none);
         if let Some(vote) = vote
@@ -124,14 +130,14 @@ impl Synced {
             .then(|| format!("{place} says to hold its log up to {accepted}, and its disk has it up to {}", disk.last))
     }
 
-    fn commit(&mut self, place: Place, index: LogIndex) -> Option<String> {
+    fn commit(&mut self, place: ReplicaLocation, index: LogIndex) -> Option<String> {
         let shard_id = place.shard;
         let shard = self.shards.get_mut(&shard_id)?;
         if index <= shard.committed {
             return None;
         }
 
-        let is_of_shard = |place: &Place, disk: &Disk| place.shard == shard_id && disk.stands >= index;
+        let is_of_shard = |place: &ReplicaLocation, disk: &Disk| place.shard == shard_id && disk.stands >= index;
         let stand =
             self.replicas.iter().filter(|(place, disk)| is_of_shard(place, disk)).map(|(place, _)| place.replica);
         let stand: Vec<ReplicaId> = stand.collect();
@@ -160,7 +166,7 @@ mod tests {
     use crate::invariants::facts::testing::{committed, configured, judge, mark, place, started};
 
     fn verdict(facts: &[Fact]) -> Result<(), Violation> {
-        let mut property = Synced::default();
+        let mut property = SyncChecker::default();
         judge(facts, |at, fact| property.check(at, fact))
     }
 
@@ -200,8 +206,11 @@ mod tests {
         // Entries that a disk loses later, or that were committed already, make no difference.
         let again = vec![started(3, 2, None, 1, &[]), committed(3, 2)];
         assert_eq!(verdict(&all(&[facts, again])), Ok(()));
-        let installed =
-            vec![synced(1, &[SyncedRecord::Stands { index: LogIndex(9) }]), synced(2, &[entry(9, 4)]), committed(2, 9)];
+        let installed = vec![
+            synced(1, &[SyncedRecord::Boundary { index: LogIndex(9) }]),
+            synced(2, &[entry(9, 4)]),
+            committed(2, 9),
+        ];
         assert_eq!(verdict(&all(&[installed])), Ok(()));
     }
 

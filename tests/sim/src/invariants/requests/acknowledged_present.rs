@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use kv_core::types::Revision;
 use kv_judge::{
     consistency::Violation,
-    history::{Answer, Call, Consistency, History, Moment, Name, Operation, Previous, Seen},
+    history::{Answer, Call, Consistency, History, Moment, Name, ObservedEntry, Operation, Previous},
 };
 
 /// The last known state of a key, according to the answers before the final reads.
 #[derive(Default)]
-struct Known {
+struct KnownKeyState {
     revision: Revision,
     /// The value at that revision; `None` if that was a delete.
     value: Option<Name>,
@@ -27,7 +27,7 @@ struct Known {
 /// # Errors
 /// If a written key is not read at the end, or lacks an acknowledged write.
 pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> {
-    let mut keys: BTreeMap<&Name, Known> = BTreeMap::new();
+    let mut keys: BTreeMap<&Name, KnownKeyState> = BTreeMap::new();
     for operation in history.operations() {
         let Call::Write { key, value, .. } = &operation.call else {
             if let (Some(key), Some(Answer::Read { entry: Some(seen), .. })) =
@@ -61,7 +61,7 @@ pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> 
     Ok(())
 }
 
-fn final_reads(history: &History, from: u64) -> BTreeMap<&Name, (Moment, Option<Seen>)> {
+fn final_reads(history: &History, from: u64) -> BTreeMap<&Name, (Moment, Option<ObservedEntry>)> {
     let final_read = |operation: &'_ Operation| match (&operation.call, &operation.completed) {
         (Call::Get { consistency: Consistency::Linearizable, .. }, Some((at, Answer::Read { entry, .. })))
             if operation.invoked.event >= from =>
@@ -73,7 +73,7 @@ fn final_reads(history: &History, from: u64) -> BTreeMap<&Name, (Moment, Option<
     history.operations().iter().filter_map(|operation| Some((operation.call.key()?, final_read(operation)?))).collect()
 }
 
-impl Known {
+impl KnownKeyState {
     fn learn(&mut self, revision: Revision, value: Option<&Name>) {
         if revision > self.revision {
             self.revision = revision;
@@ -81,7 +81,7 @@ impl Known {
         }
     }
 
-    fn lost(&self, found: Option<&Seen>) -> Option<String> {
+    fn lost(&self, found: Option<&ObservedEntry>) -> Option<String> {
         let revision = self.revision;
         match (&self.value, found) {
             (_, Some(seen)) if seen.revision > revision => None,

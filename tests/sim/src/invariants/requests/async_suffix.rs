@@ -16,7 +16,7 @@ use crate::invariants::facts::{Bounds, Fact};
 #[derive(Debug)]
 pub struct AsyncSuffix {
     bounds: Bounds,
-    accepted: BTreeMap<(ShardId, Term), VecDeque<Accepted>>,
+    accepted: BTreeMap<(ShardId, Term), VecDeque<AcceptedWrite>>,
     /// The lowest index among the lost writes of each shard and term.
     lost: BTreeMap<(ShardId, Term), LogIndex>,
     /// The last applied index of each shard.
@@ -24,7 +24,7 @@ pub struct AsyncSuffix {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Accepted {
+struct AcceptedWrite {
     index: LogIndex,
     bytes: u64,
     at: Moment,
@@ -47,7 +47,7 @@ impl AsyncSuffix {
             Fact::AcceptedAsync { place, token, bytes, held_micros } => {
                 // The leader read its clock when it made the answer, and may have stood still before the answer left.
                 let at = Moment { micros: at.micros - held_micros, ..at };
-                let accepted = Accepted { index: token.index, bytes: *bytes, at };
+                let accepted = AcceptedWrite { index: token.index, bytes: *bytes, at };
                 self.accept(place.shard, token.term, accepted).map_err(violation)
             }
             Fact::Applied { place, entry, .. } => {
@@ -62,7 +62,7 @@ impl AsyncSuffix {
         }
     }
 
-    fn accept(&mut self, shard: ShardId, term: Term, accepted: Accepted) -> Result<(), String> {
+    fn accept(&mut self, shard: ShardId, term: Term, accepted: AcceptedWrite) -> Result<(), String> {
         if self.applied.get(&shard).is_some_and(|applied| accepted.index <= *applied) {
             // A deposed leader that does not know of it acknowledges a write at an index that is already committed. The
             // write is lost at once.

@@ -35,12 +35,12 @@ impl BoundedAge {
                 }
                 Ok(())
             }
-            Fact::AnsweredOldRead { place, asked_micros_max: Some(asked), told_micros, .. }
+            Fact::AnsweredStaleRead { place, asked_micros_max: Some(asked), told_micros, .. }
                 if told_micros.is_none_or(|told| told > *asked) =>
             {
                 violation(format!("{place} was asked for at most {asked} us and answered with {told_micros:?}"))
             }
-            Fact::AnsweredOldRead { place, at: read, current_at_micros: Some(since), told_micros, .. } => {
+            Fact::AnsweredStaleRead { place, at: read, current_at_micros: Some(since), told_micros, .. } => {
                 let known = self.acknowledged.get(&place.shard).map_or(&[][..], Vec::as_slice);
                 let before = known.partition_point(|(micros, _)| micros < since);
                 match known[..before].last() {
@@ -71,7 +71,7 @@ mod tests {
     }
 
     fn read(at: u64, asked: Option<u64>, told: Option<u64>, since: Option<u64>) -> Fact {
-        Fact::AnsweredOldRead {
+        Fact::AnsweredStaleRead {
             place: place(2),
             at: Revision(at),
             asked_micros_max: asked,

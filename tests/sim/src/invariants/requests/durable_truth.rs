@@ -46,12 +46,12 @@ impl DurableTruth {
                 let token = Token { shard: place.shard, term: entry.term, index: entry.index };
                 self.lost.contains(&token).then(|| format!("{token:?} is applied, but was called lost"))
             }
-            Fact::SaidDurable { place, token, durable: true } => {
+            Fact::AnsweredWaitDurable { place, token, durable: true } => {
                 let applied = self.terms.get(&(token.shard, token.index)).copied();
                 (applied != Some(token.term))
                     .then(|| format!("{place} calls {token:?} durable; applied there is {applied:?}"))
             }
-            Fact::SaidDurable { place, token, durable: false } => {
+            Fact::AnsweredWaitDurable { place, token, durable: false } => {
                 self.lost.insert(*token);
                 let replaced = match self.terms.get(&(token.shard, token.index)) {
                     Some(term) => *term != token.term,
@@ -112,7 +112,7 @@ mod tests {
 
     fn said(term: u64, index: u64, durable: bool) -> Fact {
         let token = Token { shard: ShardId(1), term: Term(term), index: LogIndex(index) };
-        Fact::SaidDurable { place: place(1), token, durable }
+        Fact::AnsweredWaitDurable { place: place(1), token, durable }
     }
 
     fn verdict_at_the_end(facts: &[Fact], history: &str) -> Result<(), Violation> {

@@ -34,7 +34,7 @@ pub struct ExactlyOnce {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Effect {
     Wrote(Revision),
-    Met(Revision),
+    Conflicted(Revision),
 }
 
 const PROPERTY: &str = "exactly once";
@@ -71,7 +71,7 @@ impl ExactlyOnce {
     fn apply(&mut self, shard: ShardId, command: &AppliedCommand) -> Result<(), String> {
         let effect = match command.outcome {
             CommandOutcome::Written { revision, .. } => Effect::Wrote(revision),
-            CommandOutcome::Conflict { current } => Effect::Met(current),
+            CommandOutcome::Conflict { current } => Effect::Conflicted(current),
             // The command did nothing, so earlier effects stand.
             _ => return Ok(()),
         };

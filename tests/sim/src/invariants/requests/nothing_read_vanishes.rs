@@ -12,7 +12,7 @@ use kv_core::{
 };
 use kv_judge::{
     consistency::Violation,
-    history::{Answer, Call, Consistency, History, Moment, Name, Previous, Seen},
+    history::{Answer, Call, Consistency, History, Moment, Name, ObservedEntry, Previous},
 };
 
 use crate::invariants::facts::{AppliedCommand, AppliedWrite, Fact};
@@ -64,7 +64,7 @@ impl NothingReadVanishes {
         }
     }
 
-    fn stands(&self, shard: ShardId, key: &Name, seen: &Seen) -> Result<(), String> {
+    fn stands(&self, shard: ShardId, key: &Name, seen: &ObservedEntry) -> Result<(), String> {
         let origins = std::iter::successors(Some(shard), |shard| self.split_from.get(shard).copied());
         let mut puts = origins.filter_map(|shard| self.puts.get(&(shard, seen.revision)));
         match puts.next() {
@@ -153,7 +153,7 @@ mod tests {
     }
 
     fn answered(revision: u64, value: &str) -> Fact {
-        let entry = Some(Seen { revision: Revision(revision), value: value.into() });
+        let entry = Some(ObservedEntry { revision: Revision(revision), value: value.into() });
         Fact::AnsweredRead { place: place(1), key: "k".into(), entry, at: Revision(revision) }
     }
 

@@ -5,7 +5,7 @@
 
 use kv_core::shard_map::ShardMap;
 
-use crate::invariants::facts::groups::Groups;
+use crate::invariants::facts::groups::ConfigurationHistory;
 
 /// The name of the property.
 pub const NAME: &str = "map is state";
@@ -14,7 +14,7 @@ pub const NAME: &str = "map is state";
 ///
 /// # Errors
 /// The first row that differs from its group.
-pub fn check(map: &ShardMap, groups: &Groups) -> Result<(), String> {
+pub fn check(map: &ShardMap, groups: &ConfigurationHistory) -> Result<(), String> {
     for row in &map.shards {
         let Some(group) = groups.newest(row.shard) else {
             return Err(format!("the map has shard {}, and there is no such group", row.shard));
@@ -43,7 +43,7 @@ mod tests {
         let place = |(replica, node): &(u64, u64)| ReplicaPlace { replica: ReplicaId(*replica), node: NodeId(*node) };
         let replicas = row.iter().map(place).collect();
         let shards = vec![ShardRow { shard: ShardId(1), arc: None, epoch: Epoch(1), replicas }];
-        let mut groups = Groups::default();
+        let mut groups = ConfigurationHistory::default();
         groups.see(&configured(1, voters));
         check(&ShardMap { shards, ..ShardMap::default() }, &groups)
     }
@@ -58,7 +58,7 @@ mod tests {
         verdict(&[(1, 1), (2, 2)], &[1, 2, 3]).unwrap_err();
         verdict(&[(1, 1), (2, 2), (4, 4)], &[1, 2, 3]).unwrap_err();
         verdict(&[(1, 1), (2, 2), (3, 4)], &[1, 2, 3]).unwrap_err();
-        let mut other = Groups::default();
+        let mut other = ConfigurationHistory::default();
         other.see(&configured(1, &[1]));
         let row = ShardRow { shard: ShardId(2), arc: None, epoch: Epoch(1), replicas: Vec::new() };
         check(&ShardMap { shards: vec![row], ..ShardMap::default() }, &other).unwrap_err();

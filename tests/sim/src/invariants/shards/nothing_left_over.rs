@@ -8,14 +8,14 @@ use kv_core::{
     types::{NodeId, ReplicaId, ShardId},
 };
 
-use crate::invariants::facts::groups::Groups;
+use crate::invariants::facts::groups::ConfigurationHistory;
 
 /// The name of the property.
 pub const NAME: &str = "nothing is left over";
 
 /// The content of a node.
 #[derive(Clone, Debug, Default)]
-pub struct Holding {
+pub struct NodeContents {
     /// The node.
     pub node: NodeId,
     /// Its replicas.
@@ -32,7 +32,7 @@ pub struct Holding {
 ///
 /// # Errors
 /// The first thing that is left over.
-pub fn check(map: &ShardMap, groups: &Groups, nodes: &[Holding]) -> Result<(), String> {
+pub fn check(map: &ShardMap, groups: &ConfigurationHistory, nodes: &[NodeContents]) -> Result<(), String> {
     for row in &map.shards {
         let group = groups.newest(row.shard);
         if let Some(group) = group.filter(|group| group.is_joint() || !group.learners.is_empty()) {
@@ -45,7 +45,7 @@ pub fn check(map: &ShardMap, groups: &Groups, nodes: &[Holding]) -> Result<(), S
         return Err(format!("node {node} has not told yet that its removed replica {replica} is gone"));
     }
 
-    for Holding { node, replicas, directories, trees, staging } in nodes {
+    for NodeContents { node, replicas, directories, trees, staging } in nodes {
         for (shard, replica) in replicas {
             let of_group = groups.newest(*shard).and_then(|group| group.nodes.get(replica));
             if of_group != Some(node) {
@@ -83,30 +83,30 @@ mod tests {
         ShardMap { shards: vec![row], ..ShardMap::default() }
     }
 
-    fn groups(configuration: impl FnOnce(&mut Configuration)) -> Groups {
+    fn groups(configuration: impl FnOnce(&mut Configuration)) -> ConfigurationHistory {
         let Fact::Configured { shard, index, configuration: mut changed } = configured(1, &[1, 2, 3]) else {
             unreachable!("it is a configuration")
         };
         configuration(&mut changed);
-        let mut groups = Groups::default();
+        let mut groups = ConfigurationHistory::default();
         groups.see(&Fact::Configured { shard, index, configuration: changed });
         groups
     }
 
-    fn at_rest() -> Holding {
+    fn at_rest() -> NodeContents {
         let own = BTreeSet::from([ReplicaId(2)]);
         let replicas = BTreeMap::from([(SHARD, ReplicaId(2))]);
-        Holding { node: NodeId(2), replicas, directories: own.clone(), trees: own, staging: Vec::new() }
+        NodeContents { node: NodeId(2), replicas, directories: own.clone(), trees: own, staging: Vec::new() }
     }
 
-    fn verdict(holding: Holding) -> Result<(), String> {
+    fn verdict(holding: NodeContents) -> Result<(), String> {
         check(&map(), &groups(|_| {}), &[holding])
     }
 
     #[test]
     fn what_belongs_there_is_good() {
         assert_eq!(verdict(at_rest()), Ok(()));
-        assert_eq!(verdict(Holding { node: NodeId(9), ..Holding::default() }), Ok(()));
+        assert_eq!(verdict(NodeContents { node: NodeId(9), ..NodeContents::default() }), Ok(()));
     }
 
     #[test]
@@ -120,11 +120,11 @@ mod tests {
     #[test]
     fn what_is_left_is_bad() {
         let left = BTreeSet::from([ReplicaId(7)]);
-        verdict(Holding { node: NodeId(1), ..at_rest() }).unwrap_err();
-        verdict(Holding { replicas: BTreeMap::from([(SHARD, ReplicaId(7))]), ..at_rest() }).unwrap_err();
-        verdict(Holding { directories: left.clone(), ..at_rest() }).unwrap_err();
-        verdict(Holding { trees: left, ..at_rest() }).unwrap_err();
-        verdict(Holding { staging: vec!["r2/staging-1".to_owned()], ..at_rest() }).unwrap_err();
+        verdict(NodeContents { node: NodeId(1), ..at_rest() }).unwrap_err();
+        verdict(NodeContents { replicas: BTreeMap::from([(SHARD, ReplicaId(7))]), ..at_rest() }).unwrap_err();
+        verdict(NodeContents { directories: left.clone(), ..at_rest() }).unwrap_err();
+        verdict(NodeContents { trees: left, ..at_rest() }).unwrap_err();
+        verdict(NodeContents { staging: vec!["r2/staging-1".to_owned()], ..at_rest() }).unwrap_err();
         let mut to_delete = map();
         to_delete.members.removed.insert(ReplicaId(7), NodeId(2));
         check(&to_delete, &groups(|_| {}), &[at_rest()]).unwrap_err();

@@ -53,7 +53,7 @@ mod tests {
 
     use super::*;
     use crate::invariants::facts::{
-        Place, ReplicaView,
+        ReplicaLocation, ReplicaView,
         testing::{judge, place},
     };
 
@@ -63,7 +63,7 @@ mod tests {
     }
 
     fn holds(shard: u64, epoch: u64, first: u64, last: u64) -> Fact {
-        let place = Place { shard: ShardId(shard), replica: ReplicaId(shard), ..place(1) };
+        let place = ReplicaLocation { shard: ShardId(shard), replica: ReplicaId(shard), ..place(1) };
         let arc = Some(Arc { first: Position(first), last: Position(last) });
         Fact::View(ReplicaView { place, arc, epoch: Epoch(epoch), ..Default::default() })
     }

@@ -12,10 +12,10 @@ pub const NAME: &str = "a repair keeps to its rate";
 
 /// The pieces of each stream, by its shard and its number.
 #[derive(Debug, Default)]
-pub struct RepairRate(BTreeMap<(ShardId, u64), Sent>);
+pub struct RepairRate(BTreeMap<(ShardId, u64), StreamStats>);
 
 #[derive(Debug)]
-struct Sent {
+struct StreamStats {
     first_micros: u64,
     last_micros: u64,
     bytes: u64,
@@ -25,7 +25,7 @@ impl RepairRate {
     /// Sees a message that a node sends at this time.
     pub fn see(&mut self, micros: u64, message: &PeerMessage) {
         if let PeerMessage::SnapshotChunk { shard, stream, bytes, .. } = message {
-            let begun = Sent { first_micros: micros, last_micros: micros, bytes: 0 };
+            let begun = StreamStats { first_micros: micros, last_micros: micros, bytes: 0 };
             let sent = self.0.entry((*shard, *stream)).or_insert(begun);
             sent.last_micros = micros;
             sent.bytes += bytes.len() as u64;

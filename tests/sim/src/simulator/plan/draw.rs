@@ -11,11 +11,11 @@ use kv_core::{
 };
 
 use super::{
-    BootstrapPlan, Clients, Costs, Divergences, Faults, Kept, Links, Losses, Members, Names, Operated, Options, Plan,
-    Storage, Unaware, Workload,
+    BootstrapPlan, Clients, Costs, DirectoryFaults, Divergences, FaultSelection, Faults, LeaderLosses, Links, Members,
+    OperationsPlan, Options, Plan, StaleLeaders, Storage, Workload,
     bursts::Bursts,
     mix,
-    parts::{clients::draw_session_bounds, members::draw_membership_timeouts, operated::draw_nodes},
+    parts::{clients::draw_session_bounds, members::draw_membership_timeouts, operations::draw_nodes},
 };
 
 impl Plan {
@@ -49,7 +49,7 @@ impl Plan {
 
         let mut plan = Self {
             seed,
-            faults_kept: Kept::All,
+            faults_kept: FaultSelection::All,
             nodes,
             shards: rng.u64(1..=8),
             replication,
@@ -74,9 +74,9 @@ impl Plan {
             drift_ppm_max: [0, 200, 50_000][rng.usize(..3)],
             founding: BootstrapPlan::draw(seed),
             divergences: Divergences::default(),
-            losses: Losses::default(),
-            unaware: Unaware::default(),
-            names: Names::default(),
+            losses: LeaderLosses::default(),
+            unaware: StaleLeaders::default(),
+            names: DirectoryFaults::default(),
             streams_cut: 0,
             full_merges: 0,
             refetched: 0,
@@ -84,7 +84,7 @@ impl Plan {
             data: Default::default(),
             backups: Default::default(),
             snapshots: Default::default(),
-            operated: Operated::draw(seed, nodes),
+            operated: OperationsPlan::draw(seed, nodes),
             members: Members::draw(seed, nodes),
             clients: Clients::draw(seed),
             settings: draw_session_bounds(seed, settings),
@@ -94,7 +94,7 @@ impl Plan {
         plan.divergences = Divergences::draw(seed, replication.min(nodes), has_faults);
         plan.draw_losses();
         plan.draw_unaware();
-        plan.names = Names::draw(seed, has_faults);
+        plan.names = DirectoryFaults::draw(seed, has_faults);
         plan.streams_cut = u64::from(has_faults && plan.stream("cut streams").u32(..6) == 0);
         plan.draw_disk_full_compactions();
         plan.draw_refetched();
@@ -116,7 +116,7 @@ impl Plan {
     fn light(seed: u64, options: Options) -> Self {
         Self {
             seed,
-            faults_kept: Kept::All,
+            faults_kept: FaultSelection::All,
             nodes: 3,
             shards: 4,
             replication: 3,
@@ -170,9 +170,9 @@ impl Plan {
             drift_ppm_max: 0,
             founding: BootstrapPlan::default(),
             divergences: Divergences::default(),
-            losses: Losses::default(),
-            unaware: Unaware::default(),
-            names: Names::default(),
+            losses: LeaderLosses::default(),
+            unaware: StaleLeaders::default(),
+            names: DirectoryFaults::default(),
             streams_cut: 0,
             full_merges: 0,
             refetched: 0,
@@ -180,7 +180,7 @@ impl Plan {
             data: Default::default(),
             backups: Default::default(),
             snapshots: Default::default(),
-            operated: Operated::default(),
+            operated: OperationsPlan::default(),
             members: Members::default(),
             clients: Clients::default(),
         }

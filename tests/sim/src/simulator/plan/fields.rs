@@ -8,7 +8,7 @@
 
 use kv_core::level::Level;
 
-use super::{Kept, Options, Plan};
+use super::{FaultSelection, Options, Plan};
 
 /// A value that can be written as text and read back.
 trait Value {
@@ -33,7 +33,7 @@ macro_rules! plain_value {
 
 plain_value!(bool u32 u64 usize f64);
 
-impl Value for Kept {
+impl Value for FaultSelection {
     fn show(&self) -> String {
         match self {
             Self::All => "all".to_owned(),
@@ -178,11 +178,11 @@ mod tests {
         for seed in 0..1_000 {
             let mut plan = Plan::draw(seed, Options::default());
             if seed % 3 == 0 {
-                plan.faults_kept = Kept::Only((0..seed % 5).collect());
-                plan.divergences.kept = Kept::Only((0..seed % 4).collect());
-                plan.losses.kept = Kept::Only((0..seed % 7).collect());
-                plan.unaware.kept = Kept::Only((0..seed % 6).collect());
-                plan.members.kept = Kept::Only((0..seed % 8).collect());
+                plan.faults_kept = FaultSelection::Only((0..seed % 5).collect());
+                plan.divergences.kept = FaultSelection::Only((0..seed % 4).collect());
+                plan.losses.kept = FaultSelection::Only((0..seed % 7).collect());
+                plan.unaware.kept = FaultSelection::Only((0..seed % 6).collect());
+                plan.members.kept = FaultSelection::Only((0..seed % 8).collect());
             }
             let read = Plan::from_text(&plan.to_text()).unwrap();
             assert_eq!(

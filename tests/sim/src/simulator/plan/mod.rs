@@ -27,8 +27,8 @@ use self::bursts::{Bursts, RATE_PPM_MIN, TRUE_RATE_PPM};
 
 pub use self::parts::{
     backups::Backups, bootstrap::BootstrapPlan, clients::Clients, cold_reads::ColdReads, data::Data,
-    deposed_leaders::Unaware, directories::Names, diverged_state::Divergences, lost_leaders::Losses, members::Members,
-    operated::Operated, snapshots::Snapshots, storage::Storage,
+    deposed_leaders::StaleLeaders, directories::DirectoryFaults, diverged_state::Divergences,
+    lost_leaders::LeaderLosses, members::Members, operations::OperationsPlan, snapshots::Snapshots, storage::Storage,
 };
 
 /// The options of a run besides its seed.
@@ -47,7 +47,7 @@ pub struct Plan {
     /// The seed from which all choices are drawn.
     pub seed: u64,
     /// The faults that take place, among those that a run draws.
-    pub faults_kept: Kept,
+    pub faults_kept: FaultSelection,
     /// Number of nodes.
     pub nodes: u64,
     /// Number of shards, without the meta shard.
@@ -95,11 +95,11 @@ pub struct Plan {
     /// How often the state of replicas is altered.
     pub divergences: Divergences,
     /// How often leaders are lost together with the writes that they have just acknowledged.
-    pub losses: Losses,
+    pub losses: LeaderLosses,
     /// How often leaders are kept from hearing that they are deposed.
-    pub unaware: Unaware,
+    pub unaware: StaleLeaders,
     /// How often changes of names fail, and whether key indexes lose writes.
-    pub names: Names,
+    pub names: DirectoryFaults,
     /// How many streams of files are cut off until the receiver deletes what has arrived.
     pub streams_cut: u64,
     /// How many merges find a full disk.
@@ -110,7 +110,7 @@ pub struct Plan {
     /// Lookups that miss.
     pub cold: ColdReads,
     /// How the cluster is operated.
-    pub operated: Operated,
+    pub operated: OperationsPlan,
     /// How its members change.
     pub members: Members,
     /// Scans, watches, expiry, counters and transactions.
@@ -125,7 +125,7 @@ pub struct Plan {
 
 /// The faults that take place, among those that a run draws. Shrinking reduces a failing run to those that it needs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Kept {
+pub enum FaultSelection {
     /// All faults.
     #[default]
     All,
@@ -285,7 +285,7 @@ impl Plan {
     }
 }
 
-impl Kept {
+impl FaultSelection {
     /// Whether the fault with this number takes place.
     #[must_use]
     pub fn keeps(&self, number: u64) -> bool {

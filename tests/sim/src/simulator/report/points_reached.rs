@@ -41,35 +41,35 @@ pub const RARE: &[Point] = &[
 ];
 
 /// Points that hardly any run reaches, each with the script or test that does.
-pub const ELSEWHERE: &[(Point, Elsewhere)] = &[
-    (Point::CameTooLate, Elsewhere::Test("kv-core/src/node/tests/clock.rs")),
-    (Point::CommandsCut, Elsewhere::Test("kv-core/src/node/tests/cut.rs")),
+pub const ELSEWHERE: &[(Point, CoveringTest)] = &[
+    (Point::CameTooLate, CoveringTest::Test("kv-core/src/node/tests/clock.rs")),
+    (Point::CommandsCut, CoveringTest::Test("kv-core/src/node/tests/cut.rs")),
     // A drawn run has too few keys with deadlines to fill an expiry.
-    (Point::ExpiryWentOn, Elsewhere::Test("kv-core/src/node/tests/expiry.rs")),
+    (Point::ExpiryContinued, CoveringTest::Test("kv-core/src/node/tests/expiry.rs")),
     // No base merge is due for less than 4 MiB, and a drawn run has less data than that.
-    (Point::CompactionForAFullDisk, Elsewhere::Test("tests/sim/tests/sim/checkpoint/compaction_headroom.rs")),
+    (Point::CompactionForAFullDisk, CoveringTest::Test("tests/sim/tests/sim/checkpoint/compaction_headroom.rs")),
     // A replica puts the pieces in order before the checkpoint thread gets them.
-    (Point::PieceElsewhere, Elsewhere::Test("tests/sim/tests/sim/checkpoint/install.rs")),
-    (Point::ProposedTooMuch, Elsewhere::Script("refusal_too_much_undecided")),
+    (Point::PieceElsewhere, CoveringTest::Test("tests/sim/tests/sim/checkpoint/install.rs")),
+    (Point::ProposedTooMuch, CoveringTest::Script("refusal_too_much_undecided")),
     // One run in 10,000 comes here: too few for a campaign to be sure of it.
-    (Point::RecordNotAdopted, Elsewhere::Script("founding_a_record_for_a_lost_disk")),
-    (Point::RefusedForArc, Elsewhere::Script("refusal_stale_epoch_and_wrong_arc")),
-    (Point::RefusedForEpoch, Elsewhere::Script("refusal_stale_epoch_and_wrong_arc")),
-    (Point::SessionFull, Elsewhere::Script("session_has_a_bound_of_open_writes")),
-    (Point::TermFromEntries, Elsewhere::Test("kv-core/src/node/tests/lost_hard_state.rs")),
-    (Point::TimeoutNowWhileInstalling, Elsewhere::Script("install_it_must_not_campaign")),
+    (Point::RecordNotAdopted, CoveringTest::Script("founding_a_record_for_a_lost_disk")),
+    (Point::RefusedForArc, CoveringTest::Script("refusal_stale_epoch_and_wrong_arc")),
+    (Point::RefusedForEpoch, CoveringTest::Script("refusal_stale_epoch_and_wrong_arc")),
+    (Point::SessionFull, CoveringTest::Script("session_has_a_bound_of_open_writes")),
+    (Point::TermFromEntries, CoveringTest::Test("kv-core/src/node/tests/lost_hard_state.rs")),
+    (Point::TimeoutNowWhileInstalling, CoveringTest::Script("install_it_must_not_campaign")),
 ];
 
 /// The place where a point is reached that no run reaches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Elsewhere {
+pub enum CoveringTest {
     /// The script of this name in `tests/sim/scripts`.
     Script(&'static str),
     /// A test in this file of the workspace.
     Test(&'static str),
 }
 
-impl fmt::Display for Elsewhere {
+impl fmt::Display for CoveringTest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Script(name) => write!(f, "script {name}"),
@@ -100,20 +100,20 @@ impl Required {
 
 /// The script or test that reaches a point, if no run does.
 #[must_use]
-pub fn elsewhere(point: Point) -> Option<Elsewhere> {
+pub fn elsewhere(point: Point) -> Option<CoveringTest> {
     ELSEWHERE.iter().find(|(other, _)| *other == point).map(|(_, elsewhere)| *elsewhere)
 }
 
 /// The points that a number of runs reached.
 #[derive(Clone, Debug, Default)]
-pub struct Reach {
+pub struct PointCoverage {
     runs: u64,
     times: Counts,
     /// For each point: the number of runs that reached it, and the seed of the first.
     seeds: Vec<(u64, u64)>,
 }
 
-impl Reach {
+impl PointCoverage {
     /// Adds a run.
     pub fn add(&mut self, report: &Report) {
         self.runs += 1;
@@ -136,7 +136,7 @@ impl Reach {
 }
 
 /// Prints a table with the points that were never reached at the top, then the others from the rarest on.
-impl fmt::Display for Reach {
+impl fmt::Display for PointCoverage {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let of = |point: Point| self.seeds.get(point as usize).copied().unwrap_or_default();
         let mut points = Point::ALL.to_vec();
@@ -176,7 +176,7 @@ mod tests {
     fn what_no_run_came_to_is_missing_and_told_first() {
         let plan = Plan::draw(1, Options { sim_secs: Some(5), light: true });
         let (report, _) = run(plan, Trace::new(None));
-        let mut reach = Reach::default();
+        let mut reach = PointCoverage::default();
         reach.add(&report);
         reach.add(&report);
         assert!(reach.missing(Required::Day).contains(&Point::CorruptLogRefused), "nothing is damaged in a light run");

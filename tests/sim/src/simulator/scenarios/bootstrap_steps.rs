@@ -18,8 +18,8 @@ use crate::simulator::{
     report::trace::Trace,
     world::{
         World,
-        bootstrap::steps::{BootstrapFault, Place, Step},
-        cluster::member::Cut,
+        bootstrap::steps::{BootstrapFault, FaultPlacement, Step},
+        cluster::member::Interruption,
     },
 };
 
@@ -30,7 +30,7 @@ const DOWN_MICROS: u64 = 50_000;
 #[derive(Debug)]
 pub struct Outcome {
     /// The fault and its step.
-    pub place: Place,
+    pub place: FaultPlacement,
     /// Whether the run reached the step.
     pub was_reached: bool,
     /// Nodes that ended for good, counted from 0.
@@ -48,17 +48,18 @@ pub fn enumerate(nodes: u64) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
     for (node, steps) in steps.into_iter().enumerate() {
         let by_message = [
-            BootstrapFault::Cut(Cut::Power),
-            BootstrapFault::Cut(Cut::Kill),
-            BootstrapFault::Cut(Cut::Disk),
-            BootstrapFault::Otherwise,
+            BootstrapFault::Cut(Interruption::Power),
+            BootstrapFault::Cut(Interruption::Kill),
+            BootstrapFault::Cut(Interruption::Disk),
+            BootstrapFault::WrongSettings,
         ];
         for (number, what) in (1..=messages).flat_map(|number| by_message.map(|what| (number, what))) {
-            outcomes.push(place(nodes, Place { node, step: Step::Message(number), what }));
+            outcomes.push(place(nodes, FaultPlacement { node, step: Step::Message(number), what }));
         }
-        let by_step = [Cut::Power, Cut::PowerAndAll, Cut::Kill, Cut::Disk];
+        let by_step = [Interruption::Power, Interruption::PowerAndAll, Interruption::Kill, Interruption::Disk];
         for (number, cut) in (1..=steps).flat_map(|number| by_step.map(|cut| (number, cut))) {
-            outcomes.push(place(nodes, Place { node, step: Step::Disk(number), what: BootstrapFault::Cut(cut) }));
+            outcomes
+                .push(place(nodes, FaultPlacement { node, step: Step::Disk(number), what: BootstrapFault::Cut(cut) }));
         }
     }
     outcomes
@@ -66,7 +67,7 @@ pub fn enumerate(nodes: u64) -> Vec<Outcome> {
 
 /// Runs a founding with one fault.
 #[must_use]
-pub fn place(nodes: u64, place: Place) -> Outcome {
+pub fn place(nodes: u64, place: FaultPlacement) -> Outcome {
     let mut world = run(nodes, Some(place));
     let was_reached = world.place.is_none()
         && world.machines.iter().all(|machine| machine.member.as_ref().is_none_or(|member| member.countdown.is_none()));
@@ -81,7 +82,7 @@ fn steps(member: Option<&crate::simulator::world::cluster::member::Member>) -> u
     member.map_or(0, |member| member.steps)
 }
 
-fn run(nodes: u64, place: Option<Place>) -> World {
+fn run(nodes: u64, place: Option<FaultPlacement>) -> World {
     let mut plan = Plan::draw(1, Options { light: true, sim_secs: Some(1) });
     plan.nodes = nodes;
     plan.replication = nodes;
@@ -92,7 +93,7 @@ fn run(nodes: u64, place: Option<Place>) -> World {
 
     let mut world = World::new(plan, Trace::new(None));
     match place {
-        Some(Place { node, step: Step::Disk(number), what: BootstrapFault::Cut(cut) }) => {
+        Some(FaultPlacement { node, step: Step::Disk(number), what: BootstrapFault::Cut(cut) }) => {
             let member = world.machines[node].member.as_mut().expect("all are members");
             member.countdown = Some(number);
             member.cut = cut;
@@ -117,10 +118,10 @@ impl World {
         let node = place.node;
         self.trace.tell(self.now, || format!("PLACE {place:?}"));
         match place.what {
-            BootstrapFault::Otherwise => self.start_otherwise(node),
+            BootstrapFault::WrongSettings => self.start_otherwise(node),
             BootstrapFault::Cut(cut) => {
-                self.stop(node, matches!(cut, Cut::Power | Cut::PowerAndAll), "is hit");
-                if cut == Cut::Disk {
+                self.stop(node, matches!(cut, Interruption::Power | Interruption::PowerAndAll), "is hit");
+                if cut == Interruption::Disk {
                     self.machines[node].wipe();
                 }
                 self.schedule_start(node, DOWN_MICROS);

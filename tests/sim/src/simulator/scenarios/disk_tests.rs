@@ -130,9 +130,9 @@ fn only_damage_of_all_that_stands_behind_makes_a_block_look_torn() {
         sectors.iter().for_each(|sector| after.zero_sector(&path, *sector));
         classify_corruption(&disk, &after, &settings)
     };
-    assert_eq!(damaged(&[used - 1]), CorruptionEffect::InTheHole);
+    assert_eq!(damaged(&[used - 1]), CorruptionEffect::LooksTorn);
     assert_eq!(damaged(&[used / 2]), CorruptionEffect::Refused);
-    assert_eq!(damaged(&(used / 2..used).collect::<Vec<_>>()), CorruptionEffect::InTheHole);
+    assert_eq!(damaged(&(used / 2..used).collect::<Vec<_>>()), CorruptionEffect::LooksTorn);
     assert_eq!(damaged(&(used / 2..used - 1).collect::<Vec<_>>()), CorruptionEffect::Refused);
     assert_eq!(damaged(&[]), CorruptionEffect::Harmless);
     let rotten = disk.fork();
@@ -173,7 +173,7 @@ fn a_log_that_says_something_else_without_such_damage_is_found() {
     );
     assert_eq!(
         classify_corruption(&other, &disk, &settings),
-        CorruptionEffect::InTheHole,
+        CorruptionEffect::LooksTorn,
         "its whole last block is lost"
     );
 }

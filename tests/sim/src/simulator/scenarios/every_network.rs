@@ -38,7 +38,7 @@ const EXCEPTIONS: &str = include_str!("../../../networks-exceptions.txt");
 
 /// The result for one network.
 #[derive(Debug)]
-pub struct Borne {
+pub struct NetworkOutcome {
     /// The network's number.
     pub number: usize,
     /// The network's links.
@@ -49,7 +49,7 @@ pub struct Borne {
     pub report: Report,
 }
 
-impl Borne {
+impl NetworkOutcome {
     /// Whether the network was live, if it had to be.
     #[must_use]
     pub fn is_live(&self) -> bool {
@@ -83,7 +83,7 @@ pub fn is_excepted(number: usize) -> bool {
 
 /// Runs a cluster under a network.
 #[must_use]
-pub fn bear(number: usize, network: Digraph, trace: Trace) -> Borne {
+pub fn bear(number: usize, network: Digraph, trace: Trace) -> NetworkOutcome {
     let plan = plan(number as u64);
     let mut rng = plan.stream("names");
     let mut names: [usize; NODES] = std::array::from_fn(|node| node);
@@ -99,7 +99,7 @@ pub fn bear(number: usize, network: Digraph, trace: Trace) -> Borne {
     let since = world.now - SERVE_MICROS;
     let stalled = shards.into_iter().filter(|shard| world.written_at(*shard).is_none_or(|at| at < since)).collect();
     let (report, _) = world.end();
-    Borne { number, network, stalled, report }
+    NetworkOutcome { number, network, stalled, report }
 }
 
 /// The plan of a light cluster of five nodes.

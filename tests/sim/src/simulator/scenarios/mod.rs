@@ -13,4 +13,4 @@ pub mod pauses;
 pub mod recovery;
 pub mod restores;
 pub mod sustained_faults;
-pub mod wakes;
+pub mod wakeups;

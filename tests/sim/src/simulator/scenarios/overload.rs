@@ -3,7 +3,7 @@
 //!
 //! The first part finds the peak: the same cluster gets growing loads until more load yields no more operations that
 //! succeed within their deadline. The second part offers ten times that goodput for some seconds, without any fault,
-//! from clients that retry as the router says. [`Figures::broken`] lists the promises that did not hold: a *goodput* of
+//! from clients that retry as the router says. [`OverloadReport::broken`] lists the promises that did not hold: a *goodput* of
 //! at least 90 % of the peak; *no election*; and at every check, bounded numbers of requests in the inbox and in each
 //! shard, and bounded tables and kept entries. Afterwards the cluster must recover, and all checkers judge its answers.
 //!
@@ -45,7 +45,7 @@ const LOOK_MICROS: u64 = 10_000;
 
 /// The highest fill of each queue, on any node or shard.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Queues {
+pub struct QueueDepths {
     /// Requests in a node's inbox.
     pub requests: usize,
     /// Requests that wait for an answer of a shard.
@@ -58,7 +58,7 @@ pub struct Queues {
 
 /// The measurements under one load.
 #[derive(Clone, Debug)]
-pub struct Measured {
+pub struct LoadMeasurement {
     /// Operations offered in a second.
     pub offered: u64,
     /// Operations in a second that succeeded within their deadline.
@@ -68,30 +68,30 @@ pub struct Measured {
     /// Elections won during the measurement.
     pub elections: u64,
     /// The highest fill of each queue.
-    pub queues: Queues,
+    pub queues: QueueDepths,
     /// The property that did not hold, if any.
     pub failure: Option<String>,
 }
 
 /// The results for the peak and for the overload.
 #[derive(Clone, Debug)]
-pub struct Figures {
+pub struct OverloadReport {
     /// All loads that were tried: those up to the peak, and one more.
-    pub search: Vec<Measured>,
+    pub search: Vec<LoadMeasurement>,
     /// The load with the best goodput.
-    pub peak: Measured,
+    pub peak: LoadMeasurement,
     /// The results under the overload.
-    pub overload: Measured,
+    pub overload: LoadMeasurement,
 }
 
-impl Figures {
+impl OverloadReport {
     /// The promises that did not hold.
     #[must_use]
     pub fn broken(&self) -> Vec<String> {
         let mut broken: Vec<String> =
             self.search.iter().chain([&self.overload]).filter_map(|measured| measured.failure.clone()).collect();
         // If the cluster can't even serve the first load, there is no peak to compare with.
-        if let Some(Measured { offered, goodput, .. }) = self.search.first()
+        if let Some(LoadMeasurement { offered, goodput, .. }) = self.search.first()
             && goodput * 100 < offered * GOODPUT_PERCENT_MIN
         {
             broken.push(format!("of {offered} operations a second, which can be borne, {goodput} were answered"));
@@ -110,8 +110,8 @@ impl Figures {
 
 /// Finds the peak, then offers ten times as much. Each measurement takes `secs` seconds.
 #[must_use]
-pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> Figures {
-    let mut search: Vec<Measured> = Vec::new();
+pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> OverloadReport {
+    let mut search: Vec<LoadMeasurement> = Vec::new();
     for load in loads {
         let measured = under(seed, *load, secs);
         let is_more = search.iter().all(|before| measured.goodput * 100 > before.goodput * 105);
@@ -122,13 +122,13 @@ pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> Figures {
     }
     let peak = search.iter().max_by_key(|measured| measured.goodput).expect("a load was offered").clone();
     let overload = under(seed, (TIMES * peak.goodput).max(1), secs);
-    Figures { search, peak, overload }
+    OverloadReport { search, peak, overload }
 }
 
 /// A short version with two loads of a second each: one that the cluster can serve, and one that about reaches the
 /// peak.
 #[must_use]
-pub fn measure_briefly(seed: u64) -> Figures {
+pub fn measure_briefly(seed: u64) -> OverloadReport {
     measure(seed, 1, &[2_000, 6_000])
 }
 
@@ -138,11 +138,11 @@ pub fn loads() -> &'static [u64] {
     &LOADS
 }
 
-fn under(seed: u64, offered: u64, secs: u64) -> Measured {
+fn under(seed: u64, offered: u64, secs: u64) -> LoadMeasurement {
     let mut world = World::new(plan(seed, offered), Trace::new(None));
     world.run_until(WARM_UP_MICROS);
     let before = (succeeded(&world), world.counts.elections, world.counts.attempts);
-    let mut queues = Queues::default();
+    let mut queues = QueueDepths::default();
     for _ in 0..secs * 1_000_000 / LOOK_MICROS {
         world.run_until(world.now + LOOK_MICROS);
         look(&world, &mut queues);
@@ -154,7 +154,7 @@ fn under(seed: u64, offered: u64, secs: u64) -> Measured {
     world.closing = true;
     let failure = world.end().0.failure.map(|violation| violation.to_string());
     let failure = failure.or_else(|| beyond(&queues, &bounds));
-    Measured { offered, goodput, attempts, elections, queues, failure }
+    LoadMeasurement { offered, goodput, attempts, elections, queues, failure }
 }
 
 fn succeeded(world: &World) -> u64 {
@@ -162,7 +162,7 @@ fn succeeded(world: &World) -> u64 {
     told.filter(|((_, told), _)| matches!(*told, "ok" | "conflict")).map(|(_, count)| count).sum()
 }
 
-fn look(world: &World, most: &mut Queues) {
+fn look(world: &World, most: &mut QueueDepths) {
     for machine in &world.machines {
         let Some(process) = &machine.process else { continue };
         most.requests = most.requests.max(process.inbox.requests());
@@ -177,11 +177,11 @@ fn look(world: &World, most: &mut Queues) {
 }
 
 /// The upper bound of each queue.
-fn bounds(plan: &Plan) -> Queues {
+fn bounds(plan: &Plan) -> QueueDepths {
     let settings = &plan.settings;
     // One turn may apply entries that were proposed before the bound was seen.
     let turn_bytes = plan.inbox.turn_inputs_max * (plan.workload.value_bytes_max + 256);
-    Queues {
+    QueueDepths {
         requests: plan.inbox.requests_max,
         waiting: settings.waiting_requests_max,
         table_bytes: settings.tables_bytes_max + turn_bytes,
@@ -190,7 +190,7 @@ fn bounds(plan: &Plan) -> Queues {
     }
 }
 
-fn beyond(seen: &Queues, bounds: &Queues) -> Option<String> {
+fn beyond(seen: &QueueDepths, bounds: &QueueDepths) -> Option<String> {
     let queues = [
         ("requests at the door", seen.requests, bounds.requests),
         ("requests waiting for a shard", seen.waiting, bounds.waiting),
@@ -242,22 +242,24 @@ mod tests {
 
     #[test]
     fn a_collapse_is_seen() {
-        let measured = |goodput| Measured {
+        let measured = |goodput| LoadMeasurement {
             offered: 1,
             goodput,
             attempts: 1,
             elections: 0,
-            queues: Queues::default(),
+            queues: QueueDepths::default(),
             failure: None,
         };
-        let figures = |left| Figures { search: Vec::new(), peak: measured(1_000), overload: measured(left) };
+        let figures = |left| OverloadReport { search: Vec::new(), peak: measured(1_000), overload: measured(left) };
         assert!(figures(900).broken().is_empty());
         assert_eq!(figures(899).broken().len(), 1);
-        let at_first =
-            |goodput| Figures { search: vec![Measured { offered: 500, ..measured(goodput) }], ..figures(900) };
+        let at_first = |goodput| OverloadReport {
+            search: vec![LoadMeasurement { offered: 500, ..measured(goodput) }],
+            ..figures(900)
+        };
         assert!(at_first(450).broken().is_empty());
         assert_eq!(at_first(449).broken().len(), 1);
-        let full = Queues { requests: 11, ..Queues::default() };
-        assert!(beyond(&full, &Queues { requests: 10, ..Queues::default() }).is_some());
+        let full = QueueDepths { requests: 11, ..QueueDepths::default() };
+        assert!(beyond(&full, &QueueDepths { requests: 10, ..QueueDepths::default() }).is_some());
     }
 }

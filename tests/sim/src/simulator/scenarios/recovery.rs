@@ -53,7 +53,7 @@ const START_UNIX_MICROS: u64 = 1_800_000_000_000_000;
 
 /// The findings of a run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Told {
+pub struct RecoveryStats {
     /// Shards of which nothing was left.
     pub anew: usize,
     /// Shards that lost committed entries.
@@ -64,7 +64,7 @@ pub struct Told {
     pub interrupted: u32,
 }
 
-impl Told {
+impl RecoveryStats {
     /// The sum of two runs.
     #[must_use]
     pub fn and(self, other: Self) -> Self {
@@ -81,7 +81,7 @@ impl Told {
 ///
 /// # Errors
 /// The property that does not hold.
-pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
+pub fn run(seed: u64, trace: Trace) -> Result<RecoveryStats, String> {
     recovered(seed, 0, trace).map(|(_, told)| told)
 }
 
@@ -89,7 +89,7 @@ pub fn run(seed: u64, trace: Trace) -> Result<Told, String> {
 ///
 /// # Errors
 /// The property that does not hold.
-pub fn run_without_logs(seed: u64, trace: Trace) -> Result<Told, String> {
+pub fn run_without_logs(seed: u64, trace: Trace) -> Result<RecoveryStats, String> {
     let lose_logs = |world: &World, left: &[usize]| {
         let mut rng = world.plan.stream("recovery without logs");
         let count = if rng.bool() { left.len() } else { rng.usize(1..=left.len()) };
@@ -113,14 +113,19 @@ pub(super) fn draw_plan(seed: u64) -> Plan {
 
 /// The same, with the cluster if any node was left. Each `future` recovers the same disks, an hour later than the one before
 /// and with other random numbers.
-pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, Told), String> {
+pub(super) fn recovered(seed: u64, future: u64, trace: Trace) -> Result<(Option<World>, RecoveryStats), String> {
     recovered_after(seed, future, trace, |_, _| Ok(Vec::new()))
 }
 
 /// Deletes logs of the nodes that are left, and returns those nodes.
 type LoseLogs = fn(&World, &[usize]) -> Result<Vec<usize>, DiskError>;
 
-fn recovered_after(seed: u64, future: u64, trace: Trace, lose_logs: LoseLogs) -> Result<(Option<World>, Told), String> {
+fn recovered_after(
+    seed: u64,
+    future: u64,
+    trace: Trace,
+    lose_logs: LoseLogs,
+) -> Result<(Option<World>, RecoveryStats), String> {
     let mut plan = draw_plan(seed);
     let mut rng = plan.stream("recovery");
     plan.faults_micros = rng.u64(2_000_000..=30_000_000);
@@ -159,7 +164,7 @@ fn recovered_after(seed: u64, future: u64, trace: Trace, lose_logs: LoseLogs) ->
     let places = world.newest_revisions();
     let left = world.lose_nodes(&mut rng);
     if left.is_empty() {
-        return Ok((None, Told::default()));
+        return Ok((None, RecoveryStats::default()));
     }
 
     // A running node soon repairs rot, so a recovery would hardly ever meet any.
@@ -172,7 +177,7 @@ fn recovered_after(seed: u64, future: u64, trace: Trace, lose_logs: LoseLogs) ->
 
     let logless = lose_logs(&world, &left).map_err(|error| error.to_string())?;
 
-    let mut told = Told::default();
+    let mut told = RecoveryStats::default();
     let mut drawn = Rng::with_seed(rng.u64(..).wrapping_add(future));
     let revision_bump = Leap::new(START_UNIX_MICROS + future * 3_600_000_000 + world.now, drawn.u64(..));
     world.machines.iter_mut().for_each(|machine| machine.rng = drawn.fork());
@@ -291,7 +296,7 @@ impl World {
         logless: &[usize],
         revision_bump: Leap,
         rng: &mut Rng,
-        told: &mut Told,
+        told: &mut RecoveryStats,
     ) -> Result<(Recovery, Vec<SurvivingNode>), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let first = self.read_survivors(left, logless, &settings)?;
@@ -369,7 +374,7 @@ impl World {
         &mut self,
         recovery: &Recovery,
         before: &[SurvivingNode],
-        told: &mut Told,
+        told: &mut RecoveryStats,
     ) -> Result<(), String> {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let left: Vec<usize> = before.iter().map(|survivor| survivor.node.0 as usize - 1).collect();

@@ -47,7 +47,7 @@ pub enum Restore {
 
 /// The knowledge of a client.
 #[derive(Debug)]
-struct Survivor {
+struct SurvivingClient {
     session: SessionId,
     first_write: Revision,
     /// The last answer to its watch.
@@ -131,7 +131,7 @@ impl World {
     }
 
     /// A client opens a session, writes so often, and takes the place of a watch.
-    fn serve_a_client(&mut self, writes: u32) -> Option<Survivor> {
+    fn serve_a_client(&mut self, writes: u32) -> Option<SurvivingClient> {
         let key = Key::new(KEY).expect("the key is short");
         let Answer::SessionOpened(session) = self.ask_leader(|_| Operation::OpenSession(UserId::NOBODY, None))? else {
             return None;
@@ -156,7 +156,7 @@ impl World {
         }
 
         let Answer::Changes(Some(place)) = self.ask_leader(|_| changes_after(None))? else { return None };
-        Some(Survivor { session, first_write: first_write?, place: *place })
+        Some(SurvivingClient { session, first_write: first_write?, place: *place })
     }
 
     /// A client creates a topic, publishes and claims. Both futures may do so at the same revisions, but not at one time.
@@ -198,7 +198,7 @@ impl World {
         if let Answer::Transacted(told) = answer { Some(*told) } else { None }
     }
 
-    fn judge_survivor(&mut self, how: Restore, survivor: &Survivor, newcomer: &Survivor) {
+    fn judge_survivor(&mut self, how: Restore, survivor: &SurvivingClient, newcomer: &SurvivingClient) {
         if survivor.session == newcomer.session {
             return self.fail(NAME, format!("session {} is given again", survivor.session));
         }

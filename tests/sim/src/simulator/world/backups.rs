@@ -32,8 +32,8 @@ use kv_judge::history::Moment;
 use super::{Event, World};
 use crate::{
     invariants::data::{
-        moment::{self, SeenCut},
-        snapshot::{self, Contents},
+        moment::{self, ObservedCut},
+        snapshot::{self, ExpectedContents},
         topics, undo,
     },
     simulator::plan::Plan,
@@ -52,25 +52,25 @@ pub(crate) enum BackupEvent {
     /// A step arrives at its node.
     Arrive(RequestId, CutId, Call),
     /// The step fails, unless this process of this node still has it.
-    Look(RequestId, Option<(usize, u64)>),
+    Poll(RequestId, Option<(usize, u64)>),
 }
 
 /// The backups under way, and the store.
 #[derive(Debug)]
 pub(crate) struct Backups {
     rng: Rng,
-    running: BTreeMap<CutId, Running>,
+    running: BTreeMap<CutId, RunningBackup>,
     in_flight: BTreeMap<RequestId, (CutId, Call)>,
     store: Store,
     /// The time at which the last complete backup began.
     last_began: u64,
     last_error: Option<Error>,
     /// The shards of the last backup that was judged, and the model's state at its cut.
-    last_judged: Option<(Vec<BackupShard>, Contents)>,
+    last_judged: Option<(Vec<BackupShard>, ExpectedContents)>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct RunningBackup {
     began: Moment,
     cut: Cut,
     /// The shard whose steps are late, if the cut is lopsided.
@@ -81,11 +81,11 @@ struct Running {
     awaited: usize,
     results: Vec<(Call, Result<BackupAnswer, Error>)>,
     /// Empty until the cut is complete.
-    copies: BTreeMap<ShardId, Copying>,
+    copies: BTreeMap<ShardId, ShardCopy>,
 }
 
 #[derive(Debug)]
-struct Copying {
+struct ShardCopy {
     node: NodeId,
     offer: OfferedFiles,
     /// The file that is being read, and its bytes so far.
@@ -167,7 +167,7 @@ impl Backups {
     }
 }
 
-impl Running {
+impl RunningBackup {
     /// Takes the results of a round, and returns the next one: none if all files are in the store.
     fn advance(&mut self, now: u64, store: &mut Store, rng: &mut Rng) -> Result<Vec<Call>, Error> {
         let mut results = std::mem::take(&mut self.results);
@@ -178,7 +178,7 @@ impl Running {
             let Some(parts) = self.cut.complete() else { return Ok(self.cut.calls()) };
             for (shard, part) in parts {
                 let (node, offer) = rng.choice(&part.offers).expect("each part has an offer").clone();
-                self.copies.insert(*shard, Copying { node, offer, file: 0, read: Vec::new() });
+                self.copies.insert(*shard, ShardCopy { node, offer, file: 0, read: Vec::new() });
             }
         }
 
@@ -229,13 +229,13 @@ impl World {
                 {
                     backup.is_one_moment &= process.node.map().members.level >= Level::SNAPSHOTS;
                 }
-                self.backup_event(BackupEvent::Look(id, Some((node, self.machines[node].start))));
+                self.backup_event(BackupEvent::Poll(id, Some((node, self.machines[node].start))));
                 self.ask_as(id, node, call.shard, Operation::Backup(Box::new(BackupRequest::Step(cut, call.step))));
             }
-            BackupEvent::Look(id, Some((node, start))) if self.backups.awaits(id) && self.is_current(node, start) => {
+            BackupEvent::Poll(id, Some((node, start))) if self.backups.awaits(id) && self.is_current(node, start) => {
                 self.queue.push(self.now + LOOK_MICROS, Event::Backup(event));
             }
-            BackupEvent::Look(id, _) => self.backup_answered(id, Err(Error::unknown(ErrorKind::Timeout, "no answer"))),
+            BackupEvent::Poll(id, _) => self.backup_answered(id, Err(Error::unknown(ErrorKind::Timeout, "no answer"))),
         }
     }
 
@@ -254,8 +254,16 @@ impl World {
         let awaited = calls.len();
         let results = Vec::new();
         let copies = BTreeMap::new();
-        let running =
-            Running { began, cut, late_shard, is_one_moment: true, round_began: self.now, awaited, results, copies };
+        let running = RunningBackup {
+            began,
+            cut,
+            late_shard,
+            is_one_moment: true,
+            round_began: self.now,
+            awaited,
+            results,
+            copies,
+        };
         self.backups.running.insert(id, running);
         self.send_steps(id, calls);
     }
@@ -272,7 +280,7 @@ impl World {
                 _ if matches!(call.step, BackupStep::Read { .. }) => (100, arrive),
                 // Distance is no fault, and so it stays.
                 _ if self.quiet => (delay_max, arrive),
-                0 => (LOOK_MICROS, BackupEvent::Look(id, None)),
+                0 => (LOOK_MICROS, BackupEvent::Poll(id, None)),
                 _ if late_shard.is_some() => (lopsided_delay(call, late_shard, rng), arrive),
                 1..=10 => (rng.u64(..=10 * delay_max), arrive),
                 _ => (rng.u64(..=delay_max), arrive),
@@ -319,7 +327,7 @@ impl World {
         self.schedule_backup();
     }
 
-    fn judge_backup(&mut self, backup: &Running) -> Result<(), (&'static str, String)> {
+    fn judge_backup(&mut self, backup: &RunningBackup) -> Result<(), (&'static str, String)> {
         self.take_effects();
         let shards = backup.cut.complete().into_iter().flatten().map(|(shard, part)| {
             let OfferedFiles { digest, files, .. } = &backup.copies[shard].offer;
@@ -346,7 +354,7 @@ impl World {
     }
 
     /// Judges the differences between the last backup and this one: of all keys, and of those with one first byte.
-    fn judge_undo(&self, shards: &[BackupShard], later: &Contents) -> Result<(), String> {
+    fn judge_undo(&self, shards: &[BackupShard], later: &ExpectedContents) -> Result<(), String> {
         let Some((parents, earlier)) = &self.backups.last_judged else { return Ok(()) };
         let pairs = shards.iter().map(|shard| Some((parents.iter().find(|parent| parent.contains(shard))?, shard)));
         // With two operators, a backup from before a split can end after one from behind it.
@@ -362,9 +370,9 @@ impl World {
     /// Judges a backup by the indexes of its marks, and returns the model's state there.
     fn judge_marks(
         &mut self,
-        backup: &Running,
+        backup: &RunningBackup,
         entries: &BTreeMap<Key, Entry>,
-    ) -> Result<Contents, (&'static str, String)> {
+    ) -> Result<ExpectedContents, (&'static str, String)> {
         let parts = backup.cut.complete().into_iter().flatten();
         let indexes: Vec<_> = parts.map(|(shard, part)| (*shard, part.state.index)).collect();
         let contents = self.observer.contents_at(&indexes, &KeyRange::default());
@@ -372,7 +380,7 @@ impl World {
         contents.check_all(entries).map_err(|what| (snapshot::NAME, what))?;
 
         if backup.is_one_moment {
-            let cut = SeenCut { called: backup.began.micros, answered: self.now, indexes };
+            let cut = ObservedCut { called: backup.began.micros, answered: self.now, indexes };
             self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
         }
         Ok(contents)

@@ -7,7 +7,7 @@ use std::{cmp::Ordering, collections::BinaryHeap};
 
 use fastrand::Rng;
 
-use super::chance;
+use super::random;
 
 /// Events by time, then by the order of scheduling.
 #[derive(Debug)]
@@ -39,7 +39,7 @@ impl<E> Queue<E> {
     /// Schedules an event that happens at random, on average `often` times a simulated minute; never if that is 0.
     pub fn push_by_chance(&mut self, now: u64, rng: &mut Rng, often: f64, event: E) {
         if often > 0.0 {
-            let after = chance::exponential(rng, 60_000_000.0 / often);
+            let after = random::exponential(rng, 60_000_000.0 / often);
             self.push(now + after as u64 + 1, event);
         }
     }

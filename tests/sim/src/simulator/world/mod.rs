@@ -24,7 +24,6 @@
 
 pub(crate) mod backups;
 pub mod bootstrap;
-mod chance;
 pub mod clients;
 pub mod cluster;
 pub(crate) mod data;
@@ -33,6 +32,7 @@ pub mod faults;
 pub(crate) mod members;
 pub mod observer;
 pub mod quiet_phase;
+mod random;
 pub(crate) mod snapshots;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -44,31 +44,35 @@ use kv_core::{
     level::Level,
     message::PeerMessage,
     node::{Role, ShardStatus},
-    router::Last,
+    router::LastResult,
     types::{ClusterId, MapVersion, NodeId, RequestId, ShardId},
 };
 use kv_judge::consistency::Violation;
 
 use self::{
     backups::{BackupEvent, Backups},
-    bootstrap::{BootstrapEvent, steps::Place},
-    clients::{client::Client, direct_callers::DirectCallers, latencies::EndedCall, maps::MapEvent, workload::Keys},
+    bootstrap::{BootstrapEvent, steps::FaultPlacement},
+    clients::{
+        client::Client, direct_callers::DirectCallers, latencies::CompletedCall, maps::MapEvent, workload::Keys,
+    },
     cluster::{
         clock::Clock,
+        disturbances::Mute,
         machine::{LANES, Machine},
-        network::{Connection, End, Network},
+        network::{Connection, Endpoint, Network},
         tape::Tape,
-        weather::Mute,
     },
     data::{DataClients, DataEvent},
     event_queue::Queue,
     faults::{
-        bursts::{BurstMaker, Next},
-        deposed_leaders::{Unaware, UnawareMaker},
-        disks::{directories::NameFaults, disk_calls::DiskInjector, disk_full_in_compaction::DiskFullCompactions},
-        injector::{Fix, Injector, Kind},
-        lost_leaders::{Loss, LossMaker},
-        planned_stops::{Operating, Operator},
+        bursts::{BurstEvent, BurstInjector},
+        deposed_leaders::{StaleLeaderEvent, StaleLeaderInjector},
+        disks::{
+            directories::DirectoryFaultInjector, disk_calls::DiskInjector, disk_full_in_compaction::DiskFullCompactions,
+        },
+        injector::{FaultKind, Fix, Injector},
+        lost_leaders::{LeaderLossEvent, LeaderLossInjector},
+        planned_stops::{Operator, PlannedStopEvent},
         states::{diverged_state::Divergence, refetched_files::Refetches},
     },
     members::{MemberEvent, Membership},
@@ -109,7 +113,7 @@ pub(super) enum Event {
     /// A node that stood still after its last turn continues with the outputs of that turn.
     Release { node: usize, start: u64 },
     /// A burst begins, continues or ends.
-    Burst { next: Next },
+    Burst { next: BurstEvent },
     /// A node's process starts.
     Start { node: usize, start: u64 },
     /// A client's request arrives at a node.
@@ -129,19 +133,19 @@ pub(super) enum Event {
     /// A replica's state is altered.
     Diverge,
     /// The whole state of one replica is compared with the model.
-    Look,
+    CompareState,
     /// An operator's action on a node.
-    Operating(Operating),
+    PlannedStop(PlannedStopEvent),
     /// A leader is lost together with the writes that it has acknowledged.
-    Loss(Loss),
+    LeaderLoss(LeaderLossEvent),
     /// A leader is kept from hearing that it is deposed.
-    Unaware(Unaware),
+    StaleLeader(StaleLeaderEvent),
     /// Changes of names on a disk fail.
-    NameFault,
+    DirectoryFault,
     /// A node that receives a stream of files may be cut off.
     StreamCut,
     /// A fault begins.
-    Fault { kind: Kind },
+    Fault { kind: FaultKind },
     /// A fault ends.
     Fix { fix: Fix },
     /// A fault of a disk begins.
@@ -177,15 +181,15 @@ pub struct World {
     /// Draws the faults at the steps of cuts.
     pub(super) cut_faults_rng: Rng,
     pub(super) injector: Injector,
-    pub(super) bursts: BurstMaker,
+    pub(super) bursts: BurstInjector,
     pub(super) disk_injector: DiskInjector,
     pub(super) divergence: Divergence,
-    pub(super) losses: LossMaker,
-    pub(super) unaware: UnawareMaker,
+    pub(super) losses: LeaderLossInjector,
+    pub(super) unaware: StaleLeaderInjector,
     pub(super) direct_callers: DirectCallers,
     pub(super) disk_full_compactions: DiskFullCompactions,
     pub(super) refetches: Refetches,
-    pub(super) name_faults: NameFaults,
+    pub(super) name_faults: DirectoryFaultInjector,
     pub(super) operator: Operator,
     /// Builds and members that change.
     pub(crate) membership: Membership,
@@ -230,11 +234,11 @@ pub struct World {
     /// The last time at which a node with other settings than the rest was corrected.
     pub(super) put_right_at: Option<u64>,
     /// The step of the founding at which a fault is to happen.
-    pub(super) place: Option<Place>,
+    pub(super) place: Option<FaultPlacement>,
     /// The messages that a scenario has lost on their arrival.
     pub(super) mutes: Vec<Mute>,
     /// The operations that have ended, if a scenario judges their times.
-    pub(super) ended_calls: Option<Vec<EndedCall>>,
+    pub(super) ended_calls: Option<Vec<CompletedCall>>,
 }
 
 impl World {
@@ -266,15 +270,15 @@ impl World {
             backups: Backups::new(&plan),
             readers: Readers::new(&plan),
             cut_faults_rng: plan.stream("faults in cuts"),
-            bursts: BurstMaker::new(&plan),
+            bursts: BurstInjector::new(&plan),
             disk_injector: DiskInjector::new(&plan),
             divergence: Divergence::new(&plan),
-            losses: LossMaker::new(&plan),
-            unaware: UnawareMaker::new(&plan),
+            losses: LeaderLossInjector::new(&plan),
+            unaware: StaleLeaderInjector::new(&plan),
             direct_callers: DirectCallers::default(),
             disk_full_compactions: DiskFullCompactions::new(&plan),
             refetches: Refetches::new(&plan),
-            name_faults: NameFaults::new(&plan),
+            name_faults: DirectoryFaultInjector::new(&plan),
             operator: Operator::new(&plan),
             membership: Membership::new(&plan),
             away: BTreeSet::new(),
@@ -383,20 +387,20 @@ impl World {
             }
             Event::Reply { client, request, result } => self.client_answer(client, request, *result),
             Event::Broken { client, request, sent } => {
-                let last = if sent { Last::ConnectionLost } else { Last::NodeDown };
+                let last = if sent { LastResult::ConnectionLost } else { LastResult::NodeDown };
                 self.client_unanswered(client, request, last);
             }
-            Event::NoAnswer { client, request } => self.client_unanswered(client, request, Last::NoAnswer),
+            Event::NoAnswer { client, request } => self.client_unanswered(client, request, LastResult::NoAnswer),
             Event::Silence { client, request } => self.check_silence(client, request),
             Event::Work { client } => self.client_work(client),
             Event::Wake { client, operation, wake } => self.client_wake(client, operation, wake),
 
             Event::Diverge => self.diverge(),
-            Event::Look => self.look(),
-            Event::Operating(operating) => self.operate(&operating),
-            Event::Loss(loss) => self.loss_event(&loss),
-            Event::Unaware(unaware) => self.unaware_event(&unaware),
-            Event::NameFault => self.inject_name_fault(),
+            Event::CompareState => self.look(),
+            Event::PlannedStop(operating) => self.operate(&operating),
+            Event::LeaderLoss(loss) => self.loss_event(&loss),
+            Event::StaleLeader(unaware) => self.unaware_event(&unaware),
+            Event::DirectoryFault => self.inject_name_fault(),
             Event::StreamCut => self.cut_a_stream(),
             Event::Fault { kind } => {
                 if !self.quiet {
@@ -468,7 +472,7 @@ impl World {
         self.give(node, Input::DiskFree { bytes });
 
         let busy_micros = self.machines[node].process.as_mut().map_or(0, |it| std::mem::take(&mut it.busy_micros));
-        self.give(node, Input::Busy { thousandths: (busy_micros * 1_000 / REPORT_MICROS) as u32 });
+        self.give(node, Input::CpuUsage { thousandths: (busy_micros * 1_000 / REPORT_MICROS) as u32 });
         self.queue.push(self.now + REPORT_MICROS, Event::DiskFree { node, start });
     }
 
@@ -479,13 +483,13 @@ impl World {
     }
 
     /// The links between a node and the other nodes, in both directions.
-    pub(super) fn peer_links_of(&self, node: usize) -> Vec<(End, End)> {
+    pub(super) fn peer_links_of(&self, node: usize) -> Vec<(Endpoint, Endpoint)> {
         let others = (0..self.machines.len()).filter(|other| *other != node);
         others.flat_map(|other| [(node, other), (other, node)]).collect()
     }
 
     /// The links between a node and all other nodes and clients, in both directions.
-    pub(super) fn links_of(&self, node: usize) -> Vec<(End, End)> {
+    pub(super) fn links_of(&self, node: usize) -> Vec<(Endpoint, Endpoint)> {
         let clients = self.machines.len()..self.machines.len() + self.clients.len();
         let mut links = self.peer_links_of(node);
         links.extend(clients.flat_map(|client| [(node, client), (client, node)]));
@@ -505,7 +509,7 @@ impl World {
     }
 
     /// Schedules the next event of a burst.
-    pub(super) fn schedule_next(&mut self, after: u64, next: Next) {
+    pub(super) fn schedule_next(&mut self, after: u64, next: BurstEvent) {
         self.queue.push(self.now + after, Event::Burst { next });
     }
 

@@ -31,7 +31,7 @@ pub(crate) struct Bench {
 /// The result of a load.
 #[derive(Debug)]
 #[expect(clippy::large_enum_variant, reason = "a test has one at a time")]
-pub(crate) enum Load {
+pub(crate) enum LoadOutcome {
     Loaded(Footer, Vec<(SessionId, Bytes)>),
     Failed(String),
     DiskFailed(String),
@@ -73,7 +73,12 @@ impl Bench {
         self.worker.step()
     }
 
-    pub(crate) fn load(&mut self, at_least: LogIndex, install: Option<Install>, initial: Option<StateHeader>) -> Load {
+    pub(crate) fn load(
+        &mut self,
+        at_least: LogIndex,
+        install: Option<Install>,
+        initial: Option<StateHeader>,
+    ) -> LoadOutcome {
         self.worker.submit(CheckpointJob::Load { shard: SHARD, replica: REPLICA, at_least, install, initial });
         let mut events = self.run();
         self.store.fail_read_after(u64::MAX);
@@ -81,10 +86,10 @@ impl Bench {
         match events.remove(0) {
             CheckpointEvent::Loaded { footer, sessions, confirmed, .. } => {
                 self.confirmed = confirmed;
-                Load::Loaded(footer, sessions)
+                LoadOutcome::Loaded(footer, sessions)
             }
-            CheckpointEvent::LoadFailed { reason, .. } => Load::Failed(reason),
-            CheckpointEvent::DiskFailed { reason } => Load::DiskFailed(reason),
+            CheckpointEvent::LoadFailed { reason, .. } => LoadOutcome::Failed(reason),
+            CheckpointEvent::DiskFailed { reason } => LoadOutcome::DiskFailed(reason),
             other => panic!("{other:?}"),
         }
     }
@@ -109,7 +114,7 @@ impl Bench {
 
     /// Writes checkpoints, each to its end, and returns the last that was reported as durable. Ends early if the disk
     /// fails.
-    pub(crate) fn write(&mut self, history: &History, numbers: impl IntoIterator<Item = usize>) -> Written {
+    pub(crate) fn write(&mut self, history: &History, numbers: impl IntoIterator<Item = usize>) -> WriteOutcome {
         let mut durable = None;
         for number in numbers {
             self.submit_write(history, number);
@@ -129,10 +134,10 @@ impl Bench {
                         assert_eq!(Some(index), durable);
                         inserted = true;
                     }
-                    CheckpointEvent::DiskFailed { reason } => return Written { durable, failed: Some(reason) },
+                    CheckpointEvent::DiskFailed { reason } => return WriteOutcome { durable, failed: Some(reason) },
                     // Without power, reads fail too.
                     CheckpointEvent::TreeFailed { reason, .. } if self.disk.is_off() => {
-                        return Written { durable, failed: Some(reason) };
+                        return WriteOutcome { durable, failed: Some(reason) };
                     }
                     other => panic!("{other:?}"),
                 }
@@ -140,7 +145,7 @@ impl Bench {
             assert!(inserted);
         }
 
-        Written { durable, failed: None }
+        WriteOutcome { durable, failed: None }
     }
 
     /// Tells the worker that a majority agrees with this checkpoint.
@@ -156,8 +161,8 @@ impl Bench {
     }
 
     /// Checks that the loaded state is that of a checkpoint, in the tree too, and returns the checkpoint's index.
-    pub(crate) fn check(&self, history: &History, loaded: Load) -> LogIndex {
-        let Load::Loaded(footer, sessions) = loaded else { panic!("{loaded:?}") };
+    pub(crate) fn check(&self, history: &History, loaded: LoadOutcome) -> LogIndex {
+        let LoadOutcome::Loaded(footer, sessions) = loaded else { panic!("{loaded:?}") };
         let point = history.at(footer.header.index);
         assert_eq!(footer, point.footer);
         assert_eq!(self.tree(), point.records);
@@ -196,7 +201,7 @@ impl Bench {
 }
 
 /// The result of writing checkpoints.
-pub(crate) struct Written {
+pub(crate) struct WriteOutcome {
     pub(crate) durable: Option<LogIndex>,
     pub(crate) failed: Option<String>,
 }

@@ -9,7 +9,7 @@ use kv_core::{
 use kv_sim::disk::{MemoryStore, SimDisk};
 
 use crate::checkpoint::{
-    bench::{Bench, Load, REPLICA},
+    bench::{Bench, LoadOutcome, REPLICA},
     history::History,
 };
 
@@ -29,9 +29,9 @@ fn check_corrupt_disk(history: &History, disk: &SimDisk) {
     let newest = history.index(3);
     let mut bench = Bench::on(disk.fork(), MemoryStore::default());
     match bench.load(newest, None, None) {
-        Load::Failed(_) => {
+        LoadOutcome::Failed(_) => {
             assert_eq!(bench.disk.paths(), paths, "nothing is removed when nothing is of use");
-            if let loaded @ Load::Loaded(..) = bench.load(LogIndex(1), None, None) {
+            if let loaded @ LoadOutcome::Loaded(..) = bench.load(LogIndex(1), None, None) {
                 assert!(bench.check(history, loaded) < newest);
                 let mut bench = bench.restart();
                 let loaded = bench.load(LogIndex(1), None, None);
@@ -53,7 +53,7 @@ fn a_flipped_bit_anywhere_is_found() {
             damaged.flip_bit(&path, bit);
             check_corrupt_disk(&history, &damaged);
             let mut bench = Bench::on(damaged, MemoryStore::default());
-            failed += u32::from(matches!(bench.load(history.index(3), None, None), Load::Failed(_)));
+            failed += u32::from(matches!(bench.load(history.index(3), None, None), LoadOutcome::Failed(_)));
         }
         // The name of this file says which checkpoint is confirmed; its contents mean nothing.
         let counted = if path.contains("confirmed-") { 0 } else { bits.div_ceil(3) };
@@ -128,11 +128,11 @@ fn an_older_checkpoint_is_loaded_if_it_is_still_of_use() {
 fn no_file_and_no_initial_state_is_a_failure() {
     let history = History::new(6, 1, 3, 12);
     let mut bench = Bench::new();
-    assert!(matches!(bench.load(LogIndex(1), None, None), Load::Failed(_)));
+    assert!(matches!(bench.load(LogIndex(1), None, None), LoadOutcome::Failed(_)));
     let loaded = bench.load(LogIndex(1), None, Some(history.initial()));
     assert_eq!(bench.check(&history, loaded), LogIndex(1));
     assert!(
-        matches!(bench.load(LogIndex(2), None, Some(history.initial())), Load::Failed(_)),
+        matches!(bench.load(LogIndex(2), None, Some(history.initial())), LoadOutcome::Failed(_)),
         "it is below what is asked"
     );
 }
@@ -240,9 +240,9 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
         }
 
         match bench.load(LogIndex(1), None, None) {
-            Load::Failed(_) => panic!("what was written before the lie is still good"),
+            LoadOutcome::Failed(_) => panic!("what was written before the lie is still good"),
             // A missed delete leaves files that add up. The digest tells the other replicas that this one differs.
-            Load::Loaded(footer, _) if footer.digest != history.at(footer.header.index).footer.digest => {
+            LoadOutcome::Loaded(footer, _) if footer.digest != history.at(footer.header.index).footer.digest => {
                 assert_ne!(bench.tree(), history.at(footer.header.index).records);
                 refused += u32::from(footer.header.index < history.index(COMPACTION_WIDTH + 1));
             }

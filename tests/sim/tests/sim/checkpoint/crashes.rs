@@ -6,7 +6,7 @@ use kv_core::{
 };
 
 use crate::checkpoint::{
-    bench::{Bench, Load, REPLICA},
+    bench::{Bench, LoadOutcome, REPLICA},
     history::History,
 };
 
@@ -138,8 +138,10 @@ fn a_load_that_is_cut_short_can_be_begun_again() {
         let mut bench = Bench::on(begun.fork(), kv_sim::disk::MemoryStore::default());
         bench.disk.power_off_after(steps);
         match bench.load(history.index(4), None, None) {
-            Load::Loaded(footer, sessions) => drop(bench.check(&history, Load::Loaded(footer, sessions))),
-            Load::Failed(reason) | Load::DiskFailed(reason) => assert!(reason.contains("the power is off"), "{reason}"),
+            LoadOutcome::Loaded(footer, sessions) => drop(bench.check(&history, LoadOutcome::Loaded(footer, sessions))),
+            LoadOutcome::Failed(reason) | LoadOutcome::DiskFailed(reason) => {
+                assert!(reason.contains("the power is off"), "{reason}")
+            }
         }
         bench.disk.crash(&mut random);
         let mut bench = bench.restart();

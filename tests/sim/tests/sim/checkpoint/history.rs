@@ -21,7 +21,7 @@ pub(crate) type Records = BTreeMap<Bytes, Bytes>;
 
 /// One checkpoint: its changes, and the state after them.
 #[derive(Clone)]
-pub(crate) struct Point {
+pub(crate) struct CheckpointState {
     pub(crate) table: FrozenMemtable,
     pub(crate) footer: Footer,
     pub(crate) records: Records,
@@ -30,7 +30,7 @@ pub(crate) struct Point {
 /// The checkpoints of a shard, beginning with the initial state, which has no table.
 #[derive(Clone)]
 pub(crate) struct History {
-    pub(crate) points: Vec<Point>,
+    pub(crate) points: Vec<CheckpointState>,
 }
 
 impl History {
@@ -87,7 +87,7 @@ impl History {
     }
 
     /// The checkpoint at an index.
-    pub(crate) fn at(&self, index: LogIndex) -> &Point {
+    pub(crate) fn at(&self, index: LogIndex) -> &CheckpointState {
         self.points.iter().find(|point| point.footer.header.index == index).expect("an index of no checkpoint")
     }
 
@@ -101,12 +101,16 @@ impl History {
     }
 }
 
-fn point(table: Memtable, records: Records, header: &StateHeader) -> Point {
+fn point(table: Memtable, records: Records, header: &StateHeader) -> CheckpointState {
     let mut sum = RecordSum::default();
     for (key, value) in &records {
         sum.add(key, value);
     }
-    Point { table: Arc::new(table), footer: Footer { digest: sum.digest(header), header: header.clone() }, records }
+    CheckpointState {
+        table: Arc::new(table),
+        footer: Footer { digest: sum.digest(header), header: header.clone() },
+        records,
+    }
 }
 
 fn header(number: usize) -> StateHeader {

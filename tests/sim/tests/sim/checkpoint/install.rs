@@ -9,7 +9,7 @@ use kv_core::{
 };
 
 use crate::checkpoint::{
-    bench::{Bench, Load, REPLICA, SHARD},
+    bench::{Bench, LoadOutcome, REPLICA, SHARD},
     history::History,
 };
 
@@ -46,7 +46,7 @@ pub(crate) fn install_of(manifest: &Manifest) -> Install {
 }
 
 /// The result of gathering, with the number of files sent.
-pub(crate) enum Gathered {
+pub(crate) enum GatherOutcome {
     Verified(usize),
     Failed(String),
     DiskFailed,
@@ -58,7 +58,7 @@ pub(crate) fn gather(
     receiver: &mut Bench,
     manifest: &Manifest,
     spoil: impl FnMut(u32, &mut Vec<u8>),
-) -> Gathered {
+) -> GatherOutcome {
     let sent = match send(sender, receiver, manifest, spoil) {
         Ok(sent) => sent,
         Err(end) => return end,
@@ -72,10 +72,10 @@ pub(crate) fn gather(
     match receiver.run().pop() {
         Some(CheckpointEvent::Verified { header, .. }) => {
             assert_eq!((header.index, header.term), (manifest.index, manifest.term));
-            Gathered::Verified(sent)
+            GatherOutcome::Verified(sent)
         }
-        Some(CheckpointEvent::StageFailed { reason, .. }) => Gathered::Failed(reason),
-        Some(CheckpointEvent::DiskFailed { .. }) => Gathered::DiskFailed,
+        Some(CheckpointEvent::StageFailed { reason, .. }) => GatherOutcome::Failed(reason),
+        Some(CheckpointEvent::DiskFailed { .. }) => GatherOutcome::DiskFailed,
         other => panic!("{other:?}"),
     }
 }
@@ -86,13 +86,13 @@ pub(crate) fn send(
     receiver: &mut Bench,
     manifest: &Manifest,
     mut spoil: impl FnMut(u32, &mut Vec<u8>),
-) -> Result<usize, Gathered> {
+) -> Result<usize, GatherOutcome> {
     let staging = manifest.staging();
     receiver.worker.submit(CheckpointJob::Stage { replica: REPLICA, manifest: manifest.clone() });
     let lacking = match receiver.run().pop() {
         Some(CheckpointEvent::Staged { lacking, .. }) => lacking,
-        Some(CheckpointEvent::StageFailed { reason, .. }) => return Err(Gathered::Failed(reason)),
-        Some(CheckpointEvent::DiskFailed { .. }) => return Err(Gathered::DiskFailed),
+        Some(CheckpointEvent::StageFailed { reason, .. }) => return Err(GatherOutcome::Failed(reason)),
+        Some(CheckpointEvent::DiskFailed { .. }) => return Err(GatherOutcome::DiskFailed),
         other => panic!("{other:?}"),
     };
 
@@ -107,8 +107,8 @@ pub(crate) fn send(
             receiver.worker.submit(CheckpointJob::WritePiece { replica, staging, file, offset, bytes: bytes.into() });
             match receiver.run().pop() {
                 Some(CheckpointEvent::PieceWritten { next_offset, .. }) => offset = next_offset,
-                Some(CheckpointEvent::StageFailed { reason, .. }) => return Err(Gathered::Failed(reason)),
-                Some(CheckpointEvent::DiskFailed { .. }) => return Err(Gathered::DiskFailed),
+                Some(CheckpointEvent::StageFailed { reason, .. }) => return Err(GatherOutcome::Failed(reason)),
+                Some(CheckpointEvent::DiskFailed { .. }) => return Err(GatherOutcome::DiskFailed),
                 other => panic!("{other:?}"),
             }
         }
@@ -125,7 +125,7 @@ impl Bench {
 
     /// Gathers the offered checkpoint, and proves it.
     pub(crate) fn take(&mut self, sender: &mut Bench, manifest: &Manifest) {
-        assert!(matches!(gather(sender, self, manifest, |_, _| {}), Gathered::Verified(_)));
+        assert!(matches!(gather(sender, self, manifest, |_, _| {}), GatherOutcome::Verified(_)));
     }
 }
 
@@ -152,7 +152,7 @@ fn only_what_is_lacking_is_sent_and_the_replica_goes_on_from_there() {
     assert_eq!(manifest.files.len(), 8);
     for (mut receiver, sent) in [(receiver, 5), (Bench::new(), 8)] {
         assert!(
-            matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Verified(count) if count == sent)
+            matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(count) if count == sent)
         );
         let install = install_of(&manifest);
         let loaded = receiver.load(manifest.index, Some(install.clone()), None);
@@ -181,10 +181,10 @@ fn a_crash_at_any_step_leaves_the_old_state_or_once_it_is_logged_the_new() {
         receiver.check(&history, loaded);
 
         receiver.disk.power_off_after(steps);
-        let is_logged = matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Verified(_));
+        let is_logged = matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(_));
         let mut is_whole = false;
         if is_logged {
-            is_whole = matches!(receiver.load(manifest.index, Some(install.clone()), None), Load::Loaded(..));
+            is_whole = matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Loaded(..));
         }
 
         receiver.disk.crash(&mut random);
@@ -217,13 +217,13 @@ pub(crate) fn refetched_unverified_files_are_not_mistaken_for_those_that_the_log
     // A file rots, and the same files are fetched again, under the name that the log's install still has.
     receiver.disk.corrupt_any("files/r7/set-1/delta", &mut fastrand::Rng::with_seed(1)).unwrap();
     let mut receiver = receiver.restart();
-    assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), Load::Failed(_)));
+    assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_)));
     assert!(send(&mut sender, &mut receiver, &manifest, |_, _| {}).is_ok());
 
     // The process is killed before the files are synced. The page cache still shows them as a whole.
     receiver.disk.kill();
     let mut receiver = receiver.restart();
-    assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), Load::Failed(_)));
+    assert!(matches!(receiver.load(manifest.index, Some(install.clone()), None), LoadOutcome::Failed(_)));
 
     receiver.take(&mut sender, &manifest);
     receiver.disk.crash_keeping(|| false, |_, _| false);
@@ -248,10 +248,10 @@ fn a_piece_that_was_spoiled_on_its_way_is_found_and_can_be_sent_again() {
                 bytes[bit / 8] ^= 1 << (bit % 8);
             }
         };
-        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, spoil), Gathered::Failed(_)));
+        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, spoil), GatherOutcome::Failed(_)));
         assert!(receiver.disk.paths().is_empty(), "it was thrown away");
     }
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Verified(8)));
+    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(8)));
 }
 
 #[test]
@@ -264,7 +264,7 @@ fn a_file_that_has_rotted_here_is_not_taken_for_the_one_offered() {
     // A bit in a record, and one in the hash at the end.
     for bit in [200, last] {
         receiver.disk.flip_bit(&base, bit);
-        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Verified(6)));
+        assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(6)));
         receiver.worker.submit(CheckpointJob::Discard { replica: REPLICA, staging: manifest.staging() });
         receiver.run();
         receiver.disk.flip_bit(&base, bit);
@@ -283,9 +283,9 @@ fn a_replica_that_lost_its_own_takes_an_older_one_that_its_log_goes_on_from() {
     let base = receiver.disk.paths().into_iter().find(|path| path.ends_with("base-11")).unwrap();
     receiver.disk.flip_bit(&base, 200);
     let mut receiver = receiver.restart();
-    assert!(matches!(receiver.load(history.index(8), None, None), Load::Failed(_)));
+    assert!(matches!(receiver.load(history.index(8), None, None), LoadOutcome::Failed(_)));
     let manifest = offer(&mut sender, STREAM).unwrap();
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Verified(8)));
+    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(8)));
     let loaded = receiver.load(history.index(8), Some(install_of(&manifest)), None);
     assert_eq!(receiver.check(&history, loaded), history.index(8));
     receiver.write(&history, 9..=10);
@@ -301,7 +301,7 @@ fn an_install_whose_files_are_nowhere_fails_and_leaves_all_as_it_is() {
     let manifest = offer(&mut sender, STREAM).unwrap();
     let paths = receiver.disk.paths();
     let failed = receiver.load(manifest.index, Some(install_of(&manifest)), Some(history.initial()));
-    assert!(matches!(failed, Load::Failed(_)));
+    assert!(matches!(failed, LoadOutcome::Failed(_)));
     assert_eq!(receiver.disk.paths(), paths);
 }
 
@@ -329,14 +329,14 @@ fn lists_that_can_not_be_a_checkpoint_are_refused() {
     let paths = receiver.disk.paths();
     for manifest in lists {
         assert!(
-            matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Failed(_)),
+            matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Failed(_)),
             "{manifest:?}"
         );
         assert_eq!(receiver.disk.paths(), paths);
     }
 
     let other_digest = bad(&|manifest| manifest.digest.0 ^= 1);
-    assert!(matches!(gather(&mut sender, &mut receiver, &other_digest, |_, _| {}), Gathered::Failed(_)));
+    assert!(matches!(gather(&mut sender, &mut receiver, &other_digest, |_, _| {}), GatherOutcome::Failed(_)));
 }
 
 #[test]
@@ -347,7 +347,7 @@ fn running_out_of_space_for_a_peers_files_loses_only_those_files() {
     let used = receiver.disk.bytes_used();
     receiver.disk.set_bytes_max(Some(used + used / 2));
     let gathered = gather(&mut sender, &mut receiver, &manifest, |_, _| {});
-    assert!(matches!(gathered, Gathered::Failed(reason) if reason.contains("no space left")));
+    assert!(matches!(gathered, GatherOutcome::Failed(reason) if reason.contains("no space left")));
     let loaded = receiver.load(history.index(3), None, None);
     assert_eq!(receiver.check(&history, loaded), history.index(3));
 }
@@ -381,7 +381,7 @@ fn a_stream_that_broke_off_is_gone_on_with_and_one_thrown_away_leaves_nothing() 
 
     assert!(matches!(
         gather(&mut sender, &mut receiver, &manifest, |file, _| assert_ne!(file, 0)),
-        Gathered::Verified(7)
+        GatherOutcome::Verified(7)
     ));
 
     receiver.worker.submit(CheckpointJob::Discard { replica: REPLICA, staging });
@@ -455,9 +455,9 @@ fn leftover_files_survive_a_load_and_are_verified_before_use() {
     assert_eq!((receiver.check(&history, loaded), stagings(&receiver)), (history.index(3), 1));
     let path = receiver.disk.paths().into_iter().find(|path| path.contains("staging-") && path.ends_with("delta-51"));
     receiver.disk.flip_bit(&path.expect("it was sent whole"), 300);
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Failed(_)));
+    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Failed(_)));
     assert_eq!(stagings(&receiver), 0, "it can't be told which file it was");
-    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), Gathered::Verified(5)));
+    assert!(matches!(gather(&mut sender, &mut receiver, &manifest, |_, _| {}), GatherOutcome::Verified(5)));
 }
 
 #[test]

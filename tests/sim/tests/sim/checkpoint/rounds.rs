@@ -7,9 +7,9 @@ use kv_core::checkpoint::{
 use kv_sim::disk::MemoryStore;
 
 use crate::checkpoint::{
-    bench::{Bench, Load, REPLICA},
+    bench::{Bench, LoadOutcome, REPLICA},
     history::History,
-    install::{Gathered, STREAM, gather, install_of, offer, send},
+    install::{GatherOutcome, STREAM, gather, install_of, offer, send},
 };
 
 /// A base of 200 KB, and deltas that replace, delete and add records.
@@ -36,22 +36,22 @@ impl Round {
         sender.write(&history, 1..=2);
         let first = offer(&mut sender, STREAM).unwrap();
         receiver.take(&mut sender, &first);
-        assert!(matches!(receiver.load(first.index, Some(install_of(&first)), None), Load::Loaded(..)));
+        assert!(matches!(receiver.load(first.index, Some(install_of(&first)), None), LoadOutcome::Loaded(..)));
         sender.write(&history, 3..=5);
         let second = offer(&mut sender, STREAM).unwrap();
         Self { history, sender, receiver, first, second }
     }
 
-    fn gather(&mut self) -> Gathered {
+    fn gather(&mut self) -> GatherOutcome {
         gather(&mut self.sender, &mut self.receiver, &self.second, |_, _| {})
     }
 
-    fn load(&mut self) -> Load {
+    fn load(&mut self) -> LoadOutcome {
         self.receiver.load(self.second.index, Some(install_of(&self.second)), None)
     }
 
     fn finish(&mut self, files_sent: usize) {
-        assert!(matches!(self.gather(), Gathered::Verified(sent) if sent == files_sent));
+        assert!(matches!(self.gather(), GatherOutcome::Verified(sent) if sent == files_sent));
         let loaded = self.load();
         assert_eq!(self.receiver.check(&self.history, loaded), self.second.index);
     }
@@ -67,7 +67,7 @@ fn the_first_round_reads_the_base_once_and_the_second_neither_reads_nor_writes_i
     let base_bytes = round.first.files[0].bytes;
     let work = round.receiver.disk.take_counters();
     assert!((base_bytes..base_bytes * 11 / 10).contains(&work.bytes_read), "{work:?}");
-    assert!(matches!(round.gather(), Gathered::Verified(3)));
+    assert!(matches!(round.gather(), GatherOutcome::Verified(3)));
     let loaded = round.load();
     let work = round.receiver.disk.take_counters();
     assert!(work.bytes_read + work.bytes_written < base_bytes / 5, "{work:?}");
@@ -87,7 +87,7 @@ fn a_disk_without_links_copies() {
 fn a_crash_at_any_step_of_a_further_round_leaves_the_state_that_the_log_names() {
     let mut round = Round::second(Bench::new());
     round.receiver.disk.record_images();
-    assert!(matches!(round.gather(), Gathered::Verified(3)));
+    assert!(matches!(round.gather(), GatherOutcome::Verified(3)));
     let logged = round.receiver.disk.images_taken();
     round.load();
     for (step, image) in round.receiver.disk.take_images().iter().enumerate() {
@@ -109,7 +109,10 @@ fn a_new_delta_that_was_spoiled_is_refused() {
     for spoiled in 2..5 {
         let mut round = Round::second(Bench::new());
         let spoil = |file, bytes: &mut Vec<u8>| bytes[30] ^= u8::from(file == spoiled);
-        assert!(matches!(gather(&mut round.sender, &mut round.receiver, &round.second, spoil), Gathered::Failed(_)));
+        assert!(matches!(
+            gather(&mut round.sender, &mut round.receiver, &round.second, spoil),
+            GatherOutcome::Failed(_)
+        ));
         round.finish(3);
     }
 }
@@ -128,14 +131,14 @@ fn a_new_delta_with_right_checksums_and_a_wrong_record_is_refused() {
     round.second.files[4].hash = xxhash_rust::xxh3::xxh3_128(&bytes[..hashed]);
     bytes[hashed..].copy_from_slice(&round.second.files[4].hash.to_le_bytes());
     round.sender.disk.replace(path, bytes);
-    assert!(matches!(round.gather(), Gathered::Failed(reason) if reason.contains("do not add up")));
+    assert!(matches!(round.gather(), GatherOutcome::Failed(reason) if reason.contains("do not add up")));
 }
 
 #[test]
 fn a_kept_file_whose_rot_fails_a_round_is_fetched_in_the_next() {
     let mut round = Round::second(Bench::new());
     round.corrupt_base(30);
-    assert!(matches!(round.gather(), Gathered::Failed(_)));
+    assert!(matches!(round.gather(), GatherOutcome::Failed(_)));
     round.finish(4);
 }
 

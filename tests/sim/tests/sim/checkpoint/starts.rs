@@ -9,7 +9,7 @@ use kv_core::{
 use kv_sim::disk::AMPLE_PLAN;
 
 use crate::checkpoint::{
-    bench::{Bench, Load, REPLICA},
+    bench::{Bench, LoadOutcome, REPLICA},
     history::History,
 };
 
@@ -71,7 +71,7 @@ fn corruption_missed_at_startup_is_never_served_or_compacted_and_verification_fi
         for bit in (0..whole.disk.content(&path).unwrap().len() as u64 * 8).step_by(4_001) {
             let mut bench = Bench::on(whole.disk.fork(), whole.store.fork());
             bench.disk.flip_bit(&path, bit);
-            let Load::Loaded(..) = bench.load(newest.footer.header.index, None, None) else { continue };
+            let LoadOutcome::Loaded(..) = bench.load(newest.footer.header.index, None, None) else { continue };
             unseen += 1;
 
             for (key, value) in &newest.records {
@@ -91,7 +91,7 @@ fn corruption_missed_at_startup_is_never_served_or_compacted_and_verification_fi
 
             assert!(matches!(events.last(), Some(CheckpointEvent::TreeFailed { .. })), "{events:?}");
             assert!(bench.checkpoint_files().contains(&path), "no merge has replaced it");
-            assert!(matches!(bench.load(newest.footer.header.index, None, None), Load::Failed(_)));
+            assert!(matches!(bench.load(newest.footer.header.index, None, None), LoadOutcome::Failed(_)));
             assert!(bench.store.indexed_files().is_empty(), "the next start trusts nothing either");
         }
     }

@@ -9,7 +9,7 @@ use kv_core::{
     types::{Epoch, Key, LogIndex, Position, Sequence, SessionId, Term, UserId, Value},
 };
 
-use crate::checkpoint::bench::{Bench, Load, REPLICA, SHARD};
+use crate::checkpoint::bench::{Bench, LoadOutcome, REPLICA, SHARD};
 
 fn initial() -> StateHeader {
     StateHeader {
@@ -55,7 +55,7 @@ struct Shard {
 impl Shard {
     fn load(mut bench: Bench, at_least: LogIndex) -> Self {
         let initial = (at_least == LogIndex(1)).then(initial);
-        let Load::Loaded(footer, sessions) = bench.load(at_least, None, initial) else { panic!() };
+        let LoadOutcome::Loaded(footer, sessions) = bench.load(at_least, None, initial) else { panic!() };
         let state = ShardState::from_header(footer.header, sessions, Vec::new()).expect("what was written decodes");
         Self { bench, state }
     }
@@ -86,7 +86,7 @@ impl Shard {
             self.checkpoint();
         }
         match self.bench.restart().load(LogIndex(1), None, Some(initial())) {
-            Load::Loaded(footer, _) => footer.digest.to_string(),
+            LoadOutcome::Loaded(footer, _) => footer.digest.to_string(),
             other => panic!("{other:?}"),
         }
     }

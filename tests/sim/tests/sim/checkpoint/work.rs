@@ -13,7 +13,7 @@ use kv_core::{
 };
 
 use crate::checkpoint::{
-    bench::{Bench, Load},
+    bench::{Bench, LoadOutcome},
     history::History,
     install::offer,
 };
@@ -140,7 +140,7 @@ fn a_disk_that_does_not_read_back_what_was_written_stops_the_worker() {
     let mut bench = bench.restart();
     let loaded = bench.load(history.index(1), None, None);
     assert_eq!(bench.check(&history, loaded), history.index(1));
-    assert!(matches!(bench.load(LogIndex(1), None, None), Load::Loaded(..)));
+    assert!(matches!(bench.load(LogIndex(1), None, None), LoadOutcome::Loaded(..)));
 }
 
 #[test]

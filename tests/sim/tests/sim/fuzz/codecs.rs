@@ -17,7 +17,7 @@ use kv_core::{
         ShardState,
         record::{
             Footer, SplitChild, StateHeader,
-            codec::{Stored, decode_footer, decode_record, encode_entry, encode_footer, node_key},
+            codec::{StoredEntry, decode_footer, decode_record, encode_entry, encode_footer, node_key},
         },
     },
     types::{
@@ -283,8 +283,11 @@ fn state() {
         with_mode(2, &node),
         with_mode(
             3,
-            &Stored { entry: Entry { revision: Revision(3), value: Value::default() }, deadline: Some(LogTime(900)) }
-                .encode(),
+            &StoredEntry {
+                entry: Entry { revision: Revision(3), value: Value::default() },
+                deadline: Some(LogTime(900)),
+            }
+            .encode(),
         ),
         with_mode(3, &encode_entry(Revision(300), &Value::new("value").unwrap())),
     ];

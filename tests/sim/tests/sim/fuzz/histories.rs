@@ -39,7 +39,8 @@ const JEPSEN: [&str; 4] = [
 /// After an even first byte the input is in JSON lines, and after an odd one as the simulator prints it.
 #[test]
 fn a_run() {
-    let generated = generate::run(generate::Shape { operations: 6, clients: 2, keys: 1, unknown_percent: 20, seed: 1 });
+    let generated =
+        generate::run(generate::RunParams { operations: 6, clients: 2, keys: 1, unknown_percent: 20, seed: 1 });
     let printed = Run { history: PRINTED.parse().unwrap(), ..Run::default() };
     let seeds = vec![
         with_mode(0, &generated.write(Vec::new()).unwrap()),
@@ -79,7 +80,7 @@ fn a_history_of_jepsen() {
             Err(error) => return refusal(&error, bytes),
         };
 
-        let (verdict, _) = register::judge_all(&history.registers, &register::Initial::Assumed);
+        let (verdict, _) = register::judge_all(&history.registers, &register::InitialValue::Assumed);
         format!("{verdict:?} {}", judge(&Run { transactions: history.transactions, ..Run::default() }))
     });
 }

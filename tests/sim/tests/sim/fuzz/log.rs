@@ -24,7 +24,7 @@ use kv_core::{
         Log, LogError, LogSettings,
         record::{Boundary, EntryKind, HardState, Install, LogBatch, LogEntry, Record, Recovered, StagingId},
     },
-    node::{Node, Opening},
+    node::{Node, OpenParams},
     settings::Settings,
     testing::bootstrap_record,
     types::{BatchNumber, Digest, LogIndex, NodeId, ReplicaId, ShardId, Term, Time},
@@ -245,7 +245,7 @@ fn check_corruption_detected(disk: &Segments) {
 
 /// Opens a node with this log. The node must refuse it, or take a turn.
 fn begin(recovered: Recovered) -> String {
-    let opening = Opening {
+    let opening = OpenParams {
         users: None,
         node: NodeId(1),
         record: bootstrap_record(3, 1, 3),

@@ -17,54 +17,54 @@ const STEPS_MAX: usize = 16;
 
 /// The result of a step: a number, a flag or bytes.
 #[derive(Debug, PartialEq, Eq)]
-enum Got {
+enum ReadValue {
     Number(u128),
     Flag(bool),
     Bytes(Vec<u8>),
 }
 
 /// One step of the reader, as selected by the bits of the byte.
-fn step(reader: &mut Reader, what: u8) -> Option<Got> {
-    let number = |number: u128| Some(Got::Number(number));
+fn step(reader: &mut Reader, what: u8) -> Option<ReadValue> {
+    let number = |number: u128| Some(ReadValue::Number(number));
     let few = usize::from(what >> 4);
     match what & 15 {
         0 => number(reader.u8().ok()?.into()),
-        1 => reader.bool().ok().map(Got::Flag),
+        1 => reader.bool().ok().map(ReadValue::Flag),
         2 => number(reader.u32().ok()?.into()),
         3 => number(reader.u64().ok()?.into()),
         4 => number(reader.u128().ok()?),
-        5 => reader.take(few).ok().map(|bytes| Got::Bytes(bytes.to_vec())),
-        6 => reader.take(usize::MAX - few).ok().map(|bytes| Got::Bytes(bytes.to_vec())),
-        7..10 => reader.bytes().ok().map(|bytes| Got::Bytes(bytes.to_vec())),
+        5 => reader.take(few).ok().map(|bytes| ReadValue::Bytes(bytes.to_vec())),
+        6 => reader.take(usize::MAX - few).ok().map(|bytes| ReadValue::Bytes(bytes.to_vec())),
+        7..10 => reader.bytes().ok().map(|bytes| ReadValue::Bytes(bytes.to_vec())),
         10..13 => number(reader.count(few).ok()? as u128),
         _ => number(reader.varint().ok()?.into()),
     }
 }
 
 /// The same step on plain bytes.
-fn plain_step(rest: &mut &[u8], what: u8) -> Option<Got> {
+fn plain_step(rest: &mut &[u8], what: u8) -> Option<ReadValue> {
     let few = usize::from(what >> 4);
     match what & 15 {
         0 => plain_number(rest, 1),
         1 => match plain_take(rest, 1)? {
-            [0] => Some(Got::Flag(false)),
-            [1] => Some(Got::Flag(true)),
+            [0] => Some(ReadValue::Flag(false)),
+            [1] => Some(ReadValue::Flag(true)),
             _ => None,
         },
         2 => plain_number(rest, 4),
         3 => plain_number(rest, 8),
         4 => plain_number(rest, 16),
-        5 => plain_take(rest, few as u128).map(|bytes| Got::Bytes(bytes.to_vec())),
-        6 => plain_take(rest, (usize::MAX - few) as u128).map(|bytes| Got::Bytes(bytes.to_vec())),
+        5 => plain_take(rest, few as u128).map(|bytes| ReadValue::Bytes(bytes.to_vec())),
+        6 => plain_take(rest, (usize::MAX - few) as u128).map(|bytes| ReadValue::Bytes(bytes.to_vec())),
         7..10 => {
             let count = plain_varint(rest)?;
-            plain_take(rest, count.into()).map(|bytes| Got::Bytes(bytes.to_vec()))
+            plain_take(rest, count.into()).map(|bytes| ReadValue::Bytes(bytes.to_vec()))
         }
         10..13 => {
             let count = u128::from(plain_varint(rest)?);
-            (count * few.max(1) as u128 <= rest.len() as u128).then_some(Got::Number(count))
+            (count * few.max(1) as u128 <= rest.len() as u128).then_some(ReadValue::Number(count))
         }
-        _ => plain_varint(rest).map(|number| Got::Number(number.into())),
+        _ => plain_varint(rest).map(|number| ReadValue::Number(number.into())),
     }
 }
 
@@ -75,9 +75,9 @@ fn plain_take<'a>(rest: &mut &'a [u8], count: u128) -> Option<&'a [u8]> {
     Some(taken)
 }
 
-fn plain_number(rest: &mut &[u8], bytes: u128) -> Option<Got> {
+fn plain_number(rest: &mut &[u8], bytes: u128) -> Option<ReadValue> {
     let bytes = plain_take(rest, bytes)?;
-    Some(Got::Number(bytes.iter().rev().fold(0, |number, byte| number << 8 | u128::from(*byte))))
+    Some(ReadValue::Number(bytes.iter().rev().fold(0, |number, byte| number << 8 | u128::from(*byte))))
 }
 
 /// Reads a number, and accepts only the shortest encoding of it.

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kv_core::{
     bootstrap::{BootstrapRecord, Member},
-    command::{Action, ClusterCommand, Command, Condition, Mutation, Newcomer, SessionStamp, Transaction, Write},
+    command::{Action, ClusterCommand, Command, Condition, JoiningNode, Mutation, SessionStamp, Transaction, Write},
     level::Level,
     shard_map::{Arc, DroppedChild, Members, NodeDescription, Plan, ReplicaPlace, ShardMap, Split, Standing},
     types::{
@@ -54,7 +54,7 @@ pub(super) fn commands() -> Vec<Command> {
 /// Commands of the meta shard that need the second level.
 pub(super) fn cluster_commands() -> Vec<Command> {
     let place = |replica, node| ReplicaPlace { replica: ReplicaId(replica), node: NodeId(node) };
-    let newcomer = Newcomer {
+    let newcomer = JoiningNode {
         incarnation: Incarnation(9),
         peer_address: "new:7201".to_owned(),
         client_address: "new:7101".to_owned(),
@@ -66,24 +66,24 @@ pub(super) fn cluster_commands() -> Vec<Command> {
     let node = NodeId(4);
     let shard = ShardId(1);
     let cluster = [
-        ClusterCommand::Raise { level: Level::MEMBERS, map: record(2, 1).layout() },
+        ClusterCommand::RaiseLevel { level: Level::MEMBERS, map: record(2, 1).layout() },
         ClusterCommand::Join(newcomer),
         ClusterCommand::SetMemberState { node, member_state: Standing::Draining },
-        ClusterCommand::Filled { node },
-        ClusterCommand::Back { node },
-        ClusterCommand::Minute { silent: vec![node] },
+        ClusterCommand::MarkFilled { node },
+        ClusterCommand::MarkAlive { node },
+        ClusterCommand::RecordUnreachableMinute { silent: vec![node] },
         ClusterCommand::Plan { shard, epoch: Epoch(2), nodes: vec![node, NodeId(1)] },
-        ClusterCommand::Follow {
+        ClusterCommand::ReportReplicas {
             shard,
             index: LogIndex(9),
             plan: MapVersion(7),
             voters: vec![place(1, 1)],
             others: vec![place(9, 4)],
         },
-        ClusterCommand::Gone { node, replicas: vec![ReplicaId(9)] },
+        ClusterCommand::ReplicasDeleted { node, replicas: vec![ReplicaId(9)] },
         ClusterCommand::Recover(record(2, 1).layout()),
         ClusterCommand::Split { shard, epoch: Epoch(2) },
-        ClusterCommand::Ready { shard, node },
+        ClusterCommand::SplitReady { shard, node },
         ClusterCommand::Divide { shard, child: ShardId(9) },
         ClusterCommand::Settle { shard, child: ShardId(9) },
     ];
@@ -98,7 +98,7 @@ pub(super) fn cluster_commands() -> Vec<Command> {
     ];
 
     let levels = [
-        Command::Raise(Level::MEMBERS),
+        Command::RaiseLevel(Level::MEMBERS),
         Command::Recover { level: Level::MEMBERS, last: Position(9), bump: None },
         Command::BeginGeneration(kv_core::types::Generation(7)),
         Command::TrimSessions(9),
@@ -117,9 +117,13 @@ pub(super) fn cluster_commands() -> Vec<Command> {
 /// An operator's choices of a leader. They need a batch of their own, since they raise the format of any that has them.
 pub(super) fn leader_commands() -> Vec<Command> {
     let choices = [
-        ClusterCommand::Lead { shard: ShardId(1), epoch: Epoch(2), nodes: vec![NodeId(4), NodeId(1)] },
-        ClusterCommand::Lead { shard: ShardId(0), epoch: Epoch(0), nodes: Vec::new() },
-        ClusterCommand::Lead { shard: ShardId(u64::MAX), epoch: Epoch(u64::MAX), nodes: vec![NodeId(u64::MAX); 9] },
+        ClusterCommand::SetPreferredLeader { shard: ShardId(1), epoch: Epoch(2), nodes: vec![NodeId(4), NodeId(1)] },
+        ClusterCommand::SetPreferredLeader { shard: ShardId(0), epoch: Epoch(0), nodes: Vec::new() },
+        ClusterCommand::SetPreferredLeader {
+            shard: ShardId(u64::MAX),
+            epoch: Epoch(u64::MAX),
+            nodes: vec![NodeId(u64::MAX); 9],
+        },
     ];
     choices.into_iter().map(|command| Command::Cluster(Box::new(command))).collect()
 }

@@ -8,13 +8,13 @@ use kv_core::{
     codec::CodecError,
     command::{
         Command, Transaction, decode_batch, encode_batch,
-        two_phase::{Decision, NotDone, StepAnswer, decode_step_result, encode_step_result},
+        two_phase::{AbortReason, Decision, StepAnswer, decode_step_result, encode_step_result},
     },
     level::Level,
     topic::{
-        Awaited, Expired, Extra, Failure, Group, Head, Index, KeyKind, Limits, Moment, Name, OFFSETS_MAX, Page,
-        Partition, Pin, Plan, PlannedWrite, Publishing, Reasons, Settlement, Slot, Timer, TopicAction, TopicCommand,
-        TopicResult, Tuning, Verdict, after_expiry,
+        Awaited, DeadLetterReasons, ExpiredKey, Extra, Failure, Group, Head, Index, KeyKind, Limits, Moment, Name,
+        OFFSETS_MAX, Page, Partition, Pin, Plan, PlannedWrite, Publishing, Settlement, Slot, Timer, TopicAction,
+        TopicCommand, TopicResult, Tuning, Verdict, after_expiry,
     },
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
@@ -105,7 +105,7 @@ fn decode(key: &Key, record: Entry) -> Result<(), CodecError> {
         KeyKind::Pin(_) => Pin::decode(record).map(drop),
         KeyKind::Index => Index::of_topic(0, Some(record)).map(drop),
         KeyKind::Page(_) => Page::of_topic(0, Some(record)).map(drop),
-        KeyKind::Reasons => Reasons::decode(record).map(drop),
+        KeyKind::Reasons => DeadLetterReasons::decode(record).map(drop),
         KeyKind::Message(_) | KeyKind::Id | KeyKind::Clock => Ok(()),
     }
 }
@@ -124,7 +124,7 @@ fn write(entries: &mut Entries, writes: Vec<PlannedWrite>) {
 
 /// The writes after the expiry of these keys.
 fn expire(entries: &Entries, keys: &[Key]) -> Vec<PlannedWrite> {
-    let expired = |key: &Key| Some(Expired::of(Expired::concerns(key, MOMENT.level)?.1, entries[key].clone()));
+    let expired = |key: &Key| Some(ExpiredKey::of(ExpiredKey::concerns(key, MOMENT.level)?.1, entries[key].clone()));
     let expired: Vec<_> = keys.iter().filter_map(expired).collect();
     let writes = after_expiry(&partition(), &expired, MOMENT, &mut |key| {
         entries.get(key).filter(|_| !keys.contains(key)).cloned()
@@ -257,7 +257,7 @@ fn topic_timers() {
         entries.insert(key.clone(), entry(rest));
         expire(
             &entries,
-            &keys.iter().filter(|key| Expired::concerns(key, MOMENT.level).is_some()).cloned().collect::<Vec<_>>(),
+            &keys.iter().filter(|key| ExpiredKey::concerns(key, MOMENT.level).is_some()).cloned().collect::<Vec<_>>(),
         );
         format!("{decoded:?} {}", commands.iter().map(|command| outcome(command, &entries)).collect::<String>())
     });
@@ -271,7 +271,7 @@ fn topic_commands() {
     for command in commands(token) {
         let decision = match plan(&command, &queues[2]).result {
             Ok(result) => Decision::Committed { revisions: vec![Revision(3)], reads: None, topic: Some(result) },
-            Err(refusal) => Decision::NotDone(NotDone::Refused(refusal)),
+            Err(refusal) => Decision::NotDone(AbortReason::Refused(refusal)),
         };
         seeds.push(with_mode(1, &encode_step_result(&Ok(StepAnswer::Decided(decision, Vec::new())))));
         let increments = vec![(Key::new("total").unwrap(), -2)];

@@ -16,12 +16,12 @@ macro_rules! faults {
             $($(#[$doc])* $fault,)*
         }
 
-        const PLANTINGS: &[Planting] =
-            &[$(Planting { fault: Fault::$fault, scenario: $scenario, violation: Violation::$violation },)*];
+        const PLANTINGS: &[FaultCase] =
+            &[$(FaultCase { fault: Fault::$fault, scenario: $scenario, violation: Violation::$violation },)*];
     };
 }
 
-struct Planting {
+struct FaultCase {
     fault: Fault,
     scenario: Scenario,
     violation: Violation,
@@ -102,7 +102,7 @@ faults! {
 #[test]
 fn the_judge_finds_every_planted_fault() {
     let mut missed = Vec::new();
-    for &Planting { fault, scenario, violation } in PLANTINGS {
+    for &FaultCase { fault, scenario, violation } in PLANTINGS {
         match (Model { scenario, fault: Some(fault) }).search(|found| found == violation) {
             Err(trace) => println!("{fault:?}\n{trace}"),
             Ok(_) => missed.push(fault),

@@ -8,7 +8,7 @@ use super::{
     steps::LockName,
 };
 
-pub(super) type Judged<T = ()> = Result<T, Violation>;
+pub(super) type CheckResult<T = ()> = Result<T, Violation>;
 
 /// Each violation has a planted fault that causes it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -32,7 +32,7 @@ pub(super) enum Violation {
 
 impl Model {
     /// The transaction happens in the perfect store.
-    pub(super) fn judge_commit(&self, state: &mut State, txn: usize) -> Judged {
+    pub(super) fn judge_commit(&self, state: &mut State, txn: usize) -> CheckResult {
         let uses = &self.scenario.transactions[txn].uses;
         let reads = [A, B, C].map(|key| uses[key].read(state.keys[key].truth));
         if state.fates[txn].committed.replace(reads).is_some() {
@@ -46,7 +46,7 @@ impl Model {
     }
 
     /// The client hears the primary shard's outcome. The outcome of a commit may be that of another request under the same number.
-    pub(super) fn judge_answer(&self, state: &mut State, txn: usize, outcome: Outcome) -> Judged {
+    pub(super) fn judge_answer(&self, state: &mut State, txn: usize, outcome: Outcome) -> CheckResult {
         state.fates[txn].reported_aborted |= outcome == Outcome::Aborted;
         let Outcome::Committed(reads) = outcome else { return Ok(()) };
         let transactions = self.scenario.transactions;
@@ -56,7 +56,7 @@ impl Model {
     }
 
     /// Judges the state as it is, and then as recovery would leave it.
-    pub(super) fn judge_state(&self, state: &State) -> Judged {
+    pub(super) fn judge_state(&self, state: &State) -> CheckResult {
         for fate in &state.fates {
             demand(!(fate.committed.is_some() && fate.reported_aborted), Violation::CommittedAndAborted)?;
         }
@@ -65,7 +65,7 @@ impl Model {
     }
 
     /// Each key holds its truth, or has a listed lock that will write it.
-    fn judge_values(&self, state: &State) -> Judged {
+    fn judge_values(&self, state: &State) -> CheckResult {
         for (at, key) in state.keys.iter().enumerate() {
             let committer = key.holder().filter(|_| key.lock(key.newest).is_listed);
             let pending = committer.and_then(|txn| self.scenario.transactions[txn].uses[at].action);
@@ -76,7 +76,7 @@ impl Model {
 
     /// All coordinators die now. Recovery must free each lock while the others stay, so no deadlock exists and every read ends.
     /// It must also free all locks in a row, and leave true values and empty lists.
-    fn judge_recovery(&self, state: &State) -> Judged {
+    fn judge_recovery(&self, state: &State) -> CheckResult {
         let mut end = *state;
         for key in 0..KEYS {
             self.recover_lock(&mut state.clone(), key)?;
@@ -90,7 +90,7 @@ impl Model {
     }
 
     /// Recovery frees the key with one Resolve and one Finish.
-    fn recover_lock(&self, state: &mut State, key: usize) -> Judged {
+    fn recover_lock(&self, state: &mut State, key: usize) -> CheckResult {
         let Some(txn) = state.keys[key].holder() else { return Ok(()) };
         let name = LockName { key, revision: state.keys[key].newest };
         // The Finishes of the dead coordinators are lost.
@@ -115,10 +115,10 @@ pub(super) fn follow_read(before: &State, after: &mut State) {
 }
 
 /// A read answers with the key's present value.
-pub(super) fn judge_read(value_was_true: bool) -> Judged {
+pub(super) fn judge_read(value_was_true: bool) -> CheckResult {
     demand(value_was_true, Violation::StaleRead)
 }
 
-fn demand(holds: bool, otherwise: Violation) -> Judged {
+fn demand(holds: bool, otherwise: Violation) -> CheckResult {
     if holds { Ok(()) } else { Err(otherwise) }
 }

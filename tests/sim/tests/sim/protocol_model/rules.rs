@@ -5,14 +5,14 @@
 
 use super::{
     Fault, Model,
-    judge::{self, Judged},
+    judge::{self, CheckResult},
     scenario::{A, ABSENT, B, C, KEYS, Map, Value},
     state::{ModelLock, Outcome, Reads, State, Verdict, WaitingRead},
     steps::{LockName, NamedLocks, Step, names},
 };
 
 impl Model {
-    pub(super) fn apply(&self, before: &State, step: Step) -> Judged<State> {
+    pub(super) fn apply(&self, before: &State, step: Step) -> CheckResult<State> {
         let mut state = *before;
         match step {
             Step::Prepare { txn, shard, keys } => self.prepare(&mut state, txn, shard, keys),
@@ -64,7 +64,7 @@ impl Model {
     }
 
     /// The primary shard decides an undecided transaction. It answers with the outcome, and with a verdict on each lock.
-    fn decide(&self, state: &mut State, txn: usize, shard: usize, locks: NamedLocks) -> Judged {
+    fn decide(&self, state: &mut State, txn: usize, shard: usize, locks: NamedLocks) -> CheckResult {
         if self.primary(state, txn) != shard {
             return Ok(());
         }
@@ -116,7 +116,7 @@ impl Model {
     }
 
     /// The primary shard changes its own keys and lists the locks that write. The Decide carries the values that the Prepares read.
-    fn commit(&self, state: &mut State, txn: usize, locks: NamedLocks) -> Judged<Reads> {
+    fn commit(&self, state: &mut State, txn: usize, locks: NamedLocks) -> CheckResult<Reads> {
         self.judge_commit(state, txn)?;
         let map = self.map(state);
         let primary = self.primary(state, txn);
@@ -135,7 +135,7 @@ impl Model {
     }
 
     /// The primary shard aborts an undecided transaction, even if its own keys are locked. It answers like Decide.
-    pub(super) fn resolve(&self, state: &mut State, txn: usize, shard: usize, lock: Option<LockName>) -> Judged {
+    pub(super) fn resolve(&self, state: &mut State, txn: usize, shard: usize, lock: Option<LockName>) -> CheckResult {
         let is_primary = self.primary(state, txn) == shard;
         if !is_primary && !self.has(Fault::FormerPrimaryAnswers) {
             return Ok(());
@@ -212,7 +212,7 @@ impl Model {
     }
 
     /// A read looks at the key's shard, and never asks the primary shard. It answers at once unless the key has a lock with an action.
-    fn begin_read(&self, state: &mut State, at: usize) -> Judged {
+    fn begin_read(&self, state: &mut State, at: usize) -> CheckResult {
         let key = &state.keys[at];
         let value_was_true = key.value == key.truth;
         let must_wait = key.holder().is_some_and(|holder| self.action(holder, at).is_some());
@@ -224,7 +224,7 @@ impl Model {
     }
 
     /// The read answers with the key's value once the lock that it met is gone. It ignores any later lock.
-    fn end_read(&self, state: &mut State) -> Judged {
+    fn end_read(&self, state: &mut State) -> CheckResult {
         let Some(read) = state.read else { return Ok(()) };
         let key = &state.keys[usize::from(read.key)];
         let ends_early = self.has(Fault::ReadWaitsOnlyForCommit) && key.lock(read.revision).is_listed;

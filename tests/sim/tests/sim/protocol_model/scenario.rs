@@ -40,12 +40,12 @@ pub(super) struct Scenario {
 pub(super) struct Transaction {
     /// Its number in the client's session. Only a faulty client gives two requests one number.
     pub(super) number: usize,
-    pub(super) uses: [Use; KEYS],
+    pub(super) uses: [KeyAccess; KEYS],
     /// The first key that it writes, or its first key if it writes none.
     pub(super) primary_key: usize,
 }
 
-pub(super) const fn transaction(number: usize, uses: [Use; KEYS]) -> Transaction {
+pub(super) const fn transaction(number: usize, uses: [KeyAccess; KEYS]) -> Transaction {
     let is_read_only = uses[A].action.is_none() && uses[B].action.is_none() && uses[C].action.is_none();
     let mut primary_key = A;
     while !uses[primary_key].is_used() || (uses[primary_key].action.is_none() && !is_read_only) {
@@ -56,7 +56,7 @@ pub(super) const fn transaction(number: usize, uses: [Use; KEYS]) -> Transaction
 
 /// A transaction's use of one key.
 #[derive(Clone, Copy)]
-pub(super) struct Use {
+pub(super) struct KeyAccess {
     /// The key must hold this value.
     pub(super) compare: Option<Value>,
     pub(super) reads: bool,
@@ -64,19 +64,19 @@ pub(super) struct Use {
     pub(super) action: Option<Value>,
 }
 
-pub(super) const UNUSED: Use = Use { compare: None, reads: false, action: None };
-pub(super) const READ: Use = UNUSED.and_read();
-pub(super) const DELETE: Use = put(ABSENT);
+pub(super) const UNUSED: KeyAccess = KeyAccess { compare: None, reads: false, action: None };
+pub(super) const READ: KeyAccess = UNUSED.and_read();
+pub(super) const DELETE: KeyAccess = put(ABSENT);
 
-pub(super) const fn put(value: Value) -> Use {
-    Use { action: Some(value), ..UNUSED }
+pub(super) const fn put(value: Value) -> KeyAccess {
+    KeyAccess { action: Some(value), ..UNUSED }
 }
 
-pub(super) const fn require(value: Value) -> Use {
-    Use { compare: Some(value), ..UNUSED }
+pub(super) const fn require(value: Value) -> KeyAccess {
+    KeyAccess { compare: Some(value), ..UNUSED }
 }
 
-impl Use {
+impl KeyAccess {
     pub(super) const fn and_read(self) -> Self {
         Self { reads: true, ..self }
     }

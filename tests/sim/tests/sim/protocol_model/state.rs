@@ -25,7 +25,7 @@ pub(super) struct State {
     /// Reads change nothing, so one read at a time stands for all.
     pub(super) read: Option<WaitingRead>,
     /// The judge's notes on each transaction.
-    pub(super) fates: [Fate; TRANSACTIONS_MAX],
+    pub(super) fates: [TransactionStatus; TRANSACTIONS_MAX],
 }
 
 impl State {
@@ -121,7 +121,7 @@ pub(super) struct WaitingRead {
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
-pub(super) struct Fate {
+pub(super) struct TransactionStatus {
     /// The transaction has committed, and the keys that it reads had this truth then.
     pub(super) committed: Option<Reads>,
     /// The client may have heard that the transaction will never commit.

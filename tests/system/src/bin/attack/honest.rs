@@ -18,12 +18,12 @@ use kv_judge::{
     history::{
         Answer,
         recorder::Recorder,
-        run::{About, Run},
+        run::{Run, RunMetadata},
     },
 };
 use kv_tests::{
     harness::LocalCluster,
-    workloads::{self, Shape, Workload},
+    workloads::{self, LoadConfig, Workload},
 };
 use tokio::{task::JoinHandle, time::sleep};
 
@@ -47,7 +47,7 @@ const JUDGED_KEYS: u64 = 6;
 const JUDGED_KEY_SECS: u64 = 20;
 
 /// All honest clients at work.
-pub(crate) struct Honest {
+pub(crate) struct HonestClients {
     /// The measuring client.
     pub(crate) load: load::Load,
     /// A client for questions about the cluster's status.
@@ -62,25 +62,25 @@ pub(crate) struct Honest {
 /// The newcomers, and the time of each from its first packet to its last answer.
 #[derive(Debug, Default)]
 pub(crate) struct Newcomers {
-    seen: Mutex<Seen>,
+    seen: Mutex<NewcomerResults>,
     /// The first read that missed the newcomer's own write. It fails the run, also outside a window or without times.
     wrong_read: OnceLock<String>,
 }
 
 /// The results of newcomers in a period.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Seen {
+pub(crate) struct NewcomerResults {
     pub(crate) took: Vec<Duration>,
     pub(crate) failed: Vec<String>,
 }
 
 impl Newcomers {
     /// Takes the results so far.
-    fn take(&self) -> Seen {
+    fn take(&self) -> NewcomerResults {
         std::mem::take(&mut *self.lock())
     }
 
-    fn lock(&self) -> MutexGuard<'_, Seen> {
+    fn lock(&self) -> MutexGuard<'_, NewcomerResults> {
         self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -109,7 +109,7 @@ impl Newcomers {
     }
 }
 
-impl Honest {
+impl HonestClients {
     /// Writes all keys, then starts all clients.
     pub(crate) async fn start(
         cluster: &LocalCluster,
@@ -128,15 +128,15 @@ impl Honest {
         let load = load::Load::start(vec![target], Plan { pace, ..plan })?;
 
         let path = directory.join("attack.run.jsonl");
-        let about = About {
+        let about = RunMetadata {
             program: "attack".to_owned(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             seed: options.seed,
             workload: "mixed".to_owned(),
-            ..About::default()
+            ..RunMetadata::default()
         };
         let recorder = Recorder::start(&path, &about).map_err(|error| format!("{}: {error}", path.display()))?;
-        let shape = Shape {
+        let shape = LoadConfig {
             workloads: vec![Workload::Register, Workload::Append, Workload::Counter],
             tasks: JUDGED_TASKS,
             keys: JUDGED_KEYS,
@@ -163,7 +163,7 @@ impl Honest {
     }
 
     /// Measures for this time.
-    pub(crate) async fn window(&self, length: Duration) -> (load::Window, Seen) {
+    pub(crate) async fn window(&self, length: Duration) -> (load::Window, NewcomerResults) {
         let _before = self.newcomers.take();
         let window = self.load.window(length).await;
         (window, self.newcomers.take())

@@ -7,8 +7,8 @@ use kv_tests::harness::usage::{self, Usage};
 use tokio::time::sleep;
 
 use crate::{
-    honest::Seen,
-    report::{Half, Latency},
+    honest::NewcomerResults,
+    report::{Latency, PhaseStats},
 };
 
 /// Pause between two measurements of the attacked process.
@@ -16,9 +16,9 @@ const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The sum of all windows of one kind, quiet or attacked.
 #[derive(Debug, Default)]
-pub(crate) struct Sum {
+pub(crate) struct WindowTotals {
     record: Record,
-    newcomers: Seen,
+    newcomers: NewcomerResults,
     elapsed: Duration,
     /// CPU time of the attacked node.
     cpu: Duration,
@@ -28,8 +28,8 @@ pub(crate) struct Sum {
     waiting: u64,
 }
 
-impl Sum {
-    pub(crate) fn add(&mut self, window: Window, newcomers: Seen, cpu: Duration) {
+impl WindowTotals {
+    pub(crate) fn add(&mut self, window: Window, newcomers: NewcomerResults, cpu: Duration) {
         let mut both = Side::default();
         for (all, one) in [(&mut self.record.puts, &window.record.puts), (&mut self.record.gets, &window.record.gets)] {
             all.latency.add(&one.latency).expect("all have the same bounds");
@@ -48,13 +48,13 @@ impl Sum {
     }
 
     /// The sum as figures.
-    pub(crate) fn half(&self) -> Half {
+    pub(crate) fn half(&self) -> PhaseStats {
         let puts = &self.record.puts;
         let gets = &self.record.gets;
         let mut newcomers = self.newcomers.took.clone();
         newcomers.sort_unstable();
         let ms = |took: Option<&Duration>| took.map_or(0.0, |took| took.as_secs_f64() * 1e3);
-        Half {
+        PhaseStats {
             operations: self.record.operations(),
             errors: self.record.errors.clone(),
             not_found: gets.latency.len() - gets.found,

@@ -35,9 +35,9 @@ pub(crate) struct Line {
     /// Offered operations a second.
     pub(crate) rate: u32,
     /// Measurements without the attack.
-    pub(crate) quiet: Half,
+    pub(crate) quiet: PhaseStats,
     /// Measurements under the attack.
-    pub(crate) attacked: Half,
+    pub(crate) attacked: PhaseStats,
     /// Memory of the attacked node before the attack, and its maximum.
     pub(crate) resident_before_bytes: u64,
     pub(crate) resident_peak_bytes: u64,
@@ -59,7 +59,7 @@ pub(crate) struct Line {
 
 /// Windows without an attack, or under it.
 #[derive(Clone, Debug, Default, Serialize)]
-pub(crate) struct Half {
+pub(crate) struct PhaseStats {
     /// Calls that succeeded, calls that failed by name, gets that did not find their key, and due calls that had not
     /// begun.
     pub(crate) operations: u64,
@@ -208,11 +208,11 @@ mod tests {
     use super::*;
 
     fn line() -> Line {
-        let half = |p99_ms| Half {
+        let half = |p99_ms| PhaseStats {
             operations: 100,
             newcomers: 5,
             put: Latency { p50_ms: 1.0, p99_ms, worst_ms: 9.0 },
-            ..Half::default()
+            ..PhaseStats::default()
         };
         Line {
             kind: "idle".to_owned(),

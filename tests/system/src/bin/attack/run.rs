@@ -16,9 +16,9 @@ use tokio::{
 use crate::{
     attacker::Tally,
     cluster::{Layout, settle, terms},
-    honest::Honest,
+    honest::HonestClients,
     kinds::{Kind, Port},
-    measure::{Peak, Sum},
+    measure::{Peak, WindowTotals},
     options::Options,
     overload,
     report::{self, Line, files_are_back},
@@ -66,7 +66,7 @@ async fn run_in(options: &Options, kinds: &[Kind], layout: &Layout) -> Result<bo
     println!("attack      {}", layout.describe());
     let flags: Vec<_> = options.server_flags.split_whitespace().collect();
     let mut cluster = layout.start(&flags).await?;
-    let honest = Honest::start(&cluster, ATTACKED, options, layout.directory()).await?;
+    let honest = HonestClients::start(&cluster, ATTACKED, options, layout.directory()).await?;
     settle(&honest.client).await?;
     report::print_head();
     let mut held = true;
@@ -83,7 +83,12 @@ async fn run_in(options: &Options, kinds: &[Kind], layout: &Layout) -> Result<bo
     Ok(held && broken.is_empty())
 }
 
-async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, honest: &Honest) -> Result<Line, String> {
+async fn try_kind(
+    options: &Options,
+    kind: Kind,
+    cluster: &mut LocalCluster,
+    honest: &HonestClients,
+) -> Result<Line, String> {
     let node = cluster.process(ATTACKED).ok_or("the attacked node does not run")?;
     let addresses = cluster.addresses(ATTACKED);
     let target = match kind.port {
@@ -96,8 +101,8 @@ async fn try_kind(options: &Options, kind: Kind, cluster: &mut LocalCluster, hon
     let terms_before = terms(&status().await?);
     let peak = Peak::default();
     let length = Duration::from_secs(options.secs);
-    let mut quiet = Sum::default();
-    let mut attacked = Sum::default();
+    let mut quiet = WindowTotals::default();
+    let mut attacked = WindowTotals::default();
     let mut tally = Tally::default();
     let mut attacker_cpu = Duration::ZERO;
     let mut attacked_time = Duration::ZERO;

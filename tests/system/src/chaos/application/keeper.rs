@@ -36,14 +36,14 @@ pub(crate) const VARIABLE: &str = "KV_TEST_KEEPER";
 const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A command under its keeper. Dropping it kills all of the command's processes.
-pub(super) struct Kept {
+pub(super) struct SupervisedCommand {
     keeper: Process,
     socket: UnixStream,
     status: Option<ExitStatus>,
     _capture: Capture,
 }
 
-impl Kept {
+impl SupervisedCommand {
     /// Starts a keeper. `set_up` gives it the command as its arguments, and the command's variables. The command's output
     /// is appended to the file `output`.
     pub(super) fn spawn(output: &Path, set_up: impl FnOnce(&mut Command)) -> Result<Self, String> {
@@ -87,7 +87,7 @@ impl Kept {
     }
 }
 
-impl Drop for Kept {
+impl Drop for SupervisedCommand {
     fn drop(&mut self) {
         let _has_ended = self.socket.shutdown(Shutdown::Both);
         self.keeper.wait();

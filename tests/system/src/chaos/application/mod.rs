@@ -16,7 +16,7 @@ use std::{
 use futures_util::future::try_join_all;
 use kv_client::TOKEN_VARIABLE;
 
-use self::keeper::Kept;
+use self::keeper::SupervisedCommand;
 use super::options::Options;
 use crate::harness::until;
 
@@ -29,7 +29,7 @@ pub(crate) struct Application {
 }
 
 /// How the commands reach the cluster.
-pub(super) struct Contacts {
+pub(super) struct ConnectionInfo {
     pub(super) url: String,
     /// The URL of each node's HTTP port.
     pub(super) http: Vec<String>,
@@ -38,18 +38,18 @@ pub(super) struct Contacts {
 
 /// The state of a copy.
 enum State {
-    Running(Kept),
+    Running(SupervisedCommand),
     /// A nemesis has killed it, and will start it again.
     Killed,
     /// Its command has not begun, or has ended. Its background processes may still run.
     Idle {
-        _kept: Option<Kept>,
+        _kept: Option<SupervisedCommand>,
     },
 }
 
 impl Application {
     /// The commands of a run whose faults begin now.
-    pub(super) fn new(options: &Options, directory: &Path, contacts: Contacts) -> Self {
+    pub(super) fn new(options: &Options, directory: &Path, contacts: ConnectionInfo) -> Self {
         let end = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs().saturating_add(options.secs());
         let mut variables = vec![
             ("KV_ENDPOINTS", contacts.url.into()),
@@ -149,8 +149,8 @@ impl Application {
         Ok(())
     }
 
-    fn spawn(&self, words: &[OsString], copy: Option<usize>) -> Result<Kept, String> {
-        Kept::spawn(&self.output_path(copy), |command| {
+    fn spawn(&self, words: &[OsString], copy: Option<usize>) -> Result<SupervisedCommand, String> {
+        SupervisedCommand::spawn(&self.output_path(copy), |command| {
             // The user's own context and token are those of another cluster.
             command.args(words).env_remove("KV_CONTEXT").env_remove(TOKEN_VARIABLE);
             command.envs(self.variables.clone()).envs(copy.map(|copy| ("KV_TEST_COPY", copy.to_string())));

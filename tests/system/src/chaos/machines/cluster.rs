@@ -18,7 +18,7 @@ use super::{
     namespaces::{Namespaces, Network},
     tools::Tool,
 };
-use crate::harness::{Addresses, LocalCluster, Tampered, last_lines};
+use crate::harness::{Addresses, LocalCluster, SyscallInjector, last_lines};
 
 /// Ports inside a namespace, where nobody else listens.
 const CLIENT_PORT: u16 = 7101;
@@ -76,7 +76,7 @@ pub(crate) struct Cluster {
 }
 
 struct Node {
-    lies: Option<Tampered>,
+    lies: Option<SyscallInjector>,
     /// It runs the older server.
     is_older: bool,
     /// Its id in the cluster; 0 while it joins. A founder's is its number here.
@@ -279,7 +279,8 @@ impl Cluster {
 
         let process = self.local.spawn_with(node, command)?;
         if self.setup.lies {
-            self.nodes[node - 1].lies = Some(Tampered::new(process, "fdatasync", "retval=0", self.trace_file(node))?);
+            self.nodes[node - 1].lies =
+                Some(SyscallInjector::new(process, "fdatasync", "retval=0", self.trace_file(node))?);
         }
         Ok(())
     }

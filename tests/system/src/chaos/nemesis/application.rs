@@ -33,7 +33,7 @@ fn awake(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32)> {
 }
 
 /// Copies that stand still.
-struct Paused {
+struct PausedCopies {
     copies: Vec<usize>,
     /// Their processes, by generation.
     processes: Vec<Vec<u32>>,
@@ -61,7 +61,7 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
         world.paused_copies.borrow_mut().extend(&copies);
         // This thread also runs the proxies. If it searched, the copies would all be stopped in the middle of a call.
         let processes = spawn_blocking(move || stop(&keepers)).await.map_err(|error| error.to_string())?;
-        if let Some(earlier) = paused.replace(Paused { copies, processes, from_micros }) {
+        if let Some(earlier) = paused.replace(PausedCopies { copies, processes, from_micros }) {
             resume(world, earlier).await;
         }
 
@@ -76,7 +76,7 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
     Ok(true)
 }
 
-async fn resume(world: &World, Paused { copies, processes, from_micros }: Paused) {
+async fn resume(world: &World, PausedCopies { copies, processes, from_micros }: PausedCopies) {
     // A supervisor such as `kv lock` ends its command once it sees that its lease is over. No scheduler promises that it
     // runs first, so here it runs last.
     for (depth, generation) in processes.iter().enumerate().rev() {

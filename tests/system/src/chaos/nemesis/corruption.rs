@@ -20,7 +20,7 @@ use futures_util::future::join_all;
 use crate::{
     chaos::{
         machines::flips::{Flip, bytes_below, files_below, flip_in_the_log, flip_somewhere},
-        world::{Alone, Taken, World},
+        world::{NodeReservation, SoleFault, World},
     },
     workloads::{Load, own_reads},
 };
@@ -41,8 +41,8 @@ const EXIT_CORRUPT: i32 = 4;
 /// A node of the minority that was killed, so that its files can be changed.
 struct Victim<'a> {
     world: &'a World,
-    taken: Taken<'a>,
-    alone: Alone,
+    taken: NodeReservation<'a>,
+    alone: SoleFault,
     data: PathBuf,
     /// When it was killed, in microseconds since the run began.
     from: u64,

@@ -15,7 +15,7 @@ use kv_client::{
 use kv_proto::v1;
 
 use crate::chaos::world::{
-    REPLICAS, Taken, World,
+    NodeReservation, REPLICAS, World,
     changes::{self, Change},
 };
 
@@ -118,7 +118,10 @@ fn has_all_replicas(layout: &Layout) -> bool {
 }
 
 /// Reserves any node, if the cluster can do without one.
-async fn dispensable<'a>(world: &'a World, random: &mut fastrand::Rng) -> Option<(Taken<'a>, Change<'a>, Layout)> {
+async fn dispensable<'a>(
+    world: &'a World,
+    random: &mut fastrand::Rng,
+) -> Option<(NodeReservation<'a>, Change<'a>, Layout)> {
     let layout = changes::possible(world).await.filter(has_all_replicas)?;
     let taken = world.take_any(random)?;
     let change = Change::of(world, taken.node)?;

@@ -74,7 +74,7 @@ pub(crate) enum Nemesis {
 
 /// A requirement of a nemesis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Need {
+pub(crate) enum Requirement {
     Root,
     /// A network namespace for each node.
     Namespaces,
@@ -246,25 +246,25 @@ impl Nemesis {
     }
 
     /// Its requirements.
-    pub(crate) fn needs(self) -> &'static [Need] {
+    pub(crate) fn needs(self) -> &'static [Requirement] {
         match self {
             Self::Kill | Self::KillAll | Self::Pause | Self::Starve | Self::Transfer => &[],
             Self::Flip | Self::LogFlip | Self::Wipe => &[],
-            Self::IndexLost => &[Need::Checkpoints],
-            Self::Upgrade => &[Need::Older],
-            Self::Replace | Self::Join => &[Need::Direct],
+            Self::IndexLost => &[Requirement::Checkpoints],
+            Self::Upgrade => &[Requirement::Older],
+            Self::Replace | Self::Join => &[Requirement::Direct],
             Self::Drain | Self::Split | Self::Backup => &[],
             // Packets are dropped between namespaces. Without namespaces proxies hold bytes back.
-            Self::Partition | Self::OneWay | Self::Bridge | Self::Flap | Self::Isolate => &[Need::Links],
-            Self::Loss => &[Need::Root, Need::Namespaces],
-            Self::Slow | Self::Cut => &[Need::Proxies],
-            Self::Stall => &[Need::ClientProxies],
-            Self::DiskFull => &[Need::Root, Need::Disks],
-            Self::Power | Self::PowerAll => &[Need::Root, Need::Disks, Need::Checkpoints],
-            Self::SyncFails | Self::SyncSlow | Self::SlowNode => &[Need::Strace],
-            Self::Clock => &[Need::Clocks],
-            Self::AppPause | Self::AppKill => &[Need::Command],
-            Self::AppCut | Self::AppAnswers => &[Need::Command, Need::ClientProxies],
+            Self::Partition | Self::OneWay | Self::Bridge | Self::Flap | Self::Isolate => &[Requirement::Links],
+            Self::Loss => &[Requirement::Root, Requirement::Namespaces],
+            Self::Slow | Self::Cut => &[Requirement::Proxies],
+            Self::Stall => &[Requirement::ClientProxies],
+            Self::DiskFull => &[Requirement::Root, Requirement::Disks],
+            Self::Power | Self::PowerAll => &[Requirement::Root, Requirement::Disks, Requirement::Checkpoints],
+            Self::SyncFails | Self::SyncSlow | Self::SlowNode => &[Requirement::Strace],
+            Self::Clock => &[Requirement::Clocks],
+            Self::AppPause | Self::AppKill => &[Requirement::Command],
+            Self::AppCut | Self::AppAnswers => &[Requirement::Command, Requirement::ClientProxies],
         }
     }
 
@@ -328,7 +328,7 @@ impl fmt::Display for Nemesis {
     }
 }
 
-impl Need {
+impl Requirement {
     fn lacks(self, namespaces: bool) -> Option<String> {
         match self {
             Self::Root => (!tools::is_root()).then(|| "it needs root".to_owned()),

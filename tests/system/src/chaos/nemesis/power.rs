@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 
 use crate::chaos::{
     machines::{disks::Disk, tools::aside},
-    world::{Taken, World},
+    world::{NodeReservation, World},
 };
 
 /// Milliseconds without power.
@@ -34,7 +34,12 @@ pub(super) async fn all(world: &World, random: &mut fastrand::Rng) -> Result<boo
     did
 }
 
-async fn cut(world: &World, random: &mut fastrand::Rng, name: &str, taken: Vec<Taken<'_>>) -> Result<bool, String> {
+async fn cut(
+    world: &World,
+    random: &mut fastrand::Rng,
+    name: &str,
+    taken: Vec<NodeReservation<'_>>,
+) -> Result<bool, String> {
     let nodes: Vec<_> = taken.iter().map(|taken| taken.node).collect();
     let from = world.recorder.micros();
 

@@ -9,7 +9,7 @@ use kv_client::admin::Layout;
 use kv_core::level::Level;
 
 use super::{process::busiest, sync::SYNCS};
-use crate::{chaos::world::World, harness::Tampered};
+use crate::{chaos::world::World, harness::SyscallInjector};
 
 /// Additional milliseconds of each sync. They are too few for the node to count as stalled.
 const DELAY_MS: std::ops::Range<u64> = 80..200;
@@ -31,7 +31,7 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     let from = world.recorder.micros();
     let delay = random.u64(DELAY_MS);
     let trace = world.cluster.borrow().trace_file(taken.node);
-    let tampered = Tampered::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
+    let tampered = SyscallInjector::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
     let took = wait_for_leader_transfers(world, taken.node).await?;
     let is_judged = must_transfer_leadership && alone.still(world) && !world.stops.get();
     world.hold(Duration::from_millis(random.u64(STAYS_SLOW_MS))).await;

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 
-use crate::{chaos::world::World, harness::Tampered};
+use crate::{chaos::world::World, harness::SyscallInjector};
 
 /// The system calls that sync.
 pub(super) const SYNCS: &str = "fdatasync,fsync";
@@ -35,7 +35,7 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     world.may_end.borrow_mut().insert(taken.node);
     let skipped = random.u32(1..40);
     let trace = world.cluster.borrow().trace_file(taken.node);
-    let tampered = Tampered::new(process, SYNCS, &format!("error=EIO:when={skipped}+"), trace)?;
+    let tampered = SyscallInjector::new(process, SYNCS, &format!("error=EIO:when={skipped}+"), trace)?;
 
     let began = Instant::now();
     let mut ended = None;
@@ -89,7 +89,7 @@ pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let from = world.recorder.micros();
     let delay = random.u64(DELAY_MS);
     let trace = world.cluster.borrow().trace_file(taken.node);
-    let tampered = Tampered::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
+    let tampered = SyscallInjector::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
     world.hold(Duration::from_millis(random.u64(SLOW_MS))).await;
     let late = tampered.end("sync");
     if late > 0 {

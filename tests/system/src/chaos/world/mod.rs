@@ -21,7 +21,7 @@ use kv_judge::{
     history::{
         Mode,
         recorder::Recorder,
-        run::{RunEvent, What},
+        run::{RunEvent, RunEventData},
     },
 };
 use tokio::time::sleep;
@@ -103,7 +103,7 @@ pub(crate) struct World {
 }
 
 /// Blocked traffic, to be unblocked.
-pub(crate) struct Blocked {
+pub(crate) struct BlockedTraffic {
     rules: Vec<Rule>,
     links: Vec<(usize, usize)>,
     /// The counter of the links before.
@@ -111,23 +111,23 @@ pub(crate) struct Blocked {
 }
 
 /// A node that is reserved for one nemesis.
-pub(crate) struct Taken<'a> {
+pub(crate) struct NodeReservation<'a> {
     world: &'a World,
     pub(crate) node: usize,
 }
 
 /// Whether a fault met a whole cluster, and how many faults had been begun by then.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Alone(Option<u64>);
+pub(crate) struct SoleFault(Option<u64>);
 
-impl Alone {
+impl SoleFault {
     /// Whether no other fault has been active since. Only then did this fault cause a failure.
     pub(crate) fn still(self, world: &World) -> bool {
         self.0 == Some(world.faults_begun()) && world.faults_now() == 1
     }
 }
 
-impl Drop for Taken<'_> {
+impl Drop for NodeReservation<'_> {
     fn drop(&mut self) {
         self.world.taken.borrow_mut().remove(&self.node);
     }
@@ -171,21 +171,21 @@ impl World {
     }
 
     /// Reserves a node, if it is free and runs.
-    pub(crate) fn take(&self, node: usize) -> Option<Taken<'_>> {
+    pub(crate) fn take(&self, node: usize) -> Option<NodeReservation<'_>> {
         let free = self.cluster.borrow().runs(node) && !self.out.borrow().contains(&node);
         // Made only if the node was free, since dropping it frees the node.
-        (free && self.taken.borrow_mut().insert(node)).then(|| Taken { world: self, node })
+        (free && self.taken.borrow_mut().insert(node)).then(|| NodeReservation { world: self, node })
     }
 
     /// Reserves any node.
-    pub(crate) fn take_any(&self, random: &mut fastrand::Rng) -> Option<Taken<'_>> {
+    pub(crate) fn take_any(&self, random: &mut fastrand::Rng) -> Option<NodeReservation<'_>> {
         let mut nodes = self.nodes();
         random.shuffle(&mut nodes);
         nodes.into_iter().find_map(|node| self.take(node))
     }
 
     /// Reserves all nodes that run.
-    pub(crate) fn take_all(&self) -> Vec<Taken<'_>> {
+    pub(crate) fn take_all(&self) -> Vec<NodeReservation<'_>> {
         self.nodes().into_iter().filter_map(|node| self.take(node)).collect()
     }
 
@@ -217,9 +217,9 @@ impl World {
     }
 
     /// Waits for a whole cluster if no other fault is at work, and notes whether it is whole.
-    pub(crate) async fn alone(&self) -> Alone {
+    pub(crate) async fn alone(&self) -> SoleFault {
         let wait = if self.faults_now() == 1 { SOLE_FAULT_TIMEOUT } else { Duration::ZERO };
-        Alone(self.wait_whole(wait).await.is_ok().then(|| self.faults_begun()))
+        SoleFault(self.wait_whole(wait).await.is_ok().then(|| self.faults_begun()))
     }
 
     /// Counts and records a fault that has ended just now.
@@ -241,7 +241,7 @@ impl World {
         self.first_fault_micros.set(Some(first_micros));
 
         let nodes = nodes.iter().map(|node| *node as u64).collect();
-        let what = What::Fault { name: name.to_owned(), nodes, detail };
+        let what = RunEventData::Fault { name: name.to_owned(), nodes, detail };
         self.recorder.event(&RunEvent { from_micros, until_micros, what });
     }
 
@@ -255,29 +255,29 @@ impl World {
 
     /// Blocks traffic between nodes, for each pair in one direction. `None` stands for the clients, which only
     /// namespaces can cut off.
-    pub(crate) async fn block(&self, pairs: &[(Option<usize>, Option<usize>)]) -> Result<Blocked, String> {
+    pub(crate) async fn block(&self, pairs: &[(Option<usize>, Option<usize>)]) -> Result<BlockedTraffic, String> {
         let Some(network) = self.network.clone() else {
             let links: Vec<_> = pairs.iter().filter_map(|(from, to)| Some(((*from)?, (*to)?))).collect();
             let touched = self.links.touched();
             links.iter().for_each(|(from, to)| self.links.block(*from, *to));
-            return Ok(Blocked { rules: Vec::new(), links, touched });
+            return Ok(BlockedTraffic { rules: Vec::new(), links, touched });
         };
         let rules = pairs.iter().filter_map(|(from, to)| network.blocks(*from, *to)).collect();
         self.add_rules(rules).await
     }
 
     /// Adds rules by which packets are dropped.
-    pub(crate) async fn add_rules(&self, rules: Vec<Rule>) -> Result<Blocked, String> {
+    pub(crate) async fn add_rules(&self, rules: Vec<Rule>) -> Result<BlockedTraffic, String> {
         let network = self.network.clone().ok_or("there are no network namespaces")?;
         aside(move || {
             rules.iter().try_for_each(|rule| network.add_rule(rule))?;
-            Ok(Blocked { rules, links: Vec::new(), touched: 0 })
+            Ok(BlockedTraffic { rules, links: Vec::new(), touched: 0 })
         })
         .await
     }
 
     /// Unblocks it, and returns how many packets were dropped, or how often bytes were held back.
-    pub(crate) async fn unblock(&self, blocked: Blocked) -> Result<u64, String> {
+    pub(crate) async fn unblock(&self, blocked: BlockedTraffic) -> Result<u64, String> {
         blocked.links.iter().for_each(|(from, to)| self.links.unblock(*from, *to));
         let Some(network) = self.network.clone() else { return Ok(self.links.touched() - blocked.touched) };
         aside(move || {

@@ -7,7 +7,7 @@ use std::{
 
 use kv_judge::{
     checkers::outcome::Kind,
-    history::run::{RunEvent, What},
+    history::run::{RunEvent, RunEventData},
 };
 use tokio::time::sleep;
 
@@ -32,7 +32,7 @@ pub(crate) async fn watch(world: &World) {
                 // Events name machines, as those of faults do.
                 let Some(node) = world.cluster.borrow().node_of(leader.0) else { continue };
                 if leaders.insert(shard.shard.0, (shard.term, leader.0)) != Some((shard.term, leader.0)) {
-                    let what = What::Leader { shard: shard.shard.0, node: node as u64, term: shard.term };
+                    let what = RunEventData::Leader { shard: shard.shard.0, node: node as u64, term: shard.term };
                     let from_micros = world.recorder.micros();
                     world.recorder.event(&RunEvent { from_micros, until_micros: None, what });
                 }

@@ -54,14 +54,14 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// The workloads, while they run.
 #[derive(Debug)]
 pub struct DataLoad {
-    common: Arc<Common>,
+    common: Arc<SharedState>,
     workloads: Vec<JoinHandle<Finding>>,
-    chosen: Chosen,
+    chosen: WorkloadSelection,
 }
 
 /// The workloads to run.
 #[derive(Clone, Debug, Default)]
-pub struct Chosen {
+pub struct WorkloadSelection {
     /// All but those of topics, publishes and snapshots.
     pub data: bool,
     /// That of topics, which needs newer nodes, and rights on other keys.
@@ -76,7 +76,7 @@ pub struct Chosen {
 
 /// The state that all tasks share.
 #[derive(Debug)]
-struct Common {
+struct SharedState {
     clients: Vec<Client>,
     /// The beginning of all keys.
     prefix: String,
@@ -89,7 +89,7 @@ impl DataLoad {
     ///
     /// # Errors
     /// If the cluster commits no transaction, for example because a node runs release 0.1.0.
-    pub async fn start(clients: &[Client], chosen: Chosen, seed: u64) -> Result<Option<Self>, String> {
+    pub async fn start(clients: &[Client], chosen: WorkloadSelection, seed: u64) -> Result<Option<Self>, String> {
         let has_publishes = !chosen.publish_dialers.is_empty();
         if !(chosen.data || chosen.topics || has_publishes || chosen.snapshots) {
             return Ok(None);
@@ -98,7 +98,7 @@ impl DataLoad {
             return Err("the workloads of --data need a client".to_owned());
         }
 
-        let common = Arc::new(Common {
+        let common = Arc::new(SharedState {
             clients: clients.to_vec(),
             prefix: format!("kv-check/{:016x}/", fastrand::u64(..)),
             began: Instant::now(),
@@ -177,7 +177,7 @@ impl DataLoad {
 /// The means of one task of a workload.
 #[derive(Debug)]
 struct Task {
-    common: Arc<Common>,
+    common: Arc<SharedState>,
     /// The name of the workload.
     name: &'static str,
     random: fastrand::Rng,

@@ -17,7 +17,7 @@ use kv_proto::{
 use tokio::time::timeout;
 use tonic::{Request, Status, transport::Channel};
 
-use super::{Common, Finding, RETRY_TIMEOUT, Task, text};
+use super::{Finding, RETRY_TIMEOUT, SharedState, Task, text};
 
 const PUBLISHERS_PER_NODE: usize = 2;
 const PARTITIONS: u32 = 6;
@@ -38,7 +38,7 @@ impl fmt::Debug for Dialer {
 /// The result of each publish, by its message.
 type Results = BTreeMap<String, Result<(), Outcome>>;
 
-pub(super) fn topic(common: &Common, client: &Client) -> Topic {
+pub(super) fn topic(common: &SharedState, client: &Client) -> Topic {
     client.topic(common.prefix.replace('/', ".") + "publishes")
 }
 

@@ -15,7 +15,7 @@ use kv_client::{
 };
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{Common, Finding, RETRY_DELAY, RETRY_TIMEOUT, Task, deadlines::DRIFT_ONE_IN, number, text};
+use super::{Finding, RETRY_DELAY, RETRY_TIMEOUT, SharedState, Task, deadlines::DRIFT_ONE_IN, number, text};
 
 const PUBLISHERS: usize = 3;
 const PARTITIONS: usize = 3;
@@ -54,7 +54,7 @@ struct Delivery {
 }
 
 /// The log and the queue.
-pub(super) fn topics(common: &Common, client: &Client) -> [Topic; 2] {
+pub(super) fn topics(common: &SharedState, client: &Client) -> [Topic; 2] {
     ["log", "queue"].map(|name| client.topic(common.prefix.replace('/', ".") + name))
 }
 

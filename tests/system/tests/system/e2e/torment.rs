@@ -8,11 +8,11 @@ use kv_judge::{
     checkers::{self, Verdict, text},
     history::{
         recorder::Recorder,
-        run::{About, Run},
+        run::{Run, RunMetadata},
     },
 };
 use kv_server::testing::{Nemesis, TestCluster};
-use kv_tests::workloads::{Load, Shape, Workload};
+use kv_tests::workloads::{Load, LoadConfig, Workload};
 
 use crate::e2e::support::{client_of, cluster, whole};
 
@@ -25,10 +25,10 @@ const DEADLINE: Duration = Duration::from_secs(2);
 /// response was correct.
 async fn survives(mut cluster: TestCluster, kinds: &[Nemesis], seed: u64) {
     let directory = tempfile::tempdir().unwrap();
-    let recorder = Recorder::start(&directory.path().join("run.jsonl"), &About::default()).unwrap();
+    let recorder = Recorder::start(&directory.path().join("run.jsonl"), &RunMetadata::default()).unwrap();
     let client: Client = client_of(&cluster, DEADLINE).await;
 
-    let shape = Shape {
+    let shape = LoadConfig {
         workloads: Workload::ALL.to_vec(),
         tasks: 6,
         keys: 4,

@@ -1,7 +1,7 @@
 //! `backup` and its subcommands.
 
-mod every;
-mod look;
+mod inspect;
+mod periodic;
 mod prune;
 pub(crate) mod restore;
 mod session;
@@ -28,12 +28,12 @@ pub(crate) struct BackupCommand {
     #[command(flatten)]
     timeout: StoreTimeout,
     #[command(subcommand)]
-    on_store: Option<OnStore>,
+    on_store: Option<StoreCommand>,
 }
 
 /// The subcommands. None of them needs a cluster.
 #[derive(Debug, clap::Subcommand)]
-enum OnStore {
+enum StoreCommand {
     /// List the backups; needs no cluster
     List {
         /// The directory or object store URL of the backups
@@ -42,9 +42,9 @@ enum OnStore {
     /// Read all backups, and check their hashes and digests; needs no cluster
     Verify(verify::Verify),
     /// List the keys of a backup and their values, shard by shard; needs no cluster
-    Scan(look::Scan),
+    Scan(inspect::Scan),
     /// Read a key of a backup; needs no cluster
-    Get(look::Get),
+    Get(inspect::Get),
     /// Exempt a backup from the --keep options; needs no cluster
     Protect(prune::Protect),
     /// Remove the backups that no rule keeps, and the files that no backup needs; needs no cluster
@@ -57,16 +57,16 @@ pub(crate) async fn run(common: &Common, command: BackupCommand, output: &Output
     let session = Session::new(&command.timeout);
     let Some(on_store) = command.on_store else { return take::run(common, command.take, session, output).await };
     match on_store {
-        OnStore::List { url } => list(&session, &url, output).await,
-        OnStore::Verify(wanted) => verify::run(session, wanted, output).await,
-        OnStore::Scan(wanted) => look::scan(session, wanted, output).await,
-        OnStore::Get(wanted) => look::get(session, wanted, output).await,
-        OnStore::Protect(wanted) => prune::protect(&session, wanted, output).await,
-        OnStore::Prune(_) | OnStore::Remove(_) if command.take.has_rules() => {
+        StoreCommand::List { url } => list(&session, &url, output).await,
+        StoreCommand::Verify(wanted) => verify::run(session, wanted, output).await,
+        StoreCommand::Scan(wanted) => inspect::scan(session, wanted, output).await,
+        StoreCommand::Get(wanted) => inspect::get(session, wanted, output).await,
+        StoreCommand::Protect(wanted) => prune::protect(&session, wanted, output).await,
+        StoreCommand::Prune(_) | StoreCommand::Remove(_) if command.take.has_rules() => {
             Err(Exit::Usage("nothing was removed: write the rules behind `prune`".to_owned()))
         }
-        OnStore::Prune(wanted) => prune::prune(&session, wanted, output).await,
-        OnStore::Remove(wanted) => prune::remove(&session, wanted, output).await,
+        StoreCommand::Prune(wanted) => prune::prune(&session, wanted, output).await,
+        StoreCommand::Remove(wanted) => prune::remove(&session, wanted, output).await,
     }
 }
 

@@ -77,7 +77,7 @@ impl Restore {
 }
 
 /// A restore that has written nothing yet.
-struct Prepared {
+struct PreparedRestore {
     backup: Backup,
     verified: Verified,
     /// For a cluster that goes on serving.
@@ -124,7 +124,12 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
 }
 
 /// Chooses and proves the backup, and compares it with the cluster.
-async fn prepare(session: &Session, store: &Store, client: &Client, wanted: &Restore) -> Result<Prepared, Error> {
+async fn prepare(
+    session: &Session,
+    store: &Store,
+    client: &Client,
+    wanted: &Restore,
+) -> Result<PreparedRestore, Error> {
     let cluster = client.cluster_id().await?;
     let selection = wanted.selection();
     let backup = session.follow(store.find_for(wanted.at.as_ref().unwrap_or(&At::Newest), cluster)).await?;
@@ -149,7 +154,7 @@ async fn prepare(session: &Session, store: &Store, client: &Client, wanted: &Res
         eprintln!("to repeat this restore or add to it, use --at {}", backup.id);
     }
 
-    let mut prepared = Prepared { backup, verified, plan: None, is_foreign };
+    let mut prepared = PreparedRestore { backup, verified, plan: None, is_foreign };
     if let Some(selection) = selection {
         let plan = session.follow(prepared.verified.plan(client, selection)).await?;
         tell_preview(plan.preview(), wanted);
@@ -162,7 +167,7 @@ async fn prepare(session: &Session, store: &Store, client: &Client, wanted: &Res
     Ok(prepared)
 }
 
-impl Prepared {
+impl PreparedRestore {
     fn preview(&self) -> Option<&Preview> {
         self.plan.as_ref().map(Plan::preview)
     }

@@ -6,9 +6,8 @@ use kv_client::admin::format::size;
 use serde_json::json;
 
 use super::{
-    as_json,
-    every::{self, Series},
-    name,
+    as_json, name,
+    periodic::{self, PeriodicBackup},
     prune::Rules,
     session::{Session, stopped},
 };
@@ -35,7 +34,7 @@ pub(super) struct Take {
     #[arg(required = true)]
     url: Option<String>,
     /// Keep running, and begin a backup at this interval, such as 10s; a failed one is reported and repeated
-    #[arg(long, value_name = "DURATION", value_parser = every::interval, conflicts_with_all = ["protect", "full"])]
+    #[arg(long, value_name = "DURATION", value_parser = periodic::interval, conflicts_with_all = ["protect", "full"])]
     every: Option<Duration>,
     #[command(flatten)]
     rules: Rules,
@@ -81,7 +80,7 @@ pub(super) async fn run(common: &Common, wanted: Take, session: Session, output:
         ..BackupOptions::default()
     };
     if let Some(interval) = wanted.every {
-        let series = Series { common, session: &session, url: &url, options: &options };
+        let series = PeriodicBackup { common, session: &session, url: &url, options: &options };
         return Box::pin(series.run(interval, output)).await;
     }
 

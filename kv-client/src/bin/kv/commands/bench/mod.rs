@@ -27,11 +27,11 @@ use crate::{
 };
 use failures::Failures;
 use progress::{LOOK_EVERY, Progress};
-use usage::{Reading, Usage};
+use usage::{Usage, UsageSample};
 
 /// One measurement.
 #[derive(Debug)]
-struct Measured {
+struct Measurement {
     window: Window,
     usage: Usage,
 }
@@ -73,13 +73,13 @@ async fn measure(
     targets: &[Kv],
     plan: &Plan,
     effects: &mut Effects,
-) -> Result<(Vec<Measured>, Reading), Exit> {
+) -> Result<(Vec<Measurement>, UsageSample), Exit> {
     if options.fill {
         effects.keys_used = plan.keys.count;
         let filled = load::fill(targets, plan).await;
         filled.map_err(|name| Exit::Failure(format!("the keys could not all be written: {name}")))?;
     }
-    let before = Reading::take(&targets[0].client).await?;
+    let before = UsageSample::take(&targets[0].client).await?;
     let mut load = Load::start(targets.to_vec(), plan.clone()).map_err(Exit::Usage)?;
     let measured = match options.count {
         Some(count) => count_out(&targets[0], &mut load, before, count).await,
@@ -105,9 +105,9 @@ async fn targets(common: &Common, options: &Options) -> Result<Vec<Kv>, Exit> {
 async fn count_out(
     target: &Kv,
     load: &mut Load,
-    before: Reading,
+    before: UsageSample,
     count: u64,
-) -> Result<(Vec<Measured>, Reading), Exit> {
+) -> Result<(Vec<Measurement>, UsageSample), Exit> {
     let progress = Progress::of_operations(count);
     progress.phase("measuring".to_owned());
     let began = load.begin();
@@ -123,12 +123,12 @@ async fn count_out(
     let window = load.end(began);
     load.until_stopped().await;
     progress.clear();
-    let after = Reading::take(&target.client).await?;
-    Ok((vec![Measured { window, usage: Usage::between(&before, &after) }], after))
+    let after = UsageSample::take(&target.client).await?;
+    Ok((vec![Measurement { window, usage: Usage::between(&before, &after) }], after))
 }
 
 /// Takes one measurement after another under the same load.
-async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<Measured>, Reading), Exit> {
+async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<Measurement>, UsageSample), Exit> {
     let warming = Progress::of_time(options.warm_up);
     warming.phase("warming up".to_owned());
     let mut goes_on = watch(load, options.warm_up, &warming).await.1;
@@ -137,14 +137,14 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
         return Err(Exit::Failure("interrupted before anything was measured".to_owned()));
     }
 
-    let mut before = Reading::take(&target.client).await?;
+    let mut before = UsageSample::take(&target.client).await?;
     let mut measured = Vec::new();
     let progress = Progress::of_time(options.duration);
     for number in 1..=options.repeat {
         progress.phase(format!("measuring {number}/{}", options.repeat));
         let (window, uninterrupted) = watch(load, options.duration, &progress).await;
-        let after = Reading::take(&target.client).await?;
-        measured.push(Measured { window, usage: Usage::between(&before, &after) });
+        let after = UsageSample::take(&target.client).await?;
+        measured.push(Measurement { window, usage: Usage::between(&before, &after) });
         before = after;
         goes_on &= uninterrupted;
         if !goes_on {

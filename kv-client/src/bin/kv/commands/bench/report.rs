@@ -5,7 +5,7 @@ use std::time::Duration;
 use kv_client::{ClusterStatus, load::Side};
 use serde_json::{Value, json};
 
-use super::{Failures, Measured, Options, usage::ProcessDelta};
+use super::{Failures, Measurement, Options, usage::ProcessDelta};
 use crate::{
     options::Common,
     output::{Format, Output, exit::Exit, table},
@@ -20,7 +20,7 @@ const CLIENT_CORES_MAX: f64 = 0.7;
 pub(super) fn write(
     options: &Options,
     common: &Common,
-    measured: &[Measured],
+    measured: &[Measurement],
     failures: &Failures,
     status: &ClusterStatus,
     output: &Output,
@@ -61,13 +61,13 @@ pub(super) fn write(
 }
 
 /// The index of the measurement with the median throughput; of an even number, the lower of the two in the middle.
-fn median(measured: &[Measured]) -> usize {
+fn median(measured: &[Measurement]) -> usize {
     let mut order: Vec<_> = (0..measured.len()).collect();
     order.sort_by(|a, b| measured[*a].window.per_second().total_cmp(&measured[*b].window.per_second()));
     order[(order.len() - 1) / 2]
 }
 
-fn repetitions(measured: &[Measured], median: usize) -> String {
+fn repetitions(measured: &[Measurement], median: usize) -> String {
     let rows = measured.iter().enumerate().map(|(index, one)| {
         let p99 = [&one.window.record.puts, &one.window.record.gets].map(|side| side.latency.value_at_quantile(0.99));
         [
@@ -84,7 +84,7 @@ fn repetitions(measured: &[Measured], median: usize) -> String {
     table(["REPETITION", "PER SECOND", "P99 ms", "SERVERS' CPU us", "ERRORS"], rows.collect()) + "\n"
 }
 
-fn as_text(measured: &Measured) -> String {
+fn as_text(measured: &Measurement) -> String {
     let window = &measured.window;
     let record = &measured.window.record;
     let mut rows = Vec::new();
@@ -113,7 +113,7 @@ fn as_text(measured: &Measured) -> String {
 }
 
 /// The cost of an operation, by process.
-fn cost_text(measured: &Measured) -> String {
+fn cost_text(measured: &Measurement) -> String {
     let operations = measured.window.operations();
     let each = |amount: u64, digits: usize| format!("{:.digits$}", amount as f64 / operations.max(1) as f64);
 
@@ -151,7 +151,7 @@ fn cost_text(measured: &Measured) -> String {
     text
 }
 
-fn client_cores(measured: &Measured) -> f64 {
+fn client_cores(measured: &Measurement) -> f64 {
     measured.usage.client_cpu.as_secs_f64() / measured.window.elapsed.as_secs_f64().max(1e-9)
 }
 
@@ -170,7 +170,7 @@ fn row(name: &str, side: &Side, elapsed: Duration) -> [String; 9] {
     [name.to_owned(), count.to_string(), rate, ms(side.latency.mean()), p50, p90, p99, p999, max]
 }
 
-fn measured_json(measured: &Measured) -> Value {
+fn measured_json(measured: &Measurement) -> Value {
     let window = &measured.window;
     let operations = measured.window.operations();
     let servers = measured.usage.processes.as_deref().map(|all| servers_json(all, operations));
@@ -241,7 +241,7 @@ mod tests {
         load::{Kind, Record, Window},
     };
 
-    fn measured(operations: u64) -> Measured {
+    fn measured(operations: u64) -> Measurement {
         let mut record = Record::default();
         for _ in 0..operations {
             record.add(Kind::Put, Duration::from_micros(1_500), Ok(true));
@@ -255,7 +255,7 @@ mod tests {
             voluntary_switches: operations / 2,
             resident_bytes: 64 << 20,
         };
-        Measured {
+        Measurement {
             window: Window { elapsed: Duration::from_secs(1), record, waiting: 3 },
             usage: Usage { client_cpu: Duration::from_millis(800), processes: Some(vec![process(1), process(2)]) },
         }

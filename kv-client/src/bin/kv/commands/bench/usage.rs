@@ -12,12 +12,12 @@ use crate::output::exit::Exit;
 
 /// The resources used up to one moment.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct UsageSample {
     client_cpu: Duration,
     pub(super) status: ClusterStatus,
 }
 
-impl Reading {
+impl UsageSample {
     /// Asks all nodes.
     ///
     /// # Errors
@@ -88,12 +88,12 @@ pub(super) struct ProcessDelta {
 
 impl Usage {
     /// The difference of two readings.
-    pub(super) fn between(before: &Reading, after: &Reading) -> Self {
+    pub(super) fn between(before: &UsageSample, after: &UsageSample) -> Self {
         Self { client_cpu: after.client_cpu.saturating_sub(before.client_cpu), processes: deltas(before, after) }
     }
 }
 
-fn deltas(before: &Reading, after: &Reading) -> Option<Vec<ProcessDelta>> {
+fn deltas(before: &UsageSample, after: &UsageSample) -> Option<Vec<ProcessDelta>> {
     let (before, after) = (before.processes()?, after.processes()?);
     if !before.keys().eq(after.keys()) {
         return None;
@@ -146,9 +146,9 @@ mod tests {
         NodeStatus { node: NodeId(id), address: format!("host:{id}"), zone: String::new(), report: Ok(report) }
     }
 
-    fn reading(nodes: Vec<NodeStatus>) -> Reading {
+    fn reading(nodes: Vec<NodeStatus>) -> UsageSample {
         let status = ClusterStatus { cluster: ClusterId(1), map_version: MapVersion(1), nodes, shards: Vec::new() };
-        Reading { client_cpu: Duration::ZERO, status }
+        UsageSample { client_cpu: Duration::ZERO, status }
     }
 
     #[test]

@@ -29,13 +29,13 @@ pub(crate) enum UpgradeCommand {
 
 /// A node as a person or a script names it.
 #[derive(Clone, Debug)]
-pub(crate) enum Named {
+pub(crate) enum NodeSelector {
     Id(NodeId),
     /// By its address for peers, which outlasts a replacement.
     Peer(String),
 }
 
-impl Named {
+impl NodeSelector {
     pub(super) fn parse(text: &str) -> Result<Self, String> {
         let text = kv_client::text::pasted::text(text);
         if text.contains(':') { Ok(Self::Peer(text)) } else { typed::node(&text).map(Self::Id) }
@@ -81,7 +81,12 @@ pub(crate) async fn upgrade(common: &Common, command: UpgradeCommand, output: &O
 
 /// Succeeds once every shard can do without the node. Snapshots only get a warning, or any reader could hold up a
 /// restart for hours.
-pub(super) async fn can_stop(client: &Client, named: &Named, wait: Duration, output: &Output) -> Result<(), Exit> {
+pub(super) async fn can_stop(
+    client: &Client,
+    named: &NodeSelector,
+    wait: Duration,
+    output: &Output,
+) -> Result<(), Exit> {
     let began = Instant::now();
     loop {
         let detail = client.detailed_status().await?;

@@ -13,7 +13,7 @@ use kv_client::{
 use serde_json::{Value, json};
 
 use super::{
-    maintenance::{Named, can_stop},
+    maintenance::{NodeSelector, can_stop},
     notes::{differs_from_host, in_progress_text, lost_quorums, nodes_that, notes, version},
 };
 use crate::{
@@ -22,7 +22,7 @@ use crate::{
     output::{
         Format, Output, bytes,
         exit::Exit,
-        progress::{Sentences, report, submit},
+        progress::{OperationMessages, report, submit},
         table,
     },
 };
@@ -57,8 +57,8 @@ pub(crate) enum NodeCommand {
     /// Check if a node can stop: exit with 0 if every shard keeps an up-to-date majority without it, else with 1
     CanStop {
         /// The node, as in 2, or its address for peers
-        #[arg(env = "KV_PEER", value_parser = Named::parse)]
-        node: Named,
+        #[arg(env = "KV_PEER", value_parser = NodeSelector::parse)]
+        node: NodeSelector,
         /// Wait until it can stop, at most this long, as in 2m
         #[arg(long, value_name = "DURATION", value_parser = typed::waiting_time)]
         wait: Option<Duration>,
@@ -78,8 +78,8 @@ pub(crate) enum NodeCommand {
     /// Decommission nodes, alive or dead; their replicas are rebuilt on other nodes first
     Remove {
         /// The nodes, as in 2 3, or their addresses for peers
-        #[arg(required = true, value_name = "NODE", value_parser = Named::parse_list)]
-        nodes: Vec<Vec<Named>>,
+        #[arg(required = true, value_name = "NODE", value_parser = NodeSelector::parse_list)]
+        nodes: Vec<Vec<NodeSelector>>,
         /// Do not ask before shards get fewer replicas
         #[arg(short, long)]
         yes: bool,
@@ -113,14 +113,14 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
         NodeCommand::Drain { node, wait, cancel: false } => {
             let begun = format!("node {node} is being drained");
             let done = format!("node {node} holds no replica any more");
-            submit(admin.drain(node), wait, Sentences { begun, done, look: "kv node list" }, output).await
+            submit(admin.drain(node), wait, OperationMessages { begun, done, look: "kv node list" }, output).await
         }
         NodeCommand::Drain { node, wait, cancel: true } => {
             let done = format!("node {node} takes replicas again");
             submit(
                 admin.cancel_drain(node),
                 wait,
-                Sentences { begun: done.clone(), done, look: "kv node list" },
+                OperationMessages { begun: done.clone(), done, look: "kv node list" },
                 output,
             )
             .await
@@ -161,7 +161,7 @@ async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &
             submit(
                 admin.cancel_drain(*last),
                 wait,
-                Sentences { begun: done.clone(), done, look: "kv node list" },
+                OperationMessages { begun: done.clone(), done, look: "kv node list" },
                 output,
             )
             .await
@@ -240,7 +240,7 @@ async fn remove(
     }
 
     let nodes_are = nodes_that(forecast.removed.iter().copied(), "is", "are").unwrap_or_default();
-    let told = Sentences {
+    let told = OperationMessages {
         begun: format!("{nodes_are} being removed"),
         done: format!("{nodes_are} removed"),
         look: "kv node list",

@@ -15,7 +15,7 @@ use crate::{
     output::{
         Format, Output, bytes,
         exit::Exit,
-        progress::{Sentences, report, submit},
+        progress::{OperationMessages, report, submit},
         table,
     },
 };
@@ -103,7 +103,7 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
             let replica = format!("the replica of {}", sentence_name(shard));
             let begun = format!("{replica} moves from node {from} to node {to}");
             let done = format!("{replica} is on node {to}");
-            submit(admin.move_replica(shard, from, to), wait, Sentences { begun, done, look }, output).await
+            submit(admin.move_replica(shard, from, to), wait, OperationMessages { begun, done, look }, output).await
         }
         ShardCommand::Split { shard, again, once, wait } => {
             let name = sentence_name(shard);
@@ -119,13 +119,13 @@ pub(crate) async fn run(common: &Common, command: ShardCommand, output: &Output)
 
             let begun = format!("{name} is being split");
             let done = format!("{name} is split in two");
-            submit(admin.split(shard), wait, Sentences { begun, done, look }, output).await
+            submit(admin.split(shard), wait, OperationMessages { begun, done, look }, output).await
         }
         ShardCommand::Transfer { shard, to, wait } => {
             let name = sentence_name(shard);
             let begun = format!("node {to} is to lead {name}");
             let done = format!("node {to} leads {name}");
-            submit(admin.transfer_leadership(shard, to), wait, Sentences { begun, done, look }, output).await
+            submit(admin.transfer_leadership(shard, to), wait, OperationMessages { begun, done, look }, output).await
         }
     }
 }

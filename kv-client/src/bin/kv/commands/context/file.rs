@@ -29,12 +29,12 @@ pub(super) struct Contexts {
     pub(super) contexts: BTreeMap<String, Context>,
     /// By the names of contexts.
     #[serde(skip)]
-    pub(super) clusters: BTreeMap<String, Remembered>,
+    pub(super) clusters: BTreeMap<String, KnownCluster>,
 }
 
 /// The cluster that has answered for a context. It counts while the context has these endpoints.
 #[derive(Deserialize, Serialize)]
-pub(super) struct Remembered {
+pub(super) struct KnownCluster {
     pub(super) endpoints: String,
     pub(super) cluster: String,
 }

@@ -18,7 +18,7 @@ use percent_encoding::percent_decode_str;
 use rustix::termios::{LocalModes, OptionalActions, tcgetattr, tcsetattr};
 use serde_json::json;
 
-use self::file::{Context, Contexts, Remembered};
+use self::file::{Context, Contexts, KnownCluster};
 use crate::{
     options::Common,
     output::{
@@ -121,7 +121,7 @@ async fn remember_cluster(name: &str, common: &Common) -> Result<(), Exit> {
     let builder = token.into_iter().fold(builder, ClientBuilder::token).connect_deadline(common.connect_timeout);
     match async { builder.connect().await?.cluster_id().await }.await {
         Ok(cluster) => Contexts::change(|all| {
-            all.clusters.insert(name.to_owned(), Remembered { endpoints, cluster: cluster.to_string() });
+            all.clusters.insert(name.to_owned(), KnownCluster { endpoints, cluster: cluster.to_string() });
             Ok(())
         }),
         Err(error) => {

@@ -31,7 +31,7 @@ pub(crate) struct Chosen {
 
 /// The fate of dead messages.
 #[derive(Clone, Copy)]
-pub(super) enum Fate {
+pub(super) enum DeadLetterAction {
     Retry,
     Discard { is_confirmed: bool },
 }
@@ -66,10 +66,15 @@ pub(super) async fn list(client: &Client, groups: Groups, output: &Output) -> Re
     Ok(())
 }
 
-pub(super) async fn change(client: &Client, chosen: Chosen, fate: Fate, output: &Output) -> Result<(), Exit> {
+pub(super) async fn change(
+    client: &Client,
+    chosen: Chosen,
+    fate: DeadLetterAction,
+    output: &Output,
+) -> Result<(), Exit> {
     let (topic, names) = chosen.groups.find(client).await?;
     let groups: Vec<_> = names.iter().map(|name| topic.group(name)).collect();
-    if let Fate::Discard { is_confirmed } = fate {
+    if let DeadLetterAction::Discard { is_confirmed } = fate {
         let which = if chosen.message.is_empty() { "the" } else { "these" };
         confirm(is_confirmed || names.is_empty(), &format!("Discard {which} dead messages of {}?", names.join(", ")))?;
     }
@@ -90,8 +95,10 @@ pub(super) async fn change(client: &Client, chosen: Chosen, fate: Fate, output: 
     }
 
     let (done, or_else) = match fate {
-        Fate::Retry => ("retried", " A retry also fails while the group has 1,024 pending messages in that partition."),
-        Fate::Discard { .. } => ("discarded", ""),
+        DeadLetterAction::Retry => {
+            ("retried", " A retry also fails while the group has 1,024 pending messages in that partition.")
+        }
+        DeadLetterAction::Discard { .. } => ("discarded", ""),
     };
     report(changed, "message", done, output)?;
     if missed.is_empty() {
@@ -101,7 +108,7 @@ pub(super) async fn change(client: &Client, chosen: Chosen, fate: Fate, output: 
     Err(Exit::Status(3, Some(format!("no message {} is dead\n    {advice}", missed.join(" or ")))))
 }
 
-impl Fate {
+impl DeadLetterAction {
     async fn of_all(self, group: &Group) -> kv_client::Result<u64> {
         match self {
             Self::Retry => group.retry_dead().await,

@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::{
     confirm,
-    dead::{self, Chosen, Fate, Groups},
+    dead::{self, Chosen, DeadLetterAction, Groups},
     delayed, report,
 };
 use crate::output::{Format, Output, exit::Exit};
@@ -163,9 +163,9 @@ async fn dispatch(client: &Client, command: TopicCommand, output: &Output) -> Re
 
         TopicCommand::Delayed { topic } => delayed::list(client.topic(topic), output).await,
         TopicCommand::Dead(groups) => dead::list(client, groups, output).await,
-        TopicCommand::Retry(chosen) => dead::change(client, chosen, Fate::Retry, output).await,
+        TopicCommand::Retry(chosen) => dead::change(client, chosen, DeadLetterAction::Retry, output).await,
         TopicCommand::Discard { chosen, yes } => {
-            dead::change(client, chosen, Fate::Discard { is_confirmed: yes }, output).await
+            dead::change(client, chosen, DeadLetterAction::Discard { is_confirmed: yes }, output).await
         }
 
         TopicCommand::AddGroup { topic, group } => {

@@ -3,12 +3,18 @@
 use super::*;
 
 /// Has all nodes that are asked at this time refuse with `error`. Returns them, and the wait that follows.
-fn round(attempt: &mut Attempt, router: &mut Router, last: Last<'_>, error: &Error, now: u64) -> (Vec<NodeId>, u64) {
+fn round(
+    attempt: &mut Attempt,
+    router: &mut Router,
+    last: LastResult<'_>,
+    error: &Error,
+    now: u64,
+) -> (Vec<NodeId>, u64) {
     let mut asked = Vec::new();
     let mut decision = attempt.next(router, last, Time(now), 0);
     while let Some(node) = sent_to(&decision) {
         asked.push(node);
-        decision = attempt.next(router, Last::Refused(error), Time(now), 0);
+        decision = attempt.next(router, LastResult::Refused(error), Time(now), 0);
     }
     let Decision::Wait { micros } = decision else { panic!("{decision:?}") };
     (asked, micros)
@@ -23,7 +29,7 @@ fn without_a_leader_the_wait_is_a_quarter_of_the_time_since_the_first_failure() 
     for (now, wait) in
         [(100_000, BACKOFF_MICROS_MIN), (110_000, BACKOFF_MICROS_MIN), (200_000, 25_000), (SECOND, BACKOFF_MICROS_MAX)]
     {
-        assert_eq!(round(&mut attempt, &mut router, Last::Nothing, &no_leader, now).1, wait, "at {now}");
+        assert_eq!(round(&mut attempt, &mut router, LastResult::Nothing, &no_leader, now).1, wait, "at {now}");
     }
 }
 
@@ -33,7 +39,7 @@ fn under_overload_the_wait_still_doubles() {
     let overloaded = Error::overloaded("too much", 0);
 
     // A router that remembered the refusals would hold the operation back for longer.
-    let waits = [1, 2, 3].map(|now| round(&mut attempt, &mut router(), Last::Nothing, &overloaded, now).1);
+    let waits = [1, 2, 3].map(|now| round(&mut attempt, &mut router(), LastResult::Nothing, &overloaded, now).1);
     assert_eq!(waits, [BACKOFF_MICROS_MIN, 2 * BACKOFF_MICROS_MIN, 4 * BACKOFF_MICROS_MIN]);
 }
 
@@ -45,19 +51,20 @@ fn a_silent_node_is_skipped_until_it_answers_or_its_time_is_over() {
     for has_answered in [false, true] {
         let mut router = router();
         let mut attempt = attempt(OperationKind::SessionWrite);
-        assert_eq!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(0), 0)), Some(frozen));
+        assert_eq!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(0), 0)), Some(frozen));
         assert!(attempt.ends_at_silence());
 
-        round(&mut attempt, &mut router, Last::NoAnswer, &still_leads, SILENCE_TIMEOUT_MICROS);
+        round(&mut attempt, &mut router, LastResult::NoAnswer, &still_leads, SILENCE_TIMEOUT_MICROS);
         assert!(!attempt.ends_at_silence(), "a slow node must get enough time once");
-        let (asked, _) = round(&mut attempt, &mut router, Last::Nothing, &still_leads, SILENCE_TIMEOUT_MICROS + 10_000);
+        let (asked, _) =
+            round(&mut attempt, &mut router, LastResult::Nothing, &still_leads, SILENCE_TIMEOUT_MICROS + 10_000);
         assert_eq!(asked, nodes()[1..]);
 
         let now = if has_answered { SILENCE_TIMEOUT_MICROS + 20_000 } else { 2 * SILENCE_TIMEOUT_MICROS };
         if has_answered {
             router.node_answered(frozen, Time(now));
         }
-        assert_eq!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(now), 0)), Some(frozen));
+        assert_eq!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(now), 0)), Some(frozen));
     }
 }
 
@@ -72,10 +79,10 @@ fn a_node_that_named_the_frozen_leader_is_asked_again_without_a_wait() {
     let led_by = |leader| not_leader().with(|detail| detail.leader = Some(leader));
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
-    let mut asks = |last: Last<'_>, now| sent_to(&attempt.next(&mut router, last, Time(now), 0));
+    let mut asks = |last: LastResult<'_>, now| sent_to(&attempt.next(&mut router, last, Time(now), 0));
 
-    assert_eq!(asks(Last::Nothing, 0), Some(follower));
-    assert_eq!(asks(Last::Refused(&led_by(frozen)), 0), Some(frozen));
-    assert_eq!(asks(Last::NoAnswer, SILENCE_TIMEOUT_MICROS), Some(follower));
-    assert_eq!(asks(Last::Refused(&led_by(other)), SILENCE_TIMEOUT_MICROS), Some(other));
+    assert_eq!(asks(LastResult::Nothing, 0), Some(follower));
+    assert_eq!(asks(LastResult::Refused(&led_by(frozen)), 0), Some(frozen));
+    assert_eq!(asks(LastResult::NoAnswer, SILENCE_TIMEOUT_MICROS), Some(follower));
+    assert_eq!(asks(LastResult::Refused(&led_by(other)), SILENCE_TIMEOUT_MICROS), Some(other));
 }

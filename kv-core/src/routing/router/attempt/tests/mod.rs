@@ -85,12 +85,12 @@ fn sent_to(decision: &Decision) -> Option<NodeId> {
 fn without_a_map_it_waits_and_wants_one() {
     let mut router = Router::new();
     let mut attempt = attempt(OperationKind::Read);
-    assert!(matches!(attempt.next(&mut router, Last::Nothing, Time(0), 7), Decision::Wait { .. }));
+    assert!(matches!(attempt.next(&mut router, LastResult::Nothing, Time(0), 7), Decision::Wait { .. }));
     assert!(router.map_wanted());
     assert!(router.route(&key()).is_none());
     router.take_map(&map()).unwrap();
     assert!(!router.map_wanted());
-    assert_eq!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(10), 7)), Some(nodes()[0]));
+    assert_eq!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(10), 7)), Some(nodes()[0]));
     let target = router.route(&key()).unwrap();
     assert_eq!((target.node, target.shard), (nodes()[0], row().shard));
     assert_eq!(router.address(target.node).unwrap(), format!("c{}", nodes()[0]));
@@ -100,25 +100,28 @@ fn without_a_map_it_waits_and_wants_one() {
 fn a_hint_of_the_leader_is_followed_and_remembered() {
     let mut router = router();
     let mut first = attempt(OperationKind::SessionWrite);
-    assert_eq!(sent_to(&first.next(&mut router, Last::Nothing, Time(0), 0)), Some(nodes()[0]));
+    assert_eq!(sent_to(&first.next(&mut router, LastResult::Nothing, Time(0), 0)), Some(nodes()[0]));
     let hint = not_leader().with(|detail| detail.leader = Some(nodes()[2]));
-    assert_eq!(sent_to(&first.next(&mut router, Last::Refused(&hint), Time(1), 0)), Some(nodes()[2]));
+    assert_eq!(sent_to(&first.next(&mut router, LastResult::Refused(&hint), Time(1), 0)), Some(nodes()[2]));
     first.succeeded(&mut router, Time(2));
     assert_eq!(router.route(&key()).unwrap().node, nodes()[2]);
-    assert_eq!(sent_to(&attempt(OperationKind::Read).next(&mut router, Last::Nothing, Time(3), 0)), Some(nodes()[2]));
+    assert_eq!(
+        sent_to(&attempt(OperationKind::Read).next(&mut router, LastResult::Nothing, Time(3), 0)),
+        Some(nodes()[2])
+    );
 }
 
 #[test]
 fn hints_in_a_circle_end_in_a_wait() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::Read);
-    let mut decision = attempt.next(&mut router, Last::Nothing, Time(0), 0);
+    let mut decision = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
     let mut asked = Vec::new();
     while let Some(node) = sent_to(&decision) {
         asked.push(node);
         let next = nodes()[(nodes().iter().position(|other| *other == node).unwrap() + 1) % 2];
         let hint = not_leader().with(|detail| detail.leader = Some(next));
-        decision = attempt.next(&mut router, Last::Refused(&hint), Time(1), 0);
+        decision = attempt.next(&mut router, LastResult::Refused(&hint), Time(1), 0);
     }
     assert_eq!(asked.len(), 3, "each node once: {asked:?}");
     assert!(
@@ -130,15 +133,15 @@ fn hints_in_a_circle_end_in_a_wait() {
 fn a_fresher_row_is_taken_from_a_refusal() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
-    let _ = attempt.next(&mut router, Last::Nothing, Time(0), 0);
+    let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
     let mut fresh = row();
     fresh.epoch = fresh.epoch.next();
     fresh.replicas.rotate_left(1);
     let stale = Error::not_applied(ErrorKind::StaleEpoch, "moved").with(|detail| detail.row = Some(fresh.clone()));
-    let decision = attempt.next(&mut router, Last::Refused(&stale), Time(1), 0);
+    let decision = attempt.next(&mut router, LastResult::Refused(&stale), Time(1), 0);
     assert!(matches!(decision, Decision::Send { node, epoch, .. } if node == nodes()[1] && epoch == fresh.epoch));
     // The same row again is no news, so a new map is needed.
-    assert!(matches!(attempt.next(&mut router, Last::Refused(&stale), Time(2), 0), Decision::Wait { .. }));
+    assert!(matches!(attempt.next(&mut router, LastResult::Refused(&stale), Time(2), 0), Decision::Wait { .. }));
     assert!(router.map_wanted());
 }
 
@@ -146,7 +149,7 @@ fn a_fresher_row_is_taken_from_a_refusal() {
 fn a_row_that_cannot_be_right_is_not_taken() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::Read);
-    let _ = attempt.next(&mut router, Last::Nothing, Time(0), 0);
+    let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
     let mut wrong = row();
     wrong.epoch = wrong.epoch.next();
     wrong.replicas[0].node = NodeId(77);
@@ -154,7 +157,7 @@ fn a_row_that_cannot_be_right_is_not_taken() {
         detail.row = Some(wrong);
         detail.leader = Some(NodeId(77));
     });
-    assert_eq!(sent_to(&attempt.next(&mut router, Last::Refused(&refusal), Time(1), 0)), Some(nodes()[1]));
+    assert_eq!(sent_to(&attempt.next(&mut router, LastResult::Refused(&refusal), Time(1), 0)), Some(nodes()[1]));
     assert!(router.map_wanted());
     assert_eq!(router.row((&key()).into()), Some(&row()));
 }
@@ -163,9 +166,10 @@ fn a_row_that_cannot_be_right_is_not_taken() {
 fn a_node_that_is_down_is_passed_over_by_all_and_tried_by_one_when_due() {
     let mut router = router();
     let mut first = attempt(OperationKind::Read);
-    let _ = first.next(&mut router, Last::Nothing, Time(0), 0);
-    assert_eq!(sent_to(&first.next(&mut router, Last::NodeDown, Time(0), 0)), Some(nodes()[1]));
-    let ask = |router: &mut Router, now| sent_to(&attempt(OperationKind::Read).next(router, Last::Nothing, now, 0));
+    let _ = first.next(&mut router, LastResult::Nothing, Time(0), 0);
+    assert_eq!(sent_to(&first.next(&mut router, LastResult::NodeDown, Time(0), 0)), Some(nodes()[1]));
+    let ask =
+        |router: &mut Router, now| sent_to(&attempt(OperationKind::Read).next(router, LastResult::Nothing, now, 0));
     assert_eq!(ask(&mut router, Time(1)), Some(nodes()[1]));
     let due = Time(super::super::NODE_BACKOFF_MICROS_MIN);
     assert_eq!(ask(&mut router, due), Some(nodes()[0]), "one tries it");
@@ -193,11 +197,11 @@ fn many_reports_of_one_failure_count_once() {
 fn one_slow_operation_does_not_make_a_node_that_answers_pass_for_down() {
     let mut router = router();
     let mut slow = attempt(OperationKind::Read);
-    let _ = slow.next(&mut router, Last::Nothing, Time(5), 0);
+    let _ = slow.next(&mut router, LastResult::Nothing, Time(5), 0);
     router.node_answered(nodes()[0], Time(6));
-    assert_eq!(sent_to(&slow.next(&mut router, Last::NoAnswer, Time(SECOND), 0)), Some(nodes()[1]));
+    assert_eq!(sent_to(&slow.next(&mut router, LastResult::NoAnswer, Time(SECOND), 0)), Some(nodes()[1]));
     assert_eq!(router.backoff_micros(nodes()[0], Time(SECOND)), 0);
-    let _ = slow.next(&mut router, Last::NoAnswer, Time(2 * SECOND), 0);
+    let _ = slow.next(&mut router, LastResult::NoAnswer, Time(2 * SECOND), 0);
     assert!(router.backoff_micros(nodes()[1], Time(2 * SECOND)) > 0);
 }
 
@@ -207,9 +211,9 @@ fn a_leader_that_answers_others_stays_known_when_one_operation_is_slow() {
     let shard = row().shard;
     router.take_leader(shard, nodes()[2]);
     let mut slow = attempt(OperationKind::Read);
-    assert_eq!(sent_to(&slow.next(&mut router, Last::Nothing, Time(5), 0)), Some(nodes()[2]));
+    assert_eq!(sent_to(&slow.next(&mut router, LastResult::Nothing, Time(5), 0)), Some(nodes()[2]));
     router.node_answered(nodes()[2], Time(6));
-    assert_eq!(sent_to(&slow.next(&mut router, Last::NoAnswer, Time(SECOND), 0)), Some(nodes()[0]));
+    assert_eq!(sent_to(&slow.next(&mut router, LastResult::NoAnswer, Time(SECOND), 0)), Some(nodes()[0]));
     assert_eq!(
         router.leader(shard),
         Some(nodes()[2]),
@@ -217,7 +221,7 @@ fn a_leader_that_answers_others_stays_known_when_one_operation_is_slow() {
     );
     // A leader from which no message has come is forgotten.
     router.take_leader(shard, nodes()[0]);
-    let _ = slow.next(&mut router, Last::NoAnswer, Time(2 * SECOND), 0);
+    let _ = slow.next(&mut router, LastResult::NoAnswer, Time(2 * SECOND), 0);
     assert_eq!(router.leader(shard), None);
 }
 
@@ -225,11 +229,11 @@ fn a_leader_that_answers_others_stays_known_when_one_operation_is_slow() {
 fn a_write_without_a_session_is_sent_again_only_while_nothing_can_have_come_of_it() {
     let mut router = router();
     let mut write = attempt(OperationKind::Write);
-    let decision = write.next(&mut router, Last::Nothing, Time(0), 0);
+    let decision = write.next(&mut router, LastResult::Nothing, Time(0), 0);
     assert!(matches!(decision, Decision::Send { answer_micros_max, .. } if answer_micros_max == DEADLINE.0));
-    assert!(sent_to(&write.next(&mut router, Last::Refused(&not_leader()), Time(1), 0)).is_some());
-    assert!(sent_to(&write.next(&mut router, Last::NodeDown, Time(2), 0)).is_some());
-    let Decision::GiveUp(error) = write.next(&mut router, Last::ConnectionLost, Time(3), 0) else { panic!() };
+    assert!(sent_to(&write.next(&mut router, LastResult::Refused(&not_leader()), Time(1), 0)).is_some());
+    assert!(sent_to(&write.next(&mut router, LastResult::NodeDown, Time(2), 0)).is_some());
+    let Decision::GiveUp(error) = write.next(&mut router, LastResult::ConnectionLost, Time(3), 0) else { panic!() };
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Timeout, Outcome::Unknown));
 }
 
@@ -238,17 +242,17 @@ fn an_expired_session_is_renewed_as_long_as_nothing_can_have_come_of_the_write()
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
     let expired = Error::not_applied(ErrorKind::SessionExpired, "unknown session");
-    assert!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(0), 0)).is_some());
-    assert_eq!(attempt.next(&mut router, Last::Refused(&expired), Time(1), 0), Decision::Renew);
-    assert!(sent_to(&attempt.next(&mut router, Last::Nothing, Time(2), 0)).is_some());
+    assert!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(0), 0)).is_some());
+    assert_eq!(attempt.next(&mut router, LastResult::Refused(&expired), Time(1), 0), Decision::Renew);
+    assert!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(2), 0)).is_some());
     // Even if this happens again and again, the operation pauses in between.
     let decisions = (3..40).map(|at| match at % 2 {
-        1 => attempt.next(&mut router, Last::Refused(&expired), Time(at), 0),
-        _ => attempt.next(&mut router, Last::Nothing, Time(at), 0),
+        1 => attempt.next(&mut router, LastResult::Refused(&expired), Time(at), 0),
+        _ => attempt.next(&mut router, LastResult::Nothing, Time(at), 0),
     });
     assert!(decisions.into_iter().any(|decision| matches!(decision, Decision::Wait { .. })));
     assert_eq!(
-        attempt.next(&mut router, Last::Nothing, DEADLINE, 0),
+        attempt.next(&mut router, LastResult::Nothing, DEADLINE, 0),
         Decision::GiveUp(attempt.clone().deadline_error())
     );
 }
@@ -257,19 +261,19 @@ fn an_expired_session_is_renewed_as_long_as_nothing_can_have_come_of_the_write()
 fn an_uncertain_write_is_sent_as_sync() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
-    let _ = attempt.next(&mut router, Last::Nothing, Time(0), 0);
+    let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
     let refused = Error::overloaded("later", 1);
     let mut now = Time(1);
-    let mut decision = attempt.next(&mut router, Last::Refused(&refused), Time(1), 0);
+    let mut decision = attempt.next(&mut router, LastResult::Refused(&refused), Time(1), 0);
     // Most operations for an overloaded node are held back. Those with the highest random numbers are not.
     while let Decision::Wait { micros } = decision {
         now = Time(now.0 + micros);
-        decision = attempt.next(&mut router, Last::Nothing, now, u64::MAX);
+        decision = attempt.next(&mut router, LastResult::Nothing, now, u64::MAX);
     }
     assert!(sent_to(&decision).is_some());
     assert!(!attempt.is_uncertain(), "nothing came of the first");
     assert!(!attempt.must_be_sync(), "nothing came of the first");
-    let _ = attempt.next(&mut router, Last::ConnectionLost, Time(now.0 + 1), 0);
+    let _ = attempt.next(&mut router, LastResult::ConnectionLost, Time(now.0 + 1), 0);
     assert!(attempt.is_uncertain());
     assert!(attempt.must_be_sync());
 }
@@ -283,10 +287,12 @@ fn the_outcome_is_not_applied_only_if_every_sending_was() {
     ] {
         let mut router = router();
         let mut attempt = attempt(kind);
-        let _ = attempt.next(&mut router, Last::Nothing, Time(0), 0);
-        assert!(sent_to(&attempt.next(&mut router, Last::ConnectionLost, Time(1), 0)).is_some());
+        let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
+        assert!(sent_to(&attempt.next(&mut router, LastResult::ConnectionLost, Time(1), 0)).is_some());
         let expired = Error::not_applied(ErrorKind::SessionExpired, "unknown session");
-        let Decision::GiveUp(error) = attempt.next(&mut router, Last::Refused(&expired), Time(2), 0) else { panic!() };
+        let Decision::GiveUp(error) = attempt.next(&mut router, LastResult::Refused(&expired), Time(2), 0) else {
+            panic!()
+        };
         assert_eq!((error.kind(), error.outcome()), (ErrorKind::SessionExpired, expected));
     }
 }
@@ -295,25 +301,25 @@ fn the_outcome_is_not_applied_only_if_every_sending_was() {
 fn an_answer_from_the_session_table_is_final() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
-    let _ = attempt.next(&mut router, Last::Nothing, Time(0), 0);
-    assert!(!matches!(attempt.next(&mut router, Last::ConnectionLost, Time(1), 0), Decision::GiveUp(_)));
+    let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
+    assert!(!matches!(attempt.next(&mut router, LastResult::ConnectionLost, Time(1), 0), Decision::GiveUp(_)));
     let conflict = Error::conflict(Revision(4));
-    assert_eq!(attempt.next(&mut router, Last::Refused(&conflict), Time(2), 0), Decision::GiveUp(conflict));
+    assert_eq!(attempt.next(&mut router, LastResult::Refused(&conflict), Time(2), 0), Decision::GiveUp(conflict));
 }
 
 #[test]
 fn a_wait_that_a_node_asks_for_is_kept_or_its_error_is_returned() {
     let mut router = router();
     let mut first = attempt(OperationKind::SessionWrite);
-    let _ = first.next(&mut router, Last::Nothing, Time(0), 0);
+    let _ = first.next(&mut router, LastResult::Nothing, Time(0), 0);
     let overloaded = Error::overloaded("full", 1_000);
-    let decision = first.next(&mut router, Last::Refused(&overloaded), Time(0), u64::MAX);
+    let decision = first.next(&mut router, LastResult::Refused(&overloaded), Time(0), u64::MAX);
     assert!(
         matches!(decision, Decision::Wait { micros } if (SECOND..=SECOND * 5 / 4).contains(&micros)),
         "{decision:?}"
     );
-    let _ = first.next(&mut router, Last::Nothing, Time(4 * SECOND + 1), 0);
-    let decision = first.next(&mut router, Last::Refused(&overloaded), Time(4 * SECOND + 1), 0);
+    let _ = first.next(&mut router, LastResult::Nothing, Time(4 * SECOND + 1), 0);
+    let decision = first.next(&mut router, LastResult::Refused(&overloaded), Time(4 * SECOND + 1), 0);
     assert_eq!(decision, Decision::GiveUp(overloaded), "the wait would pass the deadline");
 }
 
@@ -321,9 +327,9 @@ fn a_wait_that_a_node_asks_for_is_kept_or_its_error_is_returned() {
 fn a_cut_off_leader_does_not_hold_an_operation() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::SessionWrite);
-    let _ = attempt.next(&mut router, Last::Nothing, Time(0), 0);
+    let _ = attempt.next(&mut router, LastResult::Nothing, Time(0), 0);
     let cut_off = Error::unknown(ErrorKind::NoQuorum, "no majority");
-    assert_eq!(sent_to(&attempt.next(&mut router, Last::Refused(&cut_off), Time(1), 0)), Some(nodes()[1]));
+    assert_eq!(sent_to(&attempt.next(&mut router, LastResult::Refused(&cut_off), Time(1), 0)), Some(nodes()[1]));
 }
 
 #[test]
@@ -331,7 +337,7 @@ fn reads_at_any_replica_are_spread() {
     let mut counts = BTreeMap::new();
     for random in 0..300 {
         let mut read = attempt(OperationKind::ReadAnywhere);
-        let node = sent_to(&read.next(&mut router(), Last::Nothing, Time(0), random)).unwrap();
+        let node = sent_to(&read.next(&mut router(), LastResult::Nothing, Time(0), random)).unwrap();
         *counts.entry(node).or_insert(0) += 1;
     }
     assert_eq!(counts.into_values().collect::<Vec<_>>(), [100, 100, 100]);
@@ -342,7 +348,7 @@ fn all_nodes_down_and_then_up_again() {
     let mut router = router();
     let mut attempt = attempt(OperationKind::Read);
     let mut now = Time(0);
-    let mut last = Last::Nothing;
+    let mut last = LastResult::Nothing;
     let mut sends = 0;
 
     // Down for 3 seconds.
@@ -351,11 +357,11 @@ fn all_nodes_down_and_then_up_again() {
             Decision::Send { node, .. } if now >= Time(3 * SECOND) => break node,
             Decision::Send { .. } => {
                 sends += 1;
-                last = Last::NodeDown;
+                last = LastResult::NodeDown;
             }
             Decision::Wait { micros } => {
                 now = now.plus_micros(micros);
-                last = Last::Nothing;
+                last = LastResult::Nothing;
             }
             Decision::Renew => panic!("it is in no session"),
             Decision::GiveUp(error) => panic!("{error}"),
@@ -369,7 +375,7 @@ fn all_nodes_down_and_then_up_again() {
 
 /// The fate of one attempt.
 #[derive(Clone, Debug)]
-enum World {
+enum AttemptFate {
     Refuses(ErrorKind, bool, Option<u64>, Option<u64>),
     Down,
     Unsent,
@@ -378,7 +384,7 @@ enum World {
     Silent,
 }
 
-fn world() -> impl Strategy<Value = World> {
+fn world() -> impl Strategy<Value = AttemptFate> {
     use ErrorKind::*;
     let kinds = prop::sample::select(vec![
         NotLeader, NotLeader, NotLeader, StaleEpoch, StaleEpoch, NoQuorum, Overloaded, DiskFull, Timeout, Corrupt,
@@ -386,12 +392,12 @@ fn world() -> impl Strategy<Value = World> {
     ]);
     prop_oneof![
         6 => (kinds, any::<bool>(), prop::option::of(0_u64..5), prop::option::of(0_u64..3_000))
-            .prop_map(|(kind, unknown, leader, retry)| World::Refuses(kind, unknown, leader, retry)),
-        2 => Just(World::Down),
-        1 => Just(World::Unsent),
-        1 => Just(World::Held),
-        1 => Just(World::Breaks),
-        1 => Just(World::Silent),
+            .prop_map(|(kind, unknown, leader, retry)| AttemptFate::Refuses(kind, unknown, leader, retry)),
+        2 => Just(AttemptFate::Down),
+        1 => Just(AttemptFate::Unsent),
+        1 => Just(AttemptFate::Held),
+        1 => Just(AttemptFate::Breaks),
+        1 => Just(AttemptFate::Silent),
     ]
 }
 
@@ -427,7 +433,7 @@ proptest! {
         let mut sends = 0;
         let mut unknown = false;
         let mut turns = worlds.iter().cycle();
-        let mut decision = attempt.next(&mut router, Last::Nothing, now, 0);
+        let mut decision = attempt.next(&mut router, LastResult::Nothing, now, 0);
 
         let error = loop {
             let (world, latency, random) = turns.next().unwrap();
@@ -436,13 +442,13 @@ proptest! {
                 Decision::Renew => {
                     prop_assert!(kind == OperationKind::SessionWrite, "it may have run under the old session");
                     prop_assert!(!unknown, "it may have run under the old session");
-                    decision = attempt.next(&mut router, Last::Nothing, now, *random);
+                    decision = attempt.next(&mut router, LastResult::Nothing, now, *random);
                 }
                 Decision::Wait { micros } => {
                     prop_assert!(micros > 0);
                     now = now.plus_micros(micros);
                     prop_assert!(now < DEADLINE);
-                    decision = attempt.next(&mut router, Last::Nothing, now, *random);
+                    decision = attempt.next(&mut router, LastResult::Nothing, now, *random);
                 }
                 Decision::Send { epoch, answer_micros_max, .. } => {
                     sends += 1;
@@ -452,24 +458,24 @@ proptest! {
 
                     now = now.plus_micros((*latency).min(answer_micros_max));
                     decision = match world {
-                        World::Refuses(kind, may_have, leader, retry) => {
+                        AttemptFate::Refuses(kind, may_have, leader, retry) => {
                             let error = refusal(*kind, *may_have, *leader, *retry, epoch);
                             unknown |= is_write && error.outcome() == Outcome::Unknown;
-                            attempt.next(&mut router, Last::Refused(&error), now, *random)
+                            attempt.next(&mut router, LastResult::Refused(&error), now, *random)
                         }
-                        World::Down => attempt.next(&mut router, Last::NodeDown, now, *random),
-                        World::Unsent => attempt.next(&mut router, Last::NotSent, now, *random),
-                        World::Held => {
+                        AttemptFate::Down => attempt.next(&mut router, LastResult::NodeDown, now, *random),
+                        AttemptFate::Unsent => attempt.next(&mut router, LastResult::NotSent, now, *random),
+                        AttemptFate::Held => {
                             let held = Error::overloaded("much waits here", 20);
-                            attempt.next(&mut router, Last::HeldHere(&held), now, *random)
+                            attempt.next(&mut router, LastResult::LocalQueueFull(&held), now, *random)
                         }
-                        World::Breaks => {
+                        AttemptFate::Breaks => {
                             unknown |= is_write;
-                            attempt.next(&mut router, Last::ConnectionLost, now, *random)
+                            attempt.next(&mut router, LastResult::ConnectionLost, now, *random)
                         }
-                        World::Silent => {
+                        AttemptFate::Silent => {
                             unknown |= is_write;
-                            attempt.next(&mut router, Last::NoAnswer, now, *random)
+                            attempt.next(&mut router, LastResult::NoAnswer, now, *random)
                         }
                     };
                 }

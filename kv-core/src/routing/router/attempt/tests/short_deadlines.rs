@@ -6,9 +6,9 @@ use super::*;
 const SHORT: u64 = 50;
 
 /// Reads with a deadline that no node can meet, and reports this result. Returns the node that was asked.
-fn reads_in_vain(router: &mut Router, last: Last<'_>, at: Time) -> Option<NodeId> {
+fn reads_in_vain(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<NodeId> {
     let mut read = Attempt::new(OperationKind::Read, (&key()).into(), at.plus_micros(SHORT));
-    let asked = sent_to(&read.next(router, Last::Nothing, at, u64::MAX));
+    let asked = sent_to(&read.next(router, LastResult::Nothing, at, u64::MAX));
     let told = read.next(router, last, at.plus_micros(SHORT), u64::MAX);
     assert!(matches!(told, Decision::GiveUp(_)), "{told:?}");
     asked
@@ -16,7 +16,7 @@ fn reads_in_vain(router: &mut Router, last: Last<'_>, at: Time) -> Option<NodeId
 
 /// The node that a caller with a long deadline asks.
 fn asks(router: &mut Router, at: Time) -> Option<NodeId> {
-    sent_to(&attempt(OperationKind::Read).next(router, Last::Nothing, at, 0))
+    sent_to(&attempt(OperationKind::Read).next(router, LastResult::Nothing, at, 0))
 }
 
 #[test]
@@ -24,7 +24,13 @@ fn asks(router: &mut Router, at: Time) -> Option<NodeId> {
 fn a_short_deadline_that_passes_costs_its_caller_only() {
     let late = Error::not_applied(ErrorKind::Timeout, "the deadline passed before the request was looked at");
     let held = Error::overloaded("too much waits here", 20);
-    for last in [Last::NoAnswer, Last::NotSent, Last::Refused(&late), Last::HeldHere(&held), Last::Nothing] {
+    for last in [
+        LastResult::NoAnswer,
+        LastResult::NotSent,
+        LastResult::Refused(&late),
+        LastResult::LocalQueueFull(&held),
+        LastResult::Nothing,
+    ] {
         let mut router = router();
         router.take_leader(row().shard, nodes()[2]);
         for round in 0..1_000 {
@@ -40,7 +46,7 @@ fn an_answer_that_comes_too_late_for_its_caller_shows_that_the_node_is_up() {
     let mut router = router();
     for second in 0..4 {
         let at = Time(second * SECOND);
-        assert_eq!(reads_in_vain(&mut router, Last::NoAnswer, at), Some(nodes()[0]));
+        assert_eq!(reads_in_vain(&mut router, LastResult::NoAnswer, at), Some(nodes()[0]));
         router.node_answered(nodes()[0], at.plus_micros(1_000));
     }
     assert_eq!(asks(&mut router, Time(4 * SECOND)), Some(nodes()[0]));
@@ -50,7 +56,7 @@ fn an_answer_that_comes_too_late_for_its_caller_shows_that_the_node_is_up() {
 fn a_node_from_which_nothing_comes_is_passed_over_however_short_the_deadlines_are() {
     let mut router = router();
     let asked: Vec<_> =
-        (0..=10).map(|round| reads_in_vain(&mut router, Last::NoAnswer, Time(round * SECOND / 10))).collect();
+        (0..=10).map(|round| reads_in_vain(&mut router, LastResult::NoAnswer, Time(round * SECOND / 10))).collect();
     assert_eq!(asked, [Some(nodes()[0]); 11], "the node is skipped only after a second of silence");
     assert_eq!(asks(&mut router, Time(SECOND + 2 * SHORT)), Some(nodes()[1]));
 }
@@ -60,7 +66,7 @@ fn a_trial_that_was_too_short_to_tell_leaves_it_to_the_next_caller() {
     let mut router = router();
     router.node_failed(nodes()[0], Time(0), 0);
     let due = Time(super::super::super::NODE_BACKOFF_MICROS_MIN);
-    assert_eq!(reads_in_vain(&mut router, Last::NotSent, due), Some(nodes()[0]));
+    assert_eq!(reads_in_vain(&mut router, LastResult::NotSent, due), Some(nodes()[0]));
     assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[0]), "it need not wait for another turn");
     assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[1]), "and one is enough");
 }

@@ -20,7 +20,7 @@ fn router_in_b(zones: [&str; 3]) -> Router {
 fn first_choices(router: &mut Router, kind: OperationKind, now: Time) -> [usize; 3] {
     let first = |random| {
         let mut attempt = Attempt::new(kind, (&key()).into(), now.plus_micros(SECOND));
-        sent_to(&attempt.next(router, Last::Nothing, now, random)).unwrap()
+        sent_to(&attempt.next(router, LastResult::Nothing, now, random)).unwrap()
     };
     let chosen: Vec<_> = (0..60).map(first).collect();
     nodes().map(|node| chosen.iter().filter(|other| **other == node).count())
@@ -40,11 +40,11 @@ fn a_near_replica_that_has_failed_a_read_comes_last_for_a_while() {
     let mut router = router_in_b(["a", "b", "c"]);
     let near = nodes()[1];
     let mut read = attempt(OperationKind::ReadAnywhere);
-    assert_eq!(sent_to(&read.next(&mut router, Last::Nothing, Time(0), 0)), Some(near));
+    assert_eq!(sent_to(&read.next(&mut router, LastResult::Nothing, Time(0), 0)), Some(near));
 
     // It answers other calls, so it does not count as down.
     router.node_answered(near, Time(SECOND));
-    assert_ne!(sent_to(&read.next(&mut router, Last::NoAnswer, Time(SECOND), 0)).unwrap(), near);
+    assert_ne!(sent_to(&read.next(&mut router, LastResult::NoAnswer, Time(SECOND), 0)).unwrap(), near);
 
     let end = SECOND + AVOIDED_MICROS;
     assert_eq!(first_choices(&mut router, OperationKind::ReadAnywhere, Time(end - 1))[1], 0);

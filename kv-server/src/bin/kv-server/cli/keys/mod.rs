@@ -9,13 +9,13 @@ use kv_core::types::{ClusterId, Durability, NodeId};
 use kv_server::{Config, Failure, Trouble, disk::Engine};
 use serde::Deserialize;
 
-use super::{toml_values, typed};
+use super::{flag_values, toml_values};
 
 /// All settings. clap requires none of them: a missing one is reported with a message that says what to do.
 #[derive(Clone, Debug, Default, Args, Deserialize)]
 pub(crate) struct Keys {
     /// This node's id in --cluster.
-    #[arg(long, env = "KV_NODE", value_name = "ID", value_parser = typed::number::<u64>)]
+    #[arg(long, env = "KV_NODE", value_name = "ID", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     node: Option<u64>,
     /// All members with the addresses at which their peers reach them: 1=host:port,2=host:port.
@@ -60,17 +60,17 @@ pub(crate) struct Keys {
     http: Option<String>,
     /// Also serve keys at the HTTP port, under /v1/. Needs --http.
     #[arg(long, env = "KV_HTTP_DATA", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     http_data: Option<bool>,
     /// Also serve the web UI at the HTTP port. Needs --http.
     #[arg(long, env = "KV_UI", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui: Option<bool>,
     /// Add a key editor to the web UI. Needs --ui and --http-data.
     #[arg(long, env = "KV_UI_WRITE", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     ui_write: Option<bool>,
     /// Send traces to this OpenTelemetry collector, by OTLP over gRPC: `http://HOST:4317`. Needs a build with the feature `traces`.
@@ -89,12 +89,12 @@ pub(crate) struct Keys {
     #[arg(long, env = "KV_DATA", value_name = "DIR")]
     data: Option<PathBuf>,
     /// Number of shards of a new cluster [default: 12]. Must be the same on all nodes and stay so, even after splits.
-    #[arg(long, env = "KV_SHARDS", value_name = "N", value_parser = typed::number::<u32>)]
+    #[arg(long, env = "KV_SHARDS", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards: Option<u32>,
     /// Number of replicas of each shard in a new cluster [default: 3]. Must stay the same on all nodes; `kv config set
     /// replication` changes the cluster.
-    #[arg(long, env = "KV_REPLICATION", value_name = "N", value_parser = typed::number::<u32>)]
+    #[arg(long, env = "KV_REPLICATION", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     replication: Option<u32>,
     /// When writes are acknowledged by default: sync or async [default: sync]. Must be the same on all nodes and can't
@@ -109,12 +109,12 @@ pub(crate) struct Keys {
     zone: Option<String>,
     /// The node's share of replicas, relative to other nodes. If omitted, the node keeps its previous weight [default:
     /// 1].
-    #[arg(long, env = "KV_WEIGHT", value_name = "N", value_parser = typed::number::<u32>)]
+    #[arg(long, env = "KV_WEIGHT", value_name = "N", value_parser = flag_values::number::<u32>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     weight: Option<u32>,
     /// Allow addresses that other machines can reach, although connections are not encrypted.
     #[arg(long, env = "KV_INSECURE", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     insecure: Option<bool>,
     /// This node's certificate, which switches TLS on for all ports. The node reads its three files again when they change.
@@ -143,69 +143,69 @@ pub(crate) struct Keys {
     audit: Option<String>,
     /// Keep new features and formats off until `kv upgrade finish`, so that upgraded nodes can be rolled back.
     #[arg(long, env = "KV_HOLD_LEVEL", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     hold_level: Option<bool>,
     /// After a signal to stop, report not ready but keep serving for this long, so that load balancers drop the node
     /// first [default: 0].
-    #[arg(long, env = "KV_STOP_DELAY_MS", value_name = "MS", value_parser = typed::whole_millis::<u32>)]
+    #[arg(long, env = "KV_STOP_DELAY_MS", value_name = "MS", value_parser = flag_values::whole_millis::<u32>)]
     #[serde(default, deserialize_with = "toml_values::millis")]
     stop_delay_ms: Option<u32>,
     /// What to log: error, warn, info, debug, or a filter [default: info].
     #[arg(long, env = "KV_LOG_LEVEL", value_name = "LEVEL")]
     log_level: Option<String>,
     /// Length of a tick in milliseconds [default: 50]. Should be the same on all nodes.
-    #[arg(long, env = "KV_TICK_MS", value_name = "MS", value_parser = typed::whole_millis::<u64>)]
+    #[arg(long, env = "KV_TICK_MS", value_name = "MS", value_parser = flag_values::whole_millis::<u64>)]
     #[serde(default, deserialize_with = "toml_values::millis")]
     tick_ms: Option<u64>,
     /// Ticks between a leader's heartbeats [default: 2]. Should be the same on all nodes.
-    #[arg(long, env = "KV_HEARTBEAT_TICKS", value_name = "N", value_parser = typed::number::<u64>)]
+    #[arg(long, env = "KV_HEARTBEAT_TICKS", value_name = "N", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     heartbeat_ticks: Option<u64>,
     /// Ticks without a heartbeat after which a follower starts an election; it waits at random for up to twice as long
     /// [default: 10]. Should be the same on all nodes.
-    #[arg(long, env = "KV_ELECTION_TICKS", value_name = "N", value_parser = typed::number::<u64>)]
+    #[arg(long, env = "KV_ELECTION_TICKS", value_name = "N", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     election_ticks: Option<u64>,
     /// Answer linearizable reads without asking the followers each time. Reads can then be stale if a node's clock runs
     /// 1.5 times as fast as another's, or pauses with its virtual machine. Set it on all nodes.
     #[arg(long, env = "KV_READ_LEASE", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     read_lease: Option<bool>,
     /// Ticks after which written data goes into a checkpoint [default: 1200].
-    #[arg(long, env = "KV_CHECKPOINT_TICKS", value_name = "N", value_parser = typed::number::<u64>)]
+    #[arg(long, env = "KV_CHECKPOINT_TICKS", value_name = "N", value_parser = flag_values::number::<u64>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     checkpoint_ticks: Option<u64>,
     /// Free disk space below which puts are refused; deletes are refused below half of it [default: 256MiB].
-    #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
+    #[arg(long, env = "KV_DISK_RESERVE_BYTES", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     disk_reserve_bytes: Option<u64>,
     /// Beside the reserve, keep room for a compaction of the largest shard, so that deletes can free a full disk
     /// [default: true, unless the reserve is below 256MiB].
     #[arg(long, env = "KV_MERGE_ROOM", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     merge_room: Option<bool>,
     /// Write new checkpoint files without compression. That takes less CPU and more disk space.
     #[arg(long, env = "KV_NO_COMPRESSION", value_name = "BOOL")]
-    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = typed::switch)]
+    #[arg(num_args = 0..=1, default_missing_value = "true", value_parser = flag_values::switch)]
     #[serde(default, deserialize_with = "toml_values::switch")]
     no_compression: Option<bool>,
     /// Bytes that this node sends to new replicas in a second; 0 for no limit [default: 32MiB]. Unless you lower
     /// it, a lost replica is replaced at 128MiB or more. A new replica verifies its files at four times this rate.
     /// A shard that is being written moves faster, by twice the rate of its writes.
-    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = typed::size::<u64>)]
+    #[arg(long, env = "KV_MOVE_BYTES_PER_SECOND", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     move_bytes_per_second: Option<u64>,
     /// A shard with more bytes of keys and values is split; 0 for never [default: 4GiB]. Should be the same on all
     /// nodes.
-    #[arg(long, env = "KV_SPLIT_BYTES", value_name = "SIZE", value_parser = typed::size::<u64>)]
+    #[arg(long, env = "KV_SPLIT_BYTES", value_name = "SIZE", value_parser = flag_values::size::<u64>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     split_bytes: Option<u64>,
     /// A cluster that gains nodes splits shards until it has this many for each node; 0 for never [default: 4]. Should
     /// be the same on all nodes.
-    #[arg(long, env = "KV_SHARDS_PER_NODE", value_name = "N", value_parser = typed::number::<usize>)]
+    #[arg(long, env = "KV_SHARDS_PER_NODE", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     shards_per_node: Option<usize>,
     /// Has no effect: sled, redb and files all mean the one engine [default: sled].
@@ -216,11 +216,11 @@ pub(crate) struct Keys {
     ///
     /// The nodes take consecutive ports for peers and clients, get a subdirectory each, and share the memory budget.
     /// Lowering the number removes no node.
-    #[arg(long, env = "KV_MEMBERS", value_name = "N", value_parser = typed::number::<u16>)]
+    #[arg(long, env = "KV_MEMBERS", value_name = "N", value_parser = flag_values::number::<u16>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     members: Option<u16>,
     /// Has no effect: --members uses more cores [default: 1].
-    #[arg(long, env = "KV_LOOPS", hide = true, value_parser = typed::number::<usize>)]
+    #[arg(long, env = "KV_LOOPS", hide = true, value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     loops: Option<usize>,
     /// Approximate memory budget of the process, as in 512MiB [default: half of the memory of the cgroup or the
@@ -228,27 +228,27 @@ pub(crate) struct Keys {
     ///
     /// Near its limits a node slows writers down, and at the limits it refuses writes as overloaded. With more memory
     /// it writes checkpoints less often, and caches more records.
-    #[arg(long, env = "KV_MEMORY_BYTES", value_name = "SIZE", value_parser = typed::size::<usize>)]
+    #[arg(long, env = "KV_MEMORY_BYTES", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     memory_bytes: Option<usize>,
     /// Memory for responses that clients have not read. Above it the client with the most unread bytes loses
     /// its stream and has to open a new one [default: 256MiB, or less with little memory].
-    #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_name = "SIZE", value_parser = typed::size::<usize>)]
+    #[arg(long, env = "KV_UNREAD_BYTES_MAX", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     unread_bytes_max: Option<usize>,
     /// Memory for recent changes. A watch that falls further behind reads all its keys again [default:
     /// 64MiB, or less with little memory].
-    #[arg(long, env = "KV_WATCH_HISTORY_BYTES", value_name = "SIZE", value_parser = typed::size::<usize>)]
+    #[arg(long, env = "KV_WATCH_HISTORY_BYTES", value_name = "SIZE", value_parser = flag_values::size::<usize>)]
     #[serde(default, deserialize_with = "toml_values::size")]
     watch_history_bytes: Option<usize>,
     /// Limit of client connections, at most half of the files that the process may open. At the limit, connections
     /// without an open call are closed to make room; if there are none, new ones are refused [default: 10000].
-    #[arg(long, env = "KV_CONNECTIONS_MAX", value_name = "N", value_parser = typed::number::<usize>)]
+    #[arg(long, env = "KV_CONNECTIONS_MAX", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     connections_max: Option<usize>,
     /// Limit of connections to the HTTP port, as far as the process may open files for them [default: 256, or with
     /// --http-data 8 for each MiB of the memory budget, up to 10000].
-    #[arg(long, env = "KV_HTTP_CONNECTIONS_MAX", value_name = "N", value_parser = typed::number::<usize>)]
+    #[arg(long, env = "KV_HTTP_CONNECTIONS_MAX", value_name = "N", value_parser = flag_values::number::<usize>)]
     #[serde(default, deserialize_with = "toml_values::optionally_quoted")]
     http_connections_max: Option<usize>,
 }
@@ -285,16 +285,16 @@ impl Keys {
         let addresses = [&mut self.peer, &mut self.peer_listen, &mut self.client, &mut self.client_address];
         let http = [&mut self.http, &mut self.http_hosts, &mut self.http_origins];
         for key in texts.into_iter().chain(addresses).chain(http) {
-            *key = key.as_deref().map(typed::text);
+            *key = key.as_deref().map(flag_values::text);
         }
 
         let tls = [&mut self.tls_mode, &mut self.client_certificates];
         for key in [&mut self.durability, &mut self.engine, &mut self.audit].into_iter().chain(tls) {
-            *key = key.as_deref().map(typed::word);
+            *key = key.as_deref().map(flag_values::word);
         }
 
         for key in [&mut self.data, &mut self.tls_cert, &mut self.tls_key, &mut self.tls_ca, &mut self.audit_log] {
-            *key = key.take().map(typed::path);
+            *key = key.take().map(flag_values::path);
         }
 
         // An empty variable must not hide the zone in the file.
@@ -376,7 +376,7 @@ impl Keys {
         config.http_data = self.http_data.unwrap_or(false);
         config.ui = self.ui.unwrap_or(false);
         config.ui_write = self.ui_write.unwrap_or(false);
-        config.traces = self.traces.as_deref().map(typed::text).filter(|url| !url.is_empty());
+        config.traces = self.traces.as_deref().map(flag_values::text).filter(|url| !url.is_empty());
         config.http_hosts = parse_list(self.http_hosts.as_deref());
         config.http_origins = parse_list(self.http_origins.as_deref());
 

@@ -15,7 +15,7 @@ use kv_bench::{
     results::{Series, quantile},
     workload::{DATA_SETS, OVERWRITE},
 };
-use kv_tests::harness::Tampered;
+use kv_tests::harness::SyscallInjector;
 use rustix::process::Signal;
 use tokio::{
     task::JoinSet,
@@ -91,13 +91,13 @@ async fn put_through(fault: Fault, cluster: &mut Cluster) -> Result<Vec<Put>, St
 }
 
 /// Injects `fault` at the given node. For a slow disk, returns a guard that keeps the disk slow until it is dropped.
-fn begin(fault: Fault, cluster: &mut Cluster, node: usize) -> Result<Option<Tampered>, String> {
+fn begin(fault: Fault, cluster: &mut Cluster, node: usize) -> Result<Option<SyscallInjector>, String> {
     match fault {
         Fault::Kill => cluster.system.signal(node, Signal::KILL),
         Fault::Freeze => cluster.system.signal(node, Signal::STOP),
         Fault::SlowDisk => {
             let process = cluster.system.processes()[node];
-            return Tampered::new(process, "fsync,fdatasync", SLOW_SYNC, cluster.file("trace")).map(Some);
+            return SyscallInjector::new(process, "fsync,fdatasync", SLOW_SYNC, cluster.file("trace")).map(Some);
         }
     }
     Ok(None)

@@ -9,7 +9,7 @@ use kv_core::{
     error::{ErrorKind, Outcome},
 };
 
-use crate::history::{Answer, Call, Durability, Name, Operation, Previous, Seen};
+use crate::history::{Answer, Call, Durability, Name, ObservedEntry, Operation, Previous};
 
 /// Whether some order explains the operations of one key (without stale reads).
 pub(super) fn has_order(operations: &[Operation]) -> bool {
@@ -137,10 +137,10 @@ impl Register {
         };
         let (revision, previous) = match answer {
             Some(Answer::Written { revision, previous, .. }) => (Some(revision.0), previous.clone()),
-            _ => (None, Previous::Untold),
+            _ => (None, Previous::Unknown),
         };
         let previous_fits = match &previous {
-            Previous::Untold => true,
+            Previous::Unknown => true,
             Previous::Absent => self.held.is_none(),
             Previous::Entry(seen) => self.is(Some(seen)),
         };
@@ -154,7 +154,7 @@ impl Register {
     }
 
     /// Whether the register can hold exactly this entry.
-    fn is(&mut self, seen: Option<&Seen>) -> bool {
+    fn is(&mut self, seen: Option<&ObservedEntry>) -> bool {
         match (seen, &self.held) {
             (None, None) => true,
             (Some(seen), Some((_, name))) => seen.value == *name && self.is_told(seen.revision.0),

@@ -8,11 +8,13 @@ use kv_core::{
     types::{LogIndex, Revision, ShardId, Term, Token},
 };
 
-use crate::history::{Answer, Call, Consistency, Durability, History, Mode, Moment, Name, Operation, Previous, Seen};
+use crate::history::{
+    Answer, Call, Consistency, Durability, History, Mode, Moment, Name, ObservedEntry, Operation, Previous,
+};
 
 /// The shape of a history.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct HistoryParams {
     pub(super) operations: u64,
     pub(super) keys: u64,
     /// The approximate number of operations that are open at a time.
@@ -30,11 +32,11 @@ struct Draft {
 }
 
 /// A history of an atomic register per key, whose operations take effect at random moments between call and answer.
-pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: Shape) -> History {
+pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: HistoryParams) -> History {
     let mut drafts: Vec<_> = (0..shape.operations).map(|i| draft(rng, i, shape)).collect();
     drafts.sort_by_key(|draft| draft.effect_time);
 
-    let mut registers: BTreeMap<Name, Seen> = BTreeMap::new();
+    let mut registers: BTreeMap<Name, ObservedEntry> = BTreeMap::new();
     let mut revision = 0;
     let mut waits = Vec::new();
     for (number, draft) in drafts.iter_mut().enumerate() {
@@ -68,7 +70,7 @@ pub(super) fn linearizable(rng: &mut fastrand::Rng, shape: Shape) -> History {
     numbered(drafts)
 }
 
-fn draft(rng: &mut fastrand::Rng, number: u64, shape: Shape) -> Draft {
+fn draft(rng: &mut fastrand::Rng, number: u64, shape: HistoryParams) -> Draft {
     let mut times = [0; 3].map(|_| number * 100 + rng.u64(0..100 * shape.concurrency));
     times.sort_unstable();
     let key = Name::of(format!("k{}", rng.u64(0..shape.keys)).as_bytes());
@@ -104,7 +106,7 @@ fn open_answer(rng: &mut fastrand::Rng, number: usize) -> Option<Answer> {
 fn take_effect(
     rng: &mut fastrand::Rng,
     call: &Call,
-    registers: &mut BTreeMap<Name, Seen>,
+    registers: &mut BTreeMap<Name, ObservedEntry>,
     last_revision: &mut u64,
 ) -> Answer {
     let key = call.key().expect("gets and writes have keys");
@@ -131,7 +133,7 @@ fn take_effect(
     }
     match value {
         Some(value) => {
-            registers.insert(key.clone(), Seen { revision, value: value.clone() });
+            registers.insert(key.clone(), ObservedEntry { revision, value: value.clone() });
         }
         None => {
             registers.remove(key);
@@ -139,7 +141,7 @@ fn take_effect(
     }
 
     let previous = match held {
-        _ if !return_previous => Previous::Untold,
+        _ if !return_previous => Previous::Unknown,
         Some(seen) => Previous::Entry(seen),
         None => Previous::Absent,
     };
@@ -188,7 +190,7 @@ pub(super) fn mutated(rng: &mut fastrand::Rng, history: &History) -> History {
     match (&operations[i].call.clone(), &mut operations[i].completed) {
         (Call::Get { .. }, Some((_, Answer::Read { entry, .. }))) => *entry = other,
         (Call::Write { .. }, Some((_, answer @ Answer::Failed { .. }))) => {
-            *answer = Answer::Written { revision: Revision(rng.u64(1..9)), previous: Previous::Untold, token: None };
+            *answer = Answer::Written { revision: Revision(rng.u64(1..9)), previous: Previous::Unknown, token: None };
         }
         (Call::Write { .. }, Some((_, Answer::Written { revision, previous, .. }))) => match rng.u8(0..3) {
             0 => *revision = Revision(revision.0 + 1),
@@ -206,11 +208,11 @@ pub(super) fn mutated(rng: &mut fastrand::Rng, history: &History) -> History {
     History::from_operations(operations)
 }
 
-fn seen_or_written(operation: &Operation) -> Option<Seen> {
+fn seen_or_written(operation: &Operation) -> Option<ObservedEntry> {
     match (&operation.call, operation.answer()?) {
         (_, Answer::Read { entry, .. }) => entry.clone(),
         (Call::Write { value: Some(value), .. }, Answer::Written { revision, .. }) => {
-            Some(Seen { revision: *revision, value: value.clone() })
+            Some(ObservedEntry { revision: *revision, value: value.clone() })
         }
         _ => None,
     }

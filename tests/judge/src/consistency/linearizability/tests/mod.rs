@@ -7,8 +7,8 @@ mod generate;
 use std::time::Instant;
 
 use super::{STEPS_MAX, check, judge, search::Verdict, shrink};
-use crate::history::{Answer, Call, Consistency, History, Seen};
-use generate::{Shape, linearizable, mutated};
+use crate::history::{Answer, Call, Consistency, History, ObservedEntry};
+use generate::{HistoryParams, linearizable, mutated};
 
 fn violation(text: &str) -> String {
     let history: History = text.parse().expect("a history");
@@ -203,7 +203,7 @@ fn a_search_without_an_end_counts_as_a_violation() {
 fn random_histories_of_an_atomic_register_pass() {
     for seed in 0..300 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let shape = Shape { operations: 200, keys: 3, concurrency: 1 + seed % 12, open_percent: 10 };
+        let shape = HistoryParams { operations: 200, keys: 3, concurrency: 1 + seed % 12, open_percent: 10 };
         let history = linearizable(&mut rng, shape);
         assert_eq!(check(&history), Ok(()), "seed {seed}");
     }
@@ -215,7 +215,7 @@ fn verdicts_equal_those_of_trying_everything() {
     let mut bad = 0;
     for seed in 0..6_000 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let shape = Shape { operations: 2 + seed % 6, keys: 1, concurrency: 1 + seed % 5, open_percent: 25 };
+        let shape = HistoryParams { operations: 2 + seed % 6, keys: 1, concurrency: 1 + seed % 5, open_percent: 25 };
         let mut history = linearizable(&mut rng, shape);
         for _ in 0..rng.u8(0..3) {
             history = mutated(&mut rng, &history);
@@ -239,7 +239,7 @@ fn verdicts_equal_those_of_trying_everything() {
 #[ignore = "slow"]
 fn a_violation_in_a_long_history_is_shrunk_to_a_few_lines() {
     let mut rng = fastrand::Rng::with_seed(7);
-    let shape = Shape { operations: 2_000, keys: 2, concurrency: 8, open_percent: 5 };
+    let shape = HistoryParams { operations: 2_000, keys: 2, concurrency: 8, open_percent: 5 };
     let history = linearizable(&mut rng, shape);
     let mut lines = Vec::new();
     for _ in 0..20 {
@@ -258,12 +258,12 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
     let mut decided = 0;
     for seed in 0..10 {
         let mut rng = fastrand::Rng::with_seed(seed);
-        let shape = Shape { operations: 1_000, keys: 1, concurrency: 20, open_percent: 2 };
+        let shape = HistoryParams { operations: 1_000, keys: 1, concurrency: 20, open_percent: 2 };
         let mut operations = linearizable(&mut rng, shape).operations().to_vec();
 
         let written = operations.iter().find_map(|operation| match (&operation.call, operation.answer()) {
             (Call::Write { value: Some(value), .. }, Some(Answer::Written { revision, .. })) => {
-                Some(Seen { revision: *revision, value: value.clone() })
+                Some(ObservedEntry { revision: *revision, value: value.clone() })
             }
             _ => None,
         });
@@ -295,7 +295,7 @@ fn a_violation_on_a_busy_key_is_shrunk_in_few_steps() {
 #[ignore = "slow"]
 fn a_hundred_thousand_operations_are_judged_in_few_steps() {
     let mut rng = fastrand::Rng::with_seed(1);
-    let shape = Shape { operations: 100_000, keys: 100, concurrency: 10, open_percent: 3 };
+    let shape = HistoryParams { operations: 100_000, keys: 100, concurrency: 10, open_percent: 3 };
     let history = linearizable(&mut rng, shape);
     let start = Instant::now();
     assert_eq!(check(&history), Ok(()));

@@ -8,14 +8,14 @@ use kv_core::{
 };
 
 use super::{
-    BACKED_UP, Judged, demand, group_of,
+    BACKED_UP, CheckResult, demand, group_of,
     ledger::size_of_all,
-    restore::{Owed, Restored},
+    restore::{ExpectedDeliveries, RestoredPartition},
 };
 
 /// The keys of one partition. A record that is missing or does not decode is `None`.
 #[derive(Debug, Default)]
-struct Found<'a> {
+struct PartitionKeys<'a> {
     head: Option<Head>,
     groups: Vec<(Name, Option<Group>)>,
     messages: BTreeMap<u64, &'a Value>,
@@ -30,8 +30,8 @@ struct Found<'a> {
 /// # Errors
 /// If a head names other messages than are there, or a group is unknown to its head or ahead of it. If a partition
 /// does not deliver its messages after a restore.
-pub fn judge_backup(entries: &[(Key, Entry)]) -> Judged {
-    let mut partitions = BTreeMap::<Partition, Found<'_>>::new();
+pub fn judge_backup(entries: &[(Key, Entry)]) -> CheckResult {
+    let mut partitions = BTreeMap::<Partition, PartitionKeys<'_>>::new();
     for (key, entry) in entries {
         let Some((partition, kind)) = Partition::of_key(key.as_bytes()) else { continue };
         let found = partitions.entry(partition).or_default();
@@ -55,7 +55,7 @@ pub fn judge_backup(entries: &[(Key, Entry)]) -> Judged {
 
     for (partition, found) in &partitions {
         demand(found.is_whole(), BACKED_UP, || format!("{partition:?}: {found:?}"))?;
-        let mut restored = Restored::new(partition, entries);
+        let mut restored = RestoredPartition::new(partition, entries);
         for (name, group) in found.groups.iter().filter_map(|(name, group)| Some((name, group.as_ref()?))) {
             restored.consume(name, group, &found.owed_to(name, group))?;
         }
@@ -63,7 +63,7 @@ pub fn judge_backup(entries: &[(Key, Entry)]) -> Judged {
     Ok(())
 }
 
-impl Found<'_> {
+impl PartitionKeys<'_> {
     fn is_whole(&self) -> bool {
         let Some(head) = &self.head else { return false };
         let fits = |(name, group): &(Name, Option<Group>)| {
@@ -84,7 +84,7 @@ impl Found<'_> {
             && self.timers.len() as u64 == self.extra.delayed.count + self.extra.retries
     }
 
-    fn owed_to(&self, name: &Name, group: &Group) -> Owed {
+    fn owed_to(&self, name: &Name, group: &Group) -> ExpectedDeliveries {
         let head = self.head.as_ref().expect("the partition is whole");
         let group_id = self.extra.group(name).map(|group| group.returns.group_id);
         let retried = self.timers.iter().filter_map(|timer| match timer {
@@ -95,7 +95,7 @@ impl Found<'_> {
         let delayed = head.next..head.next + self.extra.delayed.count;
         let unsettled =
             self.messages.keys().copied().filter(|offset| !group.has_settled(*offset) && !group.dead.contains(*offset));
-        Owed {
+        ExpectedDeliveries {
             once: unsettled.chain(delayed).collect(),
             retried: retried.filter(|offset| self.messages.contains_key(offset)).collect(),
         }

@@ -4,12 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
     topic::{
-        Claimed, DEAD_MAX, Failure, Group, PENDING_CROWDED, PENDING_MAX, Pending, Retry, Settlement, Tuning, Verdict,
+        Claimed, DEAD_MAX, Failure, Group, PENDING_CROWDED, PENDING_MAX, PendingDelivery, Retry, Settlement, Tuning,
+        Verdict,
     },
     types::{LogTime, Ttl},
 };
 
-use super::{FAIR, IN_ORDER, Judged, KEPT, NO_LATE_ACK, ONE_CONSUMER, REACHES_ALL, Times, demand};
+use super::{CheckResult, CommandTimes, FAIR, IN_ORDER, KEPT, NO_LATE_ACK, ONE_CONSUMER, REACHES_ALL, demand};
 
 /// The messages that a group has been given.
 #[derive(Debug, Default)]
@@ -17,7 +18,7 @@ pub(super) struct Deliveries {
     /// No offset from here on was delivered.
     next: u64,
     /// By their offsets. The group has settled those below `next` that are not here.
-    states: BTreeMap<u64, State>,
+    states: BTreeMap<u64, DeliveryState>,
     pub(super) is_turn_of_new: bool,
     /// The offsets that had a timer at a rewind. Each may come once more than its state says.
     rewound: BTreeSet<u64>,
@@ -35,30 +36,30 @@ pub(super) struct Rules<'a> {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum State {
-    Open(Open),
+enum DeliveryState {
+    Open(OpenDelivery),
     /// It waits in a timer, or in the return queue.
-    AwaitingRetry(Open),
+    AwaitingRetry(OpenDelivery),
     Dead,
 }
 
 /// The claim with this token has the message, or a consumer has given it back.
 #[derive(Clone, Copy, Debug, Default)]
-struct Open {
+struct OpenDelivery {
     token: Option<u64>,
     attempts: u32,
-    hidden: Hidden,
+    hidden: HiddenPeriod,
     /// The time at which it has come back from a timer.
     returned: LogTime,
 }
 
-impl Open {
+impl OpenDelivery {
     /// It is 0 for a message that was given back untried.
     fn due(&self) -> LogTime {
         self.returned.max(self.hidden.end())
     }
 
-    fn is_running(&self, times: &Times<'_>) -> bool {
+    fn is_running(&self, times: &CommandTimes<'_>) -> bool {
         self.token.is_some() && !self.hidden.is_over(times)
     }
 
@@ -69,7 +70,7 @@ impl Open {
 
 /// The time in which no claim may get a message.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Hidden {
+pub(super) struct HiddenPeriod {
     since: LogTime,
     pub(super) called_micros: u64,
     pub(super) micros: u64,
@@ -77,8 +78,8 @@ pub(super) struct Hidden {
     needs_clock: bool,
 }
 
-impl Hidden {
-    pub(super) fn new(time: Ttl, times: &Times<'_>) -> Self {
+impl HiddenPeriod {
+    pub(super) fn new(time: Ttl, times: &CommandTimes<'_>) -> Self {
         let micros = 1_000 * time.millis();
         Self { since: times.shard, called_micros: times.called_micros, micros, needs_clock: times.has_timers }
     }
@@ -87,12 +88,12 @@ impl Hidden {
         LogTime(self.since.0 + self.micros)
     }
 
-    fn is_over(self, times: &Times<'_>) -> bool {
+    fn is_over(self, times: &CommandTimes<'_>) -> bool {
         times.shard >= self.end()
     }
 
     /// Whether it is over by the shard's clock, and by simulated time as far as the clocks of the run allow.
-    pub(super) fn has_passed(self, times: &Times<'_>) -> bool {
+    pub(super) fn has_passed(self, times: &CommandTimes<'_>) -> bool {
         self.is_over(times)
             && times.expiry.passed_at_most(self.called_micros, times.ran_micros, times.rate_ppm) >= self.micros
     }
@@ -100,7 +101,7 @@ impl Hidden {
 
 /// The two messages that a claim can take next, each with the number of that attempt.
 #[derive(Debug)]
-struct Choice {
+struct ClaimCandidates {
     retry: Option<(u64, u32)>,
     new: Option<(u64, u32)>,
     /// Whether the two take turns.
@@ -114,15 +115,15 @@ impl Deliveries {
 
     /// Whether the head need not name a message for this group.
     pub(super) fn can_do_without(&self, offset: u64) -> bool {
-        offset < self.next && matches!(self.states.get(&offset), None | Some(State::AwaitingRetry(_)))
+        offset < self.next && matches!(self.states.get(&offset), None | Some(DeliveryState::AwaitingRetry(_)))
     }
 
     pub(super) fn is_dead(&self, offset: u64) -> bool {
-        matches!(self.states.get(&offset), Some(State::Dead))
+        matches!(self.states.get(&offset), Some(DeliveryState::Dead))
     }
 
     pub(super) fn is_awaiting_retry(&self, offset: u64) -> bool {
-        matches!(self.states.get(&offset), Some(State::AwaitingRetry(_)))
+        matches!(self.states.get(&offset), Some(DeliveryState::AwaitingRetry(_)))
     }
 
     /// The offsets that must have a timer, or an entry in the return queue.
@@ -132,42 +133,47 @@ impl Deliveries {
 
     /// Whether a settlement names the last delivery of its message, and that has not ended.
     pub(super) fn is_held(&self, offset: u64, token: u64) -> bool {
-        matches!(self.states.get(&offset), Some(State::Open(open)) if open.token == Some(token))
+        matches!(self.states.get(&offset), Some(DeliveryState::Open(open)) if open.token == Some(token))
     }
 
     /// The longest time, in microseconds, for which one of its messages is hidden.
     pub(super) fn longest_wait(&self) -> u64 {
-        let hidden = |state: &State| {
-            if let State::Open(open) | State::AwaitingRetry(open) = state { open.hidden.micros } else { 0 }
+        let hidden = |state: &DeliveryState| {
+            if let DeliveryState::Open(open) | DeliveryState::AwaitingRetry(open) = state {
+                open.hidden.micros
+            } else {
+                0
+            }
         };
         self.states.values().map(hidden).max().unwrap_or(0)
     }
 
     /// A pending delivery that would come late if the shard's time began anew at a restart.
-    pub(super) fn needing_clock(&self, listed: &BTreeSet<u64>, times: &Times<'_>) -> Option<u64> {
-        let waits = |open: &Open| open.hidden.needs_clock && !open.hidden.is_over(times);
+    pub(super) fn needing_clock(&self, listed: &BTreeSet<u64>, times: &CommandTimes<'_>) -> Option<u64> {
+        let waits = |open: &OpenDelivery| open.hidden.needs_clock && !open.hidden.is_over(times);
         self.open().find(|(offset, open)| waits(open) && listed.contains(offset)).map(|(offset, _)| offset)
     }
 
-    fn open(&self) -> impl Iterator<Item = (u64, &Open)> {
-        self.states
-            .iter()
-            .filter_map(|(offset, state)| if let State::Open(open) = state { Some((*offset, open)) } else { None })
+    fn open(&self) -> impl Iterator<Item = (u64, &OpenDelivery)> {
+        self.states.iter().filter_map(
+            |(offset, state)| if let DeliveryState::Open(open) = state { Some((*offset, open)) } else { None },
+        )
     }
 
     fn has_capacity_for_dead(&self) -> bool {
-        (self.states.values().filter(|state| matches!(state, State::Dead)).count() as u64) < DEAD_MAX
+        (self.states.values().filter(|state| matches!(state, DeliveryState::Dead)).count() as u64) < DEAD_MAX
     }
 
     /// Forgets the messages that are gone, unless a consumer has them and places are plenty.
-    pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &Times<'_>) {
+    pub(super) fn forget_dropped(&mut self, rules: Rules<'_>, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
-            State::Open(open) if open.is_running(times) => true,
-            State::AwaitingRetry(_) => true,
-            State::Open(_) | State::Dead => rules.listed.contains(offset),
+            DeliveryState::Open(open) if open.is_running(times) => true,
+            DeliveryState::AwaitingRetry(_) => true,
+            DeliveryState::Open(_) | DeliveryState::Dead => rules.listed.contains(offset),
         });
         if times.lists_retries && !rules.is_ordered && self.open().count() > PENDING_CROWDED {
-            self.states.retain(|offset, state| !matches!(state, State::Open(_)) || rules.listed.contains(offset));
+            self.states
+                .retain(|offset, state| !matches!(state, DeliveryState::Open(_)) || rules.listed.contains(offset));
         }
     }
 
@@ -182,8 +188,8 @@ impl Deliveries {
         count: u32,
         visibility: Ttl,
         rules: Rules<'_>,
-        times: &Times<'_>,
-    ) -> Judged {
+        times: &CommandTimes<'_>,
+    ) -> CheckResult {
         let expired = self
             .open()
             .filter(|(_, open)| open.attempts == 0 && open.hidden.is_over(times))
@@ -192,17 +198,17 @@ impl Deliveries {
             self.settle_overtaken(token, Verdict::Release, times);
         }
 
-        let is_spared = |open: &Open| times.has_timers && open.due() == LogTime(0);
+        let is_spared = |open: &OpenDelivery| times.has_timers && open.due() == LogTime(0);
         let dying =
             self.open().filter(|(_, open)| open.hidden.is_over(times) && open.is_last(rules) && !is_spared(open));
         for offset in dying.map(|(offset, _)| offset).collect::<Vec<_>>() {
             if self.has_capacity_for_dead() {
-                self.states.insert(offset, State::Dead);
+                self.states.insert(offset, DeliveryState::Dead);
             }
         }
 
         for &(offset, attempts) in &claimed.deliveries {
-            if let Some(State::Open(Open { token, hidden, .. })) = self.states.get(&offset) {
+            if let Some(DeliveryState::Open(OpenDelivery { token, hidden, .. })) = self.states.get(&offset) {
                 demand(hidden.has_passed(times), ONE_CONSUMER, || {
                     format!("{offset} is delivered again within {hidden:?}")
                 })?;
@@ -218,9 +224,16 @@ impl Deliveries {
                 self.make_place(times);
                 self.next = offset + 1;
             }
-            let hidden = Hidden::new(visibility, times);
-            self.states
-                .insert(offset, State::Open(Open { token: Some(claimed.token), attempts, hidden, ..Open::default() }));
+            let hidden = HiddenPeriod::new(visibility, times);
+            self.states.insert(
+                offset,
+                DeliveryState::Open(OpenDelivery {
+                    token: Some(claimed.token),
+                    attempts,
+                    hidden,
+                    ..OpenDelivery::default()
+                }),
+            );
         }
 
         let length = claimed.deliveries.len();
@@ -228,7 +241,7 @@ impl Deliveries {
         demand(is_whole, IN_ORDER, || format!("the claim could go on with {:?}", self.choice(rules, times)))
     }
 
-    fn judge_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &Times<'_>) -> Judged {
+    fn judge_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &CommandTimes<'_>) -> CheckResult {
         let choice = self.choice(rules, times);
         let is_new_first = choice.compete && self.is_turn_of_new;
         let right = if is_new_first { choice.new } else { choice.retry.or(choice.new) };
@@ -240,13 +253,13 @@ impl Deliveries {
         })
     }
 
-    pub(super) fn can_claim(&self, rules: Rules<'_>, times: &Times<'_>) -> bool {
+    pub(super) fn can_claim(&self, rules: Rules<'_>, times: &CommandTimes<'_>) -> bool {
         let choice = self.choice(rules, times);
         choice.retry.or(choice.new).is_some()
     }
 
-    fn choice(&self, rules: Rules<'_>, times: &Times<'_>) -> Choice {
-        let is_due = |(_, open): &(u64, &Open)| open.hidden.is_over(times);
+    fn choice(&self, rules: Rules<'_>, times: &CommandTimes<'_>) -> ClaimCandidates {
+        let is_due = |(_, open): &(u64, &OpenDelivery)| open.hidden.is_over(times);
         let pending = self.open().count();
         let running = self.open().filter(|(_, open)| open.is_running(times)).count();
 
@@ -265,22 +278,22 @@ impl Deliveries {
             .filter(|_| has_capacity && !rules.is_searching)
             .map(|offset| (*offset, 1));
         let compete = times.has_timers && new.is_some() && retry.is_some_and(|(_, open)| open.due() > LogTime(0));
-        Choice { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
+        ClaimCandidates { retry: retry.map(|(offset, open)| (offset, open.attempts + 1)), new, compete }
     }
 
     /// If all places are taken, the idle delivery that is due last leaves for a new message.
-    fn make_place(&mut self, times: &Times<'_>) {
+    fn make_place(&mut self, times: &CommandTimes<'_>) {
         let idle = self.open().filter(|(_, open)| !open.is_running(times));
         if self.open().count() >= PENDING_MAX
             && let Some((offset, &open)) = idle.max_by_key(|(_, open)| open.due())
         {
-            self.states.insert(offset, State::AwaitingRetry(open));
+            self.states.insert(offset, DeliveryState::AwaitingRetry(open));
         }
     }
 
-    fn held(&self, offset: u64, token: u64) -> Result<Open, (&'static str, String)> {
+    fn held(&self, offset: u64, token: u64) -> Result<OpenDelivery, (&'static str, String)> {
         match self.states.get(&offset) {
-            Some(State::Open(open)) if open.token == Some(token) => Ok(*open),
+            Some(DeliveryState::Open(open)) if open.token == Some(token) => Ok(*open),
             state => {
                 Err((NO_LATE_ACK, format!("a verdict on {offset} with {token} commits, and the message is {state:?}")))
             }
@@ -288,21 +301,26 @@ impl Deliveries {
     }
 
     /// Takes a verdict on a delivery that a rewind of an ordered group has overtaken, and returns whether it is one.
-    fn settle_overtaken(&mut self, token: u64, verdict: Verdict, times: &Times<'_>) -> bool {
+    fn settle_overtaken(&mut self, token: u64, verdict: Verdict, times: &CommandTimes<'_>) -> bool {
         let found = self.open().find(|(_, open)| open.attempts == 0 && open.token == Some(token));
         let Some((offset, &open)) = found else { return false };
         match verdict {
-            Verdict::Extend(time) => {
-                self.states.insert(offset, State::Open(Open { hidden: Hidden::new(time, times), ..open }))
-            }
+            Verdict::Extend(time) => self
+                .states
+                .insert(offset, DeliveryState::Open(OpenDelivery { hidden: HiddenPeriod::new(time, times), ..open })),
             // The group has skipped the message since.
             _ if self.next > offset + 1 => self.states.remove(&offset),
-            _ => self.states.insert(offset, State::Open(Open::default())),
+            _ => self.states.insert(offset, DeliveryState::Open(OpenDelivery::default())),
         };
         true
     }
 
-    pub(super) fn settle(&mut self, settlement: &Settlement, rules: Rules<'_>, times: &Times<'_>) -> Judged {
+    pub(super) fn settle(
+        &mut self,
+        settlement: &Settlement,
+        rules: Rules<'_>,
+        times: &CommandTimes<'_>,
+    ) -> CheckResult {
         let Settlement { offset, token, verdict } = *settlement;
         if self.settle_overtaken(token, verdict, times) {
             return Ok(());
@@ -313,12 +331,13 @@ impl Deliveries {
             Verdict::RetryAfter(pause) => {
                 return self.fail(offset, token, &Failure { pause: Some(pause), ..Failure::default() }, rules, times);
             }
-            Verdict::Release => {
-                self.states.insert(offset, State::Open(Open { attempts: open.attempts - 1, ..Open::default() }))
-            }
-            Verdict::Extend(time) => {
-                self.states.insert(offset, State::Open(Open { hidden: Hidden::new(time, times), ..open }))
-            }
+            Verdict::Release => self.states.insert(
+                offset,
+                DeliveryState::Open(OpenDelivery { attempts: open.attempts - 1, ..OpenDelivery::default() }),
+            ),
+            Verdict::Extend(time) => self
+                .states
+                .insert(offset, DeliveryState::Open(OpenDelivery { hidden: HiddenPeriod::new(time, times), ..open })),
         };
         Ok(())
     }
@@ -329,18 +348,21 @@ impl Deliveries {
         token: u64,
         failure: &Failure,
         rules: Rules<'_>,
-        times: &Times<'_>,
-    ) -> Judged {
+        times: &CommandTimes<'_>,
+    ) -> CheckResult {
         if self.settle_overtaken(token, Verdict::Release, times) {
             return Ok(());
         }
         let open = self.held(offset, token)?;
         let Tuning { backoff_min, backoff_max, .. } = rules.tuning;
         let backoff = (1..open.attempts).fold(backoff_min.millis(), |pause, _| backoff_max.millis().min(2 * pause));
-        let hidden = Hidden::new(failure.pause.unwrap_or(Ttl::clamped(backoff)), times);
+        let hidden = HiddenPeriod::new(failure.pause.unwrap_or(Ttl::clamped(backoff)), times);
 
         let dies = (failure.is_final || open.is_last(rules)) && self.has_capacity_for_dead();
-        self.states.insert(offset, if dies { State::Dead } else { State::Open(Open { token: None, hidden, ..open }) });
+        self.states.insert(
+            offset,
+            if dies { DeliveryState::Dead } else { DeliveryState::Open(OpenDelivery { token: None, hidden, ..open }) },
+        );
         Ok(())
     }
 
@@ -350,19 +372,19 @@ impl Deliveries {
             match self.is_dead(offset) {
                 true if !retries => _ = self.states.remove(&offset),
                 true if self.open().count() < PENDING_MAX => {
-                    _ = self.states.insert(offset, State::Open(Open::default()))
+                    _ = self.states.insert(offset, DeliveryState::Open(OpenDelivery::default()))
                 }
                 _ => {}
             }
         }
     }
 
-    pub(super) fn rewind(&mut self, offset: u64, rules: Rules<'_>, times: &Times<'_>) {
+    pub(super) fn rewind(&mut self, offset: u64, rules: Rules<'_>, times: &CommandTimes<'_>) {
         let running =
             self.open().find(|(at, open)| *at >= offset && open.is_running(times)).map(|(at, open)| (at, *open));
         self.next = self.next.min(offset);
         let later = self.states.split_off(&self.next).into_iter();
-        for (offset, state) in later.filter(|(_, state)| matches!(state, State::AwaitingRetry(_))) {
+        for (offset, state) in later.filter(|(_, state)| matches!(state, DeliveryState::AwaitingRetry(_))) {
             self.states.insert(offset, state);
             self.rewound.insert(offset);
         }
@@ -373,18 +395,18 @@ impl Deliveries {
             && times.lists_retries
         {
             let first = rules.listed.range(offset..at).next().copied().unwrap_or(at);
-            self.states.insert(first, State::Open(Open { attempts: 0, ..open }));
+            self.states.insert(first, DeliveryState::Open(OpenDelivery { attempts: 0, ..open }));
             self.next = first + 1;
         }
     }
 
     /// Retries in timers stay. One from before a rewind may have ended unseen, so it is no longer owed.
-    pub(super) fn skip(&mut self, end: u64, times: &Times<'_>) {
+    pub(super) fn skip(&mut self, end: u64, times: &CommandTimes<'_>) {
         self.states.retain(|offset, state| match state {
             _ if *offset >= end => true,
-            State::Open(open) => open.is_running(times),
-            State::AwaitingRetry(_) => *offset < self.next,
-            State::Dead => true,
+            DeliveryState::Open(open) => open.is_running(times),
+            DeliveryState::AwaitingRetry(_) => *offset < self.next,
+            DeliveryState::Dead => true,
         });
         self.next = self.next.max(end);
     }
@@ -400,14 +422,14 @@ impl Deliveries {
     ///
     /// After a rewind, one command can send a failed delivery to a timer and bring back the older retry. The record then
     /// names the offset before and after, so [`Self::written`] alone would not see that the delivery has left.
-    pub(super) fn exchange(&mut self, retry: &Retry, record: &Group, times: &Times<'_>) {
+    pub(super) fn exchange(&mut self, retry: &Retry, record: &Group, times: &CommandTimes<'_>) {
         let Retry { offset, attempts, .. } = *retry;
-        if let Some(&State::Open(open)) = self.states.get(&offset)
+        if let Some(&DeliveryState::Open(open)) = self.states.get(&offset)
             && open.token.is_none()
             && self.rewound.contains(&offset)
-            && record.pending.contains(&Pending { offset, token: 0, due: times.shard, attempts })
+            && record.pending.contains(&PendingDelivery { offset, token: 0, due: times.shard, attempts })
         {
-            self.states.insert(offset, State::AwaitingRetry(open));
+            self.states.insert(offset, DeliveryState::AwaitingRetry(open));
         }
     }
 
@@ -418,8 +440,8 @@ impl Deliveries {
         record: &Group,
         stored: &BTreeSet<u64>,
         rules: Rules<'_>,
-        times: &Times<'_>,
-    ) -> Judged {
+        times: &CommandTimes<'_>,
+    ) -> CheckResult {
         let in_record: BTreeMap<_, _> =
             record.pending.iter().map(|pending| (pending.offset, pending.attempts)).collect();
         let left: Vec<_> =
@@ -430,15 +452,20 @@ impl Deliveries {
             demand(is_void || (may_leave && !open.is_running(times)), KEPT, || {
                 format!("the group forgets {offset}: {open:?}")
             })?;
-            self.states.insert(offset, State::AwaitingRetry(open));
+            self.states.insert(offset, DeliveryState::AwaitingRetry(open));
         }
-        self.states.retain(|offset, state| !matches!(state, State::AwaitingRetry(_)) || stored.contains(offset));
+        self.states
+            .retain(|offset, state| !matches!(state, DeliveryState::AwaitingRetry(_)) || stored.contains(offset));
 
         for (offset, attempts) in in_record {
             let hidden = match self.states.get(&offset) {
-                Some(State::Open(_)) => continue,
-                None | Some(State::AwaitingRetry(_)) if self.rewound.contains(&offset) => Hidden::default(),
-                Some(State::AwaitingRetry(open)) if open.attempts == attempts && open.hidden.has_passed(times) => {
+                Some(DeliveryState::Open(_)) => continue,
+                None | Some(DeliveryState::AwaitingRetry(_)) if self.rewound.contains(&offset) => {
+                    HiddenPeriod::default()
+                }
+                Some(DeliveryState::AwaitingRetry(open))
+                    if open.attempts == attempts && open.hidden.has_passed(times) =>
+                {
                     open.hidden
                 }
                 state => {
@@ -448,7 +475,10 @@ impl Deliveries {
                     ));
                 }
             };
-            self.states.insert(offset, State::Open(Open { token: None, attempts, hidden, returned: times.shard }));
+            self.states.insert(
+                offset,
+                DeliveryState::Open(OpenDelivery { token: None, attempts, hidden, returned: times.shard }),
+            );
         }
         Ok(())
     }

@@ -12,8 +12,9 @@ use kv_core::{
 };
 
 use super::{
-    COUNTED, IN_ORDER, Judged, KEPT, NO_GAP, ON_TIME, OWN_LEVEL, REACHES_ALL, STORED_ONCE, TIME_RUNS, Times,
-    deliveries::{Deliveries, Hidden, Rules},
+    COUNTED, CheckResult, CommandTimes, IN_ORDER, KEPT, NO_GAP, ON_TIME, OWN_LEVEL, REACHES_ALL, STORED_ONCE,
+    TIME_RUNS,
+    deliveries::{Deliveries, HiddenPeriod, Rules},
     demand,
     records::Records,
 };
@@ -39,7 +40,7 @@ pub struct Ledger {
     /// The offsets whose keys are there, and those of them that are not parked.
     stored: BTreeSet<u64>,
     listed: BTreeSet<u64>,
-    delayed: Vec<(Value, Hidden)>,
+    delayed: Vec<(Value, HiddenPeriod)>,
     ids: BTreeMap<Vec<u8>, Publication>,
     dropped: u64,
     groups: BTreeMap<Name, Deliveries>,
@@ -108,7 +109,7 @@ impl Ledger {
     /// # Errors
     /// If that is another message, or it has passed over one that is stored and was always in the head. Only kv-client
     /// scans for the others.
-    pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> Judged {
+    pub fn received(&self, from: u64, to: u64, last: Option<&Value>) -> CheckResult {
         let passed = from..to - u64::from(last.is_some());
         let is_right = (from..=self.next()).contains(&passed.end)
             && last.is_none_or(|last| self.published.get(passed.end as usize) == Some(last))
@@ -137,7 +138,7 @@ impl Ledger {
         self.groups = self.head.groups.iter().map(|name| (name.clone(), Deliveries::default())).collect();
     }
 
-    fn begin(&mut self, step: &TopicStep, times: &mut Times<'_>) -> Judged {
+    fn begin(&mut self, step: &TopicStep, times: &mut CommandTimes<'_>) -> CheckResult {
         if !std::mem::replace(&mut self.has_begun, true) {
             self.is_ordered = self.records.extra.is_ordered;
             self.tuning = self.records.first_tuning.unwrap_or_default();
@@ -165,7 +166,7 @@ impl Ledger {
         demand(too_new.is_none(), OWN_LEVEL, || format!("it writes a key of {too_new:?}"))
     }
 
-    pub(super) fn ran(&mut self, run: &TopicRun, times: &mut Times<'_>) -> Judged {
+    pub(super) fn ran(&mut self, run: &TopicRun, times: &mut CommandTimes<'_>) -> CheckResult {
         self.begin(&run.step, times)?;
         let action = &run.command.action;
         let is_duplicate = matches!(run.result, Ok(TopicResult::Published(Publication { is_duplicate: true, .. })));
@@ -202,7 +203,7 @@ impl Ledger {
     }
 
     /// Keys of the partition have expired, and the shard has done what follows from that.
-    pub(super) fn expired(&mut self, step: &TopicStep, times: &mut Times<'_>) -> Judged {
+    pub(super) fn expired(&mut self, step: &TopicStep, times: &mut CommandTimes<'_>) -> CheckResult {
         self.begin(step, times)?;
         std::mem::take(&mut self.deleted).into_iter().try_for_each(|offset| self.delete(offset, None, &[]))?;
 
@@ -217,7 +218,7 @@ impl Ledger {
         self.end(times)
     }
 
-    fn rules(&self, times: &Times<'_>) -> Rules<'_> {
+    fn rules(&self, times: &CommandTimes<'_>) -> Rules<'_> {
         let is_ordered = self.is_ordered && times.has_timers;
         Rules {
             listed: self.reachable(),
@@ -232,9 +233,9 @@ impl Ledger {
     fn with_group(
         &mut self,
         name: &Name,
-        times: &Times<'_>,
-        change: impl FnOnce(&mut Deliveries, &Self) -> Judged,
-    ) -> Judged {
+        times: &CommandTimes<'_>,
+        change: impl FnOnce(&mut Deliveries, &Self) -> CheckResult,
+    ) -> CheckResult {
         let mut group = self.groups.remove(name).ok_or_else(|| (COUNTED, format!("there is no group {name}")))?;
         group.forget_dropped(self.rules(times), times);
         let judged = change(&mut group, self);
@@ -242,7 +243,7 @@ impl Ledger {
         judged
     }
 
-    fn done(&mut self, action: &TopicAction, result: &TopicResult, times: &Times<'_>) -> Judged {
+    fn done(&mut self, action: &TopicAction, result: &TopicResult, times: &CommandTimes<'_>) -> CheckResult {
         match (action, result) {
             (TopicAction::Append(_), TopicResult::Appended(_))
             | (TopicAction::Publish(_), TopicResult::Published(_))
@@ -312,7 +313,7 @@ impl Ledger {
         }
     }
 
-    fn refused(&self, action: &TopicAction, refusal: Refusal, new: &[Value]) -> Judged {
+    fn refused(&self, action: &TopicAction, refusal: Refusal, new: &[Value]) -> CheckResult {
         let group = action.group().and_then(|name| self.groups.get(name));
         let is_late =
             |offset, token| group.is_some_and(|group| !group.is_held(offset, token) || !self.stored.contains(&offset));
@@ -347,7 +348,7 @@ impl Ledger {
         })
     }
 
-    fn publish(&mut self, publishing: &Publishing, told: Publication, times: &Times<'_>) -> Judged {
+    fn publish(&mut self, publishing: &Publishing, told: Publication, times: &CommandTimes<'_>) -> CheckResult {
         let Publishing { messages, delay, id } = publishing;
         let first = Publication { offset: self.next(), is_delayed: delay.is_some(), is_duplicate: false };
         let earlier = id.as_ref().and_then(|id| self.ids.get(&id[..]));
@@ -362,13 +363,13 @@ impl Ledger {
         if delay.is_none() { self.append(told.offset, messages) } else { Ok(()) }
     }
 
-    fn delay(&mut self, new: &[Value], delay: Ttl, times: &Times<'_>) -> Judged {
+    fn delay(&mut self, new: &[Value], delay: Ttl, times: &CommandTimes<'_>) -> CheckResult {
         self.judge_new(new)?;
-        self.delayed.extend(new.iter().map(|message| (message.clone(), Hidden::new(delay, times))));
+        self.delayed.extend(new.iter().map(|message| (message.clone(), HiddenPeriod::new(delay, times))));
         Ok(())
     }
 
-    fn append(&mut self, first: u64, new: &[Value]) -> Judged {
+    fn append(&mut self, first: u64, new: &[Value]) -> CheckResult {
         demand(first == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
         let written = std::mem::take(&mut self.written);
         let is_own = written.iter().cloned().eq((first..).zip(new.iter().cloned()));
@@ -379,7 +380,7 @@ impl Ledger {
         Ok(())
     }
 
-    fn judge_new(&self, new: &[Value]) -> Judged {
+    fn judge_new(&self, new: &[Value]) -> CheckResult {
         let is_known =
             |message| self.published.contains(message) || self.delayed.iter().any(|(delayed, _)| delayed == message);
         demand(!new.iter().any(is_known), STORED_ONCE, || format!("{new:?} were stored before"))?;
@@ -407,7 +408,7 @@ impl Ledger {
     }
 
     /// A message is deleted by an expiry, or by a command that brings these new ones.
-    fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> Judged {
+    fn delete(&mut self, offset: u64, action: Option<&TopicAction>, new: &[Value]) -> CheckResult {
         let is_purged = matches!(action, Some(TopicAction::Purge(end)) if offset < *end);
         let is_abandoned =
             !self.reachable().contains(&offset) && !self.groups.values().any(|group| group.is_awaiting_retry(offset));
@@ -445,7 +446,7 @@ impl Ledger {
     }
 
     /// Judges the records after a step.
-    fn end(&mut self, times: &Times<'_>) -> Judged {
+    fn end(&mut self, times: &CommandTimes<'_>) -> CheckResult {
         demand(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
 
         // A parked message that is listed again was found by a search, or its retry has ended.
@@ -472,7 +473,7 @@ impl Ledger {
         self.judge_timers(times)
     }
 
-    fn judge_head(&self) -> Judged {
+    fn judge_head(&self) -> CheckResult {
         let head = &self.head;
         demand(head.next == self.next(), NO_GAP, || format!("{head:?} follows {} messages", self.next()))?;
         let counts = (size_of_all(self.messages(&self.listed)).1, self.dropped, self.limits);
@@ -489,7 +490,7 @@ impl Ledger {
         demand(spent.is_none() || head.needs_sweep, COUNTED, || format!("the queue keeps {spent:?}, which is settled"))
     }
 
-    fn judge_timers(&self, times: &Times<'_>) -> Judged {
+    fn judge_timers(&self, times: &CommandTimes<'_>) -> CheckResult {
         let records = &self.records;
         let parked = self.stored.difference(&self.listed).map(|offset| (*offset, &self.published[*offset as usize]));
         records.judge_counts(&parked.collect())?;

@@ -29,7 +29,7 @@ use kv_core::{
 };
 
 pub use self::{backup::judge_backup, ledger::Ledger};
-use super::expiry::Expiry;
+use super::expiry::ExpiryChecker;
 use crate::invariants::facts::{TopicRun, TopicStep};
 
 /// An append writes its own messages and no others, and none that was stored before.
@@ -65,22 +65,22 @@ pub const BACKED_UP: &str = "a backup has whole partitions";
 pub const RESTORED: &str = "a restored partition delivers what it owes";
 
 /// The error has the property that does not hold, and the evidence.
-pub type Judged = Result<(), (&'static str, String)>;
+pub type CheckResult = Result<(), (&'static str, String)>;
 
-fn demand(holds: bool, property: &'static str, evidence: impl FnOnce() -> String) -> Judged {
+fn demand(holds: bool, property: &'static str, evidence: impl FnOnce() -> String) -> CheckResult {
     if holds { Ok(()) } else { Err((property, evidence())) }
 }
 
 /// The ledgers of all partitions.
 #[derive(Debug, Default)]
-pub struct TopicJudge {
+pub struct TopicChecker {
     ledgers: BTreeMap<Partition, Ledger>,
     /// The simulated time of each command's first call.
     calls: BTreeMap<String, u64>,
 }
 
 /// The times of a command.
-struct Times<'a> {
+struct CommandTimes<'a> {
     shard: LogTime,
     /// Whether the shard has level 4.
     has_timers: bool,
@@ -90,18 +90,18 @@ struct Times<'a> {
     ran_micros: u64,
     /// The rate of the fastest clock.
     rate_ppm: u64,
-    expiry: &'a mut Expiry,
+    expiry: &'a mut ExpiryChecker,
 }
 
-impl<'a> Times<'a> {
-    fn of(step: &TopicStep, called_micros: u64, ran_micros: u64, rate_ppm: u64, expiry: &'a mut Expiry) -> Self {
+impl<'a> CommandTimes<'a> {
+    fn of(step: &TopicStep, called_micros: u64, ran_micros: u64, rate_ppm: u64, expiry: &'a mut ExpiryChecker) -> Self {
         let has_timers = step.moment.level >= Level::TOPIC_TIMERS;
         let lists_retries = step.moment.level >= Level::LISTED_RETRIES;
         Self { shard: step.moment.time, has_timers, lists_retries, called_micros, ran_micros, rate_ppm, expiry }
     }
 }
 
-impl TopicJudge {
+impl TopicChecker {
     /// The ledger of a partition that exists.
     #[must_use]
     pub fn ledger(&self, partition: &Partition) -> Option<&Ledger> {
@@ -117,7 +117,7 @@ impl TopicJudge {
     ///
     /// # Errors
     /// If a head is no record, or a message has no head.
-    pub fn changed(&mut self, change: &Event) -> Judged {
+    pub fn changed(&mut self, change: &Event) -> CheckResult {
         let Some((partition, kind)) = Partition::of_key(change.key.as_bytes()) else { return Ok(()) };
         let rest = &change.key.as_bytes()[partition.prefix().len()..];
         let ledger = self.ledgers.entry(partition).or_default();
@@ -144,10 +144,12 @@ impl TopicJudge {
     ///
     /// # Errors
     /// If its result or its changes break a promise.
-    pub fn ran(&mut self, run: &TopicRun, ran_micros: u64, rate_ppm: u64, expiry: &mut Expiry) -> Judged {
+    pub fn ran(&mut self, run: &TopicRun, ran_micros: u64, rate_ppm: u64, expiry: &mut ExpiryChecker) -> CheckResult {
         let called_micros = self.calls.get(&format!("{:?}", run.command)).copied().unwrap_or(0);
         let judged = match self.ledgers.get_mut(&run.command.partition).filter(|ledger| ledger.exists) {
-            Some(ledger) => ledger.ran(run, &mut Times::of(&run.step, called_micros, ran_micros, rate_ppm, expiry)),
+            Some(ledger) => {
+                ledger.ran(run, &mut CommandTimes::of(&run.step, called_micros, ran_micros, rate_ppm, expiry))
+            }
             None => demand(run.result == Err(Refusal::NoTopic), COUNTED, || "there is no such topic".to_owned()),
         };
         judged.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
@@ -163,10 +165,10 @@ impl TopicJudge {
         step: &TopicStep,
         ran_micros: u64,
         rate_ppm: u64,
-        expiry: &mut Expiry,
-    ) -> Judged {
+        expiry: &mut ExpiryChecker,
+    ) -> CheckResult {
         // No call shows when the leader has read its clock for an expiry.
-        let mut times = Times::of(step, 0, ran_micros, rate_ppm, expiry);
+        let mut times = CommandTimes::of(step, 0, ran_micros, rate_ppm, expiry);
         let judged = self.ledgers.entry(partition.clone()).or_default().expired(step, &mut times);
         judged.map_err(|(property, what)| (property, format!("{what}, in the expiry {step:?}")))
     }

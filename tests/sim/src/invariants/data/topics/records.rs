@@ -4,12 +4,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kv_core::{
-    topic::{Amount, Extra, Group, Index, KeyKind, Name, Offsets, Page, Pin, Retry, Slot, Timer, Tuning},
+    topic::{Extra, Group, Index, KeyKind, MessageTotals, Name, Offsets, Page, Pin, Retry, Slot, Timer, Tuning},
     types::{Entry, Value},
     watch::{Event, EventKind},
 };
 
-use super::{COUNTED, Judged, demand, group_of, ledger::size_of_all};
+use super::{COUNTED, CheckResult, demand, group_of, ledger::size_of_all};
 
 /// The records of one partition.
 #[derive(Debug, Default)]
@@ -34,7 +34,7 @@ pub(super) struct Records {
 
 impl Records {
     /// A key has changed. `rest` is all that follows the prefix of its partition.
-    pub(super) fn changed(&mut self, topic_id: u64, kind: KeyKind, rest: &[u8], change: &Event) -> Judged {
+    pub(super) fn changed(&mut self, topic_id: u64, kind: KeyKind, rest: &[u8], change: &Event) -> CheckResult {
         let entry = Entry { revision: change.revision, value: change.value.clone() };
         let is_put = change.kind == EventKind::Put;
         let unreadable = |error| (COUNTED, format!("{change:?}: {error}"));
@@ -118,9 +118,9 @@ impl Records {
     }
 
     /// Demands that all counts are those of the keys. These messages are there, and not listed.
-    pub(super) fn judge_counts(&self, parked: &BTreeMap<u64, &Value>) -> Judged {
+    pub(super) fn judge_counts(&self, parked: &BTreeMap<u64, &Value>) -> CheckResult {
         let extra = &self.extra;
-        let amount = |(count, bytes)| Amount { count, bytes };
+        let amount = |(count, bytes)| MessageTotals { count, bytes };
         let delayed = amount(size_of_all(self.delayed()));
         demand(extra.delayed == delayed, COUNTED, || format!("{extra:?} has timers for {delayed:?}"))?;
 

@@ -7,30 +7,30 @@ use kv_core::{
     level::Level,
     refusal::Refusal,
     topic::{
-        Expired, Group, KeyKind, Moment, Name, Partition, PlannedWrite, Settlement, Slot, TopicAction, TopicCommand,
+        ExpiredKey, Group, KeyKind, Moment, Name, Partition, PlannedWrite, Settlement, Slot, TopicAction, TopicCommand,
         TopicResult, Verdict, after_expiry,
     },
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 
-use super::{Judged, RESTORED, demand};
+use super::{CheckResult, RESTORED, demand};
 
 /// The offsets that a group must get after a restore.
 #[derive(Debug)]
-pub(super) struct Owed {
+pub(super) struct ExpectedDeliveries {
     /// Those that it had not settled, and the delayed ones.
     pub(super) once: BTreeSet<u64>,
     /// Those of its timers and its return queue. After a rewind they may come twice, and they may have no attempt left.
     pub(super) retried: BTreeSet<u64>,
 }
 
-pub(super) struct Restored<'a> {
+pub(super) struct RestoredPartition<'a> {
     partition: &'a Partition,
     entries: BTreeMap<Key, Entry>,
     revision: Revision,
 }
 
-impl<'a> Restored<'a> {
+impl<'a> RestoredPartition<'a> {
     /// Writes the keys of a backup, and lets all timers of the partition fire.
     pub(super) fn new(partition: &'a Partition, backup: &[(Key, Entry)]) -> Self {
         let revision = backup.iter().map(|(_, entry)| entry.revision).max().unwrap_or_default();
@@ -40,7 +40,7 @@ impl<'a> Restored<'a> {
         let mut fired = Vec::new();
         restored.entries.retain(|key, entry| match Partition::of_key(key.as_bytes()) {
             Some((home, kind @ KeyKind::Slot(Slot::Timer { .. }))) if home == *partition => {
-                fired.push(Expired::of(kind, entry.clone()));
+                fired.push(ExpiredKey::of(kind, entry.clone()));
                 false
             }
             _ => true,
@@ -52,7 +52,7 @@ impl<'a> Restored<'a> {
 
     /// Demands that no consumer of the old cluster can settle a message, and that a new one gets exactly those that the
     /// group is owed. That includes one which was in its last attempt.
-    pub(super) fn consume(&mut self, name: &Name, before: &Group, owed: &Owed) -> Judged {
+    pub(super) fn consume(&mut self, name: &Name, before: &Group, owed: &ExpectedDeliveries) -> CheckResult {
         let ack =
             |offset, token| TopicAction::Ack(name.clone(), vec![Settlement { offset, token, verdict: Verdict::Done }]);
         for old in &before.pending {

@@ -2,8 +2,8 @@
 
 use kv_core::{
     topic::{
-        Claimed, Expired, Limits, Moment, Plan, PlannedWrite, Publication, Publishing, Settlement, Slot, TopicAction,
-        TopicResult, Verdict, after_expiry,
+        Claimed, ExpiredKey, Limits, Moment, Plan, PlannedWrite, Publication, Publishing, Settlement, Slot,
+        TopicAction, TopicResult, Verdict, after_expiry,
     },
     types::{Revision, Ttl, Value},
     watch::EventKind,
@@ -15,8 +15,8 @@ const SECOND: u64 = 1_000_000;
 const DONE: TopicResult = TopicResult::Done { count: 1, needs_sweep: false };
 
 #[derive(Default)]
-struct Story {
-    judge: TopicJudge,
+struct Fixture {
+    judge: TopicChecker,
     entries: BTreeMap<Key, Entry>,
     revision: Revision,
     time: LogTime,
@@ -57,7 +57,7 @@ fn deletes(offset: u64) -> impl FnOnce(&mut Plan) {
     move |plan| plan.writes.insert(0, PlannedWrite::Delete(partition().message(offset)))
 }
 
-impl Story {
+impl Fixture {
     /// It has the messages `x` and `y`, and drops the oldest beyond three.
     fn new() -> Self {
         let limits = Limits { messages_max: 3, drops_oldest: true, is_queue: true, ..Limits::default() };
@@ -82,7 +82,7 @@ impl Story {
         let mut plan = command.plan(self.moment(), &mut |key| self.entries.get(key).cloned());
         forge(&mut plan);
         let run = TopicRun { command, result: plan.result, step: self.write(plan.writes) };
-        self.judge.ran(&run, self.micros, 1_000_000, &mut Expiry::default()).map_err(|(property, _)| property)
+        self.judge.ran(&run, self.micros, 1_000_000, &mut ExpiryChecker::default()).map_err(|(property, _)| property)
     }
 
     /// Expires the first key of this kind.
@@ -95,12 +95,12 @@ impl Story {
         let (key, entry) = self.entries.clone().into_iter().find(|(key, _)| is_it(kind_of(key))).unwrap();
         self.change(EventKind::Expired, key.clone(), Value::default());
 
-        let expired = [Expired::of(kind_of(&key), entry)];
+        let expired = [ExpiredKey::of(kind_of(&key), entry)];
         let mut writes = after_expiry(&partition(), &expired, self.moment(), &mut |key| self.entries.get(key).cloned());
         forge(&mut writes);
         let step = self.write(writes);
         self.judge
-            .expired(&partition(), &step, self.micros, 1_000_000, &mut Expiry::default())
+            .expired(&partition(), &step, self.micros, 1_000_000, &mut ExpiryChecker::default())
             .map_err(|(property, _)| property)
     }
 
@@ -145,21 +145,24 @@ impl Story {
 
 #[test]
 fn a_message_that_is_stored_twice_or_not_at_all_is_refused() {
-    assert_eq!(Story::new().run(append("x")), Err(STORED_ONCE));
-    assert_eq!(Story::new().forge(append("z"), |plan| plan.writes.clear()), Err(STORED_ONCE));
+    assert_eq!(Fixture::new().run(append("x")), Err(STORED_ONCE));
+    assert_eq!(Fixture::new().forge(append("z"), |plan| plan.writes.clear()), Err(STORED_ONCE));
 }
 
 #[test]
 fn a_gap_in_offsets_is_refused() {
-    assert_eq!(Story::new().forge(append("z"), |plan| plan.result = Ok(TopicResult::Appended(3))), Err(NO_GAP));
+    assert_eq!(Fixture::new().forge(append("z"), |plan| plan.result = Ok(TopicResult::Appended(3))), Err(NO_GAP));
 }
 
 #[test]
 fn a_claim_or_a_subscriber_that_passes_a_message_is_refused() {
-    assert_eq!(Story::new().forge(claim("a"), delivers(0, 1)), Ok(()));
-    assert_eq!(Story::new().forge(claim("a"), delivers(1, 1)), Err(REACHES_ALL));
-    assert_eq!(Story { level: Level::TOPIC_TIMERS, ..Story::new() }.forge(claim("a"), delivers(1, 1)), Err(IN_ORDER));
-    let story = Story::new();
+    assert_eq!(Fixture::new().forge(claim("a"), delivers(0, 1)), Ok(()));
+    assert_eq!(Fixture::new().forge(claim("a"), delivers(1, 1)), Err(REACHES_ALL));
+    assert_eq!(
+        Fixture { level: Level::TOPIC_TIMERS, ..Fixture::new() }.forge(claim("a"), delivers(1, 1)),
+        Err(IN_ORDER)
+    );
+    let story = Fixture::new();
     assert_eq!(story.ledger().received(0, 1, Some(&value("x"))), Ok(()));
     for (from, to, last) in [(0, 2, Some("y")), (0, 1, Some("y")), (1, 1, Some("x")), (0, 1, None), (2, 3, None)] {
         assert!(story.ledger().received(from, to, last.map(value).as_ref()).is_err(), "{from} to {to}");
@@ -168,22 +171,22 @@ fn a_claim_or_a_subscriber_that_passes_a_message_is_refused() {
 
 #[test]
 fn only_a_limit_lets_a_command_delete_a_message_that_a_group_needs() {
-    let mut story = Story::new();
+    let mut story = Fixture::new();
     let token = story.claim("a");
     assert_eq!(story.forge(ack("a", 0, token), deletes(0)), Err(KEPT));
-    assert_eq!(Story::new().forge(append("z"), deletes(0)), Err(KEPT));
-    let mut story = Story::new();
+    assert_eq!(Fixture::new().forge(append("z"), deletes(0)), Err(KEPT));
+    let mut story = Fixture::new();
     assert_eq!((story.run(append("z")), story.run(append("pushes x out"))), (Ok(()), Ok(())));
     assert_eq!(story.forge(append("pushes y out"), deletes(2)), Err(KEPT));
 }
 
 #[test]
 fn an_uncounted_expiry_and_a_needless_refusal_are_refused() {
-    let mut story = Story::new();
+    let mut story = Fixture::new();
     story.change(EventKind::Expired, partition().message(0), Value::default());
     assert_eq!(story.run(TopicAction::Sweep), Err(COUNTED));
     let full = |plan: &mut Plan| *plan = Plan { writes: Vec::new(), result: Err(Refusal::Full) };
-    assert_eq!(Story::new().forge(append("z"), full), Err(COUNTED));
+    assert_eq!(Fixture::new().forge(append("z"), full), Err(COUNTED));
 }
 
 #[test]
@@ -191,7 +194,7 @@ fn a_second_delivery_waits_for_the_shards_clock_and_for_true_time() {
     for (time, micros, judged) in
         [(SECOND, SECOND, Ok(())), (SECOND - 1, SECOND, Err(ONE_CONSUMER)), (SECOND, SECOND - 1, Err(ONE_CONSUMER))]
     {
-        let mut story = Story::new();
+        let mut story = Fixture::new();
         story.claim("a");
         story.time = LogTime(time);
         story.micros = micros;
@@ -201,7 +204,7 @@ fn a_second_delivery_waits_for_the_shards_clock_and_for_true_time() {
 
 #[test]
 fn a_late_ack_that_commits_is_refused() {
-    let mut story = Story::new();
+    let mut story = Fixture::new();
     let late = story.claim("a");
     story.time = LogTime(SECOND);
     story.micros = SECOND;
@@ -212,7 +215,7 @@ fn a_late_ack_that_commits_is_refused() {
 
 #[test]
 fn a_message_is_owed_to_each_group_until_that_has_settled_it() {
-    let mut story = Story::new();
+    let mut story = Fixture::new();
     for offset in 0..2 {
         let token = story.claim("a");
         assert_eq!(story.ledger().owed_to(&name("a")), Some(offset));
@@ -223,7 +226,7 @@ fn a_message_is_owed_to_each_group_until_that_has_settled_it() {
 
 #[test]
 fn a_backup_with_keys_of_two_moments_is_refused() {
-    let mut story = Story::new();
+    let mut story = Fixture::new();
     let before = story.entries.clone();
     story.run(append("z")).unwrap();
     (0..3).for_each(|_| _ = story.claim("a"));
@@ -241,7 +244,7 @@ fn publish(text: &'static str, delay: Option<Ttl>, id: Option<&'static str>) -> 
 
 #[test]
 fn a_retry_that_takes_the_turn_of_a_new_message_is_refused() {
-    let mut story = Story::new();
+    let mut story = Fixture::new();
     for _ in 0..2 {
         story.claim("a");
         story.pass(SECOND);
@@ -252,7 +255,7 @@ fn a_retry_that_takes_the_turn_of_a_new_message_is_refused() {
 #[test]
 fn a_timer_that_fires_early_or_in_vain_is_refused() {
     let fire = |micros, forge: fn(&mut Vec<PlannedWrite>)| {
-        let mut story = Story::new();
+        let mut story = Fixture::new();
         story.run(publish("later", Some(Ttl::clamped(1_000)), None)).unwrap();
         story.pass(micros);
         story.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), forge)
@@ -265,7 +268,7 @@ fn a_timer_that_fires_early_or_in_vain_is_refused() {
 
 #[test]
 fn a_repeated_id_that_counts_as_new_is_refused() {
-    let mut story = Story::new();
+    let mut story = Fixture::new();
     story.run(publish("z", None, Some("id"))).unwrap();
     assert_eq!(story.run(publish("again", None, Some("id"))), Ok(()));
 
@@ -276,7 +279,7 @@ fn a_repeated_id_that_counts_as_new_is_refused() {
 #[test]
 fn a_clock_that_stops_while_a_delivery_runs_is_refused() {
     let expire_clock = |forge: fn(&mut Vec<PlannedWrite>)| {
-        let mut story = Story::new();
+        let mut story = Fixture::new();
         story.claim("a");
         story.expire(|kind| kind == KeyKind::Clock, forge)
     };
@@ -286,7 +289,7 @@ fn a_clock_that_stops_while_a_delivery_runs_is_refused() {
 
 #[test]
 fn a_key_of_level_4_is_refused_at_level_3() {
-    let mut story = Story { level: Level::TOPICS, ..Story::new() };
+    let mut story = Fixture { level: Level::TOPICS, ..Fixture::new() };
     story.claim("a");
     assert_eq!(story.run(publish("z", None, Some("id"))), Err(OWN_LEVEL));
 }
@@ -295,7 +298,7 @@ fn a_key_of_level_4_is_refused_at_level_3() {
 #[test]
 fn a_stored_message_that_leaves_the_list_is_found() {
     let postpone_by_rules_of = |level| {
-        let mut story = Story::new();
+        let mut story = Fixture::new();
         story.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() }))?;
         story.run(TopicAction::RemoveGroup(name("b")))?;
 
@@ -322,8 +325,8 @@ fn postpone(offset: u64, token: u64, millis: u64) -> TopicAction {
 }
 
 /// A rewind delivers a message whose retry waits in a timer, and that delivery is postponed for a minute.
-fn postponed_after_a_rewind(old_timer_fires: bool) -> Story {
-    let mut story = Story::new();
+fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
+    let mut story = Fixture::new();
     story.run(TopicAction::Configure(Limits { is_queue: true, ..Limits::default() })).unwrap();
     for offset in 2..=ASIDE {
         story.run(TopicAction::Append(vec![Value::new(offset.to_string()).unwrap()])).unwrap();

@@ -9,7 +9,7 @@ use kv_core::{
     counter,
     level::Level,
     refusal::Refusal,
-    topic::{Expired, KeyKind, Moment, Partition, PlannedWrite, Slot, TopicCommand, TopicResult, after_expiry},
+    topic::{ExpiredKey, KeyKind, Moment, Partition, PlannedWrite, Slot, TopicCommand, TopicResult, after_expiry},
     types::{Entry, Key, LogTime, Revision, Value},
     watch::EventKind,
 };
@@ -66,7 +66,7 @@ impl Shard {
         let mut expired = BTreeMap::<_, Vec<_>>::new();
         let is_paused = self.level() >= Level::RESTORES_WITHOUT_EXPIRY && self.header.notes.restore.is_running();
         for (deadline, key) in due {
-            let of_topic = Expired::concerns(key, self.level());
+            let of_topic = ExpiredKey::concerns(key, self.level());
             let is_held = of_topic.as_ref().is_some_and(|(partition, _)| self.holds_expiries_of(partition));
             let entry = self.entry(key);
 
@@ -74,7 +74,7 @@ impl Shard {
             if let Some(((partition, kind), entry)) = of_topic.zip(entry).filter(|_| revision > Revision(0))
                 && !self.is_forged_timer(kind, &entry)
             {
-                expired.entry(partition).or_default().push(Expired::of(kind, entry));
+                expired.entry(partition).or_default().push(ExpiredKey::of(kind, entry));
             }
             revisions.push(revision);
         }

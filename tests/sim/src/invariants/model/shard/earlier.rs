@@ -6,7 +6,7 @@ use kv_core::{
     command::two_phase::LockId,
     ring,
     shard_map::Arc,
-    state::{record::codec::Stored, transactions::locks::KeyLock},
+    state::{record::codec::StoredEntry, transactions::locks::KeyLock},
     types::{Key, LogIndex, LogTime, Position},
 };
 
@@ -15,7 +15,7 @@ use super::Shard;
 /// A part of the state, as it was before a change.
 #[derive(Clone, Debug)]
 pub(super) enum Undo {
-    Entry(Key, Option<Stored>),
+    Entry(Key, Option<StoredEntry>),
     Lock(Key, Option<Box<KeyLock>>),
     Listed(Position, LockId, bool),
     Time(LogTime),
@@ -30,7 +30,7 @@ pub struct EarlierState {
     /// The last time in the log.
     pub time: LogTime,
     /// The entries.
-    pub entries: BTreeMap<Key, Stored>,
+    pub entries: BTreeMap<Key, StoredEntry>,
     /// The locks.
     pub locks: BTreeMap<Key, KeyLock>,
     /// The commit list.

@@ -17,7 +17,7 @@ use kv_core::{
     state::{
         record::{
             SplitChild, StateHeader, TERMS_MAX,
-            codec::{Stored, deadline_key, deadline_of_key, entry_key, listed_key, listed_of_key},
+            codec::{StoredEntry, deadline_key, deadline_of_key, entry_key, listed_key, listed_of_key},
             digest::RecordSum,
             generations::GENERATIONS_MAX,
         },
@@ -37,7 +37,7 @@ const SESSION_NUMBERS: u64 = 1 << 40;
 #[derive(Debug)]
 pub(super) struct Shard {
     header: StateHeader,
-    entries: BTreeMap<Key, Stored>,
+    entries: BTreeMap<Key, StoredEntry>,
     rows: BTreeSet<(LogTime, Key)>,
     locks: BTreeMap<Key, KeyLock>,
     /// Committed locks, with the positions of their primary shards.
@@ -169,9 +169,9 @@ impl Shard {
     fn command(&mut self, at: (LogIndex, u32), command: &Command) -> CommandOutcome {
         match command {
             Command::Mark => CommandOutcome::Marked,
-            Command::Raise(level) => {
+            Command::RaiseLevel(level) => {
                 self.header.level = self.header.level.max(*level);
-                CommandOutcome::Raised
+                CommandOutcome::LevelRaised
             }
             Command::BeginGeneration(generation) => {
                 let header = &mut self.header;
@@ -180,7 +180,7 @@ impl Shard {
                 header.generations.push((*generation, header.revision));
                 header.generations.drain(..header.generations.len().saturating_sub(GENERATIONS_MAX));
                 header.last_session.0 = header.last_session.0 / SESSION_NUMBERS * SESSION_NUMBERS + generation.0;
-                CommandOutcome::Raised
+                CommandOutcome::LevelRaised
             }
             Command::TrimSessions(bytes) => {
                 self.sessions.trim(*bytes as usize);
@@ -228,13 +228,13 @@ impl Shard {
                 CommandOutcome::Divided
             }
 
-            Command::Cluster(_) | Command::DescribeNode(_) => CommandOutcome::Misplaced,
+            Command::Cluster(_) | Command::DescribeNode(_) => CommandOutcome::WrongShardKind,
             Command::Write(_) | Command::Transact(_) => self.once(at, command),
             Command::Step(step) => self.step(at, step),
             Command::Time(time) => {
                 self.remember(Undo::Time(self.header.time));
                 self.header.time = self.header.time.max(*time);
-                CommandOutcome::Timed
+                CommandOutcome::ClockSet
             }
             Command::Expire(due) => CommandOutcome::Expired(self.expire_all(due)),
             Command::OpenSession(user) => {
@@ -393,9 +393,9 @@ impl Shard {
     }
 
     /// Sets or removes the entry of a key.
-    fn hold(&mut self, key: &Key, entry: Option<Stored>) {
+    fn hold(&mut self, key: &Key, entry: Option<StoredEntry>) {
         let record_key = entry_key(key);
-        if let Some(record) = entry.as_ref().map(Stored::encode) {
+        if let Some(record) = entry.as_ref().map(StoredEntry::encode) {
             self.sum.add(&record_key, &record);
             self.bytes += (record_key.len() + record.len()) as u64;
         }
@@ -403,7 +403,7 @@ impl Shard {
             Some(entry) => self.entries.insert(key.clone(), entry),
             None => self.entries.remove(key),
         };
-        if let Some(record) = old.as_ref().map(Stored::encode) {
+        if let Some(record) = old.as_ref().map(StoredEntry::encode) {
             self.sum.subtract(&record_key, &record);
             self.bytes -= (record_key.len() + record.len()) as u64;
         }

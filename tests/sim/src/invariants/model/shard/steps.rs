@@ -6,11 +6,12 @@ use kv_core::{
     command::{
         CommandOutcome, Lifetime, Transacted, Transaction,
         two_phase::{
-            Change, Decide, Decision, Granted, LockId, NotDone, Prepare, Resolution, Resolve, Step, StepAnswer, Stepped,
+            AbortReason, Change, Decide, Decision, GrantedLock, LockId, Prepare, Resolution, Resolve, Step, StepAnswer,
+            StepOutcome,
         },
     },
     state::{
-        record::codec::{Stored, listed_key},
+        record::codec::{StoredEntry, listed_key},
         transactions::locks::{Intent, KeyLock},
     },
     types::{Entry, Key, LogIndex, Position, Revision},
@@ -18,7 +19,7 @@ use kv_core::{
 };
 
 use super::{Shard, earlier::Undo};
-use crate::invariants::model::{Effect, sessions::Answered};
+use crate::invariants::model::{Effect, sessions::SessionLookup};
 
 impl Shard {
     pub(super) fn step(&mut self, at: (LogIndex, u32), step: &Step) -> CommandOutcome {
@@ -31,7 +32,7 @@ impl Shard {
             Step::Prepare(prepare) => self.prepare(prepare),
             Step::Decide(decide) => {
                 let outcome = self.decide(at, decide);
-                self.ruled(outcome, decide.transaction.position(), decide.granted.iter().map(Granted::id).collect())
+                self.ruled(outcome, decide.transaction.position(), decide.granted.iter().map(GrantedLock::id).collect())
             }
             Step::Resolve(resolve) => {
                 let outcome = self.resolve(resolve);
@@ -48,20 +49,20 @@ impl Shard {
         };
 
         // The judge takes the times to live from the call.
-        self.effects.extract_if(first_effect.., |effect| matches!(effect, Effect::Timed(..))).for_each(drop);
+        self.effects.extract_if(first_effect.., |effect| matches!(effect, Effect::TtlSet(..))).for_each(drop);
 
         // An outcome leaves out the changes that the shard has computed.
         let is_named =
             |key: &Key| step.transaction().is_some_and(|own| own.mutations.iter().any(|one| one.key == *key));
         let changes = self.effects[first_effect..].iter().filter_map(|effect| match effect {
             Effect::Changed(event) if !is_named(&event.key) => None,
-            Effect::Changed(event) | Effect::Freed(_, Some(event)) => {
+            Effect::Changed(event) | Effect::LockReleased(_, Some(event)) => {
                 let Event { kind, key, revision, place, value } = event.clone();
                 Some(Change { key, value: (kind == EventKind::Put).then_some(value), revision, place })
             }
             _ => None,
         });
-        CommandOutcome::Stepped(Box::new(Stepped { answer, changes: changes.collect() }))
+        CommandOutcome::Stepped(Box::new(StepOutcome { answer, changes: changes.collect() }))
     }
 
     /// A lock in its arc, or one on its list.
@@ -74,11 +75,11 @@ impl Shard {
 
     fn prepare(&mut self, Prepare { owner, part, .. }: &Prepare) -> StepAnswer {
         if part.keys().any(|key| self.locks.get(key).is_some_and(|lock| lock.owner != *owner)) {
-            return StepAnswer::NotGranted(NotDone::Aborted);
+            return StepAnswer::NotGranted(AbortReason::Aborted);
         }
         for (requirement, (key, required)) in part.requirements.iter().enumerate() {
             if self.revision_of(key) != *required {
-                return StepAnswer::NotGranted(NotDone::Unmet { requirement, current: self.revision_of(key) });
+                return StepAnswer::NotGranted(AbortReason::Unmet { requirement, current: self.revision_of(key) });
             }
         }
 
@@ -86,7 +87,7 @@ impl Shard {
         increments.sort();
         let sums = match self.sums(&increments) {
             Ok(sums) => sums,
-            Err(refusal) => return StepAnswer::NotGranted(NotDone::Refused(refusal)),
+            Err(refusal) => return StepAnswer::NotGranted(AbortReason::Refused(refusal)),
         };
 
         let granted = part.keys().collect::<BTreeSet<_>>().into_iter().map(|key| {
@@ -107,16 +108,16 @@ impl Shard {
             }
             let entry = self.entries.get(key).filter(|_| part.reads.contains(key)).map(|held| held.entry.clone());
             let lock = &self.locks[key];
-            Granted { key: key.clone(), revision: lock.revision, is_written: lock.intent != Intent::Keep, entry }
+            GrantedLock { key: key.clone(), revision: lock.revision, is_written: lock.intent != Intent::Keep, entry }
         });
         StepAnswer::Granted(granted.collect())
     }
 
     fn decide(&mut self, at: (LogIndex, u32), decide: &Decide) -> CommandOutcome {
         let outcome = match self.sessions.ask(decide.stamp, at) {
-            Answered::Already(CommandOutcome::SessionFull) => outcome_of(NotDone::Aborted),
-            Answered::Already(outcome) => return outcome,
-            Answered::NotYet => self.run(decide),
+            SessionLookup::Cached(CommandOutcome::SessionFull) => outcome_of(AbortReason::Aborted),
+            SessionLookup::Cached(outcome) => return outcome,
+            SessionLookup::Miss => self.run(decide),
         };
         self.sessions.remember_in_any_case(decide.stamp, &outcome);
         outcome
@@ -129,7 +130,7 @@ impl Shard {
         let own = whole.part(|position| decide.granted.iter().all(|lock| lock.id().position != position));
         let own = Transaction { topic: whole.topic.clone(), ..own };
         if own.keys().any(|key| !self.owns(key)) || self.meets_a_lock(&own) {
-            return outcome_of(NotDone::Aborted);
+            return outcome_of(AbortReason::Aborted);
         }
 
         let first_effect = self.effects.len();
@@ -138,10 +139,10 @@ impl Shard {
             Transacted::Committed { revisions, reads, topic } => {
                 (revisions.into_iter(), reads.into_iter().flatten(), topic)
             }
-            Transacted::Refused(refusal) => return outcome_of(NotDone::Refused(refusal)),
+            Transacted::Refused(refusal) => return outcome_of(AbortReason::Refused(refusal)),
             Transacted::Unmet { requirement, current } => {
                 let requirement = whole.requirements.iter().position(|one| *one == own.requirements[requirement]);
-                return outcome_of(NotDone::Unmet { requirement: requirement.expect("it is a part"), current });
+                return outcome_of(AbortReason::Unmet { requirement: requirement.expect("it is a part"), current });
             }
             Transacted::Aborted => unreachable!("a transaction in one shard is never aborted"),
         };
@@ -165,7 +166,7 @@ impl Shard {
     }
 
     fn resolve(&mut self, resolve @ Resolve { owner, reason, .. }: &Resolve) -> CommandOutcome {
-        if let Answered::Already(outcome) = self.sessions.peek(owner.stamp()) {
+        if let SessionLookup::Cached(outcome) = self.sessions.peek(owner.stamp()) {
             return outcome;
         }
         self.sessions.remember_in_any_case(resolve.stamp(), &outcome_of(*reason));
@@ -176,7 +177,7 @@ impl Shard {
         locks.retain(|lock| self.list.contains(&(primary, *lock)));
         let decision = match outcome {
             CommandOutcome::Transacted(transacted) => (*transacted).into(),
-            CommandOutcome::TooLarge => Decision::NotDone(NotDone::TooLarge),
+            CommandOutcome::TooLarge => Decision::NotDone(AbortReason::TooLarge),
             _ => Decision::Forgotten,
         };
         StepAnswer::Decided(decision, locks)
@@ -191,7 +192,7 @@ impl Shard {
         let (kind, value) = match intent {
             Intent::Put(value, lifetime) if commits => {
                 let deadline = self.deadline_after_put(&key, lifetime);
-                self.hold(&key, Some(Stored { entry: Entry { revision, value: value.clone() }, deadline }));
+                self.hold(&key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
                 (EventKind::Put, value)
             }
             Intent::Delete if commits => {
@@ -199,10 +200,11 @@ impl Shard {
                 self.hold(&key, None);
                 (EventKind::Delete, Default::default())
             }
-            _ => return self.effects.push(Effect::Freed(id, None)),
+            _ => return self.effects.push(Effect::LockReleased(id, None)),
         };
         self.header.revision = self.header.revision.next();
-        self.effects.push(Effect::Freed(id, Some(Event { kind, key, revision, place: self.header.revision, value })));
+        self.effects
+            .push(Effect::LockReleased(id, Some(Event { kind, key, revision, place: self.header.revision, value })));
     }
 
     /// Sets or removes the lock of a key.
@@ -229,11 +231,11 @@ impl Shard {
     }
 }
 
-fn outcome_of(reason: NotDone) -> CommandOutcome {
+fn outcome_of(reason: AbortReason) -> CommandOutcome {
     CommandOutcome::Transacted(Box::new(match reason {
-        NotDone::Unmet { requirement, current } => Transacted::Unmet { requirement, current },
-        NotDone::Refused(refusal) => Transacted::Refused(refusal),
-        NotDone::Aborted => Transacted::Aborted,
-        NotDone::TooLarge => return CommandOutcome::TooLarge,
+        AbortReason::Unmet { requirement, current } => Transacted::Unmet { requirement, current },
+        AbortReason::Refused(refusal) => Transacted::Refused(refusal),
+        AbortReason::Aborted => Transacted::Aborted,
+        AbortReason::TooLarge => return CommandOutcome::TooLarge,
     }))
 }

@@ -6,19 +6,19 @@ use kv_core::{
         transaction::TRANSACTION_BYTES_MAX,
     },
     counter,
-    state::record::codec::Stored,
+    state::record::codec::StoredEntry,
     types::{Entry, Key, LogIndex, LogTime, Revision, Ttl, Value},
     watch::{Event, EventKind},
 };
 
 use super::Shard;
-use crate::invariants::model::{Effect, sessions::Answered};
+use crate::invariants::model::{Effect, sessions::SessionLookup};
 
 impl Shard {
     /// Runs a write or a transaction, unless its session knows the outcome.
     pub(super) fn once(&mut self, at: (LogIndex, u32), command: &Command) -> CommandOutcome {
         if let Some(stamp) = command.stamp()
-            && let Answered::Already(outcome) = self.sessions.ask(stamp, at)
+            && let SessionLookup::Cached(outcome) = self.sessions.ask(stamp, at)
         {
             return outcome;
         }
@@ -70,16 +70,16 @@ impl Shard {
             (Action::PutKeepingTtl(value), _) => self.put(key, value, old.as_ref().and_then(|old| old.deadline)),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
                 let deadline = self.replace_deadline(key, write.action.ttl());
-                self.hold(key, Some(Stored { deadline, entry: old.entry.clone() }));
+                self.hold(key, Some(StoredEntry { deadline, entry: old.entry.clone() }));
                 current
             }
             (Action::Increment(by, ttl), _) => {
                 let number = match counter::add(old.as_ref().map(|old| &old.entry.value.as_bytes()[..]), *by) {
                     Ok(number) => number,
-                    Err(reason) => return CommandOutcome::NotCounted(reason),
+                    Err(reason) => return CommandOutcome::IncrementFailed(reason),
                 };
                 let deadline = old.map_or_else(|| self.replace_deadline(key, *ttl), |old| old.deadline);
-                return CommandOutcome::Counted {
+                return CommandOutcome::Incremented {
                     revision: self.put(key, &counter::value_of(number), deadline),
                     number,
                 };
@@ -147,7 +147,7 @@ impl Shard {
         }
         let deadline = LogTime(self.header.time.0 + 1_000 * ttl?.millis());
         self.hold_row(deadline, key, true);
-        self.effects.push(Effect::Timed(key.clone(), ttl?));
+        self.effects.push(Effect::TtlSet(key.clone(), ttl?));
         Some(deadline)
     }
 
@@ -162,7 +162,7 @@ impl Shard {
 
     pub(super) fn put(&mut self, key: &Key, value: &Value, deadline: Option<LogTime>) -> Revision {
         let revision = self.change(EventKind::Put, key, value.clone());
-        self.hold(key, Some(Stored { entry: Entry { revision, value: value.clone() }, deadline }));
+        self.hold(key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
         revision
     }
 

@@ -3,18 +3,18 @@
 use fastrand::Rng;
 use kv_core::types::ShardId;
 
-use crate::simulator::plan::{Kept, Plan, mix};
+use crate::simulator::plan::{FaultSelection, Plan, mix};
 
 /// Percentage of seeds that have such leaders.
 const SHARE_PERCENT: u32 = 20;
 
 /// The choices about such leaders.
 #[derive(Clone, Debug, Default)]
-pub struct Unaware {
+pub struct StaleLeaders {
     /// How many such periods begin in a simulated minute, on average; 0 for none.
     pub often: f64,
     /// The periods that take place, among those that a run draws. Shrinking keeps those that a failing run needs.
-    pub kept: Kept,
+    pub kept: FaultSelection,
 }
 
 impl Plan {

@@ -6,7 +6,7 @@ use crate::simulator::plan::mix;
 
 /// The choices about these faults.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Names {
+pub struct DirectoryFaults {
     /// The average number of failing changes of names and syncs of directories in a simulated minute, for the whole
     /// cluster.
     pub often: f64,
@@ -14,7 +14,7 @@ pub struct Names {
     pub trees_go_back: bool,
 }
 
-impl Names {
+impl DirectoryFaults {
     /// Draws these choices; a run without faults has none of them.
     pub(crate) fn draw(seed: u64, has_faults: bool) -> Self {
         let mut rng = Rng::with_seed(mix(seed, "name faults"));

@@ -2,7 +2,7 @@
 
 use fastrand::Rng;
 
-use crate::simulator::plan::{Kept, mix};
+use crate::simulator::plan::{FaultSelection, mix};
 
 /// The choices about altered states.
 #[derive(Clone, Debug, Default)]
@@ -12,7 +12,7 @@ pub struct Divergences {
     /// Whether half of the changes hit records of the key index instead of the state in memory.
     pub trees: bool,
     /// The changes that take place, among those that a run draws. Shrinking keeps those that a failing run needs.
-    pub kept: Kept,
+    pub kept: FaultSelection,
 }
 
 impl Divergences {
@@ -24,7 +24,7 @@ impl Divergences {
         Self {
             often: if is_wanted { 0.5 + 5.0 * rng.f64() } else { 0.0 },
             trees: is_wanted && rng.bool(),
-            kept: Kept::All,
+            kept: FaultSelection::All,
         }
     }
 }

@@ -4,20 +4,20 @@
 use fastrand::Rng;
 use kv_core::types::ShardId;
 
-use crate::simulator::plan::{Kept, Plan, mix};
+use crate::simulator::plan::{FaultSelection, Plan, mix};
 
 /// Percentage of seeds that have such losses.
 const SHARE_PERCENT: u32 = 15;
 
 /// The choices about such losses.
 #[derive(Clone, Debug, Default)]
-pub struct Losses {
+pub struct LeaderLosses {
     /// The average number in a simulated minute; 0 for none.
     pub often: f64,
     /// The longest time for which a leader is cut off from the other nodes before it is lost, in microseconds.
     pub cut_micros_max: u64,
     /// The losses that take place, among those that a run draws. Shrinking keeps those that a failing run needs.
-    pub kept: Kept,
+    pub kept: FaultSelection,
 }
 
 impl Plan {

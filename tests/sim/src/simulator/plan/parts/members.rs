@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use kv_core::{level::Level, settings::Settings};
 
-use crate::simulator::plan::{Kept, Plan, mix};
+use crate::simulator::plan::{FaultSelection, Plan, mix};
 
 /// More splits than give way to plans in any run. Each has used up the number of a shard.
 const SPLITS_GIVEN_UP_MAX: u64 = 64;
@@ -46,7 +46,7 @@ pub struct Members {
     /// How many nodes in a row share such a zone.
     pub zone_nodes: u64,
     /// The operations that are given, among those that a run draws. Shrinking keeps those that a failing run needs.
-    pub kept: Kept,
+    pub kept: FaultSelection,
 }
 
 impl Default for Members {
@@ -70,7 +70,7 @@ impl Default for Members {
             settings: 0.0,
             has_zones: false,
             zone_nodes: 1,
-            kept: Kept::All,
+            kept: FaultSelection::All,
         }
     }
 }

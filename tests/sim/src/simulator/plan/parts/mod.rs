@@ -12,7 +12,7 @@ pub(super) mod file_trees;
 pub(super) mod leases;
 pub(super) mod lost_leaders;
 pub(super) mod members;
-pub(super) mod operated;
+pub(super) mod operations;
 pub(super) mod small_bounds;
 pub(super) mod snapshots;
 pub(super) mod storage;

@@ -6,7 +6,7 @@ use kv_core::{
     types::{META_SHARD, NodeId},
 };
 
-use super::stage::{Reached, SECOND, SHARD, Stage};
+use super::stage::{SECOND, SHARD, ScenarioDriver, StepResult};
 use crate::simulator::{plan::Plan, world::World};
 
 pub(super) fn three_members(plan: &mut Plan) {
@@ -18,7 +18,7 @@ pub(super) fn three_members(plan: &mut Plan) {
 }
 
 /// An operator tries to put a whole shard on the host. Then it fails, with three of eight nodes.
-pub(super) fn host_is_lost(stage: &mut Stage) -> Reached {
+pub(super) fn host_is_lost(stage: &mut ScenarioDriver) -> StepResult {
     let holds = |world: &World, node: &usize| {
         world.membership.map.shards.iter().any(|row| row.replica_on(NodeId(*node as u64 + 1)).is_some())
     };

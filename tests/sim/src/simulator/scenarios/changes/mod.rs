@@ -2,7 +2,7 @@
 //!
 //! A step takes milliseconds, and most rules about it matter only if two or three faults meet there. Random faults seldom
 //! do that. Each scenario here sends an operation to six nodes under load, waits for a step, and injects its faults
-//! ([`hosts`], [`moves`], [`raises`], [`repairs`], [`replacements`], [`rounds`], [`settings`], [`splits`]). The seed
+//! ([`hosts`], [`moves`], [`level_raises`], [`repairs`], [`replacements`], [`catch_up`], [`settings`], [`splits`]). The seed
 //! chooses the scenario, and draws load and delays. All checks of an ordinary run judge it, with the quiet phase at its end.
 //!
 //! A scenario that waits in vain for its step is reported as *missed*. That is no violation, so it never counts as the
@@ -10,19 +10,19 @@
 //!
 //! *Left out*: random faults at the same time, and changes of several shards at once. The ordinary runs have both.
 
+mod catch_up;
 mod hosts;
+mod level_raises;
 mod moves;
-mod raises;
 mod repairs;
 mod replacements;
-mod rounds;
 pub(super) mod settings;
 mod splits;
 pub(crate) mod stage;
 
 use kv_judge::consistency::Violation;
 
-use self::stage::{NEVER_MICROS, Reached, SECOND, Stage};
+use self::stage::{NEVER_MICROS, SECOND, ScenarioDriver, StepResult};
 use crate::simulator::{
     plan::{Options, Plan, Storage},
     report::trace::Trace,
@@ -30,7 +30,7 @@ use crate::simulator::{
 };
 
 /// A scenario: its name, its changes of the plan, and its course.
-type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
     ("a leader is cut off at each step", usual, moves::leaders_cut_off),
@@ -56,10 +56,10 @@ const SCENARIOS: &[Scenario] = &[
     ("one node is slow to make the new shard", usual, splits::slow_node),
     ("a crash keeps the new shard's files only", usual, splits::files_without_creation),
     ("a split is requested during a move", usual, splits::during_a_move),
-    ("a move outlasts the log in memory", rounds::little_memory, rounds::move_under_writes),
-    ("a move outlasts its streams", rounds::short_streams, rounds::move_under_writes),
-    ("a move outlasts the log on disk", rounds::little_log, rounds::move_under_writes),
-    ("the power goes in a further round", rounds::little_memory, rounds::crash_in_a_further_round),
+    ("a move outlasts the log in memory", catch_up::little_memory, catch_up::move_under_writes),
+    ("a move outlasts its streams", catch_up::short_streams, catch_up::move_under_writes),
+    ("a move outlasts the log on disk", catch_up::little_log, catch_up::move_under_writes),
+    ("the power goes in a further round", catch_up::little_memory, catch_up::crash_in_a_further_round),
     ("the leader crashes with the drop, and all before their merges", frequent_marks, splits::drop_interrupted),
     ("a replica applies two splits and their drops at once", two_splits, splits::drops_replayed),
     ("a shard moves before its dropped half is merged away", short_log, splits::move_after_drop),
@@ -71,19 +71,23 @@ const SCENARIOS: &[Scenario] = &[
     ("a node that has missed a split is needed for the next", two_splits_and_short_log, splits::late_for_two_splits),
     ("three replicas become five, and three again", short_log, settings::five_and_back),
     ("a repair is put off, and paused", short_minutes, settings::repair_waits),
-    ("a hand-over becomes due during a move", rounds::little_memory, rounds::leader_transfer_is_due),
+    ("a hand-over becomes due during a move", catch_up::little_memory, catch_up::leader_transfer_is_due),
     (
         "the leader is to go while the new voter lags",
-        rounds::little_memory,
-        rounds::leader_goes_while_the_receiver_lags,
+        catch_up::little_memory,
+        catch_up::leader_goes_while_the_receiver_lags,
     ),
     ("a host with three members is lost", hosts::three_members, hosts::host_is_lost),
     ("an empty node comes while repairs are paused", replacements::spares, replacements::paused),
-    ("the level rises to 4 between two rounds of a move", raises::third_level_and_little_memory, raises::during_a_move),
+    (
+        "the level rises to 4 between two rounds of a move",
+        level_raises::third_level_and_little_memory,
+        level_raises::during_a_move,
+    ),
     (
         "the level rises to 4 between two copies of a split",
-        raises::third_level_and_frequent_marks,
-        raises::during_a_split,
+        level_raises::third_level_and_frequent_marks,
+        level_raises::during_a_split,
     ),
     ("a dead node's replica is replaced at the default rate", repairs::default_rate, repairs::hurried),
     ("a dead node's replica is replaced at a chosen rate", repairs::chosen_rate, repairs::limited),
@@ -95,7 +99,7 @@ pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
 
 /// The result of a run.
 #[derive(Debug)]
-pub struct Played {
+pub struct ScenarioOutcome {
     /// The scenario.
     pub name: &'static str,
     /// The first property that did not hold.
@@ -106,7 +110,7 @@ pub struct Played {
 
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
-pub fn run(seed: u64, trace: Trace) -> Played {
+pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
     let mut plan = Plan { nodes: 6, shards: 1, faults_micros: NEVER_MICROS, segment_bytes: 256 * 1024, ..light };
@@ -118,12 +122,12 @@ pub fn run(seed: u64, trace: Trace) -> Played {
     plan.workload.reads_percent = 20;
     adjust(&mut plan);
     let mut world = World::new(plan, trace);
-    let mut stage = Stage::new(&mut world);
+    let mut stage = ScenarioDriver::new(&mut world);
     let missed = stage.begin().and_then(|()| play(&mut stage)).err();
     stage.pass(SECOND);
     stage.quieten();
     world.settle();
-    Played { name, failure: world.finish().0.failure, missed }
+    ScenarioOutcome { name, failure: world.finish().0.failure, missed }
 }
 
 fn usual(_: &mut Plan) {}

@@ -6,7 +6,7 @@ use kv_core::{
     types::NodeId,
 };
 
-use super::stage::{LARGE_VALUE_BYTES, Reached, SECOND, SHARD, Stage, large_value};
+use super::stage::{LARGE_VALUE_BYTES, SECOND, SHARD, ScenarioDriver, StepResult, large_value};
 use crate::{
     invariants::shards::repair_rate,
     simulator::{
@@ -34,17 +34,17 @@ pub(super) fn chosen_rate(plan: &mut Plan) {
 }
 
 /// The default rate would take seven ticks for these 12 MiB.
-pub(super) fn hurried(stage: &mut Stage) -> Reached {
+pub(super) fn hurried(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 192)
 }
 
 /// The chosen rate takes two seconds for these 2 MiB.
-pub(super) fn limited(stage: &mut Stage) -> Reached {
+pub(super) fn limited(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 32)
 }
 
 /// Writes so many large values that do not compress, lets a follower die, and judges the stream to its successor.
-fn repair(stage: &mut Stage, values: usize) -> Reached {
+fn repair(stage: &mut ScenarioDriver, values: usize) -> StepResult {
     let mut rng = stage.world.plan.stream("large values");
     for number in 0..values {
         let action = Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES));

@@ -8,7 +8,7 @@ use kv_core::{
 
 use super::{
     settings::set,
-    stage::{Reached, SECOND, SHARD, Stage},
+    stage::{SECOND, SHARD, ScenarioDriver, StepResult},
 };
 use crate::simulator::{plan::Plan, world::World};
 
@@ -22,7 +22,7 @@ pub(super) fn short_minutes(plan: &mut Plan) {
 }
 
 /// The address is free by then, but the member has to go all the same.
-pub(super) fn dead_member(stage: &mut Stage) -> Reached {
+pub(super) fn dead_member(stage: &mut ScenarioDriver) -> StepResult {
     let lost = stage.nodes(SHARD)[1];
     stage.lose(lost);
     stage.until("it is dead", |world| member_state(world, lost) == Standing::Dead)?;
@@ -31,7 +31,7 @@ pub(super) fn dead_member(stage: &mut Stage) -> Reached {
 }
 
 /// The member runs, and restarts now and then. So does the leader that has to judge the claim.
-pub(super) fn living_member(stage: &mut Stage) -> Reached {
+pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("restarts");
     let member = rng.usize(..6);
     claim(stage, 0, member);
@@ -52,7 +52,7 @@ pub(super) fn living_member(stage: &mut Stage) -> Reached {
 }
 
 /// The replacement waits until the partition ends.
-pub(super) fn no_quorum(stage: &mut Stage) -> Reached {
+pub(super) fn no_quorum(stage: &mut ScenarioDriver) -> StepResult {
     let [_, lost, away, ..] = stage.nodes(SHARD);
     cut_off(stage.world, away);
     stage.pass(4 * SECOND);
@@ -64,7 +64,7 @@ pub(super) fn no_quorum(stage: &mut Stage) -> Reached {
 }
 
 /// The replacement waits until repairs go on.
-pub(super) fn paused(stage: &mut Stage) -> Reached {
+pub(super) fn paused(stage: &mut ScenarioDriver) -> StepResult {
     set(stage, Setting::RepairPaused, Some(1))?;
     let lost = stage.nodes(SHARD)[1];
     stage.lose(lost);
@@ -76,7 +76,7 @@ pub(super) fn paused(stage: &mut Stage) -> Reached {
 }
 
 /// The first replacement is lost too, at any step of its filling.
-pub(super) fn lost_twice(stage: &mut Stage) -> Reached {
+pub(super) fn lost_twice(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("partitions");
     let lost = stage.nodes(SHARD)[rng.usize(..3)];
     let successor = 6;
@@ -94,7 +94,7 @@ pub(super) fn lost_twice(stage: &mut Stage) -> Reached {
     until_replaced(stage, lost).and_then(|()| until_replaced(stage, successor))
 }
 
-fn claim(stage: &mut Stage, joiner: usize, initial_member: usize) {
+fn claim(stage: &mut ScenarioDriver, joiner: usize, initial_member: usize) {
     let address = stage.world.machines[initial_member].record().members[initial_member].peer_address.clone();
     stage.world.ask_to_replace(joiner, address);
 }
@@ -110,13 +110,13 @@ fn member_state(world: &World, node: usize) -> Standing {
 }
 
 /// Fails the run if the cluster gives a member up within so many seconds.
-fn keeps(stage: &mut Stage, member: usize, seconds: u64, property: &'static str) {
+fn keeps(stage: &mut ScenarioDriver, member: usize, seconds: u64, property: &'static str) {
     if stage.within(seconds * SECOND, |world| !member_state(world, member).takes_replicas()) {
         stage.world.fail(property, format!("node {} is being removed", member + 1));
     }
 }
 
-fn until_replaced(stage: &mut Stage, member: usize) -> Reached {
+fn until_replaced(stage: &mut ScenarioDriver, member: usize) -> StepResult {
     if !stage.within(60 * SECOND, |world| member_state(world, member) == Standing::Removed) {
         stage.world.fail("an empty node replaces the member at its address", format!("node {} stays", member + 1));
     }

@@ -9,11 +9,11 @@ use kv_core::{
     types::{META_SHARD, NodeId},
 };
 
-use super::stage::{Reached, SECOND, SHARD, Stage};
+use super::stage::{SECOND, SHARD, ScenarioDriver, StepResult};
 use crate::{invariants::shards::settings_hold, simulator::world::World};
 
 /// Three replicas become five and then three. Each time the leaders of the shard and of the meta shard crash on the way.
-pub(super) fn five_and_back(stage: &mut Stage) -> Reached {
+pub(super) fn five_and_back(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("crashes on the way");
     for replicas in [5, 3] {
         set(stage, Setting::Replication, Some(replicas))?;
@@ -31,7 +31,7 @@ pub(super) fn five_and_back(stage: &mut Stage) -> Reached {
 }
 
 /// A silent node is declared dead neither before its minutes, which last a second here, nor during a pause.
-pub(super) fn repair_waits(stage: &mut Stage) -> Reached {
+pub(super) fn repair_waits(stage: &mut ScenarioDriver) -> StepResult {
     set(stage, Setting::RepairMinutes, Some(30))?;
     let lost = stage.nodes(SHARD)[1];
     let is_dead = |world: &World| world.membership.map.members.standing(NodeId(lost as u64 + 1)) == Standing::Dead;
@@ -46,7 +46,7 @@ pub(super) fn repair_waits(stage: &mut Stage) -> Reached {
 }
 
 /// Asks for a value until the leader of the meta shard has it.
-pub(crate) fn set(stage: &mut Stage, setting: Setting, value: Option<u64>) -> Reached {
+pub(crate) fn set(stage: &mut ScenarioDriver, setting: Setting, value: Option<u64>) -> StepResult {
     let has_it = |world: &World| {
         let leader = world.leader_of(META_SHARD).and_then(|leader| world.machines[leader].process.as_ref());
         leader.and_then(|leader| leader.node.policy()).is_some_and(|policy| policy.settings.get(setting) == value)

@@ -6,11 +6,11 @@ use kv_core::{
     shard_map::Split,
 };
 
-use super::stage::{CHILD, Reached, SECOND, SHARD, Stage, holds, writes, writes_entry};
-use crate::simulator::world::cluster::weather::About;
+use super::stage::{CHILD, SECOND, SHARD, ScenarioDriver, StepResult, holds, writes, writes_entry};
+use crate::simulator::world::cluster::disturbances::MessageFilter;
 
 /// Requests the split, and waits until a node is about to write its entry.
-fn propose(stage: &mut Stage, node: usize) -> Reached {
+fn propose(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     let is_split = |entry: &LogEntry| {
         decode_batch(&entry.data)
             .is_ok_and(|commands| commands.iter().any(|command| matches!(command, Command::Split(_))))
@@ -20,7 +20,7 @@ fn propose(stage: &mut Stage, node: usize) -> Reached {
 }
 
 /// The followers' disks stall under the entry of the split. Writes queue behind it, and the leader proposes it again.
-pub(super) fn uncommitted(stage: &mut Stage) -> Reached {
+pub(super) fn uncommitted(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
     for node in [b, c] {
@@ -30,7 +30,7 @@ pub(super) fn uncommitted(stage: &mut Stage) -> Reached {
 }
 
 /// All replicas crash when the arc is cut and no disk has the new shard yet.
-pub(super) fn all_crash(stage: &mut Stage) -> Reached {
+pub(super) fn all_crash(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
     stage.slow_checkpoints(Some(4 * SECOND));
@@ -44,7 +44,7 @@ pub(super) fn all_crash(stage: &mut Stage) -> Reached {
 }
 
 /// The new shard elects its leader while one node still copies its files.
-pub(super) fn slow_node(stage: &mut Stage) -> Reached {
+pub(super) fn slow_node(stage: &mut ScenarioDriver) -> StepResult {
     let [a, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
     stage.slow_checkpoints(Some(SECOND / 20));
@@ -57,7 +57,7 @@ pub(super) fn slow_node(stage: &mut Stage) -> Reached {
 
 /// A node crashes between the new replica's files and its creation in the log. It comes back after the split, makes an
 /// empty replica, and crashes again before that is filled.
-pub(super) fn files_without_creation(stage: &mut Stage) -> Reached {
+pub(super) fn files_without_creation(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.request_split()?;
     stage.until("the creation is next", |world| {
@@ -66,7 +66,7 @@ pub(super) fn files_without_creation(stage: &mut Stage) -> Reached {
     stage.crash(c);
     stage.until_split()?;
     stage.pass(2 * SECOND);
-    stage.isolate(&[c], About::Shard(CHILD));
+    stage.isolate(&[c], MessageFilter::Shard(CHILD));
     stage.world.schedule_start(c, 0);
     stage.until("the late node has the new shard", |world| holds(world, c, CHILD))?;
     stage.pass(SECOND / 10);
@@ -75,7 +75,7 @@ pub(super) fn files_without_creation(stage: &mut Stage) -> Reached {
 }
 
 /// The split is requested while a learner has no state. It has to wait, since the shard is about to leave its nodes.
-pub(super) fn during_a_move(stage: &mut Stage) -> Reached {
+pub(super) fn during_a_move(stage: &mut ScenarioDriver) -> StepResult {
     let [.., d, e, f] = stage.nodes(SHARD);
     stage.request_move(SHARD, &[d, e, f])?;
     stage.until_group("the last learner is added", |group| group.learners.len() == 3)?;
@@ -83,7 +83,7 @@ pub(super) fn during_a_move(stage: &mut Stage) -> Reached {
 }
 
 /// The leader's sum is lost with it. After the next leader's drop, all load files that still have the child's records.
-pub(super) fn drop_interrupted(stage: &mut Stage) -> Reached {
+pub(super) fn drop_interrupted(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     let is_drop = |entry: &LogEntry| {
         decode_batch(&entry.data)
@@ -91,7 +91,7 @@ pub(super) fn drop_interrupted(stage: &mut Stage) -> Reached {
     };
     stage.request_split()?;
     stage.until_split()?;
-    stage.isolate(&[a], About::Shard(SHARD));
+    stage.isolate(&[a], MessageFilter::Shard(SHARD));
     stage.within(SECOND, |world| writes_entry(world, a, is_drop));
     stage.restart(a);
     stage.unmute();
@@ -104,7 +104,7 @@ pub(super) fn drop_interrupted(stage: &mut Stage) -> Reached {
 
 /// A node is down from before the first cut. It is busy with the first mark while it applies all that follows, so its
 /// next checkpoint has writes to a half and the drop of that half.
-pub(super) fn drops_replayed(stage: &mut Stage) -> Reached {
+pub(super) fn drops_replayed(stage: &mut ScenarioDriver) -> StepResult {
     let [_, _, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
     for children in 1..=2 {
@@ -117,7 +117,7 @@ pub(super) fn drops_replayed(stage: &mut Stage) -> Reached {
 
 /// A node is down until it is too late to copy the child. The child is being split by then, and loses another node, so
 /// that split can't end without the late one.
-pub(super) fn late_for_two_splits(stage: &mut Stage) -> Reached {
+pub(super) fn late_for_two_splits(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, ..] = stage.nodes(SHARD);
     stage.crash(c);
     stage.request_split()?;
@@ -133,7 +133,7 @@ pub(super) fn late_for_two_splits(stage: &mut Stage) -> Reached {
 }
 
 /// The new replica is requested while checkpoint threads are slow, so it may get a base that has the child's records.
-pub(super) fn move_after_drop(stage: &mut Stage) -> Reached {
+pub(super) fn move_after_drop(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, _, d, ..] = stage.nodes(SHARD);
     stage.request_split()?;
     until_drop_confirmed(stage, a)?;
@@ -141,7 +141,7 @@ pub(super) fn move_after_drop(stage: &mut Stage) -> Reached {
 }
 
 /// Waits until a node's merge of the drop is due. Checkpoint threads are slow from then on.
-fn until_drop_confirmed(stage: &mut Stage, node: usize) -> Reached {
+fn until_drop_confirmed(stage: &mut ScenarioDriver, node: usize) -> StepResult {
     stage.until_dropped(1)?;
     let index = stage.world.observer.header(SHARD).map(|header| header.index);
     stage.slow_checkpoints(Some(SECOND / 20));

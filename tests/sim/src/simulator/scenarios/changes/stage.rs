@@ -15,7 +15,7 @@ use crate::{
     invariants::shards::moves_end::{self, MovesEnd},
     simulator::world::{
         World,
-        cluster::weather::{About, Mute},
+        cluster::disturbances::{MessageFilter, Mute},
     },
 };
 
@@ -33,10 +33,10 @@ pub(crate) const LARGE_VALUE_BYTES: usize = 64 * 1024;
 const WAIT_MICROS_MAX: u64 = 30 * SECOND;
 
 /// `Err` names the moment for which a scenario waited in vain.
-pub(crate) type Reached = Result<(), &'static str>;
+pub(crate) type StepResult = Result<(), &'static str>;
 
 /// A world in which a scenario is played.
-pub(crate) struct Stage<'a> {
+pub(crate) struct ScenarioDriver<'a> {
     pub(crate) world: &'a mut World,
     /// Nodes that stay down in the quiet phase, until the others have served everything.
     away: Vec<usize>,
@@ -44,13 +44,13 @@ pub(crate) struct Stage<'a> {
     step_micros: u64,
 }
 
-impl<'a> Stage<'a> {
+impl<'a> ScenarioDriver<'a> {
     pub(crate) fn new(world: &'a mut World) -> Self {
         Self { away: Vec::new(), step_micros: world.plan.costs.step_micros, world }
     }
 
     /// Waits until members can change, and there is some data.
-    pub(crate) fn begin(&mut self) -> Reached {
+    pub(crate) fn begin(&mut self) -> StepResult {
         self.until("the level is raised", |world| world.observer.level(SHARD) >= Some(Level::MEMBERS))?;
         let micros = self.world.plan.stream("first order").u64(SECOND..2 * SECOND);
         self.pass(micros);
@@ -69,7 +69,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Runs up to the first microsecond at which a condition holds.
-    pub(crate) fn until(&mut self, moment: &'static str, has_come: impl Fn(&World) -> bool) -> Reached {
+    pub(crate) fn until(&mut self, moment: &'static str, has_come: impl Fn(&World) -> bool) -> StepResult {
         self.within(WAIT_MICROS_MAX, has_come).then_some(()).ok_or(moment)
     }
 
@@ -91,7 +91,7 @@ impl<'a> Stage<'a> {
         shard: ShardId,
         command: impl Fn(&ShardRow) -> ClusterCommand,
         shows: impl Fn(&ShardMap) -> bool,
-    ) -> Reached {
+    ) -> StepResult {
         for _ in 0..WAIT_MICROS_MAX / SECOND {
             let command = self.world.membership.map.shards.iter().find(|row| row.shard == shard).map(&command);
             if let Some((leader, command)) = self.world.leader_of(META_SHARD).zip(command) {
@@ -105,7 +105,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Has a shard's replicas planned on these nodes.
-    pub(super) fn request_move(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
+    pub(super) fn request_move(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
         let are_these = |places: &[ReplicaPlace]| places.iter().map(|place| &place.node).eq(&nodes);
         self.request(
@@ -116,7 +116,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Gives a shard's replicas another order, and so the shard another preferred leader.
-    pub(crate) fn reorder(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
+    pub(crate) fn reorder(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         let nodes: Vec<_> = nodes.iter().map(|node| NodeId(*node as u64 + 1)).collect();
         self.request(
             shard,
@@ -126,7 +126,7 @@ impl<'a> Stage<'a> {
     }
 
     /// Requests a move that has to end.
-    pub(crate) fn move_to(&mut self, shard: ShardId, nodes: &[usize]) -> Reached {
+    pub(crate) fn move_to(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         self.request_move(shard, nodes)?;
         self.finish_moves(|stage| stage.pass(SECOND / 10));
         Ok(())
@@ -145,12 +145,12 @@ impl<'a> Stage<'a> {
     }
 
     /// Has the split of [`SHARD`] planned.
-    pub(crate) fn request_split(&mut self) -> Reached {
+    pub(crate) fn request_split(&mut self) -> StepResult {
         self.request_split_of(SHARD)
     }
 
     /// Has the split of a shard planned.
-    pub(super) fn request_split_of(&mut self, shard: ShardId) -> Reached {
+    pub(super) fn request_split_of(&mut self, shard: ShardId) -> StepResult {
         self.request(
             shard,
             |row| ClusterCommand::Split { shard, epoch: row.epoch },
@@ -158,35 +158,35 @@ impl<'a> Stage<'a> {
         )
     }
 
-    pub(crate) fn until_split(&mut self) -> Reached {
+    pub(crate) fn until_split(&mut self) -> StepResult {
         self.until("the split is done", |world| world.membership.map.members.splits.is_empty())
     }
 
     /// Waits until [`SHARD`] has committed the drop of so many children.
-    pub(crate) fn until_dropped(&mut self, children: usize) -> Reached {
+    pub(crate) fn until_dropped(&mut self, children: usize) -> StepResult {
         self.until("the child is dropped", |world| {
             world.observer.header(SHARD).is_some_and(|header| header.dropped.len() >= children)
         })
     }
 
     /// Waits until such a configuration of [`SHARD`] is committed.
-    pub(super) fn until_group(&mut self, moment: &'static str, is_such: impl Fn(&Configuration) -> bool) -> Reached {
+    pub(super) fn until_group(&mut self, moment: &'static str, is_such: impl Fn(&Configuration) -> bool) -> StepResult {
         self.until(moment, |world| world.observer.groups.newest(SHARD).is_some_and(&is_such))
     }
 
     /// Waits until [`SHARD`] has entered a joint configuration, and left it. Only its leader knows yet.
-    pub(super) fn until_voters_changed(&mut self) -> Reached {
+    pub(super) fn until_voters_changed(&mut self) -> StepResult {
         let before = self.world.observer.groups.newest(SHARD).map(|group| group.voters.clone());
         self.until_group("the voters have changed", |group| !group.is_joint() && Some(&group.voters) != before.as_ref())
     }
 
-    pub(super) fn mute(&mut self, one: &[usize], other: &[usize], about: About) {
+    pub(super) fn mute(&mut self, one: &[usize], other: &[usize], about: MessageFilter) {
         self.world.trace.tell(self.world.now, || format!("MUTE {about:?} between {one:?} and {other:?}, from 0"));
         self.world.mutes.push(Mute { sides: [one.to_vec(), other.to_vec()], about });
     }
 
     /// Loses messages between these nodes and all others.
-    pub(super) fn isolate(&mut self, nodes: &[usize], about: About) {
+    pub(super) fn isolate(&mut self, nodes: &[usize], about: MessageFilter) {
         let others: Vec<_> = (0..self.world.machines.len()).filter(|node| !nodes.contains(node)).collect();
         self.mute(nodes, &others, about);
     }

@@ -14,15 +14,15 @@ use kv_core::{
     types::{LogIndex, ReplicaId},
 };
 
-use super::story::{self, Part};
+use super::recording::{self, Part};
 use crate::{
     disk::image::Image,
     simulator::{
         plan::Plan,
-        scenarios::changes::stage::{CHILD, NEVER_MICROS, Reached, SECOND, SHARD, Stage},
+        scenarios::changes::stage::{CHILD, NEVER_MICROS, SECOND, SHARD, ScenarioDriver, StepResult},
         world::{
             World,
-            cluster::{machine::IDENTITY, member::JoinResponse, tape::Promise},
+            cluster::{machine::IDENTITY, member::JoinResponse, tape::ExpectedState},
         },
     },
 };
@@ -32,7 +32,7 @@ pub(super) const NODE: usize = 3;
 
 /// The plan: one shard, of which the planner gives the new node no share.
 pub(super) fn plan(seed: u64) -> Plan {
-    let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..story::plan(seed) };
+    let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, ..recording::plan(seed) };
     plan.members.joins = 1;
     plan.members.splits = 1;
     plan.settings.checkpoint_ticks = 10;
@@ -42,12 +42,12 @@ pub(super) fn plan(seed: u64) -> Plan {
 
 /// Plays the run. It has to come to its end with a crash too.
 pub(super) fn play(world: &mut World) {
-    if let Err(moment) = grow(&mut Stage::new(world)) {
+    if let Err(moment) = grow(&mut ScenarioDriver::new(world)) {
         world.fail("a join, a move and a split end", format!("it waited in vain until {moment}"));
     }
 }
 
-fn grow(stage: &mut Stage) -> Reached {
+fn grow(stage: &mut ScenarioDriver) -> StepResult {
     stage.begin()?;
     stage.world.ask_to_join(0);
     stage.until("the machine has joined", |world| world.machines[NODE].process.is_some())?;
@@ -62,10 +62,11 @@ fn grow(stage: &mut Stage) -> Reached {
 }
 
 /// The answer that the machine got when it joined, with the first map that it stored.
-pub(super) fn join_response(world: &World, moments: &[(Image, Promise)]) -> Option<JoinResponse> {
+pub(super) fn join_response(world: &World, moments: &[(Image, ExpectedState)]) -> Option<JoinResponse> {
     let machine = &world.machines[NODE];
-    let stored =
-        |(image, _): &(Image, Promise)| load_map(&mut image.disk().files(), machine.record().cluster_id()).ok()?;
+    let stored = |(image, _): &(Image, ExpectedState)| {
+        load_map(&mut image.disk().files(), machine.record().cluster_id()).ok()?
+    };
     Some(JoinResponse { map: moments.iter().find_map(stored), ..machine.join_response.clone()? })
 }
 
@@ -73,10 +74,10 @@ pub(super) fn join_response(world: &World, moments: &[(Image, Promise)]) -> Opti
 ///
 /// # Errors
 /// The first part that is missing.
-pub(super) fn parts(moments: &[(Image, Promise)]) -> Result<Vec<Part>, String> {
+pub(super) fn parts(moments: &[(Image, ExpectedState)]) -> Result<Vec<Part>, String> {
     /// Whether the names in the directory and the synced log show the result of a part.
-    type Shows = fn(&[String], &Recovered) -> bool;
-    let results: [(&str, Shows); 4] = [
+    type PartPredicate = fn(&[String], &Recovered) -> bool;
+    let results: [(&str, PartPredicate); 4] = [
         ("join", |names, _| names.iter().any(|name| name == IDENTITY)),
         ("move here", |_, log| {
             log.shards
@@ -93,7 +94,7 @@ pub(super) fn parts(moments: &[(Image, Promise)]) -> Result<Vec<Part>, String> {
     let mut parts = Vec::new();
     let mut from = 0;
     for (name, shows) in results {
-        let is_done = |(image, promise): &(Image, Promise)| {
+        let is_done = |(image, promise): &(Image, ExpectedState)| {
             shows(&image.disk().files().list("").unwrap_or_default(), &promise.settled)
         };
         let steps = moments[from..].iter().position(is_done).filter(|steps| *steps > 0);
@@ -107,14 +108,14 @@ pub(super) fn parts(moments: &[(Image, Promise)]) -> Result<Vec<Part>, String> {
 #[cfg(test)]
 mod tests {
     use super::{
-        story::{Kind, Story},
+        recording::{Kind, Recording},
         *,
     };
 
     #[test]
     #[ignore = "slow"]
     fn a_run_that_lacks_a_part_is_refused() {
-        let story = Story::record(Kind::Growth, 1).unwrap();
+        let story = Recording::record(Kind::Growth, 1).unwrap();
         for part in &story.parts {
             assert!(parts(&story.moments[..part.steps.end]).unwrap_err().ends_with(part.name));
         }

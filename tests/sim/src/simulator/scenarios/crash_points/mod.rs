@@ -13,31 +13,31 @@
 //! is not part of the promises: it may be in the state of any earlier moment. For a sample of steps the whole cluster
 //! continues ([`cluster`]), and must recover as after any fault.
 //!
-//! *Left out*: the cases that [`story`] lists as missing from the recorded run, and the states beyond the bound of
+//! *Left out*: the cases that [`recording`] lists as missing from the recorded run, and the states beyond the bound of
 //! [`mod@subsets`]; crashes of two machines at once, damage on top of a crash, and more than two crashes without
 //! progress in between. The random runs of the simulator have the last three.
 
 pub(crate) mod cluster;
 mod growth;
+mod recording;
 mod restart;
-mod story;
 mod subsets;
 
 use std::fmt;
 
 use fastrand::Rng;
 
-use self::{restart::Restarter, story::Story, subsets::subsets};
+use self::{recording::Recording, restart::Restarter, subsets::subsets};
 use crate::{
     disk::{SimDisk, image::Image},
-    simulator::world::cluster::tape::{Promise, Tape},
+    simulator::world::cluster::tape::{ExpectedState, Tape},
 };
 
-pub use self::story::{Kind, Looks, Part};
+pub use self::recording::{Kind, Part, RecordingStats};
 
 /// The amount of work to do.
 #[derive(Clone, Copy, Debug)]
-pub struct Effort {
+pub struct CrashTestConfig {
     /// The run that is recorded.
     pub kind: Kind,
     /// The seed of the recorded run.
@@ -52,7 +52,7 @@ pub struct Effort {
 #[derive(Clone, Debug, Default)]
 pub struct Summary {
     /// The contents of the recorded run.
-    pub looks: Looks,
+    pub looks: RecordingStats,
     /// Its parts.
     pub parts: Vec<Part>,
     /// Disk states visited after one crash.
@@ -115,9 +115,9 @@ impl fmt::Display for Summary {
 
 /// Records the run and crashes its machine at every step.
 #[must_use]
-pub fn run(effort: Effort) -> Summary {
+pub fn run(effort: CrashTestConfig) -> Summary {
     let mut summary = Summary::default();
-    match Story::record(effort.kind, effort.seed) {
+    match Recording::record(effort.kind, effort.seed) {
         Err(what) => summary.failure = Some(format!("the story does not hold: {what}")),
         Ok(story) => {
             summary.looks = story.looks;
@@ -162,7 +162,7 @@ impl Crasher<'_> {
     /// Visits states of every step. Half of the states are for first crashes, spread evenly over the steps; the share
     /// that a step does not need goes to the later ones. If there are fewer states than steps, the steps are drawn. An
     /// eighth of the states is for kills, and the rest for second crashes.
-    fn crash_everywhere(&mut self, story: &Story) -> Result<(), String> {
+    fn crash_everywhere(&mut self, story: &Recording) -> Result<(), String> {
         let steps = story.moments.len() as u64;
         for (number, (image, promise)) in (0..).zip(&story.moments) {
             let promise = &self.with_an_older_tree(story, number as usize, promise);
@@ -194,7 +194,7 @@ impl Crasher<'_> {
 
     /// Starts the machine. As long as there were fewer than `second_most` second crashes, half of the starts are also
     /// crashed at every step of the recovery.
-    fn crash_twice(&mut self, disk: &SimDisk, promise: &Promise, second_most: u64) -> Result<(), String> {
+    fn crash_twice(&mut self, disk: &SimDisk, promise: &ExpectedState, second_most: u64) -> Result<(), String> {
         if self.summary.in_recovery + self.summary.same_block >= second_most || self.rng.bool() {
             return self.restarter.judge(disk.clone(), promise, None).map(drop);
         }
@@ -205,7 +205,7 @@ impl Crasher<'_> {
     }
 
     /// Starts the machine as it is after a kill, as long as fewer than `most` states were visited after kills.
-    fn kill_first(&mut self, image: &Image, promise: &Promise, most: u64) -> Result<(), String> {
+    fn kill_first(&mut self, image: &Image, promise: &ExpectedState, most: u64) -> Result<(), String> {
         if self.summary.after_kill < most {
             let (in_recovery, same_block) = self.crash_all_along(&image.disk(), promise)?;
             self.summary.after_kill += 1 + in_recovery + same_block;
@@ -214,15 +214,15 @@ impl Crasher<'_> {
     }
 
     /// In half of the cases, replaces the key index by an older state of it, since the index is never made durable.
-    fn with_an_older_tree(&mut self, story: &Story, number: usize, promise: &Promise) -> Promise {
+    fn with_an_older_tree(&mut self, story: &Recording, number: usize, promise: &ExpectedState) -> ExpectedState {
         let back = if self.rng.bool() { 0 } else { self.rng.usize(..=TREE_MOMENTS_BACK) };
         let (_, older) = &story.moments[number.saturating_sub(back)];
-        Promise { tree: older.tree.clone(), ..promise.clone() }
+        ExpectedState { tree: older.tree.clone(), ..promise.clone() }
     }
 
     /// Starts the machine, and crashes it at every step of its recovery and of the next batch. Returns how many states
     /// of each kind were visited.
-    fn crash_all_along(&mut self, disk: &SimDisk, promise: &Promise) -> Result<(u64, u64), String> {
+    fn crash_all_along(&mut self, disk: &SimDisk, promise: &ExpectedState) -> Result<(u64, u64), String> {
         let mut tape = Tape::new(self.restarter.node, disk);
         let told = self.restarter.judge(disk.clone(), promise, Some(&mut tape))?;
         let recovered = disk.images_taken();
@@ -243,7 +243,7 @@ impl Crasher<'_> {
         Ok((in_recovery, same_block))
     }
 
-    fn crash_again(&mut self, image: &Image, promise: &Promise, most: usize) -> Result<u64, String> {
+    fn crash_again(&mut self, image: &Image, promise: &ExpectedState, most: usize) -> Result<u64, String> {
         let unsynced = image.unsynced();
         let (chosen, _) = subsets(unsynced.count(), most, &mut self.rng);
         for subset in &chosen {

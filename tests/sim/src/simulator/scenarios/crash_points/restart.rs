@@ -15,13 +15,13 @@ use kv_core::{
     types::{BatchNumber, Digest, LogIndex, NodeId, ReplicaId, ShardId, Time},
 };
 
-use super::story::Story;
+use super::recording::Recording;
 use crate::{
     disk::SimDisk,
     simulator::world::cluster::{
         clock::Clock,
-        machine::{Machine, Opened, StartError},
-        tape::{Note, Promise, Tape},
+        machine::{Machine, StartError, StartOutcome},
+        tape::{ExpectedState, Tape, TapeEvent},
     },
 };
 
@@ -33,7 +33,7 @@ const NOW_MICROS: u64 = 100_000_000;
 
 /// A machine that is started again and again, each time on another disk.
 pub(super) struct Restarter<'a> {
-    story: &'a Story,
+    story: &'a Recording,
     pub(super) node: usize,
     machine: Machine,
     outputs: Vec<Output>,
@@ -44,7 +44,7 @@ pub(super) struct Restarter<'a> {
 }
 
 impl<'a> Restarter<'a> {
-    pub(super) fn new(story: &'a Story) -> Self {
+    pub(super) fn new(story: &'a Recording) -> Self {
         let clock = Clock::new(0, 0);
         let node = story.kind.node();
         let machine = Machine::new(NodeId(node as u64 + 1), clock, &story.plan);
@@ -58,7 +58,7 @@ impl<'a> Restarter<'a> {
     pub(super) fn judge(
         &mut self,
         disk: SimDisk,
-        promise: &Promise,
+        promise: &ExpectedState,
         mut tape: Option<&mut Tape>,
     ) -> Result<Recovered, String> {
         self.machine.process = None;
@@ -72,8 +72,8 @@ impl<'a> Restarter<'a> {
 
         self.judge_durable(promise)?;
         let told = match self.machine.open(&self.story.plan, NOW_MICROS, &mut self.outputs) {
-            Ok(Opened::Node(recovered)) => recovered,
-            Ok(Opened::Bootstrapping(_)) | Err(StartError::Otherwise(_) | StartError::Older) => {
+            Ok(StartOutcome::Node(recovered)) => recovered,
+            Ok(StartOutcome::Bootstrapping(_)) | Err(StartError::SettingsMismatch(_) | StartError::BuildTooOld) => {
                 return Err("the node of a founded cluster does not know its cluster".to_owned());
             }
             Err(StartError::Corrupt(reason)) => return Err(format!("the node refuses a whole log: {reason}")),
@@ -84,7 +84,7 @@ impl<'a> Restarter<'a> {
         }
 
         if let Some(tape) = &mut tape {
-            tape.note(self.node, || Note::Told(told.clone()));
+            tape.note(self.node, || TapeEvent::Opened(told.clone()));
         }
 
         self.settle(tape)?;
@@ -106,10 +106,10 @@ impl<'a> Restarter<'a> {
         let entry = LogEntry { index: last.next(), term, kind, context, data };
         let records = vec![Record::HardState { shard: *shard, hard_state }, Record::Entry { shard: *shard, entry }];
         let batch = LogBatch { number: BatchNumber(u64::MAX), records, ..LogBatch::default() };
-        tape.note(self.node, || Note::Begun(batch.clone()));
+        tape.note(self.node, || TapeEvent::Begun(batch.clone()));
         process.writing = Some(batch);
         process.write_log()?;
-        tape.note(self.node, || Note::Synced);
+        tape.note(self.node, || TapeEvent::Synced);
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl<'a> Restarter<'a> {
                     }
                     Output::Notice(Notice::StateLost { shard, .. }) => {
                         if let Some(tape) = &mut tape {
-                            tape.note(self.node, || Note::StateLost(shard));
+                            tape.note(self.node, || TapeEvent::StateLost(shard));
                         }
                     }
                     _ => {}
@@ -136,11 +136,11 @@ impl<'a> Restarter<'a> {
 
             if let Some(batch) = &process.writing {
                 if let Some(tape) = &mut tape {
-                    tape.note(self.node, || Note::Begun(batch.clone()));
+                    tape.note(self.node, || TapeEvent::Begun(batch.clone()));
                 }
                 let (_, report) = process.write_log()?;
                 if let Some(tape) = &mut tape {
-                    tape.note(self.node, || Note::Synced);
+                    tape.note(self.node, || TapeEvent::Synced);
                 }
                 self.inputs.push(Input::Synced(report));
             }
@@ -166,7 +166,7 @@ impl<'a> Restarter<'a> {
         Err(format!("the node is not at rest after {ROUNDS_MAX} rounds"))
     }
 
-    fn judge_durable(&mut self, promise: &Promise) -> Result<(), String> {
+    fn judge_durable(&mut self, promise: &ExpectedState) -> Result<(), String> {
         // Works on a copy: looking at the files may make them durable, and must not help the start that follows.
         let footers = newest_footers(&mut self.machine.disk.fork().files()).map_err(|error| format!("{error:?}"))?;
         let found: BTreeMap<ReplicaId, LogIndex> =
@@ -181,7 +181,7 @@ impl<'a> Restarter<'a> {
         Ok(())
     }
 
-    fn judge_states(&mut self, promise: &Promise, told: &Recovered) -> Result<(), String> {
+    fn judge_states(&mut self, promise: &ExpectedState, told: &Recovered) -> Result<(), String> {
         let directories = self.machine.disk.files().list("").map_err(|error| error.to_string())?;
         if let Some(replica) = told.tombstones.keys().find(|replica| directories.contains(&format!("r{replica}"))) {
             return Err(format!("replica {replica} was removed, and still has files"));

@@ -9,7 +9,7 @@ use kv_core::{
 use super::steps::write;
 use crate::simulator::{
     plan::Plan,
-    scenarios::changes::stage::{LARGE_VALUE_BYTES, Reached, SECOND, SHARD, Stage, large_value},
+    scenarios::changes::stage::{LARGE_VALUE_BYTES, SECOND, SHARD, ScenarioDriver, StepResult, large_value},
     world::{World, data::key},
 };
 
@@ -26,7 +26,7 @@ pub(crate) fn always_compressed(plan: &mut Plan) {
 }
 
 /// Values of 2 MiB are deleted. In the files they take an eighth of that, which alone would not be worth a merge.
-pub(crate) fn compressed_values(stage: &mut Stage) -> Reached {
+pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     const VALUES: usize = 32;
     const VALUES_OF_A_CHECKPOINT: usize = 4;
     stage.world.closing = true;
@@ -57,7 +57,7 @@ pub(crate) fn compressed_values(stage: &mut Stage) -> Reached {
 }
 
 /// A bulk load ends with a delta that stays raw, and is too small for a merge. The idle nodes must compress it later.
-pub(crate) fn bulk_load(stage: &mut Stage) -> Reached {
+pub(crate) fn bulk_load(stage: &mut ScenarioDriver) -> StepResult {
     // So many values outweigh the first base, and are merged into a compressed one.
     const BASE_VALUES: usize = 80;
     const VALUES: usize = 120;
@@ -106,11 +106,11 @@ pub(crate) fn chosen_reserve(plan: &mut Plan) {
 }
 
 /// Puts fill the disk, and two fifths of their keys are deleted. Then puts must go on, without any help.
-pub(crate) fn full_disk(stage: &mut Stage) -> Reached {
+pub(crate) fn full_disk(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     stage.world.machines[0].disk.set_bytes_max(Some(DISK_BYTES));
     let mut rng = stage.world.plan.stream("large values");
-    let mut put = |stage: &mut Stage, number: usize| {
+    let mut put = |stage: &mut ScenarioDriver, number: usize| {
         is_written(stage, number, Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES)))
     };
 
@@ -134,7 +134,7 @@ pub(crate) fn full_disk(stage: &mut Stage) -> Reached {
 }
 
 /// Sends a write once, without a client that would retry it. Returns whether it is done when the next write is due.
-fn is_written(stage: &mut Stage, number: usize, action: Action) -> bool {
+fn is_written(stage: &mut ScenarioDriver, number: usize, action: Action) -> bool {
     let write =
         Write { key: key(0, number), action, condition: Condition::Always, return_previous: false, session: None };
     let request = stage.world.ask_for_answer(0, SHARD, Operation::Write { write, durability: Some(Durability::Sync) });

@@ -3,7 +3,7 @@
 use std::{cell::Cell, collections::BTreeMap};
 
 use kv_core::{
-    backup::{BackupNotes, BackupRequest, Note, Restore},
+    backup::{BackupNotes, BackupRequest, NotesUpdate, Restore},
     command::{Action, Command, Lifetime, Mutation, Transaction, decode_batch},
     io::Operation,
     level::Level,
@@ -16,7 +16,7 @@ use kv_core::{
 use super::steps::{leader, until_answered, write};
 use crate::simulator::{
     plan::Plan,
-    scenarios::changes::stage::{Reached, SECOND, SHARD, Stage, writes_entry},
+    scenarios::changes::stage::{SECOND, SHARD, ScenarioDriver, StepResult, writes_entry},
     world::data::key,
 };
 
@@ -30,7 +30,7 @@ fn ttl(seconds: u64) -> Ttl {
 }
 
 /// Writes a key with a time to live, and returns when it is due.
-fn write_timed(stage: &mut Stage, number: usize, seconds: u64) -> Result<u64, &'static str> {
+fn write_timed(stage: &mut ScenarioDriver, number: usize, seconds: u64) -> Result<u64, &'static str> {
     stage.world.closing = true;
     write(stage, key(0, number), Action::PutWithTtl(stage.world.data.value(number), ttl(seconds)))?;
     stage.world.take_effects();
@@ -39,7 +39,7 @@ fn write_timed(stage: &mut Stage, number: usize, seconds: u64) -> Result<u64, &'
 }
 
 /// Fails the run unless all keys with deadlines are gone at this time.
-fn judge_gone_at(stage: &mut Stage, micros: u64) {
+fn judge_gone_at(stage: &mut ScenarioDriver, micros: u64) {
     stage.world.run_until(micros.max(stage.world.now));
     stage.world.take_effects();
     if let Some(key) = stage.world.observer.key_with_deadline(|_| true) {
@@ -47,25 +47,25 @@ fn judge_gone_at(stage: &mut Stage, micros: u64) {
     }
 }
 
-fn restart(stage: &mut Stage, node: usize) {
+fn restart(stage: &mut ScenarioDriver, node: usize) {
     stage.world.stop(node, true, "loses power");
     stage.world.schedule_start(node, SECOND);
 }
 
-fn transfer(stage: &mut Stage, to: usize) -> Reached {
+fn transfer(stage: &mut ScenarioDriver, to: usize) -> StepResult {
     let leader = leader(stage)?;
     stage.world.ask_for_transfer(leader, SHARD, NodeId(to as u64 + 1));
     stage.until("the leadership has moved", |world| world.leader_of(SHARD) == Some(to))
 }
 
 /// Writes a key for whose sake the time is noted only every 8 s, and returns when it is due.
-fn write_lasting(stage: &mut Stage) -> Result<u64, &'static str> {
+fn write_lasting(stage: &mut ScenarioDriver) -> Result<u64, &'static str> {
     stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::SHARED_TIME))?;
     write_timed(stage, 0, 250)
 }
 
 /// An election does not give a key its time again.
-pub(crate) fn election(stage: &mut Stage) -> Reached {
+pub(crate) fn election(stage: &mut ScenarioDriver) -> StepResult {
     let due = write_lasting(stage)?;
     stage.pass(6 * SECOND);
     let leader = leader(stage)?;
@@ -75,7 +75,7 @@ pub(crate) fn election(stage: &mut Stage) -> Reached {
 }
 
 /// A replica that has just started gets the time with the leadership.
-pub(crate) fn leader_transfer(stage: &mut Stage) -> Reached {
+pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
     let due = write_timed(stage, 0, 30)?;
     stage.pass(20 * SECOND);
     let other = (leader(stage)? + 1) % 3;
@@ -88,7 +88,7 @@ pub(crate) fn leader_transfer(stage: &mut Stage) -> Reached {
 
 /// Lets time pass, and returns for how much of it a time that no replica had applied waited for a leader. Replicas count from
 /// when they apply a time, so the shard loses that much. `timed` follows the newest entry with a time.
-fn pass_with_loss(stage: &mut Stage, micros: u64, timed: &Cell<LogIndex>) -> u64 {
+fn pass_with_loss(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex>) -> u64 {
     const STEP_MICROS: u64 = 10_000;
     let note = |entry: &LogEntry| {
         if decode_batch(&entry.data).is_ok_and(|commands| matches!(commands.first(), Some(Command::Time(_)))) {
@@ -111,7 +111,7 @@ fn pass_with_loss(stage: &mut Stage, micros: u64, timed: &Cell<LogIndex>) -> u64
 
 /// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
 /// throughout, and no restart loses time. Every second leader is back before the others miss it.
-pub(crate) fn restarts_in_turn(stage: &mut Stage) -> Reached {
+pub(crate) fn restarts_in_turn(stage: &mut ScenarioDriver) -> StepResult {
     let mut due = write_lasting(stage)?;
     let timed = Cell::default();
     for round in 0..6 {
@@ -130,7 +130,7 @@ pub(crate) fn restarts_in_turn(stage: &mut Stage) -> Reached {
 }
 
 /// A crash of all nodes costs a key the time for which they are down, and a thirtieth of what it has left.
-pub(crate) fn restart_of_all(stage: &mut Stage) -> Reached {
+pub(crate) fn restart_of_all(stage: &mut ScenarioDriver) -> StepResult {
     let due = write_timed(stage, 0, 60)?;
     stage.pass(29 * SECOND);
     (0..3).for_each(|node| restart(stage, node));
@@ -140,7 +140,7 @@ pub(crate) fn restart_of_all(stage: &mut Stage) -> Reached {
 
 /// The followers restart while the leader is paused, so the shard's time falls behind the leader's estimate. Then a key gets
 /// a deadline, and the old leader leads again. Its old estimate must not make that key go early.
-pub(crate) fn deposed_leader(stage: &mut Stage) -> Reached {
+pub(crate) fn deposed_leader(stage: &mut ScenarioDriver) -> StepResult {
     let first_due = write_lasting(stage)?;
     stage.pass(6 * SECOND);
     let old = leader(stage)?;
@@ -155,10 +155,10 @@ pub(crate) fn deposed_leader(stage: &mut Stage) -> Reached {
 }
 
 /// A restore writes in any order. So no key may expire while it runs, or a timer of a topic would fire too soon.
-pub(crate) fn during_a_restore(stage: &mut Stage) -> Reached {
-    let note = |stage: &mut Stage, progress| {
+pub(crate) fn during_a_restore(stage: &mut ScenarioDriver) -> StepResult {
+    let note = |stage: &mut ScenarioDriver, progress| {
         let restore = Restore { number: 1, backup: 1, progress };
-        let note = Note { notes: BackupNotes { restore, ..BackupNotes::default() }, ..Note::default() };
+        let note = NotesUpdate { notes: BackupNotes { restore, ..BackupNotes::default() }, ..NotesUpdate::default() };
         let leader = leader(stage)?;
         stage.world.ask_for(leader, SHARD, Operation::Backup(Box::new(BackupRequest::Note(note))));
         stage.until("the restore is noted", |world| {
@@ -181,14 +181,14 @@ pub(crate) fn during_a_restore(stage: &mut Stage) -> Reached {
 }
 
 /// Begins a transaction that writes all keys of a hash tag with a time to live.
-fn begin_timed_writes(stage: &mut Stage, tag: usize, ttl: Ttl) {
+fn begin_timed_writes(stage: &mut ScenarioDriver, tag: usize, ttl: Ttl) {
     let put = |number| Mutation { key: key(tag, number), put: Some((Value::default(), Lifetime::For(ttl))) };
     let transaction = Transaction { mutations: (0..KEYS_OF_A_TAG).map(put).collect(), ..Transaction::default() };
     stage.world.call(0, Operation::Transact(Box::new(transaction)));
 }
 
 /// 6,144 keys are due at once. They go in small entries, and within half a second. One entry a tick would take 1.2 s.
-pub(crate) fn many_at_once(stage: &mut Stage) -> Reached {
+pub(crate) fn many_at_once(stage: &mut ScenarioDriver) -> StepResult {
     const TAGS: usize = 48;
     for tag in 0..TAGS {
         begin_timed_writes(stage, tag, ttl(2));
@@ -215,7 +215,7 @@ pub(crate) fn slow_syncs(plan: &mut Plan) {
 }
 
 /// For two seconds, writers set 512 deadlines in the time of one sync. Expiries of 256 keys would fall ever further behind.
-pub(crate) fn writers_outrun_commits(stage: &mut Stage) -> Reached {
+pub(crate) fn writers_outrun_commits(stage: &mut ScenarioDriver) -> StepResult {
     const TAGS: usize = 200;
     stage.world.closing = true;
     let short = Ttl::from_millis(100).expect("the time is short");

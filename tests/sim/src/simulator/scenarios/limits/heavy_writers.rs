@@ -16,7 +16,7 @@ use crate::{
     invariants::shards::{base_sent_once, moves_end},
     simulator::{
         plan::{Plan, Storage},
-        scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
+        scenarios::changes::stage::{SECOND, SHARD, ScenarioDriver, StepResult},
         world::{World, data::key},
     },
 };
@@ -45,7 +45,7 @@ pub(super) fn small_nodes(plan: &mut Plan) {
 }
 
 /// Many callers write long values faster than checkpoints take them. Short puts must succeed at their first attempt.
-pub(super) fn short_puts(stage: &mut Stage) -> Reached {
+pub(super) fn short_puts(stage: &mut ScenarioDriver) -> StepResult {
     const CALLERS: usize = 64;
     const STEPS: usize = 600;
     stage.world.closing = true;
@@ -106,7 +106,7 @@ pub(super) fn slow_moves(plan: &mut Plan) {
 
 /// A node dies, and its shard is overwritten at one to six times the rate of moves. The new replica must be there
 /// before the shard has been overwritten three times.
-pub(super) fn replacement(stage: &mut Stage) -> Reached {
+pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
     const KEYS: usize = 256;
     const VALUE_BYTES: usize = 4 * KIB;
     stage.world.closing = true;

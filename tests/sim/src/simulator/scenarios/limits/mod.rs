@@ -14,8 +14,8 @@ mod transactions;
 mod watches;
 
 use super::changes::{
-    Played,
-    stage::{NEVER_MICROS, Reached, Stage},
+    ScenarioOutcome,
+    stage::{NEVER_MICROS, ScenarioDriver, StepResult},
 };
 use crate::simulator::{
     plan::{Options, Plan, Storage},
@@ -24,7 +24,7 @@ use crate::simulator::{
 };
 
 /// A scenario: its name, its changes of the plan, and its course.
-type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
     ("a scan passes many deleted keys", scans::small_turns, scans::deleted_keys),
@@ -60,7 +60,7 @@ pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
 
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
-pub fn run(seed: u64, trace: Trace) -> Played {
+pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     run_scenario(SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize], seed, trace)
 }
 
@@ -69,19 +69,19 @@ pub fn run(seed: u64, trace: Trace) -> Played {
 /// # Panics
 /// If no scenario has the name.
 #[must_use]
-pub fn run_named(name: &str, seed: u64, trace: Trace) -> Played {
+pub fn run_named(name: &str, seed: u64, trace: Trace) -> ScenarioOutcome {
     let scenario = SCENARIOS.iter().find(|(other, ..)| *other == name).expect("a scenario has this name");
     run_scenario(*scenario, seed, trace)
 }
 
-fn run_scenario((name, adjust, play): Scenario, seed: u64, trace: Trace) -> Played {
+fn run_scenario((name, adjust, play): Scenario, seed: u64, trace: Trace) -> ScenarioOutcome {
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
     let mut plan = Plan { shards: 1, faults_micros: NEVER_MICROS, storage: Storage::MIXED, ..light };
     adjust(&mut plan);
     let mut world = World::new(plan, trace);
-    let mut stage = Stage::new(&mut world);
+    let mut stage = ScenarioDriver::new(&mut world);
     let missed = stage.begin().and_then(|()| play(&mut stage)).err();
-    Played { name, failure: world.end().0.failure, missed }
+    ScenarioOutcome { name, failure: world.end().0.failure, missed }
 }
 
 fn usual(_: &mut Plan) {}

@@ -10,7 +10,7 @@ use kv_core::{
 use super::steps::{leader, until_answered, write};
 use crate::simulator::{
     plan::Plan,
-    scenarios::changes::stage::{Reached, SHARD, Stage},
+    scenarios::changes::stage::{SHARD, ScenarioDriver, StepResult},
     world::data::key,
 };
 
@@ -27,7 +27,7 @@ pub(crate) fn small_turns(plan: &mut Plan) {
 
 /// The key index still holds many keys that are deleted. Pages end among them without an entry, and the scan has to find the
 /// key behind them.
-pub(crate) fn deleted_keys(stage: &mut Stage) -> Reached {
+pub(crate) fn deleted_keys(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     for number in DELETED {
         let value = Value::new(format!("{number}{}", ".".repeat(VALUE_BYTES - 3))).expect("it is below the limit");

@@ -17,7 +17,7 @@ use super::{
 use crate::invariants::data::lateness::LATE_MICROS_MAX;
 use crate::simulator::{
     plan::Plan,
-    scenarios::changes::stage::{LARGE_VALUE_BYTES, Reached, SECOND, SHARD, Stage, large_value},
+    scenarios::changes::stage::{LARGE_VALUE_BYTES, SECOND, SHARD, ScenarioDriver, StepResult, large_value},
     world::{
         World,
         data::{
@@ -34,7 +34,7 @@ fn ttl(micros: u64) -> Ttl {
 }
 
 /// Creates a partition in [`SHARD`].
-pub(crate) fn create_partition(stage: &mut Stage) -> Result<Partition, &'static str> {
+pub(crate) fn create_partition(stage: &mut ScenarioDriver) -> Result<Partition, &'static str> {
     stage.until("the shard has level 5", |world| world.observer.level(SHARD) >= Some(Level::FAIR_EXPIRY))?;
 
     let arc = stage.world.observer.header(SHARD).and_then(|header| header.arc).ok_or("the shard has an arc")?;
@@ -50,7 +50,7 @@ pub(crate) fn create_partition(stage: &mut Stage) -> Result<Partition, &'static 
 }
 
 /// Sends a command once, without a client that would retry it.
-fn send(stage: &mut Stage, partition: &Partition, action: TopicAction) -> Result<RequestId, &'static str> {
+fn send(stage: &mut ScenarioDriver, partition: &Partition, action: TopicAction) -> Result<RequestId, &'static str> {
     let leader = leader(stage)?;
     let command = TopicCommand { partition: partition.clone(), topic_id: 0, action };
     stage.world.data.topic_judge.called(&command, stage.world.now);
@@ -60,7 +60,12 @@ fn send(stage: &mut Stage, partition: &Partition, action: TopicAction) -> Result
 }
 
 /// Sends delayed messages, and returns whether they are stored a tenth of a second later.
-pub(crate) fn publish(stage: &mut Stage, partition: &Partition, messages: Vec<Value>, delay_micros: u64) -> bool {
+pub(crate) fn publish(
+    stage: &mut ScenarioDriver,
+    partition: &Partition,
+    messages: Vec<Value>,
+    delay_micros: u64,
+) -> bool {
     let action = TopicAction::Publish(Publishing { messages, delay: Some(ttl(delay_micros)), id: None });
     let Ok(request) = send(stage, partition, action) else { return false };
     stage.pass(SECOND / 10);
@@ -81,7 +86,7 @@ pub(crate) fn lasting_locks(plan: &mut Plan) {
 
 /// Transactions that only read keep locks on ever new keys of a partition. Its timers must fire, a later key of
 /// the shard must expire, and a publish must get through.
-pub(crate) fn readers_lock_a_partition(stage: &mut Stage) -> Reached {
+pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     let partition = create_partition(stage)?;
     let mut rng = stage.world.plan.stream("readers");
@@ -115,7 +120,7 @@ fn read_for(
     (primary, tag): (ShardId, usize),
     readers: usize,
     micros: u64,
-) -> Reached {
+) -> StepResult {
     let end = world.now + micros;
     let mut open: Vec<Option<(RequestId, Transaction)>> = vec![None; readers];
     while world.now < end && world.failure.is_none() {
@@ -156,7 +161,7 @@ pub(crate) fn small_disk(plan: &mut Plan) {
 
 /// Delayed messages fill the disk, and come due together. The node must keep the room for deletes, and a later key must
 /// expire. With a larger disk, all messages must arrive.
-pub(crate) fn due_messages_fill_the_disk(stage: &mut Stage) -> Reached {
+pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     let partition = create_partition(stage)?;
     let mut rng = stage.world.plan.stream("large values");
@@ -200,7 +205,7 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut Stage) -> Reached {
 }
 
 /// Large values are put under the keys of timers that claim to be empty. They must expire as other keys do.
-pub(crate) fn forged_timers(stage: &mut Stage) -> Reached {
+pub(crate) fn forged_timers(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.closing = true;
     create_partition(stage)?;
     let record = Value::new(timer_record(&[0; 1_000])).expect("the record is short");

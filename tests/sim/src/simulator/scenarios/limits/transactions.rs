@@ -11,7 +11,7 @@ use kv_core::{
 use super::steps::leader;
 use crate::simulator::{
     plan::Plan,
-    scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
+    scenarios::changes::stage::{SECOND, SHARD, ScenarioDriver, StepResult},
     world::{
         World,
         data::{KEYS, key},
@@ -32,7 +32,7 @@ pub(crate) fn two_shards(plan: &mut Plan) {
 /// Callers without a session write, or only read, the same two keys again and again, half of them with each key as the primary
 /// shard. One node coordinates all, or two do. Their tries stay in step unless they wait for different times. Some must commit in
 /// each second.
-pub(crate) fn opposite_orders(stage: &mut Stage) -> Reached {
+pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("callers");
     let callers = [8, 32][rng.usize(..2)];
     let writes = rng.u32(..3) > 0;
@@ -99,7 +99,7 @@ pub(super) fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str>
 
 /// One caller writes two keys again and again, first alone, and then beside callers that read both as often as they can. The
 /// writer must keep half of its commits, and the readers must get through too.
-pub(crate) fn readers_give_way(stage: &mut Stage) -> Reached {
+pub(crate) fn readers_give_way(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("both shards have level 3", |world| {
         [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::READ_ONLY_PREPARES))
     })?;

@@ -7,7 +7,7 @@ use crate::{
     invariants::data::watch,
     simulator::{
         plan::Plan,
-        scenarios::changes::stage::{Reached, SECOND, SHARD, Stage},
+        scenarios::changes::stage::{SECOND, SHARD, ScenarioDriver, StepResult},
         world::{World, data::key},
     },
 };
@@ -22,7 +22,7 @@ pub(crate) fn short_history(plan: &mut Plan) {
 
 /// Other keys change for much longer than the history lasts, and the watch keeps its place. So it does when it begins
 /// again from its token. Then its reader stops while its key changes. That costs the watch its place, and the nodes nothing.
-pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
+pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.add_watch(KeyRange::key(&key(0, 0)), false, 0);
     pass(stage, 12);
     for _ in 0..3 {
@@ -55,7 +55,7 @@ pub(crate) fn quiet_then_stopped(stage: &mut Stage) -> Reached {
 }
 
 /// Lets seconds pass in which no node keeps much more than its bound. A node cuts its histories at each tick.
-fn pass(stage: &mut Stage, seconds: u64) {
+fn pass(stage: &mut ScenarioDriver, seconds: u64) {
     for _ in 0..10 * seconds {
         stage.pass(SECOND / 10);
         let nodes = stage.world.machines.iter().filter_map(|machine| machine.process.as_ref());

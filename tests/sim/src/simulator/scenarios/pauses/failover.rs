@@ -2,11 +2,11 @@
 
 use kv_core::types::Term;
 
-use super::means::{MILLI, NO_PAUSE, leaderships};
+use super::helpers::{MILLI, NO_PAUSE, leaderships};
 use crate::simulator::{
     plan::Plan,
-    scenarios::changes::stage::{Reached, SECOND, Stage},
-    world::{World, faults::bursts::slowness::Slow},
+    scenarios::changes::stage::{SECOND, ScenarioDriver, StepResult},
+    world::{World, faults::bursts::slowness::SlownessKind},
 };
 
 const KILL_MICROS_MAX: u64 = 60 * MILLI;
@@ -27,13 +27,13 @@ pub(super) fn five_replicas(plan: &mut Plan) {
     plan.shards = 60;
 }
 
-pub(super) fn kill(stage: &mut Stage) -> Reached {
+pub(super) fn kill(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.stop(stage.draw_leader(), false, "killed");
     stage.bound_pause(KILL_MICROS_MAX);
     Ok(())
 }
 
-pub(super) fn kill_with_leases(stage: &mut Stage) -> Reached {
+pub(super) fn kill_with_leases(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.stop(stage.draw_leader(), false, "killed");
     bound_election(stage, ELECTION_WITH_LEASES_MICROS_MAX);
 
@@ -43,7 +43,7 @@ pub(super) fn kill_with_leases(stage: &mut Stage) -> Reached {
 }
 
 /// One follower gets the leader's last appends only as the connection ends, so its log is shorter than the other's.
-pub(super) fn kill_with_late_messages(stage: &mut Stage) -> Reached {
+pub(super) fn kill_with_late_messages(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let kill_at = stage.world.now + 200 * MILLI;
     let late_micros = stage.world.plan.stream("late messages").u64(..8 * MILLI);
@@ -56,7 +56,7 @@ pub(super) fn kill_with_late_messages(stage: &mut Stage) -> Reached {
 }
 
 /// Four voters can split the vote, but that must be rare.
-pub(super) fn kill_one_of_five(stage: &mut Stage) -> Reached {
+pub(super) fn kill_one_of_five(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let led: Vec<_> =
         stage.world.shards().into_iter().filter(|it| stage.world.leader_of(*it) == Some(victim)).collect();
@@ -70,7 +70,7 @@ pub(super) fn kill_one_of_five(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-pub(super) fn kill_gathered(stage: &mut Stage) -> Reached {
+pub(super) fn kill_gathered(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.gather()?;
     stage.world.stop(victim, false, "killed");
     stage.bound_pause(KILL_MICROS_MAX);
@@ -78,9 +78,9 @@ pub(super) fn kill_gathered(stage: &mut Stage) -> Reached {
 }
 
 /// Only a follower on a slow node gets the leader's last appends, so the other one can't win the election.
-pub(super) fn kill_beside_a_slow_node(stage: &mut Stage) -> Reached {
+pub(super) fn kill_beside_a_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     let slow = stage.draw_leader();
-    stage.world.set_slow(slow, Slow::Disk, true);
+    stage.world.set_slow(slow, SlownessKind::Disk, true);
     stage.pass(8 * SECOND);
     if leaderships(stage.world)[slow] > 0 {
         return Err("the slow node gives its leaderships away");
@@ -96,7 +96,7 @@ pub(super) fn kill_beside_a_slow_node(stage: &mut Stage) -> Reached {
 }
 
 /// Lets so much time pass. Fails the run if a shard has had no leader in all of it.
-fn bound_election(stage: &mut Stage, micros_max: u64) {
+fn bound_election(stage: &mut ScenarioDriver, micros_max: u64) {
     let mut leaderless = stage.world.shards();
     for _ in 0..micros_max / (10 * MILLI) {
         stage.pass(10 * MILLI);
@@ -107,7 +107,7 @@ fn bound_election(stage: &mut Stage, micros_max: u64) {
     }
 }
 
-pub(super) fn freeze(stage: &mut Stage) -> Reached {
+pub(super) fn freeze(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("freeze");
     let victim = if rng.bool() { stage.gather()? } else { stage.draw_leader() };
 
@@ -122,7 +122,7 @@ pub(super) fn freeze(stage: &mut Stage) -> Reached {
 }
 
 /// One follower alone loses its leader. That must depose nobody.
-pub(super) fn resets(stage: &mut Stage) -> Reached {
+pub(super) fn resets(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("resets");
     let leader = stage.draw_leader();
     let before = terms(stage.world);

@@ -2,11 +2,11 @@
 
 use kv_core::types::{NodeId, ShardId};
 
-use super::means::{MILLI, NO_PAUSE};
+use super::helpers::{MILLI, NO_PAUSE};
 use crate::simulator::{
     plan::{ColdReads, Plan},
-    scenarios::changes::stage::{Reached, SECOND, Stage},
-    world::clients::latencies::EndedCall,
+    scenarios::changes::stage::{SECOND, ScenarioDriver, StepResult},
+    world::clients::latencies::CompletedCall,
 };
 
 const LEADER_TRANSFER_MICROS_MAX: u64 = 60 * MILLI;
@@ -20,7 +20,7 @@ pub(super) fn mixed_writes(plan: &mut Plan) {
     plan.cold = ColdReads { miss_percent: 20, lost_percent: 0, fetch_micros_max: 2 * MILLI };
 }
 
-pub(super) fn under_load(stage: &mut Stage) -> Reached {
+pub(super) fn under_load(stage: &mut ScenarioDriver) -> StepResult {
     let mut rng = stage.world.plan.stream("hand-overs");
     let began = stage.world.now;
 
@@ -38,7 +38,7 @@ pub(super) fn under_load(stage: &mut Stage) -> Reached {
         stage.pass(rng.u64(50 * MILLI..100 * MILLI));
     }
 
-    let is_bad = |call: &&EndedCall| call.failure.is_some() || call.ended - call.began > LEADER_TRANSFER_MICROS_MAX;
+    let is_bad = |call: &&CompletedCall| call.failure.is_some() || call.ended - call.began > LEADER_TRANSFER_MICROS_MAX;
     let bad = stage.calls(began..stage.world.now).find(is_bad).copied();
     if let Some(call) = bad {
         stage.world.fail(NO_PAUSE, format!("a hand-over has disturbed {call:?}"));
@@ -50,7 +50,7 @@ pub(super) fn under_load(stage: &mut Stage) -> Reached {
 }
 
 /// The leader never applies what it has proposed, and must hand over all the same.
-pub(super) fn stalled_disk(stage: &mut Stage) -> Reached {
+pub(super) fn stalled_disk(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     stage.world.machines[victim].stalled_until = stage.world.now + 4 * SECOND;
     // Half a second to notice the stall, a quarter to wait, and the client's own pause.

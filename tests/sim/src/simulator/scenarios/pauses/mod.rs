@@ -5,24 +5,24 @@
 //! run judge it too.
 
 mod failover;
+mod helpers;
 mod leader_transfers;
-mod means;
 mod placement;
 mod slow_nodes;
 mod step_down;
 
 use super::changes::{
-    Played,
-    stage::{NEVER_MICROS, Reached, Stage},
+    ScenarioOutcome,
+    stage::{NEVER_MICROS, ScenarioDriver, StepResult},
 };
 use crate::simulator::{
     plan::{Costs, Options, Plan, Workload},
     report::trace::Trace,
-    world::{World, faults::bursts::slowness::Slow},
+    world::{World, faults::bursts::slowness::SlownessKind},
 };
 
 /// A scenario: its name, its changes of the plan, and its course.
-type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
     ("a node is killed", usual, failover::kill),
@@ -32,9 +32,9 @@ const SCENARIOS: &[Scenario] = &[
     ("the node with all leaders is killed", usual, failover::kill_gathered),
     ("a node freezes, or all its packets are dropped", usual, failover::freeze),
     ("one follower's connections are reset again and again", usual, failover::resets),
-    ("a disk is slow", usual, |stage| slow_nodes::one_is_slow(stage, Slow::Disk)),
-    ("a node lacks CPU time", usual, |stage| slow_nodes::one_is_slow(stage, Slow::Cpu)),
-    ("a node's links are slow", usual, |stage| slow_nodes::one_is_slow(stage, Slow::Link)),
+    ("a disk is slow", usual, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Disk)),
+    ("a node lacks CPU time", usual, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Cpu)),
+    ("a node's links are slow", usual, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Link)),
     ("a node is slow now and then", usual, slow_nodes::now_and_then),
     ("all nodes are slow", usual, slow_nodes::all_are_slow),
     ("the node with all leaders is overloaded", slow_nodes::weak_machines, slow_nodes::overload),
@@ -59,7 +59,7 @@ pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
 
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
-pub fn run(seed: u64, trace: Trace) -> Played {
+pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
     let light = Plan::draw(seed, Options { light: true, sim_secs: None });
     let writes = Workload { operations_per_second: 100, open_max: 256, keys: 400, reads_percent: 0, ..light.workload };
@@ -74,9 +74,9 @@ pub fn run(seed: u64, trace: Trace) -> Played {
 
     let mut world = World::new(plan, trace);
     world.ended_calls = Some(Vec::new());
-    let mut stage = Stage::new(&mut world);
+    let mut stage = ScenarioDriver::new(&mut world);
     let missed = stage.begin().and_then(|()| play(&mut stage)).err();
-    Played { name, failure: world.end().0.failure, missed }
+    ScenarioOutcome { name, failure: world.end().0.failure, missed }
 }
 
 fn usual(_: &mut Plan) {}

@@ -5,14 +5,14 @@ use kv_core::{
     types::ShardId,
 };
 
-use super::means::leaderships;
+use super::helpers::leaderships;
 use crate::{
     invariants::shards::leaders_placed::NAME,
     simulator::{
         plan::Plan,
         scenarios::changes::{
             settings::set,
-            stage::{Reached, SECOND, Stage},
+            stage::{SECOND, ScenarioDriver, StepResult},
         },
     },
 };
@@ -43,7 +43,7 @@ pub(super) fn one_large_key(plan: &mut Plan) {
 }
 
 /// A leadership can pass only to another replica of its shard, so only those nodes are compared with its leader.
-fn expect_even(stage: &mut Stage) {
+fn expect_even(stage: &mut ScenarioDriver) {
     let counts = leaderships(stage.world);
     let is_uneven = stage.world.membership.map.shards[1..].iter().any(|row| {
         let Some(leader) = stage.world.leader_of(row.shard) else { return true };
@@ -56,7 +56,7 @@ fn expect_even(stage: &mut Stage) {
 }
 
 /// Runs `part`, and fails the run if any row changes meanwhile.
-fn without_reordering(stage: &mut Stage, part: impl FnOnce(&mut Stage)) {
+fn without_reordering(stage: &mut ScenarioDriver, part: impl FnOnce(&mut ScenarioDriver)) {
     let before = stage.world.membership.map.shards.clone();
     part(stage);
 
@@ -66,13 +66,13 @@ fn without_reordering(stage: &mut Stage, part: impl FnOnce(&mut Stage)) {
     }
 }
 
-pub(super) fn bootstrap(stage: &mut Stage) -> Reached {
+pub(super) fn bootstrap(stage: &mut ScenarioDriver) -> StepResult {
     stage.settle_within(20 - stage.world.now.div_ceil(SECOND));
     expect_even(stage);
     Ok(())
 }
 
-pub(super) fn modes(stage: &mut Stage) -> Reached {
+pub(super) fn modes(stage: &mut ScenarioDriver) -> StepResult {
     let gathered_on = stage.gather()?;
     without_reordering(stage, |stage| {
         stage.world.stop(gathered_on, false, "killed");
@@ -96,7 +96,7 @@ pub(super) fn modes(stage: &mut Stage) -> Reached {
 }
 
 /// An operator gives one node two thirds of the shards, and takes that back later.
-pub(super) fn choices(stage: &mut Stage) -> Reached {
+pub(super) fn choices(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.plan.workload.operations_per_second = 10;
     stage.settle_within(20);
     for shard in (1..=8).map(ShardId) {
@@ -117,7 +117,7 @@ pub(super) fn choices(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-pub(super) fn no_futile_split(stage: &mut Stage) -> Reached {
+pub(super) fn no_futile_split(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the leader finds the shard indivisible", |world| {
         let mut nodes = world.machines.iter().filter_map(|machine| machine.process.as_ref());
         !world.membership.map.members.splits.is_empty() || nodes.any(|it| !it.node.status().indivisible.is_empty())

@@ -2,11 +2,11 @@
 
 use std::ops::Range;
 
-use super::means::leaderships;
+use super::helpers::leaderships;
 use crate::simulator::{
     plan::Plan,
-    scenarios::changes::stage::{Reached, SECOND, Stage},
-    world::faults::bursts::slowness::Slow,
+    scenarios::changes::stage::{SECOND, ScenarioDriver, StepResult},
+    world::faults::bursts::slowness::SlownessKind,
 };
 
 const HIDDEN: &str = "a slow node slows no client";
@@ -23,15 +23,15 @@ pub(super) fn weak_machines(plan: &mut Plan) {
 }
 
 /// The latency that so many hundredths of the operations kept to.
-fn percentile(stage: &Stage, began: Range<u64>, percent: usize) -> u64 {
+fn percentile(stage: &ScenarioDriver, began: Range<u64>, percent: usize) -> u64 {
     let mut micros: Vec<u64> = stage.calls(began).map(|call| call.ended - call.began).collect();
     micros.sort_unstable();
     micros.get(micros.len() * percent / 100).copied().unwrap_or(u64::MAX)
 }
 
 /// Runs `part`. Fails the run if a shard elects a leader meanwhile, or a node turns slow.
-fn without_changes(stage: &mut Stage, part: impl FnOnce(&mut Stage)) {
-    let changes = |stage: &Stage| (stage.world.counts.elections, stage.world.counts.turned_slow);
+fn without_changes(stage: &mut ScenarioDriver, part: impl FnOnce(&mut ScenarioDriver)) {
+    let changes = |stage: &ScenarioDriver| (stage.world.counts.elections, stage.world.counts.turned_slow);
     let before = changes(stage);
     part(stage);
 
@@ -43,7 +43,7 @@ fn without_changes(stage: &mut Stage, part: impl FnOnce(&mut Stage)) {
 }
 
 /// Settles the leaders in either mode, and returns a node that leads.
-fn settled_leader(stage: &mut Stage) -> Result<usize, &'static str> {
+fn settled_leader(stage: &mut ScenarioDriver) -> Result<usize, &'static str> {
     if stage.world.plan.stream("mode").bool() {
         return stage.gather();
     }
@@ -51,7 +51,7 @@ fn settled_leader(stage: &mut Stage) -> Result<usize, &'static str> {
     Ok(stage.draw_leader())
 }
 
-pub(super) fn one_is_slow(stage: &mut Stage, how: Slow) -> Reached {
+pub(super) fn one_is_slow(stage: &mut ScenarioDriver, how: SlownessKind) -> StepResult {
     let victim = settled_leader(stage)?;
     stage.pass(5 * SECOND);
     let onset = stage.world.now;
@@ -74,26 +74,26 @@ pub(super) fn one_is_slow(stage: &mut Stage, how: Slow) -> Reached {
 }
 
 /// The node is never well for as long as a recovery takes.
-pub(super) fn now_and_then(stage: &mut Stage) -> Reached {
+pub(super) fn now_and_then(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settled_leader(stage)?;
-    stage.world.set_slow(victim, Slow::Disk, true);
+    stage.world.set_slow(victim, SlownessKind::Disk, true);
     stage.until("the node leads nothing", |world| world.counts.turned_slow > 0 && leaderships(world)[victim] == 0)?;
     stage.pass(SECOND);
 
     without_changes(stage, |stage| {
         for _ in 0..3 {
-            stage.world.set_slow(victim, Slow::Disk, false);
+            stage.world.set_slow(victim, SlownessKind::Disk, false);
             stage.pass(8 * SECOND);
-            stage.world.set_slow(victim, Slow::Disk, true);
+            stage.world.set_slow(victim, SlownessKind::Disk, true);
             stage.pass(4 * SECOND);
         }
     });
     Ok(())
 }
 
-pub(super) fn all_are_slow(stage: &mut Stage) -> Reached {
+pub(super) fn all_are_slow(stage: &mut ScenarioDriver) -> StepResult {
     settled_leader(stage)?;
-    let how = if stage.world.plan.stream("how").bool() { Slow::Disk } else { Slow::Link };
+    let how = if stage.world.plan.stream("how").bool() { SlownessKind::Disk } else { SlownessKind::Link };
 
     without_changes(stage, |stage| {
         (0..3).for_each(|node| stage.world.set_slow(node, how, true));
@@ -103,7 +103,7 @@ pub(super) fn all_are_slow(stage: &mut Stage) -> Reached {
 }
 
 /// The leader answers pings late and its followers at once, but they would fare no better in its place.
-pub(super) fn overload(stage: &mut Stage) -> Reached {
+pub(super) fn overload(stage: &mut ScenarioDriver) -> StepResult {
     stage.gather()?;
     let usual = stage.world.plan.workload.operations_per_second;
 
@@ -116,14 +116,14 @@ pub(super) fn overload(stage: &mut Stage) -> Reached {
 }
 
 /// Without writes there are no syncs that would show the disk to be slow.
-pub(super) fn slow_and_idle(stage: &mut Stage) -> Reached {
+pub(super) fn slow_and_idle(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settled_leader(stage)?;
-    stage.world.set_slow(victim, Slow::Disk, true);
+    stage.world.set_slow(victim, SlownessKind::Disk, true);
     stage.pass(8 * SECOND);
 
     stage.without_writes(|stage| {
         without_changes(stage, |stage| stage.pass(70 * SECOND));
-        stage.world.set_slow(victim, Slow::Disk, false);
+        stage.world.set_slow(victim, SlownessKind::Disk, false);
         stage.settle_within(60);
     });
     Ok(())
@@ -135,7 +135,7 @@ pub(super) fn several_nodes(plan: &mut Plan) {
 }
 
 /// Most of a node's partners may be far away, but each node has a near one.
-pub(super) fn sites(stage: &mut Stage) -> Reached {
+pub(super) fn sites(stage: &mut ScenarioDriver) -> StepResult {
     let distance_micros = stage.world.plan.stream("distance").u64(10_000..50_000);
     let positions = (0..stage.world.plan.nodes).map(|node| node % 2 * distance_micros).collect();
     stage.world.network.place_nodes(positions);

@@ -8,14 +8,14 @@ use kv_core::{
     types::{META_SHARD, ShardId},
 };
 
-use super::means::leaderships;
+use super::helpers::leaderships;
 use crate::simulator::{
     plan::Plan,
     scenarios::changes::{
         settings::set,
-        stage::{Reached, SECOND, Stage},
+        stage::{SECOND, ScenarioDriver, StepResult},
     },
-    world::faults::bursts::slowness::Slow,
+    world::faults::bursts::slowness::SlownessKind,
 };
 
 const COMMITS: &str = "a shard whose healthy majority can talk commits again within 10 s";
@@ -42,7 +42,7 @@ pub(super) fn shared_zone(plan: &mut Plan) {
 }
 
 /// Lets time pass, and fails the run if a shard acknowledges no write for ten seconds.
-fn expect_commits(stage: &mut Stage, seconds: u64) {
+fn expect_commits(stage: &mut ScenarioDriver, seconds: u64) {
     for _ in 0..10 * seconds {
         stage.pass(SECOND / 10);
         for shard in (1..=stage.world.plan.shards).map(ShardId) {
@@ -54,7 +54,7 @@ fn expect_commits(stage: &mut Stage, seconds: u64) {
     }
 }
 
-fn expect_no_leadership(stage: &mut Stage, node: usize) {
+fn expect_no_leadership(stage: &mut ScenarioDriver, node: usize) {
     let counts = leaderships(stage.world);
     if counts[node] > 0 {
         stage.world.fail(GIVES_WAY, format!("node {} should lead nothing, and the nodes lead {counts:?}", node + 1));
@@ -62,7 +62,7 @@ fn expect_no_leadership(stage: &mut Stage, node: usize) {
 }
 
 /// Heartbeats pass, so the followers see no reason for an election.
-pub(super) fn long_messages_are_lost(stage: &mut Stage) -> Reached {
+pub(super) fn long_messages_are_lost(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     let mut links = stage.world.peer_links_of(victim);
     if stage.world.plan.stream("one way").bool() {
@@ -75,10 +75,10 @@ pub(super) fn long_messages_are_lost(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-pub(super) fn drain_beside_a_slow_node(stage: &mut Stage) -> Reached {
+pub(super) fn drain_beside_a_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     stage.settle_within(20);
     let slow = stage.draw_leader();
-    stage.world.set_slow(slow, Slow::Link, true);
+    stage.world.set_slow(slow, SlownessKind::Link, true);
     stage.pass(10 * SECOND);
 
     let counts = leaderships(stage.world);
@@ -97,7 +97,7 @@ pub(super) fn drain_beside_a_slow_node(stage: &mut Stage) -> Reached {
 }
 
 /// Moves all leaders to the zone of the first two nodes, and returns one of these.
-fn settle_in_the_leader_zone(stage: &mut Stage) -> Result<usize, &'static str> {
+fn settle_in_the_leader_zone(stage: &mut ScenarioDriver) -> Result<usize, &'static str> {
     stage.until("the zones are known", |world| world.membership.map.nodes.iter().all(|node| !node.zone.is_empty()))?;
     let zone = zone_hash(&stage.world.membership.map.nodes[0].zone);
     set(stage, Setting::LeaderZone, Some(zone))?;
@@ -105,7 +105,7 @@ fn settle_in_the_leader_zone(stage: &mut Stage) -> Result<usize, &'static str> {
     Ok(stage.draw_leader())
 }
 
-pub(super) fn stop_in_the_leader_zone(stage: &mut Stage) -> Reached {
+pub(super) fn stop_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settle_in_the_leader_zone(stage)?;
     // Under writes, the other node of the zone could lag just when the leader chooses.
     stage.without_writes(|stage| {
@@ -119,7 +119,7 @@ pub(super) fn stop_in_the_leader_zone(stage: &mut Stage) -> Reached {
     Ok(())
 }
 
-pub(super) fn kill_in_the_leader_zone(stage: &mut Stage) -> Reached {
+pub(super) fn kill_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settle_in_the_leader_zone(stage)?;
     stage.world.stop(victim, false, "killed");
     stage.pass(15 * SECOND);
@@ -128,7 +128,7 @@ pub(super) fn kill_in_the_leader_zone(stage: &mut Stage) -> Reached {
 }
 
 /// Each run of the node is long enough for an ordinary hand-over.
-pub(super) fn crash_loop(stage: &mut Stage) -> Reached {
+pub(super) fn crash_loop(stage: &mut ScenarioDriver) -> StepResult {
     stage.settle_within(20);
     let victim = stage.draw_leader();
 

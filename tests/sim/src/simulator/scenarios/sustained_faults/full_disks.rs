@@ -1,12 +1,12 @@
 //! Delayed messages come due, and one, two or all nodes have no room to store them a second time.
 
-use super::progress::Progress;
+use super::progress::ProgressChecker;
 use crate::{
     invariants::data::lateness::LATE_MICROS_MAX,
     simulator::{
         plan::Plan,
         scenarios::{
-            changes::stage::{LARGE_VALUE_BYTES, Reached, SECOND, SHARD, Stage, large_value},
+            changes::stage::{LARGE_VALUE_BYTES, SECOND, SHARD, ScenarioDriver, StepResult, large_value},
             limits::timers::{create_partition, publish},
         },
         world::World,
@@ -27,7 +27,7 @@ pub(super) fn small_log(plan: &mut Plan) {
     plan.workload.value_bytes_max = 64;
 }
 
-pub(super) fn due_messages(stage: &mut Stage) -> Reached {
+pub(super) fn due_messages(stage: &mut ScenarioDriver) -> StepResult {
     let partition = create_partition(stage)?;
     let mut rng = stage.world.plan.stream("full disks");
     let due = stage.world.now + 13 * SECOND;
@@ -44,7 +44,7 @@ pub(super) fn due_messages(stage: &mut Stage) -> Reached {
         stage.world.machines[*node].bound_free_bytes(Some(rng.u64(reserve_bytes..2 * reserve_bytes)));
     }
 
-    let mut progress = Progress::new(LATE_MICROS_MAX);
+    let mut progress = ProgressChecker::new(LATE_MICROS_MAX);
     progress.is_disk_full = true;
     progress.watch(stage.world, 12 * SECOND);
 
@@ -61,6 +61,6 @@ pub(super) fn due_messages(stage: &mut Stage) -> Reached {
     }
 
     stage.world.machines.iter_mut().for_each(|machine| machine.bound_free_bytes(None));
-    Progress::new(LATE_MICROS_MAX).watch(stage.world, 4 * SECOND);
+    ProgressChecker::new(LATE_MICROS_MAX).watch(stage.world, 4 * SECOND);
     Ok(())
 }

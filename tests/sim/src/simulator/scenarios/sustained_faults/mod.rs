@@ -9,10 +9,10 @@ mod full_disks;
 mod one_node;
 mod progress;
 
-use self::progress::Progress;
+use self::progress::ProgressChecker;
 use super::changes::{
-    Played,
-    stage::{Reached, SECOND, Stage},
+    ScenarioOutcome,
+    stage::{SECOND, ScenarioDriver, StepResult},
 };
 use crate::{
     invariants::data::lateness::LATE_MICROS_MAX,
@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// A scenario: its name, its changes of the plan, and its course.
-type Scenario = (&'static str, fn(&mut Plan), fn(&mut Stage) -> Reached);
+type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
     ("one node has one trouble after the other", honest_users, |stage| one_node::inject_faults(stage, 1)),
@@ -38,15 +38,15 @@ pub const SEEDS_FOR_ALL: u64 = SCENARIOS.len() as u64;
 
 /// Plays the scenario of a seed, and judges the run.
 #[must_use]
-pub fn run(seed: u64, trace: Trace) -> Played {
+pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let (name, adjust, play) = SCENARIOS[(seed.wrapping_sub(1) % SEEDS_FOR_ALL) as usize];
     let mut plan = all_features(seed);
     adjust(&mut plan);
 
     let mut world = World::new(plan, trace);
-    let mut stage = Stage::new(&mut world);
+    let mut stage = ScenarioDriver::new(&mut world);
     let missed = stage.begin().and_then(|()| play(&mut stage)).err();
-    Played { name, failure: world.end().0.failure, missed }
+    ScenarioOutcome { name, failure: world.end().0.failure, missed }
 }
 
 /// A plan without faults, and with the timeouts of production.
@@ -104,8 +104,8 @@ fn busy_clients(plan: &mut Plan) {
     plan.data = Data { operations_per_second: 60, publish_millis: 200, forge_millis: 50, ..plan.data };
 }
 
-fn no_faults(stage: &mut Stage) -> Reached {
+fn no_faults(stage: &mut ScenarioDriver) -> StepResult {
     let micros = stage.world.plan.faults_micros;
-    Progress::new(LATE_MICROS_MAX).watch(stage.world, micros);
+    ProgressChecker::new(LATE_MICROS_MAX).watch(stage.world, micros);
     Ok(())
 }

@@ -2,12 +2,12 @@
 
 use fastrand::Rng;
 
-use super::progress::{LOOK_MICROS, Progress, STALL_MICROS_MAX};
+use super::progress::{LOOK_MICROS, ProgressChecker, STALL_MICROS_MAX};
 use crate::{
     invariants::data::lateness::LATE_MICROS_MAX,
     simulator::{
-        scenarios::changes::stage::{Reached, SECOND, Stage},
-        world::{World, faults::bursts::slowness::Slow},
+        scenarios::changes::stage::{SECOND, ScenarioDriver, StepResult},
+        world::{World, faults::bursts::slowness::SlownessKind},
     },
 };
 
@@ -48,11 +48,11 @@ struct Victim {
 }
 
 /// Gives one node so many troubles at a time.
-pub(super) fn inject_faults(stage: &mut Stage, concurrent_faults: usize) -> Reached {
+pub(super) fn inject_faults(stage: &mut ScenarioDriver, concurrent_faults: usize) -> StepResult {
     let world = &mut *stage.world;
     let mut rng = world.plan.stream("troubles");
     let mut victim = Victim { node: rng.usize(..world.plan.nodes as usize), rng: rng.fork() };
-    let mut progress = Progress::new(STALL_MICROS_MAX + LATE_MICROS_MAX);
+    let mut progress = ProgressChecker::new(STALL_MICROS_MAX + LATE_MICROS_MAX);
 
     while world.now < world.plan.faults_micros && world.failure.is_none() {
         if rng.bool() {
@@ -131,7 +131,9 @@ impl Victim {
                 let free_bytes = self.rng.u64(..world.plan.settings.disk_reserve_bytes);
                 world.machines[node].bound_free_bytes(Some(free_bytes));
             }
-            SustainedFault::Slow => world.set_slow(node, Slow::ALL[self.rng.usize(..Slow::ALL.len())], true),
+            SustainedFault::Slow => {
+                world.set_slow(node, SlownessKind::ALL[self.rng.usize(..SlownessKind::ALL.len())], true)
+            }
             SustainedFault::Resets | SustainedFault::CrashLoop => {}
         }
     }
@@ -159,7 +161,7 @@ impl Victim {
     fn heal(&self, world: &mut World) {
         world.network.heal();
         world.machines[self.node].bound_free_bytes(None);
-        for how in Slow::ALL {
+        for how in SlownessKind::ALL {
             world.set_slow(self.node, how, false);
         }
     }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kv_core::{
     io::Operation,
     node::Role,
-    topic::Expired,
+    topic::ExpiredKey,
     types::{META_SHARD, RequestId, ShardId, UserId},
 };
 
@@ -18,7 +18,7 @@ const COMMITS: &str = "a shard whose healthy majority can talk commits again wit
 pub(super) const STALL_MICROS_MAX: u64 = 10 * SECOND;
 pub(super) const LOOK_MICROS: u64 = SECOND / 2;
 
-pub(super) struct Progress {
+pub(super) struct ProgressChecker {
     late_micros_max: u64,
     /// Whether delayed messages may wait for room on a disk.
     pub(super) is_disk_full: bool,
@@ -27,7 +27,7 @@ pub(super) struct Progress {
     probes: Vec<(ShardId, RequestId)>,
 }
 
-impl Progress {
+impl ProgressChecker {
     pub(super) fn new(late_micros_max: u64) -> Self {
         Self { late_micros_max, is_disk_full: false, committed_at: BTreeMap::new(), probes: Vec::new() }
     }
@@ -40,7 +40,8 @@ impl Progress {
             world.run_until(end.min(world.now + LOOK_MICROS));
 
             self.judge_commits(world);
-            world.judge_lateness(self.late_micros_max, |key| !self.is_disk_full || Expired::appended_bytes(key) == 0);
+            world
+                .judge_lateness(self.late_micros_max, |key| !self.is_disk_full || ExpiredKey::appended_bytes(key) == 0);
         }
     }
 

@@ -10,7 +10,7 @@
 use kv_core::types::NodeId;
 
 use super::BootstrapEvent;
-use crate::simulator::world::{Event, World, chance, cluster::machine::Machine, faults::injector::Kind};
+use crate::simulator::world::{Event, World, cluster::machine::Machine, faults::injector::FaultKind, random};
 
 impl World {
     /// Schedules the plan's next fault of the founding.
@@ -26,7 +26,7 @@ impl World {
         };
         if mean.is_finite() {
             let from = if is_early { self.now } else { self.now.max(bootstrap.early_micros) };
-            let after = chance::exponential(&mut self.bootstrap_rng, mean);
+            let after = random::exponential(&mut self.bootstrap_rng, mean);
             self.queue.push(from + 1 + after as u64, Event::Bootstrap(BootstrapEvent::Fault));
         }
     }
@@ -35,7 +35,14 @@ impl World {
         let bootstrap = self.plan.founding;
         let node = self.bootstrap_rng.usize(..self.plan.nodes as usize);
         if self.now < bootstrap.early_micros {
-            let kinds = [Kind::Crash, Kind::CrashInRecovery, Kind::Kill, Kind::Pause, Kind::Partition, Kind::Link];
+            let kinds = [
+                FaultKind::Crash,
+                FaultKind::CrashInRecovery,
+                FaultKind::Kill,
+                FaultKind::Pause,
+                FaultKind::Partition,
+                FaultKind::Link,
+            ];
             match self.bootstrap_rng.usize(..kinds.len() + 4) {
                 number @ 0..6 => self.inject_at(kinds[number], node),
                 number if number < kinds.len() + 2 => self.lose_disk(node),
@@ -119,7 +126,7 @@ impl World {
             self.stop(node, false, "is started with other settings");
             self.schedule_start(node, 1_000);
             let lasts = self.bootstrap_rng.u64(100_000..3_000_000);
-            self.queue.push(self.now + lasts, Event::Bootstrap(BootstrapEvent::PutRight { node }));
+            self.queue.push(self.now + lasts, Event::Bootstrap(BootstrapEvent::CorrectSettings { node }));
         }
     }
 

@@ -17,7 +17,7 @@ use crate::simulator::world::{
     Event, World,
     cluster::{
         machine::Machine,
-        network::{Connection, Fate},
+        network::{Connection, Delivery},
     },
 };
 
@@ -152,7 +152,7 @@ impl World {
                 message: message.clone(),
             })
         };
-        if let Fate::Arrives(at, again) = self.network.send(self.now, from, to, LANE) {
+        if let Delivery::Arrives(at, again) = self.network.send(self.now, from, to, LANE) {
             if let Some(again) = again {
                 self.queue.push(again, event());
             }

@@ -37,8 +37,8 @@ use self::{
 use super::{
     Event, World,
     cluster::{
-        machine::{Directory, Machine, Opened, StartError},
-        member::Cut,
+        machine::{Directory, Machine, StartError, StartOutcome},
+        member::Interruption,
         network::Connection,
     },
 };
@@ -62,7 +62,7 @@ pub(crate) enum BootstrapEvent {
     /// A fault of the founding begins.
     Fault,
     /// A node with wrong settings is restarted with the right ones.
-    PutRight { node: usize },
+    CorrectSettings { node: usize },
     /// An event about the starts of directories.
     Starts(StartsEvent),
 }
@@ -105,10 +105,10 @@ impl Machine {
     pub(crate) fn lose_power(&mut self) {
         let member = self.member.as_mut();
         match member.and_then(|member| member.countdown.take().map(|_| member.cut)) {
-            None | Some(Cut::Power) => self.disk.crash(&mut self.rng),
-            Some(Cut::PowerAndAll) => self.disk.crash_keeping(|| false, |_, _| false),
-            Some(Cut::Kill) => self.disk.kill(),
-            Some(Cut::Disk) => self.wipe(),
+            None | Some(Interruption::Power) => self.disk.crash(&mut self.rng),
+            Some(Interruption::PowerAndAll) => self.disk.crash_keeping(|| false, |_, _| false),
+            Some(Interruption::Kill) => self.disk.kill(),
+            Some(Interruption::Disk) => self.wipe(),
         }
     }
 
@@ -134,7 +134,7 @@ impl Machine {
         plan: &Plan,
         now: u64,
         outputs: &mut Vec<Output>,
-    ) -> Result<Opened, StartError> {
+    ) -> Result<StartOutcome, StartError> {
         let settings = plan.log_settings();
         let mut files = self.disk.files();
         let on_disk = IdentityFile::load(&mut files, self.id()).map_err(|error| match error {
@@ -158,7 +158,7 @@ impl Machine {
             entropy: member.rng.u128(..),
         };
         let (bootstrapper, first) =
-            Bootstrapper::new(start).map_err(|error| StartError::Otherwise(error.message().to_owned()))?;
+            Bootstrapper::new(start).map_err(|error| StartError::SettingsMismatch(error.message().to_owned()))?;
         member.bootstrapper = Some(bootstrapper);
 
         let run = member.starts_rng.u64(..);
@@ -171,11 +171,11 @@ impl Machine {
         match record {
             Some(record) => {
                 self.adopt_bootstrap_record(record);
-                self.begin(plan, now, directory, outputs).map(Opened::Node)
+                self.begin(plan, now, directory, outputs).map(StartOutcome::Node)
             }
             None => {
                 member.directory = Some(directory);
-                Ok(Opened::Bootstrapping(first))
+                Ok(StartOutcome::Bootstrapping(first))
             }
         }
     }
@@ -212,9 +212,9 @@ impl World {
                 self.receive_bootstrap_message(from, to, connection, message);
             }
             BootstrapEvent::Refused { node, start, by, refusal } => self.bootstrap_refused(node, start, by, refusal),
-            BootstrapEvent::Fault | BootstrapEvent::PutRight { .. } if self.quiet => {}
+            BootstrapEvent::Fault | BootstrapEvent::CorrectSettings { .. } if self.quiet => {}
             BootstrapEvent::Fault => self.inject_bootstrap_fault(),
-            BootstrapEvent::PutRight { node } => self.put_right(node),
+            BootstrapEvent::CorrectSettings { node } => self.put_right(node),
             BootstrapEvent::Starts(event) => self.starts_event(event),
         }
     }

@@ -1,10 +1,10 @@
 //! A fault at an exact step of the founding, as a scenario places it.
 
-use crate::simulator::world::cluster::member::Cut;
+use crate::simulator::world::cluster::member::Interruption;
 
 /// A fault at a certain step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Place {
+pub struct FaultPlacement {
     /// The node that the fault hits.
     pub node: usize,
     /// The step.
@@ -26,7 +26,7 @@ pub enum Step {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BootstrapFault {
     /// The process is killed, its power is lost, or its disk is lost.
-    Cut(Cut),
+    Cut(Interruption),
     /// The process is restarted with wrong settings, which are corrected later.
-    Otherwise,
+    WrongSettings,
 }

@@ -21,7 +21,7 @@ use kv_core::{
     command::SessionStamp,
     error::{Error, ErrorKind, Outcome},
     io::{Answer, Consistency, Operation, Request},
-    router::{Attempt, Decision, Last, OperationKind, Router, SILENCE_TIMEOUT_MICROS, Window},
+    router::{Attempt, Decision, LastResult, OperationKind, Router, SILENCE_TIMEOUT_MICROS, Window},
     types::{Durability, Key, NodeId, RequestId, SessionId, ShardId, Time, Token},
 };
 use kv_judge::history;
@@ -36,12 +36,13 @@ use super::{
 use crate::simulator::{
     plan::Plan,
     world::{
-        Event, World, chance,
+        Event, World,
         cluster::{
-            network::Fate,
+            network::Delivery,
             requests::{TWICE, WATCHES},
         },
         members::maps::zone_of,
+        random,
     },
 };
 
@@ -158,7 +159,7 @@ impl World {
     pub(crate) fn schedule_work(&mut self, client: usize) {
         let work = self.plan.workload;
         let mean = 1e6 * work.clients as f64 / work.operations_per_second as f64;
-        let after = chance::exponential(&mut self.clients[client].rng, mean);
+        let after = random::exponential(&mut self.clients[client].rng, mean);
         self.queue.push(self.now + 1 + after as u64, Event::Work { client });
     }
 
@@ -240,12 +241,12 @@ impl World {
         let number = here.add(open);
         match shard {
             Some(shard) => self.in_session(client, number, shard),
-            None => self.go_on(client, number, Last::Nothing),
+            None => self.go_on(client, number, LastResult::Nothing),
         }
     }
 
     /// Asks the router for the next step of an operation, and takes it.
-    pub(crate) fn go_on(&mut self, client: usize, number: u64, last: Last<'_>) {
+    pub(crate) fn go_on(&mut self, client: usize, number: u64, last: LastResult<'_>) {
         let now = Time(self.now);
         let here = &mut self.clients[client];
         let Some(open) = here.open.get_mut(&number) else { return };
@@ -315,7 +316,7 @@ impl World {
         self.trace.tell(self.now, || format!("c{client} -> n{} request {id} for shard {}", node + 1, request.shard));
         let end = self.machines.len() + client;
         match self.network.send(self.now, end, node, 0) {
-            Fate::Arrives(at, _) => {
+            Delivery::Arrives(at, _) => {
                 let held = if self.quiet { 0 } else { self.plan.clients.held_micros_max };
                 let rng = &mut self.clients[client].rng;
                 let prompt = self.plan.clients.prompt_percent;
@@ -331,27 +332,27 @@ impl World {
                 let request = Box::new(request);
                 self.queue.push(at, Event::Request { client, node, request, remaining_micros });
             }
-            Fate::Lost(Some(at)) => self.queue.push(at, Event::Broken { client, request: id, sent: true }),
-            Fate::Lost(None) => {}
+            Delivery::Lost(Some(at)) => self.queue.push(at, Event::Broken { client, request: id, sent: true }),
+            Delivery::Lost(None) => {}
         }
     }
 
     pub(crate) fn client_wake(&mut self, client: usize, operation: u64, wake: u64) {
         if self.clients[client].open.get(&operation).is_some_and(|open| open.wakes == wake) {
-            self.go_on(client, operation, Last::Nothing);
+            self.go_on(client, operation, LastResult::Nothing);
         }
     }
 
     /// Handles a connection that broke, or an answer that did not come in time. Does nothing if the operation has moved
     /// on.
-    pub(crate) fn client_unanswered(&mut self, client: usize, request: RequestId, last: Last<'_>) {
+    pub(crate) fn client_unanswered(&mut self, client: usize, request: RequestId, last: LastResult<'_>) {
         if request.0 & WATCHES != 0 {
             return self.watch_answered(request, Err(Error::unknown(ErrorKind::Timeout, "no answer came")));
         }
         let here = &mut self.clients[client];
         let Some((number, _)) = here.requests.remove(&request) else { return };
         if here.open.get(&number).is_some_and(|open| open.request == Some(request)) {
-            let is_gone = matches!(last, Last::NodeDown | Last::ConnectionLost);
+            let is_gone = matches!(last, LastResult::NodeDown | LastResult::ConnectionLost);
             self.go_on(client, number, last);
             if is_gone && self.plan.members.change() {
                 // As in production: the node may be another by now, or have left.
@@ -375,7 +376,7 @@ impl World {
                 let open = here.close(number);
                 self.succeeded(client, open, answer);
             }
-            Err(error) => self.go_on(client, number, Last::Refused(&error)),
+            Err(error) => self.go_on(client, number, LastResult::Refused(&error)),
         }
     }
 

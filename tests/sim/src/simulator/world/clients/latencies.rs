@@ -8,7 +8,7 @@ use crate::simulator::world::World;
 
 /// An operation that has ended. Times are simulated microseconds.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct EndedCall {
+pub(crate) struct CompletedCall {
     pub(crate) began: u64,
     pub(crate) ended: u64,
     pub(crate) is_in_session: bool,
@@ -31,6 +31,6 @@ impl World {
             _ => None,
         };
         let began = open.deadline.saturating_sub(self.plan.workload.deadline_micros);
-        calls.push(EndedCall { began, ended: self.now, is_in_session: open.in_session, failure });
+        calls.push(CompletedCall { began, ended: self.now, is_in_session: open.in_session, failure });
     }
 }

@@ -6,7 +6,7 @@
 
 use kv_core::{shard_map::ShardMap, types::MapVersion};
 
-use crate::simulator::world::{Event, World, cluster::network::Fate};
+use crate::simulator::world::{Event, World, cluster::network::Delivery};
 
 /// A client that got no map asks again after so many microseconds.
 const RETRY_DELAY_MICROS: u64 = 250_000;
@@ -15,7 +15,7 @@ const RETRY_DELAY_MICROS: u64 = 250_000;
 #[derive(Debug)]
 pub(crate) enum MapEvent {
     /// A client's request for a map arrives at a node.
-    Asked { client: usize, node: usize },
+    Request { client: usize, node: usize },
     /// A map arrives at a client.
     Response { client: usize, map: Box<ShardMap> },
     /// The client stops waiting for a map.
@@ -52,15 +52,15 @@ impl World {
         // That node may be lost for good, so that in the quiet phase the user names the others too.
         let knows_more = here.router.map().is_some() || !self.plan.clients.one_endpoint || self.quiet;
         let node = if knows_more { here.rng.usize(..nodes) } else { here.endpoint };
-        if let Fate::Arrives(at, _) = self.network.send(self.now, nodes + client, node, 0) {
-            self.queue.push(at, Event::Map(MapEvent::Asked { client, node }));
+        if let Delivery::Arrives(at, _) = self.network.send(self.now, nodes + client, node, 0) {
+            self.queue.push(at, Event::Map(MapEvent::Request { client, node }));
         }
         self.queue.push(self.now + RETRY_DELAY_MICROS, Event::Map(MapEvent::Timeout { client }));
     }
 
     pub(crate) fn map_event(&mut self, event: MapEvent) {
         match event {
-            MapEvent::Asked { client, node } => self.send_map(client, node),
+            MapEvent::Request { client, node } => self.send_map(client, node),
             MapEvent::Response { client, map } => {
                 self.counts.maps += 1;
                 if let Err(error) = self.clients[client].router.take_map(&map) {
@@ -90,7 +90,7 @@ impl World {
     fn send_map(&mut self, client: usize, node: usize) {
         let Some(process) = &self.machines[node].process else { return };
         let map = Box::new(process.node.map().clone());
-        if let Fate::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
+        if let Delivery::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
             self.queue.push(at, Event::Map(MapEvent::Response { client, map }));
         }
     }

@@ -6,7 +6,7 @@ use kv_core::{
     io::{self, Answer, Operation},
     types::{Durability, Entry},
 };
-use kv_judge::history::{self, Name, Seen};
+use kv_judge::history::{self, Name, ObservedEntry};
 
 /// Converts a request. The node measures ages by a clock that may be too slow, so the bound that the caller can rely on
 /// is a little higher.
@@ -52,7 +52,7 @@ pub fn answer(answer: &Answer) -> history::Answer {
         Answer::Written { revision, previous, token } => history::Answer::Written {
             revision: *revision,
             previous: match previous {
-                Previous::NotAsked | Previous::Unavailable => history::Previous::Untold,
+                Previous::NotAsked | Previous::Unavailable => history::Previous::Unknown,
                 Previous::Absent => history::Previous::Absent,
                 Previous::Entry(entry) => history::Previous::Entry(seen(entry)),
             },
@@ -120,6 +120,6 @@ pub fn value(action: &Action) -> Option<Name> {
 
 /// An entry that a client or a checker was shown.
 #[must_use]
-pub fn seen(entry: &Entry) -> Seen {
-    Seen { revision: entry.revision, value: Name::of(entry.value.as_bytes()) }
+pub fn seen(entry: &Entry) -> ObservedEntry {
+    ObservedEntry { revision: entry.revision, value: Name::of(entry.value.as_bytes()) }
 }

@@ -11,7 +11,7 @@ use kv_core::{
     command::SessionStamp,
     error::{Error, ErrorKind},
     io::Operation,
-    router::{Attempt, Destination, Last, OperationKind, Router, Window},
+    router::{Attempt, Destination, LastResult, OperationKind, Router, Window},
     types::{SessionId, ShardId, Time},
 };
 use kv_judge::history;
@@ -74,7 +74,7 @@ impl World {
                     data: None,
                 };
                 let opening = here.add(open);
-                self.go_on(client, opening, Last::Nothing);
+                self.go_on(client, opening, LastResult::Nothing);
             }
             return;
         };
@@ -89,7 +89,7 @@ impl World {
             self.observer.history.stamp(recorded, history::Stamp { shard, session: id, sequence });
         }
 
-        self.go_on(client, number, Last::Nothing);
+        self.go_on(client, number, LastResult::Nothing);
     }
 
     /// Waits for room in a session: its oldest open write holds the floor, and the shard remembers no more writes above

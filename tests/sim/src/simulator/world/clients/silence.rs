@@ -1,7 +1,7 @@
 //! Ends the attempts whose node has sent their client nothing at all for a while, as kv-client's links do.
 
 use kv_core::{
-    router::{Last, SILENCE_TIMEOUT_MICROS},
+    router::{LastResult, SILENCE_TIMEOUT_MICROS},
     types::RequestId,
 };
 
@@ -15,7 +15,7 @@ impl World {
 
         match here.heard_at.get(node).map(|heard_at| heard_at + SILENCE_TIMEOUT_MICROS) {
             Some(silent_at) if silent_at > self.now => self.queue.push(silent_at, Event::Silence { client, request }),
-            _ => self.client_unanswered(client, request, Last::NoAnswer),
+            _ => self.client_unanswered(client, request, LastResult::NoAnswer),
         }
     }
 }

@@ -29,12 +29,12 @@ const BACK_MICROS_MIN: u64 = 600_000_000;
 #[derive(Clone, Debug)]
 pub struct Clock {
     /// The pieces in order of time; there is at least one.
-    pieces: Vec<Piece>,
+    pieces: Vec<ClockSegment>,
 }
 
 /// A period in which a clock runs at one rate.
 #[derive(Clone, Copy, Debug)]
-struct Piece {
+struct ClockSegment {
     /// Simulated time at which it begins, in microseconds.
     from_micros: u64,
     /// The clock's time at that moment.
@@ -43,7 +43,7 @@ struct Piece {
     drift_ppm: i64,
 }
 
-impl Piece {
+impl ClockSegment {
     fn at(self, micros: u64) -> u64 {
         let elapsed = micros.saturating_sub(self.from_micros);
         let drift = i128::from(elapsed) * i128::from(self.drift_ppm) / 1_000_000;
@@ -59,7 +59,7 @@ impl Clock {
     /// A clock that shows `offset_micros` at simulated time 0 and runs `drift_ppm` parts per million too fast.
     #[must_use]
     pub fn new(offset_micros: u64, drift_ppm: i64) -> Self {
-        Self { pieces: vec![Piece { from_micros: 0, shows: offset_micros, drift_ppm }] }
+        Self { pieces: vec![ClockSegment { from_micros: 0, shows: offset_micros, drift_ppm }] }
     }
 
     /// The clock's time at a simulated time, which must not lie before the clock's last change.
@@ -79,7 +79,7 @@ impl Clock {
     /// jump skipped that time: the moment of the jump.
     #[must_use]
     pub fn shown_at(&self, own: Time, by: u64) -> u64 {
-        let has = |piece: &Piece| piece.from_micros <= by && piece.shows <= own.0;
+        let has = |piece: &ClockSegment| piece.from_micros <= by && piece.shows <= own.0;
         let Some(place) = self.pieces.iter().rposition(has) else { return 0 };
         let piece = self.pieces[place];
         let elapsed = i128::from(own.0 - piece.shows) * 1_000_000 / piece.rate_ppm();
@@ -91,13 +91,13 @@ impl Clock {
     /// Runs at this rate from now on, in millionths of true time.
     pub fn run_at(&mut self, now: u64, rate_ppm: u64) {
         let shows = self.at(now).0;
-        self.pieces.push(Piece { from_micros: now, shows, drift_ppm: rate_ppm as i64 - TRUE_RATE_PPM as i64 });
+        self.pieces.push(ClockSegment { from_micros: now, shows, drift_ppm: rate_ppm as i64 - TRUE_RATE_PPM as i64 });
     }
 
     /// Jumps by so many microseconds; a jump back ends at zero.
     pub fn jump(&mut self, now: u64, micros: i64) {
         let shows = self.at(now).0.saturating_add_signed(micros);
-        self.pieces.push(Piece { from_micros: now, shows, drift_ppm: self.last().drift_ppm });
+        self.pieces.push(ClockSegment { from_micros: now, shows, drift_ppm: self.last().drift_ppm });
     }
 
     /// Returns to the rate that the clock began with.
@@ -108,7 +108,7 @@ impl Clock {
         }
     }
 
-    fn last(&self) -> Piece {
+    fn last(&self) -> ClockSegment {
         *self.pieces.last().expect("a clock has a piece")
     }
 }

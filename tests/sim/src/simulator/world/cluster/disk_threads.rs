@@ -3,7 +3,7 @@
 
 use kv_core::{checkpoint::job::CheckpointEvent, io::Input, log::record::Record};
 
-use super::tape::Note;
+use super::tape::TapeEvent;
 use crate::simulator::world::{Event, World};
 
 impl World {
@@ -30,7 +30,7 @@ impl World {
         match process.write_log() {
             Ok((batch, mut report)) => {
                 report.sync_micros = self.now - process.writing_since;
-                self.note(node, || Note::Synced);
+                self.note(node, || TapeEvent::Synced);
                 self.observe_synced(node, &batch);
                 self.trace.note([self.now, report.number.0, report.bytes]);
                 self.counts.syncs += 1;
@@ -65,12 +65,12 @@ impl World {
         let (events, idle) = process.step();
         let tree = self.tape.is_some().then(|| self.machines[node].store.fork());
         if let Some(tree) = tree {
-            self.note(node, || Note::Tree(tree));
+            self.note(node, || TapeEvent::Tree(tree));
         }
 
         for event in events {
             if let CheckpointEvent::Durable { replica, footer, .. } = &event {
-                self.note(node, || Note::Durable(*replica, footer.header.index));
+                self.note(node, || TapeEvent::Durable(*replica, footer.header.index));
             }
             if let CheckpointEvent::DiskFailed { reason } = event {
                 return self.fail_stop(node, &reason);
@@ -89,7 +89,7 @@ impl World {
     }
 
     /// Adds a note to the tape, if this machine's disk is recorded.
-    pub(crate) fn note(&mut self, node: usize, note: impl FnOnce() -> Note) {
+    pub(crate) fn note(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
         if let Some(tape) = &mut self.tape {
             tape.note(node, note);
         }
@@ -100,7 +100,7 @@ impl World {
         if let Some(tape) = &mut self.tape
             && let Some(batch) = self.machines[node].process.as_ref().and_then(|process| process.writing.as_ref())
         {
-            tape.note(node, || Note::Begun(batch.clone()));
+            tape.note(node, || TapeEvent::Begun(batch.clone()));
         }
     }
 }

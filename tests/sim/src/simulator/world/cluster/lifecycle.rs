@@ -6,8 +6,8 @@ use kv_core::{
 };
 
 use super::{
-    machine::{Opened, StartError},
-    tape::Note,
+    machine::{StartError, StartOutcome},
+    tape::TapeEvent,
 };
 use crate::{
     disk::names_a_fault,
@@ -92,11 +92,11 @@ impl World {
 
         let mut outputs = std::mem::take(&mut self.outputs);
         match self.machines[node].open(&self.plan, self.now, &mut outputs) {
-            Ok(Opened::Node(recovered)) => {
+            Ok(StartOutcome::Node(recovered)) => {
                 self.up(node, start, &recovered, &mut outputs);
                 self.begin_with_users(node);
             }
-            Ok(Opened::Bootstrapping(first)) => self.begin_bootstrap(node, start, first),
+            Ok(StartOutcome::Bootstrapping(first)) => self.begin_bootstrap(node, start, first),
             Err(StartError::Corrupt(reason)) => {
                 self.counts.refused_starts += 1;
                 self.trace.tell(self.now, || format!("n{} refuses to start: {reason}", node + 1));
@@ -105,14 +105,14 @@ impl World {
                     self.fail("a whole log is never refused", format!("node {} refused to start: {reason}", node + 1));
                 }
             }
-            Err(StartError::Otherwise(reason)) => {
+            Err(StartError::SettingsMismatch(reason)) => {
                 self.trace.tell(self.now, || format!("n{} may not start so: {reason}", node + 1));
                 // The settings must still be wrong now: a node that was corrected has no reason to refuse.
                 if self.machines[node].member.as_ref().is_none_or(|member| member.otherwise.is_none()) {
                     self.fail("a node ends only for a reason", format!("node {} did not start: {reason}", node + 1));
                 }
             }
-            Err(StartError::Older) => {
+            Err(StartError::BuildTooOld) => {
                 self.trace.mark(self.now, Some(node), || "its build is older than its directory".to_owned());
                 self.start_newer(node);
             }
@@ -134,7 +134,7 @@ impl World {
         self.counts.starts += 1;
         self.observe_start(node, recovered);
         self.judge_formats(node);
-        self.note(node, || Note::Told(recovered.clone()));
+        self.note(node, || TapeEvent::Opened(recovered.clone()));
         self.observe_turn(node, outputs);
         self.perform(node, outputs);
         self.trace.tell(self.now, || format!("n{} is up", node + 1));

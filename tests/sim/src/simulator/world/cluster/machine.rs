@@ -30,7 +30,7 @@ use kv_core::{
         record::{LogBatch, LogReport, Recovered},
     },
     message::Lane,
-    node::{self, Node, OpenLogError, Opening, ShardStatus},
+    node::{self, Node, OpenLogError, OpenParams, ShardStatus},
     state::record::Footer,
     types::{Digest, Durability, Incarnation, LogIndex, NodeId, ReplicaId, RequestId, ShardId, Time},
     users::USERS_PATH,
@@ -84,7 +84,7 @@ pub struct Machine {
     /// How many times slower than usual the disk is.
     pub slow_factor: u64,
     /// The machine's share of the processor, if it does not get all of it.
-    pub starved: Option<Starved>,
+    pub starved: Option<CpuThrottle>,
     /// For how long the machine stands still between its next turn and the outputs of that turn.
     pub pause_in_turn: Option<u64>,
     /// For how long the machine stands still after the next sync of its log.
@@ -106,7 +106,7 @@ pub struct Machine {
 
 /// A share of the processor: the node runs only at the beginning of each period.
 #[derive(Clone, Copy, Debug)]
-pub struct Starved {
+pub struct CpuThrottle {
     /// Length of a period, in microseconds.
     pub period: u64,
     /// The time at which a period begins, modulo its length.
@@ -114,7 +114,7 @@ pub struct Starved {
 }
 
 /// The result of a start that did not fail.
-pub(crate) enum Opened {
+pub(crate) enum StartOutcome {
     /// The node runs.
     Node(Recovered),
     /// The cluster is not founded yet: these outputs of the founder are to be carried out first.
@@ -166,9 +166,9 @@ pub enum StartError {
     /// The disk failed.
     Disk(String),
     /// The settings of this start differ from those of the directory.
-    Otherwise(String),
+    SettingsMismatch(String),
     /// The directory was written by a newer build than the one that starts.
-    Older,
+    BuildTooOld,
 }
 
 /// The record that founds the cluster of a plan.
@@ -232,7 +232,12 @@ impl Machine {
     ///
     /// # Errors
     /// If the node refuses to start, or its disk fails during the start.
-    pub(crate) fn open(&mut self, plan: &Plan, now: u64, outputs: &mut Vec<Output>) -> Result<Opened, StartError> {
+    pub(crate) fn open(
+        &mut self,
+        plan: &Plan,
+        now: u64,
+        outputs: &mut Vec<Output>,
+    ) -> Result<StartOutcome, StartError> {
         if let Some(operations) = self.crash_after_operations.take() {
             self.disk.power_off_after(operations);
         }
@@ -264,7 +269,7 @@ impl Machine {
         opened
     }
 
-    fn try_open(&mut self, plan: &Plan, now: u64, outputs: &mut Vec<Output>) -> Result<Opened, StartError> {
+    fn try_open(&mut self, plan: &Plan, now: u64, outputs: &mut Vec<Output>) -> Result<StartOutcome, StartError> {
         let disk = |error: kv_core::disk::DiskError| StartError::Disk(error.to_string());
         let mut files = self.disk.files();
         let bootstrapped = files.size(IDENTITY).map_err(disk)?.is_some();
@@ -280,7 +285,7 @@ impl Machine {
         files.sync(IDENTITY).map_err(disk)?;
         files.sync_directory("").map_err(disk)?;
         let footers = newest_footers(&mut files).map_err(|error| StartError::Disk(format!("{error:?}")))?;
-        self.begin(plan, now, Directory { log, recovered, footers }, outputs).map(Opened::Node)
+        self.begin(plan, now, Directory { log, recovered, footers }, outputs).map(StartOutcome::Node)
     }
 
     /// Opens the log, or creates it at the first start.
@@ -309,7 +314,7 @@ impl Machine {
         outputs: &mut Vec<Output>,
     ) -> Result<Recovered, StartError> {
         let Directory { log, recovered, footers } = directory;
-        let opening = Opening {
+        let opening = OpenParams {
             node: self.id,
             record: self.bootstrap_record.clone(),
             map: self.stored_map().map_err(|error| StartError::Disk(error.to_string()))?,
@@ -496,7 +501,7 @@ impl Process {
 pub(crate) fn start_error(error: LogError) -> StartError {
     match error {
         LogError::Disk(error) => StartError::Disk(error.to_string()),
-        LogError::Format { version, .. } if u32::from(version) <= Level::NEWEST.0 => StartError::Older,
+        LogError::Format { version, .. } if u32::from(version) <= Level::NEWEST.0 => StartError::BuildTooOld,
         other => StartError::Corrupt(other.to_string()),
     }
 }

@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use kv_core::{
     bootstrap::{BootstrapSettings, Bootstrapper},
-    identity::{Refusals, Starts},
+    identity::{RefusalTracker, Starts},
     shard_map::{NodeDescription, ShardMap},
     types::{Incarnation, NodeId},
 };
@@ -20,7 +20,7 @@ pub struct Member {
     pub(crate) bootstrapper: Option<Bootstrapper>,
     /// The opened directory, which waits until the cluster is founded.
     pub(crate) directory: Option<Directory>,
-    pub(crate) refusals: Refusals,
+    pub(crate) refusals: RefusalTracker,
     /// The condition that the process says it waits for.
     pub(crate) waits_for: Option<String>,
     /// The reason for which the process ended by itself.
@@ -42,14 +42,14 @@ pub struct Member {
     /// After this many disk steps, counted over all starts until the node begins, the cut happens.
     pub(crate) countdown: Option<u64>,
     /// The kind of that cut.
-    pub(crate) cut: Cut,
+    pub(crate) cut: Interruption,
     /// The number of disk steps counted so far, in all starts and all writes of the identity.
     pub(crate) steps: u64,
 }
 
 /// The end of a countdown of disk steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cut {
+pub enum Interruption {
     /// The power is lost, and any part of the unsynced data with it.
     Power,
     /// The power is lost, and all unsynced data with it.
@@ -76,7 +76,7 @@ impl Member {
             otherwise: None,
             bootstrapper: None,
             directory: None,
-            refusals: Refusals::default(),
+            refusals: RefusalTracker::default(),
             waits_for: None,
             ended: None,
             starts: Starts::default(),
@@ -88,7 +88,7 @@ impl Member {
             rng: plan.stream(&format!("member {id}")),
             cut_percent,
             countdown: None,
-            cut: Cut::Power,
+            cut: Interruption::Power,
             steps: 0,
         }
     }
@@ -103,7 +103,7 @@ impl Member {
         self.bootstrapper = None;
         self.directory = None;
         self.waits_for = None;
-        self.refusals = Refusals::default();
+        self.refusals = RefusalTracker::default();
         self.starts = Starts::default();
     }
 

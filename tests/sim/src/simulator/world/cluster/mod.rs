@@ -3,6 +3,7 @@
 pub mod clock;
 pub mod cold_store;
 mod disk_threads;
+pub mod disturbances;
 mod lifecycle;
 pub mod machine;
 pub mod member;
@@ -10,4 +11,3 @@ pub mod network;
 pub(crate) mod requests;
 pub(crate) mod tape;
 mod turns;
-pub mod weather;

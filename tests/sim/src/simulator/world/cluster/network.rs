@@ -19,18 +19,18 @@ use kv_core::{
     message::PeerMessage,
 };
 
-use super::weather::{Turn, Weather};
+use super::disturbances::{DisturbanceEffect, Disturbances};
 use crate::simulator::{
     plan::{Links, Plan},
-    world::chance,
+    world::random,
 };
 
 /// An end of a link: first the nodes (node 1 is end 0), then the clients.
-pub type End = usize;
+pub type Endpoint = usize;
 
 /// The fate of an envelope.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Delivery {
     /// It arrives at the first time, and once more at the second if there is one.
     Arrives(u64, Option<u64>),
     /// It is lost. The time is that at which the sender hears of it, if it does.
@@ -56,7 +56,7 @@ pub struct Network {
     /// The time at which the last envelope of each link and lane arrives.
     last_arrival: Vec<[u64; LANES]>,
     /// The effects of bursts on messages.
-    pub(crate) weather: Weather,
+    pub(crate) weather: Disturbances,
     weather_rng: Rng,
     /// Counts of envelopes and of their fates.
     pub counts: NetworkCounts,
@@ -93,23 +93,24 @@ impl Network {
             positions: Vec::new(),
             message_bytes_max: vec![usize::MAX; ends * ends],
             last_arrival: vec![[0; LANES]; ends * ends],
-            weather: Weather::default(),
+            weather: Disturbances::default(),
             weather_rng: plan.stream("weather"),
             counts: NetworkCounts::default(),
         }
     }
 
     /// Decides the fate of an envelope that is sent now.
-    pub fn send(&mut self, now: u64, from: End, to: End, lane: usize) -> Fate {
+    pub fn send(&mut self, now: u64, from: Endpoint, to: Endpoint, lane: usize) -> Delivery {
         self.counts.sent += 1;
         let link = from * self.ends + to;
         let turn = self.weather.turn(&mut self.weather_rng);
-        let lost =
-            self.cuts[link] > 0 || self.chance(self.links.drop_ppm) || matches!(turn, Turn::Lost | Turn::Corrupted);
+        let lost = self.cuts[link] > 0
+            || self.chance(self.links.drop_ppm)
+            || matches!(turn, DisturbanceEffect::Lost | DisturbanceEffect::Corrupted);
         if lost {
             self.counts.lost += 1;
-            let reported = self.rng.u32(..100) < self.links.reported_percent || turn == Turn::Corrupted;
-            return Fate::Lost(reported.then(|| now + 2 * self.links.delay_micros_min + self.jitter()));
+            let reported = self.rng.u32(..100) < self.links.reported_percent || turn == DisturbanceEffect::Corrupted;
+            return Delivery::Lost(reported.then(|| now + 2 * self.links.delay_micros_min + self.jitter()));
         }
 
         let mut at = now + self.links.delay_micros_min + self.jitter() + self.delays[from].max(self.delays[to]);
@@ -124,7 +125,7 @@ impl Network {
             self.counts.late += 1;
             at = self.held_until[link] + self.jitter();
         }
-        if let Turn::Later(micros) = turn {
+        if let DisturbanceEffect::Delayed(micros) = turn {
             self.counts.late += 1;
             at += micros;
         } else if self.links.ordered {
@@ -142,7 +143,7 @@ impl Network {
             self.counts.twice += 1;
             again = Some(at + later);
         }
-        Fate::Arrives(at, again)
+        Delivery::Arrives(at, again)
     }
 
     /// Whether a client's request or answer is delivered once more, and how much later.
@@ -151,23 +152,23 @@ impl Network {
     }
 
     /// Cuts a link in one direction.
-    pub fn cut(&mut self, from: End, to: End) {
+    pub fn cut(&mut self, from: Endpoint, to: Endpoint) {
         self.cuts[from * self.ends + to] += 1;
     }
 
     /// Cuts each of these links once.
-    pub fn cut_all(&mut self, links: &[(End, End)]) {
+    pub fn cut_all(&mut self, links: &[(Endpoint, Endpoint)]) {
         links.iter().for_each(|(from, to)| self.cut(*from, *to));
     }
 
     /// Cuts these links, and lets no sender hear of a loss from now on.
-    pub fn cut_silently(&mut self, links: &[(End, End)]) {
+    pub fn cut_silently(&mut self, links: &[(Endpoint, Endpoint)]) {
         self.links.reported_percent = 0;
         self.cut_all(links);
     }
 
     /// Delays all later envelopes from and to an end by so much.
-    pub fn delay(&mut self, end: End, micros: u64) {
+    pub fn delay(&mut self, end: Endpoint, micros: u64) {
         self.delays[end] = micros;
     }
 
@@ -177,14 +178,14 @@ impl Network {
     }
 
     /// Lets these links lose all messages above a length.
-    pub fn limit_length(&mut self, links: &[(End, End)], bytes_max: usize) {
+    pub fn limit_length(&mut self, links: &[(Endpoint, Endpoint)], bytes_max: usize) {
         for (from, to) in links {
             self.message_bytes_max[from * self.ends + to] = bytes_max;
         }
     }
 
     /// Removes the messages that are too long for a link.
-    pub fn drop_long(&self, from: End, to: End, messages: &mut Vec<PeerMessage>) {
+    pub fn drop_long(&self, from: Endpoint, to: Endpoint, messages: &mut Vec<PeerMessage>) {
         let bytes_max = self.message_bytes_max[from * self.ends + to];
         if bytes_max < usize::MAX {
             messages.retain(|message| message.bytes_about() <= bytes_max);
@@ -192,24 +193,24 @@ impl Network {
     }
 
     /// Holds back all that is sent on a link until `until`; 0 ends that for later envelopes.
-    pub fn hold(&mut self, from: End, to: End, until: u64) {
+    pub fn hold(&mut self, from: Endpoint, to: Endpoint, until: u64) {
         self.held_until[from * self.ends + to] = until;
     }
 
     /// Removes one cut from a link; does nothing if all links were healed meanwhile.
-    pub fn fix(&mut self, from: End, to: End) {
+    pub fn fix(&mut self, from: Endpoint, to: Endpoint) {
         let cuts = &mut self.cuts[from * self.ends + to];
         *cuts = cuts.saturating_sub(1);
     }
 
     /// Removes one cut from each of these links.
-    pub fn fix_all(&mut self, links: &[(End, End)]) {
+    pub fn fix_all(&mut self, links: &[(Endpoint, Endpoint)]) {
         links.iter().for_each(|(from, to)| self.fix(*from, *to));
     }
 
     /// Whether messages pass from one end to the other.
     #[must_use]
-    pub fn is_open(&self, from: End, to: End) -> bool {
+    pub fn is_open(&self, from: Endpoint, to: Endpoint) -> bool {
         self.cuts[from * self.ends + to] == 0
     }
 
@@ -223,7 +224,7 @@ impl Network {
         self.links.drop_ppm = 0;
         self.links.duplicate_ppm = 0;
         self.links.late_ppm = 0;
-        self.weather = Weather::default();
+        self.weather = Disturbances::default();
     }
 
     fn chance(&mut self, ppm: u32) -> bool {
@@ -233,7 +234,7 @@ impl Network {
     /// Draws a delay from an exponential distribution, limited to ten times its mean.
     fn jitter(&mut self) -> u64 {
         let mean = self.links.jitter_micros as f64;
-        chance::exponential(&mut self.rng, mean).min(10.0 * mean) as u64
+        random::exponential(&mut self.rng, mean).min(10.0 * mean) as u64
     }
 }
 
@@ -257,8 +258,8 @@ mod tests {
         let mut network = Network::new(&Plan::draw(1, Options { light: true, ..Options::default() }));
         network.cut(0, 1);
         network.cut(0, 1);
-        assert!(matches!(network.send(0, 0, 1, 0), Fate::Lost(Some(_))));
-        assert!(matches!(network.send(0, 1, 0, 0), Fate::Arrives(_, None)));
+        assert!(matches!(network.send(0, 0, 1, 0), Delivery::Lost(Some(_))));
+        assert!(matches!(network.send(0, 1, 0, 0), Delivery::Arrives(_, None)));
         network.fix(0, 1);
         assert!(!network.is_open(0, 1));
         network.fix(0, 1);
@@ -270,7 +271,7 @@ mod tests {
         let mut network = Network::new(&Plan::draw(1, Options { light: true, ..Options::default() }));
         let mut last = 0;
         for now in 0..1_000 {
-            let Fate::Arrives(at, None) = network.send(now, 0, 1, 0) else { panic!("lost without a fault") };
+            let Delivery::Arrives(at, None) = network.send(now, 0, 1, 0) else { panic!("lost without a fault") };
             assert!(at >= last);
             last = at;
         }

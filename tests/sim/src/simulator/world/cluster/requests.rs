@@ -6,7 +6,7 @@ use kv_core::{
     types::{NodeId, RequestId, ShardId, Time},
 };
 
-use super::network::Fate;
+use super::network::Delivery;
 use crate::simulator::world::{Event, World};
 
 /// The first number of the requests that the simulator makes itself.
@@ -79,7 +79,7 @@ impl World {
         }
 
         self.push_map(client, node);
-        if let Fate::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
+        if let Delivery::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
             if let Some(later) = self.network.again() {
                 self.queue.push(at + later, Event::Reply { client, request, result: Box::new(result.clone()) });
             }

@@ -2,7 +2,7 @@
 //!
 //! The tape has an image of the disk before each step that changes it, and notes between the images: batches that the
 //! log was given, batches that were reported as synced, the contents that a start found, states that were lost and
-//! proven. For each image these determine what a restart must find, the [`Promise`].
+//! proven. For each image these determine what a restart must find, the [`ExpectedState`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,13 +18,13 @@ use crate::disk::{MemoryStore, SimDisk, expected_log, image::Image};
 
 /// An event that changes the promises.
 #[derive(Clone, Debug)]
-pub(crate) enum Note {
+pub(crate) enum TapeEvent {
     /// The log begins to write this batch. From now on the batch may be on the disk as a whole.
     Begun(LogBatch),
     /// The batch is reported as synced. From now on it must be on the disk.
     Synced,
     /// A start found these contents, which decide the fate of the batch in flight.
-    Told(Recovered),
+    Opened(Recovered),
     /// The replica's state can no longer be read from this disk, and has to come from a peer.
     StateLost(ShardId),
     /// The replica's state is proven.
@@ -43,12 +43,12 @@ pub(crate) struct Tape {
     pub(crate) node: usize,
     disk: SimDisk,
     /// The notes, each with the number of images taken before it.
-    notes: Vec<(usize, Note)>,
+    notes: Vec<(usize, TapeEvent)>,
 }
 
 /// The contents that a restart from an image must find.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Promise {
+pub(crate) struct ExpectedState {
     /// The contents of the log without the batch in flight.
     pub(crate) settled: Rc<Recovered>,
     /// The contents of the log with the batch in flight.
@@ -69,7 +69,7 @@ impl Tape {
     }
 
     /// Adds a note, if it is about the recorded machine.
-    pub(crate) fn note(&mut self, node: usize, note: impl FnOnce() -> Note) {
+    pub(crate) fn note(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
         if node == self.node {
             self.notes.push((self.disk.images_taken(), note()));
         }
@@ -80,7 +80,7 @@ impl Tape {
     ///
     /// # Errors
     /// If the contents that a start found contradict the promises before it.
-    pub(crate) fn end(self, begin: Promise, shards: &[ShardId]) -> Result<Vec<(Image, Promise)>, String> {
+    pub(crate) fn end(self, begin: ExpectedState, shards: &[ShardId]) -> Result<Vec<(Image, ExpectedState)>, String> {
         let mut promise = begin;
         let mut notes = self.notes.into_iter().peekable();
         let mut out = Vec::new();
@@ -94,38 +94,38 @@ impl Tape {
     }
 }
 
-impl Promise {
+impl ExpectedState {
     /// Whether a restart may find these contents in the log.
     pub(crate) fn allows(&self, told: &Recovered) -> bool {
         *told == *self.settled || self.in_flight.as_deref() == Some(told)
     }
 
-    fn take(&mut self, note: Note, shards: &[ShardId]) -> Result<(), String> {
+    fn take(&mut self, note: TapeEvent, shards: &[ShardId]) -> Result<(), String> {
         match note {
-            Note::Begun(batch) => {
+            TapeEvent::Begun(batch) => {
                 let mut with = (*self.settled).clone();
                 expected_log::add(&mut with, &batch);
                 self.in_flight = Some(Rc::new(with));
             }
-            Note::Synced => self.settled = self.in_flight.take().ok_or("a batch is synced that was not begun")?,
-            Note::Told(recovered) => {
+            TapeEvent::Synced => self.settled = self.in_flight.take().ok_or("a batch is synced that was not begun")?,
+            TapeEvent::Opened(recovered) => {
                 if !self.allows(&recovered) {
                     return Err(format!("a start found {recovered:?}, and {:?} was promised", self.settled));
                 }
                 self.settled = Rc::new(recovered);
                 self.in_flight = None;
             }
-            Note::StateLost(shard) => {
+            TapeEvent::StateLost(shard) => {
                 Rc::make_mut(&mut self.lost).insert(shard);
             }
-            Note::Verified(shard) => {
+            TapeEvent::Verified(shard) => {
                 Rc::make_mut(&mut self.lost).remove(&shard);
             }
-            Note::Durable(replica, index) => {
+            TapeEvent::Durable(replica, index) => {
                 Rc::make_mut(&mut self.durable).insert(replica, index);
             }
-            Note::Corrupted => Rc::make_mut(&mut self.lost).extend(shards),
-            Note::Tree(tree) => self.tree = tree,
+            TapeEvent::Corrupted => Rc::make_mut(&mut self.lost).extend(shards),
+            TapeEvent::Tree(tree) => self.tree = tree,
         }
         Ok(())
     }

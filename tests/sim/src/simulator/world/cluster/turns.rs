@@ -12,8 +12,8 @@ use kv_core::{
 
 use super::{
     machine::LANES,
-    network::{Connection, Fate},
-    tape::Note,
+    network::{Connection, Delivery},
+    tape::TapeEvent,
 };
 use crate::simulator::world::{Event, World};
 
@@ -178,12 +178,12 @@ impl World {
             Notice::StateLost { shard, .. } => {
                 self.counts.states_lost += 1;
                 self.trace.mark(self.now, Some(node), || format!("loses its state of s{shard}"));
-                self.note(node, || Note::StateLost(*shard));
+                self.note(node, || TapeEvent::StateLost(*shard));
             }
             Notice::Verified { shard, .. } => {
                 self.machines[node].process.iter_mut().for_each(|process| process.unverified.push(*shard));
                 self.record_verifications(node);
-                self.note(node, || Note::Verified(*shard));
+                self.note(node, || TapeEvent::Verified(*shard));
             }
 
             Notice::Quarantined { shard, reason } => {
@@ -233,7 +233,7 @@ impl World {
         let build = self.machines[to].build;
         let fate = self.network.send(self.now, from, to, lane);
         match fate {
-            Fate::Arrives(at, again) => {
+            Delivery::Arrives(at, again) => {
                 self.trace.note([at, messages.len() as u64]);
                 let connection = self.connection(from, to);
                 if let Some(again) = again {
@@ -243,11 +243,11 @@ impl World {
                 }
                 self.queue.push(at, Event::Envelope { from, to, build, messages, connection });
             }
-            Fate::Lost(Some(at)) => {
+            Delivery::Lost(Some(at)) => {
                 let start = self.machines[from].start;
                 self.queue.push(at, Event::Undelivered { node: from, start, to });
             }
-            Fate::Lost(None) => {}
+            Delivery::Lost(None) => {}
         }
     }
 

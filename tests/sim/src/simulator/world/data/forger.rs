@@ -13,8 +13,8 @@ use kv_core::{
     level::Level,
     range::KeyRange,
     topic::{
-        Amount, Extra, GroupExtra, Head, KeyKind, Limits, Name, Partition, Publishing, ReturnQueue, Slot, TopicAction,
-        TopicCommand,
+        Extra, GroupExtra, Head, KeyKind, Limits, MessageTotals, Name, Partition, Publishing, ReturnQueue, Slot,
+        TopicAction, TopicCommand,
     },
     types::{Durability, Key, META_SHARD, Ttl, Value},
 };
@@ -92,7 +92,7 @@ fn head(rng: &mut Rng) -> Head {
 
 fn extra(rng: &mut Rng) -> Extra {
     let [returns, retired] = [(); 2].map(|()| ReturnQueue { group_id: number(rng), positions: 0..number(rng) });
-    let [delayed, parked] = [(); 2].map(|()| Amount { count: number(rng), bytes: number(rng) });
+    let [delayed, parked] = [(); 2].map(|()| MessageTotals { count: number(rng), bytes: number(rng) });
     Extra {
         topic_id: TOPIC_ID,
         is_ordered: rng.bool(),

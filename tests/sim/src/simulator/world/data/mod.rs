@@ -1,15 +1,15 @@
 //! The clients' scans, watches, transactions, counters, [`topics`] and keys with deadlines.
 //!
 //! They go through the ordinary clients' routers and sessions, but are not in the history. The judges compare them with the
-//! changes that the model has made: [`atomic`], [`Spread`], [`scan`](crate::invariants::data::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
+//! changes that the model has made: [`atomic`], [`CrossShardChecker`], [`scan`](crate::invariants::data::scan), [`watch`] and [`expiry`]. Writes have keys of their own, in a few hash
 //! tags. Scans and watches also cover the keys of the history.
 //!
 //! *Never produced*: a transaction near its bounds, more changes than one answer holds, a watch that runs through a recovery.
 
 mod calls;
+mod cross_shard;
 pub(crate) mod forger;
 mod scans;
-mod spread;
 mod topics;
 mod watches;
 
@@ -26,25 +26,25 @@ use kv_core::{
     range::KeyRange,
     state::memtable::{FrozenMemtable, Memtable},
     types::{Key, RequestId},
-    watch::{Ask, EventKind},
+    watch::{EventKind, WatchCall},
 };
 
 use self::{
     forger::{is_forged, is_forged_timer},
-    scans::Scanning,
+    scans::ActiveScan,
     topics::TopicUsers,
-    watches::Watching,
+    watches::ActiveWatch,
 };
-use super::{Event, World, chance, clients::record};
+use super::{Event, World, clients::record, random};
 use crate::{
     invariants::{
         data::{
-            atomic::{self, Atomic},
-            backup::BackupJudge,
-            expiry::{self, Expiry},
-            lateness::{self, Lateness},
-            spread::Spread,
-            topics::TopicJudge,
+            atomic::{self, AtomicityChecker},
+            backup::BackupChecker,
+            cross_shard::CrossShardChecker,
+            expiry::{self, ExpiryChecker},
+            lateness::{self, LatenessChecker},
+            topics::TopicChecker,
             watch,
         },
         facts::versions::Versions,
@@ -69,7 +69,7 @@ pub(crate) enum DataEvent {
     /// A watch goes on after a pause.
     Watch(usize),
     /// A watch sends a request.
-    Ask(RequestId, Box<Ask>),
+    Ask(RequestId, Box<WatchCall>),
     /// A user of the topic makes its next call.
     Topic(usize),
     /// The forger makes its next call.
@@ -83,21 +83,21 @@ pub(crate) struct DataClients {
     /// The number of the last scan or call.
     pub(crate) last: u64,
     pub(crate) calls_open: usize,
-    pub(crate) scans: BTreeMap<u64, Scanning>,
-    pub(crate) watches: Vec<Watching>,
+    pub(crate) scans: BTreeMap<u64, ActiveScan>,
+    pub(crate) watches: Vec<ActiveWatch>,
     /// For each request of a watch: the watch, and its number there.
     asked: BTreeMap<RequestId, (usize, u64)>,
     /// The changes as the shards have applied them, which watches tell.
     pub(crate) versions: Versions,
     pub(crate) topics: TopicUsers,
-    pub(crate) topic_judge: TopicJudge,
-    atomic: Atomic,
-    pub(crate) spread: Spread,
-    pub(crate) backups: BackupJudge,
+    pub(crate) topic_judge: TopicChecker,
+    atomic: AtomicityChecker,
+    pub(crate) spread: CrossShardChecker,
+    pub(crate) backups: BackupChecker,
     /// The number of transactions over shards that callers have heard to be committed.
     pub(crate) commits: u64,
-    expiry: Expiry,
-    lateness: Lateness,
+    expiry: ExpiryChecker,
+    lateness: LatenessChecker,
     /// The tables that nodes have frozen, as long as something holds them.
     tables: Vec<Weak<Memtable>>,
     /// Committed entries were lost, so only the model judges.
@@ -117,13 +117,13 @@ impl DataClients {
             asked: BTreeMap::new(),
             versions: Versions::default(),
             topics: TopicUsers::new(plan),
-            topic_judge: TopicJudge::default(),
-            atomic: Atomic::default(),
-            spread: Spread::default(),
-            backups: BackupJudge::default(),
+            topic_judge: TopicChecker::default(),
+            atomic: AtomicityChecker::default(),
+            spread: CrossShardChecker::default(),
+            backups: BackupChecker::default(),
             commits: 0,
-            expiry: Expiry::default(),
-            lateness: Lateness::default(),
+            expiry: ExpiryChecker::default(),
+            lateness: LatenessChecker::default(),
             tables: Vec::new(),
             is_after_loss: false,
             keeps_deadlines: plan.members.older == 0 && plan.members.newest() >= kv_core::level::Level::KEPT_DEADLINES,
@@ -191,7 +191,7 @@ impl World {
     }
 
     fn schedule_data_work(&mut self) {
-        let after = chance::exponential(&mut self.data.rng, 1e6 / self.plan.data.operations_per_second as f64);
+        let after = random::exponential(&mut self.data.rng, 1e6 / self.plan.data.operations_per_second as f64);
         self.queue.push(self.now + 1 + after as u64, Event::Data(DataEvent::Work));
     }
 
@@ -254,7 +254,7 @@ impl World {
                 Effect::OnTopic(run) if std::mem::take(&mut is_spread) => {
                     self.data.backups.also_wrote(&run.step.writes)
                 }
-                Effect::Changed(change) | Effect::Freed(_, Some(change)) if !is_forged(&change.key) => {
+                Effect::Changed(change) | Effect::LockReleased(_, Some(change)) if !is_forged(&change.key) => {
                     self.judge_topic_change(change)
                 }
                 _ => {}
@@ -267,7 +267,7 @@ impl World {
                 Effect::ExpiredInTopic(partition, step) => {
                     self.judge_topic_expiry(&partition, &step, at.micros, rate_ppm)
                 }
-                Effect::Timed(key, ttl) => timed.push((key, ttl)),
+                Effect::TtlSet(key, ttl) => timed.push((key, ttl)),
                 Effect::Ran(command, outcome) => match self.data.atomic.ran(&command, outcome) {
                     Ok(called) => timed
                         .drain(..)
@@ -288,7 +288,7 @@ impl World {
                     }
                     Err(what) => self.fail(atomic::NAME, what),
                 },
-                Effect::Freed(lock, change) => {
+                Effect::LockReleased(lock, change) => {
                     if let Err(what) = self.data.spread.freed(lock, change.as_ref()) {
                         self.fail(atomic::NAME, what);
                     }

@@ -5,26 +5,26 @@ use kv_core::{
     error::Error,
     io::{Answer, Consistency, Operation},
     range::KeyRange,
-    scan::{Found, Merge, PageRequest, Scan},
+    scan::{Found, PageRequest, Scan, ScanMerger},
     types::Key,
 };
 
 use super::KEYS;
 use crate::{
-    invariants::data::scan::{self, Scanned},
+    invariants::data::scan::{self, ObservedScan},
     simulator::world::World,
 };
 
 /// A scan under way.
 #[derive(Debug)]
-pub(crate) struct Scanning {
+pub(crate) struct ActiveScan {
     client: usize,
     consistency: Consistency,
     /// `None` for the read of one key.
-    merge: Option<Merge>,
+    merge: Option<ScanMerger>,
     count_max: usize,
     unanswered: usize,
-    scanned: Scanned,
+    scanned: ObservedScan,
 }
 
 impl World {
@@ -44,12 +44,12 @@ impl World {
         let scan = Scan { range, reverse: data.rng.bool(), keys_only: data.rng.u32(..4) == 0 };
         let limit = (single.is_none() && data.rng.u32(..3) == 0).then(|| data.rng.u64(..20));
 
-        let merge = single.is_none().then(|| Merge::new(scan.clone(), limit, map));
+        let merge = single.is_none().then(|| ScanMerger::new(scan.clone(), limit, map));
         let began = (consistency == Consistency::Linearizable).then_some(began);
-        let scanned = Scanned { scan, limit, began, found: Vec::new(), is_complete: false };
+        let scanned = ObservedScan { scan, limit, began, found: Vec::new(), is_complete: false };
         let number = data.last;
         let count_max = [2, 5, 1_000][data.rng.usize(..3)];
-        data.scans.insert(number, Scanning { client, consistency, merge, count_max, unanswered: 0, scanned });
+        data.scans.insert(number, ActiveScan { client, consistency, merge, count_max, unanswered: 0, scanned });
 
         match single {
             Some(key) => self.ask_for_scan(number, client, Operation::GetTtl { key, consistency }),
@@ -61,11 +61,11 @@ impl World {
     pub(crate) fn scan_all(&mut self, range: KeyRange) {
         let scan = Scan { range, ..Scan::default() };
         let began = Some(self.observer.own_moment());
-        let merge = Some(Merge::new(scan.clone(), None, &self.membership.map));
-        let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
+        let merge = Some(ScanMerger::new(scan.clone(), None, &self.membership.map));
+        let scanned = ObservedScan { scan, limit: None, began, found: Vec::new(), is_complete: false };
         let consistency = Consistency::Linearizable;
         self.data.last += 1;
-        let scanning = Scanning { client: 0, consistency, merge, count_max: usize::MAX, unanswered: 0, scanned };
+        let scanning = ActiveScan { client: 0, consistency, merge, count_max: usize::MAX, unanswered: 0, scanned };
         self.data.scans.insert(self.data.last, scanning);
         self.go_on_scanning(self.data.last);
     }
@@ -75,11 +75,11 @@ impl World {
         let scan = Scan { range: KeyRange::key(&key), ..Scan::default() };
         let consistency = Consistency::Linearizable;
         let began = Some(self.observer.own_moment());
-        let scanned = Scanned { scan, limit: None, began, found: Vec::new(), is_complete: false };
+        let scanned = ObservedScan { scan, limit: None, began, found: Vec::new(), is_complete: false };
         self.data.last += 1;
         self.data.scans.insert(
             self.data.last,
-            Scanning { client, consistency, merge: None, count_max: 1, unanswered: 0, scanned },
+            ActiveScan { client, consistency, merge: None, count_max: 1, unanswered: 0, scanned },
         );
         self.ask_for_scan(self.data.last, client, Operation::GetTtl { key, consistency });
     }
@@ -135,8 +135,8 @@ impl World {
     }
 
     fn end_scan(&mut self, number: u64, is_complete: bool) {
-        let Some(Scanning { scanned, .. }) = self.data.scans.remove(&number) else { return };
-        if let Err(what) = scan::check(&Scanned { is_complete, ..scanned }, self.data.spread.versions()) {
+        let Some(ActiveScan { scanned, .. }) = self.data.scans.remove(&number) else { return };
+        if let Err(what) = scan::check(&ObservedScan { is_complete, ..scanned }, self.data.spread.versions()) {
             self.fail(scan::NAME, what);
         }
     }

@@ -10,14 +10,14 @@ use kv_core::{
     shard_map::CheckedMap,
     topic::TOPICS,
     types::{ClusterId, Key, NodeId, RequestId, Revision, Time},
-    watch::{Ask, Changes, News, Start, WatchToken, Watcher},
+    watch::{Changes, News, Start, WatchCall, WatchToken, Watcher},
 };
 use kv_judge::history::Moment;
 
 use super::DataEvent;
 use crate::{
     invariants::{
-        data::watch::{self, Watched},
+        data::watch::{self, WatchChecker},
         facts::versions::Version,
     },
     simulator::world::{Event, World, cluster::requests::WATCHES},
@@ -30,7 +30,7 @@ const BEHIND_ANSWERS_MAX: u32 = 3;
 
 /// One watch, over all the times that it begins again.
 #[derive(Debug)]
-pub(crate) struct Watching {
+pub(crate) struct ActiveWatch {
     client: usize,
     near: NodeId,
     range: KeyRange,
@@ -43,10 +43,10 @@ pub(crate) struct Watching {
     behind: BTreeMap<u64, u32>,
     /// The number of times that it has heard that its history is lost.
     pub(crate) losses: u32,
-    pub(super) judge: Watched,
+    pub(super) judge: WatchChecker,
 }
 
-impl Watching {
+impl ActiveWatch {
     /// The revision in its last token, if it follows one shard.
     pub(crate) fn place(&self) -> Option<Revision> {
         if let Start::After(token) = &self.start { token.first_place().0 } else { None }
@@ -66,7 +66,7 @@ impl World {
     pub(crate) fn add_watch(&mut self, range: KeyRange, is_initial: bool, micros_max: u64) {
         let data = &mut self.data;
         let number = data.watches.len();
-        data.watches.push(Watching {
+        data.watches.push(ActiveWatch {
             client: number % self.clients.len(),
             near: NodeId(data.rng.u64(1..=self.plan.nodes)),
             start: if is_initial { Start::Initial } else { Start::Now },
@@ -75,7 +75,7 @@ impl World {
             paused_until: 0,
             behind: BTreeMap::new(),
             losses: 0,
-            judge: Watched::new(range.clone(), is_initial, self.observer.moment()),
+            judge: WatchChecker::new(range.clone(), is_initial, self.observer.moment()),
             range,
         });
         let after = data.rng.u64(..=micros_max);
@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    pub(super) fn send_ask(&mut self, id: RequestId, ask: Ask) {
+    pub(super) fn send_ask(&mut self, id: RequestId, ask: WatchCall) {
         let Some((number, _)) = self.data.asked.get(&id) else { return };
         let client = self.data.watches[*number].client;
         let Some(node) = (ask.node.0 as usize).checked_sub(1) else {
@@ -250,7 +250,7 @@ impl World {
 
     /// Describes a change that a watch has not heard of.
     pub(crate) fn untold(&self) -> Option<String> {
-        let lacking = |watching: &Watching| watching.judge.lacking(&self.data.versions, self.observer.moment());
+        let lacking = |watching: &ActiveWatch| watching.judge.lacking(&self.data.versions, self.observer.moment());
         self.data
             .watches
             .iter()

@@ -8,7 +8,7 @@
 //! messages to its followers are lost, or it does not move at all. In some of these periods the messages that prove the
 //! leadership are also late or lost, each on its own.
 //!
-//! Runs with read leases have three further ways, in which the leader's lease or a voter's promise matters: see [`How`].
+//! Runs with read leases have three further ways, in which the leader's lease or a voter's promise matters: see [`DeposeMethod`].
 //!
 //! Two direct callers ([`crate::simulator::world::clients::direct_callers`]) use the shard all the while. One reads a key again and
 //! again at the old leader; the other writes it at the leader of the newest term.
@@ -42,26 +42,26 @@ const TRANSFER_DELAY_MICROS_MAX: u64 = 100_000;
 
 /// An event in a period in which a leader is unaware.
 #[derive(Debug)]
-pub(crate) enum Unaware {
+pub(crate) enum StaleLeaderEvent {
     /// A leader is chosen, and its period begins.
-    Begins,
+    Begin,
     /// The leader is asked to transfer its leadership; reads may be under way by then.
     TransferLeadership {
         /// The number of the period.
         number: u64,
     },
     /// The other replicas' nodes are killed, and started again at once.
-    Restarts {
+    RestartVoters {
         /// The number of the period.
         number: u64,
     },
     /// The leader's connections are reset, so that its followers elect another at once.
-    Resets {
+    ResetConnections {
         /// The leader's node.
         node: usize,
     },
     /// The direct callers send their next requests.
-    Goes {
+    SendRequests {
         /// The number of the period.
         number: u64,
     },
@@ -69,37 +69,43 @@ pub(crate) enum Unaware {
 
 /// The way in which the leader is deposed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum How {
+enum DeposeMethod {
     /// It is asked to transfer its leadership, and does not hear of the election.
     HandsOver,
     /// Its messages to its followers are lost.
     FallsSilent,
     /// It is not deposed, but most of the answers that would prove its leadership are lost.
     Unanswered,
-    /// As [`How::FallsSilent`], and later its questions for a proof of leadership are lost too.
+    /// As [`DeposeMethod::FallsSilent`], and later its questions for a proof of leadership are lost too.
     IsCutOff,
     /// The other replicas forget their promises in a restart, and hear nothing of the leader from then on.
     VotersRestart,
-    /// As [`How::HandsOver`], but its `TimeoutNow` arrives after it has given the hand-over up.
+    /// As [`DeposeMethod::HandsOver`], but its `TimeoutNow` arrives after it has given the hand-over up.
     HandsOverLate,
 }
 
 /// One of these is drawn, with equal chances.
-const HOWS: [How; 5] = [How::HandsOver, How::HandsOver, How::FallsSilent, How::Unanswered, How::Unanswered];
+const HOWS: [DeposeMethod; 5] = [
+    DeposeMethod::HandsOver,
+    DeposeMethod::HandsOver,
+    DeposeMethod::FallsSilent,
+    DeposeMethod::Unanswered,
+    DeposeMethod::Unanswered,
+];
 /// Those of runs with read leases.
-const HOWS_WITH_LEASES: [How; 7] = [
-    How::HandsOver,
-    How::FallsSilent,
-    How::Unanswered,
-    How::IsCutOff,
-    How::IsCutOff,
-    How::VotersRestart,
-    How::HandsOverLate,
+const HOWS_WITH_LEASES: [DeposeMethod; 7] = [
+    DeposeMethod::HandsOver,
+    DeposeMethod::FallsSilent,
+    DeposeMethod::Unanswered,
+    DeposeMethod::IsCutOff,
+    DeposeMethod::IsCutOff,
+    DeposeMethod::VotersRestart,
+    DeposeMethod::HandsOverLate,
 ];
 
 /// A period in which one leader is unaware.
 #[derive(Debug)]
-struct Spell {
+struct Episode {
     number: u64,
     /// Draws all random choices of this period.
     rng: Rng,
@@ -107,7 +113,7 @@ struct Spell {
     node: usize,
     term: Term,
     key: Key,
-    how: How,
+    how: DeposeMethod,
     until: u64,
     /// From then on no message of the leader reaches the others.
     cut_off_at: u64,
@@ -132,65 +138,69 @@ struct Spell {
 }
 
 /// The fate of a message.
-enum Turn {
-    AsItWas,
+enum MessageAction {
+    Deliver,
     Lost,
-    At(u64),
+    DeliverAt(u64),
 }
 
 /// Draws the periods, and holds those that have begun.
 #[derive(Debug)]
-pub(crate) struct UnawareMaker {
+pub(crate) struct StaleLeaderInjector {
     rng: Rng,
     /// How many periods begin in a simulated minute, on average; 0 for none.
     often: f64,
     /// The number of periods drawn so far.
     drawn: u64,
-    spells: Vec<Spell>,
+    spells: Vec<Episode>,
 }
 
-impl UnawareMaker {
+impl StaleLeaderInjector {
     pub(crate) fn new(plan: &Plan) -> Self {
         Self { rng: plan.stream("unaware"), often: plan.unaware.often, drawn: 0, spells: Vec::new() }
     }
 
-    fn spell(&mut self, number: u64) -> Option<&mut Spell> {
+    fn spell(&mut self, number: u64) -> Option<&mut Episode> {
         self.spells.iter_mut().find(|spell| spell.number == number)
     }
 }
 
-impl Spell {
+impl Episode {
     /// Decides the fate of a message that is sent now. `heard` is the leader's present term, if its process runs.
-    fn turn(&mut self, now: u64, from: usize, to: usize, message: &PeerMessage, heard: Option<Term>) -> Turn {
-        let late =
-            |rng: &mut Rng, most: u64| if most == 0 { Turn::AsItWas } else { Turn::At(now + rng.u64(most / 2..=most)) };
+    fn turn(&mut self, now: u64, from: usize, to: usize, message: &PeerMessage, heard: Option<Term>) -> MessageAction {
+        let late = |rng: &mut Rng, most: u64| {
+            if most == 0 { MessageAction::Deliver } else { MessageAction::DeliverAt(now + rng.u64(most / 2..=most)) }
+        };
         match message {
             PeerMessage::Raft { shard, message } if *shard == self.shard => {
                 let is_news = to == self.node && heard.is_some_and(|heard| message.term > heard);
-                let is_silent = matches!(self.how, How::FallsSilent | How::IsCutOff) || now >= self.cut_off_at;
+                let is_silent =
+                    matches!(self.how, DeposeMethod::FallsSilent | DeposeMethod::IsCutOff) || now >= self.cut_off_at;
                 let is_silenced = from == self.node && is_silent;
                 let is_timeout_now = from == self.node && message.kind == RaftMessageKind::TimeoutNow;
                 match () {
                     () if is_timeout_now && self.timeout_now_late_micros > 0 => {
-                        Turn::At(now + self.timeout_now_late_micros)
+                        MessageAction::DeliverAt(now + self.timeout_now_late_micros)
                     }
-                    () if is_silenced && message.term <= self.term => Turn::Lost,
-                    () if is_news && self.how != How::Unanswered && self.is_held => Turn::At(self.until),
-                    () if is_news && self.how != How::Unanswered => Turn::Lost,
-                    () => Turn::AsItWas,
+                    () if is_silenced && message.term <= self.term => MessageAction::Lost,
+                    () if is_news && self.how != DeposeMethod::Unanswered && self.is_held => {
+                        MessageAction::DeliverAt(self.until)
+                    }
+                    () if is_news && self.how != DeposeMethod::Unanswered => MessageAction::Lost,
+                    () => MessageAction::Deliver,
                 }
             }
-            PeerMessage::LeadershipAsk { .. } if from == self.node && now >= self.cut_off_at => Turn::Lost,
+            PeerMessage::LeadershipAsk { .. } if from == self.node && now >= self.cut_off_at => MessageAction::Lost,
             PeerMessage::LeadershipAsk { .. } if from == self.node => {
                 late(&mut self.rng, self.confirmation_request_delay_micros)
             }
             PeerMessage::LeadershipAnswer { .. } if to == self.node => {
                 if self.rng.u32(..100) < self.answers_lost_percent {
-                    return Turn::Lost;
+                    return MessageAction::Lost;
                 }
                 late(&mut self.rng, self.confirmation_response_delay_micros)
             }
-            _ => Turn::AsItWas,
+            _ => MessageAction::Deliver,
         }
     }
 }
@@ -198,16 +208,16 @@ impl Spell {
 impl World {
     /// Schedules the next period, if the plan has any.
     pub(crate) fn schedule_unaware(&mut self) {
-        let UnawareMaker { rng, often, .. } = &mut self.unaware;
-        self.queue.push_by_chance(self.now, rng, *often, Event::Unaware(Unaware::Begins));
+        let StaleLeaderInjector { rng, often, .. } = &mut self.unaware;
+        self.queue.push_by_chance(self.now, rng, *often, Event::StaleLeader(StaleLeaderEvent::Begin));
     }
 
-    pub(crate) fn unaware_event(&mut self, unaware: &Unaware) {
+    pub(crate) fn unaware_event(&mut self, unaware: &StaleLeaderEvent) {
         if self.quiet {
             return self.unaware.spells.clear();
         }
         match unaware {
-            Unaware::Begins => {
+            StaleLeaderEvent::Begin => {
                 self.unaware.drawn += 1;
                 self.counts.unaware_drawn = self.unaware.drawn;
                 // A generator of its own for each period, so that the next period is the same whatever happens in this
@@ -218,10 +228,10 @@ impl World {
                 }
                 self.schedule_unaware();
             }
-            Unaware::TransferLeadership { number } => self.transfer_leadership_unnoticed(*number),
-            Unaware::Restarts { number } => self.restart_voters(*number),
-            Unaware::Resets { node } => self.reset_connections_of(*node),
-            Unaware::Goes { number } => self.go_on_with_spell(*number),
+            StaleLeaderEvent::TransferLeadership { number } => self.transfer_leadership_unnoticed(*number),
+            StaleLeaderEvent::RestartVoters { number } => self.restart_voters(*number),
+            StaleLeaderEvent::ResetConnections { node } => self.reset_connections_of(*node),
+            StaleLeaderEvent::SendRequests { number } => self.go_on_with_spell(*number),
         }
     }
 
@@ -232,20 +242,20 @@ impl World {
         let number = self.unaware.drawn;
         let election_micros = self.plan.election_micros();
 
-        let hows: &[How] = if self.plan.settings.read_lease { &HOWS_WITH_LEASES } else { &HOWS };
+        let hows: &[DeposeMethod] = if self.plan.settings.read_lease { &HOWS_WITH_LEASES } else { &HOWS };
         let how = hows[rng.usize(..hows.len())];
         let late = |rng: &mut Rng| [0, 5_000, 50_000, election_micros][rng.usize(..4)];
         let transfer_delay = if rng.bool() { rng.u64(..TRANSFER_DELAY_MICROS_MAX) } else { 0 };
-        let lost = if how == How::Unanswered { [80, 100, 100] } else { [0, 0, 30] };
+        let lost = if how == DeposeMethod::Unanswered { [80, 100, 100] } else { [0, 0, 30] };
         let cut_off_at = match how {
-            How::IsCutOff => self.now + rng.u64(..election_micros * 3 / 2),
-            How::VotersRestart => self.now + TRANSFER_DELAY_MICROS_MAX + rng.u64(..election_micros),
+            DeposeMethod::IsCutOff => self.now + rng.u64(..election_micros * 3 / 2),
+            DeposeMethod::VotersRestart => self.now + TRANSFER_DELAY_MICROS_MAX + rng.u64(..election_micros),
             _ => u64::MAX,
         };
         let timeout_now_late_micros =
-            if how == How::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
+            if how == DeposeMethod::HandsOverLate { rng.u64(election_micros..2 * election_micros) } else { 0 };
 
-        let spell = Spell {
+        let spell = Episode {
             number,
             shard,
             node,
@@ -273,19 +283,24 @@ impl World {
         self.go_on_with_spell(number);
 
         match how {
-            How::HandsOver | How::HandsOverLate => {
-                self.queue.push(self.now + transfer_delay, Event::Unaware(Unaware::TransferLeadership { number }));
+            DeposeMethod::HandsOver | DeposeMethod::HandsOverLate => {
+                self.queue.push(
+                    self.now + transfer_delay,
+                    Event::StaleLeader(StaleLeaderEvent::TransferLeadership { number }),
+                );
             }
-            How::IsCutOff if number.is_multiple_of(2) => {
-                self.queue.push(cut_off_at, Event::Unaware(Unaware::Resets { node }));
+            DeposeMethod::IsCutOff if number.is_multiple_of(2) => {
+                self.queue.push(cut_off_at, Event::StaleLeader(StaleLeaderEvent::ResetConnections { node }));
             }
-            How::VotersRestart => self.queue.push(cut_off_at, Event::Unaware(Unaware::Restarts { number })),
+            DeposeMethod::VotersRestart => {
+                self.queue.push(cut_off_at, Event::StaleLeader(StaleLeaderEvent::RestartVoters { number }))
+            }
             _ => {}
         }
     }
 
     fn restart_voters(&mut self, number: u64) {
-        let Some(&mut Spell { node, shard, .. }) = self.unaware.spell(number) else { return };
+        let Some(&mut Episode { node, shard, .. }) = self.unaware.spell(number) else { return };
         for other in (0..self.machines.len()).filter(|other| *other != node) {
             if self.machines[other].shard_status(shard).is_some() {
                 self.stop(other, false, "is killed while it may have promised");
@@ -327,7 +342,7 @@ impl World {
         let reads = spell.reads < READS_MAX;
         let until = spell.until;
         let term = spell.term;
-        let is_left_alone = spell.how == How::Unanswered;
+        let is_left_alone = spell.how == DeposeMethod::Unanswered;
 
         let status = self.machines[node].shard_status(shard);
         let leads = status.is_some_and(|status| status.role == Role::Leader && status.term == term);
@@ -351,7 +366,7 @@ impl World {
             }
         }
 
-        self.queue.push((self.now + period).min(until), Event::Unaware(Unaware::Goes { number }));
+        self.queue.push((self.now + period).min(until), Event::StaleLeader(StaleLeaderEvent::SendRequests { number }));
     }
 
     fn end_spell(&mut self, number: u64) {
@@ -390,9 +405,9 @@ impl World {
         for spell in self.unaware.spells.iter_mut().filter(|spell| spell.node == from || spell.node == to) {
             let heard = machines[spell.node].shard_status(spell.shard).map(|status| status.term);
             messages.retain(|message| match spell.turn(now, from, to, message, heard) {
-                Turn::AsItWas => true,
-                Turn::Lost => false,
-                Turn::At(at) => {
+                MessageAction::Deliver => true,
+                MessageAction::Lost => false,
+                MessageAction::DeliverAt(at) => {
                     later.push((at, message.clone()));
                     false
                 }

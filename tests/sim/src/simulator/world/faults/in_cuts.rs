@@ -5,14 +5,14 @@ use kv_core::{
     types::NodeId,
 };
 
-use super::injector::Kind;
+use super::injector::FaultKind;
 use crate::simulator::world::{Event, World};
 
 impl World {
     /// Now and then has a fault strike the sender or the receiver of a step, just before or after the receiver takes it.
     pub(crate) fn aim_at_a_cut(&mut self, from: usize, to: usize, message: &PeerMessage) {
         let PeerMessage::Cut(message) = message else { return };
-        let is_renewal = matches!(message.step, CutStep::Keep(_) | CutStep::Kept);
+        let is_renewal = matches!(message.step, CutStep::Renew(_) | CutStep::Renewed);
         let rng = &mut self.cut_faults_rng;
         if !is_renewal && rng.u32(..1_000_000) < self.plan.snapshots.fault_ppm {
             let node = if rng.bool() { from } else { to };
@@ -27,10 +27,10 @@ impl World {
         }
 
         match self.cut_faults_rng.u32(..7) {
-            0 => self.inject_at(Kind::Kill, node),
-            1 => self.inject_at(Kind::Pause, node),
-            2 => self.inject_at(Kind::SlowDisk, node),
-            3 => self.inject_at(Kind::DiskFull, node),
+            0 => self.inject_at(FaultKind::Kill, node),
+            1 => self.inject_at(FaultKind::Pause, node),
+            2 => self.inject_at(FaultKind::SlowDisk, node),
+            3 => self.inject_at(FaultKind::DiskFull, node),
             4 => {
                 self.trace.mark(self.now, Some(node), || "is cut off during a cut".to_owned());
                 self.cut_for_a_while(self.peer_links_of(node));

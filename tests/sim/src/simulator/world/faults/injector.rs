@@ -20,14 +20,14 @@ use kv_core::types::{NodeId, ShardId};
 use super::atlas::Atlas;
 use crate::simulator::{
     plan::Plan,
-    world::{World, chance},
+    world::{World, random},
 };
 
 /// Draws the faults.
 #[derive(Debug)]
 pub struct Injector {
     pub(crate) rng: Rng,
-    kinds: Vec<(Kind, f64)>,
+    kinds: Vec<(FaultKind, f64)>,
     lasts_micros: u64,
     pub(crate) atlas: Atlas,
     /// The number of faults drawn whose time has come.
@@ -36,7 +36,7 @@ pub struct Injector {
 
 /// The kinds of fault, in the order of [`crate::simulator::plan::Faults::kinds`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FaultKind {
     /// One node loses its power.
     Crash,
     /// All nodes lose their power at once.
@@ -73,7 +73,7 @@ pub enum Kind {
     Zombie,
 }
 
-impl Kind {
+impl FaultKind {
     /// The node that was drawn, if this kind of fault concerns exactly that node.
     fn node(self, drawn: usize) -> Option<usize> {
         let others = [Self::CrashAll, Self::Partition, Self::PartitionOneWay, Self::Transfer, Self::Zombie];
@@ -81,24 +81,24 @@ impl Kind {
     }
 }
 
-const KINDS: [Kind; 17] = [
-    Kind::Crash,
-    Kind::CrashAll,
-    Kind::CrashInRecovery,
-    Kind::Kill,
-    Kind::Pause,
-    Kind::Partition,
-    Kind::PartitionOneWay,
-    Kind::Link,
-    Kind::SlowDisk,
-    Kind::FailedSync,
-    Kind::DiskFull,
-    Kind::RotLog,
-    Kind::RotFile,
-    Kind::StoreLost,
-    Kind::StoreAltered,
-    Kind::Transfer,
-    Kind::Zombie,
+const KINDS: [FaultKind; 17] = [
+    FaultKind::Crash,
+    FaultKind::CrashAll,
+    FaultKind::CrashInRecovery,
+    FaultKind::Kill,
+    FaultKind::Pause,
+    FaultKind::Partition,
+    FaultKind::PartitionOneWay,
+    FaultKind::Link,
+    FaultKind::SlowDisk,
+    FaultKind::FailedSync,
+    FaultKind::DiskFull,
+    FaultKind::RotLog,
+    FaultKind::RotFile,
+    FaultKind::StoreLost,
+    FaultKind::StoreAltered,
+    FaultKind::Transfer,
+    FaultKind::Zombie,
 ];
 
 /// The end of a fault that lasts.
@@ -134,8 +134,8 @@ impl Injector {
     }
 
     /// Draws the next fault and the time until then, in microseconds; `None` if the plan has no faults.
-    pub fn draw(&mut self) -> Option<(u64, Kind)> {
-        chance::next_of(&mut self.rng, &self.kinds)
+    pub fn draw(&mut self) -> Option<(u64, FaultKind)> {
+        random::next_of(&mut self.rng, &self.kinds)
     }
 
     /// Whether a node's log may have been damaged.
@@ -146,13 +146,13 @@ impl Injector {
 
     /// Draws how long a fault lasts, in microseconds, from an exponential distribution.
     fn lasts(&mut self) -> u64 {
-        chance::lasting(&mut self.rng, self.lasts_micros)
+        random::lasting(&mut self.rng, self.lasts_micros)
     }
 }
 
 impl World {
     /// Injects a fault at a random node, and schedules the next.
-    pub(crate) fn inject(&mut self, kind: Kind) {
+    pub(crate) fn inject(&mut self, kind: FaultKind) {
         self.injector.drawn += 1;
         if !self.plan.faults_kept.keeps(self.injector.drawn) {
             return self.schedule_fault();
@@ -163,62 +163,62 @@ impl World {
     }
 
     /// Injects a fault, at this node if the kind concerns a single one.
-    pub(crate) fn inject_at(&mut self, kind: Kind, node: usize) {
+    pub(crate) fn inject_at(&mut self, kind: FaultKind, node: usize) {
         self.counts.faults[kind as usize] += 1;
         self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
         let number = self.injector.drawn;
         self.trace.mark(self.now, kind.node(node), || format!("fault {number}: {kind:?}"));
 
         match kind {
-            Kind::Crash => self.host_with(node).into_iter().for_each(|node| self.crash_for_a_while(node, false)),
-            Kind::CrashInRecovery => self.crash_for_a_while(node, true),
-            Kind::CrashAll => {
+            FaultKind::Crash => self.host_with(node).into_iter().for_each(|node| self.crash_for_a_while(node, false)),
+            FaultKind::CrashInRecovery => self.crash_for_a_while(node, true),
+            FaultKind::CrashAll => {
                 for node in 0..self.machines.len() {
                     self.crash_for_a_while(node, false);
                 }
             }
-            Kind::Kill => {
+            FaultKind::Kill => {
                 for node in self.host_with(node) {
                     self.stop(node, false, "killed");
                     let after = self.restart_delay();
                     self.schedule_start(node, after);
                 }
             }
-            Kind::Pause => {
+            FaultKind::Pause => {
                 let lasts = self.injector.lasts();
                 self.host_with(node).into_iter().for_each(|node| self.machines[node].paused_until = self.now + lasts);
             }
 
-            Kind::Partition => self.partition(true),
-            Kind::PartitionOneWay => self.partition(false),
-            Kind::Link => {
+            FaultKind::Partition => self.partition(true),
+            FaultKind::PartitionOneWay => self.partition(false),
+            FaultKind::Link => {
                 let other = self.injector.rng.usize(..self.machines.len());
                 if other != node {
                     self.cut_for_a_while(vec![(node, other)]);
                 }
             }
 
-            Kind::SlowDisk => {
+            FaultKind::SlowDisk => {
                 let factor = [10, 100, 1_000][self.injector.rng.usize(..3)];
                 self.machines[node].slow_factor = factor;
                 self.fix_later(Fix::SlowDisk(node));
             }
-            Kind::FailedSync => self.machines[node].disk.fail_next_sync(),
-            Kind::DiskFull => {
+            FaultKind::FailedSync => self.machines[node].disk.fail_next_sync(),
+            FaultKind::DiskFull => {
                 let wholly = self.injector.rng.bool();
                 let free = if wholly { 0 } else { self.plan.settings.disk_reserve_bytes / 2 };
                 self.machines[node].bound_free_bytes(Some(free));
                 self.fix_later(Fix::DiskFull(node));
             }
-            Kind::RotLog | Kind::RotFile => self.inject_corruption(node, kind),
-            Kind::StoreLost | Kind::StoreAltered => self.corrupt_store(node, kind),
+            FaultKind::RotLog | FaultKind::RotFile => self.inject_corruption(node, kind),
+            FaultKind::StoreLost | FaultKind::StoreAltered => self.corrupt_store(node, kind),
 
-            Kind::Transfer => {
+            FaultKind::Transfer => {
                 let shard = ShardId(self.injector.rng.u64(..=self.plan.shards));
                 let to = NodeId(self.injector.rng.u64(1..=self.plan.machines()));
                 self.ask_for_transfer(node, shard, to);
             }
-            Kind::Zombie => self.make_zombie(node),
+            FaultKind::Zombie => self.make_zombie(node),
         }
     }
 

@@ -19,11 +19,11 @@ use crate::simulator::{
 
 /// An event of such a loss.
 #[derive(Debug)]
-pub(crate) enum Loss {
+pub(crate) enum LeaderLossEvent {
     /// The leader of some shard is cut off.
-    Begins,
+    Isolate,
     /// The node is lost.
-    Happens {
+    Fail {
         /// The node that leads the shard.
         node: usize,
     },
@@ -31,7 +31,7 @@ pub(crate) enum Loss {
 
 /// Draws the losses.
 #[derive(Debug)]
-pub(crate) struct LossMaker {
+pub(crate) struct LeaderLossInjector {
     rng: Rng,
     /// The average number of losses in a simulated minute; 0 for none.
     often: f64,
@@ -40,7 +40,7 @@ pub(crate) struct LossMaker {
     drawn: u64,
 }
 
-impl LossMaker {
+impl LeaderLossInjector {
     pub(crate) fn new(plan: &Plan) -> Self {
         let losses = &plan.losses;
         Self { rng: plan.stream("losses"), often: losses.often, cut_micros_max: losses.cut_micros_max, drawn: 0 }
@@ -50,16 +50,16 @@ impl LossMaker {
 impl World {
     /// Schedules the next loss, if the plan has any.
     pub(crate) fn schedule_loss(&mut self) {
-        let LossMaker { rng, often, .. } = &mut self.losses;
-        self.queue.push_by_chance(self.now, rng, *often, Event::Loss(Loss::Begins));
+        let LeaderLossInjector { rng, often, .. } = &mut self.losses;
+        self.queue.push_by_chance(self.now, rng, *often, Event::LeaderLoss(LeaderLossEvent::Isolate));
     }
 
-    pub(crate) fn loss_event(&mut self, loss: &Loss) {
+    pub(crate) fn loss_event(&mut self, loss: &LeaderLossEvent) {
         if self.quiet {
             return;
         }
         match loss {
-            Loss::Begins => {
+            LeaderLossEvent::Isolate => {
                 self.losses.drawn += 1;
                 self.counts.losses_drawn = self.losses.drawn;
                 let shard = ShardId(self.losses.rng.u64(1..=self.plan.shards));
@@ -69,7 +69,7 @@ impl World {
                 }
                 self.schedule_loss();
             }
-            Loss::Happens { node } => self.lose(*node),
+            LeaderLossEvent::Fail { node } => self.lose(*node),
         }
     }
 
@@ -86,7 +86,7 @@ impl World {
         // The cut lasts at least three election timeouts, so that a leader that is only cut off is deposed.
         let lasts = cut_micros + 3 * self.plan.election_micros();
         self.schedule_fix(lasts, Fix::Links(links));
-        self.queue.push(self.now + cut_micros, Event::Loss(Loss::Happens { node }));
+        self.queue.push(self.now + cut_micros, Event::LeaderLoss(LeaderLossEvent::Fail { node }));
     }
 
     fn lose(&mut self, node: usize) {

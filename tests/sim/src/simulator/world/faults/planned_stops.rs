@@ -20,11 +20,11 @@ const STOP_MICROS_MAX: u64 = 5_000_000;
 
 /// An action of the operator.
 #[derive(Debug)]
-pub(crate) enum Operating {
+pub(crate) enum PlannedStopEvent {
     /// Some node is asked to stop.
-    Stops,
+    RequestStop,
     /// Checks whether a node that was asked to stop may end its process.
-    Looks {
+    Poll {
         /// The node.
         node: usize,
         /// The number of its process.
@@ -52,13 +52,13 @@ impl World {
     /// Schedules the next stop, if the plan has any.
     pub(crate) fn schedule_operator(&mut self) {
         let Operator { rng, stops } = &mut self.operator;
-        self.queue.push_by_chance(self.now, rng, *stops, Event::Operating(Operating::Stops));
+        self.queue.push_by_chance(self.now, rng, *stops, Event::PlannedStop(PlannedStopEvent::RequestStop));
     }
 
-    pub(crate) fn operate(&mut self, operating: &Operating) {
+    pub(crate) fn operate(&mut self, operating: &PlannedStopEvent) {
         match operating {
-            Operating::Stops if self.quiet => {}
-            Operating::Stops => {
+            PlannedStopEvent::RequestStop if self.quiet => {}
+            PlannedStopEvent::RequestStop => {
                 let node = self.operator.rng.usize(..self.machines.len());
                 let start = self.machines[node].start;
                 if self.machines[node].process.is_some() {
@@ -66,11 +66,14 @@ impl World {
                     self.trace.mark(self.now, Some(node), || "is asked to stop".to_owned());
                     self.give(node, Input::PrepareToStop);
                     let until = self.now + STOP_MICROS_MAX;
-                    self.queue.push(self.now + LOOK_MICROS, Event::Operating(Operating::Looks { node, start, until }));
+                    self.queue.push(
+                        self.now + LOOK_MICROS,
+                        Event::PlannedStop(PlannedStopEvent::Poll { node, start, until }),
+                    );
                 }
                 self.schedule_operator();
             }
-            Operating::Looks { node, start, until } => self.look_at_leaving(*node, *start, *until),
+            PlannedStopEvent::Poll { node, start, until } => self.look_at_leaving(*node, *start, *until),
         }
     }
 
@@ -82,8 +85,8 @@ impl World {
         }
         let process = self.machines[node].process.as_ref().expect("the process is current");
         if !(process.node.is_idle() && process.writing.is_none()) && self.now < until && !self.quiet {
-            let event = Operating::Looks { node, start, until };
-            return self.queue.push(self.now + LOOK_MICROS, Event::Operating(event));
+            let event = PlannedStopEvent::Poll { node, start, until };
+            return self.queue.push(self.now + LOOK_MICROS, Event::PlannedStop(event));
         }
         self.stop(node, false, "is stopped");
         let after = if self.quiet { 0 } else { self.operator.rng.u64(1_000..3_000_000) };

@@ -10,7 +10,7 @@
 use kv_core::level::Level;
 
 use super::{MemberEvent, World};
-use crate::{invariants::shards::format_follows_level, simulator::world::chance};
+use crate::{invariants::shards::format_follows_level, simulator::world::random};
 
 /// The longest time for which a node is down for its new build, in microseconds.
 const DOWN_MICROS_MAX: u64 = 2_000_000;
@@ -20,7 +20,7 @@ impl World {
     pub(super) fn schedule_build(&mut self) {
         let often = self.plan.members.upgrades;
         if often > 0.0 {
-            let after = chance::exponential(&mut self.membership.builds_rng, 60_000_000.0 / often);
+            let after = random::exponential(&mut self.membership.builds_rng, 60_000_000.0 / often);
             self.push_member_event(after as u64 + 1, MemberEvent::Build);
         }
     }

@@ -25,7 +25,7 @@ use crate::simulator::plan::Plan;
 use crate::simulator::world::cluster::{
     machine::{IDENTITY, Machine},
     member::JoinResponse,
-    network::Fate,
+    network::Delivery,
 };
 
 /// A machine that got no answer asks the next member after so many microseconds.
@@ -114,7 +114,7 @@ impl World {
         // It does not know its id yet, and stands where the last machine would.
         let place = self.plan.nodes as usize + joiner;
         let contact = here.asked % self.plan.nodes as usize;
-        let newcomer = command::Newcomer {
+        let newcomer = command::JoiningNode {
             incarnation: here.incarnation,
             peer_address: here.claims.clone().unwrap_or_else(|| format!("joins-{joiner}:7201")),
             client_address: client_address(NodeId(place as u64 + 1)),
@@ -124,7 +124,7 @@ impl World {
         };
 
         let operation = AdminOperation::new(ClusterCommand::Join(newcomer)).by_joiner(joiner);
-        if let Fate::Arrives(at, _) = self.network.send(self.now, place, contact, 0) {
+        if let Delivery::Arrives(at, _) = self.network.send(self.now, place, contact, 0) {
             self.push_operation(at - self.now, contact, operation);
         }
         self.push_member_event(RETRY_DELAY_MICROS, MemberEvent::Join { joiner });
@@ -142,7 +142,7 @@ impl World {
     pub(super) fn welcome(&mut self, from: usize, joiner: usize, node: NodeId) {
         let map = self.machines[from].process.as_ref().map(|process| process.node.map().clone());
         let place = self.plan.nodes as usize + joiner;
-        if let (Some(map), Fate::Arrives(at, _)) = (map, self.network.send(self.now, from, place, 0)) {
+        if let (Some(map), Delivery::Arrives(at, _)) = (map, self.network.send(self.now, from, place, 0)) {
             let record = self.machines[from].record().clone();
             let welcome = Box::new(JoinAccepted { joiner, node, record, map });
             self.push_member_event(at - self.now, MemberEvent::JoinAccepted(welcome));

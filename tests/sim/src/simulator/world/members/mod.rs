@@ -2,7 +2,7 @@
 //!
 //! [`connections`] has what a shell tells the core about its peers, and what it keeps away from them. [`builds`] upgrades
 //! nodes one by one, and sometimes back. [`joins`] has machines that join, [`splits`] shards that are split, [`operator`] an operator who asks for replicas and
-//! standings, and [`maps`] the maps on disks. [`groups`] says which replicas have to stay whole meanwhile, and [`at_rest`]
+//! standings, and [`maps`] the maps on disks. [`groups`] says which replicas have to stay whole meanwhile, and [`convergence`]
 //! judges the end. [`users`] has users that come and go.
 //!
 //! All choices come from random streams of their own, so that a seed has the same other faults with and without them.
@@ -10,9 +10,9 @@
 //! *Never produced*: two directories with one incarnation, a machine that joins a second cluster, a removed node that is
 //! started with an empty directory (it would be a machine that joins).
 
-pub(crate) mod at_rest;
 pub(crate) mod builds;
 pub(crate) mod connections;
+pub(crate) mod convergence;
 pub(crate) mod groups;
 pub(crate) mod joins;
 pub(crate) mod maps;

@@ -26,7 +26,7 @@ use kv_core::{
 };
 
 use super::{MemberEvent, World, maps::zone_of};
-use crate::simulator::world::{chance, cluster::network::Fate};
+use crate::simulator::world::{cluster::network::Delivery, random};
 
 /// The most replicas that the operator requests for a shard.
 const REPLICAS_MAX: usize = 5;
@@ -44,7 +44,7 @@ pub(crate) struct AdminOperation {
 
 /// The kinds of operation that are drawn.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Kind {
+pub(crate) enum AdminOperationKind {
     /// Other replicas for a shard.
     Replicas,
     /// Another standing for a node.
@@ -57,7 +57,7 @@ pub(crate) enum Kind {
 #[derive(Debug)]
 pub(crate) enum OperatorEvent {
     /// The operator sends an operation.
-    Drawn(Kind),
+    Drawn(AdminOperationKind),
     /// An operation arrives at a node.
     Arrives { node: usize, operation: Box<AdminOperation> },
 }
@@ -102,10 +102,13 @@ impl World {
     /// Schedules the operator's next operation, if the plan has any.
     pub(super) fn schedule_operations(&mut self) {
         let members = &self.plan.members;
-        let kinds =
-            [(Kind::Replicas, members.moves), (Kind::MemberState, members.stands), (Kind::Setting, members.settings)];
+        let kinds = [
+            (AdminOperationKind::Replicas, members.moves),
+            (AdminOperationKind::MemberState, members.stands),
+            (AdminOperationKind::Setting, members.settings),
+        ];
         let kinds: Vec<_> = kinds.into_iter().filter(|(_, often)| *often > 0.0).collect();
-        if let Some((after, kind)) = chance::next_of(&mut self.membership.operations_rng, &kinds) {
+        if let Some((after, kind)) = random::next_of(&mut self.membership.operations_rng, &kinds) {
             self.push_member_event(after, MemberEvent::Operator(OperatorEvent::Drawn(kind)));
         }
     }
@@ -126,15 +129,15 @@ impl World {
         }
     }
 
-    fn give_operation(&mut self, kind: Kind, mut rng: Rng) {
+    fn give_operation(&mut self, kind: AdminOperationKind, mut rng: Rng) {
         if self.membership.map.members.level < Level::MEMBERS {
             return;
         }
         let node = rng.usize(..self.machines.len());
         let command = match kind {
-            Kind::Replicas => self.draw_replicas(&mut rng),
-            Kind::MemberState => self.draw_member_state(&mut rng),
-            Kind::Setting => Some(draw_setting(&mut rng)),
+            AdminOperationKind::Replicas => self.draw_replicas(&mut rng),
+            AdminOperationKind::MemberState => self.draw_member_state(&mut rng),
+            AdminOperationKind::Setting => Some(draw_setting(&mut rng)),
         };
         if let Some(command) = command {
             let number = self.counts.operations_drawn;
@@ -259,7 +262,7 @@ impl World {
                 let may_be_split =
                     matches!(operation.command, ClusterCommand::Split { .. }) && error.outcome() == Outcome::Unknown;
                 if let Some(leader) = leader.filter(|_| !operation.is_passed_on && !may_be_split)
-                    && let Fate::Arrives(at, _) = self.network.send(self.now, node, leader, 0)
+                    && let Delivery::Arrives(at, _) = self.network.send(self.now, node, leader, 0)
                 {
                     let passed_on = AdminOperation { is_passed_on: true, ..operation };
                     return self.push_operation(at - self.now, leader, passed_on);

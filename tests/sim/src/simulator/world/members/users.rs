@@ -22,7 +22,7 @@ use crate::{
     invariants::requests::permissions::{NAME, PermissionChecker},
     simulator::{
         plan::Plan,
-        world::{chance, cluster::machine::Machine},
+        world::{cluster::machine::Machine, random},
     },
 };
 
@@ -96,7 +96,7 @@ impl World {
         let operations = &mut self.membership.users;
         let node = operations.rng.usize(..self.machines.len());
         let command = operations.draw();
-        if let Some((after, ())) = chance::next_of(&mut operations.rng, &[((), self.plan.members.users)]) {
+        if let Some((after, ())) = random::next_of(&mut operations.rng, &[((), self.plan.members.users)]) {
             self.push_member_event(after, MemberEvent::Users);
         }
         self.push_operation(0, node, AdminOperation::new(ClusterCommand::UserStore(Box::new(command))));

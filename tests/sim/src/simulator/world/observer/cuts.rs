@@ -8,20 +8,24 @@ use kv_core::{
 
 use super::{Observer, World};
 use crate::invariants::{
-    data::snapshot::Contents,
+    data::snapshot::ExpectedContents,
     facts::{Fact, Role},
 };
 
 impl Observer {
     /// The entries of a range that a cut with these indexes must have.
-    pub(crate) fn contents_at(&self, indexes: &[(ShardId, LogIndex)], range: &KeyRange) -> Result<Contents, String> {
+    pub(crate) fn contents_at(
+        &self,
+        indexes: &[(ShardId, LogIndex)],
+        range: &KeyRange,
+    ) -> Result<ExpectedContents, String> {
         let mut states = Vec::new();
         for &(shard, index) in indexes.iter().filter(|(shard, _)| *shard != META_SHARD) {
             let state = self.checkers.model().state_at(shard, index);
             states.push(state.ok_or_else(|| format!("entry {index} of shard {shard} is not committed"))?);
         }
         states.sort_by_key(|state| state.arc.first);
-        Contents::of(&states, range)
+        ExpectedContents::of(&states, range)
     }
 }
 

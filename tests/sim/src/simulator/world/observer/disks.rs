@@ -8,8 +8,8 @@ use kv_core::{
     types::{NodeId, ReplicaId, ShardId},
 };
 
-use super::{Known, Observer, World};
-use crate::invariants::facts::{EntryMark, Fact, Place, SyncedRecord, hash_entry};
+use super::{ObservedReplica, Observer, World};
+use crate::invariants::facts::{EntryFingerprint, Fact, ReplicaLocation, SyncedRecord, hash_entry};
 
 impl World {
     /// Reports the records of a batch that the log is given, except those of groups with a single replica, and those with
@@ -39,7 +39,7 @@ impl World {
             self.recorded(node, record, &mut facts);
         }
 
-        let mut synced: BTreeMap<Place, Vec<SyncedRecord>> = BTreeMap::new();
+        let mut synced: BTreeMap<ReplicaLocation, Vec<SyncedRecord>> = BTreeMap::new();
         for record in &batch.records {
             let (_, logged) = self.observer.logged(node, record.shard());
             if let Record::Create { replica, .. } = record {
@@ -70,8 +70,8 @@ impl World {
         for shard in (0..self.observer.shards as u64).map(ShardId) {
             let place = self.observer.place(node, shard);
             let found = recovered.shards.get(&shard).map(|found| found.replica);
-            if place != Place::default() && found != Some(place.replica) {
-                *self.observer.known(node, shard) = Known::default();
+            if place != ReplicaLocation::default() && found != Some(place.replica) {
+                *self.observer.known(node, shard) = ObservedReplica::default();
                 // The records were those of the replica that is lost. All of an earlier one have been told.
                 untold.retain(|other| *other != shard);
                 is_back.push(shard);
@@ -101,7 +101,11 @@ impl World {
             }
 
             let known = self.observer.known(node, *shard);
-            *known = Known { appended: last_index, committed: found.hard_state.commit, ..Known::default() };
+            *known = ObservedReplica {
+                appended: last_index,
+                committed: found.hard_state.commit,
+                ..ObservedReplica::default()
+            };
             known.view.place = place;
             *self.observer.logged(node, *shard) = (found.replica, found.replica);
             facts.push(Fact::Started {
@@ -194,8 +198,8 @@ impl Observer {
     }
 }
 
-fn place_of(node: usize, shard: ShardId, replica: ReplicaId) -> Place {
-    Place { node: NodeId(node as u64 + 1), shard, replica }
+fn place_of(node: usize, shard: ShardId, replica: ReplicaId) -> ReplicaLocation {
+    ReplicaLocation { node: NodeId(node as u64 + 1), shard, replica }
 }
 
 fn voted(vote: ReplicaId) -> Option<ReplicaId> {
@@ -207,19 +211,19 @@ fn synced_records(record: &Record) -> [Option<SyncedRecord>; 2] {
     let hard = |state: &HardState| SyncedRecord::HardState { term: state.term, vote: voted(state.vote) };
     match record {
         Record::Create { hard_state, boundary, .. } => {
-            [Some(hard(hard_state)), Some(SyncedRecord::Stands { index: boundary.index })]
+            [Some(hard(hard_state)), Some(SyncedRecord::Boundary { index: boundary.index })]
         }
         Record::Entry { entry, .. } => [Some(SyncedRecord::Entry { index: entry.index, term: entry.term }), None],
         Record::HardState { hard_state, .. } => [Some(hard(hard_state)), None],
-        Record::Install { install, .. } => [Some(SyncedRecord::Stands { index: install.index }), None],
+        Record::Install { install, .. } => [Some(SyncedRecord::Boundary { index: install.index }), None],
         // The entries that these records remove were on the disk; the log's last index stays.
         Record::Boundary { .. } | Record::Tombstone { .. } => [None, None],
     }
 }
 
-fn mark(entry: &LogEntry) -> EntryMark {
+fn mark(entry: &LogEntry) -> EntryFingerprint {
     // A change of a configuration stands in the context, in the core's own form.
     let hash = hash_entry(entry.kind as u8, &entry.data)
         ^ hash_entry(0, &entry.context).wrapping_mul(u64::from(!entry.context.is_empty()));
-    EntryMark { index: entry.index, term: entry.term, hash }
+    EntryFingerprint { index: entry.index, term: entry.term, hash }
 }

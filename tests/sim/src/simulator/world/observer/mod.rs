@@ -32,8 +32,8 @@ use super::{World, cluster::machine::bootstrap_record};
 use crate::{
     invariants::{
         Checkers,
-        data::moment::{self, Moments},
-        facts::{Bounds, Fact, Place, ReplicaView, groups::Groups},
+        data::moment::{self, CutOrderChecker},
+        facts::{Bounds, Fact, ReplicaLocation, ReplicaView, groups::ConfigurationHistory},
         model::{Effect, Model},
         shards::{base_sent_once::BaseSentOnce, repair_rate::RepairRate},
     },
@@ -49,18 +49,18 @@ pub struct Observer {
     pub final_reads_from: u64,
     now: Moment,
     /// The configurations that the shards' groups have had.
-    pub(crate) groups: Groups,
+    pub(crate) groups: ConfigurationHistory,
     /// The bases that were sent to replicas.
     pub(crate) bases: BaseSentOnce,
     /// The times of entries, reads and cuts.
-    pub(crate) moments: Moments,
+    pub(crate) moments: CutOrderChecker,
     /// The pace at which files were sent.
     pub(crate) repair_rate: RepairRate,
     /// Changes of configurations that stand in some log and are not known to be committed.
     changes: BTreeMap<(ShardId, LogIndex, Term), ConfigurationChange>,
     /// The last reported state of the replica of each node and shard. Another replica of the shard may come to the node
     /// later; then nothing of the earlier one is left here.
-    replicas: Vec<Known>,
+    replicas: Vec<ObservedReplica>,
     /// The replica of each node and shard whose records the log was given last, and the one whose records it has synced
     /// last. Records of a removed replica may wait for the disk while the next one is there already.
     logged: Vec<(ReplicaId, ReplicaId)>,
@@ -78,7 +78,7 @@ pub struct Observer {
 }
 
 #[derive(Clone, Debug, Default)]
-struct Known {
+struct ObservedReplica {
     view: ReplicaView,
     appended: LogIndex,
     committed: LogIndex,
@@ -104,9 +104,9 @@ impl Observer {
         let checkers = Checkers::new(bounds, &layout);
         let machines = plan.machines() as usize;
         Self {
-            groups: Groups::new(&layout),
+            groups: ConfigurationHistory::new(&layout),
             bases: BaseSentOnce::default(),
-            moments: Moments::default(),
+            moments: CutOrderChecker::default(),
             repair_rate: RepairRate::default(),
             changes: BTreeMap::new(),
             untold: vec![Vec::new(); machines],
@@ -115,7 +115,7 @@ impl Observer {
             final_reads_from: u64::MAX,
             history: History::default(),
             now: Moment::default(),
-            replicas: vec![Known::default(); machines * shards],
+            replicas: vec![ObservedReplica::default(); machines * shards],
             logged: vec![(ReplicaId(0), ReplicaId(0)); machines * shards],
             shards,
             looked_at: 0,
@@ -148,11 +148,11 @@ impl Observer {
         self.checkers.model().digests()
     }
 
-    fn known(&mut self, node: usize, shard: ShardId) -> &mut Known {
+    fn known(&mut self, node: usize, shard: ShardId) -> &mut ObservedReplica {
         &mut self.replicas[node * self.shards + shard.0 as usize]
     }
 
-    fn place(&mut self, node: usize, shard: ShardId) -> Place {
+    fn place(&mut self, node: usize, shard: ShardId) -> ReplicaLocation {
         self.known(node, shard).view.place
     }
 
@@ -161,10 +161,11 @@ impl Observer {
     }
 
     /// The known facts about a replica. They are reset if the node had another replica of the shard before.
-    fn known_as(&mut self, place: Place) -> &mut Known {
+    fn known_as(&mut self, place: ReplicaLocation) -> &mut ObservedReplica {
         let known = self.known(place.node.0 as usize - 1, place.shard);
         if known.view.place != place {
-            *known = Known { view: ReplicaView { place, ..ReplicaView::default() }, ..Known::default() };
+            *known =
+                ObservedReplica { view: ReplicaView { place, ..ReplicaView::default() }, ..ObservedReplica::default() };
         }
         known
     }
@@ -262,7 +263,7 @@ impl Observer {
     }
 
     /// Notes that a replica's state now stands at this index.
-    pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) -> Place {
+    pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) -> ReplicaLocation {
         let known = self.known(node, shard);
         known.view.applied = index;
         known.view.place
@@ -283,11 +284,11 @@ impl Observer {
     pub(crate) fn begin_incarnation(&mut self, map: &ShardMap, model: Model) {
         // The map has the result of all changes in the kept logs, so these must not count again.
         let last = |shard| LogIndex(model.next(shard).0 - 1);
-        self.groups = Groups::beginning_at(map, last);
+        self.groups = ConfigurationHistory::beginning_at(map, last);
         self.recovered_level = map.members.level;
         self.changes.clear();
-        self.moments = Moments::default();
-        self.replicas.fill(Known::default());
+        self.moments = CutOrderChecker::default();
+        self.replicas.fill(ObservedReplica::default());
         self.logged.fill((ReplicaId(0), ReplicaId(0)));
         self.untold.iter_mut().for_each(Vec::clear);
         self.committed = (0..self.shards as u64).map(ShardId).map(last).collect();

@@ -15,9 +15,11 @@ use kv_judge::history::Name;
 
 use super::{Observer, World};
 use crate::{
-    invariants::facts::{AppliedCommand, AppliedWrite, EntryMark, Fact, Place, ReplicaView, Role, hash_entry},
+    invariants::facts::{
+        AppliedCommand, AppliedWrite, EntryFingerprint, Fact, ReplicaLocation, ReplicaView, Role, hash_entry,
+    },
     invariants::shards::hosts_apart,
-    simulator::world::{clients::record, faults::states::repaired_state::Unheard},
+    simulator::world::{clients::record, faults::states::repaired_state::UnreportedEntry},
 };
 
 impl World {
@@ -59,7 +61,7 @@ impl World {
                 Output::Notice(Notice::Disputed { .. }) => self.counts.disputes += 1,
                 Output::Notice(Notice::Verified { shard, index }) => {
                     let place = self.observer.state_begins(node, *shard, *index);
-                    facts.push(Fact::StateBegins { place, index: *index });
+                    facts.push(Fact::StateReset { place, index: *index });
                 }
                 _ => {}
             }
@@ -88,7 +90,7 @@ impl World {
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
         for status in statuses {
             let shard = status.shard;
-            let place = Place { node: NodeId(node as u64 + 1), shard, replica: status.replica };
+            let place = ReplicaLocation { node: NodeId(node as u64 + 1), shard, replica: status.replica };
             let known = self.observer.known_as(place);
             let led = known.view.role == Role::Leader && known.view.term == status.term;
             if status.role == node::Role::Leader && !led {
@@ -119,7 +121,7 @@ impl World {
             return;
         }
         known.promised = message.term;
-        let place = Place { node: NodeId(node as u64 + 1), shard, replica: message.from };
+        let place = ReplicaLocation { node: NodeId(node as u64 + 1), shard, replica: message.from };
         facts.push(Fact::Promised { place, term: message.term, vote, accepted });
     }
 
@@ -147,7 +149,7 @@ impl World {
                         Some(0) => Some(*arrived_at),
                         age_micros => age_micros.map(|age| self.machines[node].micros_before_turn(age)),
                     };
-                    facts.push(Fact::AnsweredOldRead { place, at, asked_micros_max, told_micros, current_at_micros });
+                    facts.push(Fact::AnsweredStaleRead { place, at, asked_micros_max, told_micros, current_at_micros });
                 }
             }
             (Answer::Written { revision, .. }, Operation::Write { .. }) => {
@@ -159,10 +161,10 @@ impl World {
                 facts.push(Fact::AcceptedAsync { place, token: *token, bytes, held_micros });
             }
             (Answer::Durable, Operation::WaitDurable { token }) => {
-                facts.push(Fact::SaidDurable { place, token: *token, durable: true });
+                facts.push(Fact::AnsweredWaitDurable { place, token: *token, durable: true });
             }
             (Answer::Lost, Operation::WaitDurable { token }) => {
-                facts.push(Fact::SaidDurable { place, token: *token, durable: false });
+                facts.push(Fact::AnsweredWaitDurable { place, token: *token, durable: false });
             }
             _ => {}
         }
@@ -201,9 +203,9 @@ impl World {
                 }
             }
 
-            let entry = EntryMark { index, term, hash: hash_entry(entry.kind as u8, &entry.data) };
+            let entry = EntryFingerprint { index, term, hash: hash_entry(entry.kind as u8, &entry.data) };
             if self.divergence.is_altered(node, shard) {
-                self.divergence.repaired.keep(node, Unheard { place, entry, commands: told });
+                self.divergence.repaired.keep(node, UnreportedEntry { place, entry, commands: told });
             } else {
                 facts.push(Fact::Applied { place, entry, commands: told });
             }
@@ -321,7 +323,7 @@ fn split_of(command: &Command) -> Option<&Split> {
 /// Describes a replica in the form that the checkers use.
 fn view(node: usize, status: &ShardStatus) -> ReplicaView {
     ReplicaView {
-        place: Place { node: NodeId(node as u64 + 1), shard: status.shard, replica: status.replica },
+        place: ReplicaLocation { node: NodeId(node as u64 + 1), shard: status.shard, replica: status.replica },
         role: match status.role {
             node::Role::Leader => Role::Leader,
             node::Role::Follower => Role::Follower,

@@ -8,7 +8,7 @@ use kv_core::{
 
 use super::World;
 use crate::{
-    invariants::facts::{Fact, Place},
+    invariants::facts::{Fact, ReplicaLocation},
     simulator::world::Event,
 };
 
@@ -36,12 +36,12 @@ impl World {
                 return;
             }
             CheckpointEvent::SplitCopied { shard, replica, footer } => {
-                let place = Place { node: NodeId(node as u64 + 1), shard: *shard, replica: *replica };
+                let place = ReplicaLocation { node: NodeId(node as u64 + 1), shard: *shard, replica: *replica };
                 let index = footer.header.index;
                 let digest = footer.digest;
                 self.counts.split_children += 1;
                 self.tell_one(&Fact::Checkpointed { place, index, digest });
-                return self.tell_one(&Fact::Held { place, index, digest });
+                return self.tell_one(&Fact::ReportedDigest { place, index, digest });
             }
             CheckpointEvent::Durable { shard, footer, .. } => {
                 self.counts.checkpoints += 1;
@@ -99,8 +99,8 @@ impl World {
             return;
         }
         let place = self.observer.place(node, shard);
-        let place = Place { node: NodeId(node as u64 + 1), shard, ..place };
-        self.tell_one(&Fact::Held { place, index, digest });
+        let place = ReplicaLocation { node: NodeId(node as u64 + 1), shard, ..place };
+        self.tell_one(&Fact::ReportedDigest { place, index, digest });
     }
 
     /// Reports the digests of all states that a turn has changed.
@@ -116,7 +116,7 @@ impl World {
 
     /// Schedules the next comparison of a replica's whole state.
     pub(crate) fn schedule_look(&mut self) {
-        self.queue.push(self.now + LOOK_MICROS, Event::Look);
+        self.queue.push(self.now + LOOK_MICROS, Event::CompareState);
     }
 
     /// Reports the digest of one replica's whole state, each time of another replica. Also judges one node's files.

@@ -10,7 +10,7 @@ use kv_core::{
     types::Time,
 };
 
-use super::reading::Reading;
+use super::reading::OpenSnapshot;
 use crate::simulator::world::{DISK_BYTES, World};
 
 /// Writers have so many times as much time as readers take.
@@ -124,7 +124,7 @@ impl World {
     }
 
     /// Whether anything explains this loss. The last snapshot of a run meets no fault.
-    pub(super) fn has_cause(&self, loss: Loss, reading: &Reading, is_last: bool) -> bool {
+    pub(super) fn has_cause(&self, loss: Loss, reading: &OpenSnapshot, is_last: bool) -> bool {
         let has_happened = self.readers.costs.causes.get(&loss).is_some_and(|at| *at >= reading.called);
         match loss {
             Loss::Unknown | Loss::Replica | Loss::Disk => has_happened,

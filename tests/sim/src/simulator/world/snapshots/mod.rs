@@ -24,11 +24,11 @@ use kv_core::{
     types::{META_SHARD, RequestId, ShardId, UserId},
 };
 
-use self::{costs::Costs, reading::Reading};
+use self::{costs::Costs, reading::OpenSnapshot};
 use super::{Event, World, data::draw_range};
 use crate::{
     invariants::data::{
-        moment::{self, SeenCut},
+        moment::{self, ObservedCut},
         snapshot,
     },
     simulator::plan::Plan,
@@ -57,7 +57,7 @@ pub(crate) struct Reader {
     keep_micros: u64,
     /// Whether this is the snapshot that must succeed in the quiet phase.
     is_last: bool,
-    reading: Option<Reading>,
+    reading: Option<OpenSnapshot>,
 }
 
 /// A request under way.
@@ -239,16 +239,16 @@ impl World {
         table: SnapshotTable,
         called: u64,
         reader: &Reader,
-    ) -> Result<Reading, (&'static str, String)> {
+    ) -> Result<OpenSnapshot, (&'static str, String)> {
         let indexes: Vec<_> = table.parts.iter().map(|part| (part.shard, part.index)).collect();
-        let cut = SeenCut { called, answered: self.now, indexes: indexes.clone() };
+        let cut = ObservedCut { called, answered: self.now, indexes: indexes.clone() };
         self.observer.moments.cut(cut).map_err(|what| (moment::NAME, what))?;
 
         let contents = self.observer.contents_at(&indexes, &table.range).map_err(|what| (snapshot::NAME, what))?;
         if !reader.needs_cut && !contents.in_doubt.is_empty() {
             return Err((snapshot::NAME, format!("without a cut, it has the locked keys {:?}", contents.in_doubt)));
         }
-        Ok(Reading::new(table, contents, called, self.now + reader.keep_micros))
+        Ok(OpenSnapshot::new(table, contents, called, self.now + reader.keep_micros))
     }
 
     fn count_snapshot(&mut self, what: &'static str) {

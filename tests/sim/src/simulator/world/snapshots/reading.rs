@@ -13,7 +13,7 @@ use kv_core::{
 };
 
 use crate::{
-    invariants::data::snapshot::Contents,
+    invariants::data::snapshot::ExpectedContents,
     simulator::world::data::{KEYS, draw_range, key},
 };
 
@@ -24,9 +24,9 @@ const OVERTIME_MICROS: u64 = 10_000_000;
 
 /// An open snapshot.
 #[derive(Debug)]
-pub(super) struct Reading {
+pub(super) struct OpenSnapshot {
     pub(super) table: SnapshotTable,
-    contents: Contents,
+    contents: ExpectedContents,
     /// The time of the call that has opened it.
     pub(super) called: u64,
     /// The time of the last call that has opened or renewed it.
@@ -38,8 +38,8 @@ pub(super) struct Reading {
     is_in_last_scan: bool,
 }
 
-impl Reading {
-    pub(super) fn new(table: SnapshotTable, contents: Contents, called: u64, until: u64) -> Self {
+impl OpenSnapshot {
+    pub(super) fn new(table: SnapshotTable, contents: ExpectedContents, called: u64, until: u64) -> Self {
         Self { table, contents, called, renewed: called, until, pages: Vec::new(), is_in_last_scan: false }
     }
 

@@ -77,13 +77,13 @@ impl FileDisk for Files {
 
 /// A key index that reads copies of the files and stores nothing. The copies stand for a disk, and are not counted.
 #[derive(Clone)]
-pub(super) struct Uncounted(MemoryStore, Files);
+pub(super) struct UncountedStore(MemoryStore, Files);
 
 pub(super) fn worker(files: &Files) -> Worker {
-    Worker::new(Box::new(files.clone()), Box::new(Uncounted(MemoryStore::default(), files.clone())))
+    Worker::new(Box::new(files.clone()), Box::new(UncountedStore(MemoryStore::default(), files.clone())))
 }
 
-impl FileTrees for Uncounted {
+impl FileTrees for UncountedStore {
     fn plan(&self, _file_bytes: u64) -> IndexPlan {
         AMPLE_PLAN
     }
@@ -117,7 +117,7 @@ impl FileTrees for Uncounted {
     }
 }
 
-impl StateStore for Uncounted {
+impl StateStore for UncountedStore {
     fn get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         self.0.get(tree, key)
     }

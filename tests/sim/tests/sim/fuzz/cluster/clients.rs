@@ -16,7 +16,7 @@ use kv_core::{
 
 /// A request for a shard's key.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct PendingRequest {
     shard: ShardId,
     /// `None` for a write.
     read: Option<Consistency>,
@@ -27,7 +27,7 @@ struct Asked {
 #[derive(Default)]
 pub(super) struct Clients {
     last: u64,
-    pending: BTreeMap<RequestId, Asked>,
+    pending: BTreeMap<RequestId, PendingRequest>,
     /// All writes, by their number, which is also their value.
     writes: BTreeMap<RequestId, ShardId>,
     /// The acknowledged writes.
@@ -98,7 +98,7 @@ impl Clients {
             self.writes.insert(id, shard);
         }
         let known = self.registers.get(&shard).map_or(Revision(0), Register::known);
-        self.pending.insert(id, Asked { shard, read, known });
+        self.pending.insert(id, PendingRequest { shard, read, known });
         (id, operation(id))
     }
 
@@ -146,7 +146,7 @@ impl Clients {
 
     fn judge_read(
         &mut self,
-        asked: Asked,
+        asked: PendingRequest,
         wanted: Consistency,
         (revision, by): (Revision, RequestId),
         age_micros: Option<u64>,

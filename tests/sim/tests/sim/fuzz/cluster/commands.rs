@@ -7,7 +7,9 @@ use bytes::Bytes;
 use kv_core::{
     command::{
         Action, Command, Condition, Lifetime, Mutation, SessionStamp, Transaction, Write, decode_batch, encode_batch,
-        two_phase::{Decide, Decision, Granted, NotDone, Owner, Prepare, Resolution, Resolve, Step, StepAnswer},
+        two_phase::{
+            AbortReason, Decide, Decision, GrantedLock, Prepare, Resolution, Resolve, Step, StepAnswer, TransactionId,
+        },
     },
     io::{Consistency, Input, Operation},
     level::Level,
@@ -162,8 +164,8 @@ fn shard_at(position: Position) -> ShardId {
     EVERYWHERE.map.shards.iter().find(|row| row.arc.is_some_and(|arc| arc.contains(position))).unwrap().shard
 }
 
-fn grant(key: &Key) -> Granted {
-    Granted { key: key.clone(), revision: Revision(1), is_written: true, entry: None }
+fn grant(key: &Key) -> GrantedLock {
+    GrantedLock { key: key.clone(), revision: Revision(1), is_written: true, entry: None }
 }
 
 /// The steps of a transaction with a key in each shard, a write that meets its lock, and the whole transaction in both
@@ -175,7 +177,7 @@ pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
     reversed.mutations.reverse();
 
     let stamp = SessionStamp { session: SessionId(1), sequence: Sequence(1), floor: Sequence(1), user: UserId::NOBODY };
-    let owner = Owner::of(&transaction, stamp);
+    let owner = TransactionId::of(&transaction, stamp);
     let part = transaction.part(|position| position != owner.primary);
     let key = part.mutations[0].key.clone();
     let granted = grant(&key);
@@ -189,7 +191,7 @@ pub(in crate::fuzz) fn two_phase_commit() -> Vec<Command> {
         step(Step::Prepare(Prepare { owner, part, read_bytes_max: 100, is_read_only: false })),
         Command::Write(delete.clone()),
         step(Step::Decide(Decide { stamp, transaction: transaction.clone(), bytes: 100, granted: vec![granted] })),
-        step(Step::Resolve(Resolve { owner, floor: stamp.floor, reason: NotDone::Aborted, locks: vec![lock] })),
+        step(Step::Resolve(Resolve { owner, floor: stamp.floor, reason: AbortReason::Aborted, locks: vec![lock] })),
         step(Step::Finish(vec![(lock, Resolution::Commit)])),
         step(Step::Forget(vec![(owner.primary, lock)])),
         Command::Transact(Box::new(transaction)),

@@ -16,7 +16,7 @@ use kv_core::{
     types::{Digest, Epoch, Incarnation, LogIndex, MapVersion, NodeId, ReplicaId, ShardId, Term, Time, UserId},
 };
 
-use super::{HONEST, LIAR, NODES, spared::Spared, world::Cluster};
+use super::{HONEST, LIAR, NODES, spared::SparedShard, world::Cluster};
 
 /// The bytes of a script, followed by endless zeros.
 pub(super) struct Script<'a>(pub(super) &'a [u8]);
@@ -50,7 +50,7 @@ impl Script<'_> {
 
 impl Cluster {
     /// Runs one step of the script. The liar leaves a spared shard alone.
-    pub(super) fn step(&mut self, script: &mut Script, spared: Option<&Spared>) {
+    pub(super) fn step(&mut self, script: &mut Script, spared: Option<&SparedShard>) {
         let node = HONEST[script.below(2)];
         let shard = ShardId(script.below(self.map().shards.len()) as u64);
         // If the liar leaves a shard alone, its leader may be the node in whose name the liar speaks.
@@ -116,7 +116,13 @@ impl Cluster {
     /// between the follower's question and the leader's answer. A script can do all of these steps one by one, but
     /// seldom does them in this order. This reveals bugs that let a replica which is behind, or which hears that it is,
     /// pass for an up-to-date one.
-    fn read_at_one_behind(&mut self, shard: ShardId, asked: &[NodeId], script: &mut Script, spared: Option<&Spared>) {
+    fn read_at_one_behind(
+        &mut self,
+        shard: ShardId,
+        asked: &[NodeId],
+        script: &mut Script,
+        spared: Option<&SparedShard>,
+    ) {
         let Some(leader) = self.leader(shard, asked) else { return };
         let others: Vec<NodeId> = asked.iter().filter(|node| **node != leader).copied().collect();
         let behind = others[script.below(others.len())];
@@ -142,7 +148,7 @@ impl Cluster {
         }
     }
 
-    fn tell(&mut self, to: NodeId, from: NodeId, message: PeerMessage, times: usize, spared: Option<&Spared>) {
+    fn tell(&mut self, to: NodeId, from: NodeId, message: PeerMessage, times: usize, spared: Option<&SparedShard>) {
         let message = match spared {
             Some(spared) => spared.leave_alone(to, from, message, self),
             None => Some(message),

@@ -57,7 +57,7 @@ use kv_judge::fuzz::Target;
 
 use self::{
     liar::Script,
-    spared::{Spared, Why},
+    spared::{SpareReason, SparedShard},
     world::{Cluster, EVERYWHERE},
 };
 
@@ -133,7 +133,7 @@ fn heal_shard(cluster: &mut Cluster, shard: ShardId) -> bool {
 
 /// The totals of all runs, which show that the checks were really made.
 #[derive(Default)]
-struct Sums {
+struct RunTotals {
     runs: Cell<u64>,
     plain_lies: Cell<u64>,
     /// The number of spared shards, by the reason.
@@ -144,15 +144,15 @@ struct Sums {
     held_bytes_max: Cell<u64>,
 }
 
-impl Sums {
+impl RunTotals {
     fn add(sum: &Cell<u64>, count: u64) {
         sum.set(sum.get() + count);
     }
 }
 
-fn run(input: &[u8], sums: &Sums) -> String {
+fn run(input: &[u8], sums: &RunTotals) -> String {
     let mut script = Script(input);
-    let (mut cluster, spared) = Spared::begin(script.byte());
+    let (mut cluster, spared) = SparedShard::begin(script.byte());
     while !script.0.is_empty() {
         cluster.step(&mut script, spared.as_ref());
     }
@@ -163,14 +163,14 @@ fn run(input: &[u8], sums: &Sums) -> String {
     }
     let healed = heal(&mut cluster);
 
-    Sums::add(&sums.runs, 1);
-    Sums::add(&sums.plain_lies, cluster.driver.hooks.plain_lies);
+    RunTotals::add(&sums.runs, 1);
+    RunTotals::add(&sums.plain_lies, cluster.driver.hooks.plain_lies);
     if let Some(spared) = &spared {
-        Sums::add(&sums.spared[spared.why as usize], 1);
+        RunTotals::add(&sums.spared[spared.why as usize], 1);
     }
-    Sums::add(&sums.reads_judged, cluster.driver.hooks.clients.reads_judged);
-    Sums::add(&sums.healed, healed);
-    Sums::add(&sums.out_of_service, cluster.driver.hooks.quarantined.len() as u64);
+    RunTotals::add(&sums.reads_judged, cluster.driver.hooks.clients.reads_judged);
+    RunTotals::add(&sums.healed, healed);
+    RunTotals::add(&sums.out_of_service, cluster.driver.hooks.quarantined.len() as u64);
 
     // Each line counts as news as a whole.
     let out: Vec<_> =
@@ -191,7 +191,7 @@ fn three_nodes() {
     let seeds = (1..=40).map(&mut script).collect();
     let target = Target { name: "cluster", runs: super::sized(2_500), bytes_max: 1_024, seeds };
 
-    let sums = Sums::default();
+    let sums = RunTotals::default();
     target.run(|input| {
         let mut said = String::new();
         let info = allocation_counter::measure(|| said = run(input, &sums));
@@ -204,7 +204,7 @@ fn three_nodes() {
         [&sums.runs, &sums.plain_lies, &sums.reads_judged, &sums.healed, &sums.out_of_service, &sums.held_bytes_max]
             .map(Cell::get);
     let [silent, harmless, foreign] =
-        [Why::Silent, Why::Harmless, Why::Foreign].map(|why| sums.spared[why as usize].get());
+        [SpareReason::Silent, SpareReason::Harmless, SpareReason::Foreign].map(|why| sums.spared[why as usize].get());
     println!(
         "  of {runs} runs {silent} spared a shard by silence, {harmless} by harmless lies, {foreign} by lies of a node without it, \
          whose {reads} reads were right; {plain_lies} plain lies were refused and counted, {out} replicas went out of service, \
@@ -226,7 +226,7 @@ fn three_nodes() {
 #[test]
 fn an_honest_cluster_refuses_nothing() {
     for mode in [2, 6] {
-        let (mut cluster, spared) = Spared::begin(mode);
+        let (mut cluster, spared) = SparedShard::begin(mode);
         let shards = cluster.map().shards.len() as u64;
         (1..shards).for_each(|shard| cluster.driver.hooks.clients.judge(ShardId(shard)));
 
@@ -271,14 +271,15 @@ fn a_lie_that_is_not_counted_is_found() {
     let cluster = Cluster::start(&EVERYWHERE);
     let message = RaftMessage { term: Term(0), ..heartbeat(&cluster, NodeId(1), ShardId(1)) };
     let node = &cluster.driver.nodes[&NodeId(1)];
-    let lies = plain::lies(node, cluster.map(), plain::Asked::default(), &[from_liar(ShardId(1), message)]);
+    let lies =
+        plain::lies(node, cluster.map(), plain::OutstandingRequests::default(), &[from_liar(ShardId(1), message)]);
     plain::check(node, &lies, &[]);
 }
 
 #[test]
 #[should_panic(expected = "has another leader")]
 fn a_spared_shard_that_is_not_left_alone_is_found() {
-    let (mut cluster, spared) = Spared::begin(2);
+    let (mut cluster, spared) = SparedShard::begin(2);
     let spared = spared.unwrap();
     let other = NODES.into_iter().find(|node| cluster.leader(spared.shard, &[*node]).is_none()).unwrap();
     let honest = heartbeat(&cluster, other, spared.shard);
@@ -357,7 +358,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
 #[test]
 fn a_follower_that_is_behind_waits_for_what_it_must_show() {
     for lie in [false, true] {
-        let (mut cluster, spared) = Spared::begin(12);
+        let (mut cluster, spared) = SparedShard::begin(12);
         let shard = spared.unwrap().shard;
         let leader = cluster.leader(shard, &HONEST).unwrap();
         let behind = HONEST.into_iter().find(|node| *node != leader).unwrap();
@@ -388,7 +389,7 @@ fn a_follower_that_is_behind_waits_for_what_it_must_show() {
 
 /// Gives a client a wrong answer from a shard whose answers are judged.
 fn hear(read: Consistency, value_of: impl Fn(RequestId) -> RequestId, revision: u64, age_micros: u64) {
-    let (mut cluster, spared) = Spared::begin(2);
+    let (mut cluster, spared) = SparedShard::begin(2);
     let shard = spared.unwrap().shard;
     let leader = cluster.leader(shard, &NODES).unwrap();
     let write = cluster.write(leader, shard, 10).unwrap();

@@ -25,10 +25,10 @@ const INDEX_MAX: u64 = u64::MAX / 2;
 const TERM_MAX: u64 = 1 << 62;
 
 /// The number of lies, by their sender and subject.
-pub(super) type Lies = BTreeMap<(NodeId, About), u64>;
+pub(super) type Lies = BTreeMap<(NodeId, LieSubject), u64>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum About {
+pub(super) enum LieSubject {
     One(Option<ShardId>),
     /// A list, which is refused because of one of its shards.
     Several,
@@ -39,14 +39,14 @@ pub(super) type FreshProbes = BTreeMap<ShardId, (NodeId, u64)>;
 
 /// The questions of a node to others.
 #[derive(Default)]
-pub(super) struct Asked {
+pub(super) struct OutstandingRequests {
     /// The last round of leadership.
     pub(super) round: Option<LeadershipRound>,
     /// The questions of its last turn.
     pub(super) probes: FreshProbes,
 }
 
-impl Asked {
+impl OutstandingRequests {
     /// Whether this message answers an open question that another node was asked. A question counts as open if no input
     /// has arrived that may have ended it.
     fn answers_for_another(&self, from: NodeId, message: &PeerMessage) -> bool {
@@ -66,7 +66,7 @@ impl Asked {
 }
 
 /// The plain lies among the inputs that a node is about to handle.
-pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: Asked, inputs: &[Input]) -> Lies {
+pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: OutstandingRequests, inputs: &[Input]) -> Lies {
     let mut lies = Lies::new();
     for input in inputs {
         let answers_for_another = match input {
@@ -78,14 +78,16 @@ pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: Asked, inputs: &[Input]
         let Input::Peer { from, message } = input else { continue };
         let (is_lie, about) = match message {
             PeerMessage::LeadershipAsk { leaderships, .. } => {
-                (lies_asking(map, at.id(), *from, leaderships), About::Several)
+                (lies_asking(map, at.id(), *from, leaderships), LieSubject::Several)
             }
             PeerMessage::LeadershipAnswer { round, shards, .. } => {
                 let lies =
                     asked.round.is_some_and(|asked| lies_answering(map, at.id(), *from, (asked, *round), shards));
-                (lies, About::Several)
+                (lies, LieSubject::Several)
             }
-            message => (answers_for_another || is_plain_lie(map, at.id(), *from, message), About::One(message.shard())),
+            message => {
+                (answers_for_another || is_plain_lie(map, at.id(), *from, message), LieSubject::One(message.shard()))
+            }
         };
         if is_lie && hears(at, about) {
             *lies.entry((*from, about)).or_default() += 1;
@@ -109,8 +111,8 @@ pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
     let heard = || lies.iter().filter(|((_, about), _)| hears(at, *about));
     for ((from, about), told) in heard() {
         let (told, refused) = match about {
-            About::One(shard) => (*told, refused(from, Some(*shard))),
-            About::Several => {
+            LieSubject::One(shard) => (*told, refused(from, Some(*shard))),
+            LieSubject::Several => {
                 let all = heard().filter(|((other, _), _)| other == from).map(|(_, told)| told).sum();
                 (all, refused(from, None))
             }
@@ -121,8 +123,8 @@ pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
 }
 
 /// A replica that is out of service before or after a turn need not judge the messages of that turn.
-fn hears(at: &Node, about: About) -> bool {
-    let About::One(Some(shard)) = about else { return true };
+fn hears(at: &Node, about: LieSubject) -> bool {
+    let LieSubject::One(Some(shard)) = about else { return true };
     !at.shard_status(shard).is_some_and(|status| status.quarantined)
 }
 

@@ -19,7 +19,7 @@ const AGE_MICROS_MAX: u64 = 1_000_000;
 
 /// The reason why the liar can't affect a shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Why {
+pub(super) enum SpareReason {
     /// The liar says nothing about the shard.
     Silent,
     /// The liar's node holds a replica, but the liar tells only harmless lies about the shard.
@@ -29,27 +29,27 @@ pub(super) enum Why {
 }
 
 /// A spared shard, with the term and leader that each of its nodes knew when the lies began.
-pub(super) struct Spared {
+pub(super) struct SparedShard {
     pub(super) shard: ShardId,
-    pub(super) why: Why,
+    pub(super) why: SpareReason,
     stood: Vec<(Term, Option<NodeId>)>,
 }
 
-impl Spared {
+impl SparedShard {
     /// The cluster that the first byte of a script asks for, and its spared shard, if there is one.
     pub(super) fn begin(byte: u8) -> (Cluster, Option<Self>) {
         let shard = ShardId([1, 2, 1, 0][usize::from(byte / 8 % 4)]);
         let spared = match byte % 8 {
             0 | 1 => None,
-            2 | 3 => Some((shard, Why::Silent)),
-            4 | 5 => Some((shard, Why::Harmless)),
+            2 | 3 => Some((shard, SpareReason::Silent)),
+            4 | 5 => Some((shard, SpareReason::Harmless)),
             _ => {
                 let is_foreign = |row: &&ShardRow| row.replica_on(LIAR).is_none();
                 let row = IN_PAIRS.map.shards.iter().find(is_foreign).expect("of three pairs one is without the liar");
-                Some((row.shard, Why::Foreign))
+                Some((row.shard, SpareReason::Foreign))
             }
         };
-        let is_foreign = spared.is_some_and(|(_, why)| why == Why::Foreign);
+        let is_foreign = spared.is_some_and(|(_, why)| why == SpareReason::Foreign);
         let mut cluster = Cluster::start(if is_foreign { &IN_PAIRS } else { &EVERYWHERE });
         let spared = spared.map(|(shard, why)| {
             cluster.driver.hooks.clients.judge(shard);
@@ -73,12 +73,12 @@ impl Spared {
     ) -> Option<PeerMessage> {
         match message {
             PeerMessage::LeadershipAsk { round, mut leaderships } => {
-                leaderships.retain(|claimed| self.why != Why::Silent || claimed.shard != self.shard);
+                leaderships.retain(|claimed| self.why != SpareReason::Silent || claimed.shard != self.shard);
                 // A connection identifies its node, so that the liar can't send this in another node's name.
                 (!HONEST.contains(&from)).then_some(PeerMessage::LeadershipAsk { round, leaderships })
             }
             PeerMessage::LeadershipAnswer { round, mut shards, promise_micros } => {
-                shards.retain(|shard| self.why != Why::Silent || *shard != self.shard);
+                shards.retain(|shard| self.why != SpareReason::Silent || *shard != self.shard);
                 (!HONEST.contains(&from)).then_some(PeerMessage::LeadershipAnswer { round, shards, promise_micros })
             }
             message if message.shard() != Some(self.shard) => Some(message),
@@ -88,10 +88,12 @@ impl Spared {
 
     fn is_harmless(&self, to: NodeId, from: NodeId, message: &PeerMessage, at: &Cluster) -> bool {
         match self.why {
-            Why::Silent => false,
+            SpareReason::Silent => false,
             _ if HONEST.contains(&from) => false,
-            Why::Foreign => true,
-            Why::Harmless => asks_only(message, self.shard, at) || plain::is_plain_lie(at.map(), to, from, message),
+            SpareReason::Foreign => true,
+            SpareReason::Harmless => {
+                asks_only(message, self.shard, at) || plain::is_plain_lie(at.map(), to, from, message)
+            }
         }
     }
 

@@ -156,7 +156,7 @@ impl Hooks for Wiretap {
                 CheckpointEvent::LoadFailed { shard, replica, reason: "there are no files".to_owned() }
             }
 
-            CheckpointJob::Offer { stream, .. } | CheckpointJob::Keep { stream, .. } => {
+            CheckpointJob::Offer { stream, .. } | CheckpointJob::OfferForBackup { stream, .. } => {
                 CheckpointEvent::OfferFailed { stream }
             }
             CheckpointJob::ReadPiece { stream, file, offset } => {
@@ -200,7 +200,7 @@ impl Hooks for Wiretap {
             | CheckpointJob::Pin { .. }
             | CheckpointJob::Release { .. }
             | CheckpointJob::Discard { .. }
-            | CheckpointJob::Forget { .. }
+            | CheckpointJob::RemoveCheckpoints { .. }
             | CheckpointJob::Scrub { .. } => return None,
         })
     }
@@ -208,7 +208,7 @@ impl Hooks for Wiretap {
     /// Bounds the inputs as the shell does, and checks that the node refuses every plain lie among them.
     fn turn(&mut self, node: &mut Node, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) {
         let rest = inputs.split_off(inputs.len().min(TURN_INPUTS_MAX));
-        let asked = plain::Asked {
+        let asked = plain::OutstandingRequests {
             round: self.asked.get(&node.id()).copied(),
             probes: self.fresh_probes.remove(&node.id()).unwrap_or_default(),
         };

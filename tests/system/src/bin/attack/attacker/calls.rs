@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use super::{
-    Crowd, floods,
+    AttackState, floods,
     frames::{
         ACK, DATA, END_HEADERS, END_STREAM, HEADER_BYTES, HEADERS, SAME_CALL_HEADERS, SETTINGS, WINDOW_UPDATE,
         call_headers, frame, handshake, header, indexed_call_headers, single, streaming,
@@ -72,7 +72,7 @@ async fn complete_handshake(mut stream: TcpStream) -> io::Result<TcpStream> {
 
 /// Sends the longest allowed message on every stream, except for its last byte. The server's windows are ignored: the
 /// server extends them as it reads, and data that it does not accept waits here.
-pub(super) async fn unfinished(crowd: &Crowd, stream: TcpStream) -> io::Result<()> {
+pub(super) async fn unfinished(crowd: &AttackState, stream: TcpStream) -> io::Result<()> {
     let (read, mut write) = complete_handshake(stream).await?.into_split();
     let length = message_bytes_max(crowd.port) - 1024;
     let send = async {
@@ -100,7 +100,7 @@ pub(super) async fn unfinished(crowd: &Crowd, stream: TcpStream) -> io::Result<(
 }
 
 /// Sends messages over the limit, and messages that claim 4 GiB, on one stream after the other.
-pub(super) async fn big_messages(crowd: &Crowd, stream: TcpStream, number: usize) -> io::Result<()> {
+pub(super) async fn big_messages(crowd: &AttackState, stream: TcpStream, number: usize) -> io::Result<()> {
     let (read, mut write) = complete_handshake(stream).await?.into_split();
     let send = async {
         for stream in streams(100_000) {
@@ -123,7 +123,7 @@ pub(super) async fn big_messages(crowd: &Crowd, stream: TcpStream, number: usize
 }
 
 /// Asks for large answers with the maximum window, and reads none of them.
-pub(super) async fn never_reads(crowd: &Crowd, stream: TcpStream) -> io::Result<()> {
+pub(super) async fn never_reads(crowd: &AttackState, stream: TcpStream) -> io::Result<()> {
     let mut get = vec![0x0a, u8::try_from(LARGE_KEY.len()).unwrap_or(0)];
     get.extend(LARGE_KEY.as_bytes());
     let message = [&prefix(get.len() as u32)[..], &get].concat();
@@ -147,11 +147,11 @@ pub(super) async fn never_reads(crowd: &Crowd, stream: TcpStream) -> io::Result<
 }
 
 /// Whether the other side has ended a connection, without reading from it.
-trait Ended {
+trait PeerClosed {
     fn is_closed_by_peer(&self) -> io::Result<bool>;
 }
 
-impl Ended for tokio::net::tcp::OwnedReadHalf {
+impl PeerClosed for tokio::net::tcp::OwnedReadHalf {
     fn is_closed_by_peer(&self) -> io::Result<bool> {
         Ok(self.as_ref().take_error()?.is_some())
     }

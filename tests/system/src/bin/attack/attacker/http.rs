@@ -7,7 +7,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use super::Crowd;
+use super::AttackState;
 
 /// The beginning of a request whose headers never end.
 pub(super) const HEADERS_BEGIN: &[u8] = b"GET /metrics HTTP/1.1\r\nhost: kv\r\n";
@@ -23,7 +23,7 @@ pub(super) fn slow_request() -> Vec<u8> {
 }
 
 /// Asks for the metrics again and again, on one connection for as long as it lasts.
-pub(super) async fn scrapes(crowd: &Crowd, mut stream: TcpStream) -> io::Result<()> {
+pub(super) async fn scrapes(crowd: &AttackState, mut stream: TcpStream) -> io::Result<()> {
     let request = b"GET /metrics HTTP/1.1\r\nhost: kv\r\n\r\n";
     let mut buffer = vec![0; 256 * 1024];
     loop {

@@ -52,7 +52,7 @@ pub(crate) struct Tally {
 }
 
 /// The state that the tasks of a kind share.
-pub(super) struct Crowd {
+pub(super) struct AttackState {
     target: SocketAddr,
     tally: Cell<Tally>,
     open: Cell<u64>,
@@ -60,7 +60,7 @@ pub(super) struct Crowd {
     port: Port,
 }
 
-impl Crowd {
+impl AttackState {
     /// Counts sent bytes.
     fn sent(&self, bytes: usize) {
         self.count(|tally| tally.sent_bytes += bytes as u64);
@@ -90,7 +90,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
     nice(19).map_err(|error| error.to_string())?;
     raise_file_limit();
 
-    let crowd = Rc::new(Crowd {
+    let crowd = Rc::new(AttackState {
         target,
         tally: Cell::default(),
         open: Cell::new(0),
@@ -135,7 +135,7 @@ fn raise_file_limit() {
 }
 
 /// One attacker: connection after connection.
-async fn one(crowd: Rc<Crowd>, attack: Attack, number: usize, mut random: fastrand::Rng) {
+async fn one(crowd: Rc<AttackState>, attack: Attack, number: usize, mut random: fastrand::Rng) {
     loop {
         match crowd.connect().await {
             Err(_) => crowd.count(|tally| tally.refused += 1),
@@ -157,7 +157,7 @@ async fn one(crowd: Rc<Crowd>, attack: Attack, number: usize, mut random: fastra
 }
 
 async fn attack_on(
-    crowd: &Crowd,
+    crowd: &AttackState,
     attack: Attack,
     stream: TcpStream,
     number: usize,

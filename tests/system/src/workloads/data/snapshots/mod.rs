@@ -44,13 +44,13 @@ impl Source {
 
 /// The reads of one kind that have succeeded.
 #[derive(Debug, Default)]
-struct Checked {
+struct CheckedReads {
     count: usize,
     /// The evidence against each that failed the check.
     wrong: Vec<String>,
 }
 
-impl Checked {
+impl CheckedReads {
     /// Takes the result of a read: its flaw, if it has one. A read that failed shows nothing.
     fn add(&mut self, read: Result<Option<String>>) {
         if let Ok(flaw) = read {
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     fn verdict(snapshots: usize, wrong_snapshots: usize, wrong_scans: usize) -> Verdict {
-        let checked = |count, wrong| Checked { count, wrong: vec![String::new(); wrong] };
+        let checked = |count, wrong| CheckedReads { count, wrong: vec![String::new(); wrong] };
         let mut finding = Finding::new("sums", String::new());
         checked(snapshots, wrong_snapshots).must_be_right("snapshots", &mut finding);
         checked(9, wrong_scans).must_fail("plain scans", &mut finding);

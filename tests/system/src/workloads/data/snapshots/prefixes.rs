@@ -14,7 +14,7 @@ use kv_client::{
     backup::{self, BackupOptions, Store, StoreOptions},
 };
 
-use super::{Checked, Source, WRONG_SCANS_MAX};
+use super::{CheckedReads, Source, WRONG_SCANS_MAX};
 use crate::workloads::data::{Finding, Task, number};
 
 /// Number of writers.
@@ -80,9 +80,9 @@ async fn write(mut task: Task, writer: &Writer) {
 }
 
 /// Returns the snapshots and the plain scans.
-async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (Checked, Checked) {
-    let mut snapshots = Checked::default();
-    let mut scans = Checked::default();
+async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (CheckedReads, CheckedReads) {
+    let mut snapshots = CheckedReads::default();
+    let mut scans = CheckedReads::default();
     while task.goes_on_after(READ_PAUSES).await {
         let writer = &writers[task.random.usize(..WRITERS)];
         let acknowledged = writer.acknowledged();
@@ -113,11 +113,11 @@ async fn scan_slowly(task: &mut Task, source: Source, writer: &Writer, acknowled
     Ok(flaw(&writer.prefix, first..acknowledged, numbers(&entries)))
 }
 
-async fn back_up(task: &mut Task, writers: &[Writer; WRITERS]) -> backup::Result<Checked> {
+async fn back_up(task: &mut Task, writers: &[Writer; WRITERS]) -> backup::Result<CheckedReads> {
     let directory = tempfile::tempdir().map_err(|error| backup::Error::Store(error.to_string()))?;
     let store = Store::create(&directory.path().to_string_lossy(), StoreOptions::default()).await?;
 
-    let mut backups = Checked::default();
+    let mut backups = CheckedReads::default();
     while task.goes_on_after(if backups.count == 0 { READ_PAUSES } else { BACKUP_PAUSES }).await {
         // Under faults a backup may fail, but never be wrong.
         let read = match read_backup(task, &store, writers).await {

@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use kv_client::{KeyEntry, Keys, Result};
 
-use super::{Checked, WRONG_SCANS_MAX};
+use super::{CheckedReads, WRONG_SCANS_MAX};
 use crate::workloads::data::{
     Finding, Task, number,
     transfers::{BALANCE, add_to_each, open_accounts},
@@ -70,8 +70,8 @@ async fn transfer(mut task: Task, mover: usize) -> usize {
     transfers
 }
 
-async fn audit(mut task: Task, bank: &'static str) -> Checked {
-    let mut snapshots = Checked::default();
+async fn audit(mut task: Task, bank: &'static str) -> CheckedReads {
+    let mut snapshots = CheckedReads::default();
     while task.goes_on_after(AUDIT_PAUSES).await {
         let read = read_snapshot(&mut task, bank).await;
         snapshots.add(task.noted(read));
@@ -93,8 +93,8 @@ async fn read_snapshot(task: &mut Task, bank: &str) -> Result<Option<String>> {
     Ok(flaw.map(|flaw| format!("at {opened:.3?} {flaw}")))
 }
 
-async fn audit_plainly(mut task: Task, bank: &'static str) -> Checked {
-    let mut scans = Checked::default();
+async fn audit_plainly(mut task: Task, bank: &'static str) -> CheckedReads {
+    let mut scans = CheckedReads::default();
     while scans.wrong.len() < WRONG_SCANS_MAX && task.goes_on_after(AUDIT_PAUSES).await {
         let entries = task.client().scan_prefix(task.key(bank)).await;
         scans.add(task.noted(entries).map(|entries| flaw_of_entries(&entries)));

@@ -14,15 +14,15 @@ use super::{CATCH_UP_TIMEOUT, Finding};
 #[derive(Debug)]
 pub(super) struct Record {
     /// Every put, by key and number.
-    pub(super) puts: BTreeMap<(String, i64), Fate>,
-    pub(super) watchers: Vec<Watched>,
+    pub(super) puts: BTreeMap<(String, i64), PutOutcome>,
+    pub(super) watchers: Vec<WatcherLog>,
     /// The scan after the last put.
     pub(super) scan: Result<Vec<Version>, String>,
 }
 
 /// The answer to a put.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Fate {
+pub(super) enum PutOutcome {
     /// It was acknowledged with this revision.
     Done(u64),
     Unknown,
@@ -45,14 +45,14 @@ impl fmt::Display for Version {
 
 /// The record of one watcher.
 #[derive(Debug)]
-pub(super) struct Watched {
+pub(super) struct WatcherLog {
     /// Whether it began with the entries that exist. Otherwise it began before the first put.
     pub(super) initial: bool,
-    pub(super) seen: Vec<Seen>,
+    pub(super) seen: Vec<WatchObservation>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Seen {
+pub(super) enum WatchObservation {
     Put(Version),
     Exists(Version),
     HistoryLost,
@@ -64,23 +64,23 @@ pub(super) enum Seen {
 }
 
 /// The numbers of the acknowledged puts, by key and revision.
-type Acknowledged<'a> = BTreeMap<&'a str, BTreeMap<u64, i64>>;
+type AcknowledgedPuts<'a> = BTreeMap<&'a str, BTreeMap<u64, i64>>;
 
 pub(super) fn judge(record: &Record) -> Finding {
-    let mut acknowledged = Acknowledged::new();
+    let mut acknowledged = AcknowledgedPuts::new();
     for ((key, number), fate) in &record.puts {
-        if let Fate::Done(revision) = fate {
+        if let PutOutcome::Done(revision) = fate {
             acknowledged.entry(key.as_str()).or_default().insert(*revision, *number);
         }
     }
 
-    let count = |is: fn(&Seen) -> bool| {
+    let count = |is: fn(&WatchObservation) -> bool| {
         record.watchers.iter().flat_map(|watched| &watched.seen).filter(|seen| is(seen)).count()
     };
     let puts = acknowledged.values().map(BTreeMap::len).sum();
-    let events = count(|seen| matches!(seen, Seen::Put(_)));
-    let resumed = count(|seen| matches!(seen, Seen::Resumed));
-    let lost = count(|seen| matches!(seen, Seen::HistoryLost));
+    let events = count(|seen| matches!(seen, WatchObservation::Put(_)));
+    let resumed = count(|seen| matches!(seen, WatchObservation::Resumed));
+    let lost = count(|seen| matches!(seen, WatchObservation::HistoryLost));
     let summary = format!(
         "{puts} puts, {events} events at {} watchers, {resumed} watches made anew, {lost} losses of history",
         record.watchers.len()
@@ -106,7 +106,7 @@ pub(super) fn judge(record: &Record) -> Finding {
         };
         let mut resumed = 0;
         for (at, seen) in watched.seen.iter().enumerate() {
-            resumed += usize::from(matches!(seen, Seen::Resumed));
+            resumed += usize::from(matches!(seen, WatchObservation::Resumed));
             if let Err(wrong) = view.take(seen) {
                 finding.violated(format!("watcher {watcher}, event {at}, made anew {resumed} times: {wrong}"));
             }
@@ -121,7 +121,7 @@ pub(super) fn judge(record: &Record) -> Finding {
     finding
 }
 
-fn judge_scan(record: &Record, acknowledged: &Acknowledged<'_>, scan: &[Version], finding: &mut Finding) {
+fn judge_scan(record: &Record, acknowledged: &AcknowledgedPuts<'_>, scan: &[Version], finding: &mut Finding) {
     for pair in scan.windows(2).filter(|pair| pair[0].key >= pair[1].key) {
         finding.violated(format!("the final scan has {} after {}", pair[1].key, pair[0].key));
     }
@@ -140,8 +140,8 @@ fn judge_scan(record: &Record, acknowledged: &Acknowledged<'_>, scan: &[Version]
 fn was_put(record: &Record, version: &Version) -> Result<(), String> {
     match record.puts.get(&(version.key.clone(), version.number)) {
         None => Err(format!("{version}, which no writer put")),
-        Some(Fate::NotApplied) => Err(format!("{version}, whose put was refused")),
-        Some(Fate::Done(revision)) if *revision != version.revision => {
+        Some(PutOutcome::NotApplied) => Err(format!("{version}, whose put was refused")),
+        Some(PutOutcome::Done(revision)) if *revision != version.revision => {
             Err(format!("{version}, whose put was acknowledged with revision {revision}"))
         }
         Some(_) => Ok(()),
@@ -151,7 +151,7 @@ fn was_put(record: &Record, version: &Version) -> Result<(), String> {
 /// The knowledge of one watcher after some of its events.
 struct View<'a> {
     record: &'a Record,
-    acknowledged: &'a Acknowledged<'a>,
+    acknowledged: &'a AcknowledgedPuts<'a>,
     last: BTreeMap<&'a str, &'a Version>,
     /// The keys and numbers of all events.
     told: BTreeSet<(&'a str, i64)>,
@@ -160,21 +160,21 @@ struct View<'a> {
 }
 
 impl<'a> View<'a> {
-    fn take(&mut self, seen: &'a Seen) -> Result<(), String> {
+    fn take(&mut self, seen: &'a WatchObservation) -> Result<(), String> {
         match seen {
-            Seen::Put(version) => self.change(version, false),
-            Seen::Exists(version) => self.change(version, true),
-            Seen::HistoryLost => {
+            WatchObservation::Put(version) => self.change(version, false),
+            WatchObservation::Exists(version) => self.change(version, true),
+            WatchObservation::HistoryLost => {
                 self.listed = Some(BTreeSet::new());
                 Ok(())
             }
-            Seen::Synced => {
+            WatchObservation::Synced => {
                 let listed = self.listed.take().ok_or("it got Synced outside a listing")?;
                 let missing = self.last.keys().find(|key| !listed.contains(*key));
                 missing.map_or(Ok(()), |key| Err(format!("its listing left out {key}")))
             }
-            Seen::Resumed => Ok(()),
-            Seen::Wrong(what) => Err(format!("it got {what}")),
+            WatchObservation::Resumed => Ok(()),
+            WatchObservation::Wrong(what) => Err(format!("it got {what}")),
         }
     }
 
@@ -228,25 +228,31 @@ mod tests {
         Version { key: "k".to_owned(), number, revision: number.unsigned_abs() * 10 }
     }
 
-    fn put(number: i64) -> Seen {
-        Seen::Put(version(number))
+    fn put(number: i64) -> WatchObservation {
+        WatchObservation::Put(version(number))
     }
 
-    fn exists(number: i64) -> Seen {
-        Seen::Exists(version(number))
+    fn exists(number: i64) -> WatchObservation {
+        WatchObservation::Exists(version(number))
     }
 
     /// The puts 1, 2 and 5 were acknowledged, 3 has an unknown outcome, and 4 was refused.
-    fn record(seen: &[Seen]) -> Record {
-        let fates = [Fate::Done(10), Fate::Done(20), Fate::Unknown, Fate::NotApplied, Fate::Done(50)];
+    fn record(seen: &[WatchObservation]) -> Record {
+        let fates = [
+            PutOutcome::Done(10),
+            PutOutcome::Done(20),
+            PutOutcome::Unknown,
+            PutOutcome::NotApplied,
+            PutOutcome::Done(50),
+        ];
         let puts = (1..).zip(fates).map(|(number, fate)| (("k".to_owned(), number), fate)).collect();
-        let seen = [&[Seen::Resumed][..], seen].concat();
-        Record { puts, watchers: vec![Watched { initial: false, seen }], scan: Ok(vec![version(5)]) }
+        let seen = [&[WatchObservation::Resumed][..], seen].concat();
+        Record { puts, watchers: vec![WatcherLog { initial: false, seen }], scan: Ok(vec![version(5)]) }
     }
 
     #[test]
     fn an_unknown_put_may_come_or_not_or_late() {
-        let late = Seen::Put(Version { revision: 60, ..version(3) });
+        let late = WatchObservation::Put(Version { revision: 60, ..version(3) });
         for rest in [vec![put(5)], vec![put(3), put(5)], vec![put(5), late]] {
             assert_eq!(judge(&record(&[vec![put(1), put(2)], rest].concat())).verdict(), Verdict::Ok);
         }
@@ -254,20 +260,27 @@ mod tests {
 
     #[test]
     fn a_loss_of_history_excuses_one_gap() {
-        for listed in [vec![exists(5), Seen::Synced], vec![exists(1), Seen::Synced, put(2), put(5)]] {
-            assert_eq!(judge(&record(&[vec![put(1), Seen::HistoryLost], listed].concat())).verdict(), Verdict::Ok);
+        for listed in
+            [vec![exists(5), WatchObservation::Synced], vec![exists(1), WatchObservation::Synced, put(2), put(5)]]
+        {
+            assert_eq!(
+                judge(&record(&[vec![put(1), WatchObservation::HistoryLost], listed].concat())).verdict(),
+                Verdict::Ok
+            );
         }
-        judge(&record(&[Seen::HistoryLost, exists(1), put(5)])).assert_refuses("missed the acknowledged 2");
-        judge(&record(&[put(1), Seen::HistoryLost, Seen::Synced])).assert_refuses("left out k");
-        judge(&record(&[put(1), put(2), Seen::HistoryLost, exists(1)])).assert_refuses("out of order");
+        judge(&record(&[WatchObservation::HistoryLost, exists(1), put(5)])).assert_refuses("missed the acknowledged 2");
+        judge(&record(&[put(1), WatchObservation::HistoryLost, WatchObservation::Synced])).assert_refuses("left out k");
+        judge(&record(&[put(1), put(2), WatchObservation::HistoryLost, exists(1)])).assert_refuses("out of order");
         judge(&record(&[put(1), exists(5)])).assert_refuses("outside a listing");
     }
 
     #[test]
     fn gaps_repetitions_and_inventions_are_refused() {
-        judge(&record(&[put(1), Seen::Resumed, put(5)])).assert_refuses("missed the acknowledged 2 at revision 20");
+        judge(&record(&[put(1), WatchObservation::Resumed, put(5)]))
+            .assert_refuses("missed the acknowledged 2 at revision 20");
         judge(&record(&[put(2), put(5)])).assert_refuses("missed the acknowledged 1");
-        judge(&record(&[put(1), Seen::Resumed, put(1), put(2), put(5)])).assert_refuses("twice or out of order");
+        judge(&record(&[put(1), WatchObservation::Resumed, put(1), put(2), put(5)]))
+            .assert_refuses("twice or out of order");
         judge(&record(&[put(1), put(2), put(5), put(3)])).assert_refuses("twice or out of order");
         judge(&record(&[put(1), put(2), put(4), put(5)])).assert_refuses("whose put was refused");
         judge(&record(&[put(1), put(2), put(5), put(6)])).assert_refuses("which no writer put");
@@ -285,6 +298,9 @@ mod tests {
 
     #[test]
     fn a_watcher_that_only_lists_does_not_pass() {
-        assert_eq!(judge(&record(&[Seen::HistoryLost, exists(5), Seen::Synced])).verdict(), Verdict::Undecided);
+        assert_eq!(
+            judge(&record(&[WatchObservation::HistoryLost, exists(5), WatchObservation::Synced])).verdict(),
+            Verdict::Undecided
+        );
     }
 }

@@ -16,7 +16,7 @@ use futures_util::future::join_all;
 use kv_client::{Client, Durability, Event, KeyEntry, Outcome, WatchToken, Watching};
 use tokio::time::{Instant, sleep, timeout};
 
-use self::judge::{Fate, Record, Seen, Version, Watched};
+use self::judge::{PutOutcome, Record, Version, WatchObservation, WatcherLog};
 use super::{Finding, RETRY_DELAY, Task, number, text};
 
 /// Number of writers.
@@ -33,10 +33,10 @@ const AWAY_MILLIS_MAX: u64 = 1_000;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The entries of the final scan, once it has ended.
-type Goal = Arc<OnceLock<Vec<Version>>>;
+type FinalScan = Arc<OnceLock<Vec<Version>>>;
 
 pub(super) async fn run(mut task: Task) -> Finding {
-    let goal = Goal::default();
+    let goal = FinalScan::default();
     let mut watchers = Vec::new();
     for (initial, resumes) in WATCHERS {
         // A watch from now must have started before the first put. The other kind starts among the puts.
@@ -60,7 +60,7 @@ fn version(entry: &KeyEntry) -> Version {
     Version { key: text(&entry.key), number: number(&entry.value).unwrap_or(0), revision: entry.revision.0 }
 }
 
-async fn write(mut task: Task, writer: usize) -> Vec<((String, i64), Fate)> {
+async fn write(mut task: Task, writer: usize) -> Vec<((String, i64), PutOutcome)> {
     let mut puts = Vec::new();
     let mut number = 0;
     while task.goes_on().await {
@@ -69,9 +69,9 @@ async fn write(mut task: Task, writer: usize) -> Vec<((String, i64), Fate)> {
         let key = task.key(&key.to_string());
         let result = task.client().put(&key, number.to_string()).durability(Durability::Sync).await;
         let fate = match task.noted(result) {
-            Ok(receipt) => receipt.revision.map_or(Fate::Unknown, |revision| Fate::Done(revision.0)),
-            Err(error) if error.outcome() == Outcome::Unknown => Fate::Unknown,
-            Err(_) => Fate::NotApplied,
+            Ok(receipt) => receipt.revision.map_or(PutOutcome::Unknown, |revision| PutOutcome::Done(revision.0)),
+            Err(error) if error.outcome() == Outcome::Unknown => PutOutcome::Unknown,
+            Err(_) => PutOutcome::NotApplied,
         };
         puts.push(((key, number), fate));
     }
@@ -88,8 +88,8 @@ async fn start(task: &mut Task, initial: bool) -> Option<Watching> {
 }
 
 /// Notes the events of a watch. Without one, it starts a watch that begins with the entries that exist.
-async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: Goal) -> Watched {
-    let mut watched = Watched { initial: watching.is_none(), seen: Vec::new() };
+async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: FinalScan) -> WatcherLog {
+    let mut watched = WatcherLog { initial: watching.is_none(), seen: Vec::new() };
     let watching = match watching {
         Some(watching) => Some(watching),
         None => {
@@ -121,19 +121,19 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
 
         let Ok(next) = timeout(RETRY_DELAY, watching.next()).await else { continue };
         let Some(result) = next else {
-            watched.seen.push(Seen::Wrong("the end of its watch".to_owned()));
+            watched.seen.push(WatchObservation::Wrong("the end of its watch".to_owned()));
             return watched;
         };
         let seen = match task.noted(result) {
-            Ok(Event::Put(entry)) => Seen::Put(version(&entry)),
-            Ok(Event::Exists(entry)) => Seen::Exists(version(&entry)),
-            Ok(Event::HistoryLost) => Seen::HistoryLost,
-            Ok(Event::Synced) => Seen::Synced,
+            Ok(Event::Put(entry)) => WatchObservation::Put(version(&entry)),
+            Ok(Event::Exists(entry)) => WatchObservation::Exists(version(&entry)),
+            Ok(Event::HistoryLost) => WatchObservation::HistoryLost,
+            Ok(Event::Synced) => WatchObservation::Synced,
             Ok(Event::Progress(_)) | Err(_) => continue,
-            Ok(other) => Seen::Wrong(format!("{other:?}, although no key is deleted")),
+            Ok(other) => WatchObservation::Wrong(format!("{other:?}, although no key is deleted")),
         };
 
-        if let Seen::Put(version) | Seen::Exists(version) = &seen {
+        if let WatchObservation::Put(version) | WatchObservation::Exists(version) = &seen {
             reached.insert(version.key.clone(), version.revision);
         }
         watched.seen.push(seen);
@@ -141,14 +141,14 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
 }
 
 /// Stays away for a while, and starts a watch behind the token. After a failure the watcher reads on in its old watch.
-async fn resume(task: &mut Task, token: &str, watched: &mut Watched) -> Option<Watching> {
+async fn resume(task: &mut Task, token: &str, watched: &mut WatcherLog) -> Option<Watching> {
     sleep(Duration::from_millis(task.random.u64(..AWAY_MILLIS_MAX))).await;
     let Ok(parsed) = token.parse::<WatchToken>() else {
-        watched.seen.push(Seen::Wrong(format!("the token {token}, which can't be parsed")));
+        watched.seen.push(WatchObservation::Wrong(format!("the token {token}, which can't be parsed")));
         return None;
     };
     let result = task.client().watch_prefix(task.key("")).after(parsed).await;
     let watching = task.noted(result).ok()?;
-    watched.seen.push(Seen::Resumed);
+    watched.seen.push(WatchObservation::Resumed);
     Some(watching)
 }

@@ -38,7 +38,7 @@ pub(crate) enum BlobCommand {
     Put {
         /// The blob; if it ends with a slash, the file's name is added
         #[arg(value_name = "BUCKET/NAME", value_parser = target)]
-        blob: Place,
+        blob: BlobPath,
         /// The file, or - for standard input
         file: PathBuf,
         /// Only if the blob is absent
@@ -58,7 +58,7 @@ pub(crate) enum BlobCommand {
     Get {
         /// The blob
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
-        blob: Place,
+        blob: BlobPath,
         /// The file, which is replaced once all bytes have come, and keeps its owner and mode; or - for standard output
         #[arg(default_value = "-")]
         file: PathBuf,
@@ -76,7 +76,7 @@ pub(crate) enum BlobCommand {
     Rm {
         /// The blob
         #[arg(value_name = "BUCKET/NAME", value_parser = blob)]
-        blob: Place,
+        blob: BlobPath,
         /// Only if the blob is at this revision
         #[arg(long, value_name = "REVISION", value_parser = kv_client::text::number::<u64>)]
         if_revision: Option<u64>,
@@ -104,22 +104,22 @@ pub(crate) struct Grace {
 
 /// A bucket, and a name in it.
 #[derive(Clone, Debug)]
-pub(crate) struct Place {
+pub(crate) struct BlobPath {
     bucket: String,
     name: String,
 }
 
-fn blob(text: &str) -> Result<Place, &'static str> {
+fn blob(text: &str) -> Result<BlobPath, &'static str> {
     match text.split_once('/') {
-        Some((bucket, name)) if !name.is_empty() => Ok(Place { bucket: bucket.to_owned(), name: name.to_owned() }),
+        Some((bucket, name)) if !name.is_empty() => Ok(BlobPath { bucket: bucket.to_owned(), name: name.to_owned() }),
         _ => Err("write the bucket and the name, as in photos/cat.jpg"),
     }
 }
 
 /// The target of a put, which may also be a whole bucket with its slash.
-fn target(text: &str) -> Result<Place, &'static str> {
+fn target(text: &str) -> Result<BlobPath, &'static str> {
     match text.split_once('/') {
-        Some((bucket, "")) => Ok(Place { bucket: bucket.to_owned(), name: String::new() }),
+        Some((bucket, "")) => Ok(BlobPath { bucket: bucket.to_owned(), name: String::new() }),
         _ => blob(text),
     }
 }
@@ -171,7 +171,7 @@ pub(crate) async fn run(common: &Common, command: BlobCommand, output: &Output) 
 
 async fn put(
     bucket: Bucket,
-    target: &Place,
+    target: &BlobPath,
     source: Source,
     condition: Option<u64>,
     output: &Output,
@@ -193,7 +193,12 @@ async fn put(
 }
 
 /// The name of the new blob. As with `cp`, a target that ends with a slash is a folder, in which the file keeps its name.
-async fn name_to_put(bucket: &Bucket, target: &Place, source: &Source, condition: Option<u64>) -> Result<String, Exit> {
+async fn name_to_put(
+    bucket: &Bucket,
+    target: &BlobPath,
+    source: &Source,
+    condition: Option<u64>,
+) -> Result<String, Exit> {
     let folder = &target.name;
     if !folder.is_empty() && !folder.ends_with('/') {
         return Ok(target.name.clone());

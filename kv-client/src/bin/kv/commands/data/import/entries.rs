@@ -37,8 +37,8 @@ pub(super) fn read(
     let mut dump = Dump::new(options);
     while let Some(object) = objects.next()? {
         let goes_on = match recognize(&object).map_err(|cause| InputError { line: object.line, cause })? {
-            Recognized::Etcd(part) => dump.take(part, &object)?.all(&mut take),
-            Recognized::Entry(entry) => {
+            ParsedObject::Etcd(part) => dump.take(part, &object)?.all(&mut take),
+            ParsedObject::Entry(entry) => {
                 dump.pass(&entry)?;
                 take(entry)
             }
@@ -52,16 +52,16 @@ pub(super) fn read(
     Ok(dump.report())
 }
 
-enum Recognized {
+enum ParsedObject {
     Entry(Entry),
     Etcd(Part),
 }
 
-fn recognize(object: &Object) -> Result<Recognized, String> {
+fn recognize(object: &Object) -> Result<ParsedObject, String> {
     if let Some(part) = object.part {
-        return Ok(Recognized::Etcd(part));
+        return Ok(ParsedObject::Etcd(part));
     }
-    parse(object).map(Recognized::Entry).or_else(|cause| Part::of(object).map(Recognized::Etcd).ok_or(cause))
+    parse(object).map(ParsedObject::Entry).or_else(|cause| Part::of(object).map(ParsedObject::Etcd).ok_or(cause))
 }
 
 fn parse(object: &Object) -> Result<Entry, String> {

@@ -37,8 +37,8 @@ const RESERVED_PREFIXES: [&str; 3] = ["topics/", "blobs/", "tickets/"];
 pub(super) struct DumpOptions {
     /// For keys with a lease in etcd: skip, permanent, or a time to live such as 60s; without it they are left out, and the
     /// exit code is 4
-    #[arg(long, value_name = "CHOICE", value_parser = Leased::parse)]
-    leased: Option<Leased>,
+    #[arg(long, value_name = "CHOICE", value_parser = LeasePolicy::parse)]
+    leased: Option<LeasePolicy>,
     /// Accept a dump of etcd whose values are empty, although it looks like the output of --keys-only
     #[arg(long)]
     empty_values: bool,
@@ -46,13 +46,13 @@ pub(super) struct DumpOptions {
 
 /// The treatment of keys with leases.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Leased {
+enum LeasePolicy {
     Skip,
     Permanent,
     Ttl(Duration),
 }
 
-impl Leased {
+impl LeasePolicy {
     fn parse(text: &str) -> Result<Self, String> {
         match text {
             "skip" => Ok(Self::Skip),
@@ -177,9 +177,9 @@ impl Dump {
         if pair.lease.is_some_and(|id| id != 0 && id != "0") {
             self.leased += 1;
             match self.options.leased {
-                None | Some(Leased::Skip) => return Ok(()),
-                Some(Leased::Permanent) => {}
-                Some(Leased::Ttl(time)) => ttl = Some(time),
+                None | Some(LeasePolicy::Skip) => return Ok(()),
+                Some(LeasePolicy::Permanent) => {}
+                Some(LeasePolicy::Ttl(time)) => ttl = Some(time),
             }
         }
 
@@ -248,9 +248,9 @@ impl Dump {
                 "left out {leased}, since a dump does not say when leases end. Import it again with a time to live, as in \
                  `--leased 60s`, or with `--leased permanent` or `--leased skip`"
             )),
-            Some(Leased::Skip) => notes.push(format!("skipped {leased}")),
-            Some(Leased::Permanent) => notes.push(format!("{leased} will never expire")),
-            Some(Leased::Ttl(time)) => notes.push(format!("{leased} will expire after {}", console::time_left(Some(time)))),
+            Some(LeasePolicy::Skip) => notes.push(format!("skipped {leased}")),
+            Some(LeasePolicy::Permanent) => notes.push(format!("{leased} will never expire")),
+            Some(LeasePolicy::Ttl(time)) => notes.push(format!("{leased} will expire after {}", console::time_left(Some(time)))),
         }
 
         if self.is_stripped && self.leased == 0 {

@@ -84,7 +84,7 @@ A dump of etcd is recognized and decoded:
   kv import dump.json"#;
 
 /// An entry with its share of [`IN_FLIGHT_BYTES_MAX`].
-type Queued = (Entry, OwnedSemaphorePermit);
+type QueuedEntry = (Entry, OwnedSemaphorePermit);
 
 /// An input that is open, and checked if it is a file.
 #[derive(Debug)]
@@ -97,7 +97,7 @@ pub(crate) struct Source {
 
 /// The reason for which an import ends early.
 #[derive(Debug)]
-enum Stop {
+enum StopReason {
     InvalidInput(InputError),
     Failed(Error),
     Interrupted,
@@ -162,18 +162,18 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
         false => format!("The lines before line {next_line} are written. Go on with --from-line {next_line}"),
     };
     match written {
-        Err(Stop::InvalidInput(InputError { line, cause })) if imported == 0 => {
+        Err(StopReason::InvalidInput(InputError { line, cause })) if imported == 0 => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Nothing was written.")))
         }
         // A new export has another moment and other lines, so --from-line would mix two snapshots.
-        Err(Stop::InvalidInput(InputError { line, cause })) if cause.ends_with(super::record::INCOMPLETE) => {
+        Err(StopReason::InvalidInput(InputError { line, cause })) if cause.ends_with(super::record::INCOMPLETE) => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    Keys of earlier lines are written.")))
         }
-        Err(Stop::InvalidInput(InputError { line, cause })) => {
+        Err(StopReason::InvalidInput(InputError { line, cause })) => {
             Err(Exit::Usage(format!("{name}: line {line}: {cause}\n    {resume}")))
         }
-        Err(Stop::Failed(error)) => Err(Exit::stopped(error, resume)),
-        Err(Stop::Interrupted) => Err(Exit::Failure(format!("interrupted. {resume}"))),
+        Err(StopReason::Failed(error)) => Err(Exit::stopped(error, resume)),
+        Err(StopReason::Interrupted) => Err(Exit::Failure(format!("interrupted. {resume}"))),
         Ok(written) => {
             let report =
                 reader.join().map_err(|_| Exit::Failure(format!("{name} was not read to its end. {resume}")))?;
@@ -186,7 +186,11 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
 }
 
 /// Hands an entry to the writer once there is room for it. Returns false if the writer has stopped.
-async fn enqueue(entry: Entry, budget: &Arc<Semaphore>, writer: &mpsc::Sender<Result<Queued, InputError>>) -> bool {
+async fn enqueue(
+    entry: Entry,
+    budget: &Arc<Semaphore>,
+    writer: &mpsc::Sender<Result<QueuedEntry, InputError>>,
+) -> bool {
     let bytes = u32::try_from(entry.key.len() + entry.value.len()).expect("the sizes of an entry are checked");
     let share = Arc::clone(budget).acquire_many_owned(bytes).await.expect("the semaphore is never closed");
     writer.send(Ok((entry, share))).await.is_ok()
@@ -214,18 +218,18 @@ fn tell(Imported { written, mut left_out }: Imported, report: Report, output: &O
 /// none of them lands behind those of the next import. All lines before `next_line` are written.
 async fn write(
     client: &Client,
-    mut read: mpsc::Receiver<Result<Queued, InputError>>,
+    mut read: mpsc::Receiver<Result<QueuedEntry, InputError>>,
     parallel: usize,
     next_line: &mut u64,
     bar: &ProgressBar,
     interrupted: impl Future<Output = ()>,
-) -> Result<Imported, Stop> {
+) -> Result<Imported, StopReason> {
     let import = &import::Import::new(client, ImportOptions::default());
     let mut interrupted = pin!(interrupted);
     let mut writes = FuturesOrdered::new();
     let mut keys = HashSet::new();
     let mut taken = Vec::new();
-    let mut waiting: Option<Queued> = None;
+    let mut waiting: Option<QueuedEntry> = None;
     let mut first_part_line = None;
     let mut end = None;
 
@@ -243,12 +247,12 @@ async fn write(
 
         tokio::select! {
             biased;
-            () = &mut interrupted, if end.is_none() => end = Some(Err(Stop::Interrupted)),
+            () = &mut interrupted, if end.is_none() => end = Some(Err(StopReason::Interrupted)),
             Some((written, entry, _share)) = writes.next() => {
                 keys.remove(&entry.key);
                 if let Err(error) = written {
                     *next_line = entry.line;
-                    end = Some(Err(Stop::Failed(error)));
+                    end = Some(Err(StopReason::Failed(error)));
                     writes.count().await;
                     break;
                 }
@@ -257,20 +261,20 @@ async fn write(
             }
             next = receive(&mut read, &mut taken), if end.is_none() && waiting.is_none() => match next {
                 Some(Ok(entry)) => waiting = Some(entry),
-                Some(Err(mistake)) => end = Some(Err(Stop::InvalidInput(mistake))),
+                Some(Err(mistake)) => end = Some(Err(StopReason::InvalidInput(mistake))),
                 None => end = Some(Ok(())),
             },
         }
     }
 
-    if let Some(Err(Stop::InvalidInput(mistake))) = &end {
+    if let Some(Err(StopReason::InvalidInput(mistake))) = &end {
         *next_line = mistake.line;
     }
     *next_line = first_part_line.unwrap_or(u64::MAX).min(*next_line);
     end.unwrap_or(Ok(()))?;
     tokio::select! {
-        finished = import.finish() => finished.map_err(Stop::Failed),
-        () = interrupted => Err(Stop::Interrupted),
+        finished = import.finish() => finished.map_err(StopReason::Failed),
+        () = interrupted => Err(StopReason::Interrupted),
     }
 }
 
@@ -298,7 +302,7 @@ mod tests {
     }
 
     /// Imports lines 1, 3, 5 and so on, each with its number as the value. Returns the line from which to go on.
-    async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, Stop>) {
+    async fn import(client: &Client, keys: &[&'static str], from_line: u64) -> (u64, Result<Imported, StopReason>) {
         let (sender, read) = mpsc::channel(keys.len());
         let budget = Arc::new(Semaphore::new(IN_FLIGHT_BYTES_MAX));
         for (line, key) in (1..).step_by(2).zip(keys).filter(|(line, _)| *line >= from_line) {
@@ -318,7 +322,7 @@ mod tests {
         kv.fail(Failure::new(ErrorKind::Unavailable).puts().key("c"));
         let (next_line, stopped) = import(&client, &keys, 1).await;
         assert_eq!(next_line, 5, "{next_line} {stopped:?}");
-        assert!(matches!(stopped, Err(Stop::Failed(_))), "{next_line} {stopped:?}");
+        assert!(matches!(stopped, Err(StopReason::Failed(_))), "{next_line} {stopped:?}");
         assert_eq!(client.get("c").await.unwrap(), None, "no later line of the key overtakes it");
         assert!(matches!(import(&client, &keys, next_line).await, (12, Ok(_))));
         let values: Vec<_> = client.scan_prefix("").await.unwrap().into_iter().map(|entry| entry.value).collect();

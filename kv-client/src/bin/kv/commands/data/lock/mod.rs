@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-use self::processes::{Family, Fate};
+use self::processes::{ProcessTree, Termination};
 use crate::output::{exit::Exit, shown};
 
 /// The variable in which the command finds the fencing number.
@@ -79,7 +79,7 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
             return Err(Exit::Status(8, Some(format!("the lock \"{name}\" was lost, and the command {fate}"))));
         }
     }
-    match ended?.map_or(1, Fate::code) {
+    match ended?.map_or(1, Termination::code) {
         0 => Ok(()),
         code => Err(Exit::Status(code, None)),
     }
@@ -110,7 +110,7 @@ async fn take(
     loop {
         tokio::select! {
             biased;
-            Some(kind) = signals.next() => match code.replace(Fate::Killed(kind as i32).code()) {
+            Some(kind) = signals.next() => match code.replace(Termination::Killed(kind as i32).code()) {
                 None => stop.notify_one(),
                 Some(code) => return Err(Exit::Status(code, None)),
             },
@@ -131,7 +131,7 @@ async fn supervise(
     command: &[OsString],
     guard: &LockGuard,
     signals: &mut (impl Stream<Item = Signal> + Unpin),
-) -> Result<Option<Fate>, Exit> {
+) -> Result<Option<Termination>, Exit> {
     let failure = |error: io::Error| Exit::Failure(format!("the command can't be watched: {error}"));
     let mut children = signal(SignalKind::child()).map_err(failure)?;
     let mut family = start(command, guard)?;
@@ -171,9 +171,9 @@ async fn supervise(
     }
 }
 
-fn start(command: &[OsString], guard: &LockGuard) -> Result<Family, Exit> {
+fn start(command: &[OsString], guard: &LockGuard) -> Result<ProcessTree, Exit> {
     let (program, arguments) = command.split_first().ok_or_else(|| Exit::Usage("the command is missing".to_owned()))?;
-    Family::start(Command::new(program).args(arguments).env(TOKEN_VARIABLE, guard.token().to_string()))
+    ProcessTree::start(Command::new(program).args(arguments).env(TOKEN_VARIABLE, guard.token().to_string()))
         .map_err(|error| not_started(program, &error))
 }
 
@@ -184,7 +184,7 @@ pub(crate) fn not_started(program: &OsStr, error: &io::Error) -> Exit {
 }
 
 /// Ends the command and the processes that it has started.
-pub(crate) async fn end(family: &mut Family) {
+pub(crate) async fn end(family: &mut ProcessTree) {
     family.send_to_all(Signal::SIGTERM);
     let until = Instant::now() + GRACE;
     while family.lives() && Instant::now() < until {

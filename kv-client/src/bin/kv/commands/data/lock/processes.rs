@@ -27,7 +27,7 @@ static COMMANDS: Mutex<Commands> = Mutex::new(Commands { running: BTreeMap::new(
 
 struct Commands {
     /// The place for the fate of each command that runs, by its id.
-    running: BTreeMap<u32, Arc<OnceLock<Fate>>>,
+    running: BTreeMap<u32, Arc<OnceLock<Termination>>>,
     /// The number of all commands so far, and of the families that are not dropped yet.
     started: u64,
     families: usize,
@@ -45,11 +45,14 @@ impl Commands {
                 Ok(Some(ended)) => ended,
                 Ok(None) => return true,
                 Err(_) => {
-                    std::mem::take(&mut self.running).into_values().for_each(|fate| _ = fate.set(Fate::Exited(1)));
+                    std::mem::take(&mut self.running)
+                        .into_values()
+                        .for_each(|fate| _ = fate.set(Termination::Exited(1)));
                     return false;
                 }
             };
-            let ended = status.exit_status().map(Fate::Exited).or(status.terminating_signal().map(Fate::Killed));
+            let ended =
+                status.exit_status().map(Termination::Exited).or(status.terminating_signal().map(Termination::Killed));
             if let Some(ended) = ended
                 && let Some(fate) = self.running.remove(&id.as_raw_nonzero().get().cast_unsigned())
             {
@@ -61,12 +64,12 @@ impl Commands {
 
 /// A command with all its descendants.
 #[derive(Debug)]
-pub(crate) struct Family {
+pub(crate) struct ProcessTree {
     /// Its id is not given to another process while it has no fate.
     command: u32,
     /// Its place among all commands, from 1.
     number: u64,
-    fate: Arc<OnceLock<Fate>>,
+    fate: Arc<OnceLock<Termination>>,
     /// Ids with the start time of their process, which tells it from a later one with the same id.
     members: BTreeMap<u32, String>,
     /// The children that `kv` had before, as after `exec` in a shell. `None` if it adopts no processes, or if another
@@ -76,13 +79,13 @@ pub(crate) struct Family {
 
 /// The end of a process.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Fate {
+pub(crate) enum Termination {
     Exited(i32),
     /// By the signal with this number. Real-time signals have no name.
     Killed(i32),
 }
 
-impl Fate {
+impl Termination {
     /// The status that a shell shows.
     pub(crate) fn code(self) -> u8 {
         match self {
@@ -103,7 +106,7 @@ struct Process {
     started: String,
 }
 
-impl Family {
+impl ProcessTree {
     pub(crate) fn start(command: &mut Command) -> io::Result<Self> {
         let mut commands = Commands::lock();
         let is_alone = adopt_orphans() && commands.families == 0;
@@ -119,7 +122,7 @@ impl Family {
     }
 
     /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
-    pub(crate) fn fate(&mut self) -> Option<Fate> {
+    pub(crate) fn fate(&mut self) -> Option<Termination> {
         Commands::lock().reap();
         self.fate.get().copied()
     }
@@ -181,7 +184,7 @@ impl Family {
     }
 }
 
-impl Drop for Family {
+impl Drop for ProcessTree {
     fn drop(&mut self) {
         Commands::lock().families -= 1;
     }

@@ -16,7 +16,7 @@ use tokio::{
 
 use super::{
     Consume,
-    handover::{self, Pipe},
+    dispatch::{self, Pipe},
 };
 use crate::{
     commands::{data::lock, topics::signals},
@@ -109,7 +109,7 @@ impl Runner {
         let failure = |error| Exit::Failure(format!("the command can't be watched: {error}"));
         let mut children = signal(SignalKind::child()).map_err(failure)?;
         let mut signals = signals()?;
-        let mut family = handover::start(&self.wanted.command, job)?;
+        let mut family = dispatch::start(&self.wanted.command, job)?;
         let status = async {
             loop {
                 // Waiting first lets `kv` hear of its own signal before the end of the command.

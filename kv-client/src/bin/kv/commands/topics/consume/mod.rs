@@ -4,7 +4,7 @@
 //! way it is given back, or comes again after its visibility time.
 
 mod commands;
-mod handover;
+mod dispatch;
 mod printing;
 
 use std::{ffi::OsString, time::Duration};

@@ -11,7 +11,7 @@ use kv_client::{
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 
-use super::{Consume, handover::Pipe};
+use super::{Consume, dispatch::Pipe};
 use crate::{
     commands::topics::{LAST_WRITE_MAX, Signals, add_message, signals, tolerate_transient},
     output::{Output, exit::Exit},

@@ -22,31 +22,31 @@ use crate::{
 };
 
 const TOPIC_ID: u64 = 7;
-/// The longest visibility time, delay or pause, but for the long pauses of [`Style::Patient`].
+/// The longest visibility time, delay or pause, but for the long pauses of [`UsagePattern::LongDelays`].
 pub(super) const TIME_MILLIS_MAX: u64 = 4_000;
 /// Longer than the key `clock` lasts at least, so that the shard has to renew that.
 const LONG_PAUSE_MILLIS: u64 = 62_000;
 
 /// The way in which a partition is used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Style {
+pub(super) enum UsagePattern {
     Plain,
     /// It is created as ordered.
     Ordered,
     /// A few messages are postponed for long.
-    Patient,
+    LongDelays,
     /// It gets large batches, and most attempts fail or are abandoned. So retries wait in timers.
     RetryStorm,
     /// A stormy queue in which every other message keeps failing. So its head needs pages.
     Scattered,
 }
 
-impl Style {
+impl UsagePattern {
     pub(super) fn draw(rng: &mut Rng, plan: &Plan) -> Self {
         let can_storm = plan.slice_records_max >= SLICE_RECORDS_MAX && plan.data.publish_millis <= 400;
         match rng.u32(..10) {
             0 => Self::Ordered,
-            1 => Self::Patient,
+            1 => Self::LongDelays,
             2..6 if can_storm => Self::RetryStorm,
             6 if can_storm => Self::Scattered,
             _ => Self::Plain,
@@ -57,20 +57,20 @@ impl Style {
     pub(super) fn published_max(self) -> u64 {
         match self {
             Self::Ordered => 60,
-            Self::Plain | Self::Patient | Self::Scattered => 900,
+            Self::Plain | Self::LongDelays | Self::Scattered => 900,
             Self::RetryStorm => 1_400,
         }
     }
 }
 
 /// All that a user's next call is drawn from.
-pub(super) struct Draw<'a> {
+pub(super) struct CallGenerator<'a> {
     pub(super) rng: &'a mut Rng,
     pub(super) partition: &'a Partition,
     /// `None` until the partition exists.
     pub(super) ledger: Option<&'a Ledger>,
     pub(super) groups: usize,
-    pub(super) style: Style,
+    pub(super) style: UsagePattern,
     /// Whether the call may need level 4.
     pub(super) uses_timers: bool,
     /// Whether it may need level 5.
@@ -87,7 +87,7 @@ pub(super) fn group(number: usize) -> Name {
     Name::new(format!("g{number}")).expect("it is a name")
 }
 
-impl Draw<'_> {
+impl CallGenerator<'_> {
     pub(super) fn command(&mut self, action: TopicAction) -> Transaction {
         let topic_id = if self.rng.u32(..8) == 0 { 0 } else { TOPIC_ID };
         let command = TopicCommand { partition: self.partition.clone(), topic_id, action };
@@ -96,7 +96,9 @@ impl Draw<'_> {
 
     /// Whether this call is one of the many in a stormy partition that are large, or fail.
     fn is_storming(&mut self) -> bool {
-        matches!(self.style, Style::RetryStorm | Style::Scattered) && !self.is_draining && self.rng.u32(..5) > 0
+        matches!(self.style, UsagePattern::RetryStorm | UsagePattern::Scattered)
+            && !self.is_draining
+            && self.rng.u32(..5) > 0
     }
 
     fn is_spread(&mut self) -> bool {
@@ -167,7 +169,7 @@ impl Draw<'_> {
     }
 
     fn limits(&mut self) -> Limits {
-        if self.style == Style::Scattered {
+        if self.style == UsagePattern::Scattered {
             let messages_max = [0, 500][self.rng.usize(..2)];
             return Limits { messages_max, drops_oldest: true, is_queue: true, ..Limits::default() };
         }
@@ -200,8 +202,8 @@ impl Draw<'_> {
         transaction.requirements.push((key.clone(), Revision(0)));
         transaction.mutations.push(Mutation { key, put: Some((record, Lifetime::Forever)) });
 
-        if self.uses_timers && (self.style == Style::Ordered || self.rng.bool()) {
-            let is_ordered = self.style == Style::Ordered;
+        if self.uses_timers && (self.style == UsagePattern::Ordered || self.rng.bool()) {
+            let is_ordered = self.style == UsagePattern::Ordered;
             let extra = Extra { topic_id: TOPIC_ID, tuning: self.tuning(), is_ordered, ..Extra::default() };
             let record = Value::new(extra.encode()).expect("it is short");
             transaction
@@ -220,7 +222,7 @@ impl Draw<'_> {
     /// A rare large batch leaves more messages than one command may delete.
     pub(super) fn publish(&mut self) -> Transaction {
         let is_rare = self.rng.u32(..60) == 0 && self.ledger.is_some_and(|ledger| ledger.next() < 150);
-        let is_large = (is_rare && self.style != Style::Ordered) || self.is_storming();
+        let is_large = (is_rare && self.style != UsagePattern::Ordered) || self.is_storming();
         let count = if is_large { OFFSETS_MAX } else { [1, 1, 2, 3][self.rng.usize(..4)] };
         let message = |at| {
             let padding = ".".repeat([1, 1, 10, 60][self.rng.usize(..4)]);
@@ -246,7 +248,7 @@ impl Draw<'_> {
 
     /// Settles some deliveries. It keeps those that it extends, now and then one that it has settled, and may forget the rest.
     pub(super) fn settle(&mut self, group: &Name, held: &mut Vec<(u64, u64)>) -> Transaction {
-        if self.style == Style::Scattered && !self.is_draining {
+        if self.style == UsagePattern::Scattered && !self.is_draining {
             let verdicts = [Verdict::RetryAfter(Ttl::clamped(TIME_MILLIS_MAX)), Verdict::Done];
             let settle = |(offset, token)| Settlement { offset, token, verdict: verdicts[offset as usize % 2] };
             return self.with_writes(TopicAction::Ack(group.clone(), held.drain(..).map(settle).collect()));
@@ -272,7 +274,7 @@ impl Draw<'_> {
             let (verdict, keeps) = match self.rng.u32(..16) {
                 _ if self.is_draining => (Verdict::Done, false),
                 _ if is_storming => (Verdict::RetryAfter(self.time()), false),
-                2 if self.style == Style::Patient && self.uses_timers && self.rng.u32(..4) == 0 => {
+                2 if self.style == UsagePattern::LongDelays && self.uses_timers && self.rng.u32(..4) == 0 => {
                     (Verdict::RetryAfter(Ttl::clamped(LONG_PAUSE_MILLIS)), false)
                 }
                 0 | 1 => (Verdict::Extend(self.time()), true),

@@ -25,13 +25,13 @@ use kv_core::{
 };
 
 use self::{
-    draw::{Draw, Style, TIME_MILLIS_MAX, group},
+    draw::{CallGenerator, TIME_MILLIS_MAX, UsagePattern, group},
     roles::Role,
 };
 use super::DataEvent;
 use crate::{
     invariants::{
-        data::topics::{DELIVERED, Judged, Ledger},
+        data::topics::{CheckResult, DELIVERED, Ledger},
         facts::{TopicRun, TopicStep},
     },
     simulator::{
@@ -58,7 +58,7 @@ struct User {
     partition: Partition,
     /// The number of groups that have consumers there.
     groups: usize,
-    style: Style,
+    style: UsagePattern,
     role: Role,
     /// Whether it has no call under way, and none scheduled.
     rests: bool,
@@ -74,7 +74,7 @@ impl TopicUsers {
         for number in 0..plan.data.partitions {
             let partition = Partition::new(&topic, number).expect("a plan has few");
             let groups = rng.usize(1..=3);
-            let style = Style::draw(&mut styles, plan);
+            let style = UsagePattern::draw(&mut styles, plan);
             let consumers = (0..2 * groups).map(|number| Role::consumer(group(number / 2)));
             let roles = consumers.chain([Role::Publisher, Role::Publisher, Role::subscriber(), Role::Operator]);
             users.extend(roles.map(|role| User { partition: partition.clone(), groups, style, role, rests: true }));
@@ -107,7 +107,7 @@ impl World {
         self.queue.push(self.now + 1 + after, Event::Data(DataEvent::Topic(user)));
     }
 
-    fn role_of(&mut self, user: usize) -> (&mut Role, Draw<'_>) {
+    fn role_of(&mut self, user: usize) -> (&mut Role, CallGenerator<'_>) {
         let has_timers = self.observer.level(META_SHARD) >= Some(Level::TOPIC_TIMERS);
         let will_have_timers = self.plan.members.newest() >= Level::TOPIC_TIMERS;
         let TopicUsers { rng, users, is_draining, .. } = &mut self.data.topics;
@@ -116,7 +116,7 @@ impl World {
         // A few calls are enough to show that a cluster at level 3 refuses them.
         let is_early =
             will_have_timers && !has_timers && self.data.topic_judge.ledger(partition).is_some() && rng.u32(..10) == 0;
-        let draw = Draw {
+        let draw = CallGenerator {
             rng,
             ledger: self.data.topic_judge.ledger(partition),
             partition,
@@ -232,7 +232,7 @@ impl World {
         }
     }
 
-    fn demand(&mut self, judged: Judged) {
+    fn demand(&mut self, judged: CheckResult) {
         if let Err((property, what)) = judged {
             self.fail(property, what);
         }
@@ -267,7 +267,7 @@ impl World {
             return 0;
         }
 
-        let ordered = users.iter().filter(|user| matches!(user.style, Style::Ordered));
+        let ordered = users.iter().filter(|user| matches!(user.style, UsagePattern::Ordered));
         let messages = ordered.filter_map(|user| Some(self.data.topic_judge.ledger(&user.partition)?.next())).max();
         messages.unwrap_or(0) * (1_000 * WAIT_MILLIS_MAX + self.plan.workload.deadline_micros)
     }

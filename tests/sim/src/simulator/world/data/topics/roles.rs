@@ -6,10 +6,10 @@ use kv_core::{
     topic::{Awaited, Cursor, Head, Name, Partition, TopicAction, TopicResult},
 };
 
-use super::draw::Draw;
+use super::draw::CallGenerator;
 use crate::{
-    invariants::data::topics::{Judged, Ledger},
-    simulator::world::chance,
+    invariants::data::topics::{CheckResult, Ledger},
+    simulator::world::random,
 };
 
 /// A user's role, with the state that it keeps between calls.
@@ -44,7 +44,7 @@ impl Role {
     }
 
     /// Its next call; `None` if it has nothing to do.
-    pub(super) fn next(&mut self, draw: &mut Draw<'_>) -> Option<Operation> {
+    pub(super) fn next(&mut self, draw: &mut CallGenerator<'_>) -> Option<Operation> {
         let transaction = match self {
             Self::Publisher if draw.ledger.is_none() => draw.create(),
             Self::Consumer { .. } | Self::Operator if draw.ledger.is_none() => draw.command(TopicAction::Sweep),
@@ -77,7 +77,12 @@ impl Role {
     }
 
     /// Takes the answer to its call; `None` if that has failed.
-    pub(super) fn answered(&mut self, operation: &Operation, answer: Option<&Answer>, draw: &Draw<'_>) -> Judged {
+    pub(super) fn answered(
+        &mut self,
+        operation: &Operation,
+        answer: Option<&Answer>,
+        draw: &CallGenerator<'_>,
+    ) -> CheckResult {
         match (self, operation, answer) {
             (Self::Subscriber { next, last_hash, .. }, _, Some(Answer::Messages(messages))) => {
                 let Some(ledger) = draw.ledger else { return Ok(()) };
@@ -128,7 +133,7 @@ impl Role {
     }
 
     /// The time before its next call. A slow consumer often takes longer than its visibility time.
-    pub(super) fn pause_micros(&self, draw: &mut Draw<'_>) -> u64 {
+    pub(super) fn pause_micros(&self, draw: &mut CallGenerator<'_>) -> u64 {
         let pauses = match self {
             _ if draw.ledger.is_none() => 1,
             _ if draw.is_draining => 0,
@@ -137,7 +142,7 @@ impl Role {
             Self::Consumer { .. } if draw.rng.u32(..6) == 0 => 3,
             _ => 0,
         };
-        chance::lasting(draw.rng, 1_000 * draw.plan.publish_millis * pauses).min(5_000_000)
+        random::lasting(draw.rng, 1_000 * draw.plan.publish_millis * pauses).min(5_000_000)
     }
 
     /// The offset of a message that it has yet to deal with.

@@ -23,14 +23,14 @@ use kv_core::{
     types::{NodeId, ShardId},
 };
 
-use super::Next;
+use super::BurstEvent;
 use crate::simulator::{
     plan::bursts::Burst,
-    world::{World, cluster::network::End},
+    world::{World, cluster::network::Endpoint},
 };
 
 /// A cut link, in one direction.
-pub type Cut = (End, End);
+pub type CutLink = (Endpoint, Endpoint);
 
 impl World {
     /// Cuts the network into a shape for a while.
@@ -42,7 +42,7 @@ impl World {
         let mut order: Vec<usize> = (0..nodes).collect();
         rng.shuffle(&mut order);
 
-        let mut cuts: Vec<Cut> = match burst {
+        let mut cuts: Vec<CutLink> = match burst {
             Burst::Bridge => bridge(&order),
             Burst::Ring => ring(&order),
             Burst::Isolate | Burst::IsolateLeader => between(nodes, |one| one == node),
@@ -71,11 +71,11 @@ impl World {
             return self.flap(cuts, false, period, self.now + 2 * lasts);
         }
         self.network.cut_all(&cuts);
-        self.schedule_next(lasts, Next::Fix(cuts));
+        self.schedule_next(lasts, BurstEvent::Fix(cuts));
     }
 
     /// Cuts the links if they are whole, fixes them if they are cut, and schedules the next change.
-    pub(crate) fn flap(&mut self, cuts: Vec<Cut>, are_cut: bool, period: u64, until: u64) {
+    pub(crate) fn flap(&mut self, cuts: Vec<CutLink>, are_cut: bool, period: u64, until: u64) {
         if are_cut {
             self.network.fix_all(&cuts);
             if self.now >= until {
@@ -85,7 +85,7 @@ impl World {
             self.network.cut_all(&cuts);
         }
         let after = self.bursts.rng.u64(period / 2..=period + period / 2);
-        self.schedule_next(after, Next::Flap { cuts, are_cut: !are_cut, period, until });
+        self.schedule_next(after, BurstEvent::Flap { cuts, are_cut: !are_cut, period, until });
     }
 
     /// Resets a node's connections, or only some of them.
@@ -105,7 +105,7 @@ impl World {
         self.reset_connections_of(node);
 
         let lasts = self.bursts.lasts();
-        self.schedule_next(lasts, Next::Fix(cuts));
+        self.schedule_next(lasts, BurstEvent::Fix(cuts));
     }
 
     /// Makes links to a node, or links everywhere, hold back their messages.
@@ -127,7 +127,7 @@ impl World {
             self.ask_for_transfer(leader, shard, to);
         }
         if self.now < until {
-            self.schedule_next(period, Next::Transfer { period, until });
+            self.schedule_next(period, BurstEvent::Transfer { period, until });
         }
     }
 
@@ -143,12 +143,12 @@ impl World {
 }
 
 /// All links between nodes of which exactly one is `inside`.
-fn between(nodes: usize, inside: impl Fn(usize) -> bool) -> Vec<Cut> {
+fn between(nodes: usize, inside: impl Fn(usize) -> bool) -> Vec<CutLink> {
     cuts_where(nodes, |one, other| inside(one) != inside(other))
 }
 
 /// Cuts for a bridge: the first node of the order reaches all others, and these reach only the nodes of their half.
-fn bridge(order: &[usize]) -> Vec<Cut> {
+fn bridge(order: &[usize]) -> Vec<CutLink> {
     let half = order.len().div_ceil(2);
     let place = |node: usize| order.iter().position(|other| *other == node).unwrap_or(0);
     cuts_where(order.len(), |one, other| {
@@ -158,7 +158,7 @@ fn bridge(order: &[usize]) -> Vec<Cut> {
 }
 
 /// Cuts for a ring: each node reaches its two neighbours in the order; with three nodes, only the next one.
-fn ring(order: &[usize]) -> Vec<Cut> {
+fn ring(order: &[usize]) -> Vec<CutLink> {
     let nodes = order.len();
     let place = |node: usize| order.iter().position(|other| *other == node).unwrap_or(0);
     cuts_where(nodes, |from, to| {
@@ -167,7 +167,7 @@ fn ring(order: &[usize]) -> Vec<Cut> {
     })
 }
 
-fn cuts_where(nodes: usize, cut: impl Fn(usize, usize) -> bool) -> Vec<Cut> {
+fn cuts_where(nodes: usize, cut: impl Fn(usize, usize) -> bool) -> Vec<CutLink> {
     let pairs = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
     pairs.filter(|(from, to)| from != to && cut(*from, *to)).collect()
 }
@@ -176,7 +176,7 @@ fn cuts_where(nodes: usize, cut: impl Fn(usize, usize) -> bool) -> Vec<Cut> {
 mod tests {
     use super::*;
 
-    fn joined(cuts: &[Cut], nodes: usize, node: usize) -> usize {
+    fn joined(cuts: &[CutLink], nodes: usize, node: usize) -> usize {
         let whole = |from, to| !cuts.contains(&(from, to));
         (0..nodes).filter(|other| *other == node || (whole(node, *other) && whole(*other, node))).count()
     }

@@ -9,33 +9,33 @@
 //! The limits of each kind are described where it is made: [`links`], [`crate::simulator::world::cluster::clock`], [`stalls`],
 //! [`slowness`], [`lasting`].
 
-pub(crate) mod lasting;
 pub mod links;
 pub mod slowness;
 pub(crate) mod stalls;
+pub(crate) mod sustained;
 
 use fastrand::Rng;
 
-use self::{links::Cut, slowness::Slow};
+use self::{links::CutLink, slowness::SlownessKind};
 use crate::simulator::{
     plan::{
         Plan,
         bursts::{ALL, Burst},
     },
-    world::{World, chance},
+    world::{World, random},
 };
 
 /// The next event of a burst.
 #[derive(Clone, Debug)]
-pub enum Next {
+pub enum BurstEvent {
     /// A burst begins.
     Begin(Burst),
     /// These links carry messages again.
-    Fix(Vec<Cut>),
+    Fix(Vec<CutLink>),
     /// Links that flap are cut or fixed.
     Flap {
         /// The links.
-        cuts: Vec<Cut>,
+        cuts: Vec<CutLink>,
         /// Whether they are cut now.
         are_cut: bool,
         /// How long each state lasts, in microseconds.
@@ -53,31 +53,31 @@ pub enum Next {
         until: u64,
     },
     /// The node gets all of its processor again.
-    Feed(usize),
+    EndStarvation(usize),
     /// A node turns slow, or is as fast as before.
     Slow {
         /// The node.
         node: usize,
         /// The way in which it is slow.
-        how: Slow,
+        how: SlownessKind,
         /// Whether it is slow from now on.
         is_slow: bool,
     },
     /// A node in a crash loop is killed.
     Kill(usize),
     /// These links carry long messages again.
-    CarryLong(Vec<Cut>),
+    EndLengthLimit(Vec<CutLink>),
 }
 
 /// Draws the bursts.
 #[derive(Debug)]
-pub struct BurstMaker {
+pub struct BurstInjector {
     pub(crate) rng: Rng,
     kinds: Vec<(Burst, f64)>,
     lasts_micros: u64,
 }
 
-impl BurstMaker {
+impl BurstInjector {
     /// The bursts of a plan.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
@@ -91,12 +91,12 @@ impl BurstMaker {
 
     /// Draws the next burst and the time until then, in microseconds; `None` if the plan has no bursts.
     fn draw(&mut self) -> Option<(u64, Burst)> {
-        chance::next_of(&mut self.rng, &self.kinds)
+        random::next_of(&mut self.rng, &self.kinds)
     }
 
     /// Draws how long a burst lasts, in microseconds, from an exponential distribution.
     pub(crate) fn lasts(&mut self) -> u64 {
-        chance::lasting(&mut self.rng, self.lasts_micros)
+        random::lasting(&mut self.rng, self.lasts_micros)
     }
 }
 
@@ -104,28 +104,28 @@ impl World {
     /// Schedules the next burst, if the plan has any.
     pub(crate) fn schedule_burst(&mut self) {
         if let Some((after, burst)) = self.bursts.draw() {
-            self.schedule_next(after, Next::Begin(burst));
+            self.schedule_next(after, BurstEvent::Begin(burst));
         }
     }
 
     /// Handles the next event of a burst; the quiet phase ends all bursts.
-    pub(crate) fn next_of_burst(&mut self, next: Next) {
+    pub(crate) fn next_of_burst(&mut self, next: BurstEvent) {
         if self.quiet {
             return;
         }
         match next {
-            Next::Begin(burst) => {
+            BurstEvent::Begin(burst) => {
                 self.begin_burst(burst);
                 self.schedule_burst();
             }
-            Next::Fix(cuts) => self.network.fix_all(&cuts),
-            Next::Flap { cuts, are_cut, period, until } => self.flap(cuts, are_cut, period, until),
-            Next::Clear(burst) => self.network.weather.clear(burst),
-            Next::Transfer { period, until } => self.transfer_again(period, until),
-            Next::Feed(node) => self.machines[node].starved = None,
-            Next::Slow { node, how, is_slow } => self.set_slow(node, how, is_slow),
-            Next::Kill(node) => self.kill_in_loop(node),
-            Next::CarryLong(links) => self.network.limit_length(&links, usize::MAX),
+            BurstEvent::Fix(cuts) => self.network.fix_all(&cuts),
+            BurstEvent::Flap { cuts, are_cut, period, until } => self.flap(cuts, are_cut, period, until),
+            BurstEvent::Clear(burst) => self.network.weather.clear(burst),
+            BurstEvent::Transfer { period, until } => self.transfer_again(period, until),
+            BurstEvent::EndStarvation(node) => self.machines[node].starved = None,
+            BurstEvent::Slow { node, how, is_slow } => self.set_slow(node, how, is_slow),
+            BurstEvent::Kill(node) => self.kill_in_loop(node),
+            BurstEvent::EndLengthLimit(links) => self.network.limit_length(&links, usize::MAX),
         }
     }
 
@@ -140,7 +140,7 @@ impl World {
             Burst::Loss | Burst::Duplicates | Burst::Reorder | Burst::Minutes | Burst::Corrupt => {
                 self.network.weather.disturb(burst, &mut self.bursts.rng);
                 let lasts = self.bursts.lasts();
-                self.schedule_next(lasts, Next::Clear(burst));
+                self.schedule_next(lasts, BurstEvent::Clear(burst));
             }
             Burst::Reset => self.reset_some(node),
             Burst::Reject => self.reject(node),

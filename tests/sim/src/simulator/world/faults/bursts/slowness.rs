@@ -4,12 +4,12 @@
 //!
 //! *Never produced*: a link that is slow in one direction only.
 
-use super::Next;
-use crate::simulator::world::{World, cluster::machine::Starved};
+use super::BurstEvent;
+use crate::simulator::world::{World, cluster::machine::CpuThrottle};
 
 /// The ways in which a node is slow.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Slow {
+pub enum SlownessKind {
     /// Its syncs take a hundred times as long.
     Disk,
     /// It runs for 5 ms in every 100.
@@ -18,19 +18,21 @@ pub enum Slow {
     Link,
 }
 
-impl Slow {
+impl SlownessKind {
     /// All of them.
     pub const ALL: [Self; 3] = [Self::Disk, Self::Cpu, Self::Link];
 }
 
 impl World {
     /// Makes a node slow, or ends that.
-    pub(crate) fn set_slow(&mut self, node: usize, how: Slow, is_slow: bool) {
+    pub(crate) fn set_slow(&mut self, node: usize, how: SlownessKind, is_slow: bool) {
         self.trace.tell(self.now, || format!("n{} {how:?} slow: {is_slow}", node + 1));
         match how {
-            Slow::Disk => self.machines[node].slow_factor = if is_slow { 100 } else { 1 },
-            Slow::Cpu => self.machines[node].starved = is_slow.then_some(Starved { period: 100_000, phase: 0 }),
-            Slow::Link => self.network.delay(node, if is_slow { 50_000 } else { 0 }),
+            SlownessKind::Disk => self.machines[node].slow_factor = if is_slow { 100 } else { 1 },
+            SlownessKind::Cpu => {
+                self.machines[node].starved = is_slow.then_some(CpuThrottle { period: 100_000, phase: 0 })
+            }
+            SlownessKind::Link => self.network.delay(node, if is_slow { 50_000 } else { 0 }),
         }
     }
 
@@ -38,14 +40,14 @@ impl World {
     pub(super) fn slow_down(&mut self, first: usize) {
         let nodes = self.machines.len();
         let rng = &mut self.bursts.rng;
-        let how = Slow::ALL[rng.usize(..Slow::ALL.len())];
+        let how = SlownessKind::ALL[rng.usize(..SlownessKind::ALL.len())];
         let count = [1, 1, 1, 2, nodes][rng.usize(..5)].min(nodes);
         let spells = [1, 1, 3][rng.usize(..3)];
         let spell_micros = rng.u64(4_000_000..30_000_000) / spells;
 
         for node in (first..first + count).map(|node| node % nodes) {
             for change in 0..2 * spells {
-                self.schedule_next(change * spell_micros, Next::Slow { node, how, is_slow: change % 2 == 0 });
+                self.schedule_next(change * spell_micros, BurstEvent::Slow { node, how, is_slow: change % 2 == 0 });
             }
         }
     }

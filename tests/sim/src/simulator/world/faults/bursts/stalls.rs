@@ -8,10 +8,10 @@
 //! *Never produced*: a pause between two outputs of the same turn (for all others that is the same as late messages,
 //! which the network produces); threads of one node that are starved separately.
 
-use super::Next;
+use super::BurstEvent;
 use crate::simulator::{
     plan::bursts::Burst,
-    world::{Event, World, cluster::machine::Starved},
+    world::{Event, World, cluster::machine::CpuThrottle},
 };
 
 impl World {
@@ -26,9 +26,9 @@ impl World {
             _ => {
                 let period = [20_000, 100_000, 500_000, 2_000_000][self.bursts.rng.usize(..4)];
                 let phase = self.bursts.rng.u64(..period);
-                self.machines[node].starved = Some(Starved { period, phase });
+                self.machines[node].starved = Some(CpuThrottle { period, phase });
                 let lasts = 2 * self.bursts.lasts();
-                self.schedule_next(lasts, Next::Feed(node));
+                self.schedule_next(lasts, BurstEvent::EndStarvation(node));
             }
         }
     }

@@ -31,7 +31,7 @@ use kv_core::{
 
 use crate::{
     disk::{SECTOR_BYTES, SimDisk},
-    simulator::world::{World, faults::injector::Kind},
+    simulator::world::{World, faults::injector::FaultKind},
 };
 
 /// Bytes of a sector's stamp, its check included.
@@ -49,9 +49,9 @@ fn stamp(sector: &[u8]) -> Stamp {
 }
 
 /// A sector of a log that holds data: its file, its number, its stamp.
-type Written = (String, usize, Stamp);
+type WrittenSector = (String, usize, Stamp);
 
-fn written(disk: &SimDisk) -> Vec<Written> {
+fn written(disk: &SimDisk) -> Vec<WrittenSector> {
     let mut written = Vec::new();
     for path in disk.paths().into_iter().filter(|path| path.starts_with("log/")) {
         let content = disk.content(&path).unwrap_or_default();
@@ -68,12 +68,12 @@ pub(crate) const ANY_REPLICA: &str = "files/r";
 impl World {
     /// Stops the node, flips a bit or loses a sector, and starts it again. The node must repair the damage or refuse to
     /// start.
-    pub(crate) fn inject_corruption(&mut self, node: usize, kind: Kind) {
+    pub(crate) fn inject_corruption(&mut self, node: usize, kind: FaultKind) {
         if !self.all_are_bootstrapped() {
             // The damage would count for members that have no data yet.
             return;
         }
-        let is_log = kind == Kind::RotLog;
+        let is_log = kind == FaultKind::RotLog;
         if is_log && !self.atlas().admits_log(node) {
             return;
         }
@@ -108,7 +108,7 @@ impl World {
         let settings = self.plan.log_settings();
         match classify_corruption(&before, &disk, &settings) {
             CorruptionEffect::Harmless | CorruptionEffect::Refused => {}
-            CorruptionEffect::InTheHole => {
+            CorruptionEffect::LooksTorn => {
                 self.trace.tell(self.now, || format!("n{} would forget what it acknowledged", node + 1));
                 self.machines[node].refused = Some("its log looks torn by damage to its last blocks".to_owned());
             }
@@ -167,9 +167,9 @@ impl World {
         })
     }
 
-    pub(crate) fn corrupt_store(&mut self, node: usize, kind: Kind) {
+    pub(crate) fn corrupt_store(&mut self, node: usize, kind: FaultKind) {
         self.stop(node, true, "crashed before its key index is damaged");
-        if kind == Kind::StoreLost {
+        if kind == FaultKind::StoreLost {
             self.machines[node].store.lose();
         } else {
             let _altered = self.machines[node].store.corrupt_stored_index(&mut self.injector.rng);
@@ -252,7 +252,7 @@ pub enum CorruptionEffect {
     /// The log is refused.
     Refused,
     /// The log looks torn at a place behind which all sectors have lost their stamps.
-    InTheHole,
+    LooksTorn,
     /// Any other effect.
     Wrong(String),
 }
@@ -271,7 +271,7 @@ pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSett
         return CorruptionEffect::Harmless;
     }
     if ends_in_the_hole(before, after).iter().any(|end| open(end).is_ok_and(|shorter| shorter == says)) {
-        return CorruptionEffect::InTheHole;
+        return CorruptionEffect::LooksTorn;
     }
     CorruptionEffect::Wrong(format!("the log says {} instead of {}", in_short(&says), in_short(&said)))
 }
@@ -286,18 +286,18 @@ pub(crate) fn ends_in_the_hole(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk
     let mut blocks: Vec<Stamp> = sectors.iter().map(|(_, _, stamp)| *stamp).collect();
     blocks.dedup();
 
-    let stamp_of = |disk, (path, sector, _): &Written| {
+    let stamp_of = |disk, (path, sector, _): &WrittenSector| {
         sector_of(disk, path, *sector).map(|mut bytes| {
             bytes.truncate(STAMP_BYTES);
             bytes
         })
     };
-    let is_lost = |sector: &Written| stamp_of(before, sector) != stamp_of(after, sector);
+    let is_lost = |sector: &WrittenSector| stamp_of(before, sector) != stamp_of(after, sector);
 
     let mut ends = Vec::new();
     let cut = before.fork();
     for block in blocks.into_iter().rev() {
-        let of_block: Vec<&Written> = sectors.iter().filter(|(_, _, stamp)| *stamp == block).collect();
+        let of_block: Vec<&WrittenSector> = sectors.iter().filter(|(_, _, stamp)| *stamp == block).collect();
         let lost = of_block.iter().filter(|sector| is_lost(sector)).count();
         of_block.iter().for_each(|(path, sector, _)| cut.zero_sector(path, *sector as u64));
         if lost > 0 {

@@ -25,14 +25,14 @@ const WRITES_BACK_MAX: usize = 40;
 
 /// Draws these faults.
 #[derive(Debug)]
-pub(crate) struct NameFaults {
+pub(crate) struct DirectoryFaultInjector {
     rng: Rng,
     segments: Rng,
     trees: Option<Rng>,
     often: f64,
 }
 
-impl NameFaults {
+impl DirectoryFaultInjector {
     pub(crate) fn new(plan: &Plan) -> Self {
         let trees = plan.names.trees_go_back.then(|| plan.stream("trees that go back"));
         Self {
@@ -47,8 +47,8 @@ impl NameFaults {
 impl World {
     /// Schedules the next of these faults, if the plan has any.
     pub(crate) fn schedule_name_fault(&mut self) {
-        let NameFaults { rng, often, .. } = &mut self.name_faults;
-        self.queue.push_by_chance(self.now, rng, *often, Event::NameFault);
+        let DirectoryFaultInjector { rng, often, .. } = &mut self.name_faults;
+        self.queue.push_by_chance(self.now, rng, *often, Event::DirectoryFault);
     }
 
     /// Lets one of the next changes of names on a node fail.

@@ -17,7 +17,7 @@ use crate::{
             Plan,
             disk_faults::{DiskFault, KINDS},
         },
-        world::{Event, World, chance},
+        world::{Event, World, random},
     },
 };
 
@@ -45,7 +45,7 @@ impl DiskInjector {
     }
 
     fn draw(&mut self) -> Option<(u64, (DiskFault, &'static str))> {
-        chance::next_of(&mut self.rng, &self.kinds)
+        random::next_of(&mut self.rng, &self.kinds)
     }
 }
 

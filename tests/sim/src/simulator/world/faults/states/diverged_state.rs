@@ -195,7 +195,7 @@ impl World {
     /// Tells the checkers that a replica's state now stands at an index, and that it continues from there.
     pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) {
         let place = self.observer.state_begins(node, shard, index);
-        self.tell_one(&Fact::StateBegins { place, index });
+        self.tell_one(&Fact::StateReset { place, index });
     }
 
     /// Makes a change in each shard that has a replica whose state may be wrong.

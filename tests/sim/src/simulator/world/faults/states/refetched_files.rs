@@ -24,11 +24,11 @@ const RESTART_MICROS_MAX: u64 = 50_000;
 
 /// The progress of the chain of faults.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum RefetchPhase {
     /// No replica has received a checkpoint yet.
-    Waits,
+    Waiting,
     /// The files have arrived and are proven.
-    Taken,
+    Received,
     /// The replica uses the files; one may rot.
     Switched,
     /// A file has rotted, and all must arrive again.
@@ -42,13 +42,18 @@ enum Stage {
 pub(crate) struct Refetches {
     rng: Rng,
     left: u64,
-    stage: Stage,
+    stage: RefetchPhase,
     at: (usize, ReplicaId),
 }
 
 impl Refetches {
     pub(crate) fn new(plan: &Plan) -> Self {
-        Self { rng: plan.stream("refetched"), left: plan.refetched, stage: Stage::Waits, at: (0, ReplicaId(0)) }
+        Self {
+            rng: plan.stream("refetched"),
+            left: plan.refetched,
+            stage: RefetchPhase::Waiting,
+            at: (0, ReplicaId(0)),
+        }
     }
 
     /// Advances the chain by an event of a checkpoint thread.
@@ -57,15 +62,15 @@ impl Refetches {
             return;
         }
         match (self.stage, event) {
-            (Stage::Waits, CheckpointEvent::Verified { replica, .. }) => {
-                self.stage = Stage::Taken;
+            (RefetchPhase::Waiting, CheckpointEvent::Verified { replica, .. }) => {
+                self.stage = RefetchPhase::Received;
                 self.at = (node, *replica);
             }
-            (Stage::Taken, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
-                self.stage = Stage::Switched;
+            (RefetchPhase::Received, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
+                self.stage = RefetchPhase::Switched;
             }
-            (Stage::Corrupt { .. }, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
-                self.stage = Stage::Loaded;
+            (RefetchPhase::Corrupt { .. }, CheckpointEvent::Loaded { replica, .. }) if (node, *replica) == self.at => {
+                self.stage = RefetchPhase::Loaded;
             }
             _ => {}
         }
@@ -92,33 +97,33 @@ impl World {
 
         let own = format!("files/r{}/", at.1);
         let (next, power) = match *stage {
-            Stage::Waits | Stage::Taken => return,
-            Stage::Switched => {
+            RefetchPhase::Waiting | RefetchPhase::Received => return,
+            RefetchPhase::Switched => {
                 let is_corrupt = self.corrupt_file(node, &format!("{own}set-"), false).is_some();
                 if is_corrupt {
                     // Without stored indexes the next start finds the rot, and loads nothing before the files are back.
                     self.machines[node].store.lose();
                 }
-                (if is_corrupt { Stage::Corrupt { kills: 0 } } else { Stage::Waits }, false)
+                (if is_corrupt { RefetchPhase::Corrupt { kills: 0 } } else { RefetchPhase::Waiting }, false)
             }
-            Stage::Corrupt { kills } => {
+            RefetchPhase::Corrupt { kills } => {
                 let comes =
                     self.machines[node].disk.paths().iter().any(|path| path.starts_with(&format!("{own}staging-")));
                 if !comes || kills >= KILLS_MAX || rng.u32(..100) >= KILL_PERCENT {
                     return;
                 }
-                (Stage::Corrupt { kills: kills + 1 }, false)
+                (RefetchPhase::Corrupt { kills: kills + 1 }, false)
             }
-            Stage::Loaded if rng.u32(..100) < POWER_PERCENT => {
+            RefetchPhase::Loaded if rng.u32(..100) < POWER_PERCENT => {
                 *left -= 1;
                 self.counts.refetched += 1;
-                (Stage::Waits, true)
+                (RefetchPhase::Waiting, true)
             }
-            Stage::Loaded => return,
+            RefetchPhase::Loaded => return,
         };
 
         self.refetches.stage = next;
-        if next == Stage::Waits && !power {
+        if next == RefetchPhase::Waiting && !power {
             return;
         }
 

@@ -13,15 +13,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use kv_core::types::{Digest, LogIndex, ShardId};
 
 use crate::{
-    invariants::facts::{AppliedCommand, EntryMark, Fact, Place},
+    invariants::facts::{AppliedCommand, EntryFingerprint, Fact, ReplicaLocation},
     simulator::world::World,
 };
 
 /// An entry that a replica applied while its state may have been wrong.
 #[derive(Debug)]
-pub(crate) struct Unheard {
-    pub(crate) place: Place,
-    pub(crate) entry: EntryMark,
+pub(crate) struct UnreportedEntry {
+    pub(crate) place: ReplicaLocation,
+    pub(crate) entry: EntryFingerprint,
     pub(crate) commands: Vec<AppliedCommand>,
 }
 
@@ -29,7 +29,7 @@ pub(crate) struct Unheard {
 #[derive(Debug, Default)]
 pub(crate) struct RepairedStates {
     /// The entries that were applied, ascending by index.
-    unheard: BTreeMap<(usize, ShardId), Vec<Unheard>>,
+    unheard: BTreeMap<(usize, ShardId), Vec<UnreportedEntry>>,
     /// Checkpoints that hold a wrong state.
     spoiled: BTreeMap<(usize, ShardId), BTreeSet<(LogIndex, Digest)>>,
 }
@@ -37,14 +37,14 @@ pub(crate) struct RepairedStates {
 impl RepairedStates {
     /// Keeps an entry that a replica has applied. After a load the replica may apply the same entry again; only the
     /// last time counts.
-    pub(crate) fn keep(&mut self, node: usize, applied: Unheard) {
+    pub(crate) fn keep(&mut self, node: usize, applied: UnreportedEntry) {
         let unheard = self.unheard.entry((node, applied.place.shard)).or_default();
         unheard.retain(|earlier| earlier.entry.index < applied.entry.index);
         unheard.push(applied);
     }
 
     /// Takes the entries that were kept for a replica.
-    pub(crate) fn take(&mut self, node: usize, shard: ShardId) -> Vec<Unheard> {
+    pub(crate) fn take(&mut self, node: usize, shard: ShardId) -> Vec<UnreportedEntry> {
         self.unheard.remove(&(node, shard)).unwrap_or_default()
     }
 
@@ -105,7 +105,7 @@ impl World {
     /// they are left out.
     pub(crate) fn tell_unheard(&mut self, node: usize, shard: ShardId, right_at: LogIndex, loaded: bool) {
         let mut last = None;
-        for Unheard { place, entry, mut commands } in self.divergence.repaired.take(node, shard) {
+        for UnreportedEntry { place, entry, mut commands } in self.divergence.repaired.take(node, shard) {
             if entry.index <= right_at {
                 if let Some(outcomes) = self.observer.outcomes_at(shard, entry.index) {
                     commands.iter_mut().zip(outcomes).for_each(|(command, outcome)| command.outcome = outcome.clone());
@@ -114,7 +114,7 @@ impl World {
                 return;
             }
             if last != Some(LogIndex(entry.index.0 - 1)) {
-                self.tell_one(&Fact::StateBegins { place, index: LogIndex(entry.index.0 - 1) });
+                self.tell_one(&Fact::StateReset { place, index: LogIndex(entry.index.0 - 1) });
             }
             last = Some(entry.index);
             self.tell_one(&Fact::Applied { place, entry, commands });
@@ -130,10 +130,10 @@ mod tests {
 
     const SHARD: ShardId = ShardId(1);
 
-    fn applied(index: u64, hash: u64) -> Unheard {
-        let place = Place { shard: SHARD, ..Place::default() };
-        let entry = EntryMark { index: LogIndex(index), term: Term(2), hash };
-        Unheard { place, entry, commands: Vec::new() }
+    fn applied(index: u64, hash: u64) -> UnreportedEntry {
+        let place = ReplicaLocation { shard: SHARD, ..ReplicaLocation::default() };
+        let entry = EntryFingerprint { index: LogIndex(index), term: Term(2), hash };
+        UnreportedEntry { place, entry, commands: Vec::new() }
     }
 
     #[test]

@@ -1,0 +1,112 @@
+//! The geometry of the ring and of the curves.
+
+use std::{f64::consts::TAU, ops::RangeInclusive};
+
+use kv_core::types::{NodeId, ShardId};
+
+/// With more shards the ring shows no leaders, and each degree has the state of its worst shard.
+const ARCS_MAX: usize = 96;
+const DEGREES: usize = 360;
+/// Points of a curve.
+pub(super) const POINTS_MAX: usize = 60;
+
+/// How a shard is, from well to ill.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum State {
+    Whole,
+    Changing,
+    Degraded,
+    Unserved,
+}
+
+impl State {
+    pub(super) const ALL: [Self; 4] = [Self::Whole, Self::Changing, Self::Degraded, Self::Unserved];
+
+    /// The class of its colour.
+    pub(super) fn class(self) -> &'static str {
+        ["ok", "busy", "warning", "critical"][self as usize]
+    }
+
+    pub(super) fn name(self) -> &'static str {
+        ["whole", "changing", "degraded", "no leader"][self as usize]
+    }
+}
+
+/// A piece of the ring, which has the radius 100 around the origin.
+#[derive(Debug, PartialEq)]
+pub(super) struct RingSegment {
+    /// Its ends, in turns clockwise from the top.
+    turns: (f64, f64),
+    pub(super) state: State,
+    /// Its shard with its leader, if the ring has room for single shards.
+    pub(super) shard: Option<(ShardId, Option<NodeId>)>,
+}
+
+impl RingSegment {
+    pub(super) fn new(arc: &RangeInclusive<u64>, state: State, shard: ShardId, leader: Option<NodeId>) -> Self {
+        let turns = |position: u64| position as f64 / u64::MAX as f64;
+        Self { turns: (turns(*arc.start()), turns(*arc.end())), state, shard: Some((shard, leader)) }
+    }
+
+    /// The `d` of its middle line. It has two halves, because one arc of SVG can't close a circle.
+    pub(super) fn path(&self, radius: f64) -> String {
+        let (first, last) = self.turns;
+        let gap = if self.shard.is_some() { ((last - first) / 8.0).min(0.0015) } else { 0.0 };
+        let [from, middle, to] = [first + gap, first.midpoint(last), last - gap].map(|turns| point(turns, radius));
+        format!("M{from}A{radius} {radius} 0 0 1 {middle}A{radius} {radius} 0 0 1 {to}")
+    }
+
+    /// The place of its label, if one fits.
+    pub(super) fn label(&self, radius: f64) -> Option<String> {
+        (self.turns.1 - self.turns.0 > 0.025).then(|| point(self.turns.0.midpoint(self.turns.1), radius))
+    }
+}
+
+fn point(turns: f64, radius: f64) -> String {
+    format!("{:.2} {:.2}", radius * (turns * TAU).sin(), -radius * (turns * TAU).cos())
+}
+
+/// The pieces to draw for these shards.
+pub(super) fn ring(shards: Vec<RingSegment>) -> Vec<RingSegment> {
+    if shards.len() <= ARCS_MAX {
+        return shards;
+    }
+    let mut states = [State::Whole; DEGREES];
+    for shard in shards {
+        let degree = |turns: f64| ((turns * DEGREES as f64) as usize).min(DEGREES - 1);
+        (degree(shard.turns.0)..=degree(shard.turns.1)).for_each(|at| states[at] = states[at].max(shard.state));
+    }
+    let mut end = 0.0;
+    let runs = states.chunk_by(|one, next| one == next).map(|run| {
+        let first = end;
+        end += run.len() as f64 / DEGREES as f64;
+        RingSegment { turns: (first, end), state: run[0], shard: None }
+    });
+    runs.collect()
+}
+
+/// The `points` of a curve in a box of 60 by 20, from zero at the bottom. The first value is at the right.
+pub(super) fn curve(values: impl Iterator<Item = f64> + Clone) -> String {
+    let most = values.clone().fold(f64::MIN_POSITIVE, f64::max);
+    let points = values.zip((1..=POINTS_MAX).rev()).map(|(value, x)| format!("{x},{:.1} ", 19.0 - 18.0 * value / most));
+    points.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_bad_shard_of_thousands_shows() {
+        let shards = (0..4_096).map(|shard: u64| {
+            let state = if shard == 1_025 { State::Unserved } else { State::Whole };
+            RingSegment::new(&(shard << 52..=(shard << 52) + ((1 << 52) - 1)), state, ShardId(shard), None)
+        });
+        let pieces = ring(shards.collect());
+        assert_eq!(
+            Vec::from_iter(pieces.iter().map(|piece| piece.state)),
+            [State::Whole, State::Unserved, State::Whole]
+        );
+        assert_eq!(pieces[1].turns, (0.25, 0.25 + 1.0 / 360.0));
+    }
+}

@@ -1,0 +1,283 @@
+//! Atomic, over shards (ours): a transaction commits at most once, and at that moment all its requirements and reads hold and
+//! all its writes take effect. Its caller hears that outcome, and "not done" only if it never commits.
+//!
+//! The judge keeps the *true* versions of all keys: a transaction changes them when its primary shard commits, however much later its
+//! locks are finished. It takes the writes from the call, and from no lock. Reads and scans are judged by these versions.
+
+use std::collections::BTreeMap;
+
+use kv_core::{
+    command::{
+        Command, Transacted, Transaction, encode_batch,
+        two_phase::{Decide, LockId},
+    },
+    error::{Error, Outcome},
+    io::Answer,
+    refusal::Refusal,
+    types::{Entry, Key, Revision, Value},
+    watch::{Event, EventKind},
+};
+use kv_judge::history::Moment;
+
+use crate::invariants::facts::versions::{Version, Versions, count_before};
+
+/// The transactions over shards of a run, and the true versions of all keys.
+#[derive(Debug, Default)]
+pub struct CrossShardChecker {
+    calls: BTreeMap<Vec<u8>, Call>,
+    /// The changes that are committed and not finished.
+    unfinished: BTreeMap<LockId, Event>,
+    versions: Versions,
+}
+
+#[derive(Debug)]
+struct Call {
+    at: Moment,
+    transaction: Transaction,
+    committed: Option<Transacted>,
+    is_refused: bool,
+}
+
+/// A transaction without its place in a session, and without the values that its primary shard may not see.
+fn name_of(transaction: &Transaction) -> Vec<u8> {
+    let mut bare = Transaction { session: None, ..transaction.clone() };
+    bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = Default::default());
+    encode_batch(&[Command::Transact(Box::new(bare))]).to_vec()
+}
+
+fn revision_of(version: Option<&Version>) -> Revision {
+    version.filter(|version| version.exists()).map_or(Revision(0), |version| version.change.revision)
+}
+
+/// The value of a counter after an increment.
+fn sum_of(version: Option<&Version>, by: i64) -> Result<Value, Refusal> {
+    let text = version.filter(|version| version.exists()).map_or(&b"0"[..], |version| version.change.value.as_bytes());
+    let number: i64 = String::from_utf8_lossy(text).parse().map_err(|_| Refusal::NoNumber)?;
+    Ok(Value::new(number.checked_add(by).ok_or(Refusal::Overflow)?.to_string()).expect("a number is short"))
+}
+
+impl CrossShardChecker {
+    /// The true versions.
+    #[must_use]
+    pub fn versions(&self) -> &Versions {
+        &self.versions
+    }
+
+    /// A caller is about to send a transaction. False if one has sent a like one before; then it must not.
+    #[must_use]
+    pub fn called(&mut self, transaction: &Transaction, at: Moment) -> bool {
+        let call = Call { at, transaction: transaction.clone(), committed: None, is_refused: false };
+        self.calls.entry(name_of(transaction)).or_insert(call).at == at
+    }
+
+    /// A key has changed without a lock.
+    ///
+    /// # Errors
+    /// If the change of a transaction is still owed to it.
+    pub fn changed(&mut self, at: Moment, change: &Event) -> Result<(), String> {
+        if let Some(owed) = self.unfinished.values().find(|owed| owed.key == change.key) {
+            return Err(format!("{change:?} comes before {owed:?}, which is committed"));
+        }
+        self.versions.add(at, change.clone());
+        Ok(())
+    }
+
+    /// A primary shard commits. Returns the moment of the call, and its transaction.
+    ///
+    /// # Errors
+    /// If the transaction must not commit, or its requirements or reads are not true now.
+    pub fn committed(
+        &mut self,
+        at: Moment,
+        decide: &Decide,
+        outcome: &Transacted,
+    ) -> Result<(Moment, &Transaction), String> {
+        let call = self.calls.get_mut(&name_of(&decide.transaction)).ok_or("a commit without a call")?;
+        let Transacted::Committed { revisions, reads, .. } = outcome else {
+            return Err(format!("{outcome:?} commits"));
+        };
+        if call.committed.is_some() || call.is_refused {
+            return Err(format!("{decide:?} commits after {call:?}"));
+        }
+
+        let transaction = &call.transaction;
+        let versions = &mut self.versions;
+        let entry = |key: &Key| {
+            let version = versions.of(key).last().filter(|version| version.exists());
+            version.map(|Version { change, .. }| Entry { revision: change.revision, value: change.value.clone() })
+        };
+        let holds =
+            transaction.requirements.iter().all(|(key, required)| revision_of(versions.of(key).last()) == *required);
+        let deletes_rightly = transaction.mutations.iter().zip(revisions).all(|(mutation, revision)| {
+            (*revision > Revision(0)) == (mutation.put.is_some() || entry(&mutation.key).is_some())
+        });
+        if !holds || !deletes_rightly || *reads != Some(transaction.reads.iter().map(entry).collect()) {
+            let now: Vec<_> = transaction.keys().map(|key| (key, entry(key))).collect();
+            return Err(format!("{transaction:?} commits with {outcome:?}, while the keys are {now:?}"));
+        }
+
+        // The locked keys change at this commit point, although their shards write them only later.
+        for lock in decide.granted.iter().filter(|lock| lock.is_written) {
+            let mutation = transaction.mutations.iter().find(|mutation| mutation.key == lock.key);
+            let put = match transaction.increments.iter().find(|(key, _)| *key == lock.key) {
+                Some((key, by)) => {
+                    Some(sum_of(versions.of(key).last(), *by).map_err(|why| format!("{key:?}: {why:?}"))?)
+                }
+                None => mutation.ok_or("a lock writes what its transaction does not")?.put.clone().map(|put| put.0),
+            };
+            let kind = if put.is_some() { EventKind::Put } else { EventKind::Delete };
+            let key = lock.key.clone();
+            let revision = lock.revision;
+            let value = put.unwrap_or_default();
+            let change = Event { kind, key, revision, place: revision, value };
+            versions.add(at, change.clone());
+            self.unfinished.insert(lock.id(), change);
+        }
+
+        call.committed = Some(outcome.clone());
+        Ok((call.at, &call.transaction))
+    }
+
+    /// A lock is freed.
+    ///
+    /// # Errors
+    /// If its change is not the one that was committed.
+    pub fn freed(&mut self, lock: LockId, change: Option<&Event>) -> Result<(), String> {
+        let owed = self.unfinished.remove(&lock);
+        let made = change.map(|change| Event { place: change.revision, ..change.clone() });
+        if owed == made { Ok(()) } else { Err(format!("{lock:?} is freed with {made:?}, and {owed:?} is committed")) }
+    }
+
+    /// A change that is committed and not finished.
+    #[must_use]
+    pub fn unfinished_change(&self) -> Option<&Event> {
+        self.unfinished.values().next()
+    }
+
+    /// A caller has its result.
+    ///
+    /// # Errors
+    /// If that is not the transaction's outcome.
+    pub fn answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) -> Result<(), String> {
+        let call = self.calls.get_mut(&name_of(transaction)).ok_or("an answer without a call")?;
+        let told = match result {
+            Err(error) if error.outcome() == Outcome::Unknown => return Ok(()),
+            Err(_) => &Transacted::Aborted,
+            Ok(Answer::Transacted(told)) => told,
+            Ok(other) => return Err(format!("a transaction is answered with {other:?}")),
+        };
+
+        let is_right = match (told, &call.committed) {
+            (
+                Transacted::Committed { revisions, reads: None, topic },
+                Some(Transacted::Committed { revisions: ran, topic: result, .. }),
+            ) => revisions == ran && topic == result,
+            (Transacted::Refused(refusal @ (Refusal::NoNumber | Refusal::Overflow)), None) => {
+                transaction.increments.iter().any(|(key, by)| {
+                    let all = self.versions.of(key);
+                    (count_before(all, call.at)..=all.len())
+                        .any(|count| sum_of(all[..count].last(), *by) == Err(*refusal))
+                })
+            }
+            // The judge of topics has seen the reason.
+            (Transacted::Refused(_), None) => transaction.topic.is_some(),
+            (Transacted::Aborted, None) => true,
+            (Transacted::Unmet { requirement, current }, None) => {
+                transaction.requirements.get(*requirement).is_some_and(|(key, required)| {
+                    let all = self.versions.of(key);
+                    let mut since_the_call = count_before(all, call.at)..=all.len();
+                    current != required && since_the_call.any(|count| revision_of(all[..count].last()) == *current)
+                })
+            }
+            (told, committed) => Some(told) == committed.as_ref(),
+        };
+
+        call.is_refused = call.committed.is_none();
+        if is_right { Ok(()) } else { Err(format!("{call:?} is answered with {result:?}")) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use kv_core::command::{Mutation, SessionStamp, two_phase::GrantedLock};
+
+    use super::*;
+    use crate::invariants::facts::versions::testing::{at, event};
+
+    /// `b` is at revision 1. A transaction that requires this and writes it was called, and has locked it at revision 2.
+    fn called() -> (CrossShardChecker, Decide, Transacted) {
+        let put = event(EventKind::Put, "b", 2);
+        let transaction = Transaction {
+            requirements: vec![(put.key.clone(), Revision(1))],
+            mutations: vec![Mutation { key: put.key.clone(), put: Some((put.value, Default::default())) }],
+            ..Transaction::default()
+        };
+        let mut judge = CrossShardChecker::default();
+        judge.changed(at(1), &event(EventKind::Put, "b", 1)).unwrap();
+        assert!(judge.called(&transaction, at(2)));
+        let (session, sequence, floor, user) = Default::default();
+        let granted = vec![GrantedLock { key: put.key, revision: Revision(2), is_written: true, entry: None }];
+        let decide = Decide { stamp: SessionStamp { session, sequence, floor, user }, transaction, bytes: 0, granted };
+        (judge, decide, Transacted::Committed { revisions: vec![Revision(2)], reads: Some(Vec::new()), topic: None })
+    }
+
+    fn response(transacted: Transacted) -> Result<Answer, Error> {
+        Ok(Answer::Transacted(Box::new(transacted)))
+    }
+
+    #[test]
+    fn a_commit_is_finished_whole_and_once() {
+        let committed = || {
+            let (mut judge, decide, outcome) = called();
+            assert_eq!(judge.committed(at(3), &decide, &outcome).unwrap().0, at(2));
+            judge
+        };
+        let (_, decide, outcome) = called();
+        let put = event(EventKind::Put, "b", 2);
+        let lock = decide.granted[0].id();
+        assert_eq!(committed().answered(&decide.transaction, &response(outcome.clone())), Ok(()));
+        assert_eq!(committed().freed(lock, Some(&put)), Ok(()));
+        committed().freed(lock, None).expect_err("half a transaction");
+        committed().changed(at(4), &event(EventKind::Put, "b", 3)).expect_err("a write passes the lock");
+        committed().committed(at(4), &decide, &outcome).expect_err("twice");
+        committed().answered(&decide.transaction, &response(Transacted::Aborted)).expect_err("it has committed");
+        called().0.freed(lock, Some(&put)).expect_err("it has not committed");
+    }
+
+    #[test]
+    fn a_lost_increment_and_an_invented_overflow_are_refused() {
+        let counter = |text: &'static str, revision| Event {
+            value: Value::new(text).unwrap(),
+            ..event(EventKind::Put, "b", revision)
+        };
+        let (_, mut decide, outcome) = called();
+        decide.transaction = Transaction { increments: vec![(Key::new("b").unwrap(), 3)], ..Transaction::default() };
+        let called = || {
+            let mut judge = CrossShardChecker::default();
+            judge.changed(at(1), &counter("4", 1)).unwrap();
+            assert!(judge.called(&decide.transaction, at(2)));
+            judge
+        };
+        for (sum, is_right) in [("7", true), ("4", false), ("3", false)] {
+            let mut judge = called();
+            judge.committed(at(3), &decide, &outcome).unwrap();
+            assert_eq!(judge.freed(decide.granted[0].id(), Some(&counter(sum, 2))).is_ok(), is_right, "{sum}");
+        }
+        called().answered(&decide.transaction, &response(Transacted::Refused(Refusal::Overflow))).expect_err("7 fits");
+    }
+
+    #[test]
+    fn a_commit_after_a_refusal_or_a_change_and_an_invented_conflict_are_refused() {
+        let (mut judge, decide, outcome) = called();
+        judge.changed(at(3), &event(EventKind::Delete, "b", 3)).unwrap();
+        judge.committed(at(4), &decide, &outcome).expect_err("its requirement does not hold any more");
+        let unmet = |current| response(Transacted::Unmet { requirement: 0, current: Revision(current) });
+        assert_eq!(judge.answered(&decide.transaction, &unmet(0)), Ok(()));
+        judge.answered(&decide.transaction, &unmet(7)).expect_err("the key never had that revision");
+
+        let (mut judge, decide, outcome) = called();
+        judge.answered(&decide.transaction, &response(outcome.clone())).expect_err("it has not committed");
+        assert_eq!(judge.answered(&decide.transaction, &response(Transacted::Aborted)), Ok(()));
+        judge.committed(at(4), &decide, &outcome).expect_err("its caller was told that it never will");
+    }
+}

@@ -1,0 +1,143 @@
+//! Moves of a shard that is written so fast that its leader can't keep the log: the new replica catches up by files.
+
+use kv_core::{configuration::ConfigurationStep, log::record::Record, types::NodeId};
+
+use super::{
+    moves::writes_step,
+    stage::{SECOND, SHARD, ScenarioDriver, StepResult, writes},
+};
+use crate::{
+    invariants::shards::base_sent_once,
+    simulator::{
+        plan::{Plan, Storage},
+        world::{World, cluster::disturbances::MessageFilter},
+    },
+};
+
+/// Writes come at about half of the rate of moves, so files go four times as fast as they. A node keeps their entries
+/// for two seconds.
+pub(super) fn little_memory(plan: &mut Plan) {
+    plan.workload.keys = 1_000;
+    plan.workload.value_bytes_max = 1_000;
+    plan.workload.deletes_percent = 0;
+    plan.settings.kept_bytes_max = 12 * 1024;
+    plan.settings.kept_node_bytes_max = 32 * 1024;
+    plan.settings.move_bytes_per_second = 24 * 1024;
+    plan.chunk_bytes_max = 1024;
+
+    // The rate counts stored bytes. Compressed files might arrive before the log has outrun them.
+    plan.storage = Storage::default();
+}
+
+/// The same with streams that end before the files are sent.
+pub(super) fn short_streams(plan: &mut Plan) {
+    little_memory(plan);
+    plan.settings.stream_ticks_max = 40;
+}
+
+/// The same with enough memory, but with a log on disk that the move would fill.
+pub(super) fn little_log(plan: &mut Plan) {
+    little_memory(plan);
+    plan.settings.kept_node_bytes_max = 1024 * 1024;
+    plan.settings.block_bytes_max = 8 * 1024;
+    plan.segment_bytes = 64 * 1024;
+    plan.log_bytes_max = 192 * 1024;
+    plan.settings.log_bytes_max = 192 * 1024;
+}
+
+/// The move has to end and to send one base, while the leader's log stays within its bound.
+pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
+    let (leader, receiver) = begin(stage)?;
+    stage.finish_moves(|stage| {
+        stage.pass(SECOND / 10);
+        let world = &mut *stage.world;
+        if let Err(what) = streams(world, receiver) {
+            world.fail(base_sent_once::NAME, what);
+        }
+        let segments = world.machines[leader].disk.paths().iter().filter(|path| path.starts_with("log/")).count();
+        if segments as u64 * world.plan.segment_bytes > world.plan.log_bytes_max {
+            world.fail("a move does not fill the log of its sender", format!("it has {segments} segments"));
+        }
+    });
+    stage.world.shorten_values();
+    streams(stage.world, receiver).is_ok_and(|streams| streams > 1).then_some(()).ok_or("a further stream is needed")
+}
+
+/// The receiver loses its power at one of the disk's steps around the install of its second snapshot.
+pub(super) fn crash_in_a_further_round(stage: &mut ScenarioDriver) -> StepResult {
+    let (_, receiver) = begin(stage)?;
+    stage.until("a further round begins", |world| {
+        streams(world, receiver) != Ok(0) && streams(world, receiver) != Ok(1)
+    })?;
+    stage.until("its install is next", |world| {
+        writes(world, receiver, |record| matches!(record, Record::Install { shard: SHARD, .. }))
+    })?;
+    let steps = stage.world.plan.stream("steps before the crash").u64(..12);
+    stage.world.machines[receiver].disk.power_off_after(steps);
+    // A process that only reads would not notice.
+    if stage.within(SECOND, |world| world.machines[receiver].disk.is_off()) {
+        stage.restart(receiver);
+    }
+    // For so long the sender may wait for a stream that the receiver has forgotten.
+    stage.within(20 * SECOND, |world| world.membership.map.members.plans.is_empty());
+    stage.finish_moves(|stage| stage.pass(SECOND / 10));
+    stage.world.shorten_values();
+    Ok(())
+}
+
+/// The leader is not the preferred one, and its hand-over becomes due while it sends the files.
+pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
+    let [a, b, c, d, ..] = fill(stage);
+    stage.reorder(SHARD, &[b, a, c])?;
+    let settings = &stage.world.plan.settings;
+    stage.pass((settings.hand_over_ticks * settings.tick_micros).saturating_sub(3 * SECOND));
+    stage.request_move(SHARD, &[b, a, d])?;
+    stage.until_voters_changed()?;
+    // Small replicas often have equal files, so the count of bases alone would seldom show a hand-over.
+    if stage.world.leader_of(SHARD) != Some(a) {
+        stage.world.fail(base_sent_once::NAME, "the sender gave up its leadership during the move".to_owned());
+    }
+    end_with_one_base(stage, d);
+    stage.until("the preferred leader leads", |world| world.leader_of(SHARD) == Some(b))
+}
+
+/// The new replica falls behind the log just when it gets its vote, and the leader is the one to go.
+pub(super) fn leader_goes_while_the_receiver_lags(stage: &mut ScenarioDriver) -> StepResult {
+    let [a, b, c, d, ..] = fill(stage);
+    stage.request_move(SHARD, &[d, b, c])?;
+    stage.until("the vote is proposed", |world| {
+        writes_step(world, a, |step| matches!(step, ConfigurationStep::Vote { .. }))
+    })?;
+    stage.isolate(&[d], MessageFilter::Shard(SHARD));
+    stage.pass(3 * SECOND);
+    stage.unmute();
+    end_with_one_base(stage, d);
+    Ok(())
+}
+
+pub(super) fn end_with_one_base(stage: &mut ScenarioDriver, receiver: usize) {
+    stage.finish_moves(|stage| stage.pass(SECOND / 10));
+    stage.pass(2 * SECOND);
+    if let Err(what) = streams(stage.world, receiver) {
+        stage.world.fail(base_sent_once::NAME, what);
+    }
+    stage.world.shorten_values();
+}
+
+/// Fills the shard. Returns its [nodes](ScenarioDriver::nodes).
+fn fill(stage: &mut ScenarioDriver) -> [usize; 6] {
+    let micros = stage.world.plan.stream("time to fill").u64(20 * SECOND..26 * SECOND);
+    stage.pass(micros);
+    stage.nodes(SHARD)
+}
+
+/// Fills the shard and requests a move. Returns its leader and the node of the new replica.
+pub(super) fn begin(stage: &mut ScenarioDriver) -> Result<(usize, usize), &'static str> {
+    let [a, b, _, d, ..] = fill(stage);
+    stage.request_move(SHARD, &[a, b, d])?;
+    Ok((a, d))
+}
+
+pub(super) fn streams(world: &World, to: usize) -> Result<usize, String> {
+    world.observer.bases.streams(SHARD, NodeId(to as u64 + 1))
+}

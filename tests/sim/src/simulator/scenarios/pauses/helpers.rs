@@ -1,0 +1,110 @@
+//! The steps and measurements that these scenarios share.
+
+use std::ops::Range;
+
+use kv_core::cluster_settings::Setting;
+
+use crate::simulator::{
+    scenarios::changes::{
+        settings::set,
+        stage::{SECOND, ScenarioDriver, StepResult},
+    },
+    world::{World, clients::latencies::CompletedCall},
+};
+
+/// A millisecond, in microseconds.
+pub(super) const MILLI: u64 = 1_000;
+
+/// The property of the scenarios that bound a pause.
+pub(super) const NO_PAUSE: &str = "clients notice no pause";
+
+/// The number of shards with keys that each node leads.
+pub(super) fn leaderships(world: &World) -> Vec<usize> {
+    let mut counts = vec![0; world.machines.len()];
+    for leader in world.membership.map.shards[1..].iter().filter_map(|row| world.leader_of(row.shard)) {
+        counts[leader] += 1;
+    }
+    counts
+}
+
+/// Whether the planner has placed all leaders, and these lead.
+fn is_settled(world: &World) -> bool {
+    let is_led = world
+        .membership
+        .map
+        .shards
+        .iter()
+        .all(|row| world.leader_of(row.shard).map(|leader| world.machines[leader].id()) == row.preferred_leader());
+    let mut planners = world.machines.iter().filter_map(|machine| machine.process.as_ref()?.node.planner_status());
+    is_led && planners.next().is_some_and(|planner| !planner.is_reordering)
+}
+
+impl ScenarioDriver<'_> {
+    /// Fails the run unless the leaders are placed within so many seconds. Then the cluster is left alone for a moment.
+    pub(super) fn settle_within(&mut self, seconds: u64) {
+        // A look at all shards after each event would take most of the run's time.
+        let limit = self.world.now + seconds * SECOND;
+        while self.world.failure.is_none() && !is_settled(self.world) {
+            if self.world.now >= limit {
+                let what = format!("after {seconds} s the nodes lead {:?} shards", leaderships(self.world));
+                return self.world.fail("leaders settle in time", what);
+            }
+            self.pass(100 * MILLI);
+        }
+
+        let micros = self.world.plan.stream("after settling").u64(SECOND / 2..SECOND);
+        self.pass(micros);
+    }
+
+    /// Gathers the leaders, and returns their node.
+    pub(super) fn gather(&mut self) -> Result<usize, &'static str> {
+        self.set_leaders("gathered")?;
+        self.settle_within(20);
+        let shards = self.world.plan.shards as usize;
+        leaderships(self.world).iter().position(|count| *count == shards).ok_or("one node leads all shards")
+    }
+
+    pub(super) fn set_leaders(&mut self, mode: &str) -> StepResult {
+        let value = kv_core::cluster_settings::LEADER_MODES.iter().position(|known| *known == mode);
+        set(self, Setting::Leaders, value.map(|value| value as u64))
+    }
+
+    /// Runs `part` while the clients begin no operation.
+    pub(super) fn without_writes(&mut self, part: impl FnOnce(&mut Self)) {
+        self.world.closing = true;
+        part(self);
+
+        self.world.closing = false;
+        for client in 0..self.world.clients.len() {
+            self.world.schedule_work(client);
+        }
+    }
+
+    /// A node that leads some shard.
+    pub(super) fn draw_leader(&self) -> usize {
+        let counts = leaderships(self.world);
+        let leaders: Vec<usize> = (0..counts.len()).filter(|node| counts[*node] > 0).collect();
+        self.world.plan.stream("the victim").choice(leaders).unwrap_or(0)
+    }
+
+    /// The operations that began within these times, and have ended.
+    pub(super) fn calls(&self, began: Range<u64>) -> impl Iterator<Item = &CompletedCall> {
+        self.world.ended_calls.iter().flatten().filter(move |call| began.contains(&call.began))
+    }
+
+    /// Lets two seconds pass. Fails the run if a write in a session fails, or ends more than `micros_max` after both
+    /// now and its own beginning. A write without a session can only wait for its node.
+    pub(super) fn bound_pause(&mut self, micros_max: u64) {
+        let from = self.world.now;
+        self.pass(2 * SECOND);
+
+        let is_bad = |call: &&CompletedCall| {
+            call.is_in_session && (call.failure.is_some() || call.ended > call.began.max(from) + micros_max)
+        };
+        let bad = self.calls(0..self.world.now).find(is_bad).map(|call| format!("{call:?}"));
+        let stuck = self.world.oldest_write_in_session().filter(|began| self.world.now - began > micros_max);
+        if let Some(call) = bad.or(stuck.map(|began| format!("a write that began at {began}"))) {
+            self.world.fail(NO_PAUSE, format!("from {from} on, writes may wait {micros_max} us, but not {call}"));
+        }
+    }
+}

@@ -1,0 +1,44 @@
+//! Bursts that last for many seconds, while every node seems healthy most of the time: links that lose only long
+//! messages, crash loops, and distant sites.
+//!
+//! *Never produced*: a long message that also blocks the short ones behind it, as on a real connection.
+
+use super::BurstEvent;
+use crate::simulator::world::{World, faults::injector::FaultKind};
+
+impl World {
+    /// Lets the links from a node, and perhaps those to it, lose long messages without a report.
+    pub(super) fn lose_long_messages(&mut self, node: usize) {
+        let mut links = self.peer_links_of(node);
+        if self.bursts.rng.bool() {
+            links.retain(|(from, _)| *from == node);
+        }
+        let bytes_max = [300, 1_400][self.bursts.rng.usize(..2)];
+        self.network.limit_length(&links, bytes_max);
+
+        let lasts = self.bursts.rng.u64(2_000_000..15_000_000);
+        self.schedule_next(lasts, BurstEvent::EndLengthLimit(links));
+    }
+
+    /// Schedules several kills of a node.
+    pub(super) fn begin_crash_loop(&mut self, node: usize) {
+        let period = self.bursts.rng.u64(1_000_000..8_000_000);
+        for number in 0..self.bursts.rng.u64(3..=6) {
+            self.schedule_next(number * period, BurstEvent::Kill(node));
+        }
+    }
+
+    pub(super) fn kill_in_loop(&mut self, node: usize) {
+        if self.machines[node].runs() {
+            self.inject_at(FaultKind::Kill, node);
+        }
+    }
+
+    /// Puts the nodes into sites, where they stay until the next such burst or the quiet phase.
+    pub(crate) fn draw_sites(&mut self) {
+        let rng = &mut self.bursts.rng;
+        let sites: Vec<u64> = (0..rng.usize(2..=3)).map(|_| rng.u64(..50_000)).collect();
+        let positions = self.machines.iter().map(|_| sites[rng.usize(..sites.len())]).collect();
+        self.network.place_nodes(positions);
+    }
+}
