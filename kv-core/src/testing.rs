@@ -53,7 +53,7 @@ pub trait Hooks {
     fn notice(&mut self, node: NodeId, notice: Notice);
 
     /// Sees every job for the checkpoint thread, before it is done.
-    fn see_job(&mut self, job: &CheckpointJob);
+    fn observe_job(&mut self, job: &CheckpointJob);
 
     /// Takes a fetch. Only a key index that misses causes one.
     fn fetch(&mut self, fetch: Fetch) {
@@ -106,7 +106,7 @@ impl<H: Hooks> LockStep<H> {
     }
 
     /// Adds an input to a node's next turn.
-    pub fn give(&mut self, node: NodeId, input: Input) {
+    pub fn push_input(&mut self, node: NodeId, input: Input) {
         self.inputs.get_mut(&node).expect("a node of the cluster").push(input);
     }
 
@@ -116,7 +116,7 @@ impl<H: Hooks> LockStep<H> {
             match output {
                 Output::Send { to, message } => self.hooks.send(self.now, node, to, message, &mut self.inputs),
                 Output::LogBatch(batch) => {
-                    self.give(node, Input::Synced(LogReport { number: batch.number, ..LogReport::default() }));
+                    self.push_input(node, Input::Synced(LogReport { number: batch.number, ..LogReport::default() }));
                 }
                 Output::Checkpoint(job) => self.checkpoint(node, *job),
                 Output::Reply { request, result } => self.hooks.reply(self.now, request, result),
@@ -129,7 +129,7 @@ impl<H: Hooks> LockStep<H> {
 
     /// Does a job of a node's checkpoint thread.
     pub fn checkpoint(&mut self, node: NodeId, job: CheckpointJob) {
-        self.hooks.see_job(&job);
+        self.hooks.observe_job(&job);
         let store = self.stores[&node].clone();
         let event = match job {
             CheckpointJob::Load { shard, replica, initial: Some(header), install: None, .. } => {
@@ -141,7 +141,7 @@ impl<H: Hooks> LockStep<H> {
                 let index = header.index;
                 let footer = Footer { header, digest: Digest(1) };
                 let durable = CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer };
-                self.give(node, Input::Checkpoint(Box::new(durable)));
+                self.push_input(node, Input::Checkpoint(Box::new(durable)));
                 CheckpointEvent::Inserted { shard, replica, index }
             }
             CheckpointJob::Confirmed { shard, replica, index, .. } => {
@@ -157,7 +157,7 @@ impl<H: Hooks> LockStep<H> {
                 None => return,
             },
         };
-        self.give(node, Input::Checkpoint(Box::new(event)));
+        self.push_input(node, Input::Checkpoint(Box::new(event)));
     }
 
     /// Lets each node that has inputs or work left take one turn. Returns whether any did.

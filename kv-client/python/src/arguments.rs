@@ -94,11 +94,11 @@ impl Unsigned {
     }
 
     /// The number as a size in memory. One that is too large for that stands for no limit.
-    pub(crate) fn size(self) -> usize {
+    pub(crate) fn to_usize_saturating(self) -> usize {
         self.0.try_into().unwrap_or(usize::MAX)
     }
 
-    pub(crate) fn small(self) -> Result<u32, Error> {
+    pub(crate) fn to_u32(self) -> Result<u32, Error> {
         self.0.try_into().map_err(|_| Error::invalid(format!("{} is too large here; give at most 2**32 - 1", self.0)))
     }
 }

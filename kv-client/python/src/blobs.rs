@@ -150,7 +150,7 @@ impl Upload {
 
     fn abort(&self) {
         if let Ok(upload) = self.0.get() {
-            upload.lifeline.cut();
+            upload.lifeline.cancel();
         }
     }
 }

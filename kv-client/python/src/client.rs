@@ -102,7 +102,7 @@ impl Client {
             .with(consistency, |builder, consistency| builder.consistency(consistency.0))
             .with(durability, |builder, durability| builder.durability(durability.0));
         for (prefix, bytes) in near_caches {
-            builder = builder.near_cache(prefix.0, bytes.size());
+            builder = builder.near_cache(prefix.0, bytes.to_usize_saturating());
         }
 
         // A mistake in the settings shows now. This starts no thread, and asks no node.

@@ -113,18 +113,18 @@ impl Lifeline {
         StopSignal { cut: self.cut.subscribe(), closing: self.closing.subscribe() }
     }
 
-    pub(crate) fn cut(&self) {
+    pub(crate) fn cancel(&self) {
         self.cut.send_replace(true);
     }
 
     /// Whether all its tasks have ended.
-    pub(crate) fn is_over(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.cut.is_closed()
     }
 
     /// Stops its tasks, and waits until they have cleaned up.
     pub(crate) async fn close(&self) {
-        self.cut();
+        self.cancel();
         self.cut.closed().await;
     }
 }
@@ -187,7 +187,7 @@ impl<T: Send + 'static> Resource<T> {
     /// Takes the value, so that the caller cleans it up.
     pub(crate) fn take(&self) -> Option<T> {
         let value = locked(&self.slot).take();
-        self.lifeline.cut();
+        self.lifeline.cancel();
         value
     }
 }

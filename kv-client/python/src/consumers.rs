@@ -78,8 +78,8 @@ pub(crate) fn tend_dead(
         Ok(match only {
             None if retries => group.retry_dead().await?,
             None => group.discard_dead().await?,
-            Some((partition, offset)) if retries => group.retry_message(partition.small()?, offset.0).await?.into(),
-            Some((partition, offset)) => group.discard_message(partition.small()?, offset.0).await?.into(),
+            Some((partition, offset)) if retries => group.retry_message(partition.to_u32()?, offset.0).await?.into(),
+            Some((partition, offset)) => group.discard_message(partition.to_u32()?, offset.0).await?.into(),
         })
     }))
 }
@@ -131,8 +131,8 @@ pub(crate) fn consume(
     let consume = topic
         .consume(group.name())
         .visibility(visibility.0)
-        .batch(batch.size())
-        .with(max_bytes, |consume, bytes| consume.max_bytes(bytes.size()));
+        .batch(batch.to_usize_saturating())
+        .with(max_bytes, |consume, bytes| consume.max_bytes(bytes.to_usize_saturating()));
 
     Ok(Call::new(async move {
         let claims = Arc::new(Mutex::new(Some(consume.claims().await?)));
@@ -175,14 +175,14 @@ impl Consumer {
         Ok(Call::new(async move {
             let consumer = lifeline.stop();
             let connection = Arc::clone(&claimer.connection);
-            connection.stoppable(|caller| claimer.claim(count.size(), wait, [caller, consumer])).await
+            connection.stoppable(|caller| claimer.claim(count.to_usize_saturating(), wait, [caller, consumer])).await
         }))
     }
 
     /// Ends a wait at once. A claim that is under way finishes, and its deliveries are released.
     fn close(&self) -> Option<Call> {
         let lifeline = self.0.get().ok()?.1.clone();
-        lifeline.cut();
+        lifeline.cancel();
         Some(Call::done(async move {
             lifeline.close().await;
             Ok(())
@@ -194,8 +194,8 @@ impl Claimer {
     async fn claim(self, count: usize, wait: Option<Time>, mut stops: [StopSignal; 2]) -> Result<Vec<Delivery>> {
         let deliveries = self.claim_unless_stopped(count, wait, &mut stops).await?;
 
-        let Some(cause) = either(&mut stops).now_or_never() else {
-            let keep = |delivery| Delivery::kept(&self.connection, delivery, self.visibility, self.hold);
+        let Some(cause) = wait_for_either(&mut stops).now_or_never() else {
+            let keep = |delivery| Delivery::with_keep_alive(&self.connection, delivery, self.visibility, self.hold);
             return Ok(deliveries.into_iter().map(keep).collect());
         };
         let ids: Vec<_> = deliveries.iter().map(topics::Delivery::id).collect();
@@ -209,7 +209,7 @@ impl Claimer {
         wait: Option<Time>,
         stops: &mut [StopSignal; 2],
     ) -> Result<Vec<topics::Delivery>> {
-        let mut end = std::pin::pin!(async { _ = with_timeout(wait, either(stops)).await });
+        let mut end = std::pin::pin!(async { _ = with_timeout(wait, wait_for_either(stops)).await });
 
         // Several threads may share a consumer. They take turns.
         let mut claims = tokio::select! {
@@ -227,7 +227,7 @@ impl Claimer {
 }
 
 /// Waits for the first of two stops.
-async fn either([one, other]: &mut [StopSignal; 2]) -> StopReason {
+async fn wait_for_either([one, other]: &mut [StopSignal; 2]) -> StopReason {
     tokio::select! {
         biased;
         cause = one.wait() => cause,

@@ -86,7 +86,7 @@ impl TrackedDelivery {
     }
 
     /// Extends the delivery while the application has it, and then gives it back or lets it time out.
-    async fn keep(self: Arc<Self>, mut stop: StopSignal, visibility: Duration, hold: Duration) {
+    async fn keep_alive(self: Arc<Self>, mut stop: StopSignal, visibility: Duration, hold: Duration) {
         let mut stages = self.stage.subscribe();
         let mut cause = tokio::select! {
             biased;
@@ -130,7 +130,7 @@ impl TrackedDelivery {
 
 impl Delivery {
     /// A delivery that a task of its own extends.
-    pub(crate) fn kept(
+    pub(crate) fn with_keep_alive(
         connection: &Connection,
         delivery: topics::Delivery,
         visibility: Duration,
@@ -138,12 +138,12 @@ impl Delivery {
     ) -> Self {
         let held = TrackedDelivery::new(delivery, Stage::Unstarted);
         let lifeline = connection.lifeline();
-        connection.spawn(Arc::clone(&held).keep(lifeline.stop(), visibility, hold));
+        connection.spawn(Arc::clone(&held).keep_alive(lifeline.stop(), visibility, hold));
         Self(connection.own((held, lifeline)))
     }
 
     /// A delivery that its worker extends.
-    pub(crate) fn of_worker(connection: &Connection, delivery: topics::Delivery) -> Self {
+    pub(crate) fn for_worker(connection: &Connection, delivery: topics::Delivery) -> Self {
         let held = TrackedDelivery::new(delivery, Stage::HandedOut);
         Self(connection.own((held, connection.lifeline())))
     }
@@ -165,7 +165,7 @@ impl Delivery {
             let ended = ending.await;
             if ended.as_ref().err().is_none_or(|error| error.kind() == ErrorKind::Conflict) {
                 stage.send_replace(Stage::Finished);
-                lifeline.cut();
+                lifeline.cancel();
             }
             Ok(ended?)
         }))
@@ -192,7 +192,7 @@ impl Delivery {
     /// Whether the runtime still extends it.
     #[getter]
     fn is_kept(&self) -> Result<bool> {
-        Ok(!self.0.get()?.1.is_over())
+        Ok(!self.0.get()?.1.is_finished())
     }
 
     /// Ends the runtime's extensions, which would undo one that the application has chosen.

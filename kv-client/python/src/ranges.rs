@@ -157,7 +157,7 @@ async fn next_event(mut watching: Watching) -> Option<(kv_client::Result<Item>, 
         };
         let token = watching.token();
         let bytes = key.len() + value.len() + token.as_bytes().len();
-        Item::new(bytes, (name, Data(key), Data(value), revision)).before(token)
+        Item::new(bytes, (name, Data(key), Data(value), revision)).with_resume_position(token)
     });
     Some((item, watching))
 }
@@ -165,7 +165,10 @@ async fn next_event(mut watching: Watching) -> Option<(kv_client::Result<Item>, 
 #[pyfunction]
 pub(crate) fn watched_map(client: &Client, prefix: Key, max_bytes: Option<Unsigned>) -> Result<Call> {
     let connection = client.connection()?;
-    let map = connection.client.watched_map(prefix.0).with(max_bytes, |map, bytes| map.bytes_max(bytes.size()));
+    let map = connection
+        .client
+        .watched_map(prefix.0)
+        .with(max_bytes, |map, bytes| map.bytes_max(bytes.to_usize_saturating()));
     Ok(Call::new(async move {
         let map = Resource::new(&connection, map.await?, |map| async { drop(map) });
         Ok(WatchedMap(connection.own(map)))

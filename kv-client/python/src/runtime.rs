@@ -67,7 +67,7 @@ pub(crate) struct Runtime {
 impl Runtime {
     /// The runtime of this process, if it has one yet.
     pub(crate) fn running() -> Option<&'static Self> {
-        locked(&LATEST).filter(|runtime| runtime.is_ours())
+        locked(&LATEST).filter(|runtime| runtime.is_in_current_process())
     }
 
     /// The runtime of this process. The first call starts it.
@@ -91,7 +91,7 @@ impl Runtime {
         Ok(locked(&LATEST).insert(runtime))
     }
 
-    fn is_ours(&self) -> bool {
+    fn is_in_current_process(&self) -> bool {
         self.process_id == process::id()
     }
 
@@ -151,7 +151,7 @@ impl<T> ProcessLocal<T> {
     }
 
     pub(crate) fn get(&self) -> Result<&T> {
-        let value = self.value.as_ref().filter(|_| self.runtime.is_ours());
+        let value = self.value.as_ref().filter(|_| self.runtime.is_in_current_process());
         value.ok_or_else(|| {
             Error::invalid("this object belongs to the parent of a fork; make a new one in this process")
         })
@@ -160,7 +160,7 @@ impl<T> ProcessLocal<T> {
 
 impl<T> Drop for ProcessLocal<T> {
     fn drop(&mut self) {
-        if self.runtime.is_ours() {
+        if self.runtime.is_in_current_process() {
             let _entered = self.runtime.handle.enter();
             self.value = None;
         } else {

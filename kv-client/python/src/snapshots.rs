@@ -96,7 +96,7 @@ impl Snapshot {
     fn close(&self) -> Option<Call> {
         let lifeline = self.0.get().ok()?.snapshot.lifeline.clone();
         // It is closed even if the call is cancelled before it starts.
-        lifeline.cut();
+        lifeline.cancel();
         Some(Call::done(async move {
             lifeline.close().await;
             Ok(())

@@ -38,7 +38,7 @@ impl Item {
         Self { value: Box::new(value), bytes, place: None }
     }
 
-    pub(crate) fn before(self, place: impl Display + Send + Sync + 'static) -> Self {
+    pub(crate) fn with_resume_position(self, place: impl Display + Send + Sync + 'static) -> Self {
         Self { place: Some(Box::new(place)), ..self }
     }
 }
@@ -181,7 +181,7 @@ impl Stream {
             }
             buffer.items.clear();
         });
-        reading.lifeline.cut();
+        reading.lifeline.cancel();
     }
 }
 

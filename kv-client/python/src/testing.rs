@@ -61,7 +61,7 @@ impl MemoryKv {
             .with(only.map(|only| choice_of(&only.0)).transpose()?, |failure, choose| choose(failure))
             .with(key, |failure, key| failure.key(key.0))
             .always()
-            .with(times.map(Unsigned::small).transpose()?, Failure::times);
+            .with(times.map(Unsigned::to_u32).transpose()?, Failure::times);
         self.0.get()?.fail(failure);
         Ok(())
     }

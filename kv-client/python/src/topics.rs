@@ -116,7 +116,7 @@ pub(crate) fn history(
     limit: Unsigned,
 ) -> PyResult<Call> {
     let topic = client.topic(name)?;
-    let partition = partition.small()?;
+    let partition = partition.to_u32()?;
     let limit = usize::try_from(limit.0).unwrap_or(usize::MAX);
     Ok(Call::new(async move {
         let page = topic.history(partition, before.map(|offset| offset.0), limit).await?;
@@ -144,7 +144,7 @@ async fn next_received(mut subscriber: Subscriber) -> Option<(kv_client::Result<
             Received::Message(found) => Item::new(found.value.len(), message(found)),
             Received::Dropped { partition, count } => Item::new(0, (partition, count)),
         };
-        item.before(subscriber.position().clone())
+        item.with_resume_position(subscriber.position().clone())
     });
     Some((item, subscriber))
 }
@@ -167,13 +167,13 @@ fn options_of(named: &Bound<'_, PyDict>) -> PyResult<TopicOptions> {
     for (name, value) in named {
         let limit = || value.extract::<Option<Unsigned>>();
         match name.extract::<Text>()?.0.as_str() {
-            "partitions" => options.partitions = value.extract::<Unsigned>()?.small()?,
+            "partitions" => options.partitions = value.extract::<Unsigned>()?.to_u32()?,
             "queue" => options.is_queue = value.extract()?,
             "ordered" => options.is_ordered = value.extract()?,
             "groups" => options.groups = value.extract::<Vec<Text>>()?.into_iter().map(|group| group.0).collect(),
             "max_messages" => options.max_messages = limit()?.map(|limit| limit.0),
             "max_bytes" => options.max_bytes = limit()?.map(|limit| limit.0),
-            "max_attempts" => options.max_attempts = limit()?.map(Unsigned::small).transpose()?,
+            "max_attempts" => options.max_attempts = limit()?.map(Unsigned::to_u32).transpose()?,
             "max_age" => options.max_age = value.extract::<Option<Time>>()?.map(|age| age.0),
             "min_backoff" => options.min_backoff = value.extract::<Time>()?.0,
             "max_backoff" => options.max_backoff = value.extract::<Time>()?.0,

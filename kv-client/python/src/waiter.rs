@@ -165,11 +165,11 @@ impl Inbox {
         drop(calls);
 
         if is_first {
-            self.ring();
+            self.send_wakeup();
         }
     }
 
-    fn ring(&self) {
+    fn send_wakeup(&self) {
         // A full socket is readable already, and a closed one has nobody who waits.
         let _unneeded = (&self.bell).write(&[1]);
     }
@@ -177,6 +177,6 @@ impl Inbox {
 
 impl Listener for Inbox {
     fn wake(&self) {
-        self.ring();
+        self.send_wakeup();
     }
 }

@@ -58,7 +58,7 @@ pub(crate) fn work(
     let consume = connection.topic(topic.0).consume(group.0).visibility(visibility.0);
     let work = consume
         .work(move |job| Arc::clone(&handler).handle(job))
-        .concurrency(concurrency.size())
+        .concurrency(concurrency.to_usize_saturating())
         .hold(Duration::MAX)
         .grace(Duration::MAX)
         .drain(drain.0)
@@ -106,7 +106,7 @@ impl Bridge {
     async fn handle(self: Arc<Self>, job: Job) -> std::result::Result<(), JobError> {
         let (sender, receiver) = oneshot::channel();
         let attempt = Attempt(self.connection.own(Mutex::new(Some(sender))));
-        let delivery = Delivery::of_worker(&self.connection, (*job).clone());
+        let delivery = Delivery::for_worker(&self.connection, (*job).clone());
         self.send(Ok(Item::new(0, ("start", delivery, attempt))));
 
         let mut result = receiver.map(|ended| ended.unwrap_or_else(|_| Err("the handler did not run".into())));
@@ -163,9 +163,9 @@ impl Worker {
     /// Ends its claims. Without a drain it also cancels its jobs.
     fn stop(&self, drains: bool) {
         let Ok(lifelines) = self.0.get() else { return };
-        lifelines.claims.cut();
+        lifelines.claims.cancel();
         if !drains {
-            lifelines.jobs.cut();
+            lifelines.jobs.cancel();
         }
     }
 }

@@ -66,7 +66,7 @@ pub struct Retries<'a> {
 impl Nodes {
     /// Those of a client.
     pub async fn of(client: &Client) -> crate::model::error::Result<Self> {
-        let cluster = Arc::clone(client.backend.cluster(client.backend.end_of_call(None)).await?);
+        let cluster = Arc::clone(client.backend.cluster(client.backend.call_deadline(None)).await?);
         let patience = client.backend.deadline().min(TIMEOUT_MAX).max(RETRY_TIMEOUT_MIN);
         Ok(Self { cluster, patience, channels: Mutex::default(), leaders: Mutex::default() })
     }
@@ -98,12 +98,17 @@ impl Nodes {
         calls.sort_by_key(|call| call.node);
         let mut batches = Vec::new();
         for to_one in calls.chunk_by(|one, next| one.node == next.node) {
-            batches.extend(to_one.chunks(BACKUP_STEPS_MAX).map(|calls| self.run_at_one(cut, calls, wait)));
+            batches.extend(to_one.chunks(BACKUP_STEPS_MAX).map(|calls| self.run_on_node(cut, calls, wait)));
         }
         join_all(batches).await.concat()
     }
 
-    async fn run_at_one(&self, cut: CutId, calls: &[Call], wait: Duration) -> Vec<(Call, Result<BackupAnswer, Error>)> {
+    async fn run_on_node(
+        &self,
+        cut: CutId,
+        calls: &[Call],
+        wait: Duration,
+    ) -> Vec<(Call, Result<BackupAnswer, Error>)> {
         let steps = calls.iter().map(|call| backup_step_to_wire(call.shard, call.step)).collect();
         let node = calls[0].node;
         let request = v1::RunStepsRequest { cut: cut.0, steps };
@@ -157,7 +162,7 @@ impl Nodes {
         let address = routing.address(node).unwrap_or_default();
         let unreached = |reason: &str| self.drop_connection(node, ErrorKind::NoQuorum, reason);
         let channel = Arc::clone(lock(&self.channels).entry(node).or_default());
-        let channel = channel.get_or_try_init(|| dialer.lasting_channel(&address)).await;
+        let channel = channel.get_or_try_init(|| dialer.cluster_bound_channel(&address)).await;
         let client = BackupClient::new(channel.map_err(|reason| unreached(&reason.to_string()))?.clone());
 
         let sent = send(client, dialer.request(message)).await;

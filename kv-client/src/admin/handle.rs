@@ -1,7 +1,7 @@
 //! The way from a [`Client`] to its cluster's state, and the [`Admin`] that changes it.
 
 use super::status::{
-    ClusterDetail, ask_all,
+    ClusterDetail, fetch_cluster_detail,
     layout::{Layout, Node, Shard},
     report::ClusterStatus,
 };
@@ -27,8 +27,8 @@ impl Client {
     /// # Errors
     /// As [`Client::status`].
     pub async fn detailed_status(&self) -> Result<ClusterDetail> {
-        let deadline = self.backend.end_of_call(None);
-        ask_all(self.backend.cluster(deadline).await?).await
+        let deadline = self.backend.call_deadline(None);
+        fetch_cluster_detail(self.backend.cluster(deadline).await?).await
     }
 
     /// A handle to look at the members of the cluster and to change them: to drain and remove nodes, and to move
@@ -51,8 +51,8 @@ impl Admin {
     /// # Errors
     /// Those of [`Client::status`].
     pub async fn layout(&self) -> Result<Layout> {
-        let deadline = self.backend.end_of_call(None);
-        Ok(ask_all(self.backend.cluster(deadline).await?).await?.layout)
+        let deadline = self.backend.call_deadline(None);
+        Ok(fetch_cluster_detail(self.backend.cluster(deadline).await?).await?.layout)
     }
 
     /// The nodes of [`Admin::layout`].

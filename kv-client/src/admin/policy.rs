@@ -8,7 +8,7 @@ use tonic::Code;
 
 use super::{
     handle::Admin,
-    status::ask_all,
+    status::fetch_cluster_detail,
     users::{error_of, nodes_to_ask},
 };
 use crate::model::error::{Error, ErrorKind, Outcome, Result};
@@ -41,7 +41,7 @@ impl Admin {
         }
         // The read finds nodes that are not upgraded, before any hold ends.
         for change in [None, Some(Change::HoldLevel(false))] {
-            let told = join_all(nodes.iter().map(|node| self.tell_policy(node.node, change.clone()))).await;
+            let told = join_all(nodes.iter().map(|node| self.send_policy_change(node.node, change.clone()))).await;
             let outcome = if change.is_none() { Outcome::NotApplied } else { Outcome::Unknown };
             told.into_iter().try_for_each(|told| told.map(drop).map_err(|error| error.with_outcome(outcome)))?;
         }
@@ -93,15 +93,15 @@ impl Admin {
     }
 
     async fn change_policy(&self, change: Option<Change>) -> Result<Vec<String>> {
-        let detail = ask_all(self.backend.cluster(self.backend.end_of_call(None)).await?).await?;
+        let detail = fetch_cluster_detail(self.backend.cluster(self.backend.call_deadline(None)).await?).await?;
         match nodes_to_ask(&detail.status).first() {
-            Some(node) => self.tell_policy(*node, change).await,
+            Some(node) => self.send_policy_change(*node, change).await,
             None => Err(Error::not_applied(ErrorKind::Unavailable, "no node answers")),
         }
     }
 
-    async fn tell_policy(&self, node: NodeId, change: Option<Change>) -> Result<Vec<String>> {
-        let deadline = self.backend.end_of_call(None);
+    async fn send_policy_change(&self, node: NodeId, change: Option<Change>) -> Result<Vec<String>> {
+        let deadline = self.backend.call_deadline(None);
         let cluster = self.backend.cluster(deadline).await?;
         let address = cluster.routing.address(node).unwrap_or_default();
         let channel = cluster.dialer.channel(&address).await;

@@ -153,19 +153,19 @@ fn a_map_from_before_the_operation_is_no_sign_that_it_was_replaced() {
     let node = NodeId(2);
     let mut seen = layout((1..=2).map(|id| super::tests::node(id, "", 0)).collect(), Vec::new());
     let mut following = ProgressTracker::new(Goal::Drained(node));
-    assert!(!following.look(&seen).unwrap().is_done(), "the operation is not in the map yet");
+    assert!(!following.check(&seen).unwrap().is_done(), "the operation is not in the map yet");
     seen.nodes[1].standing = Standing::Draining;
-    assert!(following.look(&seen).unwrap().is_done());
+    assert!(following.check(&seen).unwrap().is_done());
     seen.nodes[1].standing = Standing::Active;
-    assert!(following.look(&seen).is_err());
+    assert!(following.check(&seen).is_err());
 
     seen.nodes[1].standing = Standing::Leaving;
     let mut following = ProgressTracker::new(Goal::Removed(vec![node]));
-    let progress = following.look(&seen).unwrap();
+    let progress = following.check(&seen).unwrap();
     assert!(!progress.is_done(), "{progress}");
     assert_eq!(progress.steps[0].reason, Reason::Leaving { nodes: vec![node] }, "{progress}");
     seen.nodes.pop();
-    assert!(following.look(&seen).unwrap().is_done());
+    assert!(following.check(&seen).unwrap().is_done());
 }
 
 #[test]
@@ -173,12 +173,12 @@ fn a_split_that_gave_way_is_not_reported_as_done() {
     let mut seen =
         layout(Vec::new(), vec![Shard { arc: Some(0..=99), splits_into: Some(ShardId(8)), ..shard(7, &[1]) }]);
     let mut following = ProgressTracker::new(Goal::Split(ShardId(7), None, Some(0..=99)));
-    assert!(!following.look(&seen).unwrap().is_done());
+    assert!(!following.check(&seen).unwrap().is_done());
     seen.shards[0].splits_into = None;
     seen.shards[0].epoch = Epoch(2);
-    assert!(following.look(&seen).is_err());
+    assert!(following.check(&seen).is_err());
     seen.shards[0].arc = Some(0..=49);
-    assert!(following.look(&seen).unwrap().is_done());
+    assert!(following.check(&seen).unwrap().is_done());
 }
 
 #[test]

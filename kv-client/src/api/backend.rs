@@ -196,7 +196,7 @@ impl LazyCluster {
         routing.members().into_iter().filter_map(|node| routing.address(node)).take(SHOWN_MAX).collect()
     }
 
-    fn turn(&self) -> DiscoveryLock {
+    fn discovery_lock(&self) -> DiscoveryLock {
         let mut turns = lock(&self.turns);
         turns.retain(|_, turn| Arc::strong_count(turn) > 1);
         turns.entry(Handle::current().id()).or_default().clone()
@@ -207,7 +207,7 @@ impl LazyCluster {
     /// A search outlives its caller. With a frozen node it takes half a second, which callers may never have.
     async fn find(self, settings: Settings, deadline: Instant) -> Result<()> {
         let late = |_| Error::not_applied(ErrorKind::Unavailable, "the cluster was not found before the deadline");
-        let turn = timeout_at(deadline, self.turn().lock_owned()).await.map_err(late)?;
+        let turn = timeout_at(deadline, self.discovery_lock().lock_owned()).await.map_err(late)?;
         if self.found.get().is_some() {
             return Ok(());
         }
@@ -242,7 +242,7 @@ impl Backend {
     }
 
     /// A clone whose operations fail if a restore has made the token of one of these locks void.
-    pub(super) fn relying_on(&self, claims: &[Arc<Claim>]) -> Self {
+    pub(super) fn with_claims(&self, claims: &[Arc<Claim>]) -> Self {
         Self { shared: self.shared.clone(), claims: claims.to_vec() }
     }
 
@@ -271,7 +271,7 @@ impl Backend {
     }
 
     /// The end of a call that begins now, and has this deadline or the default.
-    pub(crate) fn end_of_call(&self, deadline: Option<Duration>) -> Instant {
+    pub(crate) fn call_deadline(&self, deadline: Option<Duration>) -> Instant {
         Instant::now() + self.call_timeout(deadline)
     }
 
@@ -296,7 +296,7 @@ impl Backend {
         if span.is_disabled()
             && let Store::Cluster(lazy) = &self.shared.store
             && let Some(connected) = lazy.found.get()
-            && !connected.near_caches.concern(&operation)
+            && !connected.near_caches.applies_to(&operation)
         {
             let time = self.call_timeout(deadline);
             return Either::Left(connected.cluster.run_within(operation, &self.claims, time));
@@ -309,7 +309,7 @@ impl Backend {
     async fn run_in_store(&self, operation: Operation, deadline: Option<Duration>) -> Result<Answer> {
         match &self.shared.store {
             Store::Cluster(lazy) => {
-                let deadline = self.end_of_call(deadline);
+                let deadline = self.call_deadline(deadline);
                 let Some(connected) = lazy.found.get() else {
                     return self.find_and_run(lazy, operation, deadline).await;
                 };
@@ -326,14 +326,14 @@ impl Backend {
             }
             Store::Snapshot { view, range, .. } => {
                 check_read(range, &operation)?;
-                view.read(operation, self.end_of_call(deadline)).await
+                view.read(operation, self.call_deadline(deadline)).await
             }
         }
     }
 
     /// Opens a snapshot, and returns the backend for its reads.
     pub(super) async fn open_snapshot(self, range: KeyRange, deadline: Option<Duration>) -> Result<Self> {
-        let deadline = self.end_of_call(deadline);
+        let deadline = self.call_deadline(deadline);
         let view = match &self.shared.store {
             Store::Local(store) => store.snapshot(&range)?,
             _ => {
@@ -360,7 +360,7 @@ impl Backend {
     ) -> Result<(WatchToken, Feed)> {
         match &self.shared.store {
             Store::Cluster(lazy) => {
-                let deadline = self.end_of_call(deadline);
+                let deadline = self.call_deadline(deadline);
                 let connected = self.connected(lazy, deadline).await?;
                 follow(connected.cluster.clone(), connected.watches.clone(), watch, deadline)
                     .instrument(span(|| "watch"))
@@ -386,7 +386,7 @@ impl Backend {
         let backend = if let Store::Snapshot { origin, .. } = &self.shared.store { origin } else { self };
         let router = match &backend.shared.store {
             Store::Cluster(lazy) => {
-                Some(backend.connected(lazy, self.end_of_call(deadline)).await?.cluster.routing.router())
+                Some(backend.connected(lazy, self.call_deadline(deadline)).await?.cluster.routing.router())
             }
             Store::Local(_) | Store::Relayed(_) | Store::Snapshot { .. } => None,
         };
@@ -414,14 +414,14 @@ impl Backend {
             SpawnedFuture::spawn(&Handle::current(), Outcome::NotApplied, find).await?;
         }
         let connected = lazy.found.get().expect("a search succeeds only once the cluster is found");
-        connected.cluster.revive();
+        connected.cluster.migrate_if_runtime_ended();
         Ok(connected)
     }
 
     fn find_and_run(&self, lazy: &LazyCluster, operation: Operation, deadline: Instant) -> SpawnedFuture<Answer> {
         let backend = self.clone();
         let lazy = lazy.clone();
-        let outcome = operation.outcome_if_cut_off();
+        let outcome = operation.outcome_if_cancelled();
         let run = Box::pin(async move {
             let connected = backend.connected(&lazy, deadline).await?;
             connected.near_caches.run(&connected.cluster, operation, &backend.claims, deadline).await

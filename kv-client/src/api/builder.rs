@@ -242,7 +242,7 @@ impl ClientBuilder {
         let found = tokio::select! {
             found = ConnectedCluster::find(&self.settings, began + timeout) => found,
             never = async {
-                is_resolver_slow = is_patient && !resolved(&self.settings.dial.endpoints, began + timeout / 2).await;
+                is_resolver_slow = is_patient && !wait_for_dns(&self.settings.dial.endpoints, began + timeout / 2).await;
                 std::future::pending().await
             } => never,
         };
@@ -250,7 +250,7 @@ impl ClientBuilder {
         // A slow resolver may have used up the deadline, so the search gets a second one once the names are resolved.
         let found = match found {
             Err(error) if is_resolver_slow && error.kind() == ErrorKind::Unavailable => {
-                resolved(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
+                wait_for_dns(&self.settings.dial.endpoints, began + RESOLVER_WAIT_MAX).await;
                 ConnectedCluster::find(&self.settings, Instant::now() + timeout).await?
             }
             found => found?,
@@ -265,7 +265,8 @@ impl ClientBuilder {
                 .into_iter()
                 .filter_map(|node| found.cluster.routing.address(node))
                 .collect();
-            resolved(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + timeout }).await;
+            wait_for_dns(&addresses, if is_patient { Instant::now() + RESOLVER_WAIT_MAX } else { began + timeout })
+                .await;
         }
 
         Ok(Client { backend: Backend::of_cluster(self.settings, Some(found)) })
@@ -307,7 +308,7 @@ impl ClientBuilder {
 }
 
 /// Waits for the resolver. Returns whether it has answered for all addresses in time, even if with an error.
-async fn resolved(addresses: &[String], until: Instant) -> bool {
+async fn wait_for_dns(addresses: &[String], until: Instant) -> bool {
     timeout_at(until, join_all(addresses.iter().map(|address| resolve(address)))).await.is_ok()
 }
 

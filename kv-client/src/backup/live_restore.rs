@@ -65,7 +65,7 @@ impl Selection {
     }
 
     /// Whether this is the key of a ticket that nobody has asked for. An application's own keys there are no SHA-256.
-    pub(super) fn withholds(&self, key: &[u8]) -> bool {
+    pub(super) fn excludes_ticket(&self, key: &[u8]) -> bool {
         let is_hash = |name: &[u8]| name.len() == 64 && name.iter().all(u8::is_ascii_hexdigit);
         key.strip_prefix(TICKETS).is_some_and(is_hash) && !self.bytes.starts_with(TICKETS)
     }
@@ -94,7 +94,7 @@ pub struct Preview {
 }
 
 impl Preview {
-    fn note_overwritten(&mut self, key: Bytes) {
+    fn record_overwritten(&mut self, key: Bytes) {
         self.overwritten += 1;
         self.examples.push(key);
         self.examples.sort();
@@ -169,8 +169,9 @@ impl Verified {
             let shards =
                 if selection.is_one_key && !has_parts { self.only_shard(&selection)? } else { self.all_shards() };
             let compare = |mut batch: Vec<KeyEntry>| {
-                has_withheld.fetch_or(batch.iter().any(|entry| selection.withholds(&entry.key)), Ordering::Relaxed);
-                batch.retain(|entry| compares_keys && !selection.withholds(&entry.key));
+                has_withheld
+                    .fetch_or(batch.iter().any(|entry| selection.excludes_ticket(&entry.key)), Ordering::Relaxed);
+                batch.retain(|entry| compares_keys && !selection.excludes_ticket(&entry.key));
                 compare_batch(client, batch, only_missing, &preview)
             };
             chosen = self.catalog(shards, keys, compares_keys || may_have_tickets, compare).await?;
@@ -182,7 +183,7 @@ impl Verified {
         preview.missing += chosen.missing_keys;
         preview.left_out = std::mem::take(&mut chosen.left_out);
         preview.left_out.extend(has_withheld.into_inner().then(|| TICKETS_LEFT_OUT.to_owned()));
-        chosen.overwritten.iter().for_each(|manifest| preview.note_overwritten(manifest.clone()));
+        chosen.overwritten.iter().for_each(|manifest| preview.record_overwritten(manifest.clone()));
         Ok(Plan { verified: self.clone(), selection, chosen: Arc::new(chosen), preview })
     }
 
@@ -239,7 +240,7 @@ async fn compare(client: &Client, entry: KeyEntry, only_missing: bool, preview: 
     match present {
         None => lock(preview).missing += 1,
         Some(_) if only_missing => {}
-        Some(present) if present.value != entry.value => lock(preview).note_overwritten(entry.key),
+        Some(present) if present.value != entry.value => lock(preview).record_overwritten(entry.key),
         Some(_) => {
             let has_ttl =
                 entry.ttl.is_some() || client.ttl(&entry.key).await?.is_some_and(|present| present.ttl.is_some());
@@ -279,7 +280,7 @@ impl Plan {
         let chosen = Arc::clone(&self.chosen);
         let selected = selection.clone();
         let wants: Filter = Arc::new(move |key, value| {
-            chosen.has(key, value).unwrap_or_else(|| keys.contains(key) && !selected.withholds(key))
+            chosen.has(key, value).unwrap_or_else(|| keys.contains(key) && !selected.excludes_ticket(key))
         });
         let is_one_shard = selection.is_one_key && !self.chosen.has_blobs();
         let shards = if is_one_shard { verified.only_shard(selection)? } else { verified.all_shards() };

@@ -52,7 +52,7 @@ impl Pacing {
             match send(puts[..count].to_vec()).await {
                 Ok(_) => {
                     puts.drain(..count);
-                    place.written();
+                    place.record_success();
                 }
                 Err(error) if error.kind() == ErrorKind::Overloaded && has_time() => place.record_rejection(&error),
                 Err(error) => return Err(error),
@@ -113,7 +113,7 @@ struct Permit<'a> {
 }
 
 impl Permit<'_> {
-    fn written(self) {
+    fn record_success(self) {
         let mut state = lock(&self.gate.state);
         if self.probe_after.is_some() {
             state.probe_after = None;

@@ -64,7 +64,7 @@ pub async fn cancel_restore(client: &Client) -> Result<bool> {
         cancel(&nodes, last).await?;
     }
     // After a recovery the meta shard may not know of a restore that still closes a shard.
-    let mut running = note_everywhere(&nodes, Restore::default(), 0).await?;
+    let mut running = record_on_all_shards(&nodes, Restore::default(), 0).await?;
     running.retain(Restore::is_running);
     running.sort_by_key(|restore| (restore.number, restore.backup));
     running.dedup_by_key(|restore| (restore.number, restore.backup));
@@ -99,14 +99,14 @@ impl Verified {
         let nodes = Nodes::of(client).await?;
         let restore = self.close(client, &nodes).await?;
         advance(&nodes, restore).await?;
-        note_everywhere(&nodes, restore, self.floor()).await?;
+        record_on_all_shards(&nodes, restore, self.floor()).await?;
 
         let shards = &self.backup.manifest.shards;
         let first = (restore.progress - Restore::WRITING) as usize;
         self.store.tracker.begin("restoring", shards.iter().skip(first).map(|shard| shard.stored_bytes()).sum());
         let pacing = Pacing::default();
         let write = |at| self.restore_shard(&nodes, &pacing, restore, at, &wants);
-        let note_written = |count| self.note_written(&nodes, restore, count);
+        let note_written = |count| self.record_written(&nodes, restore, count);
         let written = write_shards(first..shards.len(), self.store.jobs, write, note_written).await?;
 
         advance(&nodes, restore).await?;
@@ -114,7 +114,7 @@ impl Verified {
     }
 
     /// Has the meta shard note that so many shards are written, from the first on.
-    async fn note_written(&self, nodes: &Nodes, restore: Restore, count: usize) -> Result<()> {
+    async fn record_written(&self, nodes: &Nodes, restore: Restore, count: usize) -> Result<()> {
         // Somebody may repair the files, and go on with the whole backup. No note must tell that run to skip a shard.
         if !self.corrupt_shards.is_empty() {
             return Ok(());
@@ -176,17 +176,17 @@ impl Verified {
 
     /// Makes the revisions and write tokens of a serving cluster differ from those of the backup's, by a restore that has ended.
     pub(super) async fn bump_revisions(&self, nodes: &Nodes) -> Result<()> {
-        let mut restores = note_everywhere(nodes, Restore::default(), 0).await?;
+        let mut restores = record_on_all_shards(nodes, Restore::default(), 0).await?;
         restores.push(last_restore(nodes).await?);
         if let Some(running) = restores.iter().find(|restore| restore.is_running()) {
-            return Err(in_the_way(*running));
+            return Err(conflicting_restore_error(*running));
         }
         let number = restores.iter().map(|restore| restore.number).max().unwrap_or(0).saturating_add(1);
         let ended = Restore { number, backup: 0, progress: Restore::ENDED };
         // The meta shard decides between this and a whole restore that begins now.
-        match note(nodes, META_SHARD, ended, 0).await?.1 {
-            other if other.is_running() => Err(in_the_way(other)),
-            _ => note_everywhere(nodes, ended, self.floor()).await.map(drop),
+        match record_on_shard(nodes, META_SHARD, ended, 0).await?.1 {
+            other if other.is_running() => Err(conflicting_restore_error(other)),
+            _ => record_on_all_shards(nodes, ended, self.floor()).await.map(drop),
         }
     }
 
@@ -206,7 +206,7 @@ impl Verified {
 }
 
 /// Writes `jobs` shards at once, and returns the sum of their keys. Once a shard and all before it are written, it gives
-/// their count to `note_written`.
+/// their count to `record_written`.
 async fn write_shards<W: Future<Output = Result<u64>>, N: Future<Output = Result<()>>>(
     shards: Range<usize>,
     jobs: usize,
@@ -234,7 +234,7 @@ async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result
         // A cluster that is plainly in use is not closed, not even for a moment.
         check_empty(client, nodes, backup).await?;
         // After a recovery a shard may know a later restore than the meta shard.
-        let restores = note_everywhere(nodes, Restore::default(), 0).await?;
+        let restores = record_on_all_shards(nodes, Restore::default(), 0).await?;
         highest = restores.iter().map(|restore| restore.number).max().unwrap_or(0);
     }
     // Read again: a restore that has begun meanwhile must not be replaced by a higher number.
@@ -243,14 +243,14 @@ async fn next_restore(client: &Client, nodes: &Nodes, backup: &Backup) -> Result
             Ok(Restore { number: highest.max(last.number).saturating_add(1), backup: id, progress: Restore::CHECKING })
         }
         last if last.backup == id && last.progress < Restore::CANCELLED => Ok(last),
-        last => Err(in_the_way(last)),
+        last => Err(conflicting_restore_error(last)),
     }
 }
 
 /// Closes all shards to writes. Opens them again if a client has written before that.
 async fn close_if_empty(client: &Client, nodes: &Nodes, restore: Restore, backup: &Backup) -> Result<()> {
     advance(nodes, restore).await?;
-    note_everywhere(nodes, restore, 0).await?;
+    record_on_all_shards(nodes, restore, 0).await?;
     let checked = check_empty(client, nodes, backup).await;
     if matches!(checked, Err(Error::Invalid(_))) {
         cancel(nodes, restore).await?;
@@ -271,7 +271,7 @@ async fn check_empty(client: &Client, nodes: &Nodes, backup: &Backup) -> Result<
     )))
 }
 
-fn in_the_way(Restore { backup, progress, .. }: Restore) -> Error {
+fn conflicting_restore_error(Restore { backup, progress, .. }: Restore) -> Error {
     Error::Invalid(match progress {
         Restore::ENDED => "another `kv restore` has finished or cancelled this restore".to_owned(),
         Restore::CANCELLED => {
@@ -285,33 +285,33 @@ fn in_the_way(Restore { backup, progress, .. }: Restore) -> Error {
 
 /// Has the meta shard note the progress, and checks that this is still the restore under way.
 async fn advance(nodes: &Nodes, restore: Restore) -> Result<()> {
-    let (_, noted) = note(nodes, META_SHARD, restore, 0).await?;
+    let (_, noted) = record_on_shard(nodes, META_SHARD, restore, 0).await?;
     let is_same = (noted.number, noted.backup) == (restore.number, restore.backup);
-    if is_same && noted.progress < Restore::CANCELLED { Ok(()) } else { Err(in_the_way(noted)) }
+    if is_same && noted.progress < Restore::CANCELLED { Ok(()) } else { Err(conflicting_restore_error(noted)) }
 }
 
 async fn last_restore(nodes: &Nodes) -> Result<Restore> {
-    Ok(note(nodes, META_SHARD, Restore::default(), 0).await?.1)
+    Ok(record_on_shard(nodes, META_SHARD, Restore::default(), 0).await?.1)
 }
 
 async fn cancel(nodes: &Nodes, restore: Restore) -> Result<()> {
-    note(nodes, META_SHARD, Restore { progress: Restore::CANCELLED, ..restore }, 0).await?;
+    record_on_shard(nodes, META_SHARD, Restore { progress: Restore::CANCELLED, ..restore }, 0).await?;
     end(nodes, restore).await
 }
 
 async fn end(nodes: &Nodes, restore: Restore) -> Result<()> {
     let ended = Restore { progress: Restore::ENDED, ..restore };
-    note_everywhere(nodes, ended, 0).await?;
-    note(nodes, META_SHARD, ended, 0).await.map(drop)
+    record_on_all_shards(nodes, ended, 0).await?;
+    record_on_shard(nodes, META_SHARD, ended, 0).await.map(drop)
 }
 
 /// Has all shards with keys take a note, and returns their restores. Their arcs show that no split child was missed.
-async fn note_everywhere(nodes: &Nodes, restore: Restore, floor: u64) -> Result<Vec<Restore>> {
+async fn record_on_all_shards(nodes: &Nodes, restore: Restore, floor: u64) -> Result<Vec<Restore>> {
     let mut retries = nodes.retries();
     loop {
         let mut shards: Vec<_> = nodes.with_map(|map| Some(map.map().shards.iter().map(|row| row.shard).collect()))?;
         shards.retain(|shard| *shard != META_SHARD);
-        let notes = stream::iter(shards).map(|shard| note(nodes, shard, restore, floor));
+        let notes = stream::iter(shards).map(|shard| record_on_shard(nodes, shard, restore, floor));
         let noted: Vec<_> = notes.buffer_unordered(CONCURRENCY_MAX).try_collect().await?;
         if cover_the_ring(noted.iter().filter_map(|(arc, _)| *arc)) {
             return Ok(noted.into_iter().map(|(_, restore)| restore).collect());
@@ -321,7 +321,12 @@ async fn note_everywhere(nodes: &Nodes, restore: Restore, floor: u64) -> Result<
 }
 
 /// Returns the shard's arc and its restore after the note.
-async fn note(nodes: &Nodes, shard: ShardId, restore: Restore, floor: u64) -> Result<(Option<Arc>, Restore)> {
+async fn record_on_shard(
+    nodes: &Nodes,
+    shard: ShardId,
+    restore: Restore,
+    floor: u64,
+) -> Result<(Option<Arc>, Restore)> {
     let request = v1::NoteRestoreRequest { shard: shard.0, restore: Some(restore_to_wire(restore)), floor };
     let mut retries = nodes.retries();
     loop {

@@ -211,7 +211,7 @@ impl Store {
         };
 
         // If only a backup that succeeds pruned, a full store would stay full for good.
-        let Ok(pruned) = self.prune_alone(&run.pruning()).await else { return Err(error) };
+        let Ok(pruned) = self.lock_and_prune(&run.pruning()).await else { return Err(error) };
         if pruned.freed_bytes == 0 {
             return Err(error);
         }
@@ -235,7 +235,7 @@ impl BackupRun<'_> {
             if self.options.is_protected {
                 self.store.protect_under_lock(backup).await?;
             }
-            is_noted = self.note(backup).await;
+            is_noted = self.record_backup_time(backup).await;
             self.prune(&store_lock).await
         };
         let removed = self.store.tracker.run(store_lock.hold(Box::pin(work))).await;
@@ -261,7 +261,7 @@ impl BackupRun<'_> {
 
         self.uploads.prepare(self.search).await?;
         if predecessor.is_none() {
-            self.store.note_orphans().await?;
+            self.store.record_orphans().await?;
         }
         if !self.options.is_full {
             self.uploads.find_earlier(predecessor, self.search).await?;
@@ -317,10 +317,10 @@ impl BackupRun<'_> {
             // The note of the backup must not wait for a preferred leader that is silent.
             self.nodes.expect_leader(shard, offers[0].0);
             offers.sort_by_cached_key(|(node, offer)| {
-                (lock(&self.state).failed.contains(&(shard, *node)), self.lacking_bytes(shard, offer))
+                (lock(&self.state).failed.contains(&(shard, *node)), self.missing_bytes(shard, offer))
             });
             let (node, offer) = offers.remove(0);
-            total_bytes += self.lacking_bytes(shard, &offer);
+            total_bytes += self.missing_bytes(shard, &offer);
             sources.push(Source { cut, shard, node, state, offer });
             releases.extend(offers.into_iter().map(|(node, _)| Call { node, shard, step: BackupStep::Release }));
         }
@@ -330,7 +330,7 @@ impl BackupRun<'_> {
         sources
     }
 
-    fn lacking_bytes(&self, shard: ShardId, offer: &OfferedFiles) -> u64 {
+    fn missing_bytes(&self, shard: ShardId, offer: &OfferedFiles) -> u64 {
         offer.files.iter().filter(|file| !self.uploads.may_have(shard, file)).map(|file| file.bytes).sum()
     }
 
@@ -343,7 +343,7 @@ impl BackupRun<'_> {
             0 => BYTES_PER_SECOND_DEFAULT,
             limit => limit.min(BYTES_PER_SECOND_DEFAULT),
         };
-        Duration::from_micros(self.lacking_bytes(shard, offer).saturating_mul(1_000_000) / rate)
+        Duration::from_micros(self.missing_bytes(shard, offer).saturating_mul(1_000_000) / rate)
     }
 
     async fn copy_shards(&self, cut: CutId, sources: &[Source]) -> Result<()> {
@@ -364,10 +364,10 @@ impl BackupRun<'_> {
 
     async fn copy_shard(&self, source: &Source) -> Result<()> {
         let Source { cut, shard, node, offer, .. } = source;
-        let expected_bytes = self.lacking_bytes(*shard, offer);
+        let expected_bytes = self.missing_bytes(*shard, offer);
         let reuses: Vec<_> = offer.files.iter().map(|file| self.uploads.reuse(*shard, file)).collect();
         try_join_all(reuses).await?;
-        self.store.tracker.expect_more(self.lacking_bytes(*shard, offer) - expected_bytes);
+        self.store.tracker.expect_more(self.missing_bytes(*shard, offer) - expected_bytes);
 
         for (number, file) in (0..).zip(&offer.files) {
             if self.uploads.copy_of(*shard, file).is_none() {
@@ -411,7 +411,7 @@ impl BackupRun<'_> {
             let calls = offsets.map(|offset| source.call(BackupStep::Read { file: number, offset })).collect();
             self.wait_for_rate(end - start).await;
             for piece in self.read(source.cut, calls).await? {
-                check.take(&piece);
+                check.update(&piece);
                 needed_format = needed_format.or_else(|| Some(format_for(&piece)));
                 self.store.tracker.add(piece.len());
                 if let Err(failure) = upload.write(piece).await {
@@ -420,7 +420,7 @@ impl BackupRun<'_> {
             }
         }
 
-        if !check.is_whole() {
+        if !check.is_intact() {
             let what = format!("the file {} of shard {} is damaged on node {}", file.name, source.shard, source.node);
             return Err(CoreError::not_applied(ErrorKind::Corrupt, what).into());
         }
@@ -499,7 +499,7 @@ impl BackupRun<'_> {
     }
 
     /// Has the meta shard note the backup's time. Returns whether it did.
-    async fn note(&self, backup: &Backup) -> bool {
+    async fn record_backup_time(&self, backup: &Backup) -> bool {
         let request = v1::NoteBackupRequest { age_seconds: backup.time.elapsed().unwrap_or_default().as_secs() };
         let mut retries = self.nodes.retries();
         loop {

@@ -87,7 +87,7 @@ impl Store {
         };
 
         let mut all = BackupReader::default();
-        let damage = self.run_verification(backup, verify, |reader| all.unite(reader)).await?;
+        let damage = self.run_verification(backup, verify, |reader| all.absorb(reader)).await?;
         Ok((all, damage))
     }
 

@@ -165,7 +165,7 @@ impl<'a> Collect<'a> {
             }
         }
         for upload in unowned {
-            self.give_up_unowned(upload).await?;
+            self.collect_orphan(upload).await?;
         }
         self.foreign.map_or(Ok(self.done), Err)
     }
@@ -186,7 +186,7 @@ impl<'a> Collect<'a> {
     }
 
     /// Begins the grace of pieces that nothing names, or deletes them if they get none.
-    async fn give_up_unowned(&mut self, upload: UploadId) -> Result<()> {
+    async fn collect_orphan(&mut self, upload: UploadId) -> Result<()> {
         let mut orphan = Registration { upload, stage: Stage::Orphan, name: String::new(), revision: Revision(0) };
         match self.mark(&mut orphan, Stage::Orphan).await? {
             MarkOutcome::Due => self.remove(&orphan).await?,

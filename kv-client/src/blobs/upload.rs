@@ -93,7 +93,7 @@ impl Upload {
         let stored_bytes = self.stored_bytes.clone();
         Box::pin(async move {
             if renewals.is_finished() {
-                return Err(taken());
+                return Err(collected_error());
             }
             put.await.map_err(not_applied)?;
             stored_bytes.fetch_add(size, Ordering::Relaxed);
@@ -138,7 +138,7 @@ impl Upload {
         let change = bucket.unregister(Transaction::new().put(&key, manifest.clone()), self.id, self.registered);
         match bucket.replace(&self.name, condition, change).await {
             Ok(revision) => bucket.blob_of(key.as_bytes(), manifest, revision),
-            Err(error) if error.key() == Some(bucket.registration_key(self.id).as_bytes()) => Err(taken()),
+            Err(error) if error.key() == Some(bucket.registration_key(self.id).as_bytes()) => Err(collected_error()),
             Err(error) => Err(error),
         }
     }
@@ -201,7 +201,7 @@ async fn renew(bucket: Bucket, id: UploadId, registered: Revision) {
     }
 }
 
-fn taken() -> Error {
+fn collected_error() -> Error {
     Error::not_applied(
         ErrorKind::Timeout,
         "the upload's lease has ended, and its pieces are garbage; upload the blob again",

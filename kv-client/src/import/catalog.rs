@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use kv_core::topic::{Name, TOPICS};
 
-use super::{LACKS_PIECES, blob_left_out, topic_exists, topic_lacks};
+use super::{LACKS_PIECES, blob_left_out, topic_exists, topic_incomplete};
 use crate::{
     api::{
         client::Client,
@@ -68,7 +68,7 @@ impl Catalog {
     pub fn note(&mut self, key: &[u8], value: &Bytes, is_selected: bool) -> bool {
         if let Some((name, role)) = TopicKey::of(key, value) {
             let topic = self.topics.entry(name).or_default();
-            topic.parts.note(&role, value);
+            topic.parts.record(&role, value);
             topic.selected += u64::from(is_selected);
             return true;
         }
@@ -100,8 +100,8 @@ impl Catalog {
                 chosen
                     .left_out
                     .push(format!("the topic {name} is left out, since only a part of it is chosen; {advice}"));
-            } else if let Some(lack) = parts.lack(&name, false) {
-                chosen.left_out.push(topic_lacks(&name, &lack));
+            } else if let Some(lack) = parts.missing_part(&name, false) {
+                chosen.left_out.push(topic_incomplete(&name, &lack));
             } else {
                 chosen.topics.insert(name, parts.keys);
             }

@@ -127,7 +127,7 @@ impl Import {
                 TopicImportOutcome::Written(keys) => imported.written += keys,
                 TopicImportOutcome::Same => {}
                 TopicImportOutcome::Exists => imported.left_out.push(topic_exists(&name)),
-                TopicImportOutcome::Incomplete(lack) => imported.left_out.push(topic_lacks(&name, &lack)),
+                TopicImportOutcome::Incomplete(lack) => imported.left_out.push(topic_incomplete(&name, &lack)),
             }
         }
 
@@ -161,7 +161,7 @@ fn topic_exists(name: &Name) -> String {
     format!("the topic {name} is left out, since the cluster has it; to replace it, run `kv topic delete {name}` first")
 }
 
-fn topic_lacks(name: &Name, lack: &str) -> String {
+fn topic_incomplete(name: &Name, lack: &str) -> String {
     format!("the topic {name} is left out, since it comes without {lack}")
 }
 

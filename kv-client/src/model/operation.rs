@@ -78,7 +78,7 @@ impl Operation {
     }
 
     /// Its outcome, if nothing is known about its attempts.
-    pub(crate) fn outcome_if_cut_off(&self) -> Outcome {
+    pub(crate) fn outcome_if_cancelled(&self) -> Outcome {
         if matches!(self, Self::Write(_) | Self::Transact(_)) { Outcome::Unknown } else { Outcome::NotApplied }
     }
 

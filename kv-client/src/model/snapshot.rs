@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use futures_util::future::BoxFuture;
 use kv_core::{
     range::KeyRange,
-    snapshot::{Loss, outside_the_range},
+    snapshot::{Loss, out_of_range_error},
 };
 use tokio::time::Instant;
 
@@ -37,7 +37,7 @@ pub(crate) fn check_read(range: &KeyRange, operation: &Operation) -> Result<()> 
             return Err(Error::not_applied(ErrorKind::Invalid, message));
         }
     };
-    if is_inside { Ok(()) } else { Err(outside_the_range().into()) }
+    if is_inside { Ok(()) } else { Err(out_of_range_error().into()) }
 }
 
 /// The error for a read of a snapshot that has ended.

@@ -28,14 +28,14 @@ impl WatchToken {
     /// `Invalid` if they are no token, or are cut short or changed.
     pub fn from_bytes(bytes: impl AsRef<[u8]>) -> Result<Self> {
         let token = Self(Bytes::copy_from_slice(bytes.as_ref()));
-        token.place().map(|_| token)
+        token.decode().map(|_| token)
     }
 
     pub(crate) fn of(place: &watch::WatchToken) -> Self {
         Self(place.encode())
     }
 
-    pub(crate) fn place(&self) -> Result<watch::WatchToken> {
+    pub(crate) fn decode(&self) -> Result<watch::WatchToken> {
         Ok(watch::WatchToken::decode(&self.0)?)
     }
 }

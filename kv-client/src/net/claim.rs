@@ -97,7 +97,7 @@ impl Claim {
     }
 
     /// The time for which the lock is still certain. A hundredth is left for clocks that run at different rates.
-    pub(crate) fn left(&self) -> Option<Duration> {
+    pub(crate) fn time_left(&self) -> Option<Duration> {
         let mut left = None;
         // The clocks are read while the value is locked, so no renewal comes between.
         self.renewed.send_if_modified(|renewed| {
@@ -110,7 +110,7 @@ impl Claim {
     /// Notes the success of a renewal that left at `sent`.
     pub(crate) fn renew(&self, sent: Moment) {
         // The time may have run out before this answer came. Then the lock stays lost.
-        if self.left().is_some() {
+        if self.time_left().is_some() {
             self.renewed.send_modify(|renewed| *renewed = renewed.map(|_| sent));
         }
     }
@@ -122,7 +122,7 @@ impl Claim {
     /// Completes when the lock is lost or released.
     pub(crate) async fn ended(self: Arc<Self>) {
         let mut changes = self.renewed.subscribe();
-        while let Some(left) = self.left() {
+        while let Some(left) = self.time_left() {
             let _changed_or_due = tokio::time::timeout(left.min(LOOK_MAX), changes.changed()).await;
         }
     }
@@ -172,12 +172,12 @@ mod tests {
     #[tokio::test]
     async fn a_suspend_counts_and_no_renewal_brings_the_lock_back() {
         let now = Moment::now();
-        assert!(claim(Moment { wall: now.wall + 2 * HOUR, ..now }).left().is_some_and(|left| left < HOUR));
+        assert!(claim(Moment { wall: now.wall + 2 * HOUR, ..now }).time_left().is_some_and(|left| left < HOUR));
         let before_the_suspend = Moment { wall: now.wall - HOUR, ..now };
         before_the_suspend.until(HOUR / 3).await;
         let slept = claim(before_the_suspend);
         slept.renew(Moment::now());
-        assert_eq!(slept.left(), None);
+        assert_eq!(slept.time_left(), None);
         slept.ended().await;
     }
 
@@ -193,7 +193,7 @@ mod tests {
             let entry = held.map(|(revision, value)| Entry { value: value.into(), revision: Revision(revision) });
             let claim = claim(Moment::now());
             claim.check(&Read { entry, revision: Revision(shards_revision), age: None }, StreamOrdinal::newest());
-            assert_eq!((claim.streams_max().is_err(), claim.left().is_none()), (is_void, is_void), "{held:?}");
+            assert_eq!((claim.streams_max().is_err(), claim.time_left().is_none()), (is_void, is_void), "{held:?}");
         }
     }
 }

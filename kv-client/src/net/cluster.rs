@@ -81,23 +81,23 @@ impl Cluster {
             tracing::warn!("{warning}");
         }
 
-        let dialer = Arc::new(dialer.only_to(routing.cluster()));
+        let dialer = Arc::new(dialer.restrict_to_cluster(routing.cluster()));
         let home = RuntimeState { runtime: Handle::current(), links: BTreeMap::new(), upkeep: None, checked_at: None };
         let home = Arc::new(Mutex::new(home));
         let cluster =
             Self { routing, sessions: Sessions::default(), dialer, endpoints: settings.endpoints.clone(), home };
-        lock(&cluster.home).upkeep = Some(cluster.spawn_upkeep());
+        lock(&cluster.home).upkeep = Some(cluster.spawn_maintenance());
         Ok(cluster)
     }
 
     /// The runtime for the client's background tasks.
     pub(crate) fn runtime(&self) -> Handle {
-        self.home().runtime.clone()
+        self.runtime_state().runtime.clone()
     }
 
     /// Moves to the caller's runtime, if the client's own has ended.
-    pub(crate) fn revive(&self) {
-        drop(self.home());
+    pub(crate) fn migrate_if_runtime_ended(&self) {
+        drop(self.runtime_state());
     }
 
     /// Checks in the background whether the client's runtime runs, and leaves it otherwise. One with a single thread
@@ -117,26 +117,26 @@ impl Cluster {
             let is_stalled = timeout(STALL_TIMEOUT, suspect.spawn(async {})).await.is_err();
             let home = lock(&cluster.home);
             if is_stalled && home.runtime.id() == suspect.id() {
-                cluster.move_here(home);
+                cluster.migrate_to_current_runtime(home);
             }
         });
     }
 
     /// Locks the home, after a move to the caller's runtime if the last one has ended.
-    fn home(&self) -> MutexGuard<'_, RuntimeState> {
+    fn runtime_state(&self) -> MutexGuard<'_, RuntimeState> {
         let home = lock(&self.home);
         if !home.upkeep.as_ref().is_some_and(AbortHandle::is_finished) {
             return home;
         }
-        self.move_here(home);
+        self.migrate_to_current_runtime(home);
         lock(&self.home)
     }
 
-    fn move_here(&self, mut home: MutexGuard<'_, RuntimeState>) {
+    fn migrate_to_current_runtime(&self, mut home: MutexGuard<'_, RuntimeState>) {
         let Some(upkeep) = &home.upkeep else { return };
         upkeep.abort();
         home.runtime = Handle::current();
-        home.upkeep = Some(self.spawn_upkeep());
+        home.upkeep = Some(self.spawn_maintenance());
         self.routing.streams.abandon();
         let links = std::mem::take(&mut home.links);
 
@@ -145,7 +145,7 @@ impl Cluster {
         links.values().for_each(|(_, link)| link.close());
     }
 
-    fn spawn_upkeep(&self) -> AbortHandle {
+    fn spawn_maintenance(&self) -> AbortHandle {
         let refresh = keep_fresh(self.routing.clone(), self.endpoints.clone(), self.dialer.clone());
         let forget = forget_former_nodes(self.routing.clone(), self.home.clone());
         tokio::spawn(join3(refresh, forget, close_idle_links(self.home.clone()))).abort_handle()
@@ -169,7 +169,7 @@ impl Cluster {
     pub(crate) fn link(&self, node: NodeId, lane: Lane) -> Option<Arc<Link>> {
         // The version is read before the address: if the address changes in between, the next call checks it again.
         let version = self.routing.addresses_version();
-        let RuntimeState { runtime, links, .. } = &mut *self.home();
+        let RuntimeState { runtime, links, .. } = &mut *self.runtime_state();
         if let Some((_, link)) = links.get(&(node, lane)).filter(|(checked_at, _)| *checked_at == version) {
             return Some(link.clone());
         }

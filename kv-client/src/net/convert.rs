@@ -114,7 +114,7 @@ fn write_operation(write: &Write, session: Option<v1::SessionStamp>) -> v1::op::
 }
 
 /// An estimate of an operation's bytes in a message, never too low.
-pub(crate) fn bytes_about(operation: &v1::op::Operation) -> usize {
+pub(crate) fn estimated_bytes(operation: &v1::op::Operation) -> usize {
     use v1::op::Operation;
     let range =
         |range: Option<&v1::KeyRange>| range.map_or(0, |range| range.prefix.len() + range.from.len() + range.to.len());
@@ -338,6 +338,6 @@ mod tests {
         let mutation = v1::Mutation { key_keeping_ttl: vec![b'k'; 4096].into(), ..v1::Mutation::default() };
         let request = v1::TransactRequest { mutations: vec![mutation; 128], ..v1::TransactRequest::default() };
         let bytes = request.encoded_len();
-        assert!(bytes_about(&v1::op::Operation::Transact(request)) >= bytes);
+        assert!(estimated_bytes(&v1::op::Operation::Transact(request)) >= bytes);
     }
 }

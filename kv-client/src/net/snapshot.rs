@@ -11,7 +11,7 @@ use kv_core::{
     error::Error as CoreError,
     range::KeyRange,
     ring,
-    snapshot::{IDLE_MICROS_MAX, Loss, SnapshotAnswer, SnapshotTable, outside_the_range},
+    snapshot::{IDLE_MICROS_MAX, Loss, SnapshotAnswer, SnapshotTable, out_of_range_error},
     types::META_SHARD,
 };
 use kv_proto::{
@@ -41,12 +41,12 @@ const COORDINATOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// Opens a snapshot.
 pub(crate) async fn open(cluster: &Arc<Cluster>, range: KeyRange, deadline: Instant) -> Result<Box<dyn View>> {
     let (caller, opened) = oneshot::channel();
-    tokio::spawn(keep(Arc::clone(cluster), range, deadline, caller));
+    tokio::spawn(run_snapshot(Arc::clone(cluster), range, deadline, caller));
     let owner = opened.await.map_err(|_| Error::not_applied(ErrorKind::Unavailable, "the runtime shuts down"))??;
     Ok(Box::new(owner))
 }
 
-async fn keep(
+async fn run_snapshot(
     cluster: Arc<Cluster>,
     range: KeyRange,
     deadline: Instant,
@@ -126,9 +126,9 @@ impl Pins {
             Operation::Page { request, .. } => (request.arc.first, snapshot_page_to_wire(id, request)),
             _ => return Err(Error::not_applied(ErrorKind::Invalid, "a snapshot can only be read")),
         };
-        let part = self.table.part_at(position).ok_or_else(outside_the_range)?;
+        let part = self.table.part_at(position).ok_or_else(out_of_range_error)?;
 
-        let result = self.cluster.ask_node(part.node, part.shard, request, deadline).await?;
+        let result = self.cluster.call_node(part.node, part.shard, request, deadline).await?;
         if !matches!(result, Some(v1::result::Result::Snapshot(_))) {
             return convert::answer(operation, result).map_err(not_applied);
         }
@@ -174,7 +174,7 @@ impl Pins {
     }
 
     async fn ask_coordinator(&self, request: v1::op::Operation, deadline: Instant) -> Result<SnapshotAnswer> {
-        let result = self.cluster.ask_node(self.table.id.cut.coordinator, META_SHARD, request, deadline).await?;
+        let result = self.cluster.call_node(self.table.id.cut.coordinator, META_SHARD, request, deadline).await?;
         convert::snapshot(result).map_err(not_applied)
     }
 

@@ -75,12 +75,12 @@ impl Target<'_> {
                     || !transaction.increments.is_empty()
                     || transaction.topic.iter().any(|command| matches!(command.action, TopicAction::Append(_)))
             }
-            _ => matches!(self.which(), OperationFilter::Puts | OperationFilter::Increments),
+            _ => matches!(self.narrowest_filter(), OperationFilter::Puts | OperationFilter::Increments),
         }
     }
 
     /// The narrowest choice that includes it.
-    fn which(self) -> OperationFilter {
+    fn narrowest_filter(self) -> OperationFilter {
         match self {
             Self::Operation(Operation::Get { .. }) => OperationFilter::Gets,
             Self::Operation(Operation::Write(Write { action, .. })) => match action {
@@ -216,7 +216,7 @@ impl Failure {
             OperationFilter::All => true,
             OperationFilter::Writes => target.is_write(),
             OperationFilter::StoringWrites => target.stores_a_value(),
-            which => which == target.which(),
+            which => which == target.narrowest_filter(),
         };
         let is_its_key = self.key.as_ref().is_none_or(|wanted| target.has_key(wanted));
         if !fits || !is_its_key || self.left == Some(0) {
@@ -228,7 +228,7 @@ impl Failure {
     }
 
     /// Whether no further operation will fail.
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_exhausted(&self) -> bool {
         self.left == Some(0)
     }
 }

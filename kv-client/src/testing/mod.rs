@@ -240,7 +240,7 @@ impl State {
         match self.faults.pop_front() {
             None => {
                 let triggered = self.failures.iter_mut().find_map(|failure| failure.trigger(target));
-                self.failures.retain(|failure| !failure.is_over());
+                self.failures.retain(|failure| !failure.is_exhausted());
                 triggered
             }
             Some(Fault::Refuse(kind)) => Some((Error::not_applied(kind, "refused by a planned fault"), false)),

@@ -106,7 +106,7 @@ impl Store {
     }
 
     fn expire_key(&mut self, key: Key) {
-        let of_topic = ExpiredKey::concerns(&key, Level::NEWEST).zip(self.stored(&key));
+        let of_topic = ExpiredKey::classify(&key, Level::NEWEST).zip(self.stored(&key));
         self.remove(key, EventKind::Expired);
 
         let Some(((partition, kind), entry)) = of_topic else { return };

@@ -3,7 +3,7 @@
 //! Shards only ever split. So each shard of the later backup is merged with the one earlier shard that contains its arc.
 //!
 //! The merge also verifies both shards, so most are read only once. But which locks are committed is known only after
-//! all shards are read. So a caller compares all shards, [unites](BackupDiff::unite) the results, and then compares
+//! all shards are read. So a caller compares all shards, [unites](BackupDiff::absorb) the results, and then compares
 //! again those that [have committed locks](BackupDiff::has_committed_locks).
 
 use std::cmp::Ordering;
@@ -96,7 +96,7 @@ impl BackupDiff {
             let Some(BackupEntry { key, .. }) = earlier.as_ref().or(later.as_ref()) else { break };
             has_keys = true;
 
-            let differs = earlier.as_ref().map(state_of) != later.as_ref().map(state_of)
+            let differs = earlier.as_ref().map(comparable_state) != later.as_ref().map(comparable_state)
                 || (self.compares_deadlines && has_deadline_moved(earlier.as_ref(), later.as_ref(), elapsed_millis));
             if differs && later_shard.has(ring::position(key.as_bytes())) {
                 give(Difference { key: key.clone(), earlier, later });
@@ -110,16 +110,16 @@ impl BackupDiff {
     }
 
     /// Adds the locks that the comparison of a shard has met.
-    pub fn unite(&mut self, other: Self) {
+    pub fn absorb(&mut self, other: Self) {
         self.has_keys |= other.has_keys;
-        self.earlier.unite(other.earlier);
-        self.later.unite(other.later);
+        self.earlier.absorb(other.earlier);
+        self.later.absorb(other.later);
     }
 
     /// Whether either backup has a committed write in this shard's arc that is still in its lock.
     #[must_use]
     pub fn has_committed_locks(&self, later_shard: &BackupShard) -> bool {
-        [&self.earlier, &self.later].iter().any(|reader| !reader.committed(later_shard, &self.prefix).is_empty())
+        [&self.earlier, &self.later].iter().any(|reader| !reader.committed_locks(later_shard, &self.prefix).is_empty())
     }
 }
 
@@ -132,6 +132,6 @@ fn has_deadline_moved(earlier: Option<&BackupEntry>, later: Option<&BackupEntry>
 }
 
 /// Revisions can't stand for this: a time to live is set without a new one, and a put may repeat a value.
-fn state_of(found: &BackupEntry) -> (&Bytes, bool) {
+fn comparable_state(found: &BackupEntry) -> (&Bytes, bool) {
     (found.entry.value.as_bytes(), found.ttl.is_some())
 }

@@ -27,7 +27,7 @@ use crate::{
         meta::is_users_key,
         record::{
             SPACE_ENTRIES, SPACE_LOCKS,
-            codec::{decode_record, listed_of_key},
+            codec::{decode_record, parse_commit_list_key},
         },
         transactions::locks::{Intent, KeyLock},
     },
@@ -80,12 +80,12 @@ impl BackupReader {
     pub fn verify_shard(&mut self, files: &mut dyn FileSource, shard: &BackupShard) -> Result<(), String> {
         let mut records = Records::open(files, shard)?;
         while let Some((key, record)) = records.next(files)? {
-            self.note(shard, &key, record).map_err(|error| error.to_string())?;
+            self.collect_record(shard, &key, record).map_err(|error| error.to_string())?;
         }
         Ok(())
     }
 
-    fn note(&mut self, shard: &BackupShard, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
+    fn collect_record(&mut self, shard: &BackupShard, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if shard.own_key(SPACE_ENTRIES, key).is_some() {
             self.keys += decode_record(record).map(|_| 1)?;
         } else if let Some(name) = shard.own_key(SPACE_LOCKS, key) {
@@ -97,12 +97,12 @@ impl BackupReader {
 
         // A parent's files may still have the commit list of a split child, which is out of date. Only the shard
         // that has the primary key is believed.
-        self.listed.extend(listed_of_key(key).filter(|(primary, _)| shard.has(*primary)));
+        self.listed.extend(parse_commit_list_key(key).filter(|(primary, _)| shard.has(*primary)));
         Ok(())
     }
 
     /// Adds what another reader has collected from other shards.
-    pub fn unite(&mut self, other: Self) {
+    pub fn absorb(&mut self, other: Self) {
         self.locks.extend(other.locks);
         self.listed.extend(other.listed);
         self.keys += other.keys;
@@ -136,7 +136,7 @@ impl BackupReader {
     }
 
     /// The committed locks in a shard's arc whose keys have a prefix.
-    pub(super) fn committed(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<&Key, &KeyLock> {
+    pub(super) fn committed_locks(&self, shard: &BackupShard, prefix: &[u8]) -> BTreeMap<&Key, &KeyLock> {
         // A lock is committed exactly if the list of its primary shard has it. The keys of all other locks keep their
         // old values.
         let is_committed = |lock: &&KeyLock| self.listed.contains(&(lock.owner.primary, lock.id()));
@@ -165,7 +165,7 @@ impl<'a> Entries<'a> {
         prefix: &'a [u8],
     ) -> Result<Self, String> {
         let records = Records::open(files, shard)?;
-        let committed = reader.committed(shard, prefix);
+        let committed = reader.committed_locks(shard, prefix);
         Ok(Self { shard, prefix, records, committed, stored: None, met: BackupReader::default() })
     }
 
@@ -184,7 +184,7 @@ impl<'a> Entries<'a> {
             };
             let lock = due.remove();
             let replaced = self.stored.take_if(|stored| stored.key == lock.key);
-            if let Some(written) = written_by(lock, replaced.and_then(|replaced| replaced.ttl)) {
+            if let Some(written) = entry_written_by(lock, replaced.and_then(|replaced| replaced.ttl)) {
                 return Ok(Some(written));
             }
         }
@@ -192,7 +192,7 @@ impl<'a> Entries<'a> {
 
     fn decode(&mut self, key: &Bytes, record: Bytes) -> Result<Option<BackupEntry>, CodecError> {
         if key.first() != Some(&SPACE_ENTRIES) {
-            return self.met.note(self.shard, key, record).map(|()| None);
+            return self.met.collect_record(self.shard, key, record).map(|()| None);
         }
         let name = self.shard.own_key(SPACE_ENTRIES, key);
         let Some(name) = name.filter(|name| name.starts_with(self.prefix)) else { return Ok(None) };
@@ -206,7 +206,7 @@ impl<'a> Entries<'a> {
 }
 
 /// The entry that a listed lock leaves of a key with this time to live. Only locks that put or delete are listed.
-fn written_by(lock: &KeyLock, old_ttl: Option<Ttl>) -> Option<BackupEntry> {
+fn entry_written_by(lock: &KeyLock, old_ttl: Option<Ttl>) -> Option<BackupEntry> {
     let Intent::Put(value, lifetime) = &lock.intent else { return None };
     let ttl = if *lifetime == Lifetime::Kept { old_ttl } else { lifetime.ttl() };
     Some(BackupEntry { key: lock.key.clone(), entry: Entry { revision: lock.revision, value: value.clone() }, ttl })
@@ -286,7 +286,7 @@ impl FileHashVerifier {
     }
 
     /// Takes the next piece.
-    pub fn take(&mut self, piece: &[u8]) {
+    pub fn update(&mut self, piece: &[u8]) {
         let (covered, end) = piece.split_at(self.left.min(piece.len() as u64) as usize);
         self.hasher.write(covered);
         self.left -= covered.len() as u64;
@@ -295,7 +295,7 @@ impl FileHashVerifier {
 
     /// Whether the pieces are the file.
     #[must_use]
-    pub fn is_whole(&self) -> bool {
+    pub fn is_intact(&self) -> bool {
         self.hasher.finish_128() == self.hash && self.end == self.hash.to_le_bytes()
     }
 }

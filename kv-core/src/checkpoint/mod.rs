@@ -50,8 +50,8 @@ pub use self::{
     chain::{newest_checkpoints, newest_footers},
     format::compression::COMPRESSED_BLOCK_BYTES,
     offline::{
-        CheckpointVerification, begin_anew, confirm, is_confirmed, names_of, remove_corrupt, stored_replicas,
-        verify_checkpoints,
+        CheckpointVerification, confirm, is_confirmed, names_of, remove_corrupt, stored_replicas, verify_checkpoints,
+        write_empty_checkpoint,
     },
     worker::Worker,
 };

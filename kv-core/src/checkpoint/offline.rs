@@ -3,9 +3,9 @@
 use crate::{
     checkpoint::{
         chain::{
-            SetContent, chains,
-            confirmed::{confirmed_name, note_confirmed, read_confirmed},
-            directory, set_directory, sets, staging_directory, sync_names,
+            SetContent,
+            confirmed::{confirmed_name, read_confirmed, record_confirmed},
+            directory, read_set_content, set_directory, set_numbers, staging_directory, sync_names,
         },
         format::{
             FileKind,
@@ -48,7 +48,7 @@ pub fn verify_checkpoints(
     read: &mut impl FnMut(usize),
 ) -> Result<CheckpointVerification, DiskError> {
     let replica = recovered.replica;
-    let newest_set = sets(&files.list(&directory(replica))?).last().copied();
+    let newest_set = set_numbers(&files.list(&directory(replica))?).last().copied();
     let mut places: Vec<String> = newest_set.into_iter().map(|set| set_directory(replica, set)).collect();
     // The files of an install may wait to take the place of the others.
     if let Some(install) = &recovered.install {
@@ -61,7 +61,7 @@ pub fn verify_checkpoints(
     let mut found = Vec::new();
     let mut contents = Vec::new();
     for place in &places {
-        let content = chains(files, place)?;
+        let content = read_set_content(files, place)?;
         found.extend(content.chains.iter().map(|chain| (chain.clone(), place)));
         contents.push((place, content));
     }
@@ -133,7 +133,7 @@ pub fn stored_replicas(files: &mut dyn FileDisk) -> Result<Vec<ReplicaId>, DiskE
         let Some(replica) = name.strip_prefix('r').and_then(|number| number.parse().ok()).map(ReplicaId) else {
             continue;
         };
-        if !sets(&files.list(&directory(replica))?).is_empty() {
+        if !set_numbers(&files.list(&directory(replica))?).is_empty() {
             replicas.push(replica);
         }
     }
@@ -155,7 +155,7 @@ pub fn names_of(footer: &Footer) -> [String; 3] {
 pub fn remove_corrupt(files: &mut dyn FileDisk, replica: ReplicaId, paths: &[String]) -> Result<(), DiskError> {
     paths.iter().try_for_each(|path| files.remove(path))?;
     // Also without paths: a recovery that was killed may have removed files and not synced that.
-    match sets(&files.list(&directory(replica))?).last() {
+    match set_numbers(&files.list(&directory(replica))?).last() {
         Some(set) => files.sync_directory(&set_directory(replica, *set)),
         None => Ok(()),
     }
@@ -166,7 +166,7 @@ pub fn remove_corrupt(files: &mut dyn FileDisk, replica: ReplicaId, paths: &[Str
 /// # Errors
 /// If directories can't be read.
 pub fn is_confirmed(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) -> Result<bool, DiskError> {
-    let Some(&set) = sets(&files.list(&directory(replica))?).last() else { return Ok(false) };
+    let Some(&set) = set_numbers(&files.list(&directory(replica))?).last() else { return Ok(false) };
     Ok(read_confirmed(files, &set_directory(replica, set))?.contains(&(footer.header.index, footer.digest)))
 }
 
@@ -175,13 +175,13 @@ pub fn is_confirmed(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Foote
 /// # Errors
 /// If the disk fails or is full.
 pub fn confirm(files: &mut dyn FileDisk, replica: ReplicaId, footer: &Footer) -> Result<(), DiskError> {
-    let Some(&set) = sets(&files.list(&directory(replica))?).last() else { return Ok(()) };
+    let Some(&set) = set_numbers(&files.list(&directory(replica))?).last() else { return Ok(()) };
     sync_names(files, replica, set)?;
     // The time of an existing note tells how old the checkpoint is.
     if is_confirmed(files, replica, footer)? {
         return Ok(());
     }
-    note_confirmed(files, &set_directory(replica, set), (footer.header.index, footer.digest), |_| true)
+    record_confirmed(files, &set_directory(replica, set), (footer.header.index, footer.digest), |_| true)
 }
 
 /// Checks that all files can be read and add up to the digest.
@@ -206,7 +206,11 @@ fn verify_files(
 ///
 /// # Errors
 /// If the disk fails or is full.
-pub fn begin_anew(files: &mut dyn FileDisk, replica: ReplicaId, header: StateHeader) -> Result<(), DiskError> {
+pub fn write_empty_checkpoint(
+    files: &mut dyn FileDisk,
+    replica: ReplicaId,
+    header: StateHeader,
+) -> Result<(), DiskError> {
     let place = set_directory(replica, 1);
     files.remove(&directory(replica))?;
     files.create_directory(&place)?;
@@ -217,5 +221,5 @@ pub fn begin_anew(files: &mut dyn FileDisk, replica: ReplicaId, header: StateHea
     let description = writer.finish(files, footer)?;
     let mut closing = ClosingFile::new(writer, description);
     while closing.step(files, &mut StepReport::default())?.is_none() {}
-    note_confirmed(files, &place, confirmed, |_| false)
+    record_confirmed(files, &place, confirmed, |_| false)
 }

@@ -31,7 +31,7 @@ impl SliceSizes {
     }
 
     /// Whether some cut between two slices leaves at least so many bytes on each side.
-    pub(crate) fn can_be_parted(&self, bytes: u64) -> bool {
+    pub(crate) fn can_be_split(&self, bytes: u64) -> bool {
         let holds_enough = |side: &[u64]| side.iter().sum::<u64>() >= bytes;
         (1..SLICES).any(|cut| holds_enough(&self.bytes[..cut]) && holds_enough(&self.bytes[cut..]))
     }
@@ -49,8 +49,8 @@ mod tests {
 
     #[test]
     fn two_large_tags_in_one_half_can_be_parted_and_one_cannot() {
-        assert!(with_tags_at(&[0, u64::MAX / 4]).can_be_parted(100));
-        assert!(!with_tags_at(&[0, u64::MAX / 4]).can_be_parted(101));
-        assert!(!with_tags_at(&[u64::MAX, u64::MAX]).can_be_parted(100));
+        assert!(with_tags_at(&[0, u64::MAX / 4]).can_be_split(100));
+        assert!(!with_tags_at(&[0, u64::MAX / 4]).can_be_split(101));
+        assert!(!with_tags_at(&[u64::MAX, u64::MAX]).can_be_split(100));
     }
 }

@@ -102,13 +102,13 @@ impl SnapshotTable {
     /// `Invalid` if it doesn't.
     pub fn check(&self, keys: &KeyRange) -> Result<(), Error> {
         let is_inside = keys.is_empty() || keys.clone().and(self.range.clone()) == *keys;
-        if is_inside { Ok(()) } else { Err(outside_the_range()) }
+        if is_inside { Ok(()) } else { Err(out_of_range_error()) }
     }
 }
 
 /// The error for a read of keys that a snapshot doesn't have.
 #[must_use]
-pub fn outside_the_range() -> Error {
+pub fn out_of_range_error() -> Error {
     Error::invalid("the keys are outside the snapshot's range; open a snapshot that includes them")
 }
 

@@ -39,44 +39,44 @@ use crate::{
 const MEMBERS_TICKS: u64 = 10;
 
 impl Node {
-    pub(super) fn take(&mut self, input: Input, outputs: &mut Vec<Output>) {
+    pub(super) fn dispatch(&mut self, input: Input, outputs: &mut Vec<Output>) {
         let pressure = &mut self.environment.pressure;
         match input {
             Input::Tick => self.tick(outputs),
             Input::Peer { from, message } => self.peer_message(from, message, outputs),
-            Input::Request(request) => match self.pacer.holds(&request, &self.replicas, &self.environment) {
+            Input::Request(request) => match self.pacer.delay_class(&request, &self.replicas, &self.environment) {
                 None => self.request(request, outputs),
                 Some(class) => self.pacer.delay(request, class, &self.environment),
             },
             Input::Synced(report) => self.synced(&report, outputs),
             Input::Checkpoint(event) => {
-                self.pacer.note_checkpoint();
+                self.pacer.record_checkpoint();
                 self.checkpoint_event(*event, outputs);
             }
             Input::Fetched(fetch) => self.fetched(&fetch, outputs),
             Input::Undelivered { to, shard } => {
-                self.replicas.undelivered(to, shard, &mut self.environment.lend(outputs))
+                self.replicas.undelivered(to, shard, &mut self.environment.context(outputs))
             }
-            Input::Contact { peer, level } => self.contact(peer, level, outputs),
+            Input::Contact { peer, level } => self.handle_connection_change(peer, level, outputs),
             Input::DiskFree { bytes } => self.handle_free_space(bytes, outputs),
             Input::ReserveCompactionHeadroom => pressure.disk.enable_headroom(),
             Input::RestoreHeadroom { saved, compaction_bytes } => pressure.disk.resume(saved, compaction_bytes),
             Input::MemoryBudget { bytes } => self.maintenance.set_memory_budget(bytes),
-            Input::CpuUsage { thousandths } => self.pings.note_busy(thousandths),
+            Input::CpuUsage { thousandths } => self.pings.record_cpu_usage(thousandths),
             Input::Describe(own) => self.map_sync.describe(own),
             Input::DeclineLeadership(stands_aside) => pressure.set_declines_leadership(stands_aside),
             Input::VacateLog(shards) => {
-                let cx = &mut self.environment.lend(outputs);
+                let cx = &mut self.environment.context(outputs);
                 for shard in shards {
                     self.replicas.work_on(shard, cx, |replica, cx| {
-                        replica.want_checkpoint();
-                        replica.relieve_log(cx);
+                        replica.request_checkpoint();
+                        replica.force_truncate_log(cx);
                     });
                 }
             }
             Input::Claim(by) => {
                 let is_paused = self.setting_sync.is_repair_paused();
-                self.claims.claimed(&by, is_paused, &mut self.peers, &mut self.replicas, self.environment.view());
+                self.claims.handle_claim(&by, is_paused, &mut self.peers, &mut self.replicas, self.environment.view());
             }
             Input::HoldLevel(is_held) => self.levels.hold(is_held),
             Input::PrepareToStop => {
@@ -94,20 +94,20 @@ impl Node {
         // The checkpoint thread closes those files in a moment. Until then the node needs room that is really free.
         let NodeEnvironment { pressure, settings, .. } = &mut self.environment;
         let expected = bytes.saturating_add(freed.unwrap_or(0).min(bytes));
-        outputs.extend(pressure.note_disk_free(expected, settings).map(Output::Notice));
+        outputs.extend(pressure.record_disk_free(expected, settings).map(Output::Notice));
     }
 
     fn tick(&mut self, outputs: &mut Vec<Output>) {
         // A stalled log is noted before the replicas tick, so that its leaders can hand over in this very tick.
         let NodeEnvironment { pressure, outbox, settings, .. } = &mut self.environment;
-        outputs.extend(pressure.note_log_silence(outbox.batcher.tick(), settings).map(Output::Notice));
-        let sessions_bytes = self.replicas.tick(&mut self.environment.lend(outputs));
-        self.environment.pressure.note_sessions_bytes(sessions_bytes);
+        outputs.extend(pressure.record_sync_wait(outbox.batcher.tick(), settings).map(Output::Notice));
+        let sessions_bytes = self.replicas.tick(&mut self.environment.context(outputs));
+        self.environment.pressure.record_sessions_bytes(sessions_bytes);
         self.pacer.tick();
 
         self.watch_peers(outputs);
-        self.snapshot_sender.tick(&mut self.replicas, &mut self.environment.lend(outputs));
-        self.backup_files.tick(&mut self.replicas, &mut self.environment.lend(outputs));
+        self.snapshot_sender.tick(&mut self.replicas, &mut self.environment.context(outputs));
+        self.backup_files.tick(&mut self.replicas, &mut self.environment.context(outputs));
 
         self.map_sync.tick(&mut self.replicas, self.environment.view(), outputs);
         self.setting_sync.follow_meta(&self.replicas, &mut self.environment.settings);
@@ -147,7 +147,7 @@ impl Node {
 
     fn tick_members(&mut self, outputs: &mut Vec<Output>) {
         let replicas = &mut self.replicas;
-        let cx = &mut self.environment.lend(outputs);
+        let cx = &mut self.environment.context(outputs);
         let view = NodeView::of(cx);
         self.levels.raise_cluster(&self.peers, replicas, cx);
         levels::raise_shards(view.level(), replicas);
@@ -161,10 +161,10 @@ impl Node {
     fn peer_message(&mut self, from: NodeId, message: PeerMessage, outputs: &mut Vec<Output>) {
         let Self { environment, replicas, .. } = self;
         // Any message shows that the peer is alive, whatever it says.
-        environment.health.heard(from);
+        environment.health.record_contact(from);
         match message {
             PeerMessage::LeadershipAsk { round, leaderships } => {
-                read_rounds::asked(from, round, &leaderships, replicas, &mut environment.lend(outputs));
+                read_rounds::handle_request(from, round, &leaderships, replicas, &mut environment.context(outputs));
             }
             PeerMessage::LeadershipAnswer { round, shards, promise_micros } => {
                 read_rounds::handle_response(
@@ -173,13 +173,13 @@ impl Node {
                     &shards,
                     promise_micros,
                     replicas,
-                    &mut environment.lend(outputs),
+                    &mut environment.context(outputs),
                 );
             }
 
             PeerMessage::Step { shard, number, step } => {
                 let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
-                coordinator.step_asked(from, number, shard, step, &mut shards, &mut cx);
+                coordinator.handle_step_request(from, number, shard, step, &mut shards, &mut cx);
             }
             PeerMessage::StepAnswer { number, result } => {
                 let (coordinator, mut shards, mut cx) = self.lend_to_coordinator(outputs);
@@ -191,44 +191,44 @@ impl Node {
             }
 
             PeerMessage::Ping(ping) => {
-                environment.health.space.note_grant(from, ping.timer_bytes);
-                self.pings.pinged(from, ping, &mut environment.lend(outputs));
+                environment.health.space.record_grant(from, ping.timer_bytes);
+                self.pings.handle_ping(from, ping, &mut environment.context(outputs));
             }
             PeerMessage::Pong(pong) => self.pings.handle_pong(from, pong, environment.clock.steady()),
 
-            PeerMessage::MapAsk { have } => map_sync::map_asked(from, have, &environment.map, outputs),
+            PeerMessage::MapAsk { have } => map_sync::handle_map_request(from, have, &environment.map, outputs),
             PeerMessage::MapTell(map) => {
-                if self.map_sync.map_told(from, &map, &mut environment.map, outputs) {
+                if self.map_sync.handle_map(from, &map, &mut environment.map, outputs) {
                     self.map_changed(outputs);
                 }
             }
             PeerMessage::MapChanges(changes) => {
-                if self.map_sync.changes_told(from, &changes, &mut environment.map, outputs) {
+                if self.map_sync.handle_map_changes(from, &changes, &mut environment.map, outputs) {
                     self.map_changed(outputs);
                 }
             }
             PeerMessage::DescribeNode(description) => {
-                map_sync::described(from, &description, replicas, &environment.map, outputs);
+                map_sync::handle_description(from, &description, replicas, &environment.map, outputs);
             }
 
-            PeerMessage::ClusterTell(fact) => meta::reported(from, *fact, replicas, environment.view(), outputs),
+            PeerMessage::ClusterTell(fact) => meta::handle_report(from, *fact, replicas, environment.view(), outputs),
             PeerMessage::DiskUsage(usage) => {
-                self.planning.usage_told(from, &usage, replicas, &environment.map);
+                self.planning.handle_usage_report(from, &usage, replicas, &environment.map);
                 // The settings go back as the answer. A node without a replica of the meta shard gets them in no other
                 // way.
-                self.setting_sync.tell(from, outputs);
+                self.setting_sync.send_settings(from, outputs);
             }
             PeerMessage::Settings(told) => {
-                self.setting_sync.told(from, &told, &environment.map, &mut environment.settings)
+                self.setting_sync.handle_settings(from, &told, &environment.map, &mut environment.settings)
             }
             PeerMessage::Unheard { nodes } => self.failure_detector.handle_unreachable_report(from, nodes, replicas),
-            PeerMessage::UsersVersion(version) => self.user_sync.version_told(from, version, replicas, outputs),
+            PeerMessage::UsersVersion(version) => self.user_sync.handle_version(from, version, replicas, outputs),
             PeerMessage::UsersTell { users, is_current } => {
-                self.user_sync.take(users, is_current, &mut self.levels, &mut environment.lend(outputs));
+                self.user_sync.take(users, is_current, &mut self.levels, &mut environment.context(outputs));
             }
 
             PeerMessage::CreateReplica { shard, replica, configuration } => {
-                let cx = &mut environment.lend(outputs);
+                let cx = &mut environment.context(outputs);
                 if !self.lifecycle.creation_requested(from, shard, replica, configuration, replicas, cx) {
                     self.map_sync.fetch_soon();
                 }
@@ -252,15 +252,15 @@ impl Node {
 
         // A quiescent replica's stand-in takes an ordinary heartbeat, so that the replica is not woken for it.
         if let PeerMessage::Raft { shard, message } = &message
-            && self.environment.pressure.lets_replicas_rest()
-            && self.replicas.hear_heartbeat(from, *shard, message)
+            && self.environment.pressure.allows_quiescence()
+            && self.replicas.handle_quiescent_heartbeat(from, *shard, message)
         {
             return;
         }
 
         let Some(shard) = self.shard_shared_with(from, message.shard(), outputs) else { return };
         let replicas = &mut self.replicas;
-        let cx = &mut self.environment.lend(outputs);
+        let cx = &mut self.environment.context(outputs);
         match &message {
             // raft may see a snapshot only after its files have arrived and were verified, so one must come as an
             // offer.
@@ -270,14 +270,21 @@ impl Node {
             }
             PeerMessage::Raft { message, .. } => return replicas.step(from, shard, message, cx),
             &PeerMessage::SnapshotWant { stream, file, offset, ahead, .. } => {
-                return self.snapshot_sender.piece_wanted(from, stream, (file, offset), ahead, cx.settings, cx.outputs);
+                return self.snapshot_sender.handle_piece_request(
+                    from,
+                    stream,
+                    (file, offset),
+                    ahead,
+                    cx.settings,
+                    cx.outputs,
+                );
             }
             &PeerMessage::SnapshotEnd { stream, complete, .. } => {
                 return self.snapshot_sender.receiver_ended(from, stream, complete, replicas, cx);
             }
             // The replica gets this message too, since a peer without a state changes its verdicts on checkpoints.
             &PeerMessage::StateAsk { at_least, at_most, .. } => {
-                self.snapshot_sender.state_asked(from, shard, at_least..=at_most, replicas, cx);
+                self.snapshot_sender.handle_state_request(from, shard, at_least..=at_most, replicas, cx);
             }
             _ => {}
         }
@@ -318,7 +325,7 @@ impl Node {
         }
 
         if let Operation::ChangeCluster(command) = &request.operation {
-            self.planning.note_request(command, &self.environment.map);
+            self.planning.record_request(command, &self.environment.map);
         }
 
         // The steps of a backup go to the node, which keeps the files that they read.
@@ -356,20 +363,20 @@ impl Node {
             let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
             return snapshots.cut_for_backup(request.id, id, micros, &mut scope);
         }
-        let cx = &mut self.environment.lend(outputs);
+        let cx = &mut self.environment.context(outputs);
         self.backup_files.step(request.id, (request.shard, id), step, &mut self.replicas, cx);
     }
 
     #[cold]
     fn snapshot_request(&mut self, request: &Request, operation: &SnapshotRequest, outputs: &mut Vec<Output>) {
         if matches!(operation, SnapshotRequest::Open(..)) && self.map().members.level < Level::SNAPSHOTS {
-            return outputs.push(Output::Reply { request: request.id, result: Err(self.lacks_level_for_snapshots()) });
+            return outputs.push(Output::Reply { request: request.id, result: Err(self.snapshot_level_error()) });
         }
         let (snapshots, mut scope) = self.lend_to_snapshots(outputs);
         snapshots.request(request.id, request.shard, request.deadline, operation.clone(), &mut scope);
     }
 
-    fn lacks_level_for_snapshots(&self) -> Error {
+    fn snapshot_level_error(&self) -> Error {
         let needed = Level::SNAPSHOTS;
         let lack = format!("snapshots need level {needed}, and the cluster is at level {}", self.map().members.level);
         if self.levels.is_held(&self.replicas) || self.peers.check_level(needed, self.map()).is_err() {
@@ -410,10 +417,10 @@ impl Node {
 
     fn synced(&mut self, report: &LogReport, outputs: &mut Vec<Output>) {
         self.environment.outbox.batcher.synced(report.number);
-        self.pings.note_sync(report.sync_micros, self.environment.clock.steady());
-        self.environment.pressure.note_log(report, &self.environment.settings);
+        self.pings.record_sync(report.sync_micros, self.environment.clock.steady());
+        self.environment.pressure.record_log_report(report, &self.environment.settings);
 
-        let cx = &mut self.environment.lend(outputs);
+        let cx = &mut self.environment.context(outputs);
         self.replicas.synced(report.number, cx, |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
@@ -425,11 +432,11 @@ impl Node {
 
         // The log can't free its oldest segment while these shards still have entries in it.
         for shard in &report.pinned_by {
-            self.replicas.work_on(*shard, cx, |replica, cx| replica.relieve_log(cx));
+            self.replicas.work_on(*shard, cx, |replica, cx| replica.force_truncate_log(cx));
         }
         if report.wants_meta_checkpoint {
             self.replicas.work_on(META_SHARD, cx, |replica, cx| {
-                replica.want_checkpoint();
+                replica.request_checkpoint();
                 replica.unpin_log(cx);
             });
         }
@@ -440,18 +447,18 @@ impl Node {
         self.snapshots.fetched(fetch);
         // The replica that began the fetch may have been removed meanwhile, and replaced by another one of its shard.
         if self.replicas.get(fetch.shard).is_some_and(|replica| replica.id() == fetch.replica) {
-            let cx = &mut self.environment.lend(outputs);
+            let cx = &mut self.environment.context(outputs);
             self.replicas.work_on(fetch.shard, cx, |replica, cx| replica.fetched(fetch, cx));
         }
     }
 
     fn checkpoint_event(&mut self, event: CheckpointEvent, outputs: &mut Vec<Output>) {
         if matches!(event, CheckpointEvent::Inserted { .. }) {
-            self.snapshots.note_checkpoint();
+            self.snapshots.record_checkpoint();
         }
 
         let replicas = &mut self.replicas;
-        let cx = &mut self.environment.lend(outputs);
+        let cx = &mut self.environment.context(outputs);
         let replica = match &event {
             CheckpointEvent::Loaded { replica, .. }
             | CheckpointEvent::LoadFailed { replica, .. }
@@ -485,7 +492,7 @@ impl Node {
                 return self.splits.checkpoint_event(event, replicas, &mut self.lifecycle, cx);
             }
             CheckpointEvent::SlicesSummed { replica, slices } => {
-                return self.planning.divisibility.summed(*replica, slices.as_deref().copied());
+                return self.planning.divisibility.record_sums(*replica, slices.as_deref().copied());
             }
 
             CheckpointEvent::Destroyed { replica } => return self.lifecycle.files_deleted(*replica, replicas, cx),

@@ -29,13 +29,13 @@ impl LocalShards<'_> {
         if self.replicas.get(request.shard).is_some() {
             self.replicas.request(request, cx);
         } else {
-            let error = self.not_here(request.shard, request.epoch, NodeView::of(cx));
+            let error = self.no_local_replica_error(request.shard, request.epoch, NodeView::of(cx));
             cx.reply(request.id, Err(error));
         }
     }
 
     #[cold]
-    fn not_here(&mut self, shard: ShardId, epoch: Option<Epoch>, view: NodeView<'_>) -> Error {
+    fn no_local_replica_error(&mut self, shard: ShardId, epoch: Option<Epoch>, view: NodeView<'_>) -> Error {
         match view.map.row(shard).cloned() {
             Some(row) => {
                 let leader = row.preferred_leader();

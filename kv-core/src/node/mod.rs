@@ -136,7 +136,7 @@ impl Node {
         let first_output = outputs.len();
         for input in inputs.drain(..) {
             has_ticked |= matches!(input, Input::Tick);
-            self.take(input, outputs);
+            self.dispatch(input, outputs);
         }
         if self.pacer.has_work() {
             for request in self.pacer.release(&self.replicas, &self.environment, outputs) {
@@ -147,23 +147,23 @@ impl Node {
         // The rounds leave after the last pass, when every shard has added its claim.
         self.if_snapshots_are_active(outputs, Snapshots::before_pass);
         self.advance_replicas(outputs);
-        self.go_on_with_replies(first_output, outputs);
+        self.process_own_replies(first_output, outputs);
         self.if_snapshots_are_active(outputs, Snapshots::after_pass);
         self.environment.outbox.rounds.emit(outputs);
 
         if self.environment.budget.has_applied(&self.environment.settings) {
-            self.maintenance.note_applied();
+            self.maintenance.record_applied();
         }
 
         // A turn without a tick looks only at the replicas that it has touched, since a visit of all is costly.
         if has_ticked {
             self.checkpoint_and_trim(outputs);
         } else {
-            self.replicas.checkpoint_touched(&mut self.environment.lend(outputs));
+            self.replicas.checkpoint_touched(&mut self.environment.context(outputs));
         }
         self.follow_meta(outputs);
-        if let Some(pinned_bytes) = self.if_snapshots_are_active(outputs, Snapshots::give_way) {
-            self.environment.pressure.note_pinned_bytes(pinned_bytes);
+        if let Some(pinned_bytes) = self.if_snapshots_are_active(outputs, Snapshots::reclaim_memory) {
+            self.environment.pressure.record_pinned_bytes(pinned_bytes);
         }
 
         // The level is required first: the block may hold entries that older builds must not be sent.
@@ -188,7 +188,7 @@ impl Node {
 
     /// The pass over the replicas that were touched.
     fn advance_replicas(&mut self, outputs: &mut Vec<Output>) {
-        self.replicas.advance(&mut self.environment.lend(outputs), |shard, message, replicas, cx| {
+        self.replicas.advance(&mut self.environment.context(outputs), |shard, message, replicas, cx| {
             self.snapshot_sender.send_snapshot(shard, message, replicas, cx);
         });
     }
@@ -196,7 +196,7 @@ impl Node {
     /// Lets the coordinator go on with the replies of this turn, whose outputs begin at `first`. So the next step of a
     /// transaction shares the turn's block.
     #[inline]
-    fn go_on_with_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
+    fn process_own_replies(&mut self, first: usize, outputs: &mut Vec<Output>) {
         for _ in 0..REPLY_ROUNDS_MAX {
             self.coordinator.take_replies(first, outputs);
             if !self.coordinator.has_replies() {
@@ -211,7 +211,7 @@ impl Node {
 
     /// After a tick: begins the checkpoints that are due, and holds logs and histories to the node's bounds.
     fn checkpoint_and_trim(&mut self, outputs: &mut Vec<Output>) {
-        let cx = &mut self.environment.lend(outputs);
+        let cx = &mut self.environment.context(outputs);
         let kept_bytes = self.replicas.checkpoint_all(cx);
         let unconfirmed_bytes =
             self.pacer.expects_bulk().then(|| self.replicas.iter().map(Replica::unconfirmed_bytes).sum());
@@ -222,7 +222,7 @@ impl Node {
         let bound = if is_bulk_stopped { bulk_bound } else { cx.settings.kept_node_bytes_max };
 
         let kept_bytes = maintenance::trim_logs(kept_bytes, bound, &mut self.replicas, cx);
-        self.environment.pressure.note_kept_bytes(kept_bytes, unconfirmed_bytes, &self.environment.settings);
+        self.environment.pressure.record_retained_bytes(kept_bytes, unconfirmed_bytes, &self.environment.settings);
         self.maintenance.trim_histories(&mut self.replicas, &self.environment.settings);
     }
 
@@ -233,7 +233,12 @@ impl Node {
             self.map_changed(outputs);
         }
         if let Some(users) = self.user_sync.newer_in_meta(&self.replicas) {
-            self.user_sync.take_from_meta(users, &self.replicas, &mut self.levels, &mut self.environment.lend(outputs));
+            self.user_sync.take_from_meta(
+                users,
+                &self.replicas,
+                &mut self.levels,
+                &mut self.environment.context(outputs),
+            );
         }
     }
 
@@ -252,13 +257,13 @@ impl Node {
         outputs: &'a mut Vec<Output>,
     ) -> (&'a mut Coordinator, LocalShards<'a>, Context<'a>) {
         let shards = LocalShards { replicas: &mut self.replicas, peers: &self.peers, map_sync: &mut self.map_sync };
-        (&mut self.coordinator, shards, self.environment.lend(outputs))
+        (&mut self.coordinator, shards, self.environment.context(outputs))
     }
 
     /// The snapshots, and what they borrow.
     fn lend_to_snapshots<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> (&'a mut Snapshots, SnapshotScope<'a>) {
         let Self { snapshots, replicas, peers, loopback, environment, .. } = self;
-        (snapshots, SnapshotScope { replicas, peers, loopback, cx: environment.lend(outputs) })
+        (snapshots, SnapshotScope { replicas, peers, loopback, cx: environment.context(outputs) })
     }
 
     /// Runs `work`, unless the node has nothing to do for any snapshot.

@@ -156,7 +156,7 @@ impl Node {
             loopback: Loopback::new(),
         };
 
-        start_replicas(&campaigning, &mut opened.replicas, &mut opened.environment.lend(outputs));
+        start_replicas(&campaigning, &mut opened.replicas, &mut opened.environment.context(outputs));
         Ok(opened)
     }
 }
@@ -211,7 +211,7 @@ fn open_replicas(
         let params = ReplicaInit {
             shard,
             recovered,
-            checkpoint: footers.get(&replica).and_then(place_of),
+            checkpoint: footers.get(&replica).and_then(boundary_of),
             initial: bootstrapped.map(initial_header),
             seed: replica_seed(seed, shard),
         };
@@ -238,7 +238,7 @@ fn start_replicas(campaigning: &[ShardId], replicas: &mut Replicas, cx: &mut Con
 }
 
 /// The place of a checkpoint, with the configuration there.
-pub(super) fn place_of(footer: &Footer) -> Option<Boundary> {
+pub(super) fn boundary_of(footer: &Footer) -> Option<Boundary> {
     let header = &footer.header;
     let (_, configuration) = header.configurations.iter().rev().find(|(from, _)| *from <= header.index)?;
     Some(Boundary { index: header.index, term: header.term, configuration: configuration.clone() })

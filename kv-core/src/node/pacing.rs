@@ -98,7 +98,7 @@ impl Default for Pacer {
 impl Pacer {
     /// The class in which a new request must wait; `None` if it may go to its replica now.
     #[inline]
-    pub(super) fn holds(
+    pub(super) fn delay_class(
         &mut self,
         request: &Request,
         replicas: &Replicas,
@@ -113,7 +113,7 @@ impl Pacer {
         if lane.charge_budget(request, replicas, node)
             || (wait_micros(request, node) == 0 && lane.fits(request, replicas, node))
         {
-            lane.note_passed(request);
+            lane.record_passed(request);
             return None;
         }
         Some(class)
@@ -160,7 +160,7 @@ impl Pacer {
     }
 
     /// The checkpoint thread has ended a job, which may have freed a memtable or some log.
-    pub(super) fn note_checkpoint(&mut self) {
+    pub(super) fn record_checkpoint(&mut self) {
         self.may_have_budget = true;
     }
 
@@ -290,7 +290,7 @@ impl Lane {
         outputs: &mut Vec<Output>,
     ) -> Option<Request> {
         if self.fits(&request, replicas, node) {
-            self.note_passed(&request);
+            self.record_passed(&request);
             return Some(request);
         }
 
@@ -301,7 +301,7 @@ impl Lane {
     }
 
     #[inline]
-    fn note_passed(&mut self, request: &Request) {
+    fn record_passed(&mut self, request: &Request) {
         if self.class == WriteClass::Bulk {
             self.passed_bytes += bytes_of(request);
             *self.unproposed.entry(request.shard).or_default() += bytes_of(request);

@@ -149,7 +149,7 @@ impl Node {
             if node == self.id() { pressure.is_log_stalled() } else { self.pings.has_stalled_log(node, settings) }
         };
         Tolerance::new(self.map(), self.setting_sync.replication(), |_, node| {
-            self.peers.hears(node) && !is_stalled(node)
+            self.peers.is_connected(node) && !is_stalled(node)
         })
     }
 

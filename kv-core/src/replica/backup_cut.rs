@@ -223,7 +223,7 @@ impl Replica {
         {
             backup.marked = Some(state);
             // No further entry need follow, and the followers begin their checkpoints only when they hear of the commit.
-            self.consensus.tell_commit();
+            self.consensus.broadcast_commit();
         }
     }
 

@@ -71,7 +71,7 @@ impl Replica {
 
     /// Whether commands must stay queued. A hold for readers lapses before its queue could make the shard refuse any.
     #[cold]
-    pub(super) fn hold_or_give_way(&mut self, cx: &Context<'_>) -> bool {
+    pub(super) fn hold_or_lapse(&mut self, cx: &Context<'_>) -> bool {
         let Some(cut) = &mut self.cut else { return false };
         if cut.is_holding && cut.backup.is_none() && self.requests.has_long_queue(cx.settings) {
             point!(HoldYieldedToWrites);
@@ -180,7 +180,7 @@ impl Replica {
     }
 
     /// Orders the memtables as far as so many bytes of work allow. Later pins copy that order.
-    pub(crate) fn order(&mut self, mut budget: usize) {
-        self.machine.order(&mut budget);
+    pub(crate) fn sort_memtables(&mut self, mut budget: usize) {
+        self.machine.sort_memtables(&mut budget);
     }
 }

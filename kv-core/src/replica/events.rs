@@ -29,21 +29,21 @@ impl Replica {
     pub(crate) fn peer_message(&mut self, from: NodeId, message: PeerMessage, cx: &mut Context<'_>) {
         let Self { consensus, machine, requests, .. } = self;
         let taken = match message {
-            PeerMessage::Marks { report, .. } => machine.reported(from, report, consensus, cx),
-            PeerMessage::StateAsk { .. } => machine.state_asked(from, consensus, cx),
+            PeerMessage::Marks { report, .. } => machine.handle_mark_report(from, report, consensus, cx),
+            PeerMessage::StateAsk { .. } => machine.handle_state_request(from, consensus, cx),
             PeerMessage::SnapshotOffer { stream, manifest, message, .. } => {
-                machine.offered(Offer { from, stream, manifest, message }, consensus, cx)
+                machine.handle_offer(Offer { from, stream, manifest, message }, consensus, cx)
             }
             PeerMessage::SnapshotChunk { stream, file, offset, bytes, .. } => {
                 machine.receiver.piece_received((from, stream), file, offset, bytes, cx);
                 Ok(())
             }
             PeerMessage::Time { report, .. } => {
-                machine.time_reported(from, report, consensus, cx);
+                machine.handle_time_report(from, report, consensus, cx);
                 Ok(())
             }
             PeerMessage::ReadProbe { probe, is_watched, .. } => {
-                requests.probed(from, probe, is_watched, consensus, cx);
+                requests.handle_probe(from, probe, is_watched, consensus, cx);
                 Ok(())
             }
             PeerMessage::ReadProbeAnswer { probe, index, .. } => {
@@ -94,7 +94,7 @@ impl Replica {
             CheckpointEvent::Durable { footer, .. } => self.checkpoint_durable(&footer, cx),
             CheckpointEvent::Inserted { index, .. } => machine.checkpoint_inserted(index, cx),
             CheckpointEvent::NoSpace { table, header, .. } => machine.checkpoint_out_of_space(table, header),
-            CheckpointEvent::Confirmed { index, .. } => machine.confirmation_noted(index, consensus, cx),
+            CheckpointEvent::Confirmed { index, .. } => machine.confirmation_persisted(index, consensus, cx),
             CheckpointEvent::Staged { staging, lacking, .. } => machine.receiver.staged(staging, &lacking, cx),
             CheckpointEvent::VerifiedPart { staging, bytes, .. } => machine.receiver.verified_part(staging, bytes, cx),
             CheckpointEvent::StageFailed { staging, .. } => machine.receiver.stage_failed(staging, consensus, cx),
@@ -110,7 +110,7 @@ impl Replica {
     fn loaded(&mut self, loaded: LoadedState, cx: &mut Context<'_>) -> Result<(), Fault> {
         let Some(loaded) = self.machine.loaded(loaded, &self.consensus, cx)? else { return Ok(()) };
         self.requests.state_loaded(loaded.index(), cx);
-        self.machine.hold_loaded(&loaded, &mut self.consensus, cx)?;
+        self.machine.adopt_loaded_checkpoints(&loaded, &mut self.consensus, cx)?;
         self.consensus.campaign_when_verified(cx);
         Ok(())
     }
@@ -132,13 +132,13 @@ impl Replica {
     ///
     /// # Errors
     /// If no honest replica makes this claim.
-    pub(crate) fn recognises(
+    pub(crate) fn accepts_leader(
         &self,
         from: NodeId,
         claimed: ClaimedLeadership,
         map: &CheckedMap,
     ) -> Result<bool, MessageRefusal> {
-        validate::recognises(&self.consensus, from, claimed, map)
+        validate::accepts_leader(&self.consensus, from, claimed, map)
     }
 
     /// Promises to help to elect nobody before this time of the node's steady clock. A quiescent replica may stay so.
@@ -178,15 +178,15 @@ impl Replica {
     /// The node is about to stop: the replica hands its leadership over, and takes none.
     pub(crate) fn prepare_to_stop(&mut self) {
         // An expiry without keys writes only the shard's time to the log.
-        if expiry::notes_time_before_stop(&self.consensus, &self.machine) {
+        if expiry::must_log_time_before_stop(&self.consensus, &self.machine) {
             self.requests.queue_expiry(Command::Expire(Vec::new()));
         }
         self.consensus.prepare_to_stop();
     }
 
     /// A message to another replica did not arrive.
-    pub(crate) fn undelivered(&mut self, to: ReplicaId) {
-        self.consensus.undelivered(to);
+    pub(crate) fn report_unreachable(&mut self, to: ReplicaId) {
+        self.consensus.report_unreachable(to);
     }
 
     /// The node's clock went back by so much.
@@ -203,8 +203,8 @@ impl Replica {
     }
 
     /// Forgets the oldest changes that are kept for watches, down to so many bytes.
-    pub(crate) fn cut_history_to(&mut self, bytes_max: usize) {
-        self.machine.history.cut_to(bytes_max, self.requests.was_watched());
+    pub(crate) fn trim_history_to(&mut self, bytes_max: usize) {
+        self.machine.history.trim_to(bytes_max, self.requests.was_watched());
     }
 
     /// Has the state loaded and proven.
@@ -213,8 +213,8 @@ impl Replica {
     }
 
     /// Another replica, or the log on disk, needs a newer checkpoint.
-    pub(crate) fn want_checkpoint(&mut self) {
-        self.machine.want_checkpoint();
+    pub(crate) fn request_checkpoint(&mut self) {
+        self.machine.request_checkpoint();
     }
 
     /// Gives up all log behind the checkpoint that no receiver of a snapshot needs.
@@ -223,8 +223,8 @@ impl Replica {
     }
 
     /// The node holds too much log: this replica gives up all that it can spare.
-    pub(crate) fn relieve_log(&mut self, cx: &mut Context<'_>) {
-        self.machine.relieve_log(&mut self.consensus, cx);
+    pub(crate) fn force_truncate_log(&mut self, cx: &mut Context<'_>) {
+        self.machine.force_truncate_log(&mut self.consensus, cx);
     }
 }
 

@@ -59,7 +59,7 @@ pub(super) fn queue_due(
 
     // A restore pauses expiry, but the time is still noted below.
     if keeps_time && machine.state().is_some_and(|state| !state.header().pauses_expiry()) {
-        let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_shard();
+        let may_wait = search.misses >= SPAN_MISSES_MAX && cx.budget.take_shard_wait();
         let bytes_max = appended_bytes_max(consensus, cx);
         match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| machine.due(tree, bytes_max, cx))? {
             Ok(found) => (due, search.misses) = (found, 0),
@@ -94,7 +94,7 @@ pub(super) fn queue_due(
     }
 
     // An expiry without keys only notes the time.
-    if due.rows.is_empty() && keeps_time && state.is_note_due(now) {
+    if due.rows.is_empty() && keeps_time && state.is_time_record_due(now) {
         requests.queue_expiry(Command::Expire(Vec::new()));
     }
     search.last_rows = due.rows;
@@ -122,12 +122,15 @@ fn voting_nodes(consensus: &Consensus) -> impl Iterator<Item = NodeId> {
 
 /// Whether the replica must write the time to its log before its node stops. An only voter hands nothing over, so it
 /// notes the time for its own next start.
-pub(super) fn notes_time_before_stop(consensus: &Consensus, machine: &Machine) -> bool {
+pub(super) fn must_log_time_before_stop(consensus: &Consensus, machine: &Machine) -> bool {
     keeps_time(consensus, machine) && consensus.configuration().all_voters().count() == 1
 }
 
 /// Whether the replica leads a shard whose keys have deadlines, and knows all that it can about the shard's time.
 pub(super) fn keeps_time(consensus: &Consensus, machine: &Machine) -> bool {
     let is_current = |state: &ShardState| state.has_deadlines() && state.applied().1 == consensus.term();
-    machine.state().is_some_and(is_current) && consensus.leads() && !machine.is_disputed() && !machine.asks_for_time()
+    machine.state().is_some_and(is_current)
+        && consensus.leads()
+        && !machine.is_disputed()
+        && !machine.awaits_time_estimates()
 }

@@ -119,8 +119,8 @@ impl Replica {
     }
 
     /// Queues a command of the node's own, unless too many wait or it would disturb a backup. No request waits for it.
-    pub(crate) fn queue_own(&mut self, command: Command) -> bool {
-        !(self.backup.is_some() && command.is_mark()) && self.requests.queue_own(command)
+    pub(crate) fn queue_internal(&mut self, command: Command) -> bool {
+        !(self.backup.is_some() && command.is_mark()) && self.requests.queue_internal(command)
     }
 
     /// Takes a message of the group from another node.
@@ -145,8 +145,8 @@ impl Replica {
 
         // A shrink waits while the state of a voter is in doubt. Only newer reports can end that doubt.
         let machine = &self.machine;
-        if self.consensus.carry_out_plan(machine.applied().is_some(), |voter| machine.doubts(voter), cx) {
-            self.machine.marks.ask_for_reports(&self.consensus, cx);
+        if self.consensus.advance_plan(machine.applied().is_some(), |voter| machine.is_suspect(voter), cx) {
+            self.machine.marks.request_reports(&self.consensus, cx);
         }
 
         self.requests.tick(&self.consensus, &self.machine, cx);
@@ -234,7 +234,7 @@ impl Replica {
     /// Proposes all commands that were queued, unless they are held, and seeks a proof for all reads that wait.
     fn propose(&mut self, cx: &mut Context<'_>) {
         if !self.machine.is_quarantined() {
-            let is_held = (self.cut.is_some() && self.hold_or_give_way(cx))
+            let is_held = (self.cut.is_some() && self.hold_or_lapse(cx))
                 || self.backup.as_ref().is_some_and(|backup| backup.holds_writes());
             self.requests.propose(is_held, &mut self.consensus, &self.machine, cx);
         }
@@ -324,7 +324,7 @@ impl Replica {
 
             // The state must freeze before the next entry is applied, so that all replicas compare the same index.
             if is_mark {
-                self.machine.pass_mark(index, &self.consensus, cx);
+                self.machine.checkpoint_at_mark(index, &self.consensus, cx);
                 self.mark_applied(cx);
             }
             if self.cut.is_some() {
@@ -343,7 +343,7 @@ impl Replica {
     /// At the end of a turn that has touched the replica: begins a checkpoint if one is due, or has a mark proposed.
     pub(crate) fn checkpoint_if_due(&mut self, cx: &mut Context<'_>) {
         if self.machine.checkpoint_if_due(&self.consensus, cx) {
-            self.requests.queue_own(Command::Mark);
+            self.requests.queue_internal(Command::Mark);
         }
     }
 
@@ -398,7 +398,7 @@ impl Replica {
         self.end_backup("the replica has moved", cx);
         self.end_cut(cx);
         self.consensus.take_out_of_service();
-        self.requests.give_up_proposals(&self.consensus, cx);
+        self.requests.abandon_proposals(&self.consensus, cx);
         self.requests.refuse_all(&self.machine, cx);
     }
 
@@ -410,7 +410,7 @@ impl Replica {
         }
         self.machine.quarantine(reason);
         self.consensus.take_out_of_service();
-        self.requests.give_up_proposals(&self.consensus, cx);
+        self.requests.abandon_proposals(&self.consensus, cx);
         self.requests.refuse_all(&self.machine, cx);
         cx.notice(Notice::Quarantined { shard: self.shard(), reason: reason.to_owned() });
     }

@@ -28,7 +28,7 @@ pub(crate) struct Quiescence {
 
 impl Quiescence {
     /// A visit for checkpoints; false if the replica must be woken for it.
-    pub(crate) fn visit(&mut self) -> bool {
+    pub(crate) fn skip_checkpoint_check(&mut self) -> bool {
         let is_due = self.visits + 1 >= self.visit_due;
         self.visits += u64::from(!is_due);
         !is_due
@@ -66,7 +66,7 @@ impl Replica {
         }
         let visit_due = self.machine.quiesce(&self.consensus, cx)?;
         let sessions_bytes = self.state().map_or(0, ShardState::sessions_bytes);
-        let heartbeats = HeartbeatProxy::stand_in(&self.consensus, cx)?;
+        let heartbeats = HeartbeatProxy::for_quiescent(&self.consensus, cx)?;
         let log_bytes = self.log_bytes();
         Some(Quiescence { heartbeats, visits: 0, visit_due, sessions_bytes, log_bytes })
     }
@@ -75,7 +75,7 @@ impl Replica {
     pub(crate) fn wake(&mut self, missed: &Quiescence) {
         debug_assert!(self.requests.is_idle(), "a request wakes a quiescent replica before it waits there");
         missed.heartbeats.replay(&mut self.consensus);
-        self.requests.pass(missed.heartbeats.ticks());
-        self.machine.pass(missed.visits);
+        self.requests.advance_ticks(missed.heartbeats.ticks());
+        self.machine.advance_ticks(missed.visits);
     }
 }

@@ -130,8 +130,8 @@ impl Replica {
     }
 
     /// Whether the replica leads, or has heard the leader lately.
-    pub(crate) fn hears_leader(&self) -> bool {
-        self.consensus.hears_leader()
+    pub(crate) fn has_leader_contact(&self) -> bool {
+        self.consensus.has_leader_contact()
     }
 
     pub(crate) fn node_of(&self, replica: ReplicaId) -> Option<NodeId> {
@@ -155,8 +155,10 @@ impl Replica {
     }
 
     /// The group's replicas, with the index at which it has them, if the meta shard must hear of them.
-    pub(crate) fn news(&self, map: &CheckedMap) -> Option<(LogIndex, Configuration)> {
-        self.consensus.news(map).map(|configuration| (self.consensus.handed_out(), configuration))
+    pub(crate) fn unreported_configuration(&self, map: &CheckedMap) -> Option<(LogIndex, Configuration)> {
+        self.consensus
+            .unreported_configuration(map)
+            .map(|configuration| (self.consensus.applicable_index(), configuration))
     }
 
     pub(crate) fn term(&self) -> Term {
@@ -185,7 +187,7 @@ impl Replica {
     /// time.
     pub(crate) fn needs_leader_transfer(&self) -> bool {
         self.consensus.needs_leader_transfer()
-            || (self.requests.is_expiring() && expiry::notes_time_before_stop(&self.consensus, &self.machine))
+            || (self.requests.is_expiring() && expiry::must_log_time_before_stop(&self.consensus, &self.machine))
     }
 
     /// Whether it has applied all that was committed when it came back, and all that was committed an election timeout
@@ -249,7 +251,7 @@ impl Replica {
             revision: state.map_or(Revision(0), |state| state.revision()),
             log_bytes: store.bytes(),
             table_bytes: self.table_bytes(),
-            history_revisions: state.map_or(0, |state| self.machine.history.reach(state.revision())),
+            history_revisions: state.map_or(0, |state| self.machine.history.depth(state.revision())),
             data_bytes: self.size.bytes,
             checkpoint: self.machine.checkpoint_index(),
             confirmed: self.confirmed_index(),

@@ -160,7 +160,7 @@ impl ScanMerger {
 
     /// Fetches at most so many bytes of long entries before it needs them.
     #[must_use]
-    pub fn fetching_ahead(self, bytes: usize) -> Self {
+    pub fn with_prefetch_bytes(self, bytes: usize) -> Self {
         Self { ahead_bytes: bytes.min(AHEAD_BYTES_MAX), ..self }
     }
 
@@ -436,7 +436,7 @@ mod tests {
             }
 
             let scan = Scan { reverse, ..Scan::default() };
-            let mut merge = ScanMerger::new(scan, None, &record(3, 40, 3).layout()).fetching_ahead(ahead);
+            let mut merge = ScanMerger::new(scan, None, &record(3, 40, 3).layout()).with_prefetch_bytes(ahead);
             let mut keys = Vec::new();
             while !merge.is_done() {
                 let requests = merge.requests();

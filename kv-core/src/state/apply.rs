@@ -44,7 +44,7 @@ impl ShardState {
         commands: &[Command],
         outcomes: &mut Vec<CommandOutcome>,
     ) -> Result<(), StoreError> {
-        self.apply_keeping(tree, (index, term), commands, usize::MAX, outcomes)
+        self.apply_with_value_budget(tree, (index, term), commands, usize::MAX, outcomes)
     }
 
     /// As [`ShardState::apply`], but once so many bytes of values are read, outcomes come [without their
@@ -56,7 +56,7 @@ impl ShardState {
     /// # Panics
     /// As [`ShardState::apply`].
     #[inline]
-    pub fn apply_keeping(
+    pub fn apply_with_value_budget(
         &mut self,
         tree: &Tree<'_>,
         (index, term): (LogIndex, Term),
@@ -85,7 +85,7 @@ impl ShardState {
                 }
                 Command::Mark => CommandOutcome::Marked,
 
-                Command::RaiseLevel(level) => self.raise(*level),
+                Command::RaiseLevel(level) => self.raise_level(*level),
                 Command::BeginGeneration(generation) => self.begin_generation(*generation),
                 Command::TrimSessions(bytes) => {
                     self.sessions.trim(usize::try_from(*bytes).unwrap_or(usize::MAX));
@@ -93,7 +93,7 @@ impl ShardState {
                 }
 
                 Command::Recover { level, last, bump } => self.recover(*level, *last, *bump),
-                Command::Note(note) => self.note(note),
+                Command::Note(note) => self.apply_note(note),
                 // Only the running restore writes to a closed shard. Late writes of one that is over are refused.
                 Command::Restore(number, puts) if self.header.notes.restore.is_writing(*number) => {
                     self.transact(tree, at, puts, false)?
@@ -108,7 +108,7 @@ impl ShardState {
                 Command::Drop(child) => self.drop_child(child),
                 Command::Discard(keys) => self.discard(keys),
                 Command::Swept(since) => {
-                    self.header.swept(*since);
+                    self.header.finish_sweep(*since);
                     CommandOutcome::Divided
                 }
 
@@ -169,7 +169,9 @@ impl ShardState {
         let is_own = self.header.owns(&write.key);
         let is_locked = self.locks.of(&write.key).is_some();
         let is_closed = self.header.is_closed();
-        self.once(at, write.session, KeyAccess { is_own, is_closed, is_locked }, |state| state.writer(tree).run(write))
+        self.run_once(at, write.session, KeyAccess { is_own, is_closed, is_locked }, |state| {
+            state.writer(tree).run(write)
+        })
     }
 
     fn transact(
@@ -183,7 +185,7 @@ impl ShardState {
         // The leader proposes a locked command again, so a later entry takes one for which this entry has no room.
         let is_locked = self.locks.blocking(transaction).is_some()
             || (transaction.topic.is_some() && !self.writer(tree).may_read_head());
-        self.once(at, transaction.session, KeyAccess { is_own, is_closed, is_locked }, |state| {
+        self.run_once(at, transaction.session, KeyAccess { is_own, is_closed, is_locked }, |state| {
             state.writer(tree).run_transaction(transaction, &[], transaction.bytes())
         })
     }
@@ -191,7 +193,7 @@ impl ShardState {
     /// Runs a command unless its session has its outcome. The session is checked before the arc, because a remembered
     /// outcome is final even if the key now belongs to another shard.
     #[inline]
-    fn once(
+    fn run_once(
         &mut self,
         at: LastApplied,
         stamp: Option<SessionStamp>,
@@ -241,7 +243,7 @@ impl ShardState {
         let mut opened = BTreeSet::new();
         for (deadline, key) in due {
             // The leader chose these keys from an earlier state. A split, a restore or a lock may have come in between.
-            let of_topic = ExpiredKey::concerns(key, self.header.level);
+            let of_topic = ExpiredKey::classify(key, self.header.level);
             let partition = of_topic.as_ref().map(|(partition, _)| partition);
             let mut stays = *deadline > self.header.time
                 || !self.header.owns(key)
@@ -269,7 +271,7 @@ impl ShardState {
         }
 
         // Topics react only after all keys are gone, once for each partition.
-        self.writer(tree).note_expired(of_topics)?;
+        self.writer(tree).handle_expired(of_topics)?;
         Ok(CommandOutcome::Expired(revisions))
     }
 
@@ -291,7 +293,7 @@ impl ShardState {
         CommandOutcome::LevelRaised
     }
 
-    fn raise(&mut self, level: Level) -> CommandOutcome {
+    fn raise_level(&mut self, level: Level) -> CommandOutcome {
         if self.header.arc.is_none() {
             return CommandOutcome::WrongShardKind;
         }
@@ -326,7 +328,7 @@ impl ShardState {
         CommandOutcome::Recovered
     }
 
-    fn note(&mut self, note: &NotesUpdate) -> CommandOutcome {
+    fn apply_note(&mut self, note: &NotesUpdate) -> CommandOutcome {
         let header = &mut self.header;
         if header.level < Level::BACKUP_NOTES {
             return CommandOutcome::WrongShardKind;

@@ -33,10 +33,10 @@ impl ShardState {
     /// Calls `note` with the key of each record that these commands may read from the tree. Returns whether those records
     /// may name further ones.
     #[inline]
-    pub(crate) fn lacking_records(&self, commands: &[Command], mut note: impl FnMut(RecordKey)) -> bool {
+    pub(crate) fn missing_records(&self, commands: &[Command], mut note: impl FnMut(RecordKey)) -> bool {
         let mut may_compute = false;
         for command in commands.iter().filter(|command| !is_plain_put(command)) {
-            may_compute |= command.on_topic().is_some() || matches!(command, Command::Expire(_));
+            may_compute |= command.topic_command().is_some() || matches!(command, Command::Expire(_));
             self.keys_read_by(command, |key| {
                 let record_key = entry_key(key);
                 if !self.memtables.has(&record_key) {
@@ -46,12 +46,12 @@ impl ShardState {
         }
 
         // A command on a topic computes further keys from the records that it reads, so only a trial run finds those.
-        may_compute && self.lacking_of_topics(commands, &mut note)
+        may_compute && self.missing_topic_records(commands, &mut note)
     }
 
     /// The same for the keys that are computed from heads and groups. Returns whether any is lacking.
     #[inline(never)]
-    fn lacking_of_topics(&self, commands: &[Command], note: &mut dyn FnMut(RecordKey)) -> bool {
+    fn missing_topic_records(&self, commands: &[Command], note: &mut dyn FnMut(RecordKey)) -> bool {
         // The entry may set the time and raise the level before its commands on topics run.
         let mut moment = self.header.moment();
         let mut partitions = BTreeMap::<Partition, (Vec<_>, Vec<_>)>::new();
@@ -60,13 +60,13 @@ impl ShardState {
                 Command::Time(time) => moment.time = moment.time.max(*time),
                 Command::RaiseLevel(level) => moment.level = moment.level.max(*level),
                 Command::Expire(due) => {
-                    for (partition, kind) in due.iter().filter_map(|(_, key)| ExpiredKey::concerns(key, Level::NEWEST))
+                    for (partition, kind) in due.iter().filter_map(|(_, key)| ExpiredKey::classify(key, Level::NEWEST))
                     {
                         partitions.entry(partition).or_default().1.push(kind);
                     }
                 }
                 other => {
-                    if let Some(command) = other.on_topic() {
+                    if let Some(command) = other.topic_command() {
                         partitions.entry(command.partition.clone()).or_default().0.push(&command.action);
                     }
                 }
@@ -77,7 +77,7 @@ impl ShardState {
         // show up once that record is gathered.
         let mut is_lacking = false;
         let mut lookup = |key: &Key| {
-            let record = self.memtables.known(&entry_key(key)).unwrap_or_else(|| {
+            let record = self.memtables.get_in_memory(&entry_key(key)).unwrap_or_else(|| {
                 is_lacking = true;
                 note(entry_key(key));
                 None
@@ -98,14 +98,14 @@ impl ShardState {
 
     /// Reads a record for the next entry, and keeps it unless the kept ones would exceed `bytes_max`. Returns
     /// the bytes that it has read and not kept.
-    pub(crate) fn gather(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
-        self.memtables.gather(tree, key, bytes_max)
+    pub(crate) fn prefetch(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
+        self.memtables.prefetch(tree, key, bytes_max)
     }
 
     /// Drops the gathered records. This must follow each entry, which may have changed them.
     #[inline]
-    pub(crate) fn forget_gathered(&mut self) {
-        self.memtables.forget_gathered();
+    pub(crate) fn clear_prefetched(&mut self) {
+        self.memtables.clear_prefetched();
     }
 
     #[inline(never)]

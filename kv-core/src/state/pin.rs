@@ -68,7 +68,7 @@ impl ShardState {
             extract: None,
             in_doubt,
             committed: Vec::new(),
-            listed: self.listed().collect(),
+            listed: self.commit_list().collect(),
         }
     }
 

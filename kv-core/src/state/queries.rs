@@ -94,8 +94,8 @@ impl ShardState {
     }
 
     /// Runs a rule of topics on the entries.
-    pub(crate) fn look<T>(&self, tree: &Tree<'_>, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
-        writer::look(&self.memtables, tree, rule)
+    pub(crate) fn with_lookup<T>(&self, tree: &Tree<'_>, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
+        writer::with_lookup(&self.memtables, tree, rule)
     }
 
     /// The fate of the write that a token of this shard identifies.
@@ -179,8 +179,8 @@ impl ShardState {
 
     /// Whether the leader has to note the time in the log.
     #[must_use]
-    pub fn is_note_due(&self, now: LogTime) -> bool {
-        self.deadlines.is_note_due(&self.header, now)
+    pub fn is_time_record_due(&self, now: LogTime) -> bool {
+        self.deadlines.is_time_record_due(&self.header, now)
     }
 
     /// The first keys that are due at this time, with their deadlines. The next call continues where this one had to
@@ -188,7 +188,7 @@ impl ShardState {
     ///
     /// # Errors
     /// If the key index fails.
-    pub(crate) fn due(
+    pub(crate) fn due_keys(
         &mut self,
         tree: &Tree<'_>,
         now: LogTime,
@@ -260,8 +260,8 @@ impl ShardState {
     }
 
     /// The commit list, as far as its transactions have their primary keys in the arc.
-    pub fn listed(&self) -> impl Iterator<Item = (Position, LockId)> {
-        self.locks.list().iter().copied().filter(|(primary, _)| self.header.has_position(*primary))
+    pub fn commit_list(&self) -> impl Iterator<Item = (Position, LockId)> {
+        self.locks.commit_list().iter().copied().filter(|(primary, _)| self.header.has_position(*primary))
     }
 
     /// Whether a transaction whose primary shard this is may still commit.

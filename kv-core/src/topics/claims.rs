@@ -31,7 +31,7 @@ impl Draft<'_> {
     pub(super) fn claim(&mut self, name: &Name, count: usize, visibility: Ttl) -> PlanResult<TopicResult> {
         let moment = self.moment;
         let mut change = self.change(name)?;
-        self.bury_exhausted(&mut change.group);
+        self.dead_letter_exhausted(&mut change.group);
         self.end_expired_placeholder(&mut change);
         self.search_parked(change.group.next)?;
 
@@ -53,7 +53,7 @@ impl Draft<'_> {
     }
 
     /// Declares the deliveries dead whose last attempt has run out of time.
-    fn bury_exhausted(&self, group: &mut Group) {
+    fn dead_letter_exhausted(&self, group: &mut Group) {
         group.pending.retain(|pending| {
             // An untried delivery has not failed its last attempt: a restore, for one, may have cut that short.
             let is_spared = self.moment.has_timers() && pending.is_untried();
@@ -180,7 +180,7 @@ impl Draft<'_> {
             if self.settle_placeholder(&mut change, token, verdict) {
                 continue;
             }
-            let at = change.group.held(offset, token)?;
+            let at = change.group.find_held(offset, token)?;
             let pending = &mut change.group.pending[at];
             match verdict {
                 Verdict::Done => change.settled.push(change.group.pending.remove(at).offset),
@@ -205,7 +205,7 @@ impl Draft<'_> {
             if self.settle_placeholder(&mut change, token, Verdict::Release) {
                 continue;
             }
-            let at = change.group.held(offset, token)?;
+            let at = change.group.find_held(offset, token)?;
             let retry_delay =
                 failure.pause.unwrap_or_else(|| self.extra.tuning.backoff(change.group.pending[at].attempts));
             self.end_attempt(&mut change, at, retry_delay, failure.is_final)?;

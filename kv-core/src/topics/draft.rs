@@ -179,7 +179,7 @@ impl<'a> Draft<'a> {
     }
 
     /// The groups, with the changes that [`Self::put_group`] has brought. Below level 5 they are as they are stored.
-    pub(super) fn groups_but(&mut self, own: Option<&Name>) -> PlanResult<Vec<Group>> {
+    pub(super) fn groups_except(&mut self, own: Option<&Name>) -> PlanResult<Vec<Group>> {
         let mut groups = Vec::new();
         for name in self.head.groups.iter().filter(|name| Some(*name) != own) {
             groups.push(match self.groups.iter().find(|(changed, _)| changed == name) {
@@ -205,9 +205,9 @@ impl<'a> Draft<'a> {
 
     /// In a queue: frees those of the offsets that this group has just settled which no other group needs.
     pub(super) fn free_settled(&mut self, name: &Name, settled: &[u64]) -> PlanResult<()> {
-        settled.iter().for_each(|offset| self.note_scattered(*offset));
+        settled.iter().for_each(|offset| self.record_scattered(*offset));
         if self.head.limits.is_queue && !settled.is_empty() {
-            let others = self.groups_but(Some(name))?;
+            let others = self.groups_except(Some(name))?;
             for offset in settled.iter().filter(|offset| others.iter().all(|other| other.has_settled(**offset))) {
                 self.free(*offset)?;
             }
@@ -223,7 +223,7 @@ impl<'a> Draft<'a> {
         }
 
         // A damaged group must not hold up the timers of an expiry. The sweep after its removal frees the messages.
-        let Ok(groups) = self.groups_but(None) else { return Ok(0) };
+        let Ok(groups) = self.groups_except(None) else { return Ok(0) };
         let before = self.count_listed();
         for offset in unpinned {
             if groups.iter().all(|group| group.has_settled(offset)) {
@@ -235,7 +235,7 @@ impl<'a> Draft<'a> {
 
     /// Deletes a message that all groups have settled, unless a retry waits for it.
     pub(super) fn free(&mut self, offset: u64) -> PlanResult<()> {
-        self.note_scattered(offset);
+        self.record_scattered(offset);
         let pin = self.pin(offset)?;
         if pin.retries == 0 {
             self.delete(offset);

@@ -32,7 +32,7 @@ pub enum ExpiredKey {
 impl ExpiredKey {
     /// The partition and the role of a key whose expiry has a rule at this level.
     #[must_use]
-    pub fn concerns(key: &Key, level: Level) -> Option<(Partition, KeyKind)> {
+    pub fn classify(key: &Key, level: Level) -> Option<(Partition, KeyKind)> {
         Partition::of_key(key.as_bytes()).filter(|(_, kind)| match kind {
             KeyKind::Message(_) => level >= Level::TOPICS,
             KeyKind::Slot(Slot::Timer { .. }) | KeyKind::Clock => level >= Level::TOPIC_TIMERS,
@@ -106,7 +106,7 @@ impl Draft<'_> {
                 ExpiredKey::Timer(slot, entry) => self.fire(*slot, entry),
                 ExpiredKey::Clock => {
                     // A damaged group must not hold up the timers of this expiry.
-                    let groups = self.groups_but(None).unwrap_or_default();
+                    let groups = self.groups_except(None).unwrap_or_default();
                     let renewed = self.clock_for(groups.iter());
                     self.writes.extend(renewed);
                 }

@@ -54,7 +54,7 @@ impl Draft<'_> {
     /// The number of listed offsets from this one on.
     pub(super) fn count_listed_from(&mut self, offset: u64) -> u64 {
         let in_page = self.page_of(offset).map_or(0, |page| page.count_from(offset));
-        self.head.stored.count_from(offset) + in_page + self.pages.index.count_behind(offset)
+        self.head.stored.count_from(offset) + in_page + self.pages.index.count_after(offset)
     }
 
     /// The lowest listed offset from this one on.
@@ -88,7 +88,7 @@ impl Draft<'_> {
     }
 
     /// Notes that the head may have gained a range at this offset.
-    pub(super) fn note_scattered(&mut self, offset: u64) {
+    pub(super) fn record_scattered(&mut self, offset: u64) {
         // Without retries only pending and dead messages are scattered, and those must stay in the head.
         if self.moment.lists_retries() && (self.extra.retries > 0 || !self.pages.index.pages.is_empty()) {
             // The page is read now, so that the trial runs of `lookups` name it.
@@ -100,12 +100,12 @@ impl Draft<'_> {
     fn take_from_page(&mut self, offset: u64) -> bool {
         let is_taken = self.page_of(offset).is_some_and(|page| page.remove(offset));
         if is_taken {
-            self.note_changed(Page::number_of(offset));
+            self.record_changed(Page::number_of(offset));
         }
         is_taken
     }
 
-    fn note_changed(&mut self, number: u64) {
+    fn record_changed(&mut self, number: u64) {
         self.pages.index.set_count(number, self.pages.loaded[&number].count());
         self.pages.changed.insert(number);
     }
@@ -129,7 +129,7 @@ impl Draft<'_> {
     }
 
     /// Moves ranges of a crowded head into the pages where this command has scattered offsets.
-    fn relieve_head(&mut self) {
+    fn spill_head_to_pages(&mut self) {
         let scattered = std::mem::take(&mut self.pages.scattered);
         let has_capacity = self.pages.index.pages.len() + scattered.len() <= PAGES_MAX;
         if scattered.is_empty() || self.head.stored.range_count() <= HEAD_RANGES_MAX || !has_capacity {
@@ -137,7 +137,7 @@ impl Draft<'_> {
         }
 
         // A damaged group refuses its own commands. It must not hold up the timers of an expiry.
-        let Ok(groups) = self.groups_but(None) else { return };
+        let Ok(groups) = self.groups_except(None) else { return };
         let mut held = BTreeSet::new();
         for group in &groups {
             held.extend(group.pending.iter().map(|pending| pending.offset).chain(group.dead.from(0)));
@@ -155,14 +155,14 @@ impl Draft<'_> {
         for ranges in moved.chunk_by(|one, other| Page::number_of(one.start) == Page::number_of(other.start)) {
             let number = Page::number_of(ranges[0].start);
             self.pages.loaded.entry(number).or_default().add_ranges(ranges);
-            self.note_changed(number);
+            self.record_changed(number);
             self.is_head_changed = true;
         }
     }
 
     /// Ends a command with the writes of the pages and their index.
     pub(super) fn write_pages(&mut self) -> PlanResult<()> {
-        self.relieve_head();
+        self.spill_head_to_pages();
         let Pages { mut index, old_index, mut loaded, changed, is_corrupt, .. } = std::mem::take(&mut self.pages);
         if is_corrupt {
             return Err(Refusal::Damaged);

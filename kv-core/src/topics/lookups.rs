@@ -39,17 +39,17 @@ pub fn prefetch_keys(
     let mut lookups = Lookups { draft, actions, may_be_queue, offsets: Vec::new(), has_pins: false };
     lookups.has_pins = lookups.draft.extra.retries > 0 || !lookups.draft.pages.index.pages.is_empty();
 
-    lookups.of_actions();
+    lookups.prefetch_actions();
     if moment.has_timers() {
-        lookups.of_groups();
-        lookups.of_expired(expired);
+        lookups.prefetch_groups();
+        lookups.prefetch_expired(expired);
     }
-    lookups.of_offsets(expired.len());
+    lookups.prefetch_offsets(expired.len());
     if moment.lists_retries() {
-        lookups.of_pages();
-        lookups.of_search(expired.len());
+        lookups.prefetch_pages();
+        lookups.prefetch_search(expired.len());
     }
-    lookups.of_oldest(expired.len());
+    lookups.prefetch_oldest(expired.len());
 }
 
 fn new_head() -> Option<Entry> {
@@ -62,7 +62,7 @@ fn changes_settings(action: &TopicAction) -> bool {
 }
 
 fn may_be_full(draft: &Draft<'_>, new: MessageTotals) -> bool {
-    new.count > 0 && !draft.has_capacity_for(new.plus(draft.extra.aside()))
+    new.count > 0 && !draft.has_capacity_for(new.plus(draft.extra.outside_head()))
 }
 
 struct Lookups<'a> {
@@ -77,7 +77,7 @@ struct Lookups<'a> {
 
 impl Lookups<'_> {
     /// The keys that the commands name.
-    fn of_actions(&mut self) {
+    fn prefetch_actions(&mut self) {
         let partition = self.draft.partition;
         let has_timers = self.draft.moment.has_timers();
         let fails = |action: &&TopicAction| match action {
@@ -106,7 +106,7 @@ impl Lookups<'_> {
                 TopicAction::DiscardDead(_, offsets) | TopicAction::RetryDead(_, offsets) => {
                     self.offsets.extend(offsets)
                 }
-                TopicAction::Cancel { slots, .. } => slots.iter().for_each(|slot| self.of_slot(*slot)),
+                TopicAction::Cancel { slots, .. } => slots.iter().for_each(|slot| self.prefetch_slot(*slot)),
                 _ => {}
             }
         }
@@ -117,7 +117,7 @@ impl Lookups<'_> {
     }
 
     /// The return entries that the commands may take, and the deliveries that claims may evict.
-    fn of_groups(&mut self) {
+    fn prefetch_groups(&mut self) {
         let actions = self.actions;
         let swept = OFFSETS_MAX * actions.len();
         let cancels = actions.iter().filter(|action| matches!(action, TopicAction::Cancel { .. }));
@@ -133,7 +133,11 @@ impl Lookups<'_> {
                 other => returns_per_command(other.count()),
             });
             let slots = self.draft.extra.group(name).map(|extra| extra.returns.slots());
-            slots.into_iter().flatten().take(cancelled + taken.sum::<usize>()).for_each(|slot| self.of_slot(slot));
+            slots
+                .into_iter()
+                .flatten()
+                .take(cancelled + taken.sum::<usize>())
+                .for_each(|slot| self.prefetch_slot(slot));
 
             // The end of a rewind's placeholder may settle a message that no command names.
             if self.draft.extra.is_ordered
@@ -144,17 +148,17 @@ impl Lookups<'_> {
                 self.offsets.extend(placeholder.map(|pending| pending.offset));
             }
             if own.clone().any(|action| matches!(action, TopicAction::Claim { .. })) {
-                self.of_evicted(name, own.map(|action| action.count()).sum());
+                self.prefetch_evicted(name, own.map(|action| action.count()).sum());
             }
         }
 
         let retired: Vec<_> =
             self.draft.extra.retired.iter().rev().flat_map(|returns| returns.slots()).take(swept).collect();
-        retired.into_iter().for_each(|slot| self.of_slot(slot));
+        retired.into_iter().for_each(|slot| self.prefetch_slot(slot));
     }
 
     /// The deliveries that a full group may evict. `added` bounds the deliveries that the commands of the entry add.
-    fn of_evicted(&mut self, name: &Name, added: usize) {
+    fn prefetch_evicted(&mut self, name: &Name, added: usize) {
         let entry = (self.draft.lookup)(&self.draft.partition.group(name));
         let retries = self.draft.extra.group(name).map_or(0, |extra| extra.retries);
         let returning = retries.min(RETRIES_PENDING_MAX as u64) as usize;
@@ -168,10 +172,10 @@ impl Lookups<'_> {
         self.has_pins |= !self.offsets.is_empty();
     }
 
-    fn of_expired(&mut self, expired: &[KeyKind]) {
+    fn prefetch_expired(&mut self, expired: &[KeyKind]) {
         for kind in expired {
             match *kind {
-                KeyKind::Slot(slot @ Slot::Timer { bytes: 0, .. }) => self.of_slot(slot),
+                KeyKind::Slot(slot @ Slot::Timer { bytes: 0, .. }) => self.prefetch_slot(slot),
                 KeyKind::Message(offset) if self.has_pins => self.offsets.push(offset),
                 _ => {}
             }
@@ -181,14 +185,14 @@ impl Lookups<'_> {
         }
     }
 
-    fn of_slot(&mut self, slot: Slot) {
+    fn prefetch_slot(&mut self, slot: Slot) {
         if let Ok(Some(Timer::Retry(retry))) = self.draft.read(&self.draft.partition.slot(slot)) {
             self.offsets.push(retry.offset);
         }
     }
 
     /// The messages and pins of [`Self::offsets`], and the groups that decide about them.
-    fn of_offsets(&mut self, expired: usize) {
+    fn prefetch_offsets(&mut self, expired: usize) {
         let Draft { partition, lookup, head, moment, pages, .. } = &mut self.draft;
         let is_needed = !self.offsets.is_empty() && (self.may_be_queue || self.has_pins);
         if is_needed {
@@ -231,7 +235,7 @@ impl Lookups<'_> {
     }
 
     /// The index, and the pages through which groups may move.
-    fn of_pages(&mut self) {
+    fn prefetch_pages(&mut self) {
         let partition = self.draft.partition;
         if self.actions.iter().any(|action| changes_settings(action)) {
             (self.draft.lookup)(&partition.index());
@@ -256,7 +260,7 @@ impl Lookups<'_> {
     }
 
     /// The pins that a search for parked messages reads, and the oldest messages after it.
-    fn of_search(&mut self, expired: usize) {
+    fn prefetch_search(&mut self, expired: usize) {
         if !self.draft.needs_search(0) {
             return;
         }
@@ -272,10 +276,10 @@ impl Lookups<'_> {
         for _ in self.actions {
             let _ = draft.search_parked(from);
         }
-        let _ = draft.groups_but(None);
+        let _ = draft.groups_except(None);
 
         let offsets = self.offsets.clone();
-        Lookups { draft, actions: self.actions, may_be_queue: true, offsets, has_pins: true }.of_oldest(expired);
+        Lookups { draft, actions: self.actions, may_be_queue: true, offsets, has_pins: true }.prefetch_oldest(expired);
     }
 
     fn published(&self) -> MessageTotals {
@@ -287,7 +291,7 @@ impl Lookups<'_> {
     }
 
     /// The oldest messages, which a sweep, a limit or a purge may delete.
-    fn of_oldest(&mut self, expired: usize) {
+    fn prefetch_oldest(&mut self, expired: usize) {
         let actions = self.actions;
         let new = self.published();
         let purged = OFFSETS_MAX * actions.iter().filter(|action| matches!(action, TopicAction::Purge(_))).count();
@@ -328,7 +332,7 @@ impl Lookups<'_> {
                     let _ = trial.sweep();
                 }
                 if may_be_full {
-                    let _ = trial.drop_oldest_to_fit(new.plus(trial.extra.aside()));
+                    let _ = trial.drop_oldest_to_fit(new.plus(trial.extra.outside_head()));
                 }
 
                 // Any of these may be the oldest when a command checks that its key is still there. A message that the

@@ -43,7 +43,7 @@ impl Draft<'_> {
             self.head.stored.insert(offset);
             self.head.bytes = self.head.bytes.saturating_add(bytes).min(NUMBER_MAX + 1);
             self.is_head_changed = true;
-            self.note_scattered(offset);
+            self.record_scattered(offset);
         }
         Ok(())
     }

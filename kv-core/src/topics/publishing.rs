@@ -69,7 +69,9 @@ impl Draft<'_> {
         }
 
         // The oldest message may be one that level 4 has parked.
-        if self.head.limits.drops_oldest && self.needs_search(0) && !self.has_capacity_for(new.plus(self.extra.aside()))
+        if self.head.limits.drops_oldest
+            && self.needs_search(0)
+            && !self.has_capacity_for(new.plus(self.extra.outside_head()))
         {
             self.search_parked(0)?;
             if self.needs_search(0) {
@@ -78,7 +80,7 @@ impl Draft<'_> {
         }
 
         // Delayed and parked messages are never dropped. If they alone are in the way, no other may go in vain.
-        let kept = new.plus(self.extra.aside());
+        let kept = new.plus(self.extra.outside_head());
         if !self.head.limits.allow(kept.count, kept.bytes) {
             return Err(Refusal::Full);
         }

@@ -122,7 +122,7 @@ impl Draft<'_> {
         self.drain_retired()?;
         self.free_unpinned()?;
 
-        let groups = if self.head.limits.is_queue { self.groups_but(None)? } else { Vec::new() };
+        let groups = if self.head.limits.is_queue { self.groups_except(None)? } else { Vec::new() };
         let end = groups.iter().map(|group| group.next).min().unwrap_or(0);
         let mut next = self.pages.index.swept;
         while self.deletions_left > 0
@@ -152,7 +152,7 @@ impl Draft<'_> {
         }
         let revived = group.pending.len() - before;
 
-        self.end_tending(name, group, offsets.len())?;
+        self.finish_dead_letter_change(name, group, offsets.len())?;
         Ok(revived)
     }
 
@@ -161,7 +161,7 @@ impl Draft<'_> {
         let settled: Vec<_> = offsets.iter().copied().filter(|offset| group.dead.remove(*offset)).collect();
 
         self.free_settled(name, &settled)?;
-        self.end_tending(name, group, offsets.len())?;
+        self.finish_dead_letter_change(name, group, offsets.len())?;
         Ok(settled.len())
     }
 
@@ -196,7 +196,7 @@ impl Draft<'_> {
             group.next = first + 1;
         }
 
-        self.end_tending(name, group, 0)?;
+        self.finish_dead_letter_change(name, group, 0)?;
         Ok(again.try_into().unwrap_or(usize::MAX))
     }
 
@@ -219,7 +219,7 @@ impl Draft<'_> {
     }
 
     /// Ends a command that may have taken messages out of a group's dead ones. `count` is the number of its offsets.
-    fn end_tending(&mut self, name: &Name, mut group: Group, count: usize) -> PlanResult<()> {
+    fn finish_dead_letter_change(&mut self, name: &Name, mut group: Group, count: usize) -> PlanResult<()> {
         self.write_reasons(name, &group, DeadLetterReasons::default())?;
         self.take_returns(name, &mut group, count)?;
         self.put_group(name, group);

@@ -45,12 +45,12 @@ impl TurnBudget {
     }
 
     /// Whether a further lookup for a client's read may wait for the disk.
-    pub(crate) fn take_wait_of_read(&mut self) -> bool {
+    pub(crate) fn take_read_wait(&mut self) -> bool {
         take_wait(&mut self.waits_of_reads)
     }
 
     /// The same for an entry or for expiry.
-    pub(crate) fn take_wait_of_shard(&mut self) -> bool {
+    pub(crate) fn take_shard_wait(&mut self) -> bool {
         take_wait(&mut self.waits_of_shards)
     }
 

@@ -24,7 +24,7 @@ pub(super) struct CrashLoop {
 impl CrashLoop {
     pub(super) const FIRST_FAILURE: Self = Self { failures: 1, doublings: 0, running_ticks: 0 };
 
-    pub(super) fn note_failure(&mut self, was_leader: bool, settings: &Settings) {
+    pub(super) fn record_failure(&mut self, was_leader: bool, settings: &Settings) {
         // A process that hangs and is then killed is lost twice, and has failed once.
         if self.running_ticks > settings.election_ticks {
             self.failures = self.failures.saturating_add(1);
@@ -44,7 +44,7 @@ impl CrashLoop {
         self.failures >= FAILURES_FOR_PROBATION && self.running_ticks < self.probation_ticks(settings)
     }
 
-    pub(super) fn is_forgotten(&self, settings: &Settings) -> bool {
+    pub(super) fn is_expired(&self, settings: &Settings) -> bool {
         let trusted_ticks = self.running_ticks.saturating_sub(self.probation_ticks(settings));
         trusted_ticks / FORGOTTEN_PROBATIONS > settings.hand_over_pause_ticks
     }
@@ -62,8 +62,8 @@ mod tests {
     fn fail(peer: &mut CrashLoop, was_leader: bool) -> u64 {
         let settings = Settings::default();
         (0..20).for_each(|_| peer.tick());
-        peer.note_failure(was_leader, &settings);
-        peer.note_failure(was_leader, &settings);
+        peer.record_failure(was_leader, &settings);
+        peer.record_failure(was_leader, &settings);
 
         while peer.is_on_probation(&settings) {
             peer.tick();

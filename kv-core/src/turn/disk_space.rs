@@ -158,7 +158,7 @@ impl DiskSpace {
         self.compaction_bytes = Some(bytes);
     }
 
-    pub(super) fn note_log(&mut self, report: &LogReport) {
+    pub(super) fn record_log_report(&mut self, report: &LogReport) {
         let bytes = report.bytes + report.spare_bytes;
         self.unused_log_bytes = Some(report.usual_bytes.saturating_sub(bytes));
 
@@ -220,8 +220,8 @@ mod tests {
         disk.state
     }
 
-    fn note_log(disk: &mut DiskSpace, bytes: u64) {
-        disk.note_log(&LogReport { bytes, ..LogReport::default() });
+    fn record_log_size(disk: &mut DiskSpace, bytes: u64) {
+        disk.record_log_report(&LogReport { bytes, ..LogReport::default() });
     }
 
     #[test]
@@ -288,13 +288,13 @@ mod tests {
             let report = |bytes| LogReport { bytes, usual_bytes, ..LogReport::default() };
             let mut disk = DiskSpace::default();
             disk.record_compaction_bytes(500);
-            disk.note_log(&report(first_log_bytes));
+            disk.record_log_report(&report(first_log_bytes));
             state_at(&mut disk, 400);
             state_at(&mut disk, 99);
-            disk.note_log(&report(100));
+            disk.record_log_report(&report(100));
 
             let mut disk = restarted(&disk, false);
-            disk.note_log(&report(100));
+            disk.record_log_report(&report(100));
             assert_eq!(state_at(&mut disk, 399), DiskSpaceState::DeletesOnly);
             assert_eq!(state_at(&mut disk, 400), DiskSpaceState::Enough);
         }
@@ -313,21 +313,21 @@ mod tests {
     fn space_that_the_log_frees_is_for_compactions() {
         let mut disk = DiskSpace::default();
         disk.record_compaction_bytes(500);
-        note_log(&mut disk, 400);
+        record_log_size(&mut disk, 400);
         assert_eq!(state_at(&mut disk, 99), DiskSpaceState::DeletesOnly);
 
-        note_log(&mut disk, 100);
+        record_log_size(&mut disk, 100);
         assert_eq!(state_at(&mut disk, 399), DiskSpaceState::DeletesOnly);
         assert_eq!(state_at(&mut disk, 400), DiskSpaceState::Enough);
 
-        note_log(&mut disk, 400);
+        record_log_size(&mut disk, 400);
         assert_eq!(state_at(&mut disk, RESERVE), DiskSpaceState::Enough);
     }
 
     #[test]
     fn space_that_the_log_has_not_used_yet_is_for_compactions() {
         let note_log = |disk: &mut DiskSpace, bytes| {
-            disk.note_log(&LogReport { bytes, usual_bytes: 400, ..LogReport::default() });
+            disk.record_log_report(&LogReport { bytes, usual_bytes: 400, ..LogReport::default() });
         };
         let mut disk = DiskSpace::default();
         disk.record_compaction_bytes(500);

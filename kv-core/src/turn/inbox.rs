@@ -153,7 +153,7 @@ impl<E> Inbox<E> {
         self.bytes -= own + peers;
         self.peer_bytes -= peers;
 
-        while capacity.is_left() {
+        while capacity.has_remaining() {
             let Some(first) = self.pop_request() else { break };
             capacity.take(first.bytes);
             into.push(first.event);
@@ -255,7 +255,7 @@ impl TurnCapacity {
         bytes
     }
 
-    fn is_left(&self) -> bool {
+    fn has_remaining(&self) -> bool {
         self.inputs > 0 && self.bytes > 0
     }
 

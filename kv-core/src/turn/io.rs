@@ -254,7 +254,7 @@ impl Operation {
             Self::OpenSession(..) | Self::WaitDurable { .. } => Need::Any,
             Self::Backup(request) => match &**request {
                 BackupRequest::Step(..) => Need::Backup,
-                BackupRequest::Note(note) if note.closes() => Need::Restore,
+                BackupRequest::Note(note) if note.closes_shard() => Need::Restore,
                 BackupRequest::Note(_) => Need::Admin,
                 BackupRequest::Put(_, puts) => Need::Transact(puts),
             },

@@ -45,7 +45,7 @@ pub(crate) enum LossCause {
 impl PeerHealth {
     /// Notes a message of a peer.
     #[inline]
-    pub(crate) fn heard(&mut self, peer: NodeId) {
+    pub(crate) fn record_contact(&mut self, peer: NodeId) {
         if self.last_heard != Some(peer) {
             self.last_heard = Some(peer);
             self.silent_ticks.insert(peer, 0);
@@ -65,14 +65,14 @@ impl PeerHealth {
     }
 
     /// Begins the loss of a peer.
-    pub(crate) fn lose(&mut self, peer: NodeId, cause: LossCause) {
+    pub(crate) fn mark_lost(&mut self, peer: NodeId, cause: LossCause) {
         self.lost.insert(peer, Loss { cause, ticks: 0 });
     }
 
     /// Counts the loss of a peer as a failure, if the peer led or has failed before.
-    pub(crate) fn note_failure(&mut self, peer: NodeId, was_leader: bool, settings: &Settings) {
+    pub(crate) fn record_failure(&mut self, peer: NodeId, was_leader: bool, settings: &Settings) {
         if let Some(crash_loop) = self.crash_loops.get_mut(&peer) {
-            crash_loop.note_failure(was_leader, settings);
+            crash_loop.record_failure(was_leader, settings);
         } else if was_leader {
             self.crash_loops.insert(peer, CrashLoop::FIRST_FAILURE);
         }
@@ -94,7 +94,7 @@ impl PeerHealth {
             if self.silent_ticks.contains_key(peer) {
                 crash_loop.tick();
             }
-            !crash_loop.is_forgotten(settings)
+            !crash_loop.is_expired(settings)
         });
 
         // A loss ends after an election timeout, since raft's own timeouts have taken over by then. So a peer that
@@ -116,7 +116,7 @@ impl PeerHealth {
     }
 
     /// Takes the recent pings, ascending by peer.
-    pub(crate) fn note_pings(&mut self, pings: Vec<(NodeId, Ping)>) {
+    pub(crate) fn record_pings(&mut self, pings: Vec<(NodeId, Ping)>) {
         self.pings = pings;
     }
 

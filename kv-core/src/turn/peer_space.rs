@@ -30,7 +30,7 @@ struct Grant {
 
 impl PeerSpace {
     /// Takes the grant of a ping. An older build makes none.
-    pub(crate) fn note_grant(&mut self, peer: NodeId, bytes: Option<u64>) {
+    pub(crate) fn record_grant(&mut self, peer: NodeId, bytes: Option<u64>) {
         let Some(bytes) = bytes else { return };
         let grant = self.grants.entry(peer).or_default();
         grant.is_full = bytes == 0;
@@ -74,11 +74,11 @@ mod tests {
     #[test]
     fn the_trickle_pays_for_a_large_message_before_it_allows_another() {
         let mut space = PeerSpace::default();
-        space.note_grant(PEER, Some(0));
+        space.record_grant(PEER, Some(0));
         space.take(PEER, 3 * 4_096);
 
         let left = [(); 4].map(|()| {
-            space.note_grant(PEER, Some(0));
+            space.record_grant(PEER, Some(0));
             space.bytes(PEER)
         });
         assert_eq!(left, [0, 0, 4_096, 4_096]);
@@ -87,7 +87,7 @@ mod tests {
     #[test]
     fn a_peer_that_has_stopped_pinging_sets_no_limit() {
         let mut space = PeerSpace::default();
-        space.note_grant(PEER, Some(0));
+        space.record_grant(PEER, Some(0));
         (0..40).for_each(|_| space.tick(10));
         assert_eq!(space.bytes(PEER), u64::MAX);
     }

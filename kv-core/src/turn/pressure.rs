@@ -188,7 +188,7 @@ impl WritePressure {
         };
     }
 
-    pub(crate) fn note_pinned_bytes(&mut self, bytes: usize) {
+    pub(crate) fn record_pinned_bytes(&mut self, bytes: usize) {
         self.pinned_bytes = bytes;
     }
 
@@ -198,7 +198,7 @@ impl WritePressure {
     }
 
     /// Notes the free space on the disk. Returns a notice if that ends puts, or allows them again.
-    pub(crate) fn note_disk_free(&mut self, free_bytes: u64, settings: &Settings) -> Option<Notice> {
+    pub(crate) fn record_disk_free(&mut self, free_bytes: u64, settings: &Settings) -> Option<Notice> {
         let was_full = self.is_disk_full();
         self.disk.record_free_space(free_bytes, self.tables_bytes, settings);
         match (was_full, self.is_disk_full()) {
@@ -209,15 +209,15 @@ impl WritePressure {
     }
 
     /// Notes for how many ticks the log has owed a sync. Returns a notice if a stall begins or ends.
-    pub(crate) fn note_log_silence(&mut self, ticks: u64, settings: &Settings) -> Option<Notice> {
+    pub(crate) fn record_sync_wait(&mut self, ticks: u64, settings: &Settings) -> Option<Notice> {
         let is_stalled = ticks >= settings.election_ticks;
         let was_stalled = std::mem::replace(&mut self.is_log_stalled, is_stalled);
         (was_stalled != is_stalled).then_some(if is_stalled { Notice::LogStalled } else { Notice::LogResumed })
     }
 
     /// Notes the size of the log on disk, which the log reports with each sync.
-    pub(crate) fn note_log(&mut self, report: &LogReport, settings: &Settings) {
-        self.disk.note_log(report);
+    pub(crate) fn record_log_report(&mut self, report: &LogReport, settings: &Settings) {
+        self.disk.record_log_report(report);
         self.is_log_full = report.bytes > settings.log_bytes_max;
         self.can_log_shrink = report.can_shrink;
         self.log_full_ticks = 0;
@@ -241,7 +241,12 @@ impl WritePressure {
     ///
     /// Bulk writes at other leaders can carry a node past its bound, whatever it refuses itself. Its short writes still
     /// get the room that was kept for them.
-    pub(crate) fn note_kept_bytes(&mut self, bytes: usize, unconfirmed_bytes: Option<usize>, settings: &Settings) {
+    pub(crate) fn record_retained_bytes(
+        &mut self,
+        bytes: usize,
+        unconfirmed_bytes: Option<usize>,
+        settings: &Settings,
+    ) {
         self.unconfirmed_bytes = unconfirmed_bytes.unwrap_or(0);
 
         let bytes_max = settings.kept_node_bytes_max;
@@ -253,11 +258,11 @@ impl WritePressure {
 
     /// Charges a leader's new entry to the room for short writes, if the kept entries are past their bound.
     #[inline]
-    pub(crate) fn note_proposed(&self, bytes: usize) {
+    pub(crate) fn record_proposed(&self, bytes: usize) {
         self.overdrawn_bytes.set(self.overdrawn_bytes.get().map(|overdrawn| overdrawn.saturating_add(bytes)));
     }
 
-    pub(crate) fn note_sessions_bytes(&mut self, bytes: usize) {
+    pub(crate) fn record_sessions_bytes(&mut self, bytes: usize) {
         self.sessions_bytes = bytes;
     }
 
@@ -267,7 +272,7 @@ impl WritePressure {
     }
 
     /// Notes whether the node is slow. Returns whether that is new.
-    pub(crate) fn note_slow(&mut self, is_slow: bool) -> bool {
+    pub(crate) fn set_slow(&mut self, is_slow: bool) -> bool {
         std::mem::replace(&mut self.is_slow, is_slow) != is_slow
     }
 
@@ -288,7 +293,7 @@ impl WritePressure {
 
     /// Whether quiescent replicas may stay so: none has to hand its leadership over, or to make a checkpoint. A slow
     /// node has no CPU time to spare, and keeps only its leaders awake.
-    pub(crate) fn lets_replicas_rest(&self) -> bool {
+    pub(crate) fn allows_quiescence(&self) -> bool {
         !self.is_degraded() && !self.needs_checkpoints()
     }
 

@@ -53,7 +53,7 @@ impl LeadershipRounds {
     }
 
     /// Notes that the node has stood still until this time of its steady clock.
-    pub(crate) fn note_pause(&mut self, until: Time) {
+    pub(crate) fn record_pause(&mut self, until: Time) {
         self.awake_since = until;
     }
 
@@ -84,7 +84,7 @@ impl LeadershipRounds {
     }
 
     /// Whether a round was begun since this start of the node.
-    pub(crate) fn is_of_this_start(&self, round: LeadershipRound) -> bool {
+    pub(crate) fn is_from_this_run(&self, round: LeadershipRound) -> bool {
         round.run == self.run
     }
 

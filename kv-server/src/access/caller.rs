@@ -13,7 +13,7 @@ use kv_core::{
 use tokio::time::sleep;
 use tonic::Extensions;
 
-use super::{origin::Origin, peers::as_member, token};
+use super::{origin::Origin, peers::check_member_certificate, token};
 use crate::{
     net::{limits::connection_state::ConnectionState, port::Port, tls::Credentials},
     shared::{security::Security, view::ClusterView},
@@ -39,7 +39,7 @@ impl Caller {
     /// A token counts before a certificate, also a wrong one.
     pub(super) fn new(origin: Origin, port: Port, headers: &HeaderMap) -> Self {
         let credential = match (headers.get(kv_proto::AUTHORIZATION), origin.credentials()) {
-            (Some(header), _) => Credential::Token(token::of_header(header.as_bytes())),
+            (Some(header), _) => Credential::Token(token::hash_from_header(header.as_bytes())),
             (None, Some(Credentials::Client(Some(name)))) => Credential::Certificate(name.clone()),
             (None, _) => Credential::None,
         };
@@ -78,11 +78,11 @@ impl Caller {
     }
 
     /// The audit log's line for an operation of this caller.
-    pub(crate) fn line(&self, security: &Security, what: &str) -> Line {
-        self.line_as(security.users.table().as_deref().and_then(|users| self.user_in(users)), what)
+    pub(crate) fn audit_line(&self, security: &Security, what: &str) -> Line {
+        self.audit_line_as(security.users.table().as_deref().and_then(|users| self.user_in(users)), what)
     }
 
-    pub(super) fn line_as(&self, user: Option<&Arc<User>>, what: &str) -> Line {
+    pub(super) fn audit_line_as(&self, user: Option<&Arc<User>>, what: &str) -> Line {
         let name = match (user, &self.credential) {
             (Some(user), _) => &user.name,
             (None, Credential::Certificate(name)) => name,
@@ -96,7 +96,7 @@ impl Caller {
         let reason = match self.origin.credentials() {
             Some(Credentials::Node(certificate)) => {
                 let mut maps = view.subscribe();
-                while as_member(view, certificate).is_ok() && maps.changed().await.is_ok() {}
+                while check_member_certificate(view, certificate).is_ok() && maps.changed().await.is_ok() {}
                 "the caller's certificate names the host of no member any more"
             }
             _ => {

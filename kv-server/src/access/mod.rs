@@ -47,7 +47,7 @@ pub(crate) use self::{
 };
 use self::{
     peers::{JOIN, allowed_peers, allowed_to_node},
-    refusals::{denied, missing_permission_reason, unauthenticated, unknown},
+    refusals::{denied, missing_permission_reason, unauthenticated, unknown_user_reason},
 };
 use crate::{
     convert::{error_to_status, unknown_call},
@@ -120,7 +120,7 @@ pub(crate) fn guard_http(routes: Router, shared: &Arc<Shared>) -> Router {
     let shared = Arc::clone(shared);
     routes.layer(from_fn(move |mut request: Request, next: Next| {
         let passed = admit(&shared, Port::Http, &mut request);
-        let takes_tokens = shared.security.users.are_on();
+        let takes_tokens = shared.security.users.is_auth_enabled();
         async move {
             match passed {
                 Ok(()) => next.run(request).await,
@@ -179,7 +179,7 @@ fn authorize_call(
 
     let is_named = |name: &str| headers.get(kv_proto::USER).is_none_or(|said| said == name);
     let Some(user) = caller.user_in(&users).filter(|user| is_named(&user.name)) else {
-        let refusal = unauthenticated(&unknown(&caller.credential));
+        let refusal = unauthenticated(&unknown_user_reason(&caller.credential));
         reject_and_close(shared, &caller.origin, attempt, &refusal);
         return Err(refusal);
     };
@@ -188,7 +188,7 @@ fn authorize_call(
     let line = || Line::new(&user.name, caller.origin.address(), path);
     if !user.rights.allow(need) {
         let reason = missing_permission_reason(&user.name, need);
-        shared.security.note_denial(port, line(), &reason);
+        shared.security.record_denial(port, line(), &reason);
         return Err(denied(&reason));
     }
 
@@ -201,7 +201,7 @@ fn authorize_call(
         // Operations on keys count when they are decoded.
         let counted = counted.and_then(|()| if is_on_keys { Ok(()) } else { meter.take(0) });
         counted.map_err(|error| {
-            shared.security.audit.refused(line, "limited", error.message());
+            shared.security.audit.record_refusal(line, "limited", error.message());
             error_to_status(&error)
         })?;
     }
@@ -225,7 +225,7 @@ fn reject_and_close(shared: &Shared, origin: &Origin, attempt: Attempt<'_>, refu
         Attempt::Handshake(_) => (Port::Peers, EXCHANGE),
         Attempt::Join(_) => (Port::Peers, JOIN),
     };
-    shared.security.note_denial(port, Line::new("", origin.address(), what), refusal.message());
+    shared.security.record_denial(port, Line::new("", origin.address(), what), refusal.message());
     if let Some(connection) = &origin.0 {
         connection.close();
     }
@@ -238,7 +238,7 @@ fn check_credentials(shared: &Shared, credentials: &Credentials, attempt: Attemp
     // A token can stand in for a certificate only while the cluster has users to check it against.
     let needs_certificate = match tls.client_certificates {
         ClientCertificates::Required => true,
-        ClientCertificates::OrToken => !shared.security.users.are_on(),
+        ClientCertificates::OrToken => !shared.security.users.is_auth_enabled(),
         ClientCertificates::Optional | ClientCertificates::Off => false,
     };
 

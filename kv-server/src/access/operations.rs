@@ -21,7 +21,7 @@ use kv_core::{
 
 use super::{
     caller::Caller,
-    refusals::{missing_permission_reason, unknown},
+    refusals::{missing_permission_reason, unknown_user_reason},
 };
 use crate::{
     convert::method_of,
@@ -74,7 +74,7 @@ impl<'a> Admission<'a> {
             operation.set_user(said);
             let user = self.users.as_ref().and_then(|users| users.identify(&credential, 0));
             return self
-                .check_permission(user, &credential, operation.need(), || self.line(user, operation))
+                .check_permission(user, &credential, operation.need(), || self.audit_line(user, operation))
                 .map(|()| None);
         }
         operation.set_user(self.user());
@@ -85,12 +85,12 @@ impl<'a> Admission<'a> {
         }
 
         let audit = &self.security.audit;
-        let line = || self.line(self.user.as_ref(), operation);
+        let line = || self.audit_line(self.user.as_ref(), operation);
         self.begin(operation.need(), operation.bytes(), line)?;
         let lines = match operation.need() {
-            Need::Read(_) | Need::ReadRange(_) if audit.has(Audited::Reads) => vec![audit.begin(line())],
-            Need::Write(_) if audit.has(Audited::Writes) => vec![audit.begin(line())],
-            Need::Transact(transaction) if audit.has(Audited::Writes) => self.transaction_lines(transaction),
+            Need::Read(_) | Need::ReadRange(_) if audit.is_enabled_for(Audited::Reads) => vec![audit.begin(line())],
+            Need::Write(_) if audit.is_enabled_for(Audited::Writes) => vec![audit.begin(line())],
+            Need::Transact(transaction) if audit.is_enabled_for(Audited::Writes) => self.transaction_lines(transaction),
             _ => Vec::new(),
         };
         let opens_snapshot =
@@ -101,7 +101,7 @@ impl<'a> Admission<'a> {
     /// Whether a subscriber must get its messages by gets, and not by its wait. The audit of reads names each key. And
     /// where authentication can still be switched on, that may happen during a wait whose right nobody has checked.
     fn must_admit_each_message(&self) -> bool {
-        self.security.audit.has(Audited::Reads) || (self.security.tls.is_some() && self.users.is_none())
+        self.security.audit.is_enabled_for(Audited::Reads) || (self.security.tls.is_some() && self.users.is_none())
     }
 
     /// Whether the caller has the right to read a key. Nothing is counted or audited.
@@ -112,13 +112,13 @@ impl<'a> Admission<'a> {
     /// Checks only the right to an operation, for a call that is counted already.
     pub(crate) fn check(&self, operation: &Operation) -> Result<(), Error> {
         let user = self.user.as_ref();
-        self.check_permission(user, &self.caller.credential, operation.need(), || self.line(user, operation))
+        self.check_permission(user, &self.caller.credential, operation.need(), || self.audit_line(user, operation))
     }
 
     /// Checks only the right to write a key, for a call whose operations follow.
     pub(crate) fn check_write(&self, what: &str, key: &[u8]) -> Result<(), Error> {
         let user = self.user.as_ref();
-        let line = || Line { key: Some(key.to_vec()), ..self.caller.line_as(user, what) };
+        let line = || Line { key: Some(key.to_vec()), ..self.caller.audit_line_as(user, what) };
         self.check_permission(user, &self.caller.credential, Need::Write(key), line)
     }
 
@@ -127,23 +127,25 @@ impl<'a> Admission<'a> {
         let audit = &self.security.audit;
         let line = || self.range_line(self.user.as_ref(), what, range);
         self.begin(Need::ReadRange(range), range.bytes(), line)?;
-        Ok(audit.has(Audited::Reads).then(|| audit.begin(line())))
+        Ok(audit.is_enabled_for(Audited::Reads).then(|| audit.begin(line())))
     }
 
     /// Decides whether an open scan or watch may give out so many bytes more. The user owes them.
-    pub(crate) fn read_on(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
+    pub(crate) fn admit_more_bytes(&self, what: &str, range: &KeyRange, bytes: usize) -> Result<(), Error> {
         let user = self.user.as_ref();
         self.check_permission(user, &self.caller.credential, Need::ReadRange(range), || {
             self.range_line(user, what, range)
         })?;
-        self.meter.iter().for_each(|meter| meter.owe(bytes));
+        self.meter.iter().for_each(|meter| meter.charge_bytes(bytes));
         Ok(())
     }
 
     /// Counts an operation of the caller, and checks its right.
     fn begin(&self, need: Need<'_>, bytes: usize, line: impl Fn() -> Line) -> Result<(), Error> {
         if let Some(meter) = &self.meter {
-            meter.take(bytes).inspect_err(|error| self.security.audit.refused(&line, "limited", error.message()))?;
+            meter
+                .take(bytes)
+                .inspect_err(|error| self.security.audit.record_refusal(&line, "limited", error.message()))?;
         }
         self.check_permission(self.user.as_ref(), &self.caller.credential, need, line)
     }
@@ -159,13 +161,13 @@ impl<'a> Admission<'a> {
             _ if self.users.is_none() => return Ok(()),
             Some(user) if user.rights.allow(need) => return Ok(()),
             Some(user) => missing_permission_reason(&user.name, need),
-            None => unknown(credential),
+            None => unknown_user_reason(credential),
         };
-        self.security.note_denial(self.caller.port, line(), &reason);
+        self.security.record_denial(self.caller.port, line(), &reason);
         Err(Error::denied(reason))
     }
 
-    fn line(&self, user: Option<&Arc<User>>, operation: &Operation) -> Line {
+    fn audit_line(&self, user: Option<&Arc<User>>, operation: &Operation) -> Line {
         let what = match method_of(operation) {
             Method::Other => "order",
             method => method.label(),
@@ -185,23 +187,26 @@ impl<'a> Admission<'a> {
             }
             Need::Any | Need::Monitor | Need::Admin | Need::Backup | Need::Restore => None,
         };
-        Line { key: key.map(<[u8]>::to_vec), ..self.caller.line_as(user, what) }
+        Line { key: key.map(<[u8]>::to_vec), ..self.caller.audit_line_as(user, what) }
     }
 
     fn range_line(&self, user: Option<&Arc<User>>, what: &str, range: &KeyRange) -> Line {
         let key = Some(range.from.to_vec());
         let to = range.to.as_deref().map(<[u8]>::to_vec);
-        Line { key, to, ..self.caller.line_as(user, what) }
+        Line { key, to, ..self.caller.audit_line_as(user, what) }
     }
 
     /// A line for each key that a transaction changes, and for each that it reads or requires if reads are audited.
     fn transaction_lines(&self, transaction: &Transaction) -> Vec<PendingLine> {
         let audit = &self.security.audit;
         let line = |what, key: &Key| {
-            audit.begin(Line { key: Some(key.as_bytes().to_vec()), ..self.caller.line_as(self.user.as_ref(), what) })
+            audit.begin(Line {
+                key: Some(key.as_bytes().to_vec()),
+                ..self.caller.audit_line_as(self.user.as_ref(), what)
+            })
         };
         let read = transaction.requirements.iter().map(|(key, _)| key).chain(&transaction.reads);
-        let read = read.filter(|_| audit.has(Audited::Reads)).map(|key| line("transact_get", key));
+        let read = read.filter(|_| audit.is_enabled_for(Audited::Reads)).map(|key| line("transact_get", key));
         let written = transaction.mutations.iter();
         let topic =
             transaction.topic.iter().map(|command| line(topic_label(&command.action), command.partition.head()));

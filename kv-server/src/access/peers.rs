@@ -32,7 +32,7 @@ pub(super) fn allowed_to_node(
 ) -> Result<(), Status> {
     let map = shared.view.known_map().ok();
     let members = map.as_ref().map_or(&[][..], |map| &map.map().nodes);
-    let is = |node| is_of(&shared.view, certificate, node);
+    let is = |node| certificate_matches_node(&shared.view, certificate, node);
 
     match attempt {
         Attempt::Call(_, path) if allowed_peers(path) == Peers::AnyNode => Ok(()),
@@ -41,7 +41,7 @@ pub(super) fn allowed_to_node(
         Attempt::Call(..) if shared.lifecycle.closing.is_cancelled() => {
             Err(error_to_status(&Error::not_applied(ErrorKind::NoQuorum, "the node stops; ask another")))
         }
-        Attempt::Call(..) => as_member(&shared.view, certificate),
+        Attempt::Call(..) => check_member_certificate(&shared.view, certificate),
 
         Attempt::Handshake(node) if is(node) => Ok(()),
         Attempt::Handshake(node) => Err(denied(&format!(
@@ -49,7 +49,7 @@ pub(super) fn allowed_to_node(
              needs one with both hosts"
         ))),
 
-        Attempt::Join(request) if request.forwarded => as_member(&shared.view, certificate),
+        Attempt::Join(request) if request.forwarded => check_member_certificate(&shared.view, certificate),
         // A member asks in this way for the newest map.
         Attempt::Join(request)
             if members.iter().any(|known| id_to_wire(known.incarnation.0) == request.incarnation && is(known.node)) =>
@@ -66,13 +66,15 @@ pub(super) fn allowed_to_node(
 }
 
 /// Whether a certificate names a host under which this node knows that one.
-fn is_of(view: &ClusterView, certificate: &CertificateDer<'_>, node: NodeId) -> bool {
+fn certificate_matches_node(view: &ClusterView, certificate: &CertificateDer<'_>, node: NodeId) -> bool {
     view.peer_addresses(node).iter().any(|address| names(certificate, host_of(address)))
 }
 
-pub(super) fn as_member(view: &ClusterView, certificate: &CertificateDer<'_>) -> Result<(), Status> {
+pub(super) fn check_member_certificate(view: &ClusterView, certificate: &CertificateDer<'_>) -> Result<(), Status> {
     match view.known_map() {
-        Ok(map) if map.map().nodes.iter().any(|member| is_of(view, certificate, member.node)) => Ok(()),
+        Ok(map) if map.map().nodes.iter().any(|member| certificate_matches_node(view, certificate, member.node)) => {
+            Ok(())
+        }
         _ => Err(denied("the caller's certificate names the host of no member")),
     }
 }

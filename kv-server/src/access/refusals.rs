@@ -6,7 +6,7 @@ use tonic::{Code, Status};
 use crate::convert::refused_call;
 
 /// The reason for which a proof shows no user.
-pub(super) fn unknown(credential: &Credential) -> String {
+pub(super) fn unknown_user_reason(credential: &Credential) -> String {
     match credential {
         Credential::None => {
             "this cluster needs a token or a user's certificate, and the caller has shown neither".to_owned()

@@ -8,7 +8,7 @@ use kv_core::{
 use ring::digest::{SHA256, digest};
 
 /// A new token, with its hash.
-pub(crate) fn draw() -> Result<(String, TokenHash), Error> {
+pub(crate) fn generate() -> Result<(String, TokenHash), Error> {
     let token = format!("kv_{:032x}{:032x}", random()?, random()?);
     let hash = hash(token.as_bytes());
     Ok((token, hash))
@@ -16,12 +16,12 @@ pub(crate) fn draw() -> Result<(String, TokenHash), Error> {
 
 /// A new user, with its token.
 pub(crate) fn new_user(name: &str, rights: Rights) -> Result<(String, User), Error> {
-    let (token, hash) = draw()?;
+    let (token, hash) = generate()?;
     Ok((token, User::new(UserId((random()? as u64).clamp(1, UserId::NODE.0 - 1)), name, rights, hash)))
 }
 
 /// The hash of the token in a header `authorization`. A header of another scheme gives a hash that no user has.
-pub(super) fn of_header(header: &[u8]) -> TokenHash {
+pub(super) fn hash_from_header(header: &[u8]) -> TokenHash {
     let bearer = header.split_at_checked(7).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"bearer "));
     hash(bearer.map_or(&[], |(_, token)| token.trim_ascii()))
 }

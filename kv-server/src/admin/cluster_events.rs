@@ -37,7 +37,7 @@ pub(crate) async fn record(shared: Arc<Shared>) {
         }
         let Some(map) = maps.borrow_and_update().clone() else { continue };
         let events = events(before.map(), map.map());
-        if !events.is_empty() && leads(&shared).await {
+        if !events.is_empty() && leads_meta_shard(&shared).await {
             for what in events {
                 record_one(&shared, map.map(), &what).await;
             }
@@ -47,7 +47,7 @@ pub(crate) async fn record(shared: Arc<Shared>) {
 }
 
 /// Whether this node leads the meta shard.
-async fn leads(shared: &Shared) -> bool {
+async fn leads_meta_shard(shared: &Shared) -> bool {
     let is_led = |shard: &ShardStatus| shard.shard == META_SHARD && shard.role == Role::Leader;
     shared.inbox.report(&shared.stop).await.is_ok_and(|report| report.shards().iter().any(is_led))
 }

@@ -95,7 +95,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
         return Err(Error::invalid(message));
     }
 
-    let node = match carry_out(shared, AdminOperation::Join(request)).await {
+    let node = match execute(shared, AdminOperation::Join(request)).await {
         Ok(AdminOutcome::Joined(response)) => return Ok(*response),
         Ok(AdminOutcome::Local(ClusterOutcome::Joined(node))) => node,
         Ok(_) => return Err(Error::unknown(ErrorKind::Internal, "the cluster gave no id to the new node")),
@@ -140,7 +140,7 @@ pub(crate) async fn join(shared: &Arc<Shared>, request: v1::JoinRequest) -> Resu
 fn reaches_meta_quorum(shared: &Shared) -> bool {
     let Some(map) = shared.view.map() else { return true };
     let Some(row) = map.row(META_SHARD) else { return true };
-    let answers = |node: NodeId| node == shared.identity.node() || shared.peering.starts.is_answering(node);
+    let answers = |node: NodeId| node == shared.identity.node() || shared.peering.starts.is_connected(node);
     2 * row.replicas.iter().filter(|place| answers(place.node)).count() > row.replicas.len()
 }
 
@@ -155,7 +155,7 @@ pub(crate) async fn apply_to_user_store(
     is_forwarded: bool,
 ) -> Result<v1::LedgerResponse, Error> {
     let operation = AdminOperation::UserStore { command: Box::new(command), wants_acts, is_forwarded };
-    if let AdminOutcome::UserStore(response) = carry_out(shared, operation).await? {
+    if let AdminOutcome::UserStore(response) = execute(shared, operation).await? {
         return Ok(response);
     }
 
@@ -186,7 +186,7 @@ pub(super) async fn apply_to_policy(
     shared: &Arc<Shared>,
     request: v1::ChangePolicyRequest,
 ) -> Result<v1::ChangePolicyResponse, Error> {
-    if let AdminOutcome::Policy(response) = carry_out(shared, AdminOperation::Policy(request)).await? {
+    if let AdminOutcome::Policy(response) = execute(shared, AdminOperation::Policy(request)).await? {
         return Ok(response);
     }
     let policy = shared.inbox.report(&shared.stop).await.ok().and_then(|report| report.policy).ok_or_else(no_answer)?;
@@ -198,7 +198,7 @@ pub(super) async fn apply_to_policy(
 /// # Errors
 /// If it can't be done, or may not have been done.
 pub(crate) async fn change(shared: &Arc<Shared>, operation: AdminOperation) -> Result<(), Error> {
-    carry_out(shared, operation).await.map(|_| ())
+    execute(shared, operation).await.map(|_| ())
 }
 
 /// Whether the build of this node has these operations. One that plays an older build does not know them.
@@ -206,7 +206,7 @@ pub(crate) fn is_supported(shared: &Shared) -> bool {
     shared.identity.level >= Level::MEMBERS
 }
 
-async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<AdminOutcome, Error> {
+async fn execute(shared: &Arc<Shared>, operation: AdminOperation) -> Result<AdminOutcome, Error> {
     let command = command(&operation)?;
     let (kind, is_forwarded) = match &operation {
         AdminOperation::Join(request) => (OperationKind::SessionWrite, request.forwarded),
@@ -223,7 +223,7 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Ad
 
     let deadline = clock::now().plus_micros(OPERATION_TIMEOUT.as_micros() as u64);
     let leader = shared.view.leaders.leader_of(META_SHARD);
-    let mut relay = Relay::new(shared.identity.node(), deadline, kind, is_forwarded).toward(leader);
+    let mut relay = Relay::new(shared.identity.node(), deadline, kind, is_forwarded).with_leader_hint(leader);
 
     loop {
         let map = shared.view.known_map().map_err(|error| relay.give_up(error))?;
@@ -236,10 +236,10 @@ async fn carry_out(shared: &Arc<Shared>, operation: AdminOperation) -> Result<Ad
             {
                 shared.inbox.push(Event::Input(Input::Claim(Box::new(newcomer.clone()))));
             }
-            ask_here(shared, command.clone(), deadline).await.map(AdminOutcome::Local)
+            execute_locally(shared, command.clone(), deadline).await.map(AdminOutcome::Local)
         } else {
             let attempt_timeout = Duration::from_micros(answer_micros_max);
-            pass_on(shared, &map, node, operation.clone(), attempt_timeout).await
+            forward(shared, &map, node, operation.clone(), attempt_timeout).await
         };
         let error = match tried {
             Ok(done) => return Ok(done),
@@ -263,7 +263,7 @@ fn level(shared: &Shared) -> Level {
 pub(crate) fn command(operation: &AdminOperation) -> Result<ClusterCommand, Error> {
     Ok(match operation {
         AdminOperation::Policy(request) => ClusterCommand::Policy(policy_change(request)?),
-        AdminOperation::Join(request) => ClusterCommand::Join(newcomer(request)?),
+        AdminOperation::Join(request) => ClusterCommand::Join(parse_join_request(request)?),
         AdminOperation::ChangeNode(request) => {
             let member_state = standing_from_wire(request.standing)?;
             if !matches!(member_state, Standing::Active | Standing::Draining | Standing::Leaving) {
@@ -300,7 +300,7 @@ pub(super) fn policy_change(request: &v1::ChangePolicyRequest) -> Result<PolicyC
     })
 }
 
-fn newcomer(request: &v1::JoinRequest) -> Result<JoiningNode, Error> {
+fn parse_join_request(request: &v1::JoinRequest) -> Result<JoiningNode, Error> {
     let texts = [&request.peer_address, &request.client_address, &request.zone];
     if texts.iter().any(|text| text.len() > ADDRESS_BYTES_MAX) {
         return Err(Error::invalid(format!("an address or the zone is longer than {ADDRESS_BYTES_MAX} bytes")));
@@ -321,7 +321,7 @@ fn newcomer(request: &v1::JoinRequest) -> Result<JoiningNode, Error> {
     })
 }
 
-async fn ask_here(shared: &Shared, command: ClusterCommand, deadline: Time) -> Result<ClusterOutcome, Error> {
+async fn execute_locally(shared: &Shared, command: ClusterCommand, deadline: Time) -> Result<ClusterOutcome, Error> {
     let operation = Operation::ChangeCluster(Box::new(command));
     let request = Request { id: RequestId(0), shard: META_SHARD, epoch: None, deadline, operation };
     match shared.inbox.call(request).await? {
@@ -333,7 +333,7 @@ async fn ask_here(shared: &Shared, command: ClusterCommand, deadline: Time) -> R
 }
 
 /// Has another node carry the operation out.
-async fn pass_on(
+async fn forward(
     shared: &Shared,
     map: &CheckedMap,
     node: NodeId,

@@ -21,7 +21,7 @@ pub(crate) fn describe(shared: &Shared, request: &v1::ChangePolicyRequest) -> Re
         PolicyChange::Set(setting, Some(value)) => Some(format!(
             "set {} to {}",
             setting.name(),
-            settings::shown(setting, value, shared.view.known_map()?.map())
+            settings::format_value(setting, value, shared.view.known_map()?.map())
         )),
     })
 }

@@ -25,7 +25,7 @@ use kv_core::{
     identity::ClusterIncarnation,
     leap::Leap,
     log::{LogError, LogSettings},
-    recovery::{Left, Recovery, RecoveryError, SurvivingNode, carry_out, read_checkpoints, read_surviving_node},
+    recovery::{Left, Recovery, RecoveryError, SurvivingNode, execute_recovery, read_checkpoints, read_surviving_node},
     shard_map::{ReplicaPlace, Standing},
     types::{ClusterId, NodeId, ShardId},
 };
@@ -103,7 +103,7 @@ impl LeftCluster {
                 }
                 other => other.into(),
             })?;
-            belong_together(&directories, path, &directory)?;
+            check_same_cluster(&directories, path, &directory)?;
             directories.push((path.clone(), directory));
         }
 
@@ -280,7 +280,7 @@ impl LeftCluster {
         let changed = self.keep_skipped().and_then(|()| self.change_directories());
 
         // A recovery that has failed may have made files too.
-        let given = owners.iter().try_for_each(|owner| owner.give_all().map_err(Failure::from));
+        let given = owners.iter().try_for_each(|owner| owner.chown_all().map_err(Failure::from));
         changed.and(given)
     }
 
@@ -314,7 +314,7 @@ impl LeftCluster {
             self.directories.into_iter().map(|(_, directory)| directory.into_parts()).unzip();
         let cluster_incarnation = ClusterIncarnation { number, run };
         let directories = self.survivors.into_iter().zip(disks).collect();
-        carry_out(&self.recovery, (self.cluster, cluster_incarnation), directories, &LogSettings::default()).map_err(|error| {
+        execute_recovery(&self.recovery, (self.cluster, cluster_incarnation), directories, &LogSettings::default()).map_err(|error| {
             let failure = match error {
                 RecoveryError::Disk(error) => Failure::from(error),
                 other => Failure::new(Trouble::Disk, other.to_string()),
@@ -339,7 +339,11 @@ fn revision_bump() -> Result<Leap, Failure> {
 }
 
 /// Checks that a directory is of the same cluster as the others, and of another node.
-fn belong_together(known: &[(PathBuf, OfflineDirectory)], path: &Path, new: &OfflineDirectory) -> Result<(), Failure> {
+fn check_same_cluster(
+    known: &[(PathBuf, OfflineDirectory)],
+    path: &Path,
+    new: &OfflineDirectory,
+) -> Result<(), Failure> {
     let path = shown_path(path);
     let refused = |message: String| Err(Failure::new(Trouble::DataDirectory, message));
     for (other, left) in known {

@@ -31,7 +31,7 @@ pub(super) fn parse(change: &v1::SettingChange) -> Result<PolicyChange, Error> {
     }
 
     let value = change.value.as_deref().map(plain).map(|text| {
-        value(setting, &text)
+        parse_value(setting, &text)
             .map_err(|advice| Error::invalid(format!("{} can't be {text:?}; {advice}", setting.name())))
     });
     Ok(PolicyChange::Set(setting, value.transpose()?))
@@ -69,7 +69,7 @@ fn position<'a>(text: &str, words: &[&'a str]) -> Result<usize, &'a str> {
     words.iter().position(|word| *word == text).ok_or_else(|| nearest().unwrap_or_default())
 }
 
-fn value(setting: Setting, text: &str) -> Result<u64, String> {
+fn parse_value(setting: Setting, text: &str) -> Result<u64, String> {
     let read = match setting {
         Setting::LogLevel => {
             let known = position(text, &LOG_LEVELS).map_err(|like| if text == "trace" { "debug" } else { like });
@@ -79,7 +79,7 @@ fn value(setting: Setting, text: &str) -> Result<u64, String> {
             position(text, &LEADER_MODES).map_err(|_| format!("write `{}`", LEADER_MODES.join("` or `")))? as u64
         }
         Setting::RepairPaused => position(text, &SWITCHES).map_err(advise)? as u64 % 2,
-        Setting::MoveBytesPerSecond | Setting::SplitBytes => bytes(setting, text)?,
+        Setting::MoveBytesPerSecond | Setting::SplitBytes => parse_bytes(setting, text)?,
         Setting::SlowMs => whole_millis(text)?,
         Setting::RepairMinutes => whole_minutes(text)?,
         // A comma or a point could be a decimal one or part thousands, and is refused as in flags.
@@ -89,7 +89,7 @@ fn value(setting: Setting, text: &str) -> Result<u64, String> {
 }
 
 /// Reads the value of a setting that is a size.
-fn bytes(setting: Setting, text: &str) -> Result<u64, String> {
+fn parse_bytes(setting: Setting, text: &str) -> Result<u64, String> {
     let has_unit = text.contains(char::is_alphabetic);
     match size(text) {
         // The least size is no good advice for a unit that was forgotten.
@@ -104,7 +104,7 @@ fn bytes(setting: Setting, text: &str) -> Result<u64, String> {
 }
 
 fn advise_nearest(setting: Setting, wanted: u64) -> String {
-    advise(&shown(setting, setting.nearest(wanted), &ShardMap::default()))
+    advise(&format_value(setting, setting.nearest(wanted), &ShardMap::default()))
 }
 
 fn advise(value: &str) -> String {
@@ -112,7 +112,7 @@ fn advise(value: &str) -> String {
 }
 
 /// A value, in a form that is read back exactly. The map has the names of the zones.
-pub(crate) fn shown(setting: Setting, value: u64, map: &ShardMap) -> String {
+pub(crate) fn format_value(setting: Setting, value: u64, map: &ShardMap) -> String {
     match setting {
         Setting::LogLevel => LOG_LEVELS[setting.nearest(value) as usize].to_owned(),
         Setting::Leaders => LEADER_MODES[setting.nearest(value) as usize].to_owned(),
@@ -128,7 +128,7 @@ pub(crate) fn shown(setting: Setting, value: u64, map: &ShardMap) -> String {
 
 /// A sentence for each setting that has changed.
 pub(crate) fn changes(before: &ClusterSettings, now: &ClusterSettings, map: &ShardMap) -> Vec<String> {
-    let value = |setting| now.get(setting).map_or("unset".to_owned(), |value| shown(setting, value, map));
+    let value = |setting| now.get(setting).map_or("unset".to_owned(), |value| format_value(setting, value, map));
     let changed = Setting::ALL.into_iter().filter(|setting| before.get(*setting) != now.get(*setting));
     changed.map(|setting| format!("{} is {}", setting.name(), value(setting))).collect()
 }
@@ -140,7 +140,7 @@ pub(crate) fn to_wire(settings: &SettingSync, map: &ShardMap) -> Vec<v1::Setting
         let value = match setting {
             Setting::LogLevel if !is_set => String::new(),
             Setting::LeaderZone if !is_set => NO_ZONE.to_owned(),
-            _ => shown(setting, settings.value(setting), map),
+            _ => format_value(setting, settings.value(setting), map),
         };
         v1::SettingStatus { name: setting.name().to_owned(), value, is_set }
     };
@@ -165,7 +165,7 @@ mod tests {
         for setting in Setting::ALL.into_iter().filter(|setting| *setting != Setting::LeaderZone) {
             for value in [0, 1, 3, 70_000, 3 << 30, 1 << 60, u64::MAX].map(|value| setting.nearest(value)) {
                 assert_eq!(
-                    read(setting.name(), &shown(setting, value, &ShardMap::default())).unwrap(),
+                    read(setting.name(), &format_value(setting, value, &ShardMap::default())).unwrap(),
                     PolicyChange::Set(setting, Some(value))
                 );
             }

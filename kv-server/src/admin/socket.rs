@@ -57,7 +57,7 @@ pub fn new_administrator(data: &Path, name: &str) -> Result<(String, Vec<NodeId>
     if !is_name(name) {
         return Err(Failure::new(Trouble::Configuration, UserChangeError::Name.to_string()));
     }
-    let mut stream = at_socket(data, |path| net::UnixStream::connect(path)).map_err(|error| {
+    let mut stream = with_socket_path(data, |path| net::UnixStream::connect(path)).map_err(|error| {
         let advice = "the node must run with authentication on, and this command as its user";
         Failure::new(Trouble::DataDirectory, format!("{}: {error}; {advice}", shown_path(data.join(SOCKET))))
     })?;
@@ -85,7 +85,7 @@ pub(crate) async fn serve(shared: Arc<Shared>) {
 
 async fn listen(shared: &Arc<Shared>) -> io::Result<()> {
     let data = shared.guard.root().clone();
-    let (listener, owner) = spawn_blocking(move || at_socket(&data.alias(), bind)).await??;
+    let (listener, owner) = spawn_blocking(move || with_socket_path(&data.alias(), bind)).await??;
     loop {
         let (stream, _) = listener.accept().await?;
         // The socket has its mode only a moment after it exists.
@@ -125,7 +125,7 @@ async fn answer(mut stream: UnixStream, shared: &Arc<Shared>) -> io::Result<()> 
 }
 
 /// Calls `with` with the socket's path. An address has room for about 100 bytes, so a longer path goes through `/proc`.
-fn at_socket<T>(data: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+fn with_socket_path<T>(data: &Path, with: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
     let path = data.join(SOCKET);
     let directory = File::open(data)?;
     match net::SocketAddr::from_pathname(&path) {

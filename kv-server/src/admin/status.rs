@@ -19,7 +19,7 @@ use crate::{
 ///
 /// # Errors
 /// If the event loop does not answer.
-pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error> {
+pub(crate) async fn node_status(shared: &Shared) -> Result<v1::StatusResponse, Error> {
     let report = shared.inbox.report(&shared.stop).await?;
     let map_version = shared.view.map_version().0;
     let unreached = shared.peering.contacts.unreachable_peers().into_iter();
@@ -70,7 +70,7 @@ pub(crate) async fn of_node(shared: &Shared) -> Result<v1::StatusResponse, Error
         settings_version: settings.of_cluster().version(),
         vitals: Some(vitals(shared, &report)),
         // While the host starts, at least one more member is to come.
-        host_members: 1 + shared.further_members().count() as u32 + u32::from(!shared.host.has_started()),
+        host_members: 1 + shared.extra_members().count() as u32 + u32::from(!shared.host.has_started()),
     })
 }
 

@@ -108,11 +108,11 @@ impl Replica {
                 totals: None,
             };
             let asked = Operation::Page { request: Box::new(request), consistency: Consistency::Stale };
-            let Answer::Page(page) = self.ask(asked).await? else { return None };
+            let Answer::Page(page) = self.execute(asked).await? else { return None };
 
             for found in &page.entries {
                 let Some(partition) = Partition::of_head(found.key.as_bytes().clone()) else { continue };
-                if let Some(figures) = self.figures(&partition).await {
+                if let Some(figures) = self.partition_stats(&partition).await {
                     table.add(partition.name().0.as_str(), figures);
                 }
                 // The messages follow the head.
@@ -125,7 +125,7 @@ impl Replica {
         Some(())
     }
 
-    async fn figures(&self, partition: &Partition) -> Option<TopicStats> {
+    async fn partition_stats(&self, partition: &Partition) -> Option<TopicStats> {
         let head = Head::decode(self.get(partition.head().clone()).await??).ok()?;
         let extra = Extra::of_topic(head.topic_id, self.get(partition.extra()).await?).ok()?;
         let stored = &head.stored;
@@ -145,7 +145,7 @@ impl Replica {
             let pending = group.pending.iter().map(|pending| pending.offset).filter(|offset| stored.contains(*offset));
             let retries = extra.group(name).map_or(0, |group| group.retries);
             let page = self.page(partition, &head, index.page_of(group.next)).await?;
-            let waiting = stored.count_from(group.next) + page.count_from(group.next) + index.count_behind(group.next);
+            let waiting = stored.count_from(group.next) + page.count_from(group.next) + index.count_after(group.next);
 
             // The timer of a retry outlasts a message that age or a limit drops.
             backlog = u64::max(backlog, messages.min(waiting + pending.clone().count() as u64 + retries));
@@ -160,7 +160,7 @@ impl Replica {
         }
         let part =
             |used: u64, most: u64| if most == 0 || limits.drops_oldest { 0.0 } else { used as f64 / most as f64 };
-        let aside = extra.aside();
+        let aside = extra.outside_head();
         Some(TopicStats {
             messages: messages as f64,
             bytes: (head.bytes + extra.parked.bytes) as f64,
@@ -188,11 +188,11 @@ impl Replica {
     }
 
     async fn get(&self, key: Key) -> Option<Option<Entry>> {
-        let answer = self.ask(Operation::Get { key, consistency: Consistency::Stale }).await?;
+        let answer = self.execute(Operation::Get { key, consistency: Consistency::Stale }).await?;
         if let Answer::Got { entry, .. } = answer { Some(entry) } else { None }
     }
 
-    async fn ask(&self, operation: Operation) -> Option<Answer> {
+    async fn execute(&self, operation: Operation) -> Option<Answer> {
         let deadline = clock::now().plus_micros(DEADLINE_DEFAULT.as_micros() as u64);
         let request = Request { id: RequestId(0), shard: self.shard, epoch: Some(self.epoch), deadline, operation };
         self.shared.inbox.call(request).await.ok()

@@ -44,7 +44,7 @@ pub(crate) async fn change(
     check_tls(shared)?;
     change.check().map_err(|refused| Error::invalid(refused.to_string()))?;
 
-    let line = caller.line(&shared.security, &change.to_string());
+    let line = caller.audit_line(&shared.security, &change.to_string());
     let event = event_of(shared, &line);
     let line = shared.security.audit.begin(line);
 
@@ -64,13 +64,13 @@ pub(crate) async fn change(
     line.end(changed.as_ref().err());
 
     let store = changed?;
-    let unconfirmed = unconfirmed(shared, &store, deadline).await;
+    let unconfirmed = unconfirmed_members(shared, &store, deadline).await;
     Ok(v1::ChangeUserResponse { token: String::new(), unconfirmed, enabled: store.enabled })
 }
 
 /// Records an operation, and then carries it out. One without a description is part of an operation that was recorded: the user store
 /// only judges its caller.
-pub(crate) async fn recorded(
+pub(crate) async fn run_audited(
     shared: &Arc<Shared>,
     caller: &Caller,
     what: Option<&str>,
@@ -81,19 +81,19 @@ pub(crate) async fn recorded(
     }
 
     let Some(what) = what else {
-        if shared.security.users.are_on() {
+        if shared.security.users.is_auth_enabled() {
             read(shared, caller, false).await?;
         }
         return operation.await;
     };
 
-    let line = caller.line(&shared.security, what);
+    let line = caller.audit_line(&shared.security, what);
     let event = event_of(shared, &line);
     let line = shared.security.audit.begin(line);
 
     // The record comes first, so that no operation takes effect without one.
     let doing = async {
-        if shared.security.users.are_on() {
+        if shared.security.users.is_auth_enabled() {
             let command = UserStoreCommand::Record(caller.credential.clone(), event, None);
             membership::apply_to_user_store(shared, command, false, false).await.map_err(|error| {
                 match error.is_denial() {
@@ -114,8 +114,8 @@ pub(crate) async fn recorded(
 }
 
 /// The members that don't confirm the users of a user store in time. While authentication is off, none has to.
-pub(crate) async fn unconfirmed(shared: &Shared, store: &v1::LedgerResponse, deadline: Instant) -> Vec<u64> {
-    if store.enabled { ask_members(shared, &store.members, store.version, deadline).await } else { Vec::new() }
+pub(crate) async fn unconfirmed_members(shared: &Shared, store: &v1::LedgerResponse, deadline: Instant) -> Vec<u64> {
+    if store.enabled { collect_unconfirmed(shared, &store.members, store.version, deadline).await } else { Vec::new() }
 }
 
 /// Refuses at a node that would send or take tokens without TLS.
@@ -135,8 +135,11 @@ async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant)
     if store.enabled {
         return Err(Error::invalid(UserChangeError::AlreadyEnabled.to_string()));
     }
-    let others: Vec<_> =
-        ask_members(shared, &store.members, 0, deadline).await.iter().map(|node| format!("node {node}")).collect();
+    let others: Vec<_> = collect_unconfirmed(shared, &store.members, 0, deadline)
+        .await
+        .iter()
+        .map(|node| format!("node {node}"))
+        .collect();
     if others.is_empty() {
         return Ok(());
     }
@@ -147,16 +150,16 @@ async fn check_members(shared: &Arc<Shared>, caller: &Caller, deadline: Instant)
 }
 
 /// The members that don't confirm a version in time.
-async fn ask_members(shared: &Shared, members: &[u64], version: u64, deadline: Instant) -> Vec<u64> {
+async fn collect_unconfirmed(shared: &Shared, members: &[u64], version: u64, deadline: Instant) -> Vec<u64> {
     let until = deadline.min(Instant::now() + CONFIRM_WAIT);
     let asked = members.iter().map(|&node| async move {
-        (timeout_at(until, confirms(shared, NodeId(node), version)).await != Ok(true)).then_some(node)
+        (timeout_at(until, request_confirmation(shared, NodeId(node), version)).await != Ok(true)).then_some(node)
     });
     join_all(asked).await.into_iter().flatten().collect()
 }
 
 /// Asks a member until it confirms or refuses.
-async fn confirms(shared: &Shared, node: NodeId, version: u64) -> bool {
+async fn request_confirmation(shared: &Shared, node: NodeId, version: u64) -> bool {
     if node == shared.identity.node() {
         shared.security.users.until_stored(version).await;
         return true;

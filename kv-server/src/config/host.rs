@@ -24,10 +24,10 @@ pub(crate) struct BoundMember {
 impl BoundMember {
     fn new(number: u16, mut config: Config) -> Result<Self, Failure> {
         let listeners = Listeners::bind(&config)?;
-        config.peer_address =
-            announced(config.own_address(), config.peer_listen.as_deref(), &listeners.peer).or(config.peer_address);
+        config.peer_address = advertised_address(config.own_address(), config.peer_listen.as_deref(), &listeners.peer)
+            .or(config.peer_address);
         config.client_address =
-            announced(config.client_address.as_deref(), Some(&config.client_listen), &listeners.client)
+            advertised_address(config.client_address.as_deref(), Some(&config.client_listen), &listeners.client)
                 .or(config.client_address);
         Ok(Self { number, config, listeners })
     }
@@ -41,10 +41,10 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
     }
     let stored = stored_members(&host.data)?;
     let further: Vec<_> = (2..=count).chain(stored.into_iter().filter(|number| *number > count)).collect();
-    let first = divided(host, 1 + further.len())?;
+    let first = divide_memory(host, 1 + further.len())?;
     let mut members = vec![BoundMember::new(1, first)?];
     for number in further {
-        let bound = BoundMember::new(number, of_further(&members[0].config, number)?);
+        let bound = BoundMember::new(number, extra_member_config(&members[0].config, number)?);
         members.push(bound.map_err(|failure| Failure {
             message: format!("member {number} takes the ports {} above the first: {failure}", number - 1),
             ..failure
@@ -54,7 +54,7 @@ pub(crate) fn bind_members(host: Config, count: u16) -> Result<Vec<BoundMember>,
 }
 
 /// Gives each member an equal part of the memory.
-fn divided(host: Config, count: usize) -> Result<Config, Failure> {
+fn divide_memory(host: Config, count: usize) -> Result<Config, Failure> {
     let bytes = host.memory_bytes.unwrap_or_else(|| budget_bytes(1));
     if bytes / count < MEMORY_BYTES_LEAST {
         return Err(config_error(format!(
@@ -65,14 +65,14 @@ fn divided(host: Config, count: usize) -> Result<Config, Failure> {
 }
 
 /// A further member joins, and leaves the HTTP port to the first.
-fn of_further(first: &Config, number: u16) -> Result<Config, Failure> {
-    let shift = |address: &str| shifted(address, number - 1);
+fn extra_member_config(first: &Config, number: u16) -> Result<Config, Failure> {
+    let shift = |address: &str| shift_port(address, number - 1);
     let own = first.own_address().unwrap_or_default();
     Ok(Config {
         node: NodeId(0),
         members: BTreeMap::new(),
         peers: Vec::new(),
-        join: [vec![own.to_owned()], first.contacts(), first.peers.clone()].concat(),
+        join: [vec![own.to_owned()], first.seed_addresses(), first.peers.clone()].concat(),
         peer_address: Some(shift(own)?),
         peer_listen: first.peer_listen.as_deref().map(shift).transpose()?,
         client_listen: shift(&first.client_listen)?,
@@ -89,7 +89,7 @@ fn of_further(first: &Config, number: u16) -> Result<Config, Failure> {
 }
 
 /// The address with a higher port. Port 0, which stands for any, stays.
-fn shifted(address: &str, by: u16) -> Result<String, Failure> {
+fn shift_port(address: &str, by: u16) -> Result<String, Failure> {
     let shifted = address.rsplit_once(':').and_then(|(host, port)| match port.parse::<u16>().ok()? {
         0 => Some(address.to_owned()),
         port => Some(format!("{host}:{}", port.checked_add(by)?)),
@@ -100,7 +100,7 @@ fn shifted(address: &str, by: u16) -> Result<String, Failure> {
 }
 
 /// The address for others with the port that the system has chosen; `None` unless it was to choose.
-fn announced(address: Option<&str>, listen: Option<&str>, listener: &TcpListener) -> Option<String> {
+fn advertised_address(address: Option<&str>, listen: Option<&str>, listener: &TcpListener) -> Option<String> {
     let chosen = listen?.ends_with(":0").then(|| listener.local_addr().ok())??;
     Some(format!("{}:{}", address?.rsplit_once(':')?.0, chosen.port()))
 }
@@ -118,11 +118,11 @@ mod tests {
         let mut host = Config::new(NodeId(1), [(NodeId(1), "[::1]:7201".to_owned())].into(), "data");
         host.client_listen = "0.0.0.0:7101".to_owned();
         host.memory_bytes = Some(3 << 30);
-        let third = of_further(&divided(host.clone(), 3).unwrap(), 3).unwrap();
+        let third = extra_member_config(&divide_memory(host.clone(), 3).unwrap(), 3).unwrap();
         assert_eq!((third.own_address(), &*third.client_listen), (Some("[::1]:7203"), "0.0.0.0:7103"));
         assert_eq!((third.check(), third.memory_bytes, third.data), (Ok(()), Some(1 << 30), "data/member-3".into()));
-        assert!(divided(host.clone(), 25).is_err());
-        assert!(shifted("a:65535", 1).is_err());
+        assert!(divide_memory(host.clone(), 25).is_err());
+        assert!(shift_port("a:65535", 1).is_err());
         assert!([0, 65].into_iter().all(|count| bind_members(host.clone(), count).is_err()));
     }
 
@@ -130,7 +130,7 @@ mod tests {
     fn a_further_member_treats_the_disk_as_its_host_does() {
         let host = Config::new(NodeId(1), [(NodeId(1), "[::1]:7201".to_owned())].into(), "data");
         let host = Config { memory_bytes: Some(2 << 30), ..host };
-        let second = |host: Config| of_further(&divided(host, 2).unwrap(), 2).unwrap();
+        let second = |host: Config| extra_member_config(&divide_memory(host, 2).unwrap(), 2).unwrap();
 
         let usual = second(host.clone());
         assert!(usual.compression);

@@ -216,12 +216,12 @@ impl Config {
     /// Says what to do if the node's name has put its port for peers on loopback. The addresses are those of its listeners.
     pub(crate) fn loopback_advice(&self, peer: SocketAddr, client: SocketAddr) -> Option<String> {
         let address = self.peer_listen_address();
-        if !is_loopback_by_surprise(address, peer) {
+        if !is_unexpected_loopback(address, peer) {
             return None;
         }
 
         let mut flags = format!("--peer-listen 0.0.0.0:{}", peer.port());
-        if is_loopback_by_surprise(&self.client_listen, client) {
+        if is_unexpected_loopback(&self.client_listen, client) {
             flags += &format!(" --client 0.0.0.0:{}", client.port());
         }
         Some(format!(
@@ -233,7 +233,7 @@ impl Config {
     }
 
     /// Addresses for peers at which the cluster may be found.
-    pub(crate) fn contacts(&self) -> Vec<String> {
+    pub(crate) fn seed_addresses(&self) -> Vec<String> {
         let mut contacts: Vec<_> = self.join.iter().chain(self.members.values()).cloned().collect();
         contacts.retain(|address| Some(address.as_str()) != self.own_address());
         contacts
@@ -443,7 +443,7 @@ impl Listeners {
         let may_be_public = config.insecure || config.tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Require);
         let bind = |port: &str, address: &str| {
             let listener = listener::bind(port, address, may_be_public)?;
-            if let Some(local) = listener.local_addr().ok().filter(|local| is_loopback_by_surprise(address, *local)) {
+            if let Some(local) = listener.local_addr().ok().filter(|local| is_unexpected_loopback(address, *local)) {
                 tracing::warn!(
                     port, address, %local,
                     "this name resolves to a loopback address here, so other machines can't connect; correct /etc/hosts, \
@@ -461,7 +461,7 @@ impl Listeners {
 }
 
 /// Whether a name that others may know has led to loopback. Debian maps a machine's own name to 127.0.1.1.
-fn is_loopback_by_surprise(address: &str, local: SocketAddr) -> bool {
+fn is_unexpected_loopback(address: &str, local: SocketAddr) -> bool {
     local.ip().is_loopback() && has_machine_name(address)
 }
 
@@ -482,7 +482,7 @@ mod tests {
 
     #[test]
     fn only_a_name_that_hides_a_loopback_address_is_a_surprise() {
-        let is_surprise = |address, local: &str| is_loopback_by_surprise(address, local.parse().unwrap());
+        let is_surprise = |address, local: &str| is_unexpected_loopback(address, local.parse().unwrap());
         assert!(is_surprise("host1:1", "127.0.1.1:1"));
         assert!(is_surprise("host1.example.com:1", "[::1]:1"));
         assert!(!is_surprise("host1:1", "10.0.0.1:1"));

@@ -129,7 +129,7 @@ pub(crate) fn message_to_wire(message: PeerMessage) -> v1::PeerMessage {
         }
 
         PeerMessage::Step { number, step, .. } => {
-            let mut data = Vec::with_capacity(step.bytes_about());
+            let mut data = Vec::with_capacity(step.estimated_bytes());
             step.encode(&mut data);
             Body::Step(v1::Step { number, data: data.into() })
         }
@@ -160,7 +160,7 @@ pub(crate) fn bootstrap_to_wire(message: &BootstrapMessage) -> v1::PeerMessage {
 }
 
 /// Number of messages that an honest envelope contains, with each heartbeat counted separately.
-pub(crate) fn count_of(batch: &v1::PeerBatch) -> usize {
+pub(crate) fn message_count(batch: &v1::PeerBatch) -> usize {
     let count: usize = batch.messages.iter().map(|message| HeartbeatRow::count(message).unwrap_or(1)).sum();
     count.min(MESSAGES_MAX)
 }
@@ -281,9 +281,11 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
         Body::Pong(pong) => PeerMessage::Pong(Pong { sent: Time(pong.sent_micros), sync_micros: pong.sync_micros }),
         Body::DiskUsage(usage) => PeerMessage::DiskUsage(usage_from_wire(usage)),
         Body::Unheard(unheard) => PeerMessage::Unheard { nodes: unheard.nodes.into_iter().map(NodeId).collect() },
-        Body::ClusterTell(bytes) => PeerMessage::ClusterTell(whole(bytes, ClusterCommand::decode)?),
+        Body::ClusterTell(bytes) => PeerMessage::ClusterTell(decode_exact(bytes, ClusterCommand::decode)?),
 
-        Body::Step(v1::Step { number, data }) => PeerMessage::Step { shard, number, step: whole(data, Step::decode)? },
+        Body::Step(v1::Step { number, data }) => {
+            PeerMessage::Step { shard, number, step: decode_exact(data, Step::decode)? }
+        }
         Body::StepAnswer(v1::Step { number, data }) => {
             let result = decode_step_result(data).map_err(|error| Error::invalid(error.to_string()))?;
             PeerMessage::StepAnswer { number, result: Box::new(result) }
@@ -303,7 +305,7 @@ fn message_from_wire(message: v1::PeerMessage) -> Result<FromPeer, Error> {
 }
 
 /// Decodes bytes that are exactly one value in the core's encoding.
-fn whole<T>(bytes: Bytes, decode: fn(&mut Reader) -> Result<T, CodecError>) -> Result<Box<T>, Error> {
+fn decode_exact<T>(bytes: Bytes, decode: fn(&mut Reader) -> Result<T, CodecError>) -> Result<Box<T>, Error> {
     let mut reader = Reader::new(bytes);
     let value = decode(&mut reader).and_then(|value| reader.finish().map(|()| value));
     value.map(Box::new).map_err(|error| Error::invalid(error.to_string()))

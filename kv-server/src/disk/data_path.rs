@@ -131,7 +131,7 @@ impl DataPath {
     }
 
     /// The path as the operator knows it.
-    pub(crate) fn shown(&self) -> PathBuf {
+    pub(crate) fn display_path(&self) -> PathBuf {
         let mut path = self.held.as_ref().map(|held| held.given.clone()).unwrap_or_default();
         path.extend(&self.relative);
         path
@@ -147,13 +147,13 @@ impl DataPath {
         });
         match link.filter(|link| link.is_dir()) {
             Some(link) => link.join(&self.relative),
-            None => self.shown(),
+            None => self.display_path(),
         }
     }
 
     /// Converts a system error, with what was attempted on this path.
     pub(super) fn error(&self, what: &str, error: &io::Error) -> DiskError {
-        disk_error(what, &self.shown(), error)
+        disk_error(what, &self.display_path(), error)
     }
 
     /// Opens a file, and waits while too many are open.

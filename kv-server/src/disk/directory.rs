@@ -29,8 +29,8 @@ use std::{
 use kv_client::text::shown_path;
 use kv_core::{
     bootstrap::{
-        DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, JoinerFile, StoredIdentity, after_accepted_copy,
-        if_lost,
+        DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, JoinerFile, StoredIdentity, accepted_copy_advice,
+        lost_directory_advice,
     },
     disk::{DiskError, DiskErrorKind, FileDisk},
     identity::{STARTS_PATH, Starts},
@@ -170,7 +170,7 @@ impl DataDirectory {
 
     fn open_as(path: &Path, node: NodeId, is_void: impl Fn(&IdentityFile) -> bool) -> Result<Self, DirectoryError> {
         // The directory is locked before any read, so that no other process changes the files meanwhile.
-        make(path)?;
+        create_synced(path)?;
         let root = DataPath::hold(path).map_err(|error| disk_error("open", path, &error))?;
         let lock = lock(&root)?;
         let mut files = RealFiles::at(root.clone());
@@ -338,7 +338,7 @@ fn identity_of(joiner: &JoinerFile) -> IdentityFile {
 /// Creates the directory with its parents, and syncs their entries. Existing ones are synced too: an earlier start may
 /// have been interrupted before that, and a loss of power would remove them. Directories that this process may not open
 /// were not created by it; those of a file system that has nothing to sync are skipped as well.
-pub(super) fn make(path: &Path) -> Result<(), DiskError> {
+pub(super) fn create_synced(path: &Path) -> Result<(), DiskError> {
     // Only the node's user may enter a new directory. One that exists keeps its mode.
     let made = path.parent().map_or(Ok(()), fs::create_dir_all);
     let made = made.and_then(|()| fs::DirBuilder::new().recursive(true).mode(0o700).create(path));
@@ -350,7 +350,7 @@ pub(super) fn make(path: &Path) -> Result<(), DiskError> {
             opened => opened.map_err(|error| disk_error("open", directory, &error))?,
         };
         match opened.sync_all() {
-            Err(error) if !has_nothing_to_sync(&error) => return Err(disk_error("sync", directory, &error)),
+            Err(error) if !is_sync_unsupported(&error) => return Err(disk_error("sync", directory, &error)),
             _ => {}
         }
     }
@@ -360,7 +360,7 @@ pub(super) fn make(path: &Path) -> Result<(), DiskError> {
 /// Whether a directory can't be synced because of its file system, and not because of a failure. Linux returns `EINVAL`
 /// for file systems without this call (autofs, squashfs, proc), and fsync(2) mentions `EROFS` as well; other systems
 /// return that it is not supported.
-fn has_nothing_to_sync(error: &io::Error) -> bool {
+fn is_sync_unsupported(error: &io::Error) -> bool {
     use io::ErrorKind::{InvalidInput, ReadOnlyFilesystem, Unsupported};
     matches!(error.kind(), InvalidInput | ReadOnlyFilesystem | Unsupported)
 }
@@ -368,7 +368,7 @@ fn has_nothing_to_sync(error: &io::Error) -> bool {
 pub(super) fn lock(directory: &DataPath) -> Result<File, DirectoryError> {
     let path = directory.join(LOCK_PATH);
     let file = path.open(OFlags::WRONLY | OFlags::CREATE).map_err(|error| path.error("open", &error))?;
-    let path = path.shown();
+    let path = path.display_path();
     match file.try_lock() {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(DirectoryError::InUse(format!(
@@ -393,12 +393,12 @@ fn check_starts(path: &Path, node: NodeId, starts: &Starts) -> Result<(), Direct
         // A node names itself if it has found that out only after its peers had accepted it.
         Some(by) if by == node => Err(DirectoryError::Foreign(format!(
             "{path} is a copy that must not be used: it lacks writes that node {node} had acknowledged. {}",
-            after_accepted_copy(node)
+            accepted_copy_advice(node)
         ))),
         Some(by) => Err(DirectoryError::Foreign(format!(
             "{path} is a copy that must not be used: node {by} has refused it, because node {node} has used another copy \
              since, or still does; move it away, and put the directory back that was used last. {}",
-            if_lost(node)
+            lost_directory_advice(node)
         ))),
     }
 }
@@ -472,12 +472,12 @@ mod tests {
         let io_error = 5;
         let invalid = 22;
         let read_only = 30;
-        let has_nothing = |code| has_nothing_to_sync(&io::Error::from_raw_os_error(code));
+        let has_nothing = |code| is_sync_unsupported(&io::Error::from_raw_os_error(code));
         assert!(has_nothing(invalid));
         assert!(has_nothing(read_only));
-        assert!(has_nothing_to_sync(&io::ErrorKind::Unsupported.into()));
+        assert!(is_sync_unsupported(&io::ErrorKind::Unsupported.into()));
         assert!(!has_nothing(io_error));
-        assert!(!has_nothing_to_sync(&io::ErrorKind::StorageFull.into()));
+        assert!(!is_sync_unsupported(&io::ErrorKind::StorageFull.into()));
     }
 
     #[test]

@@ -57,7 +57,11 @@ impl RealFiles {
     }
 
     /// Makes a call that reads the file at `path`, and keeps its error for [`Self::read_error`].
-    fn reading<T>(&mut self, path: &str, call: impl FnOnce(&DataPath) -> Result<T, DiskError>) -> Result<T, DiskError> {
+    fn track_read_error<T>(
+        &mut self,
+        path: &str,
+        call: impl FnOnce(&DataPath) -> Result<T, DiskError>,
+    ) -> Result<T, DiskError> {
         call(&self.path(path)?).inspect_err(|error| {
             if error.kind != DiskErrorKind::NotFound {
                 self.read_error.get_or_insert_with(|| error.clone());
@@ -66,7 +70,7 @@ impl RealFiles {
     }
 
     fn path(&self, relative: &str) -> Result<DataPath, DiskError> {
-        below(&self.root, relative)
+        join_within_root(&self.root, relative)
     }
 
     /// Forgets the state of a path and everything below it.
@@ -89,7 +93,7 @@ fn at_or_below<'a>(path: &Path, ascending: impl Iterator<Item = &'a PathBuf>) ->
 }
 
 /// Joins a path to a root, unless it could leave that.
-pub(super) fn below(root: &DataPath, relative: &str) -> Result<DataPath, DiskError> {
+pub(super) fn join_within_root(root: &DataPath, relative: &str) -> Result<DataPath, DiskError> {
     if Path::new(relative).components().all(|component| matches!(component, Component::Normal(_))) {
         Ok(root.join(relative))
     } else {
@@ -121,7 +125,7 @@ pub(super) fn cache_windows(offset: u64, bytes: u64) -> Option<(u64, NonZeroU64)
 
 /// Asks the kernel to drop the synced pages of a file from its cache: so many bytes from `offset` on, or all. It keeps pages that
 /// reach beyond that range. If it keeps some, reading the file proves less, with no other effect.
-pub(super) fn forget_cached(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
+pub(super) fn drop_page_cache(file: &File, offset: u64, bytes: Option<NonZeroU64>) {
     #[cfg(any(target_os = "linux", target_os = "android", target_os = "freebsd"))]
     let _ = rustix::fs::fadvise(file, offset, bytes, rustix::fs::Advice::DontNeed);
     #[cfg(not(any(target_os = "linux", target_os = "android", target_os = "freebsd")))]
@@ -177,18 +181,18 @@ impl FileDisk for RealFiles {
         file.sync_all().map_err(|error| path.error("sync", &error))?;
 
         // The cached pages go, so that a later check of the file reads what the disk has.
-        forget_cached(&file, 0, None);
+        drop_page_cache(&file, 0, None);
         Ok(())
     }
 
     fn forget_cached(&mut self, path: &str) -> Result<(), DiskError> {
-        forget_cached(&self.reading(path, open_to_read)?, 0, None);
+        drop_page_cache(&self.track_read_error(path, open_to_read)?, 0, None);
         Ok(())
     }
 
     fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
         if let Some((from, bytes)) = cache_windows(offset, bytes) {
-            forget_cached(&self.reading(path, open_to_read)?, from, Some(bytes));
+            drop_page_cache(&self.track_read_error(path, open_to_read)?, from, Some(bytes));
         }
         Ok(())
     }
@@ -199,13 +203,13 @@ impl FileDisk for RealFiles {
     }
 
     fn read(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
-        self.reading(path, |path| {
+        self.track_read_error(path, |path| {
             read_at(&open_to_read(path)?, offset, bytes_max).map_err(|error| path.error("read", &error))
         })
     }
 
     fn size(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
-        self.reading(path, |path| match path.stat() {
+        self.track_read_error(path, |path| match path.stat() {
             Ok(stat) => Ok(Some(stat.bytes)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(path.error("look at", &error)),

@@ -152,8 +152,8 @@ impl LogDisk for RealLog {
             self.unshare(segment)?;
         }
 
-        self.next.note_log_write(bytes.len());
-        self.read_ahead.note_write(segment, offset, bytes.len());
+        self.next.record_log_write(bytes.len());
+        self.read_ahead.record_write(segment, offset, bytes.len());
         self.file(segment)?.write_all_at(bytes, offset).map_err(|error| self.path(segment).error("write", &error))
     }
 

@@ -39,7 +39,7 @@ pub(crate) use self::{
     directory::{LIMITS_PATH, starts_error},
     file_store::KeyIndex,
     guard::{CHECK_INTERVAL, FileGuard, GuardedFiles, GuardedLog, Inventory},
-    promises::keep_promises,
+    promises::honor_lease_promises,
     stored::SLED_CACHE_BYTES,
 };
 pub(crate) use crate::disk::offline_directory::OfflineDirectory;

@@ -73,7 +73,7 @@ impl AllocationControl {
     ///
     /// The syncs of both threads take turns at the device. With a sync after each piece, a log with larger blocks would
     /// fill its segment first, and all requests would wait. So the file skips syncs to grow twice as fast as the log.
-    fn allows_a_sync(&self, file_bytes: u64) -> bool {
+    fn should_sync(&self, file_bytes: u64) -> bool {
         file_bytes >= 2 * self.log_bytes.load(Relaxed)
     }
 }
@@ -119,7 +119,7 @@ impl NextSegment {
         let demand = Arc::<AllocationControl>::default();
         let maker = self.maker.clone();
         let shared = Arc::clone(&demand);
-        let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || maker.make(bytes, &shared));
+        let thread = thread::Builder::new().name("log-next".to_owned()).spawn(move || maker.allocate(bytes, &shared));
         // Without a thread, the file is created when it is taken.
         let Ok(thread) = thread else { return Ok(true) };
         self.state = State::Allocating { thread, demand };
@@ -127,7 +127,7 @@ impl NextSegment {
     }
 
     /// Notes a write of the log, with which a file that is being made must keep up.
-    pub(super) fn note_log_write(&self, bytes: usize) {
+    pub(super) fn record_log_write(&self, bytes: usize) {
         if let State::Allocating { demand, .. } = &self.state {
             demand.log_bytes.fetch_add(bytes as u64, Relaxed);
         }
@@ -147,7 +147,7 @@ impl NextSegment {
             State::Failed { error, .. } if error.kind != DiskErrorKind::Full => Err(error),
             // The disk may have room by now, and the caller can't wait.
             State::None | State::Allocating { .. } | State::Failed { .. } => {
-                self.maker.make(bytes, &AllocationControl::default()).map_err(|error| self.failure(&error))
+                self.maker.allocate(bytes, &AllocationControl::default()).map_err(|error| self.failure(&error))
             }
         }
     }
@@ -189,7 +189,7 @@ impl Drop for NextSegment {
 
 impl SegmentAllocator {
     /// Writes and syncs the zeros. An incomplete file is removed.
-    fn make(&self, bytes: u64, demand: &AllocationControl) -> io::Result<File> {
+    fn allocate(&self, bytes: u64, demand: &AllocationControl) -> io::Result<File> {
         let file = (self.create)(&self.path)?;
         write_zeros(&file, bytes, demand).inspect_err(|_| self.remove(&file))?;
         Ok(file)
@@ -213,7 +213,7 @@ fn write_zeros(file: &File, bytes: u64, demand: &AllocationControl) -> io::Resul
         let piece = &zeros[..usize::try_from(count).expect("at most a piece")];
         with_freed_space(|| file.write_all_at(piece, offset))?;
         offset += count;
-        if demand.allows_a_sync(offset) {
+        if demand.should_sync(offset) {
             file.sync_data()?;
         }
     }
@@ -247,11 +247,11 @@ mod tests {
         let mut next = NextSegment::new(directory.path().join("next.new"));
         prepared(&mut next);
         assert!(next.prepare(BYTES).unwrap());
-        let mut bytes = fs::read(next.path().shown()).unwrap();
+        let mut bytes = fs::read(next.path().display_path()).unwrap();
         assert_eq!(bytes.len() as u64, BYTES);
         assert!(bytes.iter().all(|byte| *byte == 0));
         // The mark shows whether the taken file is the one that was prepared.
-        OpenOptions::new().write(true).open(next.path().shown()).unwrap().write_all_at(b"mark", 512).unwrap();
+        OpenOptions::new().write(true).open(next.path().display_path()).unwrap().write_all_at(b"mark", 512).unwrap();
         let file = next.take(BYTES).unwrap();
         assert_eq!(file.metadata().unwrap().len(), BYTES);
         file.read_exact_at(&mut bytes[..4], 512).unwrap();
@@ -271,9 +271,9 @@ mod tests {
             // The log writes one block during each sync of the segment.
             let mut syncs = 0;
             for pieces in 1..=PIECES {
-                if demand.allows_a_sync(pieces * PIECE_BYTES) {
+                if demand.should_sync(pieces * PIECE_BYTES) {
                     syncs += 1;
-                    next.note_log_write(block_bytes);
+                    next.record_log_write(block_bytes);
                 }
             }
             assert_eq!(syncs, expected, "blocks of {block_bytes} B");

@@ -18,23 +18,27 @@ use super::{DataPath, RealFiles};
 pub(super) const PREFIX: &str = "promises-";
 
 /// Waits for the last start's promises if need be. A start on a disk without room for the file goes without leases.
-pub(crate) fn keep_promises(directory: &DataPath, settings: &mut Settings) -> Result<(), DiskError> {
+pub(crate) fn honor_lease_promises(directory: &DataPath, settings: &mut Settings) -> Result<(), DiskError> {
     let wait = |time| {
         tracing::info!(?time, "the node waits until the read leases of its last start are over");
         thread::sleep(time);
     };
-    match outlast_promises(directory, settings.promise_micros(), wait) {
+    match wait_for_previous_promises(directory, settings.promise_micros(), wait) {
         Err(error) if error.kind == DiskErrorKind::Full && settings.read_lease => {
             tracing::warn!(%error, "the node runs without read leases until its next start");
             settings.read_lease = false;
-            outlast_promises(directory, 0, wait)
+            wait_for_previous_promises(directory, 0, wait)
         }
         kept => kept,
     }
 }
 
 /// Calls `wait` if the last start has promised for longer than `promise_micros`, and then records the new length.
-fn outlast_promises(directory: &DataPath, promise_micros: u64, wait: impl FnOnce(Duration)) -> Result<(), DiskError> {
+fn wait_for_previous_promises(
+    directory: &DataPath,
+    promise_micros: u64,
+    wait: impl FnOnce(Duration),
+) -> Result<(), DiskError> {
     let mut files = RealFiles::at(directory.clone());
     let names = files.list("")?;
     let earlier: Vec<(&String, u64)> =
@@ -63,7 +67,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         for (promise_micros, expected) in [(0, 0), (300, 0), (300, 0), (600, 0), (300, 600), (0, 300), (0, 0)] {
             let mut waited = Duration::ZERO;
-            outlast_promises(&directory.path().into(), promise_micros, |time| waited = time).unwrap();
+            wait_for_previous_promises(&directory.path().into(), promise_micros, |time| waited = time).unwrap();
             assert_eq!(waited, Duration::from_micros(expected), "with {promise_micros}");
         }
         assert_eq!(directory.path().read_dir().unwrap().count(), 0);

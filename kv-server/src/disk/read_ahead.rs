@@ -36,7 +36,7 @@ pub(super) struct ReadAhead {
 }
 
 impl ReadAhead {
-    pub(super) fn note_write(&mut self, segment: SegmentNumber, offset: u64, bytes: usize) {
+    pub(super) fn record_write(&mut self, segment: SegmentNumber, offset: u64, bytes: usize) {
         if segment != self.segment {
             *self = Self { segment, ..Self::default() };
         }

@@ -78,7 +78,7 @@ impl Dialer {
     }
 
     /// Connects to a port for peers without HTTP/2. A node with TLS opens no such connection without it. The caller limits the time.
-    pub(crate) async fn connect_bare(&self, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
+    pub(crate) async fn connect_raw(&self, peer: &str) -> Result<Box<dyn Stream>, NotConnected> {
         let endpoint = transport::endpoint(peer)?.connect_timeout(CONNECT_TIMEOUT);
         Ok(match &self.tls {
             Some(tls) => {

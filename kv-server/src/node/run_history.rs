@@ -68,7 +68,7 @@ impl RunHistory {
             // A start in the future had a wrong clock.
             if let Some(age_seconds) = start_seconds.checked_sub(next.start_seconds) {
                 let (cause, text) = ended.cause();
-                disruptions.note_past(cause, text, age_seconds, clock::now());
+                disruptions.record_past(cause, text, age_seconds, clock::now());
             }
         }
 

@@ -119,28 +119,30 @@ fn serve_ports(listeners: Listeners, config: &Config, shared: &Arc<Shared>) -> i
 /// Starts the tasks that run as long as the node. `own` is the request with which it would join its cluster.
 fn spawn_tasks(config: &Config, own: v1::JoinRequest, shared: &Arc<Shared>) {
     if let Some(tls) = shared.security.tls.clone() {
-        shared.spawn("the monitor of certificates", |shared| async move { tls.follow_files(&shared.metrics).await });
+        shared.spawn("the monitor of certificates", |shared| async move { tls.watch_files(&shared.metrics).await });
     }
     let minute =
         Duration::from_micros(config.settings.tick_micros.saturating_mul(config.settings.silence_ticks.max(1)));
-    shared.spawn("the monitor of rates", vitals::note_rates);
-    shared.spawn("the monitor of growth", |shared| vitals::note_sizes(shared, minute));
+    shared.spawn("the monitor of rates", vitals::sample_rates);
+    shared.spawn("the monitor of growth", |shared| vitals::sample_sizes(shared, minute));
     shared.spawn("the audit of events", cluster_events::record);
     shared.spawn("the copy of the users on the disk", |shared| async move {
-        shared.security.users.keep_stored(&shared.identity, &shared.stop).await;
+        shared.security.users.persist_changes(&shared.identity, &shared.stop).await;
     });
     shared.spawn("the socket for a new administrator", socket::serve);
     shared.spawn("the monitor of disk space", |shared| async move {
         disk_space::watch_disk(shared.guard.root(), &shared.inbox, &shared.metrics, &shared.faults).await;
     });
-    shared.spawn("the guard of the small files", |shared| shared.files.clone().keep_checking());
+    shared.spawn("the guard of the small files", |shared| shared.files.clone().check_periodically());
     shared.spawn("the copy of the map on the disk", |shared| async move {
-        shared.view.keep_stored(&shared.identity, &shared.stop).await;
+        shared.view.persist_changes(&shared.identity, &shared.stop).await;
     });
     shared.spawn("the copy of the limits on the disk", |shared| {
-        RunLimits::keep_stored(shared.limits.subscribe(), shared.files.clone())
+        RunLimits::persist_changes(shared.limits.subscribe(), shared.files.clone())
     });
-    shared.spawn("the search for lost peers", |shared| contact_list::find_lost_peers(shared, config.contacts(), own));
+    shared.spawn("the search for lost peers", |shared| {
+        contact_list::find_lost_peers(shared, config.seed_addresses(), own)
+    });
 }
 
 /// Each is cancelled when its port and all connections of it are closed.
@@ -156,7 +158,7 @@ struct ClosedPorts {
 async fn until_repaired(guard: &Arc<FileGuard>) {
     loop {
         let guard = Arc::clone(guard);
-        if !spawn_blocking(move || guard.has_short_segment() || guard.has_missing_files()).await.unwrap_or(false) {
+        if !spawn_blocking(move || guard.has_truncated_segment() || guard.has_missing_files()).await.unwrap_or(false) {
             return;
         }
         sleep(STREAMS_POLL_INTERVAL).await;
@@ -202,7 +204,7 @@ async fn shut_down(shared: &Shared, closed: &ClosedPorts) {
 
     // Answers that are still queued leave before their streams close. The connections of peers go last, since open
     // calls may need them.
-    shared.clients.streams.each(|sink| {
+    shared.clients.streams.for_each(|sink| {
         sink.flush();
         sink.close(None);
     });

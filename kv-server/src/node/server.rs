@@ -35,7 +35,7 @@ use tokio_stream::wrappers::WatchStream;
 use super::{event_loop::description::OwnDescription, last_run, run_history::RunHistory, running::LoopEnvironment};
 use crate::{
     config::{Config, Listeners, resolve_peers},
-    disk::{DATA_FORMAT, DataDirectory, DirectoryError, GuardedFiles, GuardedLog, KeyIndex, keep_promises},
+    disk::{DATA_FORMAT, DataDirectory, DirectoryError, GuardedFiles, GuardedLog, KeyIndex, honor_lease_promises},
     net::tls::NodeTls,
     node::{
         entry::{ClusterEntry, known_cluster::Membership},
@@ -108,7 +108,7 @@ impl Server {
 
         // The directory is locked before anything reads it, and stays locked until the last thread has ended.
         let mut directory = open_directory(&mut config)?;
-        keep_promises(directory.root(), &mut config.settings)?;
+        honor_lease_promises(directory.root(), &mut config.settings)?;
         let known = directory.identity().map(|identity| identity.node).filter(|node| *node != NodeId(0));
         let node = known.or(Some(config.node).filter(|_| config.join.is_empty()));
         let shared = Shared::new(&config, directory.root().clone(), node, tls, host)?;
@@ -116,7 +116,7 @@ impl Server {
         if let Some(advice) = config.loopback_advice(addresses.peer, addresses.client) {
             shared.view.addresses.loopback_advice.get_or_init(|| advice);
         }
-        let audit = protect(&config, &directory, &shared.security)?;
+        let audit = init_security(&config, &directory, &shared.security)?;
 
         let data = directory.path().to_owned();
         let directory_lock = directory.lock();
@@ -142,7 +142,7 @@ impl Server {
 
         let (batches, batches_in) = mpsc::channel();
         let (jobs, jobs_in) = checkpoint_jobs::channel();
-        let open = opener(recovered, footers, &shared, store.clone().with_faults(config.faults.clone()))?;
+        let open = node_opener(recovered, footers, &shared, store.clone().with_faults(config.faults.clone()))?;
         // Errors in the data of a node that has begun before are found here, before anything runs.
         let (open_now, open): (OpenAtStart, _) = match entry.membership()? {
             Some(membership) => {
@@ -204,7 +204,7 @@ impl Server {
             drop(directory_lock);
             ended.send_replace(true);
         });
-        shared.host.take(&shared);
+        shared.host.register(&shared);
         Ok(Self { shared, addresses, ended: has_ended, thread: Mutex::new(Some(thread)) })
     }
 
@@ -227,7 +227,7 @@ impl Server {
     /// Whether authentication is on, as far as this node knows.
     #[must_use]
     pub fn has_users(&self) -> bool {
-        self.shared.security.users.are_on()
+        self.shared.security.users.is_auth_enabled()
     }
 
     /// The addresses that it listens on.
@@ -319,7 +319,7 @@ impl Drop for Server {
 }
 
 /// Enforces the stored users and opens the audit log, before any port serves.
-fn protect(config: &Config, directory: &DataDirectory, security: &Security) -> Result<Option<Writer>, Failure> {
+fn init_security(config: &Config, directory: &DataDirectory, security: &Security) -> Result<Option<Writer>, Failure> {
     if let Some(users) = load_users(&mut directory.files())?.map(Arc::new) {
         security.enforce(Arc::clone(&users))?;
         // The last process may have ended before the file's name was synced.
@@ -333,7 +333,7 @@ fn protect(config: &Config, directory: &DataDirectory, security: &Security) -> R
 }
 
 /// Creates the node from its log and its checkpoints, once it is known what it belongs to.
-fn opener(
+fn node_opener(
     recovered: Recovered,
     footers: BTreeMap<ReplicaId, Footer>,
     shared: &Arc<Shared>,

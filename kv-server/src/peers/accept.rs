@@ -24,8 +24,8 @@ use crate::{
     access::{self, Attempt, EXCHANGE, Origin},
     admin::{membership, policy},
     convert::{
-        FromPeer, batch_from_wire, count_of, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
-        unknown_call,
+        FromPeer, batch_from_wire, error_to_status, id_from_wire, id_to_wire, level_from_wire, level_to_wire,
+        message_count, unknown_call,
     },
     net::{accept::connection::Connection, port::Port},
     shared::{
@@ -133,7 +133,7 @@ impl PeerService {
 pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
     let state = Arc::clone(connection.state());
     let origin = Origin::from(Arc::clone(&state));
-    if !takes_frames(&shared) || access::check(&shared, &origin, Attempt::Call(Port::Peers, EXCHANGE)).is_err() {
+    if !supports_frames(&shared) || access::check(&shared, &origin, Attempt::Call(Port::Peers, EXCHANGE)).is_err() {
         return;
     }
     let greeted = timeout(HANDSHAKE_TIMEOUT, async {
@@ -158,7 +158,7 @@ pub(crate) async fn serve_frames(shared: Arc<Shared>, connection: Connection) {
 }
 
 /// A node that plays an older build knows no frames.
-fn takes_frames(shared: &Shared) -> bool {
+fn supports_frames(shared: &Shared) -> bool {
     shared.identity.level >= Level::MEMBERS
 }
 
@@ -172,12 +172,12 @@ async fn handshake_response(
         Ok(peer) => {
             let is_member = peer.admission == Admission::Member;
             if is_member {
-                shared.view.addresses.note(peer.node, &hello.address);
+                shared.view.addresses.record(peer.node, &hello.address);
             }
 
             // Only a real connection from another host shows that peers can reach this node's address.
             if !hello.searches && !shared.is_on_host(peer.node) {
-                shared.peering.contacts.accept(peer.node);
+                shared.peering.contacts.record_accepted_caller(peer.node);
             }
 
             let Introduction { start, earlier } = shared.peering.starts.own();
@@ -190,7 +190,7 @@ async fn handshake_response(
                 run: start.run,
                 earlier: starts::earlier_to_wire(earlier),
                 level: level_to_wire(shared.peering.advertised_level()),
-                takes_frames: takes_frames(shared),
+                takes_frames: supports_frames(shared),
                 addresses: if is_member && hello.searches { search::known_addresses(shared) } else { Vec::new() },
             };
             (Content::Welcome(welcome), Some(peer))
@@ -218,7 +218,7 @@ fn warning_grace_micros(shared: &Shared, hello: &v1::PeerHello, reason: v1::Refu
         !hello.cluster.is_empty() && hello.life == shared.peering.starts.cluster_incarnation().number;
     let is_replaced = shared.identity.cluster().is_some()
         && hello.to != shared.identity.node().0
-        && shared.view.may_be_off(NodeId(hello.to));
+        && shared.view.may_be_offline(NodeId(hello.to));
     match reason {
         v1::RefusalReason::StillRuns => STILL_RUNNING_GRACE_MICROS,
         // The caller will join instead.
@@ -379,7 +379,7 @@ impl Inbound {
 /// Reads messages until the connection ends or is no longer allowed.
 async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     let refuse = |reason: MessageRefusal, what: &dyn Display| {
-        shared.peering.refused_messages.refused(peer.node, reason, what, &shared.metrics);
+        shared.peering.refused_messages.record(peer.node, reason, what, &shared.metrics);
     };
 
     let take = async {
@@ -401,10 +401,10 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
 
             // A running peer raises the number of its start now and then, and announces that in a batch.
             if batch.start > 0 && peer.admission == Admission::Member {
-                counted(shared, peer, batch.start);
+                record_start_number(shared, peer, batch.start);
             }
 
-            let mut messages = Vec::with_capacity(count_of(&batch));
+            let mut messages = Vec::with_capacity(message_count(&batch));
             batch_from_wire(batch, |message| match message {
                 // A caller that is admitted only for the founding must not reach the shards.
                 Ok(FromPeer::Node(_)) if peer.admission != Admission::Member => {}
@@ -421,7 +421,7 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
     tokio::select! {
         () = take => {}
         () = shared.peering.links.until(peer.node, shared.identity.node(), false) => {}
-        () = shared.peering.starts.replaced(peer.node, peer.start), if is_member => {}
+        () = shared.peering.starts.until_replaced(peer.node, peer.start), if is_member => {}
         () = shared.view.until_no_member(peer.node, peer.incarnation), if is_member => {}
         () = shared.peering.until_too_old(peer.level) => {}
         // The peer learns this build's level from the next answer to its greeting.
@@ -434,7 +434,7 @@ async fn read(shared: &Arc<Shared>, peer: AcceptedPeer, mut inbound: Inbound) {
 }
 
 /// The caller has raised the number of its start. Its messages don't wait until that is stored.
-fn counted(shared: &Arc<Shared>, peer: AcceptedPeer, number: u64) {
+fn record_start_number(shared: &Arc<Shared>, peer: AcceptedPeer, number: u64) {
     let shared = Arc::clone(shared);
     tokio::spawn(async move {
         let met = Introduction { start: Start { number, ..peer.start }, earlier: Vec::new() };

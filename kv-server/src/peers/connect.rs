@@ -103,7 +103,7 @@ impl LaneTask {
             let addresses = self.shared.view.addresses_to_dial(self.to);
             let address = addresses.get(address_index % addresses.len().max(1)).map_or("", String::as_str);
             if !self.shared.peering.links.allows(self.shared.identity.node(), self.to) {
-                contact.end();
+                contact.mark_lost();
                 self.record_connect_failure(address, &addresses, "the link is cut by request".to_owned());
                 self.shared.peering.links.until(self.shared.identity.node(), self.to, true).await;
             }
@@ -119,7 +119,7 @@ impl LaneTask {
                 }
                 DisconnectReason::Lost(reason) => (true, reason),
                 DisconnectReason::Closed(reason) => {
-                    contact.end();
+                    contact.mark_lost();
                     (true, reason)
                 }
             };
@@ -157,7 +157,7 @@ impl LaneTask {
             self.shared.peering.contacts.record_connect_failure(
                 &missed,
                 addresses,
-                self.shared.view.may_be_off(self.to),
+                self.shared.view.may_be_offline(self.to),
                 clock::now(),
             );
         } else if reason == LARGE_PACKETS_LOST {
@@ -182,11 +182,11 @@ impl LaneTask {
 
         // The level that peers need may have risen during the handshake, so the queue checks it under its own lock.
         if !self.queue.connected(established.level) {
-            return DisconnectReason::ConnectFailed(self.too_old(established.level));
+            return DisconnectReason::ConnectFailed(self.too_old_reason(established.level));
         }
         tracing::debug!(peer = %self.to, lane = ?self.lane, %address, "connected");
         if self.lane == Lane::Main {
-            self.shared.peering.contacts.reach(self.to, address);
+            self.shared.peering.contacts.record_connected(self.to, address);
         }
 
         let run = established.start.map(|start| start.run);
@@ -199,10 +199,10 @@ impl LaneTask {
         // Only the main connection tells whether the peer is alive.
         let start = established.start.filter(|_| self.lane == Lane::Main);
         // Keepalive pings prove every second that this start of the peer is running.
-        let _answers = start.map(|start| self.shared.peering.starts.mark_answering(self.to, start));
+        let _answers = start.map(|start| self.shared.peering.starts.mark_connected(self.to, start));
         match start {
             Some(start) => contact.connected(start.run, established.level),
-            None => contact.end(),
+            None => contact.mark_lost(),
         }
 
         let broken = self.send_queue(established, is_bootstrapped).await;
@@ -228,7 +228,7 @@ impl LaneTask {
         };
 
         let established = timeout(2 * CONNECT_TIMEOUT, opening).await.map_err(|_| "no answer in time".to_owned())??;
-        self.refusals.accepted(self.to);
+        self.refusals.on_accepted(self.to);
         Ok(established)
     }
 
@@ -242,7 +242,7 @@ impl LaneTask {
         let pings = if self.lane == Lane::Snapshot { PingFrequency::Rare } else { PingFrequency::Frequent };
         let hello = || padded_hello(&self.shared, self.to, self.lane);
         let opening = async {
-            self.check_handshake_response(Link::by_frames(&self.shared.dialer, address, pings, hello).await).await
+            self.check_handshake_response(Link::open_frames(&self.shared.dialer, address, pings, hello).await).await
         };
 
         match timeout(CONNECT_TIMEOUT, opening).await.unwrap_or_else(|_| Err("no answer in time".to_owned())) {
@@ -267,11 +267,11 @@ impl LaneTask {
         } else {
             (Cause::ConnectionClosed, format!("a connection to node {} ended while that node ran ({reason})", self.to))
         };
-        self.shared.vitals.disruptions.note(cause, text, clock::now());
+        self.shared.vitals.disruptions.record(cause, text, clock::now());
     }
 
     /// Why a peer whose build has this level can't be talked to.
-    fn too_old(&self, level: Level) -> String {
+    fn too_old_reason(&self, level: Level) -> String {
         let refusal = check_level(self.to, level, self.shared.peering.level_needed()).err();
         refusal.map_or_else(|| "the peer's version was too old".to_owned(), |refusal| refusal.to_string())
     }
@@ -286,7 +286,7 @@ impl LaneTask {
                 Ok(EstablishedLink { link, takes_frames: welcome.takes_frames, start, level })
             }
             Some(Content::Welcome(welcome)) => Err(format!("node {} answered instead", welcome.node)),
-            Some(Content::Refusal(refusal)) => Err(self.refusals.refused(&self.shared, self.to, refusal)),
+            Some(Content::Refusal(refusal)) => Err(self.refusals.on_refused(&self.shared, self.to, refusal)),
             _ => Err("the peer sent no greeting".to_owned()),
         }
     }
@@ -314,12 +314,12 @@ impl LaneTask {
         let starts = &self.shared.peering.starts;
         // When this node raises the number of its start, an empty batch tells the peer, so that it can refuse a copy
         // from before.
-        let counted = pin!(starts.has_counted(starts.own().start.number));
+        let counted = pin!(starts.until_number_exceeds(starts.own().start.number));
         let envelopes = pin!(stream::unfold(counted, |mut counted| async move {
             let batch = tokio::select! {
                 batch = self.queue.next() => batch?,
                 number = &mut counted, if self.lane == Lane::Main && is_bootstrapped => {
-                    counted.set(starts.has_counted(number));
+                    counted.set(starts.until_number_exceeds(number));
                     v1::PeerBatch { start: number, messages: Vec::new() }
                 }
             };
@@ -328,7 +328,7 @@ impl LaneTask {
 
         let is_over = async {
             match start {
-                Some(start) => starts.replaced(self.to, start).await,
+                Some(start) => starts.until_replaced(self.to, start).await,
                 None => std::future::pending().await,
             }
         };
@@ -339,7 +339,7 @@ impl LaneTask {
             () = recheck.notified(), if self.lane == Lane::Main => return DisconnectReason::Lost(LARGE_PACKETS_LOST.to_owned()),
             () = self.shared.peering.links.until(self.shared.identity.node(), self.to, false) => "the link is cut".to_owned(),
             () = is_over => "the peer was started again".to_owned(),
-            () = self.shared.peering.until_too_old(level) => self.too_old(level),
+            () = self.shared.peering.until_too_old(level) => self.too_old_reason(level),
             // A handshake without a cluster id is valid for the founding only.
             () = self.shared.identity.until_bootstrapped(), if !is_bootstrapped => "the cluster is founded".to_owned(),
         };

@@ -30,10 +30,10 @@ pub(super) const LARGE_PACKETS_LOST: &str = "small packets arrive, but large one
 /// Greets a peer by gRPC. The error says so if only short greetings are answered. The caller limits the time.
 pub(super) async fn handshake(shared: &Shared, address: &str, to: NodeId, lane: Lane) -> HandshakeResult {
     let pings = if lane == Lane::Main { PingFrequency::Frequent } else { PingFrequency::Rare };
-    let mut long = pin!(Link::by_grpc(&shared.dialer, address, pings, || padded_hello(shared, to, lane)));
+    let mut long = pin!(Link::open_grpc(&shared.dialer, address, pings, || padded_hello(shared, to, lane)));
     let short = async {
         sleep(SMALL_HANDSHAKE_DELAY).await;
-        Box::pin(Link::by_grpc(&shared.dialer, address, pings, || search_hello(shared, to))).await.is_ok()
+        Box::pin(Link::open_grpc(&shared.dialer, address, pings, || search_hello(shared, to))).await.is_ok()
     };
 
     tokio::select! {

@@ -29,7 +29,7 @@ pub(super) type HandshakeResult = Result<(Link, Option<Content>), String>;
 
 impl Link {
     /// Calls `Exchange`, which every version serves.
-    pub(super) async fn by_grpc(
+    pub(super) async fn open_grpc(
         dialer: &Dialer,
         address: &str,
         pings: PingFrequency,
@@ -49,13 +49,13 @@ impl Link {
     }
 
     /// Opens a connection for frames.
-    pub(super) async fn by_frames(
+    pub(super) async fn open_frames(
         dialer: &Dialer,
         address: &str,
         pings: PingFrequency,
         hello: impl Fn() -> v1::PeerHello,
     ) -> HandshakeResult {
-        let stream = dialer.connect_bare(address).await.map_err(|error| error.to_string())?;
+        let stream = dialer.connect_raw(address).await.map_err(|error| error.to_string())?;
         let (sending, first) =
             OutboundConnection::handshake(stream, pings, &hello_envelope(hello())).await.map_err(reason)?;
         Ok((Self::Frames(Box::new(sending)), first.and_then(|first| first.content)))

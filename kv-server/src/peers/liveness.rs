@@ -41,7 +41,7 @@ impl PeerLiveness {
     pub(super) fn connected(&mut self, run: u64, level: Level) {
         // A new process leads none of the shards that the last one led.
         if self.run != Some(run) {
-            self.end();
+            self.mark_lost();
         }
 
         self.run = Some(run);
@@ -55,7 +55,7 @@ impl PeerLiveness {
         if let Ok(answer) = timeout(HANDSHAKE_TIMEOUT + HANDSHAKE_ROUND_TRIPS * round_trip, &mut answer).await {
             return answer;
         }
-        self.end();
+        self.mark_lost();
         answer.await
     }
 
@@ -63,12 +63,12 @@ impl PeerLiveness {
     pub(super) fn attempt_failed(&mut self) {
         self.failures = self.failures.saturating_add(1);
         if self.failures >= FAILURES_MAX {
-            self.end();
+            self.mark_lost();
         }
     }
 
     /// Tells the core that the peer is lost, unless it knows.
-    pub(super) fn end(&mut self) {
+    pub(super) fn mark_lost(&mut self) {
         if self.run.take().is_some() {
             self.inbox.push(Event::Input(Input::Contact { peer: self.peer, level: None }));
         }
@@ -77,7 +77,7 @@ impl PeerLiveness {
 
 impl Drop for PeerLiveness {
     fn drop(&mut self) {
-        self.end();
+        self.mark_lost();
     }
 }
 

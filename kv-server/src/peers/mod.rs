@@ -77,10 +77,10 @@ impl Peers {
     /// Starts to connect to all other configured members. Must be called inside the event loop's runtime.
     pub(crate) fn start(shared: &Arc<Shared>) -> Self {
         shared.spawn("the count of its starts", |shared| async move {
-            shared.peering.starts.keep_counting(&shared.stop).await;
+            shared.peering.starts.increment_periodically(&shared.stop).await;
         });
         shared.spawn("the search for moved peers", search::find_moved_peers);
-        shared.spawn("the wait for a peer's call", search::warn_if_not_called);
+        shared.spawn("the wait for a peer's call", search::warn_if_no_inbound_peer);
         let mut peers = Self {
             shared: Arc::clone(shared),
             refusals: Arc::default(),
@@ -92,7 +92,7 @@ impl Peers {
     }
 
     /// Connects to the nodes of a new map, and ends the connections to those that it no longer has.
-    pub(crate) fn follow(&mut self, map: &ShardMap) {
+    pub(crate) fn apply_map(&mut self, map: &ShardMap) {
         self.connect_to(&map.nodes.iter().map(|node| node.node).collect());
         let own = self.shared.identity.node();
         for partner in map.shards.iter().filter(|row| row.replica_on(own).is_some()).flat_map(|row| &row.replicas) {
@@ -107,9 +107,9 @@ impl Peers {
     }
 
     /// Requires this level of all peers' builds from now on. Connections to older ones end.
-    pub(crate) fn need_level(&self, level: Level) {
-        self.shared.peering.need_level(level);
-        self.lanes.values().for_each(|lane| lane.queue.need_level(level));
+    pub(crate) fn require_level(&self, level: Level) {
+        self.shared.peering.require_level(level);
+        self.lanes.values().for_each(|lane| lane.queue.require_level(level));
     }
 
     fn connect_to(&mut self, nodes: &BTreeSet<NodeId>) {
@@ -126,7 +126,7 @@ impl Peers {
             return;
         }
         let queue = Arc::new(LaneQueue::new(lane, shared.memory.thousandths));
-        queue.need_level(shared.peering.level_needed());
+        queue.require_level(shared.peering.level_needed());
         let task = connect::LaneTask::new(node, lane, &queue, shared, &self.refusals);
         let is_over = CancellationToken::new();
         let over = is_over.clone();
@@ -144,7 +144,7 @@ impl Peers {
     pub(crate) fn send(&mut self, to: NodeId, message: PeerMessage) {
         let lane = self.choose_lane(to, message.lane());
         let shard = message.shard();
-        let bytes = message.bytes_about();
+        let bytes = message.estimated_bytes();
 
         let is_taken = match HeartbeatRow::of(&message) {
             Some(heartbeat) => {

@@ -137,7 +137,7 @@ impl LaneQueue {
 
     /// Requires this level of the peer's build. If it has a lower one, no message that is added from now on is sent on
     /// the present connection.
-    pub(super) fn need_level(&self, level: Level) {
+    pub(super) fn require_level(&self, level: Level) {
         let mut waiting = lock(&self.waiting);
         waiting.level_needed = level;
         if waiting.level.is_some_and(|theirs| theirs < level) {
@@ -228,7 +228,7 @@ mod tests {
         let queue = LaneQueue::new(Lane::Main, 1_000);
         assert!(queue.connected(Level::FIRST));
         assert!(queue.push(message(), 1));
-        queue.need_level(Level::MEMBERS);
+        queue.require_level(Level::MEMBERS);
         assert!(!queue.push(message(), 1), "the connection has to end first");
         assert_eq!(queue.next().await, None);
         queue.fail();
@@ -239,7 +239,7 @@ mod tests {
         queue.begin();
         assert!(queue.push(message(), 1));
         assert!(queue.connected(Level::MEMBERS));
-        queue.need_level(Level::MEMBERS);
+        queue.require_level(Level::MEMBERS);
         assert_eq!(queue.next().await.map(|batch| batch.messages.len()), Some(1));
     }
 

@@ -28,9 +28,13 @@ pub(super) struct HandshakeRefusals {
 
 impl HandshakeRefusals {
     /// Handles a refused handshake, and returns why the peer is not reached.
-    pub(super) fn refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
+    pub(super) fn on_refused(&self, shared: &Shared, by: NodeId, refusal: v1::PeerRefusal) -> String {
         // The peer's advice to upgrade this node would be wrong. The next greeting has the level of its build.
-        if shared.peering.hold.refused(shared.identity.node(), shared.peering.level_needed(), &refusal.message) {
+        if shared.peering.hold.release_if_level_rose(
+            shared.identity.node(),
+            shared.peering.level_needed(),
+            &refusal.message,
+        ) {
             return "the cluster's level has risen".to_owned();
         }
 
@@ -53,7 +57,7 @@ impl HandshakeRefusals {
         }
 
         let mut told = lock(&self.told);
-        match told.refused(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {
+        match told.record_refusal(clock::now(), by, kind, &refusal.message, shared.view.nodes_known()) {
             Some(expelled) => {
                 if expelled.is_copy {
                     shared.peering.starts.mark_as_copy(by);
@@ -83,8 +87,8 @@ impl HandshakeRefusals {
     }
 
     /// Handles an accepted handshake.
-    pub(super) fn accepted(&self, by: NodeId) {
-        lock(&self.told).accepted(by);
+    pub(super) fn on_accepted(&self, by: NodeId) {
+        lock(&self.told).record_acceptance(by);
     }
 }
 

@@ -51,7 +51,7 @@ fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
     let peers = || map.map().nodes.iter().map(|known| known.node).filter(|node| *node != shared.identity.node());
     // A link that was cut on request is no reason to search.
     if peers().all(|peer| {
-        shared.peering.starts.is_answering(peer) || !shared.peering.links.allows(shared.identity.node(), peer)
+        shared.peering.starts.is_connected(peer) || !shared.peering.links.allows(shared.identity.node(), peer)
     }) {
         return BTreeMap::new();
     }
@@ -62,7 +62,7 @@ fn addresses_to_probe(shared: &Shared) -> BTreeMap<String, NodeId> {
         shared.view.addresses.configured.iter().map(|address| (address.clone(), NodeId(0))).collect();
     for peer in peers() {
         for address in shared.view.addresses_to_dial(peer) {
-            if shared.peering.starts.is_answering(peer) || addresses.contains_key(&address) {
+            if shared.peering.starts.is_connected(peer) || addresses.contains_key(&address) {
                 addresses.insert(address, peer);
             }
         }
@@ -78,15 +78,15 @@ async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
     }
     let handshake = || search_hello(shared, to);
     let answer =
-        timeout(2 * CONNECT_TIMEOUT, Link::by_grpc(&shared.dialer, address, PingFrequency::Rare, handshake)).await;
+        timeout(2 * CONNECT_TIMEOUT, Link::open_grpc(&shared.dialer, address, PingFrequency::Rare, handshake)).await;
     let (Ok(Ok((_, Some(Content::Welcome(welcome))))), Ok(map)) = (answer, shared.view.known_map()) else { return };
     if welcome.cluster != id_to_wire(shared.identity.cluster_id().0) {
         return;
     }
     for known in welcome.addresses {
         let node = NodeId(known.node);
-        if map.node(node).is_some() && !shared.peering.starts.is_answering(node) {
-            shared.view.addresses.note(node, &known.address);
+        if map.node(node).is_some() && !shared.peering.starts.is_connected(node) {
+            shared.view.addresses.record(node, &known.address);
         }
     }
 }
@@ -95,20 +95,20 @@ async fn probe_address(shared: &Shared, address: &str, to: NodeId) {
 pub(super) fn known_addresses(shared: &Shared) -> Vec<v1::PeerAddress> {
     let Ok(map) = shared.view.known_map() else { return Vec::new() };
     let reached =
-        map.map().nodes.iter().map(|known| known.node).filter(|node| shared.peering.starts.is_answering(*node));
+        map.map().nodes.iter().map(|known| known.node).filter(|node| shared.peering.starts.is_connected(*node));
     let announced = reached.filter_map(|node| Some((node, shared.view.addresses.of(node)?)));
     let all = announced.chain([(shared.identity.node(), shared.view.addresses.own.clone())]);
     all.map(|(node, address)| v1::PeerAddress { node: node.0, address }).collect()
 }
 
 /// Warns once if peers answer this node, and none connects to it.
-pub(super) async fn warn_if_not_called(shared: Arc<Shared>) {
+pub(super) async fn warn_if_no_inbound_peer(shared: Arc<Shared>) {
     shared.identity.until_bootstrapped().await;
     let mut were_answering = false;
-    while !shared.peering.contacts.was_called() {
+    while !shared.peering.contacts.had_inbound_peer() {
         // Peers must have answered at two looks in a row, so that they have had time to call back.
-        if std::mem::replace(&mut were_answering, shared.hears_another_host()) && were_answering {
-            return tracing::warn!(reason = shared.view.not_called(), "peers can't reach this node");
+        if std::mem::replace(&mut were_answering, shared.reaches_another_host()) && were_answering {
+            return tracing::warn!(reason = shared.view.no_inbound_peer_message(), "peers can't reach this node");
         }
         sleep(INBOUND_WARNING_DELAY).await;
     }

@@ -44,7 +44,7 @@ impl Clients {
     pub(crate) fn push_map(&self, map: &CheckedMap, since: MapVersion) {
         let changes = map_to_wire_since(map, since);
         let whole = LazyCell::new(|| map_to_wire(map.map()));
-        self.streams.each(|stream| {
+        self.streams.for_each(|stream| {
             stream.push_map(if stream.takes_map_changes() { changes.clone() } else { whole.clone() });
         });
     }

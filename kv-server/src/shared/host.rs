@@ -22,7 +22,7 @@ impl<T> HostSlot<T> {
     }
 
     /// Shows the member to the others.
-    pub(crate) fn take(&self, member: &Arc<T>) {
+    pub(crate) fn register(&self, member: &Arc<T>) {
         self.members[self.index].get_or_init(|| Arc::downgrade(member));
     }
 

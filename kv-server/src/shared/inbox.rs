@@ -64,12 +64,12 @@ pub(crate) enum Event {
 impl Event {
     /// Approximate memory. Most messages are small and take little more than the event itself.
     fn bytes(&self) -> usize {
-        size_of::<Self>() + self.bytes_carried()
+        size_of::<Self>() + self.payload_bytes()
     }
 
-    fn bytes_carried(&self) -> usize {
+    fn payload_bytes(&self) -> usize {
         match self {
-            Self::Peer(_, FromPeer::Node(message)) => message.bytes_about(),
+            Self::Peer(_, FromPeer::Node(message)) => message.estimated_bytes(),
             Self::Peer(_, FromPeer::Bootstrap(_)) => 1_024,
             Self::Request(_, request, _) => request.operation.bytes(),
             _ => 0,
@@ -105,7 +105,7 @@ impl Inbox {
     ///
     /// # Errors
     /// Returns the requests if the queue is full.
-    pub(crate) fn ask(&self, asked: Vec<(ReplyTo, Request)>) -> Result<(), Vec<(ReplyTo, Request)>> {
+    pub(crate) fn push_requests(&self, asked: Vec<(ReplyTo, Request)>) -> Result<(), Vec<(ReplyTo, Request)>> {
         if asked.is_empty() {
             return Ok(());
         }
@@ -127,7 +127,7 @@ impl Inbox {
     /// Adds a request and waits for its result. If the caller stops waiting, the request runs nevertheless.
     pub(crate) async fn call(&self, request: Request) -> Result<Answer, Error> {
         let (answer, answered) = oneshot::channel();
-        if self.ask(vec![(ReplyTo::Call(answer), request)]).is_err() {
+        if self.push_requests(vec![(ReplyTo::Call(answer), request)]).is_err() {
             return Err(self.overloaded());
         }
         answered
@@ -177,12 +177,12 @@ impl Inbox {
     }
 
     /// Notes that events are left for another turn.
-    pub(crate) fn more(&self) {
+    pub(crate) fn notify_remaining(&self) {
         self.filled.notify_one();
     }
 
     /// Waits until there may be events.
-    pub(crate) async fn filled(&self) {
+    pub(crate) async fn wait_for_events(&self) {
         self.filled.notified().await;
     }
 
@@ -274,14 +274,14 @@ mod tests {
     fn requests_above_the_limit_are_returned_but_reports_are_not() {
         let inbox = Inbox::default();
         let Limits { requests_max, turn_inputs_max, .. } = Limits::default();
-        assert!(inbox.ask((0..requests_max).map(|_| request()).collect()).is_ok());
-        assert_eq!(inbox.ask(vec![request()]).unwrap_err().len(), 1);
+        assert!(inbox.push_requests((0..requests_max).map(|_| request()).collect()).is_ok());
+        assert_eq!(inbox.push_requests(vec![request()]).unwrap_err().len(), 1);
         inbox.push(Event::Input(Input::Tick));
         let mut taken = Vec::new();
         assert!(!inbox.take(Time(0), &mut taken));
         assert!(taken.len() >= turn_inputs_max);
         assert!(matches!(taken[0], Event::Input(Input::Tick)), "load does not keep a tick waiting");
-        assert!(inbox.ask(vec![request()]).is_ok(), "a turn makes room");
+        assert!(inbox.push_requests(vec![request()]).is_ok(), "a turn makes room");
     }
 
     #[tokio::test]

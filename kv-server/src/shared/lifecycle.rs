@@ -60,7 +60,7 @@ impl Lifecycle {
     }
 
     /// Lets the host be ready without this member, until that is ready itself.
-    pub(crate) fn excuse(&self) {
+    pub(crate) fn exempt_from_readiness(&self) {
         self.is_excused.store(true, Ordering::Relaxed);
     }
 

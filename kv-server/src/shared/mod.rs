@@ -116,7 +116,7 @@ impl Shared {
     }
 
     /// The further members of its host that were not removed. One that waits to join has the id 0.
-    pub(crate) fn further_members(&self) -> impl Iterator<Item = Arc<Self>> {
+    pub(crate) fn extra_members(&self) -> impl Iterator<Item = Arc<Self>> {
         self.host.started().skip(1).filter(|member| !member.stop.is_retired())
     }
 
@@ -127,7 +127,7 @@ impl Shared {
             (member, reason) => Some(format!("member {member}: {reason}")),
         };
         let starts = || (!self.host.has_started()).then(|| "further members are starting".to_owned());
-        self.lifecycle.unready().or_else(starts).or_else(|| self.further_members().find_map(of_further))
+        self.lifecycle.unready().or_else(starts).or_else(|| self.extra_members().find_map(of_further))
     }
 
     /// Whether a node runs in this process. Connections to it say nothing about the network.
@@ -136,8 +136,8 @@ impl Shared {
     }
 
     /// Whether a peer on another host answers on its main connection.
-    pub(crate) fn hears_another_host(&self) -> bool {
-        self.peering.starts.answering().into_iter().any(|peer| !self.is_on_host(peer))
+    pub(crate) fn reaches_another_host(&self) -> bool {
+        self.peering.starts.connected_peers().into_iter().any(|peer| !self.is_on_host(peer))
     }
 
     /// Spawns a task that the node can't run without. If it panics, the node stops.

@@ -34,7 +34,7 @@ impl RunLimits {
     }
 
     /// Writes each change for as long as the node runs.
-    pub(crate) async fn keep_stored(mut changes: watch::Receiver<Option<Self>>, files: SmallFiles) {
+    pub(crate) async fn persist_changes(mut changes: watch::Receiver<Option<Self>>, files: SmallFiles) {
         let mut stored = None;
         while let Ok(Some(limits)) = changes.wait_for(|limits| *limits != stored).await.map(|limits| *limits) {
             let written = files.write(move |files| replace_file(files, LIMITS_PATH, limits.encode().as_bytes())).await;

@@ -40,7 +40,7 @@ impl SmallFiles {
     /// directory if it was open.
     pub(super) fn close(&self) -> Option<GuardedFiles> {
         let files = lock(&self.open).take()?;
-        if self.guard.checks_at_the_end() {
+        if self.guard.needs_final_check() {
             self.guard.check_directory();
             files.check_all();
         }
@@ -48,7 +48,7 @@ impl SmallFiles {
     }
 
     /// Writes lost files back for as long as the node runs.
-    pub(crate) async fn keep_checking(self) {
+    pub(crate) async fn check_periodically(self) {
         loop {
             sleep(CHECK_INTERVAL).await;
             let files = self.clone();

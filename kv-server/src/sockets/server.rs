@@ -142,7 +142,7 @@ impl SocketServer {
             spawn_local(probes::serve(listener, service.clone()));
         }
         if let Some(tls) = service.tls.clone() {
-            spawn_local(async move { tls.follow_files().await });
+            spawn_local(async move { tls.watch_files().await });
         }
 
         // As a task, accepting takes turns with the open sockets. A `LocalSet` would prefer its main future.

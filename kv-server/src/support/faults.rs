@@ -101,7 +101,7 @@ impl Faults {
 
     /// Called before a batch of the log is written. Waits while the disk is stalled, unless the node is ending.
     pub(crate) fn before_sync(&self, is_ending: impl Fn() -> bool) -> Result<(), DiskError> {
-        stand_still(&self.asked.log_stalls, &is_ending);
+        block_while_set(&self.asked.log_stalls, &is_ending);
         let delay = Duration::from_micros(self.asked.log_delay.load(Ordering::Acquire));
         let began = Instant::now();
         while began.elapsed() < delay && !is_ending() {
@@ -130,7 +130,7 @@ impl Faults {
 
     /// Called in a turn. Waits while the node is stalled, unless it is ending.
     pub(crate) fn in_turn(&self, is_ending: impl Fn() -> bool) {
-        stand_still(&self.asked.paused, &is_ending);
+        block_while_set(&self.asked.paused, &is_ending);
         assert!(!self.asked.turn_panics.swap(false, Ordering::AcqRel), "by request");
     }
 
@@ -140,7 +140,7 @@ impl Faults {
     }
 }
 
-fn stand_still(is_asked: &AtomicBool, is_ending: &impl Fn() -> bool) {
+fn block_while_set(is_asked: &AtomicBool, is_ending: &impl Fn() -> bool) {
     while is_asked.load(Ordering::Acquire) && !is_ending() {
         thread::sleep(POLL_INTERVAL);
     }

@@ -18,7 +18,7 @@ impl SlowStepLogger {
     }
 
     /// Returns how long a step took that began at `began`. Logs a slow one, at most one a second.
-    pub(crate) fn took(&self, what: &'static str, began: Instant) -> Duration {
+    pub(crate) fn measure(&self, what: &'static str, began: Instant) -> Duration {
         let took = began.elapsed();
         if took >= self.slow
             && let Some(unnamed) = self.log_limit.check()

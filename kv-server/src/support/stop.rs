@@ -13,7 +13,7 @@ use std::{
 };
 
 use kv_core::{
-    bootstrap::how_to_replace,
+    bootstrap::replacement_advice,
     disk::{DiskError, DiskErrorKind},
     error::{Error, ErrorKind},
     log::LogError,
@@ -77,7 +77,7 @@ impl Failure {
     /// The message never recommends an older copy of the directory. A node that starts from one has forgotten votes and
     /// acknowledgements, and could help to lose acknowledged writes.
     pub(crate) fn damaged(what: impl fmt::Display) -> Self {
-        Self::new(Trouble::Damaged, format!("{what}. {CORRUPTION_ADVICE}. {}", how_to_replace(&"ID")))
+        Self::new(Trouble::Damaged, format!("{what}. {CORRUPTION_ADVICE}. {}", replacement_advice(&"ID")))
     }
 }
 
@@ -209,7 +209,7 @@ impl StopSignal {
     }
 
     /// Waits until the node is to end immediately.
-    pub(crate) async fn abrupt(&self) {
+    pub(crate) async fn until_abrupt(&self) {
         self.wait(|ending| matches!(ending, Some(Ending::Kill | Ending::Failed(_)))).await;
     }
 

@@ -13,7 +13,7 @@ use kv_core::types::NodeId;
 use tempfile::TempDir;
 use tokio::net::TcpSocket;
 
-use super::leftovers::left_there;
+use super::leftovers::read_previous_members;
 use crate::{
     config::{Config, Listeners, memory_budget::budget_bytes},
     net::{accept::listener, tls::Issued},
@@ -94,7 +94,7 @@ impl TestCluster {
             }
         };
 
-        let left = left_there(&data);
+        let left = read_previous_members(&data);
         let initial_members = (1..=nodes).map(|id| (NodeId(id), data.join(id.to_string())));
         let directories: BTreeMap<_, _> =
             initial_members.filter(|(id, _)| !left.removed.contains(id)).chain(left.joined.clone()).collect();
@@ -206,10 +206,10 @@ impl TestCluster {
         if slot.server.is_some() {
             return Err(Failure::new(Trouble::Configuration, format!("node {node} runs")));
         }
-        let http = slot.addresses.http.map(|address| bind_again("HTTP", address)).transpose()?;
+        let http = slot.addresses.http.map(|address| rebind("HTTP", address)).transpose()?;
         let listeners = Listeners {
-            peer: bind_again("peers", slot.addresses.peer)?,
-            client: bind_again("clients", slot.addresses.client)?,
+            peer: rebind("peers", slot.addresses.peer)?,
+            client: rebind("clients", slot.addresses.client)?,
             http,
         };
         slot.server = Some(Server::start_with(slot.config.clone(), listeners)?);
@@ -283,7 +283,7 @@ fn reserve(address: SocketAddr) -> Option<TcpSocket> {
     socket.set_reuseaddr(true).and_then(|()| socket.bind(address)).ok().map(|()| socket)
 }
 
-fn bind_again(what: &str, address: SocketAddr) -> Result<std::net::TcpListener, Failure> {
+fn rebind(what: &str, address: SocketAddr) -> Result<std::net::TcpListener, Failure> {
     for _ in 1..BIND_ATTEMPTS {
         match listener::bind(what, &address.to_string(), false) {
             Err(failure) if failure.trouble == Trouble::Address => thread::sleep(BIND_RETRY_DELAY),

@@ -13,7 +13,7 @@ use crate::disk::RealFiles;
 
 /// The nodes whose data an earlier cluster has left in a directory, with their own directories: those that joined it,
 /// and whether founding members were removed.
-pub(super) fn left_there(data: &Path) -> PreviousMembers {
+pub(super) fn read_previous_members(data: &Path) -> PreviousMembers {
     let mut left = PreviousMembers::default();
     let mut newest: Option<ShardMap> = None;
     for entry in fs::read_dir(data).into_iter().flatten().flatten() {

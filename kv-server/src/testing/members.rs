@@ -81,7 +81,7 @@ impl TestCluster {
                 self.nodes.insert(node, NodeSlot { config, addresses, server: Some(server), reserved: Vec::new() });
                 return Ok(node.0);
             }
-            say(unready, &mut told, &mut tell);
+            report_if_changed(unready, &mut told, &mut tell);
             sleep(POLL_INTERVAL).await;
         }
     }
@@ -100,7 +100,7 @@ impl TestCluster {
     /// If there is no such node.
     pub async fn drain_with(&self, node: u64, mut tell: impl FnMut(&str)) -> Result<(), Failure> {
         self.change_node(node, v1::Standing::Draining, &mut tell).await?;
-        self.until(&mut tell, |map| awaited(map, NodeId(node))).await;
+        self.until(&mut tell, |map| remaining_replicas(map, NodeId(node))).await;
         Ok(())
     }
 
@@ -120,7 +120,7 @@ impl TestCluster {
     pub async fn remove_with(&mut self, node: u64, mut tell: impl FnMut(&str)) -> Result<(), Failure> {
         self.change_node(node, v1::Standing::Leaving, &mut tell).await?;
         let id = NodeId(node);
-        self.until(&mut tell, |map| awaited(map, id)).await;
+        self.until(&mut tell, |map| remaining_replicas(map, id)).await;
         // It would end by itself once the others refuse it.
         if let Some(slot) = self.nodes.get_mut(&id) {
             slot.server = None;
@@ -150,7 +150,7 @@ impl TestCluster {
                 Err(error) if error.kind() == ErrorKind::Invalid => {
                     return Err(Failure::new(Trouble::Configuration, error.message().to_owned()));
                 }
-                Err(error) => say(Some(error.message().to_owned()), &mut told, tell),
+                Err(error) => report_if_changed(Some(error.message().to_owned()), &mut told, tell),
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -166,7 +166,7 @@ impl TestCluster {
             if let Some(map) = newest {
                 match awaited(&map) {
                     None => return,
-                    reason => say(reason, &mut told, tell),
+                    reason => report_if_changed(reason, &mut told, tell),
                 }
             }
             sleep(POLL_INTERVAL).await;
@@ -181,7 +181,7 @@ impl TestCluster {
 }
 
 /// Which replicas are still on a node or meant for it; `None` if there are none.
-fn awaited(map: &CheckedMap, node: NodeId) -> Option<String> {
+fn remaining_replicas(map: &CheckedMap, node: NodeId) -> Option<String> {
     let shards = map.map().shards.iter().map(|row| row.shard);
     let has_node = |shard: &ShardId| map.replicas_of(*shard).any(|place| place.node == node);
     let shards: Vec<_> = shards.filter(has_node).map(|shard| shard.to_string()).collect();
@@ -195,7 +195,7 @@ fn awaited(map: &CheckedMap, node: NodeId) -> Option<String> {
 }
 
 /// Tells a reason if it is not the last one.
-fn say(reason: Option<String>, told: &mut Option<String>, tell: &mut impl FnMut(&str)) {
+fn report_if_changed(reason: Option<String>, told: &mut Option<String>, tell: &mut impl FnMut(&str)) {
     if reason.is_some() && reason != *told {
         tell(reason.as_deref().unwrap_or_default());
         *told = reason;

@@ -64,7 +64,7 @@ impl Admin {
     /// # Errors
     /// Those of [`Client::status`](crate::Client::status).
     pub async fn checkup(&self) -> Result<Checkup> {
-        let cluster = self.backend.cluster(self.backend.end_of_call(None)).await?;
+        let cluster = self.backend.cluster(self.backend.call_deadline(None)).await?;
         let look = || async {
             query_all_nodes(cluster)
                 .await

@@ -49,7 +49,7 @@ fn status_of(node: u64, vitals: v1::Vitals, gathers_leaders: bool) -> v1::Status
 }
 
 /// The finding with this id, if nodes 1 to 3 have these vitals.
-fn found(id: &str, vitals: [v1::Vitals; 3], gathers_leaders: bool) -> Option<Finding> {
+fn finding_with_id(id: &str, vitals: [v1::Vitals; 3], gathers_leaders: bool) -> Option<Finding> {
     let mut answers: BTreeMap<NodeId, Answer> = BTreeMap::new();
     for (node, vitals) in (1..=3).zip(vitals) {
         let during = SystemTime::UNIX_EPOCH..SystemTime::UNIX_EPOCH;
@@ -61,26 +61,38 @@ fn found(id: &str, vitals: [v1::Vitals; 3], gathers_leaders: bool) -> Option<Fin
 }
 
 fn slow_node(reasons: [SlowReason; 3]) -> Option<Finding> {
-    found("slow-node", reasons.map(|reason| v1::Vitals { slow_reason: reason.into(), ..Default::default() }), false)
+    finding_with_id(
+        "slow-node",
+        reasons.map(|reason| v1::Vitals { slow_reason: reason.into(), ..Default::default() }),
+        false,
+    )
 }
 
 fn leader_busy(cores: [f64; 3], gathers_leaders: bool) -> Option<Finding> {
-    found("leader-busy", cores.map(|loop_cores| v1::Vitals { loop_cores, ..Default::default() }), gathers_leaders)
+    finding_with_id(
+        "leader-busy",
+        cores.map(|loop_cores| v1::Vitals { loop_cores, ..Default::default() }),
+        gathers_leaders,
+    )
 }
 
 fn indivisible_shard(shards: [Vec<u64>; 3]) -> Option<Finding> {
     let vitals = shards.map(|indivisible_shards| v1::Vitals { indivisible_shards, ..Default::default() });
-    found("indivisible-shard", vitals, false)
+    finding_with_id("indivisible-shard", vitals, false)
 }
 
 fn compaction_headroom(lacks: [bool; 3]) -> Option<Finding> {
-    found("merge-room", lacks.map(|lacks_merge_room| v1::Vitals { lacks_merge_room, ..Default::default() }), false)
+    finding_with_id(
+        "merge-room",
+        lacks.map(|lacks_merge_room| v1::Vitals { lacks_merge_room, ..Default::default() }),
+        false,
+    )
 }
 
 fn index_memory(used_mib: [u64; 3], limit_mib: u64) -> Option<Finding> {
     let index_bytes_max = limit_mib << 20;
     let vitals = used_mib.map(|mib| v1::Vitals { index_bytes: mib << 20, index_bytes_max, ..Default::default() });
-    found("index-memory", vitals, false)
+    finding_with_id("index-memory", vitals, false)
 }
 
 #[test]
@@ -106,7 +118,7 @@ fn nodes_that_are_slow_for_different_reasons_share_one_finding() {
 #[test]
 fn a_node_that_is_distant_on_purpose_is_no_finding() {
     let distant = v1::Vitals { slow_reason: SlowReason::Delay.into(), is_distant: true, ..Default::default() };
-    assert_eq!(found("slow-node", [distant, Default::default(), Default::default()], false), None);
+    assert_eq!(finding_with_id("slow-node", [distant, Default::default(), Default::default()], false), None);
 }
 
 #[test]
@@ -167,7 +179,7 @@ fn a_node_that_accepts_puts_without_compaction_headroom_is_reported() {
 #[test]
 fn a_full_disk_says_why_space_may_still_be_free() {
     let vitals = [true, false, false].map(|disk_full| v1::Vitals { disk_full, ..Default::default() });
-    let finding = found("disk-full", vitals, false).unwrap();
+    let finding = finding_with_id("disk-full", vitals, false).unwrap();
     assert_eq!(finding.severity, Severity::Critical);
     assert!(finding.advice.contains("kept for the merges"), "{finding:?}");
 }

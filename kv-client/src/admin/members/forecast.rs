@@ -68,12 +68,12 @@ impl Loss {
     /// Number of nodes that may fail before the shard stops, now and then.
     #[must_use]
     pub fn failures_survived(&self) -> (usize, usize) {
-        (survived(self.replicas), survived(self.left.len()))
+        (failures_tolerated(self.replicas), failures_tolerated(self.left.len()))
     }
 }
 
 /// Number of failures that a group of so many voters survives.
-fn survived(voters: usize) -> usize {
+fn failures_tolerated(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }
 
@@ -112,9 +112,9 @@ impl Forecast {
             forecast.silent.extend(silent);
 
             // Four replicas become three, so a shard is not crowded if three of its replicas lie in different zones.
-            let is_crowded = zones.survive_a_zone(&shard.planned_nodes())
+            let is_crowded = zones.survives_zone_loss(&shard.planned_nodes())
                 && zones.crowding_min(&planned, 3) > 1
-                && !zones.survive_a_zone(&planned);
+                && !zones.survives_zone_loss(&planned);
             if is_crowded {
                 forecast.crowded.push(shard.shard);
             }
@@ -166,8 +166,8 @@ impl fmt::Display for Forecast {
         }
         for ((replicas, left), shards) in groups {
             let names = shard_names(&shards);
-            let now = survived(replicas);
-            let then = survived(left);
+            let now = failures_tolerated(replicas);
+            let then = failures_tolerated(left);
             let (keeps, it_survives, has) =
                 if shards.len() == 1 { ("keeps", "it survives", "has") } else { ("keep", "they survive", "have") };
             write!(f, "\n{names} {keeps} {left} of {replicas} replicas, because no other node can take one")?;

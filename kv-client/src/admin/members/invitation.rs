@@ -26,7 +26,7 @@ pub struct Invitation {
 pub(crate) async fn invite(cluster: &Cluster, host: &str, deadline: Instant) -> Result<Invitation> {
     let asked = cluster.routing.members().into_iter().map(|node| async move {
         let late = || Error::not_applied(ErrorKind::Timeout, "no answer in time").with_outcome(Outcome::Unknown);
-        (node, timeout_at(deadline, tell(cluster, node, host)).await.unwrap_or_else(|_| Err(late())))
+        (node, timeout_at(deadline, send_invitation(cluster, node, host)).await.unwrap_or_else(|_| Err(late())))
     });
     let mut invitation = Invitation { through: Vec::new(), missed: BTreeMap::new() };
     for (node, results) in join_all(asked).await {
@@ -42,7 +42,7 @@ pub(crate) async fn invite(cluster: &Cluster, host: &str, deadline: Instant) -> 
     }
 }
 
-async fn tell(cluster: &Cluster, node: NodeId, host: &str) -> Result<()> {
+async fn send_invitation(cluster: &Cluster, node: NodeId, host: &str) -> Result<()> {
     let address = cluster.routing.address(node).unwrap_or_default();
     let channel = cluster.dialer.channel(&address).await;
     let channel =

@@ -29,7 +29,7 @@ impl Admin {
     /// # Errors
     /// If no node has confirmed the invitation. `Invalid` if the cluster has no TLS, or the text is no host.
     pub async fn invite(&self, host: &str) -> Result<Invitation> {
-        let deadline = self.backend.end_of_call(None);
+        let deadline = self.backend.call_deadline(None);
         invitation::invite(self.backend.cluster(deadline).await?, host, deadline).await
     }
 

@@ -11,7 +11,7 @@ use super::{
     submit::{Request, Submitter},
 };
 use crate::{
-    admin::{handle::Admin, status::ask_all},
+    admin::{handle::Admin, status::fetch_cluster_detail},
     api::{backend::TIMEOUT_MAX, operations::Call},
     model::error::Result,
 };
@@ -164,7 +164,7 @@ impl Wait<'_> {
 
         let mut following = ProgressTracker::new(goal);
         loop {
-            let progress = following.look(&ask_all(submitter.cluster).await?.layout)?;
+            let progress = following.check(&fetch_cluster_detail(submitter.cluster).await?.layout)?;
             tell(&progress);
             if progress.is_done() || !has_time() {
                 return Ok(progress);

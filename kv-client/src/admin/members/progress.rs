@@ -108,30 +108,30 @@ impl ProgressTracker {
     ///
     /// # Errors
     /// `Conflict` if a later operation has replaced it.
-    pub(crate) fn look(&mut self, layout: &Layout) -> Result<Progress> {
+    pub(crate) fn check(&mut self, layout: &Layout) -> Result<Progress> {
         let (is_done, steps) = match self.goal.clone() {
             Goal::Active(node) => {
                 let members = layout.members_of(node);
-                let named = layout.shards.iter().filter(|shard| members.iter().any(|member| shard.names(*member)));
+                let named = layout.shards.iter().filter(|shard| members.iter().any(|member| shard.involves(*member)));
                 let is_active = |member: &NodeId| layout.node(*member).is_none_or(|it| it.standing == Standing::Active);
                 (members.iter().all(is_active), named.filter_map(Shard::step).collect())
             }
             Goal::Accepted => (!layout.awaits_acceptance, Vec::new()),
-            Goal::Drained(node) => self.emptied(&layout.members_of(node), layout)?,
+            Goal::Drained(node) => self.drain_progress(&layout.members_of(node), layout)?,
             Goal::Removed(nodes) => {
                 let members: Vec<_> = nodes.into_iter().filter(|node| layout.node(*node).is_some()).collect();
-                let (is_empty, mut steps) = self.emptied(&members, layout)?;
+                let (is_empty, mut steps) = self.drain_progress(&members, layout)?;
                 if is_empty && !members.is_empty() {
                     steps.push(Step { shard: None, reason: Reason::Leaving { nodes: members.clone() } });
                 }
                 (members.is_empty(), steps)
             }
-            Goal::Placed(shard, nodes) => self.placed(layout.known_shard(shard)?, &nodes)?,
+            Goal::Placed(shard, nodes) => self.placement_progress(layout.known_shard(shard)?, &nodes)?,
             Goal::Split(shard, into, arc) => {
                 let shard = layout.known_shard(shard)?;
                 let is_cut = shard.arc != arc || into.is_some_and(|into| layout.shard(into).is_some());
                 if !is_cut && shard.splits_into.is_none() && (self.has_begun || shard.plan.is_some()) {
-                    return Err(replaced("to move the shard's replicas; split it afterwards"));
+                    return Err(superseded_error("to move the shard's replicas; split it afterwards"));
                 }
                 self.has_begun |= shard.splits_into.is_some();
                 let is_done = is_cut && shard.splits_into.is_none();
@@ -147,24 +147,24 @@ impl ProgressTracker {
     }
 
     /// Whether nodes that are to give up their replicas hold none any more, and the steps of the shards that they hold.
-    fn emptied(&mut self, nodes: &[NodeId], layout: &Layout) -> Result<(bool, Vec<Step>)> {
+    fn drain_progress(&mut self, nodes: &[NodeId], layout: &Layout) -> Result<(bool, Vec<Step>)> {
         let is_active = |node: &&NodeId| layout.node(**node).is_some_and(|node| node.standing.takes_replicas());
         let kept: Vec<_> = nodes.iter().filter(is_active).copied().collect();
         if self.has_begun && !kept.is_empty() {
-            return Err(replaced(&format!("{} to take replicas", node_names(&kept))));
+            return Err(superseded_error(&format!("{} to take replicas", node_names(&kept))));
         }
         self.has_begun |= kept.is_empty();
-        let named = layout.shards.iter().filter(|shard| nodes.iter().any(|node| shard.names(*node)));
+        let named = layout.shards.iter().filter(|shard| nodes.iter().any(|node| shard.involves(*node)));
         let steps: Vec<_> = named.map(step).collect();
         Ok((self.has_begun && steps.is_empty(), steps))
     }
 
-    fn placed(&mut self, shard: &Shard, nodes: &[NodeId]) -> Result<(bool, Vec<Step>)> {
+    fn placement_progress(&mut self, shard: &Shard, nodes: &[NodeId]) -> Result<(bool, Vec<Step>)> {
         let is_same = |others: &[NodeId]| others.len() == nodes.len() && others.iter().all(|node| nodes.contains(node));
         let is_planned = is_same(&shard.planned_nodes());
         if self.has_begun && !is_planned {
             let name = shard_names(&[shard.shard]);
-            return Err(replaced(&format!("replicas of {name} on {}", node_names(&shard.planned_nodes()))));
+            return Err(superseded_error(&format!("replicas of {name} on {}", node_names(&shard.planned_nodes()))));
         }
         self.has_begun |= is_planned;
         let is_done = is_planned && shard.plan.is_none();
@@ -185,7 +185,7 @@ fn step(shard: &Shard) -> Step {
     shard.step().unwrap_or(Step { shard: Some(shard.shard), reason: Reason::Queued })
 }
 
-fn replaced(by: &str) -> Error {
+fn superseded_error(by: &str) -> Error {
     let message = format!("a later operation has replaced this one: it wants {by}");
     Error::not_applied(ErrorKind::Conflict, message)
 }

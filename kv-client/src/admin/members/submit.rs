@@ -17,7 +17,7 @@ use crate::{
     admin::{
         format::{node_names, shard_names},
         status::{
-            ask_all,
+            fetch_cluster_detail,
             layout::{Layout, Shard, Standing, invalid},
         },
     },
@@ -61,13 +61,16 @@ pub(crate) struct Submitter<'a> {
 impl Submitter<'_> {
     /// Submits an operation. Returns the state to which it leads.
     pub(crate) async fn submit(&self, what: &Request) -> Result<Goal> {
-        let layout = ask_all(self.cluster).await?.layout;
+        let layout = fetch_cluster_detail(self.cluster).await?.layout;
         // Every version hands leaderships over.
         if !matches!(what, Request::TransferLeadership { .. }) {
             layout.check_level()?;
         }
-        self.give_by(&layout, what).await.map_err(|error| {
-            if !error.is_transient() || layout.can_change() || matches!(what, Request::TransferLeadership { .. }) {
+        self.submit_with_layout(&layout, what).await.map_err(|error| {
+            if !error.is_transient()
+                || layout.supports_membership_changes()
+                || matches!(what, Request::TransferLeadership { .. })
+            {
                 return error;
             }
             let cause = "the nodes have not agreed on their version yet, which takes a minute after an upgrade";
@@ -75,7 +78,7 @@ impl Submitter<'_> {
         })
     }
 
-    async fn give_by(&self, layout: &Layout, what: &Request) -> Result<Goal> {
+    async fn submit_with_layout(&self, layout: &Layout, what: &Request) -> Result<Goal> {
         match what {
             Request::Accept => self.send(&AdminOperation::Accept).await.map(|()| Goal::Accepted),
             Request::Drain(node) => {
@@ -85,19 +88,19 @@ impl Submitter<'_> {
                 self.set_member_state(*node, Wanted::Draining).await?;
                 Ok(Goal::Drained(*node))
             }
-            Request::CancelDrain(node) => self.take_back(layout, *node).await,
+            Request::CancelDrain(node) => self.cancel_drain(layout, *node).await,
             Request::Remove { nodes, allows_fewer } => self.remove(layout, nodes, *allows_fewer).await,
 
             Request::Move { shard, from, to } => {
-                takes_replica(layout, *shard, *to)?;
-                let nodes = self.place(layout, *shard, |shard| moved(shard, *from, *to)).await?;
+                check_accepts_replica(layout, *shard, *to)?;
+                let nodes = self.place(layout, *shard, |shard| nodes_after_move(shard, *from, *to)).await?;
                 Ok(Goal::Placed(*shard, nodes))
             }
             Request::Place { shard, nodes } => {
                 let known = layout.known_shard(*shard)?.planned_nodes();
                 let new = nodes.iter().filter(|node| !known.contains(node));
-                new.copied().try_for_each(|node| takes_replica(layout, *shard, node))?;
-                check_once(nodes)?;
+                new.copied().try_for_each(|node| check_accepts_replica(layout, *shard, node))?;
+                check_no_duplicates(nodes)?;
                 let nodes = self.place(layout, *shard, |_| Ok(nodes.clone())).await?;
                 Ok(Goal::Placed(*shard, nodes))
             }
@@ -115,12 +118,12 @@ impl Submitter<'_> {
         self.send(&AdminOperation::SetMemberState { node, standing }).await
     }
 
-    async fn take_back(&self, layout: &Layout, node: NodeId) -> Result<Goal> {
+    async fn cancel_drain(&self, layout: &Layout, node: NodeId) -> Result<Goal> {
         let was_to_go = matches!(layout.member(node)?.standing, Standing::Draining | Standing::Leaving);
         self.set_member_state(node, Wanted::Active).await?;
         // From level 3 on the cluster withdraws these plans by itself, in the same entry.
         if was_to_go && layout.level < Level::PLAN_WITHDRAWAL.0 {
-            let layout = ask_all(self.cluster).await?.layout;
+            let layout = fetch_cluster_detail(self.cluster).await?.layout;
             let drops = |shard: &Shard| shard.nodes().contains(&node) && !shard.planned_nodes().contains(&node);
             for shard in layout.shards.iter().filter(|shard| drops(shard)) {
                 let nodes_of = |shard: &Shard| Ok(if drops(shard) { shard.nodes() } else { shard.planned_nodes() });
@@ -188,7 +191,7 @@ impl Submitter<'_> {
             };
 
             // The shard may have changed since the client looked. If it has not, the same plan would be refused again.
-            let now = ask_all(self.cluster).await?.layout.known_shard(shard)?.clone();
+            let now = fetch_cluster_detail(self.cluster).await?.layout.known_shard(shard)?.clone();
             plans += 1;
             if (now.epoch, &now.plan) == (known.epoch, &known.plan) || plans == PLANS_MAX {
                 return Err(refused);
@@ -214,7 +217,7 @@ impl Submitter<'_> {
         match self.send(&AdminOperation::Split { shard, epoch }).await {
             // A second attempt is refused if the first was taken, though its answer was lost.
             Err(error) if error.outcome() == Outcome::Unknown => {
-                let layout = ask_all(self.cluster).await?.layout;
+                let layout = fetch_cluster_detail(self.cluster).await?.layout;
                 let now = layout.known_shard(shard)?;
                 if now.splits_into.is_some() || now.arc != known.arc { Ok(goal) } else { Err(error) }
             }
@@ -233,7 +236,7 @@ impl Submitter<'_> {
         if !standing.takes_replicas() {
             return Err(invalid(format!("node {to} is {}, and takes no leaderships", standing.name())));
         }
-        if layout.can_change() {
+        if layout.supports_membership_changes() {
             let to_first = |shard: &Shard| {
                 let mut nodes = shard.planned_nodes();
                 nodes.sort_by_key(|node| *node != to);
@@ -250,7 +253,7 @@ impl Submitter<'_> {
 }
 
 /// The nodes of a shard with one in the place of another.
-fn moved(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
+fn nodes_after_move(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
     let mut nodes = shard.planned_nodes();
     match (nodes.iter().position(|node| *node == from), nodes.contains(&to)) {
         // The operation was submitted before.
@@ -260,7 +263,7 @@ fn moved(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
             let name = shard_names(&[shard.shard]);
             return Err(invalid(format!(
                 "node {to} has a replica of {name} already; it has replicas on {}",
-                on(shard)
+                describe_placement(shard)
             )));
         }
         (Some(place), false) => nodes[place] = to,
@@ -270,17 +273,20 @@ fn moved(shard: &Shard, from: NodeId, to: NodeId) -> Result<Vec<NodeId>> {
 
 fn no_replica(shard: &Shard, node: NodeId) -> Error {
     let name = shard_names(&[shard.shard]);
-    invalid(format!("node {node} has no replica of {name}, or is to lose it; it has replicas on {}", on(shard)))
+    invalid(format!(
+        "node {node} has no replica of {name}, or is to lose it; it has replicas on {}",
+        describe_placement(shard)
+    ))
 }
 
-fn on(shard: &Shard) -> String {
+fn describe_placement(shard: &Shard) -> String {
     node_names(&shard.planned_nodes())
 }
 
-fn takes_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {
+fn check_accepts_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {
     let member = layout.member(node)?;
     let known = layout.known_shard(shard)?;
-    if !known.names(node) && !member.has_free_space_for(known) {
+    if !known.involves(node) && !member.has_free_space_for(known) {
         return Err(invalid(format!(
             "the disk of node {node} has no room for shard {shard}; free some, or name another node"
         )));
@@ -291,7 +297,7 @@ fn takes_replica(layout: &Layout, shard: ShardId, node: NodeId) -> Result<()> {
     }
 }
 
-fn check_once(nodes: &[NodeId]) -> Result<()> {
+fn check_no_duplicates(nodes: &[NodeId]) -> Result<()> {
     if nodes.is_empty() {
         return Err(invalid("a shard needs a replica on one node at least".to_owned()));
     }

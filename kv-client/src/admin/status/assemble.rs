@@ -50,7 +50,7 @@ impl Layout {
                 asked_at: responses.get(&node.node).map(|responses| responses.address.clone()).unwrap_or_default(),
                 report,
                 commit: answer.map(|answer| answer.status.commit.clone()).filter(|commit| !commit.is_empty()),
-                is_heard: is_heard(node.node, groups.values()),
+                is_heard: has_leader_contact(node.node, groups.values()),
                 is_unreachable: is_unreachable(node.node, map, &answers),
                 is_slow: answer
                     .and_then(|answer| answer.status.vitals.as_ref())
@@ -145,7 +145,7 @@ fn member_state(map: &ShardMap, node: NodeId) -> Standing {
 }
 
 /// Whether any leader that answers hears the node.
-fn is_heard<'a>(node: NodeId, groups: impl Iterator<Item = &'a Group<'a>>) -> Option<bool> {
+fn has_leader_contact<'a>(node: NodeId, groups: impl Iterator<Item = &'a Group<'a>>) -> Option<bool> {
     let followers = groups.filter_map(|group| group.leading).flat_map(|leading| &leading.followers);
     followers.filter(|follower: &&v1::FollowerStatus| follower.node == node.0).map(|follower| follower.active).max()
 }

@@ -58,9 +58,11 @@ impl<'a> Group<'a> {
             return match set {
                 Some(wanted) if planned.len() > wanted => Some(Reason::Queued),
                 Some(wanted) if planned.len() < wanted && layout.active_hosts() >= wanted => {
-                    Some(unplanned(shard, layout))
+                    Some(unplanned_reason(shard, layout))
                 }
-                _ => (!layout.awaits_acceptance && layout.is_spread_due(shard)).then(|| unplanned(shard, layout)),
+                _ => {
+                    (!layout.awaits_acceptance && layout.is_spread_due(shard)).then(|| unplanned_reason(shard, layout))
+                }
             };
         }
 
@@ -79,7 +81,7 @@ impl<'a> Group<'a> {
             return Some(Reason::Splitting { into, copying: shard.copying.clone() });
         }
 
-        let Some(plan) = &shard.plan else { return Some(unplanned(shard, layout)) };
+        let Some(plan) = &shard.plan else { return Some(unplanned_reason(shard, layout)) };
         Some(match (self.leading, self.leader) {
             (Some(leading), _) => in_progress_reason(shard, plan, leading, layout),
             (None, leader) => Reason::Silent { nodes: leader.into_iter().collect() },
@@ -88,7 +90,7 @@ impl<'a> Group<'a> {
 }
 
 /// The reason why the cluster has not planned a change that is due.
-fn unplanned(shard: &Shard, layout: &Layout) -> Reason {
+fn unplanned_reason(shard: &Shard, layout: &Layout) -> Reason {
     let nodes = shard.nodes();
     let stays = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing.takes_replicas());
     let staying: Vec<_> = nodes.iter().copied().filter(stays).collect();

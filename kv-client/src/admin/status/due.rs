@@ -18,7 +18,7 @@ impl Layout {
             _ => format!("a node that is silent for {} minutes of an hour is replaced", outlook.repair_minutes),
         }];
         plan.extend(outlook.split_bytes.map(|bytes| format!("a shard of more than {} is split", size(bytes))));
-        let mut due = self.due();
+        let mut due = self.due_changes();
         if self.awaits_acceptance {
             due.extend(self.moves_after_acceptance());
         }
@@ -34,8 +34,8 @@ impl Layout {
 
     /// Sentences about the things that wait and are no step of a shard.
     pub(super) fn pending(&self) -> Vec<String> {
-        let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling(node)).collect();
-        pending.extend(self.due());
+        let mut pending: Vec<_> = self.nodes.iter().filter_map(|node| self.filling_obstacle(node)).collect();
+        pending.extend(self.due_changes());
         if self.awaits_acceptance {
             pending.push(
                 "the cluster does not replace nodes or split shards by itself yet: see `kv node list --plan`"
@@ -46,17 +46,17 @@ impl Layout {
     }
 
     /// The reason why a node that is being filled gets nothing.
-    fn filling(&self, node: &Node) -> Option<String> {
+    fn filling_obstacle(&self, node: &Node) -> Option<String> {
         if node.standing != Standing::Filling {
             return None;
         }
         let lacking: Vec<_> =
-            self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.names(node.node)).collect();
+            self.shards.iter().filter(|shard| shard.arc.is_some() && !shard.involves(node.node)).collect();
         let is_full = !lacking.is_empty() && !lacking.iter().any(|shard| node.has_free_space_for(shard));
         is_full.then(|| format!("node {} waits: too little disk is free for a further replica", node.node))
     }
 
-    fn due(&self) -> Vec<String> {
+    fn due_changes(&self) -> Vec<String> {
         let Some(outlook) = &self.outlook else { return Vec::new() };
         let mut due: Vec<_> = self
             .nodes

@@ -232,7 +232,7 @@ impl Shard {
     }
 
     /// Whether a node has a replica, is to have one, or still has to remove one.
-    pub(crate) fn names(&self, node: NodeId) -> bool {
+    pub(crate) fn involves(&self, node: NodeId) -> bool {
         let planned = self.plan.iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
         self.replicas.iter().chain(planned).any(|replica| replica.node == node)
     }
@@ -279,7 +279,7 @@ impl Layout {
     }
 
     /// Whether the members of the cluster can change.
-    pub(crate) fn can_change(&self) -> bool {
+    pub(crate) fn supports_membership_changes(&self) -> bool {
         self.level >= LEVEL_OF_MEMBERS
     }
 
@@ -287,7 +287,7 @@ impl Layout {
     /// `Unsupported` if nodes must be upgraded before the members of the cluster can change.
     pub(crate) fn check_level(&self) -> Result<()> {
         let old: Vec<_> = self.nodes.iter().filter(|node| node.is_too_old == Some(true)).collect();
-        if self.can_change() || old.is_empty() {
+        if self.supports_membership_changes() || old.is_empty() {
             return Ok(());
         }
         let nodes: Vec<_> = old.iter().map(|node| node.node).collect();

@@ -105,17 +105,17 @@ const MAPS_MAX: usize = 4;
 ///
 /// # Errors
 /// `Denied` if a node denies the status, and none gives it.
-pub(crate) async fn ask_all(cluster: &Cluster) -> Result<ClusterDetail, Error> {
+pub(crate) async fn fetch_cluster_detail(cluster: &Cluster) -> Result<ClusterDetail, Error> {
     query_all_nodes(cluster).await.map(|(map, responses)| detail(cluster.routing.cluster(), &map, &responses))
 }
 
-/// The newest map and the answers for [`ask_all`].
+/// The newest map and the answers for [`fetch_cluster_detail`].
 pub(super) async fn query_all_nodes(cluster: &Cluster) -> Result<(ShardMap, BTreeMap<NodeId, NodeQueryResult>), Error> {
     let routing = &cluster.routing;
     let mut map = routing.router().map().cloned().unwrap_or_default();
     let mut responses = BTreeMap::new();
     for _ in 0..MAPS_MAX {
-        ask_nodes(cluster, &map, &mut responses).await;
+        query_nodes(cluster, &map, &mut responses).await;
         let maps = responses.values().filter_map(|responses| responses.answer.as_ref().ok()?.map.as_ref());
         let newest = maps.filter(|newer| newer.version > map.version.0).max_by_key(|newer| newer.version);
         let Some(newer) = newest.cloned() else { break };
@@ -151,7 +151,7 @@ fn is_from(member: &NodeDescription, status: &v1::StatusResponse) -> bool {
 }
 
 /// Asks the nodes of a map that were not asked yet, or did not answer at another address than their present one.
-async fn ask_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap<NodeId, NodeQueryResult>) {
+async fn query_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap<NodeId, NodeQueryResult>) {
     let addresses = map.nodes.iter().map(|node| (node.node, cluster.routing.address(node.node).unwrap_or_default()));
     let is_known = |node: &NodeId, address: &str| {
         responses
@@ -159,12 +159,12 @@ async fn ask_nodes(cluster: &Cluster, map: &ShardMap, responses: &mut BTreeMap<N
             .is_some_and(|responses: &NodeQueryResult| responses.answer.is_ok() || responses.address == address)
     };
     let asked = addresses.filter(|(node, address)| !is_known(node, address)).map(|(node, address)| async move {
-        let answer = ask(&address, &cluster.dialer).await;
+        let answer = query_node(&address, &cluster.dialer).await;
         let is_denied = matches!(answer, Err(NotConnected::Denied(_)));
         // It may have moved. Only operations on keys would find that out, and a monitor sends none.
         if !answer.as_ref().is_ok_and(|answer| answer.status.node == node.0)
             && let Some(announced) = map.node(node).map(|node| node.client_address.clone()).filter(|it| *it != address)
-            && let Ok(there) = ask(&announced, &cluster.dialer).await
+            && let Ok(there) = query_node(&announced, &cluster.dialer).await
             && there.status.node == node.0
             && there.status.cluster == cluster.routing.cluster().0.to_be_bytes()[..]
         {
@@ -223,13 +223,13 @@ fn shard(shard: ShardId, places: &[NodeId], replicas: &BTreeMap<(ShardId, NodeId
             .map(|(node, said)| ReplicaStatus {
                 node,
                 report: said.map(|said| replica(said, commit)),
-                followed: leading.and_then(|leading| followed(leading, node)),
+                followed: leading.and_then(|leading| follower_progress(leading, node)),
             })
             .collect(),
     }
 }
 
-fn followed(leading: &v1::ShardStatus, node: NodeId) -> Option<Followed> {
+fn follower_progress(leading: &v1::ShardStatus, node: NodeId) -> Option<Followed> {
     let follower = leading.followers.iter().find(|follower| follower.node == node.0)?;
     Some(Followed { matched: follower.matched, active: follower.active, snapshot: follower.snapshot })
 }
@@ -253,7 +253,7 @@ fn replica(said: &v1::ShardStatus, commit: u64) -> ReplicaReport {
     }
 }
 
-async fn ask(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotConnected> {
+async fn query_node(address: &str, dialer: &Dialer) -> Result<NodeResponse, NotConnected> {
     if address.is_empty() {
         return Err(NotConnected::Unreachable("it has not announced an address for clients".to_owned()));
     }

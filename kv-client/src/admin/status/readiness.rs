@@ -76,6 +76,7 @@ impl Layout {
         };
         let nodes: Vec<_> = self.nodes.iter().filter(is_fit).map(|node| node.node).collect();
         let hosts = Vec::from_iter(nodes.iter().map(|node| self.host_of(*node)).collect::<BTreeSet<_>>());
-        voters.iter().all(|voter| nodes.contains(voter)) && self.zones().better(shard.shard, &voters, &hosts).is_some()
+        voters.iter().all(|voter| nodes.contains(voter))
+            && self.zones().next_improvement(shard.shard, &voters, &hosts).is_some()
     }
 }

@@ -18,7 +18,7 @@ use tonic::{Code, Request, Response, Status, transport::Channel};
 use self::rights::{Limits, Rights};
 use super::{
     handle::Admin,
-    status::{ask_all, report::ClusterStatus},
+    status::{fetch_cluster_detail, report::ClusterStatus},
 };
 use crate::{
     api::backend::TIMEOUT_MAX,
@@ -214,7 +214,7 @@ impl Admin {
     ) -> Result<A> {
         let patience = self.backend.deadline().min(TIMEOUT_MAX);
         let cluster = self.backend.cluster(Instant::now() + patience).await?;
-        let nodes = match ask_all(cluster).await {
+        let nodes = match fetch_cluster_detail(cluster).await {
             Ok(detail) => nodes_to_ask(&detail.status),
             // The denial of the call itself names the right that it needs.
             Err(_) => cluster.routing.members().into_iter().collect(),

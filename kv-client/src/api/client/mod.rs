@@ -313,7 +313,7 @@ impl Client {
     /// # Errors
     /// That of a release that has failed in the last 30 s; `Timeout` after the client's deadline.
     pub async fn close(&self) -> Result<()> {
-        self.backend.releases().finish(self.backend.end_of_call(None)).await
+        self.backend.releases().finish(self.backend.call_deadline(None)).await
     }
 
     /// The id of the cluster, for [`ClientBuilder::cluster`](crate::ClientBuilder::cluster).
@@ -321,7 +321,7 @@ impl Client {
     /// # Errors
     /// As [`Client::status`].
     pub async fn cluster_id(&self) -> Result<ClusterId> {
-        Ok(self.backend.cluster(self.backend.end_of_call(None)).await?.routing.cluster())
+        Ok(self.backend.cluster(self.backend.call_deadline(None)).await?.routing.cluster())
     }
 
     /// The counts and the size of the [near-caches](crate::ClientBuilder::near_cache), added up. All are 0 for a client without one.

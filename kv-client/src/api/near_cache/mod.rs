@@ -130,7 +130,7 @@ impl NearCache {
         if let Some((key, _)) = cached
             && let Ok(Answer::Read(read)) = &answer
         {
-            let mut guarded = self.current();
+            let mut guarded = self.lock_and_validate();
             if guarded.gaps == gaps {
                 guarded.state.fill(key.as_bytes(), read);
             }
@@ -141,9 +141,9 @@ impl NearCache {
     fn read(self: &Arc<Self>, key: &Key, bound: Duration) -> Option<Read> {
         let key = key.as_bytes();
         let bound_micros = u64::try_from(bound.as_micros()).unwrap_or(u64::MAX);
-        let Inner { state, clock, tasks, gaps } = &mut *self.current();
+        let Inner { state, clock, tasks, gaps } = &mut *self.lock_and_validate();
         let now = clock.now();
-        if let Some(first) = state.want(key, bound_micros, now) {
+        if let Some(first) = state.record_demand(key, bound_micros, now) {
             while tasks.try_join_next().is_some() {}
             tasks.spawn_on(follow(self.clone(), first, *gaps), &self.cluster.runtime());
         }
@@ -151,13 +151,13 @@ impl NearCache {
     }
 
     /// No promise needs this. But without it, a client would miss its own write far more often than a replica does.
-    fn wrote(&self, key: &Key) {
+    fn invalidate_after_write(&self, key: &Key) {
         if self.range.contains(key.as_bytes()) {
             self.lock().state.invalidate(key.as_bytes());
         }
     }
 
-    async fn ask(&self, Query { arc, after, .. }: Query) -> Reply {
+    async fn run_query(&self, Query { arc, after, .. }: Query) -> Reply {
         let request =
             ChangesRequest { range: self.range.clone(), arc, after, generation: None, unlisted: None, keys_only: true };
         match self.cluster.changes(&request, Instant::now() + DEADLINE_DEFAULT).await {
@@ -175,13 +175,13 @@ impl NearCache {
     }
 
     /// Locks the cache, and empties it if the cluster may have been restored.
-    fn current(&self) -> MutexGuard<'_, Inner> {
+    fn lock_and_validate(&self) -> MutexGuard<'_, Inner> {
         let mut guarded = self.lock();
         let gaps = self.cluster.routing.gaps();
         if std::mem::replace(&mut guarded.gaps, gaps) != gaps {
             // The tasks may have ended with their runtime, so the next reads start new ones.
             guarded.tasks = JoinSet::new();
-            guarded.state.start_over();
+            guarded.state.reset();
         }
         guarded
     }
@@ -201,13 +201,13 @@ impl fmt::Debug for NearCache {
 async fn follow(near: Arc<NearCache>, first: Position, gaps_before: u64) {
     loop {
         let step = {
-            let Inner { state, clock, gaps, .. } = &mut *near.current();
+            let Inner { state, clock, gaps, .. } = &mut *near.lock_and_validate();
             if *gaps == gaps_before { state.next(first, clock.now()) } else { Step::End }
         };
         match step {
             Step::Ask(question) => {
-                let reply = near.ask(question).await;
-                let Inner { state, clock, gaps, .. } = &mut *near.current();
+                let reply = near.run_query(question).await;
+                let Inner { state, clock, gaps, .. } = &mut *near.lock_and_validate();
                 if *gaps == gaps_before {
                     state.handle_reply(question, reply, clock.now());
                 }

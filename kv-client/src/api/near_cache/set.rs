@@ -46,16 +46,16 @@ impl NearCaches {
     }
 
     /// Whether the operation gets or writes a key under one of the prefixes. Any other may bypass the caches.
-    pub(crate) fn concern(&self, operation: &Operation) -> bool {
+    pub(crate) fn applies_to(&self, operation: &Operation) -> bool {
         match operation {
-            Operation::Get { key, .. } => self.cover(key),
-            Operation::Write(write) => self.cover(&write.key),
-            Operation::Transact(transaction) => transaction.written_keys().any(|key| self.cover(key)),
+            Operation::Get { key, .. } => self.covers(key),
+            Operation::Write(write) => self.covers(&write.key),
+            Operation::Transact(transaction) => transaction.written_keys().any(|key| self.covers(key)),
             Operation::Page { .. } | Operation::WaitDurable(_) | Operation::AwaitMessages(_) => false,
         }
     }
 
-    fn cover(&self, key: &Key) -> bool {
+    fn covers(&self, key: &Key) -> bool {
         self.caches.iter().any(|cache| cache.range.contains(key.as_bytes()))
     }
 
@@ -74,7 +74,7 @@ impl NearCaches {
         }
 
         // The call takes the operation, so the keys that it writes are noted first.
-        let is_cached = |key: &&Key| self.cover(key);
+        let is_cached = |key: &&Key| self.covers(key);
         let (one, several) = match &operation {
             Operation::Write(write) => (Some(&write.key).filter(is_cached).cloned(), Vec::new()),
             Operation::Transact(transaction) => (None, transaction.written_keys().filter(is_cached).cloned().collect()),
@@ -83,7 +83,7 @@ impl NearCaches {
 
         let answer = cluster.run(operation, claims, deadline).await;
         for key in one.iter().chain(&several) {
-            self.caches.iter().for_each(|cache| cache.wrote(key));
+            self.caches.iter().for_each(|cache| cache.invalidate_after_write(key));
         }
         answer
     }

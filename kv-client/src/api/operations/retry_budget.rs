@@ -26,7 +26,7 @@ impl RetryBudget {
     }
 
     /// Notes the answer to a write that began then.
-    pub(crate) fn wrote(&mut self, began: Instant) {
+    pub(crate) fn record_write(&mut self, began: Instant) {
         self.slowest = self.slowest.max(began.elapsed());
     }
 

@@ -120,7 +120,7 @@ impl<'a, E: From<Error>> Update<'a, E> {
                 Err(error) => return Err(error.into()),
             };
 
-            budget.wrote(sent);
+            budget.record_write(sent);
             let backoff = conflict_backoff(conflicts);
             conflicts += 1;
             if !budget.has_time_after(backoff) {

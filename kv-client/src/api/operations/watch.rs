@@ -83,7 +83,7 @@ impl Watch {
             ));
         }
         let start = match self.after {
-            Some(token) => Start::After(token.place()?),
+            Some(token) => Start::After(token.decode()?),
             None if self.initial => Start::Initial,
             None => Start::Now,
         };
@@ -183,7 +183,7 @@ impl Watching {
         WatchToken::of(&self.place)
     }
 
-    fn next_of_the_news(&mut self) -> Option<Event> {
+    fn next_buffered_event(&mut self) -> Option<Event> {
         let event = self.events.pop_front()?;
         match self.behind.take_if(|_| self.events.is_empty()) {
             Some(behind) => self.place = behind,
@@ -198,7 +198,7 @@ impl Stream for Watching {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         loop {
-            if let Some(event) = self.next_of_the_news() {
+            if let Some(event) = self.next_buffered_event() {
                 return Poll::Ready(Some(Ok(event)));
             }
             let Some((news, behind)) = ready!(self.feed.poll_next_unpin(context)?) else { return Poll::Ready(None) };

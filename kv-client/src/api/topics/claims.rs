@@ -129,11 +129,11 @@ impl Claims {
     /// As [`Consume::claim`]. After an error that [may pass](crate::Error::may_pass), claim again.
     pub async fn claim(&mut self, count: usize, wait: Duration) -> Result<Vec<Delivery>> {
         check_count(count)?;
-        let end = self.claimer.group.topic.client().backend.end_of_call(Some(wait));
+        let end = self.claimer.group.topic.client().backend.call_deadline(Some(wait));
 
         // Without time for the leaders to report new messages, it has to look for them.
         if wait < Duration::from_millis(1) {
-            self.look().await?;
+            self.poll_partitions().await?;
         }
         self.claim_unless(count, until(end)).await
     }
@@ -145,7 +145,7 @@ impl Claims {
     pub async fn claim_unless(&mut self, count: usize, stop: impl Future<Output = ()>) -> Result<Vec<Delivery>> {
         check_count(count)?;
         if let Some(number) = self.claiming.take() {
-            self.turns.again(number);
+            self.turns.requeue(number);
         }
 
         let mut stop = pin!(stop);
@@ -192,12 +192,12 @@ impl Claims {
 
         let mut claims =
             Self { claimer, turns: PartitionScheduler::default(), count: batch, claiming: None, futile_claims: 0 };
-        claims.look().await?;
+        claims.poll_partitions().await?;
         Ok(claims)
     }
 
     /// Reads which partitions have messages for the group, and begins the turns anew.
-    async fn look(&mut self) -> Result<()> {
+    async fn poll_partitions(&mut self) -> Result<()> {
         let mut numbers: Vec<_> = (0..self.claimer.layout.partitions.len()).collect();
         fastrand::shuffle(&mut numbers);
         let found = try_join_all(numbers.iter().map(|number| self.claimer.join(*number))).await?;
@@ -205,7 +205,7 @@ impl Claims {
         self.turns = PartitionScheduler::default();
         self.claiming = None;
         for (number, may_have_more) in numbers.into_iter().zip(found) {
-            self.give_back(number, may_have_more);
+            self.return_partition(number, may_have_more);
         }
         Ok(())
     }
@@ -226,14 +226,14 @@ impl Claims {
 
         // After a failure it waits too, so that a shard without a leader does not hold up the other partitions.
         self.claiming = None;
-        self.give_back(number, matches!(claimed, Ok((_, true))));
+        self.return_partition(number, matches!(claimed, Ok((_, true))));
         Ok(claimed?.0)
     }
 
-    fn give_back(&mut self, number: usize, may_have_more: bool) {
+    fn return_partition(&mut self, number: usize, may_have_more: bool) {
         let Claimer { group, name, layout, .. } = &*self.claimer;
         if may_have_more {
-            self.turns.again(number);
+            self.turns.requeue(number);
         } else {
             let awaited = Awaited::Claimable(name.clone());
             self.turns.wait(&group.topic, layout, number, awaited, self.count as u32, None);

@@ -66,7 +66,7 @@ impl Consume {
     /// # Errors
     /// As [`Topic::consume`]. Messages of a failed claim come again after their visibility time.
     pub async fn claim(self, wait: Duration) -> Result<Vec<Delivery>> {
-        let end = self.group.topic.client().backend.end_of_call(Some(wait));
+        let end = self.group.topic.client().backend.call_deadline(Some(wait));
         let count = self.batch;
         let mut claims = Claims::join(self).await?;
         claims.claim_unless(count, until(end)).await

@@ -19,7 +19,7 @@ use kv_core::{
 
 use super::{
     BATCH_MAX, CONCURRENT_READS_MAX, Group, Message, invalid,
-    lifecycle::{Layout, unless},
+    lifecycle::{Layout, ignore_error},
     name_of, partial_failure,
 };
 use crate::model::error::{ErrorKind, Result};
@@ -141,7 +141,7 @@ impl Group {
         // who may only read does without it.
         if group.pending.iter().any(|pending| (1..=pending.attempts).contains(&head.limits.attempts_max)) {
             let claim = TopicAction::Claim { group: name.clone(), count: 0, visibility: Ttl::clamped(1) };
-            unless(ErrorKind::Denied, self.topic.run(partition, topic_id, claim).await)?;
+            ignore_error(ErrorKind::Denied, self.topic.run(partition, topic_id, claim).await)?;
             group = self.topic.read_group(partition, &name).await?;
         }
         Ok(Some(group.dead.from(0).collect()))

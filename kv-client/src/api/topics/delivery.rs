@@ -97,7 +97,7 @@ impl Delivery {
     /// As [`Self::ack`].
     pub async fn fail(&self, nack: impl Into<Nack>) -> Result<()> {
         let nack = nack.into();
-        self.end(self.group.ending_of(&nack).await?).await
+        self.end(self.group.disposition_for(&nack).await?).await
     }
 
     /// Gives the message back, for another attempt after this pause. After the last attempt it is dead at once.
@@ -123,7 +123,7 @@ impl Delivery {
     /// # Errors
     /// As [`Self::ack`].
     pub async fn extend(&self, time: Duration) -> Result<()> {
-        self.group.end_together(&[self.id], &Disposition::of(Verdict::Extend(time))?).await
+        self.group.settle_batch(&[self.id], &Disposition::of(Verdict::Extend(time))?).await
     }
 
     /// Keeps the message for as long as this future is polled: it extends the visibility time after each third, and
@@ -167,13 +167,13 @@ impl Delivery {
     }
 
     /// Whether its visibility time is nearly over, as after an outage.
-    pub(super) fn is_running_out(&self) -> bool {
+    pub(super) fn is_expiring(&self) -> bool {
         !self.is_settling() && self.age() > self.lease.visibility / 4 * 3
     }
 
     async fn end(&self, ending: Disposition) -> Result<()> {
         self.lease.is_settling.store(true, Ordering::Relaxed);
-        self.group.end_together(&[self.id], &ending).await
+        self.group.settle_batch(&[self.id], &ending).await
     }
 
     pub(super) fn ack_part(&self) -> Result<TopicPart> {

@@ -150,7 +150,7 @@ impl Topic {
         let group = self.read_group(partition, name).await?;
         let page = self.page(partition, head, index.page_of(group.next)).await?;
         let mut waiting =
-            head.stored.count_from(group.next) + page.count_from(group.next) + index.count_behind(group.next);
+            head.stored.count_from(group.next) + page.count_from(group.next) + index.count_after(group.next);
         if index.searched > Some(group.next) {
             // The shard is still looking for the messages that level 4 has parked.
             waiting += extra.parked.count.saturating_sub(index.count());

@@ -12,7 +12,9 @@ use kv_core::{
     types::Ttl,
 };
 
-use super::{BATCH_MAX, Nack, Start, Topic, TopicPart, invalid, lifecycle::unless, name_of, partial_failure, time_of};
+use super::{
+    BATCH_MAX, Nack, Start, Topic, TopicPart, invalid, lifecycle::ignore_error, name_of, partial_failure, time_of,
+};
 use crate::{
     api::operations::transaction::Transaction,
     model::error::{Error, ErrorKind, Result},
@@ -101,7 +103,7 @@ impl Group {
         deliveries: impl IntoIterator<Item = DeliveryId>,
         verdict: Verdict,
     ) -> Result<Vec<DeliveryId>> {
-        self.end_all(Vec::from_iter(deliveries), &Disposition::of(verdict)?).await
+        self.settle_all(Vec::from_iter(deliveries), &Disposition::of(verdict)?).await
     }
 
     /// The same for [failed attempts](super::Delivery::fail).
@@ -115,7 +117,7 @@ impl Group {
     ) -> Result<Vec<DeliveryId>> {
         let ids = Vec::from_iter(deliveries);
         let nack = nack.into();
-        self.end_all(ids, &self.ending_of(&nack).await?).await
+        self.settle_all(ids, &self.disposition_for(&nack).await?).await
     }
 
     /// Adds the group, and returns whether it is new. From now on a queue keeps its messages for it.
@@ -228,13 +230,13 @@ impl Group {
     /// # Errors
     /// `NotFound` without the topic.
     pub async fn remove(&self) -> Result<bool> {
-        let has_existed = self.topic.run_everywhere(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0;
+        let has_existed = self.topic.run_on_all_partitions(TopicAction::RemoveGroup(name_of(&self.name)?)).await? > 0;
         self.topic.cancel_retries_of_removed_groups().await.map_err(|error| partial_failure(error, has_existed))?;
         Ok(has_existed)
     }
 
     /// Below level 4 a cluster keeps no reasons, and each topic has the default backoff.
-    pub(super) async fn ending_of(&self, nack: &Nack) -> Result<Disposition> {
+    pub(super) async fn disposition_for(&self, nack: &Nack) -> Result<Disposition> {
         let pause = nack.pause.map(pause_of).transpose()?;
         if !nack.is_final && self.topic.client().backend.level().await? < Level::TOPIC_TIMERS {
             return Ok(Disposition::Verdict(topic::Verdict::RetryAfter(
@@ -244,7 +246,7 @@ impl Group {
         Ok(Disposition::Failure(Failure { pause, is_final: nack.is_final, ..Failure::default() }.because(&nack.reason)))
     }
 
-    async fn end_all(&self, mut ids: Vec<DeliveryId>, ending: &Disposition) -> Result<Vec<DeliveryId>> {
+    async fn settle_all(&self, mut ids: Vec<DeliveryId>, ending: &Disposition) -> Result<Vec<DeliveryId>> {
         ids.sort_unstable();
         ids.dedup();
         let by_partition =
@@ -265,10 +267,10 @@ impl Group {
     }
 
     async fn is_late(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<bool> {
-        Ok(unless(ErrorKind::Conflict, self.end_together(ids, ending).await)?.is_none())
+        Ok(ignore_error(ErrorKind::Conflict, self.settle_batch(ids, ending).await)?.is_none())
     }
 
-    pub(super) async fn end_together(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<()> {
+    pub(super) async fn settle_batch(&self, ids: &[DeliveryId], ending: &Disposition) -> Result<()> {
         self.topic.client().transact(Transaction::new().on_topic(self.command(ids, ending))).await.map(drop)
     }
 

@@ -64,7 +64,7 @@ impl Topic {
         if head.stored.count_from(gapless) == head.next - gapless {
             return Ok(gapless);
         }
-        if self.extra(partition, head.topic_id).await?.timers_ever() == 0 {
+        if self.extra(partition, head.topic_id).await?.timers_created_max() == 0 {
             return Ok(first_of_last_in_head(head, count));
         }
 

@@ -24,9 +24,9 @@ use tokio::sync::OnceCell;
 
 use super::{
     Topic,
-    imported_delays::{Delay, even_out},
+    imported_delays::{Delay, preserve_order},
     invalid,
-    lifecycle::{SETTINGS, parse_settings, partitions_of, unless},
+    lifecycle::{SETTINGS, ignore_error, parse_settings, partitions_of},
 };
 use crate::{
     api::{client::Client, operations::transaction::Transaction},
@@ -75,7 +75,7 @@ pub(crate) struct TopicParts {
 }
 
 impl TopicParts {
-    pub(crate) fn note(&mut self, role: &TopicKey, value: &Bytes) {
+    pub(crate) fn record(&mut self, role: &TopicKey, value: &Bytes) {
         self.keys += 1;
         match role {
             TopicKey::Settings => self.settings = Some(value.clone()),
@@ -103,7 +103,7 @@ impl TopicParts {
 
     /// The first thing that the topic lacks. Count its messages only if the source can have lost a part of a partition:
     /// a head may also name messages that somebody has deleted.
-    pub(crate) fn lack(&self, name: &Name, counts_messages: bool) -> Option<String> {
+    pub(crate) fn missing_part(&self, name: &Name, counts_messages: bool) -> Option<String> {
         let Some((id, partitions)) = self.settings.as_ref().and_then(|settings| parse_settings(name, settings)) else {
             return Some("its settings".to_owned());
         };
@@ -222,7 +222,7 @@ impl TopicImport {
 
     /// Writes a key, or keeps it for [`Self::finish`].
     pub(crate) async fn put(&self, role: TopicKey, key: &[u8], value: Bytes, mut ttl: Option<Duration>) -> Result<()> {
-        lock(&self.parts).note(&role, &value);
+        lock(&self.parts).record(&role, &value);
         let (partition, kind) = match role {
             TopicKey::Settings | TopicKey::OfPartition(_, KeyKind::Head) => return Ok(()),
             TopicKey::OfPartition(partition, kind) => (partition, kind),
@@ -235,7 +235,7 @@ impl TopicImport {
         if let (KeyKind::Slot(slot), Some(left), Some(entry)) = (kind, ttl, entry_of(&value))
             && let Some(delay) = Delay::of(slot, entry, left)
         {
-            ttl = Some(delay.held());
+            ttl = Some(delay.initial_ttl());
             lock(&self.delays).entry(partition.clone()).or_default().push(delay);
         }
 
@@ -269,7 +269,7 @@ impl TopicImport {
     /// Makes the topic exist, if all of it has come.
     pub(crate) async fn finish(&self) -> Result<TopicImportOutcome> {
         let parts = lock(&self.parts).clone();
-        let end = match parts.lack(&self.name, self.counts_messages) {
+        let end = match parts.missing_part(&self.name, self.counts_messages) {
             Some(lack) => TopicImportOutcome::Incomplete(lack),
             None if self.create(&parts).await? => {
                 self.start_delays().await?;
@@ -282,7 +282,7 @@ impl TopicImport {
         let claims = std::mem::take(&mut *lock(&self.claims));
         for (partition, claim) in claims {
             if let Some(&Some(claim)) = claim.get() {
-                self.give_up(&partition, claim).await?;
+                self.release_claim(&partition, claim).await?;
             }
         }
         Ok(end)
@@ -293,7 +293,7 @@ impl TopicImport {
         for (partition, mut delays) in delays {
             // Only a backup has all timers of a partition at one moment.
             if self.counts_messages {
-                even_out(&mut delays);
+                preserve_order(&mut delays);
             }
             self.topic.start_delays(&partition, delays).await?;
         }
@@ -327,7 +327,7 @@ impl TopicImport {
         if self.has_keys().await? {
             for partition in partitions_of(&self.name, PARTITIONS_MAX)? {
                 let Some(claim) = self.claim(&partition).await? else { return Ok(false) };
-                self.give_up(&partition, claim).await?;
+                self.release_claim(&partition, claim).await?;
             }
         }
         Ok(true)
@@ -346,7 +346,7 @@ impl TopicImport {
         self.empty(partition, claim).await.map(|()| Some(claim))
     }
 
-    async fn give_up(&self, partition: &Partition, claim: Revision) -> Result<()> {
+    async fn release_claim(&self, partition: &Partition, claim: Revision) -> Result<()> {
         self.empty(partition, claim).await?;
         let key = partition.head().as_bytes();
         self.commit(Transaction::new().require(key, claim).delete(key)).await.map(drop)
@@ -371,7 +371,7 @@ impl TopicImport {
 
     /// Returns the revision of the first write; `None` if a requirement did not hold.
     async fn commit(&self, transaction: Transaction) -> Result<Option<Revision>> {
-        let committed = unless(ErrorKind::Conflict, self.topic.client().transact(transaction).await)?;
+        let committed = ignore_error(ErrorKind::Conflict, self.topic.client().transact(transaction).await)?;
         Ok(committed.map(|committed| committed.revisions.first().copied().unwrap_or_default()))
     }
 

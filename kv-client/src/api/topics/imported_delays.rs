@@ -46,7 +46,7 @@ impl Delay {
     }
 
     /// The time to live for the first write of its timer.
-    pub(super) fn held(&self) -> Duration {
+    pub(super) fn initial_ttl(&self) -> Duration {
         let millis = u64::try_from(self.left.as_millis()).unwrap_or(u64::MAX);
         Duration::from_millis(Ttl::clamped(millis.saturating_add(HOLD_MILLIS)).millis())
     }
@@ -54,7 +54,7 @@ impl Delay {
 
 /// An export reads timers one page after the other, so of two with the same deadline the later one has less time left.
 /// This lets no message overtake one that is dated before it for that reason.
-pub(super) fn even_out(delays: &mut [Delay]) {
+pub(super) fn preserve_order(delays: &mut [Delay]) {
     delays.sort_unstable_by_key(|delay| (delay.time_ms, delay.slot));
     let mut last_read = Duration::ZERO;
     let mut last_set = Duration::ZERO;

@@ -119,7 +119,7 @@ impl Topic {
             (&partitions[..1], TopicAction::Sweep)
         };
         for probed in join_all(probed.iter().map(|partition| self.run(partition, topic_id, probe.clone()))).await {
-            unless(ErrorKind::NotFound, probed).map_err(|error| error.with_outcome(Outcome::NotApplied))?;
+            ignore_error(ErrorKind::NotFound, probed).map_err(|error| error.with_outcome(Outcome::NotApplied))?;
         }
 
         let settings = self.prefix() + SETTINGS;
@@ -135,28 +135,30 @@ impl Topic {
 
         let created = self.client().transact(transaction).await;
         *lock(&self.0.layout) = None;
-        created.map(drop).map_err(|error| if error.kind() == ErrorKind::Conflict { self.exists() } else { error })
+        created
+            .map(drop)
+            .map_err(|error| if error.kind() == ErrorKind::Conflict { self.already_exists_error() } else { error })
     }
 
-    fn exists(&self) -> Error {
+    fn already_exists_error(&self) -> Error {
         Error::not_applied(ErrorKind::Conflict, format!("the topic {} exists already", self.name()))
     }
 
     async fn check_name_is_free(&self) -> Result<()> {
         let Some(other) = self.client().keys_below(self.prefix()).limit(1).await?.pop() else { return Ok(()) };
-        let Some(layout) = unless(ErrorKind::NotFound, self.read_layout(None).await)? else {
+        let Some(layout) = ignore_error(ErrorKind::NotFound, self.read_layout(None).await)? else {
             let key = shown(&other.key);
             return Err(invalid(format!("keys such as {key} are in the way; delete them, or choose another name")));
         };
-        if unless(ErrorKind::NotFound, self.head(&layout.partitions[0], layout.id).await)?.is_some() {
-            return Err(self.exists());
+        if ignore_error(ErrorKind::NotFound, self.head(&layout.partitions[0], layout.id).await)?.is_some() {
+            return Err(self.already_exists_error());
         }
 
         // An interrupted deletion leaves the settings. But another caller may have created the topic anew meanwhile, and
         // nobody must be told to delete that one.
-        match unless(ErrorKind::NotFound, self.read_layout(None).await)? {
+        match ignore_error(ErrorKind::NotFound, self.read_layout(None).await)? {
             None => Ok(()),
-            Some(anew) if anew.id != layout.id => Err(self.exists()),
+            Some(anew) if anew.id != layout.id => Err(self.already_exists_error()),
             Some(_) => {
                 let message = format!("the deletion of the topic {} has not ended; delete it again", self.name());
                 Err(Error::not_applied(ErrorKind::NotFound, message))
@@ -169,7 +171,7 @@ impl Topic {
     /// # Errors
     /// The others of [`Self::create`].
     pub async fn create_if_absent(&self, options: TopicOptions) -> Result<bool> {
-        unless(ErrorKind::Conflict, self.create(options).await).map(|created| created.is_some())
+        ignore_error(ErrorKind::Conflict, self.create(options).await).map(|created| created.is_some())
     }
 
     /// Sets all options but `partitions`, `groups` and `is_ordered`. Begin with those of [`Self::describe`]. Stored messages keep
@@ -186,9 +188,9 @@ impl Topic {
         let extras = try_join_all(layout.partitions.iter().map(|partition| self.extra(partition, layout.id))).await?;
         let is_tuned = extras.iter().any(|extra| extra.tuning != tuning);
         if is_tuned {
-            self.run_everywhere(TopicAction::Tune(tuning)).await?;
+            self.run_on_all_partitions(TopicAction::Tune(tuning)).await?;
         }
-        self.run_everywhere(TopicAction::Configure(limits))
+        self.run_on_all_partitions(TopicAction::Configure(limits))
             .await
             .map(drop)
             .map_err(|error| partial_failure(error, is_tuned))
@@ -201,7 +203,7 @@ impl Topic {
     pub async fn delete(&self) -> Result<()> {
         let layout = self.read_layout(None).await?;
         for (done, partition) in layout.partitions.iter().enumerate() {
-            unless(ErrorKind::NotFound, self.run(partition, layout.id, TopicAction::Close).await)
+            ignore_error(ErrorKind::NotFound, self.run(partition, layout.id, TopicAction::Close).await)
                 .map_err(|error| partial_failure(error, done > 0))?;
         }
         self.delete_rest(&layout).await.map_err(|error| partial_failure(error, true))
@@ -215,8 +217,8 @@ impl Topic {
             self.client().delete(self.prefix() + SETTINGS).if_revision(layout.revision).await
         };
         // After a conflict another caller has finished it, unless the same settings are still there.
-        if unless(ErrorKind::Conflict, deletion.await)?.is_none()
-            && unless(ErrorKind::NotFound, self.read_layout(None).await)?.is_some_and(|left| left.id == layout.id)
+        if ignore_error(ErrorKind::Conflict, deletion.await)?.is_none()
+            && ignore_error(ErrorKind::NotFound, self.read_layout(None).await)?.is_some_and(|left| left.id == layout.id)
         {
             return Err(invalid(format!(
                 "keys of two topics are mixed, as after an import; delete the prefix {}",
@@ -237,7 +239,7 @@ impl Topic {
     }
 
     /// Runs an action in all partitions, and returns the number of its changes.
-    pub(super) async fn run_everywhere(&self, action: TopicAction) -> Result<u64> {
+    pub(super) async fn run_on_all_partitions(&self, action: TopicAction) -> Result<u64> {
         let layout = self.read_layout(None).await?;
         let runs = layout.partitions.iter().map(|partition| self.run_and_sweep(partition, layout.id, action.clone()));
         let results = join_all(runs).await;
@@ -276,6 +278,6 @@ pub(super) fn partitions_of(topic: &Name, count: u32) -> Result<Vec<Partition>> 
 }
 
 /// `None` for an error of this kind.
-pub(super) fn unless<T>(kind: ErrorKind, result: Result<T>) -> Result<Option<T>> {
+pub(super) fn ignore_error<T>(kind: ErrorKind, result: Result<T>) -> Result<Option<T>> {
     result.map(Some).or_else(|error| if error.kind() == kind { Ok(None) } else { Err(error) })
 }

@@ -229,7 +229,7 @@ pub(super) enum TopicPart {
 }
 
 impl TopicStep for TopicPart {
-    fn after(self, earlier: Arc<dyn TopicStep>) -> Result<Self> {
+    fn combine_after(self, earlier: Arc<dyn TopicStep>) -> Result<Self> {
         let earlier: Arc<dyn Any + Send + Sync> = earlier;
         let mut both = Arc::unwrap_or_clone(earlier.downcast::<Self>().map_err(|_| one_partition())?);
 
@@ -285,7 +285,7 @@ impl TopicStep for TopicPart {
                     if !full.contains(&self.command(full, deadline).await?.partition) {
                         return Ok(());
                     }
-                    Err(timeout_at(deadline, topic.why_full(command)).await.ok().flatten().unwrap_or(error))
+                    Err(timeout_at(deadline, topic.partition_full_error(command)).await.ok().flatten().unwrap_or(error))
                 }
                 Refusal::Late => Err(error.with_key(command.partition.head().as_bytes())),
                 _ => Err(error),

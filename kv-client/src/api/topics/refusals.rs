@@ -24,7 +24,7 @@ impl Topic {
     }
 
     /// The error for a full partition, with the group that keeps most of its messages.
-    pub(super) async fn why_full(&self, command: &TopicCommand) -> Option<Error> {
+    pub(super) async fn partition_full_error(&self, command: &TopicCommand) -> Option<Error> {
         let head = self.head(&command.partition, command.topic_id).await.ok()?;
         let extra = self.extra(&command.partition, command.topic_id).await.ok()?;
         let groups = if head.limits.is_queue {

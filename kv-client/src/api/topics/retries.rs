@@ -11,7 +11,7 @@ use kv_core::{
     types::{Entry, Value},
 };
 
-use super::{BATCH_MAX, Topic, lifecycle::unless, name_of};
+use super::{BATCH_MAX, Topic, lifecycle::ignore_error, name_of};
 use crate::model::{
     error::{ErrorKind, Result},
     types::{Consistency, KeyEntry},
@@ -69,7 +69,7 @@ impl Topic {
         if self.client().backend.level().await? < Level::LISTED_RETRIES {
             return Ok(false);
         }
-        Ok(unless(ErrorKind::Invalid, self.check_level(partition, Level::LISTED_RETRIES).await)?.is_some())
+        Ok(ignore_error(ErrorKind::Invalid, self.check_level(partition, Level::LISTED_RETRIES).await)?.is_some())
     }
 
     /// Fails with `Invalid` if the partition's shard lacks this level, 4 or 5. It sends a command of that level which names
@@ -77,7 +77,7 @@ impl Topic {
     pub(super) async fn check_level(&self, partition: &Partition, level: Level) -> Result<()> {
         let action =
             if level < Level::LISTED_RETRIES { TopicAction::Purge(0) } else { TopicAction::Skip(name_of("probe")?, 0) };
-        unless(ErrorKind::NotFound, self.run(partition, fastrand::u64(1..), action).await).map(drop)
+        ignore_error(ErrorKind::NotFound, self.run(partition, fastrand::u64(1..), action).await).map(drop)
     }
 }
 

@@ -81,12 +81,12 @@ impl PartitionScheduler {
     }
 
     /// The messages with which the wait of a partition has ended, if any.
-    pub(super) fn take_brought(&mut self, number: usize) -> Option<Vec<Entry>> {
+    pub(super) fn take_prefetched(&mut self, number: usize) -> Option<Vec<Entry>> {
         self.brought.remove(&number)
     }
 
     /// Takes a partition back that may have more.
-    pub(super) fn again(&mut self, number: usize) {
+    pub(super) fn requeue(&mut self, number: usize) {
         self.ready.push_back(number);
     }
 

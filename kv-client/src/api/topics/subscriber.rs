@@ -105,7 +105,7 @@ impl Subscribe {
         for (number, (cursor, stored)) in starts.into_iter().enumerate() {
             stored_at_start.push(stored);
             reads.cursors[number] = cursor;
-            reads.turns.again(number);
+            reads.turns.requeue(number);
         }
 
         let position = Position { topic_id, cursors: reads.cursors.clone() };
@@ -144,7 +144,7 @@ impl BatchReader for PartitionReader {
 
     async fn read(&mut self) -> Result<Vec<Item>> {
         let number = self.turns.next().await?;
-        let batch = match self.turns.take_brought(number) {
+        let batch = match self.turns.take_prefetched(number) {
             Some(messages) => Ok(self.batch_of(number, &messages)),
             None => self.batch(number).await,
         };
@@ -153,7 +153,7 @@ impl BatchReader for PartitionReader {
         }
         let Cursor { next, last_hash } = self.cursors[number];
         if batch.as_ref().is_ok_and(|(_, end)| next < *end) {
-            self.turns.again(number);
+            self.turns.requeue(number);
         } else {
             self.turns.wait(&self.topic, &self.layout, number, Awaited::Offset(next), 1, Some(last_hash));
         }
@@ -186,7 +186,7 @@ impl PartitionReader {
     /// The first stored offset whose message is not older than this time.
     async fn first_since(&self, partition: &Partition, head: &Head, time: SystemTime) -> Result<u64> {
         let mut first = self.bisect(partition, head, time).await?;
-        let timers = self.topic.extra(partition, self.layout.id).await?.timers_ever();
+        let timers = self.topic.extra(partition, self.layout.id).await?.timers_created_max();
         if timers == 0 || first == 0 {
             return Ok(first);
         }
@@ -235,7 +235,7 @@ impl PartitionReader {
         let named: Vec<_> = head.stored.from(next).take(count).collect();
         let has_gap = !named.iter().copied().eq((next..head.next).take(count));
         let extra = if has_gap { self.topic.extra(partition, self.layout.id).await? } else { Extra::default() };
-        if extra.timers_ever() == 0 {
+        if extra.timers_created_max() == 0 {
             return Ok(StoredOffsets { offsets: named, outside_head: 0 });
         }
 

@@ -60,7 +60,7 @@ impl Directory {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
             made => made.and_then(|()| self.sync(""))?,
         }
-        self.give_to_owner(folder).map(drop)
+        self.chown_to_owner(folder).map(drop)
     }
 
     /// Closes the files to other users, also those that an older `kv` has written. Returns a warning if it changes a mode,
@@ -93,7 +93,7 @@ impl Directory {
 
     /// Gives what root has made in another user's directory to that user. Otherwise that user's backups would fail.
     /// Returns false if root is not allowed to, as in a container without that capability.
-    pub(super) fn give_to_owner(&self, inner: &str) -> io::Result<bool> {
+    pub(super) fn chown_to_owner(&self, inner: &str) -> io::Result<bool> {
         if self.metadata.uid() == 0 || !rustix::process::geteuid().is_root() {
             return Ok(true);
         }
@@ -127,20 +127,20 @@ impl Directory {
     /// Removes the halves of objects that a failed or killed backup has left. The caller holds the lock.
     ///
     /// `object_store` writes each object, even an empty one, as `NAME#N` and renames it. No listing shows such a file.
-    pub(super) fn remove_halves(&self) -> io::Result<()> {
+    pub(super) fn remove_partial_files(&self) -> io::Result<()> {
         let has_id = |name: &str| name.split(['-', '.']).any(|id| is_hex(id, 16));
-        self.remove_halves_in(BACKUP_DIRECTORY, |name, _| is_file_name(name))?;
-        self.remove_halves_in(HASHES, |name, _| file_of_hash(name).is_some())?;
-        self.remove_halves_in(MANIFESTS, |name, _| name.ends_with(".json") && has_id(name))?;
-        self.remove_halves_in(ORDER, |name, _| has_id(name))?;
-        self.remove_halves_in(PROTECTED, |name, _| has_id(name))?;
-        self.remove_halves_in(ORPHANS, |name, _| name == NO_ORPHANS || has_id(name))?;
+        self.remove_partial_files_in(BACKUP_DIRECTORY, |name, _| is_file_name(name))?;
+        self.remove_partial_files_in(HASHES, |name, _| file_of_hash(name).is_some())?;
+        self.remove_partial_files_in(MANIFESTS, |name, _| name.ends_with(".json") && has_id(name))?;
+        self.remove_partial_files_in(ORDER, |name, _| has_id(name))?;
+        self.remove_partial_files_in(PROTECTED, |name, _| has_id(name))?;
+        self.remove_partial_files_in(ORPHANS, |name, _| name == NO_ORPHANS || has_id(name))?;
         // These are written without the lock.
-        self.remove_halves_in(DAMAGED, |name, half| is_file_name(name) && is_stale(half))?;
-        self.remove_halves_in(RUNNING, |name, half| has_id(name) && is_stale(half))
+        self.remove_partial_files_in(DAMAGED, |name, half| is_file_name(name) && is_stale(half))?;
+        self.remove_partial_files_in(RUNNING, |name, half| has_id(name) && is_stale(half))
     }
 
-    fn remove_halves_in(&self, folder: &str, is_left_over: impl Fn(&str, &DirEntry) -> bool) -> io::Result<()> {
+    fn remove_partial_files_in(&self, folder: &str, is_left_over: impl Fn(&str, &DirEntry) -> bool) -> io::Result<()> {
         for entry in self.path.join(folder).read_dir().into_iter().flatten().flatten() {
             let file_name = entry.file_name();
             let object = file_name.to_str().and_then(|name| name.split_once('#'));
@@ -152,7 +152,7 @@ impl Directory {
     }
 
     /// A word on the first backup here. A directory below an empty mount point looks just like one on its disk.
-    pub(super) fn first_backup(&self) -> String {
+    pub(super) fn first_backup_notice(&self) -> String {
         let is_same_disk = |path: &&Path| path.metadata().is_ok_and(|other| other.dev() == self.metadata.dev());
         let mount = self.path.ancestors().take_while(is_same_disk).last().unwrap_or(&self.path);
         format!(

@@ -52,8 +52,8 @@ impl Store {
         })
     }
 
-    /// As [`Files::seems_whole`] for each of these files, without a listing of all others.
-    pub(super) async fn all_seem_whole(&self, files: &[&File]) -> Result<bool> {
+    /// As [`Files::seems_intact`] for each of these files, without a listing of all others.
+    pub(super) async fn all_seem_intact(&self, files: &[&File]) -> Result<bool> {
         for some in files.chunks(CONCURRENT_LOOKUPS_MAX) {
             let lookups: Vec<_> = some.iter().map(|file| self.has_with_its_size(file)).collect();
             if try_join_all(lookups).await?.contains(&false) {
@@ -82,19 +82,19 @@ impl Store {
 
 impl Files {
     /// Whether a file is there with its size, and nobody has found it damaged.
-    pub(super) fn seems_whole(&self, file: &File) -> bool {
+    pub(super) fn seems_intact(&self, file: &File) -> bool {
         let has_its_size = self.files.get(&file.name).is_some_and(|object| object.size == file.stored_bytes);
         has_its_size && !self.damaged.contains_key(&file.name)
     }
 
     /// Whether a new backup may name this file. A prune removes the hash of a file first.
     pub(super) fn may_use(&self, file: &File) -> bool {
-        self.seems_whole(file) && self.hashes.contains_key(&hash_name(file))
+        self.seems_intact(file) && self.hashes.contains_key(&hash_name(file))
     }
 
     /// All such files, without their sizes on the nodes.
     pub(super) fn usable(&self) -> impl Iterator<Item = File> {
-        self.hashes.keys().filter_map(|name| file_of_hash(name)).filter(|file| self.seems_whole(file))
+        self.hashes.keys().filter_map(|name| file_of_hash(name)).filter(|file| self.seems_intact(file))
     }
 }
 

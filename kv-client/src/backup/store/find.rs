@@ -7,7 +7,7 @@ use kv_core::types::ClusterId;
 
 use super::{
     Store,
-    listing::{At, ListedManifest, is_ahead, is_up_to},
+    listing::{At, ListedManifest, is_in_future, is_up_to},
     manifest::Backup,
 };
 use crate::backup::error::{Error, Result};
@@ -58,7 +58,7 @@ impl Store {
 
     async fn find_among(&self, all: &[ListedManifest], at: &At) -> Result<Backup> {
         let listed = self.choose(all, at)?;
-        if let Some(warning) = listed.dated_ahead() {
+        if let Some(warning) = listed.future_date_warning() {
             self.tracker.warn(warning);
         }
         self.tracker.run(self.read_manifest(listed)).await?
@@ -76,7 +76,7 @@ impl Store {
         }
 
         let advice = "choose one of `kv backup list` with --at ID";
-        if *at == At::Newest && is_ahead(found.time) && self.tracker.run(self.manifests()).await?.len() > 1 {
+        if *at == At::Newest && is_in_future(found.time) && self.tracker.run(self.manifests()).await?.len() > 1 {
             return Err(Error::Invalid(format!(
                 "backup {} may not be the newest, as its date is in the future; {advice}",
                 found.id

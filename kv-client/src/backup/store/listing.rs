@@ -81,7 +81,7 @@ impl Store {
 
         for listed in all {
             for date in [listed.time, listed.rank] {
-                if !is_ahead(date) || is_up_to(date, time) {
+                if !is_in_future(date) || is_up_to(date, time) {
                     reached = reached.max(date);
                 }
             }
@@ -121,8 +121,8 @@ impl Store {
             Some(ListedManifest { time, rank, id: id.to_owned(), is_protected: protected.contains_key(id), object })
         };
         let mut all: Vec<_> = manifests.into_iter().filter_map(listed).collect();
-        if !all.iter().any(|listed| is_ahead(listed.time)) {
-            all.iter_mut().filter(|listed| is_ahead(listed.rank)).for_each(|listed| listed.rank = listed.time);
+        if !all.iter().any(|listed| is_in_future(listed.time)) {
+            all.iter_mut().filter(|listed| is_in_future(listed.rank)).for_each(|listed| listed.rank = listed.time);
         }
         all.sort_by_key(|listed| listed.rank);
         Ok(all)
@@ -143,7 +143,7 @@ pub(super) fn rank_of(name: &str) -> Option<(&str, SystemTime)> {
     Some((id, UNIX_EPOCH.checked_add(Duration::from_millis(millis.parse().ok()?))?))
 }
 
-pub(super) fn is_ahead(time: SystemTime) -> bool {
+pub(super) fn is_in_future(time: SystemTime) -> bool {
     time > SystemTime::now() + CLOCK_SKEW_MAX
 }
 
@@ -159,10 +159,10 @@ impl ListedManifest {
     }
 
     /// A warning, if its date is in the future.
-    pub(super) fn dated_ahead(&self) -> Option<String> {
+    pub(super) fn future_date_warning(&self) -> Option<String> {
         let time = humantime::format_rfc3339_seconds(self.time);
         let causes = "check the clock of this machine, and of the one that took it";
-        is_ahead(self.time).then(|| format!("backup {} is dated {time}, in the future; {causes}", self.id))
+        is_in_future(self.time).then(|| format!("backup {} is dated {time}, in the future; {causes}", self.id))
     }
 }
 

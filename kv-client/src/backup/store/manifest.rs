@@ -159,7 +159,7 @@ impl Store {
 
         // Within one term no prune has doomed a new file, or one of the predecessor. So their hashes need no look.
         let has_files = if search == Search::Predecessor && term == predecessor.term {
-            self.all_seem_whole(&Vec::from_iter(manifest.files())).await?
+            self.all_seem_intact(&Vec::from_iter(manifest.files())).await?
         } else {
             self.has_files_of(&manifest).await?
         };

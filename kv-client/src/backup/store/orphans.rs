@@ -41,7 +41,7 @@ pub(super) struct Orphans {
 
 impl Store {
     /// Prepares a store without manifests for a backup.
-    pub(crate) async fn note_orphans(&self) -> Result<()> {
+    pub(crate) async fn record_orphans(&self) -> Result<()> {
         if !self.manifests().await?.is_empty() || self.awaits_first_backup().await? {
             return Ok(());
         }

@@ -32,9 +32,12 @@ impl Store {
         let term = lock.term();
         let all = self.manifests().await?;
         if let Some(directory) = self.place.directory.as_ref().filter(|_| all.is_empty()) {
-            self.tracker.warn(directory.first_backup());
+            self.tracker.warn(directory.first_backup_notice());
         }
-        all.iter().filter_map(ListedManifest::dated_ahead).take(1).for_each(|warning| self.tracker.warn(warning));
+        all.iter()
+            .filter_map(ListedManifest::future_date_warning)
+            .take(1)
+            .for_each(|warning| self.tracker.warn(warning));
 
         let mut found = Predecessor { backup: None, rank: all.last().map(|listed| listed.rank), term };
         for listed in all.into_iter().rev() {

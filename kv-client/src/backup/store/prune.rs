@@ -111,7 +111,7 @@ impl Store {
             self.protect_under_lock(&mut backup).await?;
             Ok(backup)
         };
-        self.under(&lock, Box::pin(protecting)).await
+        self.with_lock(&lock, Box::pin(protecting)).await
     }
 
     pub(crate) async fn protect_under_lock(&self, backup: &mut Backup) -> Result<()> {
@@ -127,7 +127,7 @@ impl Store {
     /// If the store fails, a backup is writing to it, a manifest can't be read, or the store has files but no manifest.
     /// The backups that are left are whole.
     pub async fn prune(&self, retention: &Retention) -> Result<Pruned> {
-        self.prune_alone(&PruneOptions { retention: *retention, ..PruneOptions::default() }).await
+        self.lock_and_prune(&PruneOptions { retention: *retention, ..PruneOptions::default() }).await
     }
 
     /// The same, but it also removes the files that stay because all manifests are missing, or were within 30 days. And it
@@ -142,7 +142,7 @@ impl Store {
             removes_orphans: true,
             ..PruneOptions::default()
         };
-        self.prune_alone(&pruning).await
+        self.lock_and_prune(&pruning).await
     }
 
     /// Says what [`Self::prune`] would remove.
@@ -154,7 +154,7 @@ impl Store {
         let previewing = async {
             let files = self.files().await?;
             // The lock is not taken, so that reading is enough.
-            let division = self.divide(&pruning, &files, &StoreLock::new(self)).await?;
+            let division = self.plan_prune(&pruning, &files, &StoreLock::new(self)).await?;
             let removed = division.old.iter().map(|listed| listed.id.clone()).collect();
             Ok(Pruned { removed, kept: division.kept.len(), freed_bytes: division.unneeded_bytes(&files) })
         };
@@ -197,16 +197,16 @@ impl Store {
             let pruned = self.prune_with(&pruning, &lock).await?;
             Ok(Pruned { removed: doomed.into_keys().collect(), ..pruned })
         };
-        self.under(&lock, Box::pin(removing)).await
+        self.with_lock(&lock, Box::pin(removing)).await
     }
 
     /// Prunes under a lock of its own.
-    pub(crate) async fn prune_alone(&self, pruning: &PruneOptions) -> Result<Pruned> {
+    pub(crate) async fn lock_and_prune(&self, pruning: &PruneOptions) -> Result<Pruned> {
         let lock = StoreLock::to_free_space(self);
-        self.under(&lock, Box::pin(self.prune_with(pruning, &lock))).await
+        self.with_lock(&lock, Box::pin(self.prune_with(pruning, &lock))).await
     }
 
-    async fn under<T>(&self, lock: &StoreLock<'_>, work: impl Future<Output = Result<T>>) -> Result<T> {
+    async fn with_lock<T>(&self, lock: &StoreLock<'_>, work: impl Future<Output = Result<T>>) -> Result<T> {
         let result = self.tracker.run(lock.hold(work)).await;
         let _or_stale_soon = timeout(CLEAN_UP_WAIT, lock.release()).await;
         result
@@ -238,7 +238,7 @@ impl Store {
     ) -> Result<bool> {
         let term = lock.renew().await?;
         let files = self.files().await?;
-        let division = self.divide(pruning, &files, lock).await?;
+        let division = self.plan_prune(pruning, &files, lock).await?;
         pruned.kept = division.kept.len();
 
         let old_manifests = division.old.iter().map(|listed| listed.object.location.clone()).collect();
@@ -255,8 +255,9 @@ impl Store {
             ));
             return Ok(true);
         }
-        let hashes =
-            those(&files.hashes, |name| file_of_hash(name).is_some_and(|file| division.is_unneeded(&file.name)));
+        let hashes = matching_paths(&files.hashes, |name| {
+            file_of_hash(name).is_some_and(|file| division.is_unneeded(&file.name))
+        });
         if !self.delete_all(HASHES, hashes, lock, term).await? || lock.renew().await? != term {
             return Ok(false);
         }
@@ -269,9 +270,9 @@ impl Store {
         let is_ranked = |id: &str| left.iter().any(|listed| listed.id == id && listed.rank != listed.time);
         let ranks = self.objects_in(ORDER).await?;
         let steps = [
-            (BACKUP_DIRECTORY, those(&files.files, |name| division.is_unneeded(name))),
-            (DAMAGED, those(&files.damaged, |name| division.is_unneeded(name))),
-            (ORDER, those(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !is_ranked(id)))),
+            (BACKUP_DIRECTORY, matching_paths(&files.files, |name| division.is_unneeded(name))),
+            (DAMAGED, matching_paths(&files.damaged, |name| division.is_unneeded(name))),
+            (ORDER, matching_paths(&ranks, |name| rank_of(name).is_some_and(|(id, _)| !is_ranked(id)))),
             (ORPHANS, division.ended_orphan_lists.clone()),
             (PROTECTED, division.ended_protections.clone()),
             (RUNNING, ended.into_iter().map(|pin| pin.object).collect()),
@@ -282,11 +283,11 @@ impl Store {
             }
             pruned.freed_bytes += if folder == BACKUP_DIRECTORY { division.unneeded_bytes(&files) } else { 0 };
         }
-        self.in_directory("delete in", |directory| directory.remove_halves()).await?;
+        self.in_directory("delete in", |directory| directory.remove_partial_files()).await?;
         Ok(true)
     }
 
-    async fn divide(&self, pruning: &PruneOptions, files: &Files, lock: &StoreLock<'_>) -> Result<PrunePlan> {
+    async fn plan_prune(&self, pruning: &PruneOptions, files: &Files, lock: &StoreLock<'_>) -> Result<PrunePlan> {
         let mut all = self.manifests().await?;
         if all.is_empty() && !pruning.allows_no_manifest {
             self.check_no_orphans(files).await?;
@@ -314,7 +315,7 @@ impl Store {
         while let Some(read) = backups.next().await {
             let backup = read??;
             let is_kept = kept.contains(&backup.id) || pruning.cluster.is_some_and(|cluster| cluster != backup.cluster);
-            let is_useful = backup.manifest.has_keys() && backup.manifest.files().all(|file| files.seems_whole(file));
+            let is_useful = backup.manifest.has_keys() && backup.manifest.files().all(|file| files.seems_intact(file));
             let is_last_useful = is_useful && covered.insert(backup.cluster);
 
             if is_last_useful && !is_kept {
@@ -369,7 +370,7 @@ impl Store {
                 kept.insert(backup.id);
                 continue;
             }
-            let is_whole = backup.manifest.files().all(|file| files.seems_whole(file));
+            let is_whole = backup.manifest.files().all(|file| files.seems_intact(file));
             let (ids, candidates) = clusters.entry(backup.cluster).or_default();
             ids.push(backup.id);
             candidates.push(Candidate { time: backup.time, is_whole });
@@ -419,6 +420,6 @@ struct Pin {
     holds: bool,
 }
 
-fn those(objects: &BTreeMap<String, ObjectMeta>, is_meant: impl Fn(&str) -> bool) -> Vec<Path> {
+fn matching_paths(objects: &BTreeMap<String, ObjectMeta>, is_meant: impl Fn(&str) -> bool) -> Vec<Path> {
     objects.iter().filter(|(name, _)| is_meant(name)).map(|(_, object)| object.location.clone()).collect()
 }

@@ -166,7 +166,7 @@ impl Store {
         let may_have_versions = self.place.cloud.as_ref().is_some_and(|cloud| cloud.vendor != Vendor::Google);
         let is_versioned = may_have_versions && written.version.is_some_and(|version| version != "null");
         self.place.is_versioned.fetch_or(is_versioned, Ordering::Relaxed);
-        self.give_to_owner(&object).await
+        self.chown_to_owner(&object).await
     }
 
     /// A bucket with Object Lock answers 400 to an upload without a checksum. Some other stores refuse one that has it. So
@@ -178,9 +178,9 @@ impl Store {
         Some(written)
     }
 
-    pub(super) async fn give_to_owner(&self, object: &Path) -> RequestResult<()> {
+    pub(super) async fn chown_to_owner(&self, object: &Path) -> RequestResult<()> {
         let inner = object.to_string();
-        if self.in_directory("write to", move |directory| directory.give_to_owner(&inner)).await? == Some(false) {
+        if self.in_directory("write to", move |directory| directory.chown_to_owner(&inner)).await? == Some(false) {
             let consequence = "so that user's own backups there will fail until you run `chown -R`";
             self.tracker
                 .warn(format!("root may not give its files in {} to the directory's owner, {consequence}", self.url));

@@ -83,7 +83,7 @@ impl<'a> Uploads<'a> {
     pub(crate) async fn prepare(&self, search: Search) -> Result<()> {
         let preparing = self.store.in_directory("write to", move |directory| {
             if search == Search::WholeStore {
-                directory.remove_halves()?;
+                directory.remove_partial_files()?;
             }
             directory.make_folder(BACKUP_DIRECTORY)?;
             Ok(directory.restrict_permissions())
@@ -231,7 +231,7 @@ impl Upload<'_> {
         {
             return Err(failure);
         }
-        store.give_to_owner(&path(BACKUP_DIRECTORY, &self.file.name)).await?;
+        store.chown_to_owner(&path(BACKUP_DIRECTORY, &self.file.name)).await?;
 
         let file = File { sha256: kv_core::codec::hex(self.hasher.clone().finish().as_ref()), ..self.file.clone() };
         store.put(HASHES, &hash_name(&file), "").await?;

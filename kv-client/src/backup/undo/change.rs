@@ -58,7 +58,7 @@ impl Change {
 
         let left_out = if earlier.iter().chain(&later).any(|found| is_part(&key, found.entry.value.as_bytes())) {
             Some(Verdict::Part)
-        } else if selection.withholds(&key) {
+        } else if selection.excludes_ticket(&key) {
             Some(Verdict::Ticket)
         } else if earlier.as_ref().or(later.as_ref()).is_some_and(|first| first.ttl.is_some()) {
             Some(Verdict::Expiring)

@@ -79,7 +79,7 @@ impl Comparison {
     }
 
     /// Has a verification say which backup is damaged, was pruned meanwhile, or needs another identity.
-    pub(super) async fn explained<T>(&self, result: Result<T>) -> Result<T> {
+    pub(super) async fn diagnose_failure<T>(&self, result: Result<T>) -> Result<T> {
         if matches!(result, Err(Error::Damaged(_) | Error::Invalid(_))) {
             self.store.verify(&self.window.earlier).await?;
             self.store.verify(&self.window.later).await?;

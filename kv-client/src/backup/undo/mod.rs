@@ -89,7 +89,7 @@ impl Store {
         let budget_bytes = AtomicUsize::new(KEPT_BYTES_MAX);
 
         let mut diff = without_locks();
-        let mut pairs = find_changes(&comparison, window.pairs()?, &budget_bytes, |met| diff.unite(met)).await?;
+        let mut pairs = find_changes(&comparison, window.pairs()?, &budget_bytes, |met| diff.absorb(met)).await?;
 
         // Only now is it known which locks are committed. Their shards were compared without those writes.
         let is_outdated = |pair: Pair| diff.has_committed_locks(&comparison.shards(pair)[1].to_read());
@@ -115,17 +115,18 @@ async fn find_changes(
     let total_bytes = pairs.iter().map(|pair| comparison.stored_bytes(*pair)).fold(0, u64::saturating_add);
     store.tracker.begin("verifying and comparing", total_bytes);
 
-    let read =
-        |pair| comparison.read(pair, move |changes| async move { Ok((pair, keep(changes, budget_bytes).await)) });
+    let read = |pair| {
+        comparison.read(pair, move |changes| async move { Ok((pair, buffer_changes(changes, budget_bytes).await)) })
+    };
     let found = stream::iter(pairs).map(read).buffer_unordered(store.jobs).map_ok(|(met, found)| {
         take_locks(met);
         found
     });
-    comparison.explained(store.tracker.run(found.try_collect()).await).await
+    comparison.diagnose_failure(store.tracker.run(found.try_collect()).await).await
 }
 
 /// Takes all changes, and returns them if they fit.
-async fn keep(mut changes: ReceiverStream<Change>, budget_bytes: &AtomicUsize) -> Option<Vec<Change>> {
+async fn buffer_changes(mut changes: ReceiverStream<Change>, budget_bytes: &AtomicUsize) -> Option<Vec<Change>> {
     let mut kept = Vec::new();
     while let Some(change) = changes.next().await {
         // One task polls all callers, so none comes between the load and the store.
@@ -192,11 +193,11 @@ impl Undo {
         let report = &Mutex::new(UndoReport::default());
         let work_and_note = |change: Change| {
             let working = work(change.clone());
-            async move { working.await.map(|verdict| lock(report).note(change, verdict)) }
+            async move { working.await.map(|verdict| lock(report).record(change, verdict)) }
         };
         let pairs = stream::iter(0..self.pairs.len()).map(Ok);
         let all = pairs.try_for_each_concurrent(store.jobs, |at| self.each_of_pair(at, &work_and_note));
-        self.comparison.explained(store.tracker.run(all).await).await?;
+        self.comparison.diagnose_failure(store.tracker.run(all).await).await?;
         Ok(std::mem::take(&mut *lock(report)))
     }
 
@@ -224,7 +225,7 @@ impl fmt::Debug for Undo {
 }
 
 impl UndoReport {
-    fn note(&mut self, change: Change, verdict: Verdict) {
+    fn record(&mut self, change: Change, verdict: Verdict) {
         match verdict {
             Verdict::Undo => self.undone += 1,
             Verdict::AlreadyUndone => self.already_undone += 1,

@@ -29,7 +29,7 @@ pub(crate) fn open(path: &Path) -> Result<(File, String), Exit> {
 }
 
 /// Asks a question on the terminal. Only yes is agreement.
-pub(crate) fn agrees(question: &str) -> bool {
+pub(crate) fn prompt_yes_no(question: &str) -> bool {
     eprint!("{question} [y/N] ");
     let mut answer = String::new();
     let read = io::stderr().flush().and_then(|()| io::stdin().read_line(&mut answer));

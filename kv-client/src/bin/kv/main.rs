@@ -39,7 +39,7 @@ use output::{Output, exit::Exit};
 
 fn main() -> std::process::ExitCode {
     let matches = match Args::command()
-        .try_get_matches_from(args::dashed_values::marked(&Args::command(), std::env::args_os()))
+        .try_get_matches_from(args::dashed_values::normalize_arguments(&Args::command(), std::env::args_os()))
     {
         Ok(matches) => matches,
         Err(error) if context::shows_token(&error.to_string()) => return context::token_as_argument().report(),
@@ -49,7 +49,7 @@ fn main() -> std::process::ExitCode {
         Err(error) => error.exit(),
     };
 
-    if let Err(error) = signals::stand_in_for_the_kernel() {
+    if let Err(error) = signals::emulate_default_handlers() {
         return Exit::Failure(format!("signals can't be received: {error}")).report();
     }
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -69,7 +69,7 @@ fn main() -> std::process::ExitCode {
 async fn run(matches: &ArgMatches) -> Result<(), Exit> {
     let mut args = Args::from_arg_matches(matches).unwrap_or_else(|error| error.exit());
     if !matches!(args.command, Command::Context(_) | Command::Completion { .. } | Command::Man { .. }) {
-        context::settle(&mut args.common, matches)?;
+        context::resolve(&mut args.common, matches)?;
     }
 
     let output = Output::new(args.common.output);

@@ -49,7 +49,7 @@ async fn received(kind: SignalKind) {
 }
 
 /// Lets the two signals end the first process of a container as they end any other.
-pub(crate) fn stand_in_for_the_kernel() -> io::Result<()> {
+pub(crate) fn emulate_default_handlers() -> io::Result<()> {
     if std::process::id() != 1 {
         return Ok(());
     }

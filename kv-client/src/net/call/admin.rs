@@ -150,7 +150,7 @@ impl Execution {
         self.leaderless = None;
         match timeout_at(until, operation.send(&self.cluster.dialer, channel, until)).await {
             Ok(Ok(())) => {
-                self.succeeded();
+                self.record_success();
                 return Some(Ok(()));
             }
             Ok(Err(status)) if status.code() == Code::Unimplemented => {

@@ -40,7 +40,7 @@ impl Cluster {
             // still waits for the full time.
             let told = if request.after.is_some() { deadline.min(Instant::now() + timeout) } else { deadline };
             let operation = v1::op::Operation::Changes(changes_request_to_wire(request.clone()));
-            let Some(result) = execution.send_telling(&sending, operation, told).await else {
+            let Some(result) = execution.send_with_server_deadline(&sending, operation, told).await else {
                 continue;
             };
 
@@ -48,7 +48,7 @@ impl Cluster {
                 Ok(changes) => {
                     // Any replica tells its changes, so only the answer with the revision shows who leads.
                     if request.after.is_none() {
-                        execution.succeeded();
+                        execution.record_success();
                     }
                     return Ok(changes);
                 }

@@ -22,7 +22,7 @@ impl Cluster {
     ///
     /// # Errors
     /// If a restore has taken one of the locks, or the check fails.
-    pub(super) fn send_relying<'a>(
+    pub(super) fn send_fenced<'a>(
         self: &'a Arc<Self>,
         execution: &'a mut Execution,
         sending: &'a PlannedAttempt,

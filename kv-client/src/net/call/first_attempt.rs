@@ -71,7 +71,7 @@ impl Cluster {
         let call = state.call.insert(Call::new(self, operation, (deadline, end)));
         let target = if claims.is_empty() { call.first_target(began) } else { None };
         let Some((sending, link)) = target else {
-            attempt.go_on_in_task(state, claims);
+            attempt.continue_in_task(state, claims);
             return CallFuture { attempt, ticket: None, is_done: false };
         };
 
@@ -145,13 +145,13 @@ impl FirstAttempt {
             }
             decision => {
                 execution.decided = Some(Box::new(decision));
-                self.go_on_in_task(state, &[]);
+                self.continue_in_task(state, &[]);
             }
         }
     }
 
     #[cold]
-    fn go_on_in_task(&self, mut state: MutexGuard<'_, State>, claims: &[Arc<Claim>]) {
+    fn continue_in_task(&self, mut state: MutexGuard<'_, State>, claims: &[Arc<Claim>]) {
         let Some(call) = state.call.take() else { return };
         state.stage = Stage::Retrying(call.spawn(&self.runtime, claims.to_vec()));
         wake(state);

@@ -190,11 +190,11 @@ impl Execution {
         sending: &PlannedAttempt,
         operation: v1::op::Operation,
     ) -> impl Future<Output = Option<Option<v1::result::Result>>> {
-        self.send_telling(sending, operation, self.deadline)
+        self.send_with_server_deadline(sending, operation, self.deadline)
     }
 
     /// The same, and the node is told this deadline. The wait for its answer does not depend on it.
-    async fn send_telling(
+    async fn send_with_server_deadline(
         &mut self,
         sending: &PlannedAttempt,
         operation: v1::op::Operation,
@@ -233,7 +233,7 @@ impl Execution {
         self.expects_answer = wait.is_zero();
         let until = (now + (sending.response_timeout + wait)).min(self.deadline);
         ResponseTimeout::new(now, until, self.expects_answer && self.attempt.ends_at_silence())
-            .during_transfers(self.deadline)
+            .extend_during_transfers(self.deadline)
     }
 
     /// Ends that wait. Returns the same as [`send`](Self::send).
@@ -303,11 +303,11 @@ impl Execution {
     }
 
     /// Records that the node answered with a result.
-    fn succeeded(&mut self) {
-        self.succeeded_at(self.cluster.routing.time(Instant::now()));
+    fn record_success(&mut self) {
+        self.record_success_at(self.cluster.routing.time(Instant::now()));
     }
 
-    fn succeeded_at(&mut self, now: Time) {
+    fn record_success_at(&mut self, now: Time) {
         self.attempt.succeeded(&mut self.cluster.routing.router(), now);
     }
 

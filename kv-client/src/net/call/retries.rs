@@ -55,7 +55,7 @@ impl Call {
 
     /// Makes all further attempts in a task.
     pub(super) fn spawn(self, runtime: &Handle, claims: Vec<Arc<Claim>>) -> SpawnedFuture<Answer> {
-        SpawnedFuture::spawn(runtime, self.operation.outcome_if_cut_off(), Box::pin(self.finish(claims)))
+        SpawnedFuture::spawn(runtime, self.operation.outcome_if_cancelled(), Box::pin(self.finish(claims)))
     }
 
     async fn finish(mut self, claims: Vec<Arc<Claim>>) -> Result<Answer> {
@@ -97,7 +97,7 @@ impl Call {
             let message = self.message();
             let sent = match claims.as_slice() {
                 [] => self.execution.send(&sending, message).await,
-                claims => cluster.send_relying(&mut self.execution, &sending, message, claims).await?,
+                claims => cluster.send_fenced(&mut self.execution, &sending, message, claims).await?,
             };
             if let Some(answer) = sent.and_then(|result| self.handle_response(result)) {
                 return Ok(answer);
@@ -130,7 +130,7 @@ impl Call {
     pub(super) fn handle_response(&mut self, result: Option<v1::result::Result>) -> Option<Answer> {
         match convert::answer(&self.operation, result) {
             Ok(answer) => {
-                self.execution.succeeded_at(self.execution.cluster.routing.heard_at());
+                self.execution.record_success_at(self.execution.cluster.routing.last_contact());
                 Some(answer)
             }
             Err(error) => {
@@ -241,7 +241,7 @@ impl Cluster {
             let Some(result) = execution.send(&sending, open).await else { continue };
             match convert::session(result) {
                 Ok(session) => {
-                    execution.succeeded();
+                    execution.record_success();
                     return Ok(self.sessions.of(shard).opened(session, self.routing.restores()));
                 }
                 Err(error) => execution.record_rejection(error),

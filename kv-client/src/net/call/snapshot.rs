@@ -54,11 +54,11 @@ impl Cluster {
 
             match convert::snapshot(result) {
                 Ok(SnapshotAnswer::Table(table)) => {
-                    execution.succeeded();
+                    execution.record_success();
                     return Ok(table);
                 }
                 Ok(SnapshotAnswer::NeedsCut) if is_at_tag => {
-                    execution.succeeded();
+                    execution.record_success();
                     is_at_tag = false;
                     execution = at(Destination::Shard(META_SHARD));
                 }
@@ -79,7 +79,7 @@ impl Cluster {
     }
 
     /// Asks one node until it has a result, an error that won't pass, or the deadline is near.
-    pub(crate) async fn ask_node(
+    pub(crate) async fn call_node(
         self: &Arc<Self>,
         node: NodeId,
         shard: ShardId,
@@ -90,7 +90,7 @@ impl Cluster {
         loop {
             // An attempt lasts until the deadline, so a check after its failure would come too late.
             self.check_runtime();
-            let error = match self.ask_node_once(node, shard, request.clone(), deadline).await {
+            let error = match self.call_node_once(node, shard, request.clone(), deadline).await {
                 Ok(Some(v1::result::Result::Error(detail))) => error_from_wire(detail).into(),
                 Ok(result) => return Ok(result),
                 Err(error) => error,
@@ -105,7 +105,7 @@ impl Cluster {
         }
     }
 
-    async fn ask_node_once(
+    async fn call_node_once(
         &self,
         node: NodeId,
         shard: ShardId,

@@ -93,7 +93,7 @@ impl Dialer {
     }
 
     /// From now on [`channel`](Self::channel) refuses the nodes of other clusters.
-    pub(crate) fn only_to(self, cluster: ClusterId) -> Self {
+    pub(crate) fn restrict_to_cluster(self, cluster: ClusterId) -> Self {
         Self { cluster: Some(cluster), ..self }
     }
 
@@ -123,7 +123,7 @@ impl Dialer {
     /// A channel that only ever reaches a node of this cluster, however long it is kept. Backups need that: during an
     /// outage, a new cluster may be started at the addresses of the lost one.
     #[cfg(any(feature = "backup", feature = "cli"))]
-    pub(crate) async fn lasting_channel(&self, address: &str) -> Result<Channel, NotConnected> {
+    pub(crate) async fn cluster_bound_channel(&self, address: &str) -> Result<Channel, NotConnected> {
         let channel = self.connect(address, WINDOW_BYTES, WINDOW_BYTES, None, Reconnect::No).await?;
         match self.check_cluster(&channel).await? {
             Some(refusal) if !convert::is_denial(&refusal) => {
@@ -143,7 +143,7 @@ impl Dialer {
 
         match answer.map(|answer| convert::cluster(&answer.get_ref().cluster)) {
             Ok(Some(found)) if found == expected => Ok(None),
-            Ok(Some(found)) => Err(foreign(found, expected)),
+            Ok(Some(found)) => Err(wrong_cluster_error(found, expected)),
             Ok(None) => Ok(Some(Status::unavailable("it names no cluster"))),
             Err(refusal) => Ok(Some(refusal)),
         }
@@ -180,7 +180,7 @@ impl Dialer {
         let Some((tls, last)) = &self.tls else {
             return transport::connect_plain_observed(endpoint, on_data, reconnect).await;
         };
-        let config = newest(tls.clone(), last).await;
+        let config = reload_tls(tls.clone(), last).await;
         let connecting = Box::pin(transport::connect_tls_observed(endpoint, config, None, on_data));
         timeout(self.timeout, connecting).await.unwrap_or_else(|_| Err(self.timeout_error()))
     }
@@ -203,12 +203,12 @@ pub(crate) async fn unresolved(address: &str) -> Option<String> {
 }
 
 /// The error for a node of another cluster.
-pub(crate) fn foreign(found: ClusterId, expected: ClusterId) -> NotConnected {
+pub(crate) fn wrong_cluster_error(found: ClusterId, expected: ClusterId) -> NotConnected {
     NotConnected::Unreachable(format!("it belongs to another cluster ({found}, not {expected})"))
 }
 
 /// Reads the certificates again. Their files may be in the middle of being replaced.
-async fn newest(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConfig> {
+async fn reload_tls(tls: Tls, last: &Mutex<Arc<ClientConfig>>) -> Arc<ClientConfig> {
     let loaded = spawn_blocking(move || tls.load()).await.unwrap_or_else(|error| Err(error.to_string()));
     let mut last = lock(last);
     match loaded {

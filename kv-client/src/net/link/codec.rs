@@ -21,7 +21,7 @@ use tonic::{
 };
 
 use super::outgoing::Outgoing;
-use crate::net::convert::bytes_about;
+use crate::net::convert::estimated_bytes;
 
 /// A longer operation is encoded in place, since its second copy would cost more than it saves.
 const SHORT_BYTES_MAX: usize = 4_096;
@@ -74,7 +74,7 @@ impl BatchEncoder {
         buffer.reserve(length);
 
         for op in ops {
-            if op.operation.as_ref().is_some_and(|operation| bytes_about(operation) > SHORT_BYTES_MAX) {
+            if op.operation.as_ref().is_some_and(|operation| estimated_bytes(operation) > SHORT_BYTES_MAX) {
                 buffer.put_u8(OP_TAG);
                 op.encode_length_delimited(buffer)?;
             } else {

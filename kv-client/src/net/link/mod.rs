@@ -68,7 +68,7 @@ impl ResponseTimeout {
     }
 
     /// Waits longer while a slow transfer is under way, up to `until_max`. A second attempt would only queue behind it.
-    pub(crate) fn during_transfers(self, until_max: Instant) -> Self {
+    pub(crate) fn extend_during_transfers(self, until_max: Instant) -> Self {
         Self { until_max, ..self }
     }
 
@@ -91,7 +91,7 @@ pub(crate) trait Host: Send + Sync + 'static {
     /// Called when a node has sent its map.
     fn take_map(&self, map: v1::ShardMap);
     /// Called when any message has come from the node, even if no caller waits for it any more.
-    fn heard(&self, _node: NodeId) {}
+    fn on_message(&self, _node: NodeId) {}
     /// Called before the first operation is sent on a stream.
     fn stream_opened(&self, _stream: StreamOrdinal) {}
     /// Called at the end of a stream, whose last message came when `alive_at` was the newest.
@@ -342,7 +342,7 @@ mod tests {
     fn only_a_running_transfer_prolongs_an_attempt_and_never_beyond_the_deadline() {
         let now = Instant::now();
         let at = |ms| now + Duration::from_millis(ms);
-        let timeout = ResponseTimeout::new(now, at(1_000), true).during_transfers(at(5_000));
+        let timeout = ResponseTimeout::new(now, at(1_000), true).extend_during_transfers(at(5_000));
 
         assert_eq!(timeout.end(None, None), (at(500), true));
         assert_eq!(timeout.end(Some(at(900)), None), (at(1_000), false), "the node answers others");

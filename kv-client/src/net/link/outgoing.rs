@@ -80,14 +80,14 @@ mod tests {
         shared.begin(1);
         let mut outgoing = Outgoing::new(v1::Hello::default(), 1, Arc::clone(&shared));
         assert!(matches!(outgoing.next().await.unwrap().message, Some(Message::Hello(_))));
-        shared.opened(StreamOrdinal::draw(), 100);
+        shared.opened(StreamOrdinal::allocate(), 100);
         (shared, outgoing)
     }
 
     type Caller = oneshot::Receiver<LinkResult>;
 
     /// Sends enough operations for the next ones to be held back.
-    async fn ask_much(shared: &Shared, outgoing: &mut Outgoing) -> (Vec<Caller>, Vec<v1::Op>) {
+    async fn fill_pipeline(shared: &Shared, outgoing: &mut Outgoing) -> (Vec<Caller>, Vec<v1::Op>) {
         let callers = (0..=OUTSTANDING_HELD_MIN as u64).map(|shard| ask(shared, shard)).collect();
         (callers, ops(outgoing.next().await))
     }
@@ -118,7 +118,7 @@ mod tests {
     #[tokio::test]
     async fn operations_that_are_held_for_an_answer_leave_together_when_it_comes() {
         let (shared, mut outgoing) = welcomed().await;
-        let (mut callers, first) = ask_much(&shared, &mut outgoing).await;
+        let (mut callers, first) = fill_pipeline(&shared, &mut outgoing).await;
         assert_eq!(first.len(), callers.len(), "nothing was outstanding: nothing waited");
         callers.push(ask(&shared, 13));
         assert!(outgoing.next().now_or_never().is_none());
@@ -179,7 +179,7 @@ mod tests {
     #[tokio::test]
     async fn held_operations_leave_after_a_short_time_without_an_answer() {
         let (shared, mut outgoing) = welcomed().await;
-        let _asked = ask_much(&shared, &mut outgoing).await;
+        let _asked = fill_pipeline(&shared, &mut outgoing).await;
         for shard in 2..5 {
             let _caller = ask(&shared, shard);
             assert_eq!(shards(&ops(outgoing.next().await)), [shard]);
@@ -189,7 +189,7 @@ mod tests {
     #[tokio::test]
     async fn an_urgent_operation_takes_held_ones_along() {
         let (shared, mut outgoing) = welcomed().await;
-        let _asked = ask_much(&shared, &mut outgoing).await;
+        let _asked = fill_pipeline(&shared, &mut outgoing).await;
         let _held = ask(&shared, 13);
         assert!(outgoing.next().now_or_never().is_none());
         let _hurried = put(&shared, 14, true);
@@ -208,7 +208,7 @@ mod tests {
     #[tokio::test]
     async fn held_operations_of_callers_that_gave_up_do_not_delay_others() {
         let (shared, mut outgoing) = welcomed().await;
-        let _asked = ask_much(&shared, &mut outgoing).await;
+        let _asked = fill_pipeline(&shared, &mut outgoing).await;
         let woken = Arc::new(Woken::default());
         let waker = Arc::clone(&woken).into();
         let context = Context::from_waker(&waker);

@@ -25,7 +25,7 @@ use super::{
     CLOSED, LinkError, PendingOp, QUEUE_OPERATIONS_MAX, Reply, ResponseTimeout, StreamOrdinal, is_sync_write,
     pacing::Pacing,
 };
-use crate::{model::poison::lock, net::convert::bytes_about};
+use crate::{model::poison::lock, net::convert::estimated_bytes};
 
 /// A search for late waits looks at all operations. It then rests a millisecond for each so many of them, so that the
 /// searches of a full queue take little CPU. Its waits then end up to 32 ms late.
@@ -220,23 +220,23 @@ impl Shared {
     }
 
     /// Records that a part of the node's next message has come.
-    pub(super) fn note_part(&self) {
+    pub(super) fn record_partial_message(&self) {
         let now = Instant::now();
         let first_part_at = *self.lock().first_part_at.get_or_insert(now);
         if now - first_part_at >= SLOW_TRANSFER {
-            self.note_progress();
+            self.record_progress();
         }
     }
 
     /// Records that a further part of a long message has crossed the link.
-    pub(super) fn note_progress(&self) {
+    pub(super) fn record_progress(&self) {
         let mut state = self.lock();
         state.progress_at = Some(Instant::now());
         state.heard_at = state.progress_at;
     }
 
     /// Waits until the queue has an operation.
-    pub(super) async fn demanded(&self) {
+    pub(super) async fn wait_for_demand(&self) {
         while self.lock().queued() == 0 {
             self.demand.notified().await;
         }
@@ -395,7 +395,7 @@ impl State {
             }
 
             // The first operation always goes, so that one which exceeds the limit can't block the queue.
-            bytes += bytes_about(&next.operation);
+            bytes += estimated_bytes(&next.operation);
             if !ops.is_empty() && bytes > BATCH_BYTES_MAX {
                 taken -= 1;
                 is_full = true;

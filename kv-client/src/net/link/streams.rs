@@ -27,7 +27,7 @@ impl StreamOrdinal {
     }
 
     /// That of a stream which has just been opened.
-    pub(super) fn draw() -> Self {
+    pub(super) fn allocate() -> Self {
         Self(OPENED.fetch_add(1, Ordering::AcqRel) + 1)
     }
 }

@@ -65,7 +65,7 @@ impl Task {
     /// that has just failed, and without operations the task does not connect.
     pub(super) async fn run(self) {
         for stream in 1.. {
-            self.shared.demanded().await;
+            self.shared.wait_for_demand().await;
             let reason = match timeout(self.connect_timeout, self.open(stream)).await {
                 Ok(Ok(open)) => self.read(open).await,
                 Ok(Err(reason)) => reason,
@@ -81,7 +81,7 @@ impl Task {
         let Some(connection) = &self.connection else {
             // All data on a connection of its own belongs to this link.
             let shared = Arc::clone(&self.shared);
-            let on_data = OnData(Arc::new(move || shared.note_part()));
+            let on_data = OnData(Arc::new(move || shared.record_partial_message()));
             let dialing = self.dialer.dial_observed(self.node, &self.address, on_data);
             return dialing.await.map(Arc::new).map_err(|reason| reason.to_string());
         };
@@ -122,13 +122,13 @@ impl Task {
             return Err(format!("node {} answers where node {} is expected", welcome.node, self.node));
         }
 
-        self.host.heard(self.node);
+        self.host.on_message(self.node);
         if let Some(map) = welcome.map {
             self.host.take_map(map);
         }
 
         let allowed = welcome.limits.map_or(OUTSTANDING_MAX, |limits| limits.outstanding_max as usize);
-        let ordinal = StreamOrdinal::draw();
+        let ordinal = StreamOrdinal::allocate();
         self.host.stream_opened(ordinal);
         self.shared.opened(ordinal, allowed.clamp(1, OUTSTANDING_MAX));
         Ok(OpenStream { incoming, _connection: channel, host: &*self.host, ordinal, alive_at: ordinal })
@@ -140,10 +140,10 @@ impl Task {
             match self.receive(&mut open.incoming).await {
                 Ok(Some(v1::BatchResponseMessage { message: Some(Message::Batch(batch)) })) => {
                     open.alive_at = StreamOrdinal::newest();
-                    self.host.heard(self.node);
+                    self.host.on_message(self.node);
                     // An empty batch says that a long message of this link is still arriving at the node.
                     if batch.results.is_empty() && batch.map.is_none() {
-                        self.shared.note_progress();
+                        self.shared.record_progress();
                     }
                     // The map is taken first, so that callers that are redirected already find the newer one.
                     if let Some(map) = batch.map {
@@ -171,7 +171,7 @@ impl Task {
         poll_fn(|context| {
             let polled = message.as_mut().poll(context);
             if polled.is_pending() && was_woken {
-                self.shared.note_part();
+                self.shared.record_partial_message();
             }
             was_woken = true;
             polled

@@ -26,7 +26,7 @@ struct Addresses {
 impl NodeAddresses {
     /// Records that a node answered at this address. Returns whether the address is used from now on: a working address
     /// is not replaced.
-    pub(crate) fn answered(&mut self, node: NodeId, address: &str) -> bool {
+    pub(crate) fn record_success(&mut self, node: NodeId, address: &str) -> bool {
         let known = self.nodes.entry(node).or_default();
         if known.answered.is_some() && known.answered != known.failed {
             return false;
@@ -81,23 +81,23 @@ mod tests {
         let mut addresses = NodeAddresses::default();
         assert_eq!(addresses.choose(NODE, ""), None);
         assert_eq!(addresses.choose(NODE, "inner:1").as_deref(), Some("inner:1"));
-        assert!(addresses.answered(NODE, "outer:1"));
+        assert!(addresses.record_success(NODE, "outer:1"));
         assert_eq!(addresses.choose(NODE, "inner:1").as_deref(), Some("outer:1"));
-        assert!(!addresses.answered(NODE, "inner:1"), "a working address is kept, with its connection");
+        assert!(!addresses.record_success(NODE, "inner:1"), "a working address is kept, with its connection");
         assert_eq!(addresses.choose(NODE, "").as_deref(), Some("outer:1"));
     }
 
     #[test]
     fn a_node_that_fails_is_looked_for_at_its_other_address() {
         let mut addresses = NodeAddresses::default();
-        addresses.answered(NODE, "old:1");
+        addresses.record_success(NODE, "old:1");
         assert!(addresses.record_failure(NODE, "old:1"));
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("new:1"), "it has moved");
         assert!(!addresses.record_failure(NODE, "old:1"), "that is known");
         assert!(addresses.record_failure(NODE, "new:1"));
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("old:1"), "it has only been restarted");
         addresses.record_failure(NODE, "old:1");
-        assert!(addresses.answered(NODE, "new:1"));
+        assert!(addresses.record_success(NODE, "new:1"));
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("new:1"));
         addresses.record_failure(NODE, "new:1");
         assert_eq!(addresses.choose(NODE, "new:1").as_deref(), Some("new:1"), "there is no other");

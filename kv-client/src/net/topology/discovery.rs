@@ -14,13 +14,13 @@ use kv_core::types::{ClusterId, NodeId};
 use tokio::time::{Instant, timeout_at};
 
 use super::{
-    refresh::{MapResponse, ask},
+    refresh::{MapResponse, request_map},
     routing::Routing,
 };
 use crate::{
     model::error::{Error, ErrorKind, Result},
     net::{
-        dial::dialer::{Dialer, foreign, unresolved},
+        dial::dialer::{Dialer, unresolved, wrong_cluster_error},
         transport::NotConnected,
     },
 };
@@ -56,7 +56,7 @@ pub(crate) async fn discover(
         let mut foreigners = 0;
         let mut asked = FuturesUnordered::new();
         for &endpoint in &all {
-            asked.push(async move { (endpoint, ask(endpoint, 0, dialer).await) });
+            asked.push(async move { (endpoint, request_map(endpoint, 0, dialer).await) });
         }
 
         while let Ok(Some((endpoint, found))) = timeout_at(deadline, asked.next()).await {
@@ -64,7 +64,7 @@ pub(crate) async fn discover(
             let routing = found.and_then(|found| {
                 if let Some(expected) = expected.filter(|expected| *expected != found.cluster) {
                     foreigners += 1;
-                    return Err(foreign(found.cluster, expected));
+                    return Err(wrong_cluster_error(found.cluster, expected));
                 }
                 let routing = Routing::new(found.cluster);
                 routing.take(found.map).map_err(NotConnected::Unreachable)?;
@@ -81,7 +81,7 @@ pub(crate) async fn discover(
         }
 
         if foreigners == all.len() {
-            return Err(Error::not_applied(ErrorKind::WrongCluster, told(&reasons).join("; ")));
+            return Err(Error::not_applied(ErrorKind::WrongCluster, describe_failures(&reasons).join("; ")));
         }
 
         // Asking again can't help if every address denies this client. At the end, a name that is still being resolved
@@ -163,7 +163,7 @@ impl<'a> PendingEndpoints<'a> {
 }
 
 /// Each reason once, with its addresses.
-fn told(reasons: &BTreeMap<&str, NotConnected>) -> Vec<String> {
+fn describe_failures(reasons: &BTreeMap<&str, NotConnected>) -> Vec<String> {
     let mut told: BTreeMap<String, Vec<&str>> = BTreeMap::new();
     for (endpoint, reason) in reasons {
         told.entry(reason.to_string()).or_default().push(endpoint);
@@ -179,7 +179,7 @@ fn is_denial(reason: &NotConnected) -> bool {
 fn not_found(endpoints: &[String], reasons: &BTreeMap<&str, NotConnected>, given: Duration) -> Error {
     // Rounded up to the deadline that the caller set, of which a little had passed before `discover` began.
     let given = Duration::from_millis(given.as_micros().div_ceil(1_000).max(1).try_into().unwrap_or(u64::MAX));
-    let told = told(reasons);
+    let told = describe_failures(reasons);
     let silent = endpoints.iter().any(|endpoint| !reasons.contains_key(endpoint.as_str()));
     if (!silent && reasons.values().all(is_denial))
         || reasons.values().any(|reason| matches!(reason, NotConnected::Denied(_)))

@@ -44,7 +44,7 @@ async fn fetch_when_wanted(routing: &Routing, endpoints: &[String], dialer: &Dia
     loop {
         // A restore shows only when nodes keep telling the same other map. So while there is doubt, the client asks
         // again unprompted.
-        doubting_rounds = if routing.doubts_map() { doubting_rounds + 1 } else { 0 };
+        doubting_rounds = if routing.is_map_disputed() { doubting_rounds + 1 } else { 0 };
         match doubting_rounds {
             0 => routing.map_wanted.notified().await,
             1..=DOUBTING_ROUNDS_QUICK => {}
@@ -69,7 +69,7 @@ async fn fetch(routing: &Routing, endpoints: &[String], dialer: &Dialer) {
 
     let since = routing.take_changes_since();
     let mut asked: FuturesUnordered<_> =
-        addresses.iter().map(|address| async move { (address, ask(address, since, dialer).await) }).collect();
+        addresses.iter().map(|address| async move { (address, request_map(address, since, dialer).await) }).collect();
 
     // A node that is silent must not delay the next round, in which the others may have a newer map.
     let mut until = Instant::now() + dialer.timeout;
@@ -155,7 +155,11 @@ pub(crate) fn describe(status: &tonic::Status) -> NotConnected {
 }
 
 /// Asks the node at an address for its map, whichever cluster it belongs to.
-pub(crate) async fn ask(address: &str, changes_since: u64, dialer: &Dialer) -> Result<MapResponse, NotConnected> {
+pub(crate) async fn request_map(
+    address: &str,
+    changes_since: u64,
+    dialer: &Dialer,
+) -> Result<MapResponse, NotConnected> {
     let question = async {
         let channel = dialer.unchecked(address).await?;
         let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);

@@ -85,13 +85,13 @@ impl Routing {
     }
 
     /// The time of the last message on any link. All answers in a message share this reading of the clock.
-    pub(crate) fn heard_at(&self) -> Time {
+    pub(crate) fn last_contact(&self) -> Time {
         Time(self.heard_at.load(Ordering::Relaxed))
     }
 
     /// Records that a node answered at this address.
     pub(crate) fn node_answered_at(&self, node: NodeId, address: &str) {
-        if self.addresses().answered(node, address) {
+        if self.addresses().record_success(node, address) {
             self.addresses_version.fetch_add(1, Ordering::AcqRel);
         }
     }
@@ -150,7 +150,7 @@ impl Routing {
         self.gaps.load(Ordering::Acquire) + self.restores()
     }
 
-    fn bridged_gap(&self) {
+    fn record_reconnect(&self) {
         self.gaps.fetch_add(1, Ordering::AcqRel);
         self.want_whole_map();
     }
@@ -162,13 +162,13 @@ impl Routing {
     }
 
     /// Whether some node contradicts the map.
-    pub(crate) fn doubts_map(&self) -> bool {
-        self.router().doubts_map(self.time(Instant::now()))
+    pub(crate) fn is_map_disputed(&self) -> bool {
+        self.router().has_conflicting_map(self.time(Instant::now()))
     }
 
     /// The version since which the changes of the map are enough for the next fetch; 0 if it needs whole maps.
     pub(crate) fn take_changes_since(&self) -> u64 {
-        let is_whole = self.needs_whole_map.swap(false, Ordering::Relaxed) || self.doubts_map();
+        let is_whole = self.needs_whole_map.swap(false, Ordering::Relaxed) || self.is_map_disputed();
         if is_whole { 0 } else { self.router().map_version().0 }
     }
 
@@ -196,7 +196,7 @@ impl Routing {
             );
         }
         drop(router);
-        self.tell_if(taken.map_err(|error| error.to_string())?);
+        self.notify_if_new(taken.map_err(|error| error.to_string())?);
         Ok(())
     }
 
@@ -208,18 +208,18 @@ impl Routing {
         let taken = match (map.base, map_from_wire(map)) {
             (Some(v1::MapBase { since, nodes_hash }), changed) => {
                 let changes = MapChanges { since: MapVersion(since), changed, nodes_hash };
-                self.router().take_changes(&changes).unwrap_or_else(|_| {
+                self.router().apply_changes(&changes).unwrap_or_else(|_| {
                     self.want_whole_map();
                     false
                 })
             }
-            (None, map) => self.router().take_map(&map).map_err(|error| error.to_string())?,
+            (None, map) => self.router().update_map(&map).map_err(|error| error.to_string())?,
         };
-        self.tell_if(taken);
+        self.notify_if_new(taken);
         Ok(())
     }
 
-    fn tell_if(&self, is_map_new: bool) {
+    fn notify_if_new(&self, is_map_new: bool) {
         if is_map_new {
             self.addresses_version.fetch_add(1, Ordering::AcqRel);
             self.map_changed.notify_waiters();
@@ -242,7 +242,7 @@ impl Host for Routing {
         }
     }
 
-    fn heard(&self, node: NodeId) {
+    fn on_message(&self, node: NodeId) {
         let now = self.time(Instant::now());
         self.heard_at.store(now.0, Ordering::Relaxed);
         self.router().node_answered(node, now);
@@ -250,13 +250,13 @@ impl Host for Routing {
 
     fn stream_opened(&self, stream: StreamOrdinal) {
         if self.streams.opened(stream) {
-            self.bridged_gap();
+            self.record_reconnect();
         }
     }
 
     fn stream_ended(&self, stream: StreamOrdinal, alive_at: StreamOrdinal) {
         if self.streams.ended(stream, alive_at) {
-            self.bridged_gap();
+            self.record_reconnect();
         }
     }
 }

@@ -63,7 +63,7 @@ pub(crate) async fn follow(
     let Ok(started) = timeout_at(deadline, follower.next()).await else {
         let message = "the watch did not start before the deadline";
         return Err(match follower.failures.last {
-            Some(last) => told(message, &last),
+            Some(last) => summary_error(message, &last),
             None => Error::not_applied(ErrorKind::Timeout, message),
         });
     };
@@ -84,7 +84,7 @@ fn ends_the_watch(error: &Error) -> bool {
 }
 
 /// An error that sums up failures, of the kind of the last one.
-fn told(message: &str, last: &Error) -> Error {
+fn summary_error(message: &str, last: &Error) -> Error {
     let kind = if ends_the_watch(last) { ErrorKind::Unavailable } else { last.kind() };
     Error::not_applied(kind, format!("{message} ({})", last.message()))
 }
@@ -168,7 +168,7 @@ impl Follower {
         let last = failures.last.insert(error);
         if self.has_started && failures.since.get_or_insert_with(Instant::now).elapsed() >= FAILING_MAX {
             failures.since = Some(Instant::now());
-            return Err(told("the watch has failed for 30 seconds; it tries on, and no event is lost", last));
+            return Err(summary_error("the watch has failed for 30 seconds; it tries on, and no event is lost", last));
         }
         Ok(())
     }

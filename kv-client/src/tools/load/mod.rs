@@ -218,7 +218,7 @@ impl Load {
     /// Begins a window: clears the record, and returns the current time.
     #[must_use]
     pub fn begin(&self) -> Instant {
-        self.shared.seen().record = Record::default();
+        self.shared.results().record = Record::default();
         Instant::now()
     }
 
@@ -226,19 +226,19 @@ impl Load {
     #[must_use]
     pub fn end(&self, began: Instant) -> Window {
         let elapsed = began.elapsed();
-        let record = std::mem::take(&mut self.shared.seen().record);
+        let record = std::mem::take(&mut self.shared.results().record);
         Window { elapsed, record, waiting: self.shared.schedule.as_ref().map_or(0, Schedule::waiting) }
     }
 
     /// Looks at the record since [`Load::begin`].
     pub fn look<R>(&self, at: impl FnOnce(&Record) -> R) -> R {
-        at(&self.shared.seen().record)
+        at(&self.shared.results().record)
     }
 
     /// The number of failures by name since the start, including those before, between and after the windows.
     #[must_use]
     pub fn failures(&self) -> BTreeMap<String, u64> {
-        self.shared.seen().failures.clone()
+        self.shared.results().failures.clone()
     }
 
     /// Waits until the plan's number of operations have ended.
@@ -268,7 +268,7 @@ impl Load {
 }
 
 impl Shared {
-    fn seen(&self) -> MutexGuard<'_, LoadResults> {
+    fn results(&self) -> MutexGuard<'_, LoadResults> {
         lock(&self.seen)
     }
 
@@ -285,9 +285,9 @@ impl Shared {
                 Kind::Get => target.get(&key).await,
             };
             if let Err(name) = &result {
-                *self.seen().failures.entry(name.clone()).or_default() += 1;
+                *self.results().failures.entry(name.clone()).or_default() += 1;
             }
-            self.seen().record.add(kind, began.elapsed(), result);
+            self.results().record.add(kind, began.elapsed(), result);
             // A target that answers at once would otherwise never yield the thread.
             tokio::task::coop::consume_budget().await;
         }

@@ -155,10 +155,10 @@ impl CompactionThresholds {
         // fewest bytes for their gain. A crowded chain without such a run settles for the cheapest one.
         let is_crowded = deltas.len() >= self.deltas;
         let free = unpinned.clamp(1, confirmed.len())..confirmed.len();
-        let large = self.similar(files, free.clone()).next().filter(|run| self.is_large(files, run));
-        let minor = match self.similar(files, free.clone()).find(|run| !self.is_large(files, run)) {
+        let large = self.similar_sized_runs(files, free.clone()).next().filter(|run| self.is_large(files, run));
+        let minor = match self.similar_sized_runs(files, free.clone()).find(|run| !self.is_large(files, run)) {
             None if is_crowded => {
-                self.cheapest(files, free, is_full).filter(|run| is_full || !self.is_large(files, run))
+                self.cheapest_run(files, free, is_full).filter(|run| is_full || !self.is_large(files, run))
             }
             // Unconfirmed deltas have filled the chain. They may be merged, but only among themselves.
             None if is_full => Some(unpinned.max(confirmed.len())..files.len()).filter(|above| above.len() > 1),
@@ -203,7 +203,7 @@ impl CompactionThresholds {
             let percent = if known.footer.header.offshoots.is_empty() { OBSOLETE_PERCENT.start + spread } else { 100 };
             let frees_enough = match compressing {
                 CompressionState::AtRest { free_bytes } if is_compressed => {
-                    frees(percent) || frees_stored(confirmed, live, percent, free_bytes)
+                    frees(percent) || frees_enough_disk_space(confirmed, live, percent, free_bytes)
                 }
                 _ => frees(percent * deferral),
             };
@@ -252,7 +252,7 @@ impl CompactionThresholds {
     pub(crate) fn due_up_to(self, known: &ReplicaFiles, passed: LogIndex) -> Option<Range<usize>> {
         let files = known.confirmed_files();
         let end = files.partition_point(|file| file.index <= passed);
-        self.cheapest(files, 1..end, false).filter(|run| files.len() > self.deltas && !self.is_large(files, run))
+        self.cheapest_run(files, 1..end, false).filter(|run| files.len() > self.deltas && !self.is_large(files, run))
     }
 
     /// Whether many checkpoints could come during the merge of a run.
@@ -266,7 +266,7 @@ impl CompactionThresholds {
     }
 
     /// The runs of enough files in which none is much larger than the others, the oldest first.
-    fn similar(self, files: &[ChainFile], within: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    fn similar_sized_runs(self, files: &[ChainFile], within: Range<usize>) -> impl Iterator<Item = Range<usize>> {
         within.clone().filter_map(move |start| {
             let mut sum = 0;
             let mut largest = 0;
@@ -288,7 +288,7 @@ impl CompactionThresholds {
     }
 
     /// The run with the fewest bytes. If the replica can't go on without a merge, two files are enough.
-    fn cheapest(self, files: &[ChainFile], within: Range<usize>, is_full: bool) -> Option<Range<usize>> {
+    fn cheapest_run(self, files: &[ChainFile], within: Range<usize>, is_full: bool) -> Option<Range<usize>> {
         let width = if is_full { within.len().clamp(2, self.width()) } else { self.width() };
         let runs = within.clone().map(|start| start..start + width).filter(|run| run.end <= within.end);
         runs.min_by_key(|run| bytes(&files[run.clone()]))
@@ -311,7 +311,7 @@ fn bytes(files: &[ChainFile]) -> u64 {
 /// Whether a chain takes so many percent more room than a base of its live bytes would. The estimate assumes that the
 /// deltas compress as well as the old base. Nothing needs this merge, so it must leave half of the free space even if
 /// they don't compress at all.
-fn frees_stored(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
+fn frees_enough_disk_space(files: &[ChainFile], live_bytes: u64, percent: u64, free_bytes: u64) -> bool {
     let Some((base, deltas)) = files.split_first() else { return false };
     let stored_per_mille = (1_000 * base.description.bytes).div_ceil(base.logical_bytes.max(1));
     let compacted_bytes = live_bytes / 1_000 * stored_per_mille;

@@ -35,7 +35,7 @@ pub(crate) fn read_confirmed(files: &mut dyn FileDisk, directory: &str) -> Resul
 }
 
 /// Writes a durable note that a checkpoint is confirmed. Removes earlier notes whose checkpoints are gone.
-pub(crate) fn note_confirmed(
+pub(crate) fn record_confirmed(
     files: &mut dyn FileDisk,
     directory: &str,
     (index, digest): (LogIndex, Digest),

@@ -43,7 +43,7 @@ impl HashedRecord {
 }
 
 /// Whether a value has `factor` times the bytes of its entry.
-pub(crate) fn is_long(key: &[u8], value_bytes: usize, factor: usize) -> bool {
+pub(crate) fn is_large_value(key: &[u8], value_bytes: usize, factor: usize) -> bool {
     value_bytes >= factor * (key.len() + ENTRY_BYTES)
 }
 
@@ -65,7 +65,7 @@ impl HashCache {
         let had_entry = entry.is_some();
         let old = entry.and_then(|entry| HashedRecord::decode(key, entry));
 
-        match new.filter(|new| is_long(key, new.value_bytes, self.factor)) {
+        match new.filter(|new| is_large_value(key, new.value_bytes, self.factor)) {
             Some(new) => self.entries.set(key, Some(&new.encode(key))),
             None if had_entry => self.entries.set(key, None),
             None => {}

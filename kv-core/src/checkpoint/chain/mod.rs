@@ -98,8 +98,8 @@ pub fn newest_checkpoints(files: &mut dyn FileDisk) -> Result<(BTreeMap<ReplicaI
     for name in files.list("")? {
         let number = name.strip_prefix('r').and_then(|number| number.parse().ok());
         let Some(replica) = number.map(ReplicaId).filter(|replica| directory(*replica) == name) else { continue };
-        let Some(set) = sets(&files.list(&name)?).last().copied() else { continue };
-        if let Some(chain) = chains(files, &set_directory(replica, set))?.chains.into_iter().next() {
+        let Some(set) = set_numbers(&files.list(&name)?).last().copied() else { continue };
+        if let Some(chain) = read_set_content(files, &set_directory(replica, set))?.chains.into_iter().next() {
             // After a kill the file may be visible under a name that a power cut would still take away.
             sync_names(files, replica, set)?;
             footers.insert(replica, chain.footer);
@@ -130,7 +130,7 @@ pub(crate) struct SetContent {
 }
 
 /// Lists the content of a set. Reads only the ends of its files.
-pub(crate) fn chains(files: &mut dyn FileDisk, directory: &str) -> Result<SetContent, DiskError> {
+pub(crate) fn read_set_content(files: &mut dyn FileDisk, directory: &str) -> Result<SetContent, DiskError> {
     let mut content = SetContent { chains: Vec::new(), names: Vec::new(), unfinished: Vec::new(), corrupt: Vec::new() };
     let mut ends = Vec::new();
     for name in files.list(directory)? {
@@ -193,7 +193,7 @@ pub(crate) fn staging_name(staging: StagingId) -> String {
 }
 
 /// The numbers of the sets among these names, ascending.
-pub(crate) fn sets(names: &[String]) -> Vec<u64> {
+pub(crate) fn set_numbers(names: &[String]) -> Vec<u64> {
     let number = |name: &String| name.strip_prefix("set-").and_then(|number| number.parse().ok());
     let mut sets: Vec<u64> = names.iter().filter_map(number).collect();
     sets.sort_unstable();

@@ -26,7 +26,7 @@ pub(crate) struct ReplicaFiles {
     pub(crate) has_failed: bool,
     /// Absent while a checkpoint is being written, and if the node has no memory to spare.
     pub(crate) hashes: Option<HashCache>,
-    /// Whether most bytes of the newest checkpoint are [long values](super::hash_cache::is_long).
+    /// Whether most bytes of the newest checkpoint are [long values](super::hash_cache::is_large_value).
     pub(crate) takes_long_values: bool,
 }
 

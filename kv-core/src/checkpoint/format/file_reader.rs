@@ -153,7 +153,7 @@ impl FileReader {
         // The reader is one record ahead of its caller. So it returns the last record only after the whole file is
         // verified.
         if self.block.remaining() == 0 {
-            if self.at() == self.end.footer_offset {
+            if self.position() == self.end.footer_offset {
                 self.verify(files)?;
                 return Ok(self.head.take());
             }
@@ -175,7 +175,7 @@ impl FileReader {
     }
 
     fn next_block(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
-        let at = self.at();
+        let at = self.position();
         if at > self.end.footer_offset {
             return Err(self.corruption_error(CodecError("blocks that end at the footer")));
         }
@@ -200,7 +200,7 @@ impl FileReader {
 
     /// Reads the rest of the file from the footer on, and checks the hash of the file and the footer's counts.
     fn verify(&mut self, files: &mut dyn FileSource) -> Result<(), CorruptFile> {
-        let rest = self.end.description.bytes - HASH_BYTES as u64 - self.at();
+        let rest = self.end.description.bytes - HASH_BYTES as u64 - self.position();
         let rest = usize::try_from(rest).map_err(|_| self.corruption_error(CodecError("a footer")))?;
         self.take(files, rest)?;
         if self.hasher.finish_128() != self.end.description.hash {
@@ -217,13 +217,14 @@ impl FileReader {
     }
 
     /// The offset of the first byte not yet taken.
-    fn at(&self) -> u64 {
+    fn position(&self) -> u64 {
         self.offset - self.buffer.len() as u64
     }
 
     /// Takes the next bytes of the file, and adds them to the hash.
     fn take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
-        let taken = if self.buffer.len() < count { self.read_on(files, count)? } else { self.buffer.split_to(count) };
+        let taken =
+            if self.buffer.len() < count { self.refill_and_take(files, count)? } else { self.buffer.split_to(count) };
         self.hasher.write(&taken);
         Ok(taken)
     }
@@ -231,7 +232,7 @@ impl FileReader {
     /// Takes the rest of the buffer and the first of the bytes behind it, and keeps the others as the new buffer.
     ///
     /// Only this piece is copied. No byte is read twice, since a backup's store would download it again.
-    fn read_on(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
+    fn refill_and_take(&mut self, files: &mut dyn FileSource, count: usize) -> Result<Bytes, CorruptFile> {
         let missing = count - self.buffer.len();
         let left = usize::try_from(self.end.description.bytes.saturating_sub(self.offset)).unwrap_or(usize::MAX);
         if left < missing {
@@ -248,7 +249,7 @@ impl FileReader {
     }
 
     fn corruption_error(&self, what: CodecError) -> CorruptFile {
-        CorruptFile(format!("{} near byte {}: {what}", self.path, self.at()))
+        CorruptFile(format!("{} near byte {}: {what}", self.path, self.position()))
     }
 }
 

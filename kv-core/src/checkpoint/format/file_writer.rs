@@ -104,7 +104,7 @@ impl FileWriter {
         // A record that would overfill the block begins the next one. So a long record has a block to itself, and a
         // lookup of its neighbours does not decompress it.
         if self.undecided + key.len() + value.map_or(0, <[u8]>::len) > self.compression.block_bytes {
-            self.decide();
+            self.try_compress_block();
         }
 
         // A new raw block gets room for its head, which is filled in when length and CRC are known.
@@ -119,12 +119,12 @@ impl FileWriter {
 
         // Without compression the block size is 0, so each record joins the raw block at once.
         if self.undecided >= self.compression.block_bytes {
-            self.decide();
+            self.try_compress_block();
         }
     }
 
     /// Makes a compressed block of the undecided records, or leaves them in the raw block.
-    fn decide(&mut self) {
+    fn try_compress_block(&mut self) {
         let record_bytes = std::mem::take(&mut self.undecided);
         if record_bytes == 0 {
             return;
@@ -194,7 +194,7 @@ impl FileWriter {
 
     /// Writes the remaining blocks, the footer and the tail. The caller syncs them.
     pub(crate) fn finish(&mut self, files: &mut dyn FileDisk, footer: Footer) -> Result<FileDescription, DiskError> {
-        self.decide();
+        self.try_compress_block();
         self.close_raw_block();
 
         let offset = self.offset + self.sealed as u64;

@@ -44,7 +44,7 @@ impl MergedReader {
         let readers = names.iter().map(|name| FileReader::open_to_index(files, directory, name, plan));
         let readers = readers.collect::<Result<_, _>>()?;
         let mut merged = Self { readers, order: Vec::new(), sum: RecordSum::default(), size: StateSize::default() };
-        (0..names.len()).for_each(|number| merged.line_up(number));
+        (0..names.len()).for_each(|number| merged.insert_in_order(number));
         Ok(merged)
     }
 
@@ -133,11 +133,11 @@ impl MergedReader {
         while let Some(older) = self.order.last().copied().filter(|older| self.key(*older) == self.key(newest)) {
             self.order.pop();
             self.readers[older].advance(files)?;
-            self.line_up(older);
+            self.insert_in_order(older);
         }
 
         let record = self.readers[newest].advance(files)?;
-        self.line_up(newest);
+        self.insert_in_order(newest);
         Ok(record)
     }
 
@@ -146,7 +146,7 @@ impl MergedReader {
     }
 
     /// Puts a reader into the order. Most records come from the largest file, which finds its place by one comparison.
-    fn line_up(&mut self, number: usize) {
+    fn insert_in_order(&mut self, number: usize) {
         let key @ Some(_) = self.key(number) else { return };
         let later = self.order.iter().rposition(|other| (self.key(*other), number) > (key, *other));
         self.order.insert(later.map_or(0, |later| later + 1), number);

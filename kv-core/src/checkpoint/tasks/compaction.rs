@@ -115,7 +115,7 @@ impl CompactionTask {
                 );
                 self.phase = Phase::Records(merged_reader, Box::new(writer));
             }
-            Phase::Records(..) => self.records(cx, step)?,
+            Phase::Records(..) => self.write_records(cx, step)?,
             // The last two steps of closing run together in `switch`, so that no other task sees the renamed file
             // before the chain has it.
             Phase::Close(closing) if !closing.is_read_back() => drop(closing.step(cx.files.as_mut(), step)?),
@@ -173,7 +173,7 @@ impl CompactionTask {
         Ok(cx.offers.remove_unless_offered(cx.files.as_mut(), old)?)
     }
 
-    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
+    fn write_records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Records(merged_reader, writer) = &mut self.phase else { return Ok(()) };
         let mut slice = cx.slice();
         let mut records: Vec<(Bytes, Option<Bytes>)> = Vec::new();

@@ -10,7 +10,7 @@ use crate::{
             directory,
             hash_cache::LONG_VALUE_FACTOR,
             replica_files::ReplicaFiles,
-            set_directory, sets,
+            set_directory, set_numbers,
         },
         format::{compression::COMPRESSED_BLOCK_BYTES, stored_index::StateSize},
         step::{SLICE_RECORDS_MAX, Slice, StepReport, TaskError},
@@ -85,7 +85,7 @@ impl WorkerContext {
         self.replicas.get(&replica).is_some_and(|known| known.is_loaded && known.unverified.is_some())
     }
 
-    pub(crate) fn compressing(&self, free_bytes: u64) -> CompressionState {
+    pub(crate) fn compression_state(&self, free_bytes: u64) -> CompressionState {
         match (self.compressed_block_bytes, self.scrubs_before_rest) {
             (0, _) => CompressionState::Off,
             (_, 0) => CompressionState::AtRest { free_bytes },
@@ -94,7 +94,7 @@ impl WorkerContext {
     }
 
     /// Notes that a delta was too large to be compressed.
-    pub(crate) fn note_raw_delta(&mut self) {
+    pub(crate) fn record_raw_delta(&mut self) {
         self.scrubs_before_rest = SCRUBS_BEFORE_REST;
     }
 
@@ -172,7 +172,7 @@ impl WorkerContext {
 
     /// Removes all sets of a replica's files. After a crash in between some sets are left, and the replica will find
     /// again that its state differs.
-    pub(crate) fn forget(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
+    pub(crate) fn remove_checkpoints(&mut self, replica: ReplicaId) -> Result<(), DiskError> {
         self.offers.drop_replica(replica);
         self.scrubs.remove(&replica);
         self.copied.remove(&replica);
@@ -180,7 +180,7 @@ impl WorkerContext {
 
         let root = directory(replica);
         let names = self.files.list(&root)?;
-        let numbers = sets(&names);
+        let numbers = set_numbers(&names);
         for number in &numbers {
             self.files.remove(&set_directory(replica, *number))?;
         }

@@ -40,7 +40,7 @@ impl LeftoverTask {
     }
 
     /// Reports the records found so far. The search is to go on behind them.
-    pub(crate) fn put_off(&self) -> CheckpointEvent {
+    pub(crate) fn partial_report(&self) -> CheckpointEvent {
         let next = Some(self.from.clone());
         CheckpointEvent::Leftovers { shard: self.shard, replica: self.replica, keys: self.keys.clone(), next }
     }
@@ -77,7 +77,7 @@ impl LeftoverTask {
                 self.keys.push(key);
             }
             if self.keys.len() >= LEFTOVERS_MAX || self.bytes >= LEFTOVERS_BYTES_MAX {
-                step.events.push(self.put_off());
+                step.events.push(self.partial_report());
                 return Ok(Progress::Done);
             }
         }

@@ -19,11 +19,11 @@ use bytes::Bytes;
 use crate::{
     checkpoint::{
         chain::{
-            Chain, chains,
+            Chain,
             confirmed::{confirmed_name, read_confirmed},
-            directory,
+            directory, read_set_content,
             replica_files::ReplicaFiles,
-            set_directory, sets, staging_directory, staging_name, sync_names,
+            set_directory, set_numbers, staging_directory, staging_name, sync_names,
         },
         format::{file_reader::FileReader, merged_reader::MergedReader, stored_index::StoredIndex},
         job::CheckpointEvent,
@@ -188,8 +188,8 @@ impl LoadTask {
         let had_failed = cx.replicas.remove(&replica).is_some_and(|known| known.has_failed);
 
         let names = cx.files.list(&directory(replica))?;
-        self.set = sets(&names).last().copied().unwrap_or(0);
-        let mut content = chains(cx.files.as_mut(), &set_directory(replica, self.set))?;
+        self.set = set_numbers(&names).last().copied().unwrap_or(0);
+        let mut content = read_set_content(cx.files.as_mut(), &set_directory(replica, self.set))?;
 
         if let Some(install) = &self.wanted.install {
             // The log still names an install after it is complete. If the set has reached the install's index, the
@@ -209,7 +209,7 @@ impl LoadTask {
                     self.trust = FileTrust::Verified;
                 }
                 self.set += 1;
-                content = chains(cx.files.as_mut(), &next)?;
+                content = read_set_content(cx.files.as_mut(), &next)?;
             }
         }
 

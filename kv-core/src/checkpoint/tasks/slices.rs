@@ -61,6 +61,6 @@ impl SlicesTask {
         }
 
         // Keys come in their own order, not in that of their positions. So evenly spread keys end the read early.
-        Ok(if is_end || slices.can_be_parted(self.enough_bytes) { Progress::Done } else { Progress::More })
+        Ok(if is_end || slices.can_be_split(self.enough_bytes) { Progress::Done } else { Progress::More })
     }
 }

@@ -21,7 +21,7 @@ use bytes::Bytes;
 
 use crate::{
     checkpoint::{
-        chain::{confirmed::note_confirmed, names, set_directory, sync_names},
+        chain::{confirmed::record_confirmed, names, set_directory, sync_names},
         format::{closing::ClosingFile, file_writer::FileWriter, merged_reader::MergedReader},
         job::CheckpointEvent,
         step::{CorruptFile, Progress, StepReport, TaskError},
@@ -258,7 +258,7 @@ impl SplitCopyTask {
             CopyGoal::First(_) => {
                 // The state follows from a confirmed one, so it may be given to peers at once.
                 let confirmed = (footer.header.index, footer.digest);
-                note_confirmed(cx.files.as_mut(), &set_directory(replica, 1), confirmed, |_| false)?;
+                record_confirmed(cx.files.as_mut(), &set_directory(replica, 1), confirmed, |_| false)?;
 
                 // The child's first load finds the state in `copied`, and so does not verify the files again.
                 cx.prepared.remove(&replica);

@@ -11,7 +11,7 @@ use crate::{
     checkpoint::{
         chain::{
             ChainFile,
-            hash_cache::{HashCache, HashedRecord, is_long},
+            hash_cache::{HashCache, HashedRecord, is_large_value},
             set_directory, sync_names,
         },
         format::{FileKind, closing::ClosingFile, file_writer::FileWriter, stored_index::StateSize},
@@ -103,7 +103,7 @@ impl WriteTask {
     pub(crate) fn step(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<Progress, TaskError> {
         match &mut self.phase {
             Phase::Begin => self.begin(cx)?,
-            Phase::Records { .. } => self.records(cx, step)?,
+            Phase::Records { .. } => self.write_records(cx, step)?,
             Phase::Close(closing, footer) => {
                 closing.store_index(cx.store.as_ref(), self.replica, Some(self.size));
                 if let Some(description) = closing.step(cx.files.as_mut(), step)? {
@@ -179,7 +179,7 @@ impl WriteTask {
         self.hashes = cx.has_memory_for_hashes().then_some(hashes);
 
         if stays_raw {
-            cx.note_raw_delta();
+            cx.record_raw_delta();
         }
         Ok(())
     }
@@ -195,7 +195,7 @@ impl WriteTask {
         })
     }
 
-    fn records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
+    fn write_records(&mut self, cx: &mut WorkerContext, step: &mut StepReport) -> Result<(), TaskError> {
         let Phase::Records { writer, sum, done } = &mut self.phase else { return Ok(()) };
         let dropped = self.header.dropped_since(&cx.replicas[&self.replica].footer.header);
 
@@ -221,7 +221,7 @@ impl WriteTask {
             }
             if let Some(new) = new {
                 self.size.add(key, new.value_bytes);
-                if is_long(key, new.value_bytes, cx.long_value_factor) {
+                if is_large_value(key, new.value_bytes, cx.long_value_factor) {
                     self.long_bytes += new.value_bytes;
                 }
             }

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use super::staging::{Staging, Stagings, lost_or_fatal, stage_failure};
 use crate::{
     checkpoint::{
-        chain::{chains, confirmed::note_confirmed, replica_files::ReplicaFiles, staging_directory},
+        chain::{confirmed::record_confirmed, read_set_content, replica_files::ReplicaFiles, staging_directory},
         format::{merged_reader::MergedReader, stored_index::StateSize},
         job::{CheckpointEvent, Manifest},
         step::{CorruptFile, Progress, Slice, StepReport, TaskError},
@@ -105,7 +105,7 @@ impl StagingVerificationTask {
         // Peers send only confirmed checkpoints. The note is written last, because after a restart it is the only proof
         // that the directory is synced and verified.
         let directory = staging_directory(self.replica, self.staging);
-        note_confirmed(files, &directory, (index, digest), |_| false).map_err(stage_failure)?;
+        record_confirmed(files, &directory, (index, digest), |_| false).map_err(stage_failure)?;
         staging.is_verified = true;
         step.events.push(CheckpointEvent::Verified { replica: self.replica, staging: self.staging, header });
         Ok(Progress::Done)
@@ -181,7 +181,7 @@ impl IncrementalSum {
 
 /// Checks that the files are exactly those of the manifest, each based on the one before.
 fn check_as_offered(files: &mut dyn FileDisk, staging: &str, manifest: &Manifest) -> Result<(), TaskError> {
-    let chain = chains(files, staging)?.chains.into_iter().next();
+    let chain = read_set_content(files, staging)?.chains.into_iter().next();
     let chain = chain.ok_or_else(|| CorruptFile("the files do not stand on each other".to_owned()))?;
     let header = &chain.footer.header;
     let is_offered = chain.files.iter().map(|file| &file.description).eq(&manifest.files)

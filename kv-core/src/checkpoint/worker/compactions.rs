@@ -179,7 +179,7 @@ impl CompactionLane {
     }
 
     /// Notes the free space on the disk, which each scrub tells.
-    pub(super) fn note_free_bytes(&mut self, free_bytes: u64) {
+    pub(super) fn record_free_bytes(&mut self, free_bytes: u64) {
         self.free_bytes = free_bytes;
 
         // Another program may fill the disk during a merge. When it gives that room back, the merge is worth a retry.
@@ -270,7 +270,7 @@ impl CompactionLane {
 
         // Confirmations and pins arrive between steps, so each step checks again that the merge may replace its
         // sources.
-        let is_in_the_way = running.is_in_the_way(cx, splits);
+        let is_in_the_way = running.must_be_abandoned(cx, splits);
         point!(CompactionPreempted if is_in_the_way);
         let result = match &mut running.task {
             Task::Compaction(task) if is_in_the_way => task.abandon(cx.files.as_mut()).map(|()| Ok(Progress::Done))?,
@@ -371,11 +371,11 @@ impl CompactionLane {
         };
         let pin = self.pin(cx, splits, replica);
         let deferral = cx.compaction_deferral(known, self.free_bytes);
-        let due = self.thresholds.due(replica, known, pin, disk, cx.compressing(self.free_bytes), deferral);
+        let due = self.thresholds.due(replica, known, pin, disk, cx.compression_state(self.free_bytes), deferral);
 
         // The pin of a split follows the checkpoints, so the deltas that its copy has passed would pile up. Merging
         // them takes precedence over a base merge, which would break the pin to shorten the chain.
-        let passed = splits.passed(cx, replica).filter(|_| self.long.running_for(replica).is_none());
+        let passed = splits.copied_up_to(cx, replica).filter(|_| self.long.running_for(replica).is_none());
         let minor = passed.filter(|_| due.minor.is_none()).and_then(|passed| self.thresholds.due_up_to(known, passed));
         if minor.is_some() { DueCompactions { minor, ..DueCompactions::default() } } else { due }
     }
@@ -435,11 +435,11 @@ impl CompactionLane {
 
 impl RunningTask {
     /// Whether a checkpoint among the sources of a merge was confirmed or pinned since it began.
-    fn is_in_the_way(&self, cx: &WorkerContext, splits: &SplitLane) -> bool {
+    fn must_be_abandoned(&self, cx: &WorkerContext, splits: &SplitLane) -> bool {
         let Task::Compaction(task) = &self.task else { return false };
 
         // A split's pin does not protect deltas that the child has copied already.
-        let is_passed = !task.is_major() && splits.passed(cx, self.replica) >= Some(task.sources().1);
+        let is_passed = !task.is_major() && splits.copied_up_to(cx, self.replica) >= Some(task.sources().1);
         let is_pinned = !is_passed && cx.pin(self.replica).max(splits.pin(self.replica)) >= Some(task.sources().0);
 
         // A base merge that began in spite of a pin is too urgent to give way. It harms no receiver: the new base takes

@@ -24,7 +24,7 @@ use self::{
     states::{OtherLanes, StateLane},
 };
 use super::{
-    chain::{compaction_policy::CompactionThresholds, confirmed::note_confirmed, directory, set_directory},
+    chain::{compaction_policy::CompactionThresholds, confirmed::record_confirmed, directory, set_directory},
     format::compression::COMPRESSED_BLOCK_BYTES,
     job::{CheckpointEvent, CheckpointJob},
     step::{SLICE_RECORDS_MAX, StepReport},
@@ -126,7 +126,7 @@ impl Worker {
 
     /// Lets every value count as long. Only simulations call it, since they have short values.
     #[must_use]
-    pub fn with_all_values_long(mut self) -> Self {
+    pub fn with_all_values_large(mut self) -> Self {
         self.cx.long_value_factor = 0;
         self
     }
@@ -138,7 +138,7 @@ impl Worker {
                 // The merges get these figures from every scrub job, even one whose slices are dropped below because an
                 // earlier scrub still waits.
                 self.compactions.is_disk_full = *is_disk_full;
-                self.compactions.note_free_bytes(*free_bytes);
+                self.compactions.record_free_bytes(*free_bytes);
 
                 let slices = self.cx.replicas.get(replica).map_or(1, |known| slices_due(known, self.cx.replicas.len()));
                 self.scrub.get_or_insert((*shard, *replica, slices));
@@ -154,9 +154,11 @@ impl Worker {
                 }
                 return self.cx.offers.pin(replica, index);
             }
-            CheckpointJob::SumChild { shard, replica, child } => return self.splits.sum(*shard, *replica, *child),
+            CheckpointJob::SumChild { shard, replica, child } => {
+                return self.splits.queue_child_sum(*shard, *replica, *child);
+            }
             &CheckpointJob::SumSlices { shard, replica, enough_bytes } => {
-                return self.splits.sum_slices(shard, replica, enough_bytes);
+                return self.splits.queue_slice_sums(shard, replica, enough_bytes);
             }
             // The memtable is dropped here, with the job, because that takes a while.
             CheckpointJob::Free { .. } => return,
@@ -200,7 +202,7 @@ impl Worker {
                 // The turn moves on even if the lane has more to do, so that a long task can't hold up the other lanes.
                 let lane = self.turn;
                 self.turn = (self.turn + 1) % LANES;
-                match self.lane(lane, &mut step) {
+                match self.step_lane(lane, &mut step) {
                     Ok(done) => is_done = done,
                     Err(error) => {
                         self.is_stopped = true;
@@ -276,10 +278,10 @@ impl Worker {
     }
 
     /// Runs a step of a lane. Returns whether it had work.
-    fn lane(&mut self, lane: usize, step: &mut StepReport) -> Result<bool, DiskError> {
+    fn step_lane(&mut self, lane: usize, step: &mut StepReport) -> Result<bool, DiskError> {
         let Self { cx, stagings, states, compactions, splits, .. } = self;
         match lane {
-            0 => self.offers(step),
+            0 => self.step_offers(step),
             1 => stagings.step(cx, step),
             2 => states.step(cx, OtherLanes { compactions, splits, stagings }, step),
             3 => compactions.step(cx, splits, step),
@@ -308,7 +310,7 @@ impl Worker {
         true
     }
 
-    fn offers(&mut self, step: &mut StepReport) -> Result<bool, DiskError> {
+    fn step_offers(&mut self, step: &mut StepReport) -> Result<bool, DiskError> {
         let Some(job) = self.offer_jobs.pop_front() else { return Ok(false) };
         let cx = &mut self.cx;
         match job {
@@ -336,7 +338,7 @@ impl Worker {
                 }
             }
             CheckpointJob::Confirmed { shard, replica, index, digest } => {
-                self.note_confirmed(shard, replica, (index, digest), step)?;
+                self.record_confirmed(shard, replica, (index, digest), step)?;
             }
             CheckpointJob::Release { stream } => cx.offers.release(cx.files.as_mut(), stream)?,
             CheckpointJob::Unpin { pins } => {
@@ -364,7 +366,7 @@ impl Worker {
     }
 
     /// Durably notes that a checkpoint is confirmed, if the replica still has it.
-    fn note_confirmed(
+    fn record_confirmed(
         &mut self,
         shard: ShardId,
         replica: ReplicaId,
@@ -381,7 +383,7 @@ impl Worker {
         }
 
         let directory = set_directory(replica, known.set);
-        match note_confirmed(self.cx.files.as_mut(), &directory, (index, digest), is_here) {
+        match record_confirmed(self.cx.files.as_mut(), &directory, (index, digest), is_here) {
             // Without room there is no note. The replica will report it again.
             Err(error) if error.kind == DiskErrorKind::Full => return Ok(()),
             other => other?,

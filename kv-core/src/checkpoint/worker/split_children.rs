@@ -96,7 +96,7 @@ impl SplitLane {
                             reason,
                         });
                     }
-                    Some(Task::Leftovers(task)) => step.events.push(task.put_off()),
+                    Some(Task::Leftovers(task)) => step.events.push(task.partial_report()),
                     None => {}
                 }
             }
@@ -106,12 +106,12 @@ impl SplitLane {
     }
 
     /// Queues the sum of a child's records in a replica of its parent.
-    pub(super) fn sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
+    pub(super) fn queue_child_sum(&mut self, parent: ShardId, replica: ReplicaId, child: ShardId) {
         self.sums.push_back(SumTask::Child(Box::new(ChildSumTask::new(parent, replica, child))));
     }
 
     /// Queues the sums of the slices of a replica's shard.
-    pub(super) fn sum_slices(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
+    pub(super) fn queue_slice_sums(&mut self, shard: ShardId, replica: ReplicaId, enough_bytes: u64) {
         self.sums.push_back(SumTask::Slices(Box::new(SlicesTask::new(shard, replica, enough_bytes))));
     }
 
@@ -145,7 +145,7 @@ impl SplitLane {
     }
 
     /// The checkpoint up to which a child has copied a replica's files, if no task here and no receiver reads those.
-    pub(super) fn passed(&self, cx: &WorkerContext, replica: ReplicaId) -> Option<LogIndex> {
+    pub(super) fn copied_up_to(&self, cx: &WorkerContext, replica: ReplicaId) -> Option<LogIndex> {
         // A child's first copy reads all files of the parent. Later copies read only the deltas behind its last source.
         let copies_all = |task: &SplitCopyTask| task.from() == replica && !cx.prepared.contains_key(&task.to());
         let are_read = matches!(&self.task, Some(Task::SplitCopy(task)) if copies_all(task))

@@ -77,12 +77,13 @@ impl StateLane {
         }
 
         point!(CheckpointDuringLoad if self.load.is_some());
-        self.turns_to_leave = others.compactions.urgency(cx, self.growing()).max(self.load.is_some().into());
+        self.turns_to_leave =
+            others.compactions.urgency(cx, self.checkpointing_replicas()).max(self.load.is_some().into());
         self.step_write(cx, others, step)
     }
 
     /// The replicas whose checkpoint is running or queued.
-    fn growing(&self) -> impl Iterator<Item = ReplicaId> {
+    fn checkpointing_replicas(&self) -> impl Iterator<Item = ReplicaId> {
         let queued = self.jobs.iter().filter_map(|job| match job {
             CheckpointJob::Write { replica, .. } => Some(*replica),
             _ => None,
@@ -154,7 +155,7 @@ impl StateLane {
             CheckpointJob::RemoveCheckpoints { replica } => {
                 // A merge ends first, or it would go on with files that are gone.
                 others.compactions.abandon(cx.files.as_mut(), replica)?;
-                cx.forget(replica)?;
+                cx.remove_checkpoints(replica)?;
             }
             CheckpointJob::Destroy { replica } => {
                 others.compactions.abandon(cx.files.as_mut(), replica)?;

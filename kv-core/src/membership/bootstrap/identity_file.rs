@@ -113,7 +113,7 @@ impl IdentityFile {
         if file.node != node {
             return Err(IdentityError::OtherNode { owner: file.node });
         }
-        settle(disk)?;
+        sync_existing(disk)?;
         Ok(Some(file))
     }
 
@@ -156,7 +156,7 @@ pub(super) fn read(disk: &mut impl FileDisk) -> Result<Option<(u32, Bytes)>, Ide
 }
 
 /// Syncs the file that was read, with its name.
-pub(super) fn settle(disk: &mut impl FileDisk) -> Result<(), DiskError> {
+pub(super) fn sync_existing(disk: &mut impl FileDisk) -> Result<(), DiskError> {
     disk.sync(IDENTITY_PATH)?;
     disk.sync_directory("")
 }
@@ -221,23 +221,23 @@ const FILE_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// Advice for a node whose data directory is lost.
 #[must_use]
-pub fn if_lost(node: NodeId) -> String {
-    format!("If it is lost or was refused too, replace the node. {}", how_to_replace(&node))
+pub fn lost_directory_advice(node: NodeId) -> String {
+    format!("If it is lost or was refused too, replace the node. {}", replacement_advice(&node))
 }
 
 /// Advice for a node whose peers have accepted an older copy of its directory. The copy may have voted since, so they
 /// now take the newer directory for an older copy too.
 #[must_use]
-pub fn after_accepted_copy(node: NodeId) -> String {
+pub fn accepted_copy_advice(node: NodeId) -> String {
     format!(
         "Its peers have seen it start, and will refuse any other copy too, so replace the node. {}",
-        how_to_replace(&node)
+        replacement_advice(&node)
     )
 }
 
 /// Advice for the replacement of a node. It covers both kinds of command line, since a peer can't know which the node has.
 #[must_use]
-pub fn how_to_replace(node: &dyn std::fmt::Display) -> String {
+pub fn replacement_advice(node: &dyn std::fmt::Display) -> String {
     format!(
         "That needs a majority of other nodes, which serve meanwhile. With --peers, start it as before on an empty data \
          directory. Otherwise run `kv node remove {node} --yes`, and start it on an empty directory with `--join \

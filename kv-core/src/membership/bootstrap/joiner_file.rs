@@ -138,7 +138,7 @@ impl StoredIdentity {
             _ => JoinerFile::decode(&content).map(Self::Joiner),
         };
         let identity = identity.map_err(|_| IdentityError::Damaged)?;
-        identity_file::settle(disk)?;
+        identity_file::sync_existing(disk)?;
         Ok(Some(identity))
     }
 

@@ -19,7 +19,8 @@ mod record;
 
 pub use bootstrapper::{BootstrapOutput, BootstrapParams, Bootstrapper};
 pub use identity_file::{
-    DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, after_accepted_copy, how_to_replace, if_lost,
+    DATA_FORMAT, IDENTITY_PATH, IdentityError, IdentityFile, accepted_copy_advice, lost_directory_advice,
+    replacement_advice,
 };
 pub use joiner_file::{Admittance, JoinerFile, StoredIdentity};
 pub use message::{Announcement, BootstrapMessage, BootstrapRefusal};

@@ -47,7 +47,7 @@ pub use self::{
     starts::{COUNT_MICROS, EARLIER_MAX, Introduction, PEERS_MAX, Start, Starts},
     starts_file::STARTS_PATH,
 };
-pub use super::bootstrap::if_lost;
+pub use super::bootstrap::lost_directory_advice;
 pub use crate::membership::identity::incarnation::ClusterIncarnation;
 /// Its name in release 0.1.1.
 #[doc(hidden)]
@@ -422,7 +422,7 @@ mod tests {
     #[test]
     fn a_node_stops_only_for_refusals_by_its_own_cluster_or_a_majority() {
         let mut refusals = RefusalTracker::default();
-        let mut refused = |by, kind| refusals.refused(Time(0), NodeId(by), kind, "words", 3);
+        let mut refused = |by, kind| refusals.record_refusal(Time(0), NodeId(by), kind, "words", 3);
         let banned = refused(2, RefusalKind::Banned).unwrap();
         assert!(banned.sentence.contains("node 2 refuses this node: words"));
         assert!(!banned.is_copy);
@@ -431,21 +431,21 @@ mod tests {
         assert_eq!(refused(2, RefusalKind::OtherCluster), None);
         assert_eq!(refused(2, RefusalKind::OtherCluster), None, "a member that repeats itself counts once");
         assert!(refused(3, RefusalKind::OtherCluster).unwrap().sentence.contains("belongs to another cluster"));
-        refusals.accepted(NodeId(2));
-        assert_eq!(refusals.refused(Time(0), NodeId(3), RefusalKind::OtherCluster, "words", 3), None);
+        refusals.record_acceptance(NodeId(2));
+        assert_eq!(refusals.record_refusal(Time(0), NodeId(3), RefusalKind::OtherCluster, "words", 3), None);
     }
 
     #[test]
     fn a_second_process_ends_when_the_first_has_answered_for_long() {
         let mut refusals = RefusalTracker::default();
         let mut refused = |seconds: u64, by| {
-            refusals.refused(Time(seconds * 1_000_000), NodeId(by), RefusalKind::StillRuns, "words", 3)
+            refusals.record_refusal(Time(seconds * 1_000_000), NodeId(by), RefusalKind::StillRuns, "words", 3)
         };
         assert!((0..10).all(|second| refused(second, 2).is_none()));
         assert_eq!(refused(10, 1), None, "each peer by itself");
         assert!(refused(10, 2).unwrap().is_copy);
         assert!((20..30).all(|second| refused(second, 2).is_none()), "after a pause the time starts over");
-        refusals.accepted(NodeId(2));
-        assert_eq!(refusals.refused(Time(30_000_000), NodeId(2), RefusalKind::StillRuns, "words", 3), None);
+        refusals.record_acceptance(NodeId(2));
+        assert_eq!(refusals.record_refusal(Time(30_000_000), NodeId(2), RefusalKind::StillRuns, "words", 3), None);
     }
 }

@@ -1,7 +1,7 @@
 //! The reasons for which a node refuses another, in words that say what to do.
 
 use super::ClusterIncarnation;
-use crate::membership::bootstrap::if_lost;
+use crate::membership::bootstrap::lost_directory_advice;
 use crate::model::{
     level::Level,
     types::{ClusterId, MapVersion, NodeId},
@@ -105,7 +105,7 @@ pub enum Refusal {
     #[error(
         "the cluster knows node {node} with another data directory: the disk was wiped or replaced. Put that very \
          directory back, after moving this one away. {}",
-        if_lost(*.node)
+        lost_directory_advice(*.node)
     )]
     Wiped {
         /// The greeting node.
@@ -116,7 +116,7 @@ pub enum Refusal {
     #[error(
         "this data directory of node {node} is an older copy: another one was used since, and this one has forgotten \
          what the node acknowledged with that. Put that very directory back, after moving this one away. {}",
-        if_lost(*.node)
+        lost_directory_advice(*.node)
     )]
     OlderCopy {
         /// The greeting node.

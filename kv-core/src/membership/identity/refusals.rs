@@ -35,7 +35,7 @@ pub struct RefusalTracker {
 impl RefusalTracker {
     /// Records that a peer has refused a greeting with these words. Returns whether the node must stop. `members` is
     /// the number of configured members.
-    pub fn refused(
+    pub fn record_refusal(
         &mut self,
         now: Time,
         by: NodeId,
@@ -73,7 +73,7 @@ impl RefusalTracker {
     }
 
     /// Records that a peer has accepted a greeting.
-    pub fn accepted(&mut self, by: NodeId) {
+    pub fn record_acceptance(&mut self, by: NodeId) {
         self.other_cluster.remove(&by);
         self.still_runs.remove(&by);
     }

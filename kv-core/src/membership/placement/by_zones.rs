@@ -99,7 +99,7 @@ fn choose(zones: &Zones, nodes: &[NodeId], replicas: usize) -> Vec<NodeId> {
     let crowding = zones.crowding_min(nodes, replicas);
     let mut chosen = Vec::new();
     for node in nodes {
-        if chosen.len() < replicas && zones.beside(*node, &chosen) < crowding {
+        if chosen.len() < replicas && zones.count_in_same_zone(*node, &chosen) < crowding {
             chosen.push(*node);
         }
     }

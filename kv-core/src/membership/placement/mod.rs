@@ -148,10 +148,10 @@ pub fn next_step(nodes: &[NodeDescription], rows: &[ShardRow], replication: u32)
     let positions = rows.iter().filter_map(|row| Some((row.shard, row.arc?.first))).collect();
     let mut target = place(nodes, &positions, replication);
     target.insert(META_SHARD, place_meta(nodes));
-    rows.iter().find_map(|row| step_of(row, target.get(&row.shard)?))
+    rows.iter().find_map(|row| next_step_for_shard(row, target.get(&row.shard)?))
 }
 
-fn step_of(row: &ShardRow, target: &[NodeId]) -> Option<Step> {
+fn next_step_for_shard(row: &ShardRow, target: &[NodeId]) -> Option<Step> {
     let shard = row.shard;
     let preferred = *target.first()?;
     let missing = target.iter().find(|node| row.replica_on(**node).is_none());

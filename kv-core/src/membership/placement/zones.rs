@@ -42,13 +42,13 @@ impl Zones {
 
     /// The number of zones that have a name.
     #[must_use]
-    pub fn named(&self) -> usize {
+    pub fn named_zone_count(&self) -> usize {
         self.first.iter().filter(|(node, first)| node == first).count()
     }
 
     /// How many of `nodes` stand in the zone of `node`.
     #[must_use]
-    pub fn beside(&self, node: NodeId, nodes: &[NodeId]) -> usize {
+    pub fn count_in_same_zone(&self, node: NodeId, nodes: &[NodeId]) -> usize {
         let zone = self.zone(node);
         nodes.iter().filter(|other| self.zone(**other) == zone).count()
     }
@@ -56,13 +56,13 @@ impl Zones {
     /// The most of these nodes that stand in one zone.
     #[must_use]
     pub fn crowding(&self, nodes: &[NodeId]) -> usize {
-        nodes.iter().map(|node| self.beside(*node, nodes)).max().unwrap_or(0)
+        nodes.iter().map(|node| self.count_in_same_zone(*node, nodes)).max().unwrap_or(0)
     }
 
     /// The crowding of `nodes` with one more.
     #[must_use]
     pub fn crowding_with(&self, node: NodeId, nodes: &[NodeId]) -> usize {
-        self.crowding(nodes).max(self.beside(node, nodes) + 1)
+        self.crowding(nodes).max(self.count_in_same_zone(node, nodes) + 1)
     }
 
     /// The least crowding that so many of these nodes can have; that of all, if there are fewer. Here and below, the nodes to
@@ -77,7 +77,7 @@ impl Zones {
 
     /// Whether voters on these nodes keep their majority without any one zone.
     #[must_use]
-    pub fn survive_a_zone(&self, voters: &[NodeId]) -> bool {
+    pub fn survives_zone_loss(&self, voters: &[NodeId]) -> bool {
         2 * self.crowding(voters) < voters.len()
     }
 
@@ -92,7 +92,7 @@ impl Zones {
     /// The number of replicas and the crowding that a shard on `voters` comes to by its next move between zones; `None`
     /// if it can't lie better on `nodes`, or has enough replicas only as it is.
     #[must_use]
-    pub fn better(&self, shard: ShardId, voters: &[NodeId], nodes: &[NodeId]) -> Option<(usize, usize)> {
+    pub fn next_improvement(&self, shard: ShardId, voters: &[NodeId], nodes: &[NodeId]) -> Option<(usize, usize)> {
         let crowding = self.crowding(voters);
         if crowding <= 1 {
             None
@@ -164,7 +164,7 @@ impl Tolerance {
         Self {
             node_failures: node_failures.unwrap_or(0),
             zone_failures: zone_failures.unwrap_or(0),
-            zones: zones.named(),
+            zones: zones.named_zone_count(),
             shards_missing_replicas,
         }
     }

@@ -34,11 +34,12 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     }
 
     /// Notes the nodes that have their share. One that lacks room for it waits.
-    pub(super) fn note_filled(&mut self) {
+    pub(super) fn record_filled(&mut self) {
         let map = self.situation.map;
         let is_changing = !map.members.plans.is_empty() || !map.members.splits.is_empty();
-        let lacks_replicas =
-            |row: &ShardRow| self.is_only_copy(row) || row.replicas.len() < self.wanted(row.shard, row.replicas.len());
+        let lacks_replicas = |row: &ShardRow| {
+            self.is_only_copy(row) || row.replicas.len() < self.desired_replicas(row.shard, row.replicas.len())
+        };
         // A silent node may have kept shards from moving, so finding no move would not prove that a node has its share.
         let is_one_silent = self.active.iter().any(|node| !(self.situation.is_reached)(*node));
         if is_changing || is_one_silent || map.shards[1..].iter().any(lacks_replicas) {
@@ -55,7 +56,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// Whether a shard has keys, and no change of it is under way or was just planned.
     pub(super) fn is_free(&self, row: &ShardRow) -> bool {
-        row.shard != META_SHARD && self.is_at_rest(row)
+        row.shard != META_SHARD && self.is_stable(row)
     }
 
     /// The nodes that are being filled and answer.
@@ -75,13 +76,13 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let map = self.situation.map;
         let own = self.loads[&receiver.node];
         let hosts = &map.members.hosts;
-        let givers = self.givers(receiver);
+        let givers = self.donors(receiver);
         if givers.is_empty() {
             return None;
         }
 
-        let wants_to_lead =
-            self.draws_leaders(receiver) && own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
+        let wants_to_lead = self.should_receive_leaders(receiver)
+            && own.preferred < self.share(receiver, &self.active, map.shards.len() - 1);
         // A giver that leads no more than the receiver keeps its leaderships: it may be the only other node of the
         // zone.
         let takes_lead = |giver: NodeId| {
@@ -102,11 +103,11 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
         let can_move = |row: &ShardRow, giver: NodeId| {
             // A silent replica goes first, or it would have to be replaced by a further move.
-            let is_in_turn = !(self.situation.is_reached)(giver) || self.reached(row) == row.replicas.len();
+            let is_in_turn = !(self.situation.is_reached)(giver) || self.reachable_replicas(row) == row.replicas.len();
             is_in_turn
                 && self.is_free(row)
                 && (!self.is_only_copy(row) || hosts.shares(giver, &[receiver.node]))
-                && 2 * self.reached(row) > row.replicas.len()
+                && 2 * self.reachable_replicas(row) > row.replicas.len()
                 && fits(row)
         };
 
@@ -123,7 +124,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 let nodes = moved(row, at);
                 let rank = (
                     need,
-                    Reverse(self.partners.added(receiver.node, &nodes)),
+                    Reverse(self.partners.count_new_partners(receiver.node, &nodes)),
                     (at == 0) == takes_lead(giver),
                     Reverse(row.shard),
                 );
@@ -140,8 +141,8 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
         let is_awaited = |row: &ShardRow| {
             let gives = |node: &NodeId| givers.contains_key(node) && hosts.shares(*node, &[receiver.node]);
             self.partners.is_in_slice(row, receiver.node)
-                && !self.is_at_rest(row)
-                && 2 * self.reached(row) > row.replicas.len()
+                && !self.is_stable(row)
+                && 2 * self.reachable_replicas(row) > row.replicas.len()
                 && row.nodes().iter().any(gives)
         };
 
@@ -153,7 +154,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
     /// The nodes that should give the receiver a replica, each with its load. A host with few members may have to hold
     /// more than its share, which these then divide among themselves.
-    fn givers(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
+    fn donors(&self, receiver: &NodeDescription) -> BTreeMap<NodeId, usize> {
         let map = self.situation.map;
         let own = self.loads[&receiver.node].replicas;
         let lacks = |among: &[NodeId]| {

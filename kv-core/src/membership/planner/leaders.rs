@@ -37,7 +37,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     }
 
     /// Whether a node should get leaderships along with the replicas that move to it.
-    pub(super) fn draws_leaders(&self, node: &NodeDescription) -> bool {
+    pub(super) fn should_receive_leaders(&self, node: &NodeDescription) -> bool {
         let input = self.situation.planner_input;
         !input.gathers_leaders && (input.leader_zone.is_none() || self.is_in_leader_zone(node))
     }
@@ -51,7 +51,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
     }
 
     /// The shards whose preferred leader the planner may change now.
-    fn open_rows(&self) -> impl Iterator<Item = &'a ShardRow> {
+    fn reorderable_rows(&self) -> impl Iterator<Item = &'a ShardRow> {
         let PlannerContext { map, planner_input, .. } = self.situation;
         map.shards.iter().filter(|row| !planner_input.chosen.contains(&row.shard) && self.is_free(row))
     }
@@ -75,7 +75,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
             |node: &&NodeDescription| (self.is_in_leader_zone(node), node.weight, xxh3_64(&node.node.0.to_le_bytes()));
 
         // A silent node keeps its rank. Otherwise each restart would reorder all of its shards twice.
-        self.open_rows().find_map(|row| {
+        self.reorderable_rows().find_map(|row| {
             let highest = self.candidates(row).max_by_key(rank)?.node;
             let is_due = row.preferred_leader() != Some(highest) && (self.situation.is_reached)(highest);
             is_due.then_some((row, highest))
@@ -88,7 +88,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
 
         let is_inside = |node: &&NodeDescription| self.is_in_leader_zone(node);
         let load = |node: &&NodeDescription| self.loads[&node.node].preferred * 1_000 / node.weight.max(1) as usize;
-        self.open_rows().find_map(|row| {
+        self.reorderable_rows().find_map(|row| {
             self.situation.map.node(row.preferred_leader()?).filter(|leader| !is_inside(leader))?;
             let receivers = self.candidates(row).filter(|node| (self.situation.is_reached)(node.node));
             Some((row, receivers.filter(is_inside).min_by_key(load)?.node))
@@ -114,7 +114,7 @@ impl<'a, F: Fn(NodeId) -> bool> Planner<'a, F> {
                 && (self.is_in_leader_zone(receiver) || !self.is_in_leader_zone(giver))
         };
 
-        let led = self.open_rows().filter_map(|row| Some((row, map.node(row.preferred_leader()?)?)));
+        let led = self.reorderable_rows().filter_map(|row| Some((row, map.node(row.preferred_leader()?)?)));
         let gains = led.flat_map(|(row, giver)| {
             let receivers = self.candidates(row).filter(move |node| is_worth_it(giver, node) && receives(node));
             receivers.map(move |receiver| (preferred(giver), row, receiver.node))

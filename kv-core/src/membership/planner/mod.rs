@@ -105,14 +105,14 @@ pub fn next_commands<F: Fn(NodeId) -> bool>(situation: &PlannerContext<'_, F>) -
 
     // A shard without a majority carries out nothing, perhaps for ever: its plan must not hold up the others.
     let planned = map.members.plans.keys().filter_map(|shard| map.row(*shard));
-    let going_on = planned.filter(|row| 2 * planner.reached(row) > row.replicas.len()).count();
+    let going_on = planned.filter(|row| 2 * planner.reachable_replicas(row) > row.replicas.len()).count();
     planner.plans_left = PLANS_MAX.max(planner.active.len()).saturating_sub(going_on).min(PLANS_MAX);
 
     planner.repair();
     planner.spread();
 
     // These stages wait until no earlier one has a command, since the commands must not depend on each other.
-    for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::note_filled] {
+    for stage in [Planner::balance_replicas, Planner::split, Planner::balance_leaders, Planner::record_filled] {
         if planner.commands.is_empty() {
             stage(&mut planner);
         }
@@ -161,7 +161,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let is_well = |row: &ShardRow| {
             row.shard != META_SHARD
                 && !map.members.plans.contains_key(&row.shard)
-                && row.replicas.len() == self.wanted(row.shard, row.replicas.len())
+                && row.replicas.len() == self.desired_replicas(row.shard, row.replicas.len())
                 && row.replicas.iter().all(|place| map.members.standing(place.node).takes_replicas())
         };
 
@@ -169,24 +169,24 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             map.shards.iter().filter(|row| !is_well(row) && !map.members.is_pinned(row.shard)).collect();
         // The meta shard goes first, since every other repair depends on it. Then come the shards that are closest to
         // losing their majority.
-        rows.sort_by_key(|row| (row.shard != META_SHARD, self.reached(row), row.shard));
+        rows.sort_by_key(|row| (row.shard != META_SHARD, self.reachable_replicas(row), row.shard));
 
         for row in rows {
             // The search for successors takes long in a large cluster.
             if self.plans_left == 0 && row.shard != META_SHARD && !map.members.plans.contains_key(&row.shard) {
                 continue;
             }
-            let Some(nodes) = self.without_the_lost(row).or_else(|| self.nodes_for(row)) else { continue };
+            let Some(nodes) = self.without_lost_nodes(row).or_else(|| self.nodes_for(row)) else { continue };
             // Another order of the same nodes moves no data, so `plans_left` does not limit it. Nor does it limit the
             // meta shard.
-            if is_another_order(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
+            if is_reordering_only(row, &nodes) || self.plans_left > 0 || row.shard == META_SHARD {
                 self.plan(row, nodes);
             }
         }
     }
 
     /// The number of a shard's replicas on nodes that answer.
-    fn reached(&self, row: &ShardRow) -> usize {
+    fn reachable_replicas(&self, row: &ShardRow) -> usize {
         row.replicas.iter().filter(|place| (self.situation.is_reached)(place.node)).count()
     }
 
@@ -200,7 +200,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     /// The nodes of a shard without those that are lost, if it then bears more failures: three of five bear none, and
     /// three of three bear one. The meta shard does not wait until a node is declared dead, since every repair depends
     /// on it.
-    fn without_the_lost(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
+    fn without_lost_nodes(&self, row: &ShardRow) -> Option<Vec<NodeId>> {
         let PlannerContext { map, is_reached, planner_input, .. } = self.situation;
         let goes_first = row.shard == META_SHARD && !map.members.awaits_acceptance;
         let is_lost = |node: &NodeId| {
@@ -223,7 +223,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             plan.map_or_else(|| present.clone(), |plan| plan.replicas.iter().map(|place| place.node).collect());
 
         // Without a majority the group can't change its replicas.
-        if 2 * self.reached(row) <= present.len() {
+        if 2 * self.reachable_replicas(row) <= present.len() {
             return None;
         }
 
@@ -255,7 +255,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             nodes.get_mut(1..).unwrap_or_default().sort_by_key(|node| self.load(*node));
         }
 
-        let (wanted, to_tolerate) = self.aim(row.shard, before, &going);
+        let (wanted, to_tolerate) = self.replica_target(row.shard, before, &going);
         self.shrink(&mut nodes, wanted);
         while nodes.len() < wanted
             && let Some(node) = self.successor(row, &nodes)
@@ -295,7 +295,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         }
 
         // The meta shard does not grow into one zone while the nodes of another are silent.
-        let loses_a_zone = self.zones.survive_a_zone(&present) && !self.zones.survive_a_zone(&nodes);
+        let loses_a_zone = self.zones.survives_zone_loss(&present) && !self.zones.survives_zone_loss(&nodes);
         if row.shard == META_SHARD && going.is_empty() && loses_a_zone {
             return None;
         }
@@ -304,15 +304,18 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
 
     /// The number of replicas that a shard should have without the nodes that are `going`, and the number of failures
     /// that it must still bear, unless a person removes them.
-    fn aim(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
+    fn replica_target(&self, shard: ShardId, before: usize, going: &[NodeId]) -> (usize, usize) {
         if shard != META_SHARD {
             // A shard with more replicas than it should have keeps all that let it bear more failures.
-            return (self.wanted(shard, before).max(2 * tolerated_failures(before) + 1), tolerated_failures(before));
+            return (
+                self.desired_replicas(shard, before).max(2 * tolerated_failures(before) + 1),
+                tolerated_failures(before),
+            );
         }
         if going.is_empty() {
-            return (self.wanted(shard, before), tolerated_failures(before));
+            return (self.desired_replicas(shard, before), tolerated_failures(before));
         }
-        let wanted = self.wanted(shard, before).min(self.zones.meta_replicas_max(&self.active_hosts));
+        let wanted = self.desired_replicas(shard, before).min(self.zones.meta_replicas_max(&self.active_hosts));
         let drains = going.iter().any(|node| self.situation.map.members.standing(*node) == Standing::Draining);
         let enough = if drains { wanted.min(self.situation.replication) } else { wanted };
         (wanted, tolerated_failures(before.min(enough)))
@@ -330,7 +333,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     /// The number of replicas that a shard should have, which has so many now.
-    fn wanted(&self, shard: ShardId, present: usize) -> usize {
+    fn desired_replicas(&self, shard: ShardId, present: usize) -> usize {
         let most = if shard == META_SHARD {
             // It gives up replicas for the sake of zones only while all of them answer.
             self.zones.meta_replicas_max(&self.active_hosts).max(present).min(META_REPLICAS_MAX)
@@ -360,7 +363,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             let id = node.node;
             let partners = &self.partners;
             let place = (self.zones.crowding_with(id, nodes), !partners.is_in_slice(row, id));
-            (place, is_busy(node), self.load(id), partners.added(id, nodes), id)
+            (place, is_busy(node), self.load(id), partners.count_new_partners(id, nodes), id)
         };
         let best = map.nodes.iter().filter(is_candidate).min_by_key(rank);
         best.filter(|node| !is_busy(node)).map(|node| node.node)
@@ -373,7 +376,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     }
 
     /// Whether no change of a shard is under way or was just planned.
-    fn is_at_rest(&self, row: &ShardRow) -> bool {
+    fn is_stable(&self, row: &ShardRow) -> bool {
         let members = &self.situation.map.members;
         let is_planned =
             |command: &ClusterCommand| matches!(command, ClusterCommand::Plan { shard, .. } if *shard == row.shard);
@@ -387,8 +390,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         debug_assert!(!nodes.is_empty(), "a shard keeps a replica");
         debug_assert!(self.situation.map.members.hosts.are_apart(&nodes), "a host has one replica of a shard");
 
-        self.partners.note(row, &nodes);
-        self.plans_left = self.plans_left.saturating_sub(usize::from(!is_another_order(row, &nodes)));
+        self.partners.record_plan(row, &nodes);
+        self.plans_left = self.plans_left.saturating_sub(usize::from(!is_reordering_only(row, &nodes)));
 
         // The loads count the plan at once, so that the next choice of this call does not pick the same node for being
         // empty.
@@ -422,7 +425,7 @@ fn tolerated_failures(replicas: usize) -> usize {
 }
 
 /// Whether these are the nodes that the shard has, so that only its preferred leader changes.
-pub(crate) fn is_another_order(row: &ShardRow, nodes: &[NodeId]) -> bool {
+pub(crate) fn is_reordering_only(row: &ShardRow, nodes: &[NodeId]) -> bool {
     nodes.len() == row.replicas.len() && nodes.iter().all(|node| row.replica_on(*node).is_some())
 }
 

@@ -49,7 +49,7 @@ impl<'a> Partners<'a> {
     }
 
     /// How many of the others would be new partners of a node.
-    pub(super) fn added(&self, node: NodeId, others: &[NodeId]) -> usize {
+    pub(super) fn count_new_partners(&self, node: NodeId, others: &[NodeId]) -> usize {
         let pairs = self.pairs.get_or_init(|| {
             let mut pairs = BTreeSet::new();
             for row in self.map.shards.iter().filter(|row| row.shard != META_SHARD) {
@@ -62,7 +62,7 @@ impl<'a> Partners<'a> {
     }
 
     /// Notes the nodes of a new plan.
-    pub(super) fn note(&mut self, row: &ShardRow, nodes: &[NodeId]) {
+    pub(super) fn record_plan(&mut self, row: &ShardRow, nodes: &[NodeId]) {
         if let Some(pairs) = self.pairs.get_mut().filter(|_| row.shard != META_SHARD) {
             pairs.extend(pairs_of(nodes.iter().copied()));
         }

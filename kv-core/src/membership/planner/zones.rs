@@ -23,7 +23,10 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     pub(super) fn spread(&mut self) {
         let map = self.situation.map;
         // An older build that came to lead would give the meta shard five replicas again.
-        if map.members.level < Level::ZONE_PLACEMENT || map.members.awaits_acceptance || self.zones.named() == 0 {
+        if map.members.level < Level::ZONE_PLACEMENT
+            || map.members.awaits_acceptance
+            || self.zones.named_zone_count() == 0
+        {
             return;
         }
         // Finding an aim means counting all hosts by zone. Most shards have the same aim, so it is cached.
@@ -32,7 +35,8 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
             let present = row.nodes();
             let aim = aims.entry((row.shard == META_SHARD, present.len(), self.zones.crowding(&present)));
             if (self.plans_left > 0 || row.shard == META_SHARD)
-                && let Some(aim) = *aim.or_insert_with(|| self.zones.better(row.shard, &present, &self.active_hosts))
+                && let Some(aim) =
+                    *aim.or_insert_with(|| self.zones.next_improvement(row.shard, &present, &self.active_hosts))
                 && let Some(nodes) = self.less_crowded(row, aim)
             {
                 self.plan(row, nodes);
@@ -44,7 +48,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     fn less_crowded(&self, row: &ShardRow, (replicas, crowding): (usize, usize)) -> Option<Vec<NodeId>> {
         let present = row.nodes();
         let is_eligible = |node: &NodeId| self.active.contains(node) && (self.situation.is_reached)(*node);
-        if !self.is_at_rest(row) || !present.iter().all(is_eligible) {
+        if !self.is_stable(row) || !present.iter().all(is_eligible) {
             return None;
         }
         // In a crowded zone the nodes with the most load give their replicas up.
@@ -52,7 +56,7 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
         let mut nodes = Vec::new();
         by_load.sort_by_key(|node| self.load(*node));
         for node in by_load {
-            if nodes.len() < replicas && self.zones.beside(node, &nodes) < crowding {
+            if nodes.len() < replicas && self.zones.count_in_same_zone(node, &nodes) < crowding {
                 nodes.push(node);
             }
         }
@@ -71,7 +75,11 @@ impl<F: Fn(NodeId) -> bool> Planner<'_, F> {
     pub(super) fn shrink(&self, nodes: &mut Vec<NodeId>, replicas: usize) {
         while nodes.len() > replicas {
             let rank = |at: &usize| {
-                (Reverse((self.situation.is_reached)(nodes[*at])), self.zones.beside(nodes[*at], nodes), *at)
+                (
+                    Reverse((self.situation.is_reached)(nodes[*at])),
+                    self.zones.count_in_same_zone(nodes[*at], nodes),
+                    *at,
+                )
             };
             let Some(at) = (0..nodes.len()).max_by_key(rank) else { return };
             nodes.remove(at);

@@ -124,7 +124,7 @@ impl BackupNotes {
 impl NotesUpdate {
     /// Whether it begins a restore, or goes on with one.
     #[must_use]
-    pub fn closes(&self) -> bool {
+    pub fn closes_shard(&self) -> bool {
         self.notes.restore.number > 0 && self.notes.restore.progress < Restore::CANCELLED
     }
 

@@ -284,7 +284,7 @@ impl ClusterCommand {
 
     /// An estimate of its bytes in an entry, never too low, and at least 64.
     #[must_use]
-    pub fn encoded_bytes_about(&self) -> usize {
+    pub fn estimated_encoded_bytes(&self) -> usize {
         64 + match self {
             Self::RaiseLevel { map, .. } | Self::Recover(map) => map.encode().len(),
             Self::Policy(_) => ADDRESS_BYTES_MAX,

@@ -17,7 +17,7 @@ use crate::model::{
 };
 
 /// Most commands in one batch. A batch with more does not decode, because the smallest command takes one byte in it and
-/// over a hundred in memory. A leader's batches are far smaller: see [`encoded_bytes_about`].
+/// over a hundred in memory. A leader's batches are far smaller: see [`estimated_encoded_bytes`].
 pub const BATCH_COMMANDS_MAX: usize = 16_384;
 
 const TAG_WRITE: u8 = 1;
@@ -65,7 +65,7 @@ pub fn encode_batch(commands: &[Command]) -> Bytes {
 
 /// The same, for commands that are not in one slice.
 pub(crate) fn encode_commands<'a>(commands: impl ExactSizeIterator<Item = &'a Command> + Clone) -> Bytes {
-    let mut out = Vec::with_capacity(16 + commands.clone().map(encoded_bytes_about).sum::<usize>());
+    let mut out = Vec::with_capacity(16 + commands.clone().map(estimated_encoded_bytes).sum::<usize>());
     // The format is the lowest that these commands allow, so older builds can read every batch that uses nothing new.
     put_u8(&mut out, u8::try_from(level_for(commands.clone()).0).unwrap_or(u8::MAX));
     put_varint(&mut out, commands.len() as u64);
@@ -129,7 +129,7 @@ pub fn decode_batch(data: &Bytes) -> Result<Vec<Command>, CodecError> {
 /// An estimate of a command's bytes in an entry. It is never too low, and at least 64, so that an entry of 1 MiB has at
 /// most [`BATCH_COMMANDS_MAX`] commands.
 #[must_use]
-pub fn encoded_bytes_about(command: &Command) -> usize {
+pub fn estimated_encoded_bytes(command: &Command) -> usize {
     match command {
         Command::Write(write) => {
             let action = if write.action.is_extended() { 24 } else { 0 };
@@ -138,7 +138,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
         Command::Transact(transaction) | Command::Restore(_, transaction) => {
             64 + 16 * transaction.keys().count() + transaction.bytes()
         }
-        Command::Step(step) => step.bytes_about(),
+        Command::Step(step) => step.estimated_bytes(),
         Command::Expire(due) => 64 + due.iter().map(|(_, key)| 12 + key.as_bytes().len()).sum::<usize>(),
         Command::OpenSession(_)
         | Command::Mark
@@ -153,7 +153,7 @@ pub fn encoded_bytes_about(command: &Command) -> usize {
         Command::Drop(_) => 80,
         Command::Split(split) => 64 + split.bytes_about(),
         Command::Discard(keys) => 64 + keys.iter().map(|key| 10 + key.len()).sum::<usize>(),
-        Command::Cluster(command) => command.encoded_bytes_about(),
+        Command::Cluster(command) => command.estimated_encoded_bytes(),
         Command::DescribeNode(node) => 64 + node.text_bytes(),
     }
 }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 pub(crate) use self::encoding::{begins_with_time, encode_commands};
 pub use self::{
     cluster::{ClusterCommand, ClusterOutcome, JoiningNode, NoChangeReason},
-    encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, encoded_bytes_about, level_of},
+    encoding::{BATCH_COMMANDS_MAX, decode_batch, encode_batch, estimated_encoded_bytes, level_of},
 };
 use self::{
     counter::IncrementError,
@@ -128,7 +128,7 @@ impl Command {
 
     /// Its command on a topic, if it has one.
     #[must_use]
-    pub fn on_topic(&self) -> Option<&TopicCommand> {
+    pub fn topic_command(&self) -> Option<&TopicCommand> {
         match self {
             Self::Transact(transaction) => transaction.topic.as_deref(),
             Self::Step(step) => step.transaction()?.topic.as_deref(),

@@ -7,7 +7,7 @@ use super::{
     },
     extra::Tuning,
     keys::{Partition, Slot},
-    records::{Limits, name, put_name, small},
+    records::{Limits, name, put_name, read_u32_varint},
 };
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_list, put_u8, put_u32, put_u64, put_varint},
@@ -64,7 +64,9 @@ impl TopicCommand {
 
         let action = match reader.u8()? {
             1 => TopicAction::Append(messages(reader)?),
-            2 => TopicAction::Claim { group: name(reader)?, count: small(reader)?, visibility: time(reader)? },
+            2 => {
+                TopicAction::Claim { group: name(reader)?, count: read_u32_varint(reader)?, visibility: time(reader)? }
+            }
             3 => TopicAction::Ack(name(reader)?, reader.list(OFFSETS_MAX, settlement)?),
             4 => TopicAction::RetryDead(name(reader)?, reader.list(OFFSETS_MAX, Reader::varint)?),
             5 => TopicAction::DiscardDead(name(reader)?, reader.list(OFFSETS_MAX, Reader::varint)?),

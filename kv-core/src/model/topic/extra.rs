@@ -211,13 +211,13 @@ impl Extra {
 
     /// An upper bound on the timers that the partition has ever had.
     #[must_use]
-    pub fn timers_ever(&self) -> u64 {
+    pub fn timers_created_max(&self) -> u64 {
         self.counter.saturating_sub(self.groups.len() as u64)
     }
 
     /// The messages that count for the limits, although the head does not name them.
     #[must_use]
-    pub fn aside(&self) -> MessageTotals {
+    pub fn outside_head(&self) -> MessageTotals {
         self.delayed.plus(self.parked)
     }
 

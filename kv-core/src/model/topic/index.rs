@@ -36,7 +36,7 @@ impl Index {
 
     /// The number of offsets in the pages that follow the page of this offset.
     #[must_use]
-    pub fn count_behind(&self, offset: u64) -> u64 {
+    pub fn count_after(&self, offset: u64) -> u64 {
         self.pages_from(Page::number_of(offset) + 1).iter().map(|(_, count)| count).sum()
     }
 

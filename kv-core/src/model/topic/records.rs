@@ -61,7 +61,7 @@ impl Limits {
             messages_max: reader.varint()?,
             bytes_max: reader.varint()?,
             age_max: Ttl::decode(reader)?,
-            attempts_max: small(reader)?,
+            attempts_max: read_u32_varint(reader)?,
             drops_oldest: reader.bool()?,
             is_queue: reader.bool()?,
         })
@@ -187,7 +187,7 @@ impl Group {
     }
 
     /// The place of the delivery that this token holds.
-    pub(crate) fn held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
+    pub(crate) fn find_held(&self, offset: u64, token: u64) -> Result<usize, Refusal> {
         let at = self.find(offset).map_err(|_| Refusal::Late)?;
         let pending = &self.pending[at];
         if token == 0 || pending.token != token { Err(Refusal::Late) } else { Ok(at) }
@@ -254,7 +254,7 @@ pub(super) fn open(entry: Entry, format: u32) -> Decoded<Reader> {
     if reader.u32()? == format { Ok(reader) } else { Err(CodecError("a record of a topic")) }
 }
 
-pub(super) fn small(reader: &mut Reader) -> Decoded<u32> {
+pub(super) fn read_u32_varint(reader: &mut Reader) -> Decoded<u32> {
     u32::try_from(reader.varint()?).map_err(|_| CodecError("a number of 32 bits"))
 }
 

@@ -11,7 +11,7 @@ use super::{
     command::{Publication, REASON_BYTES_MAX},
     extra::put_number,
     offsets::number,
-    records::{DEAD_MAX, Decoded, open, small},
+    records::{DEAD_MAX, Decoded, open, read_u32_varint},
 };
 use crate::model::{
     codec::{CodecError, Reader, put_bytes, put_u8, put_u32, put_u64, put_varint},
@@ -93,9 +93,11 @@ impl Record for Timer {
     fn take(reader: &mut Reader) -> Decoded<Self> {
         match reader.u8()? {
             1 => Ok(Self::Message(Value(reader.take(reader.remaining())?))),
-            2 => {
-                Ok(Self::Retry(Retry { group_id: number(reader)?, offset: number(reader)?, attempts: small(reader)? }))
-            }
+            2 => Ok(Self::Retry(Retry {
+                group_id: number(reader)?,
+                offset: number(reader)?,
+                attempts: read_u32_varint(reader)?,
+            })),
             _ => Err(CodecError("a message or a retry")),
         }
     }

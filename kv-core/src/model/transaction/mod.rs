@@ -199,7 +199,7 @@ impl Transaction {
             return Err(Self::too_large());
         }
 
-        self.topic.iter().try_for_each(|command| self.check_beside(command))?;
+        self.topic.iter().try_for_each(|command| self.check_topic_command(command))?;
 
         let shown = |key: &Key| format!("\"{}\"", key.as_bytes()[..key.as_bytes().len().min(64)].escape_ascii());
         let is_again = |(at, key): &(usize, &Key)| self.written_keys().take(*at).any(|other| other == *key);
@@ -209,7 +209,7 @@ impl Transaction {
         }
     }
 
-    fn check_beside(&self, command: &TopicCommand) -> Result<(), Error> {
+    fn check_topic_command(&self, command: &TopicCommand) -> Result<(), Error> {
         match &command.action {
             // A command that comes alone may be of any kind.
             _ if self.keys().nth(1).is_none() => {}

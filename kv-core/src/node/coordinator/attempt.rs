@@ -75,7 +75,7 @@ impl CommitAttempt {
 
     /// Takes the end of the `Prepare` for a `part` of the `whole` transaction. The node has room for `room_bytes` more
     /// bytes of values. Returns how many of them the attempt has taken.
-    pub(super) fn prepared(
+    pub(super) fn handle_prepare_result(
         &mut self,
         whole: &Transaction,
         part: &Transaction,
@@ -96,12 +96,12 @@ impl CommitAttempt {
             Ok(StepAnswer::NotGranted(AbortReason::Unmet { requirement, current })) => {
                 let unmet = part.requirements.get(requirement);
                 let requirement = whole.requirements.iter().position(|required| Some(required) == unmet);
-                self.give_up(
+                self.mark_aborted(
                     requirement.map_or(AbortReason::Aborted, |requirement| AbortReason::Unmet { requirement, current }),
                 );
             }
-            Ok(StepAnswer::NotGranted(reason)) => self.give_up(reason),
-            Ok(StepAnswer::YieldToWriters(..)) => self.give_up(AbortReason::Aborted),
+            Ok(StepAnswer::NotGranted(reason)) => self.mark_aborted(reason),
+            Ok(StepAnswer::YieldToWriters(..)) => self.mark_aborted(AbortReason::Aborted),
             Ok(_) => self.fail(ErrorKind::Internal),
             // The keys may be locked all the same. Their leader will find the locks, and resolve them.
             Err(kind) => self.fail(kind),
@@ -114,7 +114,7 @@ impl CommitAttempt {
         let mut read = granted.iter().flat_map(|one| &one.entry).map(|entry| entry.value.as_bytes().len()).sum();
         let is_too_large = whole.bytes() + self.read_bytes + read > TRANSACTION_BYTES_MAX;
         if is_too_large || read > budget_bytes {
-            self.give_up(if is_too_large { AbortReason::TooLarge } else { AbortReason::Aborted });
+            self.mark_aborted(if is_too_large { AbortReason::TooLarge } else { AbortReason::Aborted });
             granted.iter_mut().for_each(|one| one.entry = None);
             read = 0;
         }
@@ -162,13 +162,13 @@ impl CommitAttempt {
     }
 
     /// Keeps the attempt from sending a `Decide`. Of several reasons the caller hears the one that says most.
-    pub(super) fn give_up(&mut self, reason: AbortReason) {
+    pub(super) fn mark_aborted(&mut self, reason: AbortReason) {
         self.abort_reason = Some(self.abort_reason.map_or(reason, |known| known.min(reason)));
     }
 
     /// A step has got no answer, for this reason.
     pub(super) fn fail(&mut self, kind: ErrorKind) {
-        self.give_up(AbortReason::Aborted);
+        self.mark_aborted(AbortReason::Aborted);
         self.cause = self.cause.take().or(match kind {
             ErrorKind::DiskFull => Some(
                 Error::not_applied(kind, "the disk of a node that leads one of the transaction's keys is full")

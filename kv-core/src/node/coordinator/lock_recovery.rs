@@ -108,7 +108,7 @@ impl LockRecovery {
                     abandoned.locks.entry(owner).or_default().push(lock);
                 }
             }
-            for (primary, lock) in state.listed() {
+            for (primary, lock) in state.commit_list() {
                 self.seen_listed.insert(lock);
                 if old_listed.contains(&lock) && !being_freed.contains(&lock) {
                     abandoned.listed.entry(primary).or_default().push((lock, Resolution::Commit));

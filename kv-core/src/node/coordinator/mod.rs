@@ -119,7 +119,7 @@ impl Coordinator {
     }
 
     /// A peer sends a step, under a number of its own. The peer need not hold the shard.
-    pub(super) fn step_asked(
+    pub(super) fn handle_step_request(
         &mut self,
         from: NodeId,
         number: u64,
@@ -148,21 +148,21 @@ impl Coordinator {
         cx: &mut Context<'_>,
     ) {
         if let Some(ended) = self.sender.handle_response(from, number, result, shards, cx) {
-            self.step_ended(ended, shards, cx);
+            self.handle_ended_step(ended, shards, cx);
         }
     }
 
     /// Goes on from a step that has its answer, or was given up: each arm is an arrow of the protocol.
-    fn step_ended(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
+    fn handle_ended_step(&mut self, ended: EndedStep, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         let Self { transactions, sender, recovery } = self;
         match (ended.purpose, ended.step, ended.result) {
             (StepPurpose::Transaction(number), Step::Prepare(prepare), result) => {
-                if let Some(step) = transactions.prepared(number, &prepare, result, cx) {
+                if let Some(step) = transactions.handle_prepare_result(number, &prepare, result, cx) {
                     sender.send(step, StepPurpose::Transaction(number), shards, cx);
                 }
             }
             (StepPurpose::Transaction(number), step, result) => {
-                transactions.decided(number, &step, result, sender, shards, cx);
+                transactions.handle_decision(number, &step, result, sender, shards, cx);
                 transactions.begin_readers(sender, shards, cx);
             }
             (StepPurpose::Unlock(primary), Step::Resolve(resolve), Ok(StepAnswer::Decided(_, listed))) => {
@@ -219,7 +219,7 @@ impl Coordinator {
     pub(super) fn retry_due_steps(&mut self, shards: &mut LocalShards<'_>, cx: &mut Context<'_>) {
         for number in self.sender.due(cx.steady, cx.health) {
             if let Some(ended) = self.sender.time_out(number, shards, cx) {
-                self.step_ended(ended, shards, cx);
+                self.handle_ended_step(ended, shards, cx);
             }
         }
     }

@@ -70,7 +70,7 @@ impl ReaderQueues {
     }
 
     /// An attempt has ended.
-    pub(super) fn give_back(&mut self, keys: BTreeSet<Key>) {
+    pub(super) fn release(&mut self, keys: BTreeSet<Key>) {
         for key in keys {
             let turns = self.keys.entry(key.clone()).or_default();
             debug_assert!(turns.is_taken, "a reader keeps its keys until its attempt ends");

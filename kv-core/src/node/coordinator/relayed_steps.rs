@@ -44,7 +44,7 @@ impl RelayedSteps {
         peers: &Peers,
         view: NodeView<'_>,
     ) -> Option<ShardId> {
-        let is_cut_off = from != view.node && leader.is_some_and(|leader| !peers.hears(leader));
+        let is_cut_off = from != view.node && leader.is_some_and(|leader| !peers.is_connected(leader));
         (is_cut_off && view.level() >= Level::DETOURS).then_some(ShardId(shard.0 | RELAY_FLAG))
     }
 

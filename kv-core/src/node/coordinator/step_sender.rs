@@ -172,7 +172,7 @@ impl StepSender {
                 Some(replica) => replica.leader(),
                 None => self.leaders.get(&shard).copied(),
             };
-            Relay::new(cx.node, pending.deadline, OperationKind::SessionWrite, false).toward(leader)
+            Relay::new(cx.node, pending.deadline, OperationKind::SessionWrite, false).with_leader_hint(leader)
         });
         let (node, micros) = relay.next(row, cx.steady);
         // A replica of this node always answers.
@@ -237,7 +237,7 @@ impl StepSender {
         // Behind a silent node the next one in the row becomes the guess.
         let is_elsewhere = shards.replicas.get(shard).is_none();
         let is_silent = (failure.kind == ErrorKind::Timeout || cx.health.is_lost(from)) && is_elsewhere;
-        let next = if is_silent { node_behind(from, shard, cx.map) } else { None };
+        let next = if is_silent { next_node_after(from, shard, cx.map) } else { None };
         self.leaders.remove(&shard);
         self.leaders.extend(next.map(|next| (shard, next)));
 
@@ -256,7 +256,7 @@ impl StepSender {
         debug_assert!(pending.relay.is_some(), "a step that was sent has a relay");
         let retry = pending.relay.as_mut().map_or(Retry::No, |relay| relay.failed(from, &error, cx.steady));
         if next.is_some() {
-            pending.relay = pending.relay.take().map(|relay| relay.toward(leader.or(next)));
+            pending.relay = pending.relay.take().map(|relay| relay.with_leader_hint(leader.or(next)));
         }
         retry
     }
@@ -339,7 +339,7 @@ impl StepSender {
 
 /// The node behind a silent one in a shard's row. The next sending goes there, and so does the next step. A `Prepare`
 /// has time for only two silent nodes, and would not get past them if it began anew.
-fn node_behind(silent: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
+fn next_node_after(silent: NodeId, shard: ShardId, map: &CheckedMap) -> Option<NodeId> {
     let replicas = &map.row(shard)?.replicas;
     let at = replicas.iter().position(|place| place.node == silent)?;
     Some(replicas[(at + 1) % replicas.len()].node)

@@ -87,7 +87,7 @@ enum Phase {
 impl OpenTransaction {
     fn bytes(&self) -> usize {
         let read_bytes = if let Phase::Attempting(attempt) = &self.phase { attempt.read_bytes() } else { 0 };
-        charge_of(&self.transaction) + read_bytes
+        memory_cost(&self.transaction) + read_bytes
     }
 }
 
@@ -99,7 +99,7 @@ impl Transactions {
         transaction: Transaction,
         cx: &mut Context<'_>,
     ) -> Result<u64, Error> {
-        let bytes = charge_of(&transaction);
+        let bytes = memory_cost(&transaction);
         if self.open.len() >= TRANSACTIONS_MAX || bytes > self.remaining_budget_bytes(cx.settings) {
             return Err(Error::overloaded("the node coordinates as many transactions as it may", RETRY_SOON_MS));
         }
@@ -207,7 +207,7 @@ impl Transactions {
     }
 
     /// The first phase: one of a transaction's `Prepare`s has ended. After the last one, returns the step to send.
-    pub(super) fn prepared(
+    pub(super) fn handle_prepare_result(
         &mut self,
         number: u64,
         prepare: &Prepare,
@@ -222,12 +222,12 @@ impl Transactions {
             // in vain.
             self.readers.close(key, *micros, cx.steady);
         }
-        self.bytes += attempt.prepared(transaction, &prepare.part, result, budget_bytes);
+        self.bytes += attempt.handle_prepare_result(transaction, &prepare.part, result, budget_bytes);
         attempt.second_phase(transaction)
     }
 
     /// The second phase: a transaction's `Decide` or `Resolve` has ended.
-    pub(super) fn decided(
+    pub(super) fn handle_decision(
         &mut self,
         number: u64,
         step: &Step,
@@ -325,7 +325,7 @@ impl Transactions {
         if open.transaction.session.is_none() {
             self.sessions.close(open.shard, ended.stamp());
         }
-        self.readers.give_back(ended.into_turns());
+        self.readers.release(ended.into_turns());
     }
 
     /// Forgets a transaction, and answers its caller unless that has an answer already.
@@ -333,7 +333,7 @@ impl Transactions {
         // Leaving the attempt gives back its bytes, its turns and its sequence. The new phase does not matter.
         self.set_phase(number, Phase::Opening);
         let Some(open) = self.open.remove(&number) else { return };
-        self.bytes -= charge_of(&open.transaction);
+        self.bytes -= memory_cost(&open.transaction);
         debug_assert!(!self.open.is_empty() || self.bytes == 0, "the last transaction gives back all bytes");
         outputs.extend(open.request.map(|request| Output::Reply { request, result }));
     }
@@ -353,7 +353,7 @@ impl Transactions {
                         sender.has_step_in_flight_for(*number),
                         "an attempt always has a step under way, which will end it"
                     );
-                    attempt.give_up(AbortReason::Aborted);
+                    attempt.mark_aborted(AbortReason::Aborted);
                     if let Some(request) = open.request.take() {
                         cx.reply(request, Err(timed_out(attempt.outcome())));
                     }
@@ -377,7 +377,7 @@ impl Transactions {
     }
 }
 
-fn charge_of(transaction: &Transaction) -> usize {
+fn memory_cost(transaction: &Transaction) -> usize {
     transaction.bytes() + KEY_BYTES * transaction.keys().count()
 }
 

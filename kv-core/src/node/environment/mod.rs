@@ -41,7 +41,7 @@ pub(super) struct NodeEnvironment {
 
 impl NodeEnvironment {
     #[inline]
-    pub(super) fn lend<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> Context<'a> {
+    pub(super) fn context<'a>(&'a mut self, outputs: &'a mut Vec<Output>) -> Context<'a> {
         Context {
             now: self.clock.now(),
             steady: self.clock.steady(),
@@ -70,7 +70,7 @@ impl NodeEnvironment {
         // A long gap between two turns counts as a pause, and ends all leases. Shorter gaps are counted in full by the
         // steady clock, so a lease can go by it.
         if elapsed_micros > (self.settings.lease_micros() / 2).min(STEADY_STEP_MICROS_MAX) {
-            self.outbox.rounds.note_pause(self.clock.steady());
+            self.outbox.rounds.record_pause(self.clock.steady());
         }
         self.budget = TurnBudget::new(&self.settings);
         self.pressure.begin_turn(tables_bytes, replicas, &self.settings);

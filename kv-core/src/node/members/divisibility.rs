@@ -50,7 +50,7 @@ impl Divisibility {
         // Sums that were taken before a split say nothing about the present arc.
         measurement.slices.take_if(|slices| Some(slices.arc) != size.arc);
         let enough_bytes = split_bytes / PARTS;
-        if measurement.slices.is_some_and(|slices| slices.can_be_parted(enough_bytes)) {
+        if measurement.slices.is_some_and(|slices| slices.can_be_split(enough_bytes)) {
             return size;
         }
 
@@ -69,7 +69,7 @@ impl Divisibility {
     }
 
     /// Takes the checkpoint thread's sums. Without any, the next report requests them again.
-    pub(crate) fn summed(&mut self, replica: ReplicaId, slices: Option<SliceSizes>) {
+    pub(crate) fn record_sums(&mut self, replica: ReplicaId, slices: Option<SliceSizes>) {
         if let Some(measurement) = self.0.get_mut(&replica) {
             *measurement = Measurement { basis: slices.and(measurement.basis), is_running: false, slices };
         }
@@ -87,7 +87,7 @@ impl Divisibility {
     pub(crate) fn indivisible(&self, replicas: &Replicas, split_bytes: u64) -> Vec<ShardId> {
         let is_indivisible = |replica: &&Replica| {
             let measurement = self.0.get(&replica.id()).filter(|it| !it.is_outdated(replica.size(), split_bytes));
-            measurement.and_then(|it| it.slices).is_some_and(|slices| !slices.can_be_parted(split_bytes / PARTS))
+            measurement.and_then(|it| it.slices).is_some_and(|slices| !slices.can_be_split(split_bytes / PARTS))
         };
         replicas.iter().filter(|replica| replica.leads()).filter(is_indivisible).map(Replica::shard).collect()
     }

@@ -86,7 +86,7 @@ impl Levels {
 
         let mut map = view.map.map().clone();
         // The operator of a cluster that an older build may have founded does not expect it to change by itself.
-        map.members.awaits_acceptance = peers.has_met_older() || !self.is_first_start;
+        map.members.awaits_acceptance = peers.has_seen_older_build() || !self.is_first_start;
         meta::propose(ClusterCommand::RaiseLevel { level, map }, replicas);
     }
 }

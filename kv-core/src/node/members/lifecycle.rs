@@ -201,7 +201,9 @@ impl ReplicaLifecycle {
     pub(crate) fn report(&mut self, replicas: &mut Replicas, view: NodeView<'_>, outputs: &mut Vec<Output>) {
         debug_assert!(view.level() >= Level::MEMBERS, "older builds can't read these reports");
         for shard in view.members().plans.keys().copied() {
-            let Some((index, configuration)) = replicas.get(shard).and_then(|replica| replica.news(view.map)) else {
+            let Some((index, configuration)) =
+                replicas.get(shard).and_then(|replica| replica.unreported_configuration(view.map))
+            else {
                 continue;
             };
             let voters: Vec<_> = configuration.voter_places().collect();

@@ -114,14 +114,14 @@ impl MapSync {
         // The description is sent again until the map shows it, since nobody answers that message.
         if let Some(own) = &self.own
             && view.map.node(view.node) != Some(own)
-            && !record(own, replicas)
+            && !propose_description(own, replicas)
         {
             meta::send_to_leader(&PeerMessage::DescribeNode(own.clone()), replicas, view, outputs);
         }
 
         // A replica of the meta shard that hears its leader brings new maps by itself. One that hears none may have
         // been removed from its group, and would keep its old map for ever.
-        let has_meta = replicas.get(META_SHARD).is_some_and(|own| own.state().is_some() && own.hears_leader());
+        let has_meta = replicas.get(META_SHARD).is_some_and(|own| own.state().is_some() && own.has_leader_contact());
         if !has_meta && let Some(to) = self.next_source(view) {
             debug_assert_ne!(to, view.node, "a node asks only others for a map");
             let have = if self.needs_whole { MapVersion(0) } else { view.map.map().version };
@@ -152,7 +152,7 @@ impl MapSync {
     #[must_use]
     pub(crate) fn follow_meta(&mut self, replicas: &Replicas, map: &mut CheckedMap) -> bool {
         let newer = replicas.state(META_SHARD).filter(|state| state.revision().0 > map.map().version.0);
-        newer.is_some_and(|state| self.take(&state.map().unwrap_or_else(|| self.initial_map_as_of(state)), map))
+        newer.is_some_and(|state| self.install_map(&state.map().unwrap_or_else(|| self.initial_map_as_of(state)), map))
     }
 
     /// Before members can change, the meta shard records only how nodes are reached.
@@ -167,7 +167,7 @@ impl MapSync {
         map
     }
 
-    fn take(&mut self, newer: &ShardMap, map: &mut CheckedMap) -> bool {
+    fn install_map(&mut self, newer: &ShardMap, map: &mut CheckedMap) -> bool {
         let before = map.map().version;
         let is_taken = matches!(map.take_map(newer), Ok(true));
         debug_assert_eq!(is_taken, map.map().version > before, "a map is replaced only by one of a higher version");
@@ -180,7 +180,7 @@ impl MapSync {
 
     /// A peer sends its map, as changes of the one here.
     #[must_use]
-    pub(crate) fn changes_told(
+    pub(crate) fn handle_map_changes(
         &mut self,
         from: NodeId,
         changes: &MapChanges,
@@ -196,12 +196,12 @@ impl MapSync {
             return false;
         };
         point!(MapReceivedAsDelta);
-        self.map_told(from, &told, map, outputs)
+        self.handle_map(from, &told, map, outputs)
     }
 
     /// A peer sends its map.
     #[must_use]
-    pub(crate) fn map_told(
+    pub(crate) fn handle_map(
         &mut self,
         from: NodeId,
         told: &ShardMap,
@@ -218,9 +218,11 @@ impl MapSync {
         let reason = match (is_possible, can_members_change) {
             (false, _) => MessageRefusal::InvalidMap,
             (true, true) => {
-                return told.version > map.map().version && self.is_trusted(from, told, map) && self.take(told, map);
+                return told.version > map.map().version
+                    && self.is_trusted(from, told, map)
+                    && self.install_map(told, map);
             }
-            (true, false) if meta::nodes(map).any(|node| node == from) => return self.take(told, map),
+            (true, false) if meta::nodes(map).any(|node| node == from) => return self.install_map(told, map),
             (true, false) => MessageRefusal::MapWithoutMetaReplica,
         };
         refuse(from, None, reason, outputs);
@@ -247,7 +249,7 @@ impl MapSync {
 }
 
 /// A peer asks for a newer map than the version that it has.
-pub(crate) fn map_asked(from: NodeId, have: MapVersion, map: &CheckedMap, outputs: &mut Vec<Output>) {
+pub(crate) fn handle_map_request(from: NodeId, have: MapVersion, map: &CheckedMap, outputs: &mut Vec<Output>) {
     if map.map().version > have {
         let message = match map.changes_since(have) {
             Some(changes) => PeerMessage::MapChanges(Box::new(changes)),
@@ -258,7 +260,7 @@ pub(crate) fn map_asked(from: NodeId, have: MapVersion, map: &CheckedMap, output
 }
 
 /// A peer says how it is reached.
-pub(crate) fn described(
+pub(crate) fn handle_description(
     from: NodeId,
     description: &NodeDescription,
     replicas: &mut Replicas,
@@ -272,14 +274,14 @@ pub(crate) fn described(
         && texts.iter().all(|text| text.len() <= ADDRESS_BYTES_MAX)
         && map.node(from).is_some_and(|known| known.incarnation == description.incarnation);
     if is_honest {
-        record(description, replicas);
+        propose_description(description, replicas);
     } else {
         refuse(from, None, MessageRefusal::InvalidNodeDescription, outputs);
     }
 }
 
 /// Proposes a description if this node leads the meta shard; true if there is nothing more to do.
-fn record(description: &NodeDescription, replicas: &mut Replicas) -> bool {
+fn propose_description(description: &NodeDescription, replicas: &mut Replicas) -> bool {
     let Some(state) = replicas.get_mut(META_SHARD).filter(|replica| replica.leads()).and_then(|leader| leader.state())
     else {
         return false;

@@ -62,7 +62,7 @@ pub(crate) fn report(fact: ClusterCommand, replicas: &mut Replicas, view: NodeVi
 }
 
 /// A peer reports a fact. It may speak only of itself and of shards that it holds.
-pub(crate) fn reported(
+pub(crate) fn handle_report(
     from: NodeId,
     fact: ClusterCommand,
     replicas: &mut Replicas,

@@ -41,7 +41,7 @@ impl Peers {
     }
 
     /// A peer has connected with a build of this level, or has gone. `own_level` is that of this build.
-    pub(crate) fn contact(&mut self, peer: NodeId, level: Option<Level>, own_level: Level) {
+    pub(crate) fn update_connection(&mut self, peer: NodeId, level: Option<Level>, own_level: Level) {
         let known = self.contacts.remove(&peer);
         if let Some(level) = level {
             self.left_out.remove(&peer);
@@ -58,11 +58,11 @@ impl Peers {
     }
 
     /// Whether there is a connection to a node. A node hears itself.
-    pub(crate) fn hears(&self, node: NodeId) -> bool {
+    pub(crate) fn is_connected(&self, node: NodeId) -> bool {
         node == self.own || self.contacts.contains_key(&node)
     }
 
-    pub(super) fn has_met_older(&self) -> bool {
+    pub(super) fn has_seen_older_build(&self) -> bool {
         self.has_met_older
     }
 

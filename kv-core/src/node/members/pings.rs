@@ -125,12 +125,12 @@ impl Pings {
     }
 
     /// Notes the share of a core that the node's loop used in the last second.
-    pub(crate) fn note_busy(&mut self, thousandths: u32) {
-        self.slowness.note_busy(thousandths);
+    pub(crate) fn record_cpu_usage(&mut self, thousandths: u32) {
+        self.slowness.record_cpu_usage(thousandths);
     }
 
     /// Notes a sync of the log that has just ended.
-    pub(crate) fn note_sync(&mut self, micros: u64, steady: Time) {
+    pub(crate) fn record_sync(&mut self, micros: u64, steady: Time) {
         self.last_sync = (steady, micros);
     }
 
@@ -140,7 +140,7 @@ impl Pings {
     }
 
     /// Takes a partner's verdict, and answers it.
-    pub(crate) fn pinged(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_>) {
+    pub(crate) fn handle_ping(&mut self, from: NodeId, ping: Ping, cx: &mut Context<'_>) {
         if let Some(partner) = self.partners.get_mut(&from) {
             partner.told = Some((ping, self.ticks));
         }
@@ -186,7 +186,7 @@ impl Pings {
             if self.partners.values().any(|partner| partner.reports_slow(SlowReason::Delay)) {
                 self.find_distant_partners(margin_micros);
             }
-            self.slowness.judge(self.count_slow_votes(settings, view), cx.steady);
+            self.slowness.update(self.count_slow_votes(settings, view), cx.steady);
             self.probe_disk(margin_micros, cx);
         }
 
@@ -273,11 +273,11 @@ impl Pings {
         let timer_bytes = (cx.settings.level >= Level::FAIR_EXPIRY).then_some(share_bytes);
         let unhealthy = self.partners.values().filter(|partner| !partner.is_healthy()).count();
 
-        for (node, partner) in self.partners.iter_mut().filter(|(node, _)| peers.hears(**node)) {
+        for (node, partner) in self.partners.iter_mut().filter(|(node, _)| peers.is_connected(**node)) {
             let slow_reason = match margin_micros {
                 0 => None,
-                _ if stands_out(*node, &syncs, margin_micros) => Some(SlowReason::Disk),
-                _ if stands_out(*node, &round_trips, margin_micros) => Some(SlowReason::Delay),
+                _ if is_outlier(*node, &syncs, margin_micros) => Some(SlowReason::Disk),
+                _ if is_outlier(*node, &round_trips, margin_micros) => Some(SlowReason::Delay),
                 _ => None,
             };
             let has_healthy_partners = unhealthy == usize::from(!partner.is_healthy());
@@ -303,7 +303,7 @@ impl Pings {
 }
 
 /// Whether a node's time exceeds the lower median of the other nodes' both threefold and by the margin.
-fn stands_out(node: NodeId, times: &[(NodeId, u64)], margin_micros: u64) -> bool {
+fn is_outlier(node: NodeId, times: &[(NodeId, u64)], margin_micros: u64) -> bool {
     // Nearly all times end here, which spares a large cluster the sorting.
     let Some(&(_, own)) = times.iter().find(|(of, micros)| *of == node && *micros > margin_micros) else {
         return false;
@@ -335,7 +335,7 @@ mod tests {
             (&[u64::MAX, u64::MAX], false),
         ] {
             let of_nodes: Vec<_> = (1..).map(NodeId).zip(times.iter().copied()).collect();
-            assert_eq!(stands_out(NodeId(1), &of_nodes, 10_000), expected, "{times:?}");
+            assert_eq!(is_outlier(NodeId(1), &of_nodes, 10_000), expected, "{times:?}");
         }
     }
 

@@ -14,7 +14,7 @@ use super::{divisibility::Divisibility, meta, peers::Peers, repair::RepairHold, 
 use crate::{
     membership::{
         bootstrap::BootstrapRecord,
-        planner::{DiskUsage, PlannerContext, PlannerInput, ShardSize, is_another_order, next_commands},
+        planner::{DiskUsage, PlannerContext, PlannerInput, ShardSize, is_reordering_only, next_commands},
     },
     model::{
         cluster_settings::Setting,
@@ -100,18 +100,18 @@ impl PlannerDriver {
             return meta::send_to_leader(&PeerMessage::DiskUsage(usage), replicas, view, outputs);
         }
 
-        self.usage_told(view.node, &usage, replicas, view.map);
-        self.note_oversized(view);
+        self.handle_usage_report(view.node, &usage, replicas, view.map);
+        self.record_oversized(view);
 
         let map = view.map.map();
         let planner_input = &self.planner_input(settings, peers, replicas, view);
-        let is_reached = |node: NodeId| peers.hears(node);
+        let is_reached = |node: NodeId| peers.is_connected(node);
         let commands =
             next_commands(&PlannerContext { map, replication: settings.replication(), is_reached, planner_input });
 
         let reorders = |command: &ClusterCommand| match command {
             ClusterCommand::Plan { shard, nodes, .. } => {
-                map.row(*shard).is_some_and(|row| is_another_order(row, nodes))
+                map.row(*shard).is_some_and(|row| is_reordering_only(row, nodes))
             }
             _ => false,
         };
@@ -130,7 +130,7 @@ impl PlannerDriver {
     }
 
     /// Notes an operator's command before it is proposed.
-    pub(crate) fn note_request(&mut self, command: &ClusterCommand, map: &CheckedMap) {
+    pub(crate) fn record_request(&mut self, command: &ClusterCommand, map: &CheckedMap) {
         if let ClusterCommand::Plan { shard, .. } = command
             && map.row(*shard).is_some()
         {
@@ -139,7 +139,13 @@ impl PlannerDriver {
     }
 
     /// Takes the report of a node. It counts only for shards of which the node has a replica.
-    pub(crate) fn usage_told(&mut self, from: NodeId, usage: &DiskUsage, replicas: &Replicas, map: &CheckedMap) {
+    pub(crate) fn handle_usage_report(
+        &mut self,
+        from: NodeId,
+        usage: &DiskUsage,
+        replicas: &Replicas,
+        map: &CheckedMap,
+    ) {
         if !meta::is_led_here(replicas) || map.node(from).is_none() {
             return;
         }
@@ -148,7 +154,7 @@ impl PlannerDriver {
         self.sizes.extend(held.copied());
     }
 
-    fn note_oversized(&mut self, view: NodeView<'_>) {
+    fn record_oversized(&mut self, view: NodeView<'_>) {
         let limit = view.settings.split_bytes;
         let is_oversized = |(shard, size): &(&ShardId, &ShardSize)| {
             // A size from before the last split is that of both halves.
@@ -195,7 +201,7 @@ impl PlannerDriver {
     /// The number of shards that the nodes call for. A person has chosen the number for the nodes of the founding, and
     /// a node that replaces a silent one adds nothing.
     fn shards_min(&self, peers: &Peers, view: NodeView<'_>) -> usize {
-        let serves = |node: &NodeId| view.members().standing(*node).takes_replicas() && peers.hears(*node);
+        let serves = |node: &NodeId| view.members().standing(*node).takes_replicas() && peers.is_connected(*node);
         let nodes = view.nodes().filter(serves).count();
         let wanted = nodes.saturating_mul(view.settings.shards_per_node).min(shards_max(view));
         if nodes > self.initial_members { wanted } else { 0 }
@@ -214,7 +220,7 @@ impl PlannerDriver {
             return None;
         }
         let silences = meta::silences(replicas);
-        let unreachable = view.nodes().filter(|node| !peers.hears(*node));
+        let unreachable = view.nodes().filter(|node| !peers.is_connected(*node));
         Some(PlannerStatus {
             silent: unreachable
                 .map(|node| (node, silences.get(&node).map_or(0, |silence| silence.minutes())))

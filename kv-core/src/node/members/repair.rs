@@ -70,7 +70,7 @@ impl FailureDetector {
             return;
         }
 
-        let unreachable: Vec<NodeId> = view.nodes().filter(|node| !peers.hears(*node)).collect();
+        let unreachable: Vec<NodeId> = view.nodes().filter(|node| !peers.is_connected(*node)).collect();
         if !meta::is_led_here(replicas) {
             // Only the leader counts, so a node that has lost the leadership forgets its counts.
             *self = Self { ticks: self.ticks, ..Self::default() };
@@ -87,7 +87,7 @@ impl FailureDetector {
             *self.silent_checks.entry(*node).or_default() += 1;
         }
         if u64::from(self.checks) * CHECK_TICKS >= view.settings.silence_ticks {
-            self.note_minute(replicas);
+            self.record_minute(replicas);
         }
 
         self.update_member_states(&silent, dead_minutes, peers, replicas, view.map.map());
@@ -125,7 +125,7 @@ impl FailureDetector {
     }
 
     /// Has the meta shard note which nodes were silent for most of the last minute, if any was in the last hour.
-    fn note_minute(&mut self, replicas: &mut Replicas) {
+    fn record_minute(&mut self, replicas: &mut Replicas) {
         let checks = std::mem::take(&mut self.checks);
         let silent_checks = std::mem::take(&mut self.silent_checks);
         debug_assert!(silent_checks.values().all(|silent| *silent <= checks), "a node is counted once in a check");
@@ -150,8 +150,9 @@ impl FailureDetector {
         let member_state = |node: NodeId| map.members.standing(node);
         let nodes = || map.nodes.iter().map(|node| node.node);
 
-        let back = nodes()
-            .find(|node| member_state(*node) == Standing::Dead && peers.hears(*node) && silence(*node).is_back());
+        let back = nodes().find(|node| {
+            member_state(*node) == Standing::Dead && peers.is_connected(*node) && silence(*node).has_recovered()
+        });
         let is_dead = |node: NodeId| dead_minutes.is_some_and(|minutes| silence(node).is_dead(minutes));
         let dead = nodes().find(|node| member_state(*node).takes_replicas() && silent.contains(node) && is_dead(*node));
 

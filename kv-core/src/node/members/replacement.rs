@@ -49,7 +49,7 @@ impl AddressClaims {
 
     /// Notes a claim, and has the member removed once that is safe. A claim during a pause of repairs is noted too, so that
     /// [`Self::check_join`] keeps the node out.
-    pub(crate) fn claimed(
+    pub(crate) fn handle_claim(
         &mut self,
         by: &JoiningNode,
         is_paused: bool,
@@ -73,7 +73,7 @@ impl AddressClaims {
             // The old disk may be all that can bring back a shard without a majority, so the member stays while it has
             // such a shard.
             let survives = |row: &ShardRow| {
-                2 * row.replicas.iter().filter(|place| peers.hears(place.node)).count() > row.replicas.len()
+                2 * row.replicas.iter().filter(|place| peers.is_connected(place.node)).count() > row.replicas.len()
             };
             // The whole host goes with its first member.
             let members = map.members.hosts.members(node);
@@ -95,5 +95,5 @@ impl AddressClaims {
 }
 
 fn may_be_lost(member: NodeId, peers: &Peers) -> bool {
-    !peers.hears(member)
+    !peers.is_connected(member)
 }

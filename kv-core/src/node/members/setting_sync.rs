@@ -63,25 +63,31 @@ impl SettingSync {
     /// Takes the settings that a replica of the meta shard here has applied.
     pub(in crate::node) fn follow_meta(&mut self, replicas: &Replicas, settings: &mut Settings) {
         if let Some(state) = replicas.state(META_SHARD) {
-            self.take(&state.policy().settings, settings);
+            self.apply(&state.policy().settings, settings);
         }
     }
 
     /// Answers the report of a node. A cluster below level 3 has no settings, so no older build gets the message.
-    pub(crate) fn tell(&self, to: NodeId, outputs: &mut Vec<Output>) {
+    pub(crate) fn send_settings(&self, to: NodeId, outputs: &mut Vec<Output>) {
         if self.cluster.version() > 0 {
             outputs.push(Output::Send { to, message: PeerMessage::Settings(Box::new(self.cluster)) });
         }
     }
 
     /// Takes such an answer, from a node that could write the settings anyway.
-    pub(crate) fn told(&mut self, from: NodeId, told: &ClusterSettings, map: &CheckedMap, settings: &mut Settings) {
+    pub(crate) fn handle_settings(
+        &mut self,
+        from: NodeId,
+        told: &ClusterSettings,
+        map: &CheckedMap,
+        settings: &mut Settings,
+    ) {
         if meta::nodes(map).any(|node| node == from) {
-            self.take(told, settings);
+            self.apply(told, settings);
         }
     }
 
-    fn take(&mut self, newer: &ClusterSettings, settings: &mut Settings) {
+    fn apply(&mut self, newer: &ClusterSettings, settings: &mut Settings) {
         if newer.version() > self.cluster.version() {
             self.cluster = *newer;
             settings.move_bytes_per_second = self.value(Setting::MoveBytesPerSecond);

@@ -52,13 +52,13 @@ impl SlowNodeState {
         self.reason
     }
 
-    pub(super) fn note_busy(&mut self, thousandths: u32) {
+    pub(super) fn record_cpu_usage(&mut self, thousandths: u32) {
         self.busy_thousandths = thousandths;
     }
 
     /// Takes the partners' present verdicts.
-    pub(super) fn judge(&mut self, votes: SlowVotes, steady: Time) {
-        let Some(reason) = self.majority(votes) else {
+    pub(super) fn update(&mut self, votes: SlowVotes, steady: Time) {
+        let Some(reason) = self.majority_reason(votes) else {
             if self.until.is_some_and(|until| until <= steady) {
                 self.reason = None;
             }
@@ -80,7 +80,7 @@ impl SlowNodeState {
     }
 
     /// The reason for which most partners find this node slow, if they do.
-    fn majority(&self, votes: SlowVotes) -> Option<SlowReason> {
+    fn majority_reason(&self, votes: SlowVotes) -> Option<SlowReason> {
         // An overloaded node answers late too, and its leaderships would only overload the next one. So late answers
         // start no slowness then, although they prolong one.
         let may_be_overloaded = votes.has_ineligible_partner || self.busy_thousandths > BUSY_THOUSANDTHS;
@@ -100,8 +100,8 @@ mod tests {
     const DISK: SlowVotes = SlowVotes { disk: 2, ..NONE };
     const DELAY: SlowVotes = SlowVotes { delay: 2, ..NONE };
 
-    fn judged(slowness: &mut SlowNodeState, votes: SlowVotes, seconds: u64) -> Option<SlowReason> {
-        slowness.judge(votes, Time(seconds * SECOND));
+    fn reason_after_update(slowness: &mut SlowNodeState, votes: SlowVotes, seconds: u64) -> Option<SlowReason> {
+        slowness.update(votes, Time(seconds * SECOND));
         slowness.reason()
     }
 
@@ -115,19 +115,19 @@ mod tests {
             (0, 0, 0, None),
         ] {
             let votes = SlowVotes { partners, disk, delay, ..NONE };
-            assert_eq!(judged(&mut SlowNodeState::default(), votes, 1), expected, "{votes:?}");
+            assert_eq!(reason_after_update(&mut SlowNodeState::default(), votes, 1), expected, "{votes:?}");
         }
     }
 
     #[test]
     fn overload_begins_no_slowness_and_ends_none() {
         let mut slowness = SlowNodeState::default();
-        assert_eq!(judged(&mut slowness, SlowVotes { has_ineligible_partner: true, ..DELAY }, 1), None);
-        slowness.note_busy(400);
-        assert_eq!(judged(&mut slowness, DELAY, 2), None);
+        assert_eq!(reason_after_update(&mut slowness, SlowVotes { has_ineligible_partner: true, ..DELAY }, 1), None);
+        slowness.record_cpu_usage(400);
+        assert_eq!(reason_after_update(&mut slowness, DELAY, 2), None);
 
-        assert_eq!(judged(&mut slowness, DISK, 3), Some(SlowReason::Disk));
-        assert_eq!(judged(&mut slowness, DELAY, 100), Some(SlowReason::Delay));
+        assert_eq!(reason_after_update(&mut slowness, DISK, 3), Some(SlowReason::Disk));
+        assert_eq!(reason_after_update(&mut slowness, DELAY, 100), Some(SlowReason::Delay));
     }
 
     #[test]
@@ -138,13 +138,13 @@ mod tests {
             [(0, 15), (599, 30), (1, 60), (1, 120), (1, 240), (1, 480), (1, 960), (1, 960), (600, 15)]
         {
             now += pause;
-            judged(&mut slowness, DISK, now);
+            reason_after_update(&mut slowness, DISK, now);
             now += 10;
-            judged(&mut slowness, DISK, now);
+            reason_after_update(&mut slowness, DISK, now);
 
             now += recovery;
-            assert!(judged(&mut slowness, NONE, now - 1).is_some(), "before {recovery} s");
-            assert_eq!(judged(&mut slowness, NONE, now), None, "after {recovery} s");
+            assert!(reason_after_update(&mut slowness, NONE, now - 1).is_some(), "before {recovery} s");
+            assert_eq!(reason_after_update(&mut slowness, NONE, now), None, "after {recovery} s");
         }
     }
 }

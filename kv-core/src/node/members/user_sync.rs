@@ -63,7 +63,7 @@ impl UserSync {
     }
 
     /// Tells a peer the version, if authentication is on.
-    pub(crate) fn tell_version(&self, to: NodeId, outputs: &mut Vec<Output>) {
+    pub(crate) fn send_version(&self, to: NodeId, outputs: &mut Vec<Output>) {
         if self.users.is_some() {
             outputs.push(Output::Send { to, message: PeerMessage::UsersVersion(self.version()) });
         }
@@ -79,7 +79,7 @@ impl UserSync {
 
         let turn = self.ticks / TELL_TICKS % view.peers().count().max(1) as u64;
         if let Some(peer) = view.peers().nth(turn as usize) {
-            self.tell_version(peer, outputs);
+            self.send_version(peer, outputs);
         }
 
         // After a recovery the meta shard may have an older table, in which revoked users are still valid.
@@ -91,7 +91,7 @@ impl UserSync {
     /// The table in the state of the meta shard here, if it is newer than the node's.
     #[inline]
     pub(crate) fn newer_in_meta<'a>(&self, replicas: &'a Replicas) -> Option<&'a Arc<Users>> {
-        Some(&replicas.state(META_SHARD)?.user_store().users).filter(|users| self.is_news(users))
+        Some(&replicas.state(META_SHARD)?.user_store().users).filter(|users| self.is_newer(users))
     }
 
     /// Takes that table. The leader of the meta shard tells all peers of it.
@@ -104,12 +104,12 @@ impl UserSync {
     ) {
         self.take(Arc::clone(users), is_meta_current(replicas), levels, cx);
         if meta::is_led_here(replicas) && self.version() == users.version() {
-            NodeView::of(cx).peers().for_each(|peer| self.tell_version(peer, cx.outputs));
+            NodeView::of(cx).peers().for_each(|peer| self.send_version(peer, cx.outputs));
         }
     }
 
     /// A peer has told its version: the node with the newer table sends it.
-    pub(crate) fn version_told(&self, from: NodeId, version: u64, replicas: &Replicas, outputs: &mut Vec<Output>) {
+    pub(crate) fn handle_version(&self, from: NodeId, version: u64, replicas: &Replicas, outputs: &mut Vec<Output>) {
         let message = match &self.users {
             Some(users) if users.version() > version => {
                 PeerMessage::UsersTell { users: Arc::clone(users), is_current: is_meta_current(replicas) }
@@ -125,7 +125,7 @@ impl UserSync {
     /// takes only a current one.
     pub(crate) fn take(&mut self, users: Arc<Users>, is_current: bool, levels: &mut Levels, cx: &mut Context<'_>) {
         let is_locked = self.users.as_ref().is_some_and(|own| own.is_locked());
-        if self.is_news(&users) && (is_current || !is_locked) {
+        if self.is_newer(&users) && (is_current || !is_locked) {
             // The empty block raises the log's level, and the table is stored only after its sync. So a build that
             // knows no users refuses this directory, and never runs it without authentication.
             cx.outbox.batcher.need_level(Level::MEMBERS);
@@ -148,7 +148,7 @@ impl UserSync {
     }
 
     /// An older table is never taken: it could bring a revoked user back.
-    fn is_news(&self, users: &Users) -> bool {
+    fn is_newer(&self, users: &Users) -> bool {
         users.is_on() && users.version() > self.version()
     }
 
@@ -160,5 +160,5 @@ impl UserSync {
 
 /// Whether a replica of the meta shard here has applied all that its group has committed lately.
 fn is_meta_current(replicas: &Replicas) -> bool {
-    replicas.get(META_SHARD).is_some_and(|replica| replica.hears_leader() && replica.has_caught_up())
+    replicas.get(META_SHARD).is_some_and(|replica| replica.has_leader_contact() && replica.has_caught_up())
 }

@@ -82,7 +82,7 @@ impl Extent {
     }
 
     /// The last position up to which it has all records.
-    pub(super) fn reach(&self) -> Position {
+    pub(super) fn last_complete_position(&self) -> Position {
         let mut last = self.arc.last;
         while let Some(next) =
             self.kept.values().find(|arc| last.0.checked_add(1) == Some(arc.first.0) && arc.last > last)
@@ -99,7 +99,8 @@ pub(super) fn divide_ring<'a>(
     kept: impl Iterator<Item = (ShardId, &'a Extent)>,
     mut highest: ShardId,
 ) -> BTreeMap<ShardId, Arc> {
-    let kept: BTreeMap<Position, _> = kept.map(|(shard, extent)| (extent.arc.first, (shard, extent.reach()))).collect();
+    let kept: BTreeMap<Position, _> =
+        kept.map(|(shard, extent)| (extent.arc.first, (shard, extent.last_complete_position()))).collect();
     let mapped: BTreeMap<Position, _> =
         map.shards.iter().filter_map(|row| row.arc.map(|arc| (arc.last, (row.shard, arc)))).collect();
     let mut arcs = BTreeMap::new();

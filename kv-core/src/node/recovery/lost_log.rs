@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Disks, RecoveryError, SurvivingNode, created, first_hard_state};
+use super::{Disks, RecoveryError, SurvivingNode, creation_record, first_hard_state};
 use crate::{
     checkpoint::{confirm, is_confirmed, stored_replicas, verify_checkpoints},
     membership::{bootstrap::BootstrapRecord, identity::Starts},
@@ -15,7 +15,7 @@ use crate::{
         shard_map::{CheckedMap, ReplicaPlace, ShardMap},
         types::{BatchNumber, NodeId, ReplicaId, ShardId},
     },
-    node::open::place_of,
+    node::open::boundary_of,
     storage::{
         disk::{FileDisk, LogDisk},
         log::{
@@ -49,7 +49,7 @@ pub fn read_checkpoints<F: FileDisk, L>(
         let verified = verify_checkpoints(&mut disks.checkpoints, &unlogged, &mut read)?;
         let reasons = skipped.entry(replica).or_insert(verified.skipped);
         let Some(footer) = verified.whole else { continue };
-        let Some(boundary) = place_of(&footer) else { continue };
+        let Some(boundary) = boundary_of(&footer) else { continue };
 
         // A copy that was prepared before a split's cut looks like the child's first state, but has no confirmation.
         let is_first_state = footer.header.terms == [(boundary.term, boundary.index)];
@@ -113,7 +113,7 @@ pub(super) fn rebuild_log<L: LogDisk>(
 
     let mut records = Vec::new();
     for (&replica, &shard) in &survivor.recovered.tombstones {
-        records.push(created(shard, ReplicaPlace { replica, node: survivor.node }, 0));
+        records.push(creation_record(shard, ReplicaPlace { replica, node: survivor.node }, 0));
         records.push(Record::Tombstone { shard, replica });
     }
     for (&shard, recovered) in &survivor.recovered.shards {

@@ -12,7 +12,7 @@
 //! Invariant: nothing is lost of a shard of which a majority of the voters is left. The newest log of a majority has
 //! all that was committed. Older copies of directories, and lost or truncated logs, don't count for that.
 //!
-//! [`carry_out`] does it on the disks, so that it can be interrupted at any time.
+//! [`execute_recovery`] does it on the disks, so that it can be interrupted at any time.
 
 mod arcs;
 mod lost_log;
@@ -23,7 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use self::arcs::{Extent, commands, divide_ring};
 pub use self::{
     lost_log::read_checkpoints,
-    steps::{Disks, RecoveryError, carry_out, read_surviving_node},
+    steps::{Disks, RecoveryError, execute_recovery, read_surviving_node},
 };
 
 use crate::{
@@ -192,7 +192,7 @@ impl Recovery {
         let all: Vec<_> = extents.collect();
         let extents = all.iter().copied().filter(|(shard, own)| {
             !all.iter().any(|(other, extent)| {
-                (extent.arc.first..=extent.reach()).contains(&own.arc.first)
+                (extent.arc.first..=extent.last_complete_position()).contains(&own.arc.first)
                     && incarnation(*other) > incarnation(*shard)
             })
         });
@@ -203,7 +203,7 @@ impl Recovery {
 
         for shard in std::iter::once(META_SHARD).chain(arcs.keys().copied()) {
             let (place, left) = match best(shard) {
-                Some(best) => (best.place, left_of(best, arcs.get(&shard), &candidates[&shard], &copies)),
+                Some(best) => (best.place, surviving_data_of(best, arcs.get(&shard), &candidates[&shard], &copies)),
                 // Nothing is left of this shard. It begins anew on the node that has got the fewest shards so far.
                 None => {
                     next_replica += 1;
@@ -310,7 +310,7 @@ impl Recovery {
         let mut removed = Vec::new();
         for (shard, recovered) in &survivor.recovered.shards {
             if is_kept(*shard, recovered.replica) {
-                go_on.push(self.go_on(*shard, recovered, survivor));
+                go_on.push(self.sole_voter_records(*shard, recovered, survivor));
             } else {
                 removed.push(vec![Record::Tombstone { shard: *shard, replica: recovered.replica }]);
             }
@@ -327,7 +327,7 @@ impl Recovery {
         };
         for (place, shard) in self.placed.iter().filter(|(place, shard)| is_unwritten(**shard, **place)) {
             removed.push(vec![
-                created(*shard, *place, self.recoveries()),
+                creation_record(*shard, *place, self.recoveries()),
                 Record::Tombstone { shard: *shard, replica: place.replica },
             ]);
         }
@@ -338,8 +338,8 @@ impl Recovery {
             let boundary = first_boundary(shard.place, self.recoveries());
             let hard_state = first_hard_state(&boundary);
             let begun = RecoveredShard { replica, hard_state, boundary, ..RecoveredShard::default() };
-            let mut records = vec![created(shard.shard, shard.place, self.recoveries())];
-            records.append(&mut self.go_on(shard.shard, &begun, survivor));
+            let mut records = vec![creation_record(shard.shard, shard.place, self.recoveries())];
+            records.append(&mut self.sole_voter_records(shard.shard, &begun, survivor));
 
             // These records go with the second batch, behind the tombstones: the node may still have a replica of this
             // shard that has no usable state.
@@ -349,7 +349,7 @@ impl Recovery {
     }
 
     /// The entries after which a replica alone votes, and the hard state that commits them.
-    fn go_on(&self, shard: ShardId, recovered: &RecoveredShard, survivor: &SurvivingNode) -> Vec<Record> {
+    fn sole_voter_records(&self, shard: ShardId, recovered: &RecoveredShard, survivor: &SurvivingNode) -> Vec<Record> {
         let last = last_of(recovered);
         let known = recovered.hard_state.term.max(last.0);
         // The random part keeps two recoveries of one copy from giving the same tokens to writes.
@@ -437,7 +437,7 @@ fn is_older_copy(left: &SurvivingNode, survivors: &[SurvivingNode]) -> bool {
     left.starts.refused_by().is_some() || survivors.iter().filter(|other| other.node != left.node).any(refuses)
 }
 
-fn left_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
+fn surviving_data_of(best: &Candidate<'_>, arc: Option<&Arc>, candidates: &[Candidate<'_>], copies: &[NodeId]) -> Left {
     let committed = candidates.iter().map(|candidate| candidate.recovered.hard_state.commit).max().unwrap_or_default();
     let undecided = best.last.1.0.saturating_sub(committed.0);
     let has_all = |candidate: &Candidate<'_>| !copies.contains(&candidate.place.node) && !candidate.may_lack_entries;
@@ -501,7 +501,7 @@ fn first_hard_state(first: &Boundary) -> HardState {
 }
 
 /// The record of a replica that begins anew.
-fn created(shard: ShardId, place: ReplicaPlace, recoveries: u64) -> Record {
+fn creation_record(shard: ShardId, place: ReplicaPlace, recoveries: u64) -> Record {
     let boundary = first_boundary(place, recoveries);
     Record::Create { shard, replica: place.replica, hard_state: first_hard_state(&boundary), boundary }
 }

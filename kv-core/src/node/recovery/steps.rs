@@ -15,7 +15,7 @@ use bytes::Bytes;
 
 use super::{Recovery, SurvivingNode, arcs::commands_for_plan, lost_log::rebuild_log};
 use crate::{
-    checkpoint::{begin_anew, newest_footers, remove_corrupt, stored_replicas, verify_checkpoints},
+    checkpoint::{newest_footers, remove_corrupt, stored_replicas, verify_checkpoints, write_empty_checkpoint},
     membership::{
         bootstrap::IdentityError,
         identity::{ClusterIncarnation, Starts, store_map},
@@ -145,7 +145,7 @@ pub fn read_surviving_node<F: FileDisk, L: LogDisk>(
 ///
 /// # Errors
 /// If a disk fails. Then no node starts from these directories before another recovery.
-pub fn carry_out<F: FileDisk, L: LogDisk>(
+pub fn execute_recovery<F: FileDisk, L: LogDisk>(
     recovery: &Recovery,
     (cluster, incarnation): (ClusterId, ClusterIncarnation),
     directories: Vec<(SurvivingNode, Disks<F, L>)>,
@@ -172,7 +172,7 @@ pub fn carry_out<F: FileDisk, L: LogDisk>(
             }
         }
         for (replica, header) in recovery.first_states(survivor.node) {
-            begin_anew(&mut checkpoints, replica, header)?;
+            write_empty_checkpoint(&mut checkpoints, replica, header)?;
         }
         let log = if survivor.has_lost_log {
             rebuild_log(&survivor, log, &mut checkpoints, settings)?

@@ -13,7 +13,7 @@ fn entry(term: u64, index: u64) -> LogEntry {
 }
 
 /// The directory of a founding member whose replica of the shard has entries up to `last`, of this term.
-fn left(record: &BootstrapRecord, node: u64, term: u64, last: u64) -> SurvivingNode {
+fn surviving_node(record: &BootstrapRecord, node: u64, term: u64, last: u64) -> SurvivingNode {
     let row = record.layout().shards.into_iter().find(|row| row.shard == SHARD).unwrap();
     let replica = row.replica_on(NodeId(node)).unwrap();
     let shard = RecoveredShard {
@@ -50,11 +50,12 @@ fn kept(recovery: &Recovery) -> &ShardRecovery {
 #[test]
 fn the_newest_log_goes_on_and_not_the_longest() {
     let record = record(3, 1, 3);
-    let recovery = Recovery::plan(&record, None, &[left(&record, 1, 2, 9), left(&record, 3, 3, 4)]).at(NO_CLOCK);
+    let recovery = Recovery::plan(&record, None, &[surviving_node(&record, 1, 2, 9), surviving_node(&record, 3, 3, 4)])
+        .at(NO_CLOCK);
     assert_eq!(kept(&recovery).place.node, NodeId(3));
     assert_eq!(kept(&recovery).left, Left::Everything { undecided: 2 });
     assert_eq!(recovery.lost, [NodeId(2)]);
-    let alone = Recovery::plan(&record, None, &[left(&record, 1, 2, 9)]).at(NO_CLOCK);
+    let alone = Recovery::plan(&record, None, &[surviving_node(&record, 1, 2, 9)]).at(NO_CLOCK);
     let up_to = Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 };
     assert_eq!(kept(&alone).left, up_to);
     // No directory has the meta shard.
@@ -65,8 +66,8 @@ fn the_newest_log_goes_on_and_not_the_longest() {
 #[test]
 fn an_older_copy_does_not_count_for_the_majority() {
     let record = record(3, 1, 3);
-    let one = left(&record, 1, 2, 9);
-    let mut other = left(&record, 3, 3, 4);
+    let one = surviving_node(&record, 1, 2, 9);
+    let mut other = surviving_node(&record, 3, 3, 4);
     let later = Introduction { start: Start { number: 7, run: 7 }, earlier: vec![Start { number: 5, run: 1 }] };
     assert_eq!(other.starts.meet(NodeId(1), &later, false), Ok(true));
     let recovery = Recovery::plan(&record, None, &[one, other]).at(NO_CLOCK);
@@ -77,8 +78,8 @@ fn an_older_copy_does_not_count_for_the_majority() {
 #[test]
 fn a_truncated_log_counts_as_lost() {
     let record = record(3, 1, 3);
-    let truncated = SurvivingNode { truncated: [SHARD].into(), ..left(&record, 1, 3, 9) };
-    let all = [truncated, left(&record, 2, 3, 5), left(&record, 3, 3, 4)];
+    let truncated = SurvivingNode { truncated: [SHARD].into(), ..surviving_node(&record, 1, 3, 9) };
+    let all = [truncated, surviving_node(&record, 2, 3, 5), surviving_node(&record, 3, 3, 4)];
     for (directories, node, left) in [
         (1, 1, Left::Nothing),
         (2, 2, Left::UpTo { last: LogIndex(5), undecided: 3, voters_left: 1, voters: 3 }),
@@ -92,8 +93,8 @@ fn a_truncated_log_counts_as_lost() {
 #[test]
 fn a_log_that_is_truncated_in_another_shard_does_not_count_for_the_majority() {
     let record = record(3, 1, 3);
-    let truncated = SurvivingNode { truncated: [META_SHARD].into(), ..left(&record, 1, 3, 9) };
-    let recovery = Recovery::plan(&record, None, &[truncated, left(&record, 2, 3, 5)]);
+    let truncated = SurvivingNode { truncated: [META_SHARD].into(), ..surviving_node(&record, 1, 3, 9) };
+    let recovery = Recovery::plan(&record, None, &[truncated, surviving_node(&record, 2, 3, 5)]);
     assert_eq!(kept(&recovery).left, Left::UpTo { last: LogIndex(9), undecided: 7, voters_left: 1, voters: 3 });
 }
 
@@ -150,7 +151,7 @@ fn the_kept_replicas_divide_the_ring_whether_or_not_the_map_knows_a_split() {
 const NO_CLOCK: Leap = Leap { floor: 0, step: 1 << 31 };
 
 /// The term and the revision at which the shard goes on, if its state had revision 7.
-fn goes_on_at(recovery: &Recovery, survivor: &SurvivingNode) -> (Term, u64) {
+fn resumes_at(recovery: &Recovery, survivor: &SurvivingNode) -> (Term, u64) {
     let records = recovery.records(survivor).concat().concat();
     let found = records.iter().find_map(|record| {
         let Record::Entry { entry, .. } = record else { return None };
@@ -165,14 +166,14 @@ fn goes_on_at(recovery: &Recovery, survivor: &SurvivingNode) -> (Term, u64) {
 #[test]
 fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
     let record = record(3, 1, 3);
-    let whole = left(&record, 1, 2, 2);
+    let whole = surviving_node(&record, 1, 2, 2);
     let now = 1 << 45;
     let empty = SurvivingNode { recovered: Recovered::default(), ..whole.clone() };
     let at = |floor, step| Leap { floor, step };
     for (one, other) in [(&whole, &whole), (&empty, &empty), (&empty, &whole), (&whole, &empty)] {
         let first = Recovery::plan(&record, None, std::slice::from_ref(one)).at(at(now, (1 << 32) - 1));
         let second = Recovery::plan(&record, None, std::slice::from_ref(other)).at(at(now + 3_000_000, 1 << 31));
-        let (before, after) = (goes_on_at(&first, one), goes_on_at(&second, other));
+        let (before, after) = (resumes_at(&first, one), resumes_at(&second, other));
         assert!(before.0 != after.0, "{before:?}, then {after:?}");
         assert!(before.1 < after.1, "{before:?}, then {after:?}");
         assert!(first.map.version < second.map.version);
@@ -183,7 +184,7 @@ fn a_later_recovery_gives_higher_numbers_also_from_the_same_copy() {
 #[test]
 fn recoveries_in_quick_succession_do_not_pass_the_clock() {
     let record = record(3, 1, 3);
-    let mut survivor = left(&record, 1, 2, 2);
+    let mut survivor = surviving_node(&record, 1, 2, 2);
     let mut map = None;
     let mut now = 1 << 45;
     for pause in [0, 1_000, LEAP_MIN - 1, LEAP_MIN, LEAP_MIN + 1] {
@@ -211,12 +212,12 @@ fn recoveries_in_quick_succession_do_not_pass_the_clock() {
 #[test]
 fn without_a_clock_a_recovery_bumps_past_the_earlier_ones_that_its_map_knows() {
     let record = record(3, 1, 3);
-    let whole = left(&record, 1, 2, 2);
+    let whole = surviving_node(&record, 1, 2, 2);
     for survivor in [SurvivingNode { recovered: Recovered::default(), ..whole.clone() }, whole] {
         let copy = std::slice::from_ref(&survivor);
         let first = Recovery::plan(&record, None, copy).at(Leap { step: (1 << 32) - 1, ..NO_CLOCK });
         let second = Recovery::plan(&record, Some(&first.map), copy).at(NO_CLOCK);
-        let (before, after) = (goes_on_at(&first, &survivor), goes_on_at(&second, &survivor));
+        let (before, after) = (resumes_at(&first, &survivor), resumes_at(&second, &survivor));
         assert!(before.0 < after.0, "{before:?}, then {after:?}");
         assert!(before.1 + (1 << 31) <= after.1, "{before:?}, then {after:?}");
         assert_eq!((first.recoveries(), second.recoveries()), (1, 2));

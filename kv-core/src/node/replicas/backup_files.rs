@@ -62,9 +62,9 @@ impl BackupFiles {
         cx: &mut Context<'_>,
     ) {
         let taken = match step {
-            BackupStep::Prepare | BackupStep::Hold { .. } | BackupStep::Mark | BackupStep::Prove => {
-                replicas.work_on(shard, cx, |replica, cx| replica.backup_step(request, id, step, cx)).ok_or_else(gone)
-            }
+            BackupStep::Prepare | BackupStep::Hold { .. } | BackupStep::Mark | BackupStep::Prove => replicas
+                .work_on(shard, cx, |replica, cx| replica.backup_step(request, id, step, cx))
+                .ok_or_else(files_gone_error),
             BackupStep::Offer(index) => self.offer(request, (shard, id), index, replicas, cx),
             BackupStep::Read { file, offset } => self.read(request, (shard, id), file, offset, cx),
             BackupStep::Renew => {
@@ -123,8 +123,8 @@ impl BackupFiles {
         if self.reads >= READS_MAX {
             return Err(Error::overloaded("too many reads of backups wait for the disk", RETRY_SOON_MS));
         }
-        let kept = self.kept.get_mut(&name).ok_or_else(gone)?;
-        let (stream, offer) = kept.stream.zip(kept.offer.as_ref()).ok_or_else(gone)?;
+        let kept = self.kept.get_mut(&name).ok_or_else(files_gone_error)?;
+        let (stream, offer) = kept.stream.zip(kept.offer.as_ref()).ok_or_else(files_gone_error)?;
         // The checkpoint thread would take a read that the system refuses for damage.
         if offer.files.get(file as usize).is_none_or(|file| offset >= file.bytes) {
             return Err(Error::invalid("the offer has no such piece"));
@@ -147,7 +147,7 @@ impl BackupFiles {
         match self.kept.get_mut(&(shard, id)) {
             Some(kept) => kept.renew(cx.steady),
             None if is_paused => {}
-            None => return Err(gone()),
+            None => return Err(files_gone_error()),
         }
         Ok(())
     }
@@ -228,7 +228,7 @@ impl BackupFiles {
 
         self.reads -= kept.reads.len();
         for request in kept.pending_request.map(|(request, _)| request).into_iter().chain(kept.reads) {
-            cx.reply(request, Err(gone()));
+            cx.reply(request, Err(files_gone_error()));
         }
     }
 
@@ -254,7 +254,7 @@ fn answer(request: RequestId, answer: BackupAnswer, cx: &mut Context<'_>) {
     cx.reply(request, Ok(Answer::Backup(Box::new(answer))));
 }
 
-fn gone() -> Error {
+fn files_gone_error() -> Error {
     Error::not_applied(
         ErrorKind::NoQuorum,
         "the replica does not have the backup's checkpoint: it was busy, or has restarted",

@@ -30,7 +30,7 @@ impl LargeMoveSlot {
     }
 
     /// A receiver has requested a piece, or says that it still verifies.
-    pub(super) fn note_request(&mut self, shard: ShardId, to: NodeId) {
+    pub(super) fn record_request(&mut self, shard: ShardId, to: NodeId) {
         if let Some(holder) = self.0.as_mut().filter(|holder| holder.of == (shard, to)) {
             holder.idle_ticks = 0;
         }
@@ -57,7 +57,7 @@ mod tests {
             let mut rate = LargeMoveSlot::default();
             assert!(rate.admits(first, to));
             (1..).find(|tick| {
-                rate.note_request(if is_busy { first } else { second }, to);
+                rate.record_request(if is_busy { first } else { second }, to);
                 assert!(!has_rounds || rate.admits(first, to));
                 rate.tick(|_, _| *tick == done_at);
                 rate.admits(second, to)

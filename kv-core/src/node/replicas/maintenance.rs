@@ -67,7 +67,7 @@ impl Maintenance {
     }
 
     /// A turn has applied entries.
-    pub(crate) fn note_applied(&mut self) {
+    pub(crate) fn record_applied(&mut self) {
         self.has_applied = true;
     }
 
@@ -86,7 +86,7 @@ impl Maintenance {
         }
         debug_assert!(!sizes.is_empty(), "past the bound, some history is longer than its share");
         let share = left / sizes.len().max(1);
-        replicas.slots.all().for_each(|slot| slot.replica.cut_history_to(share));
+        replicas.slots.all().for_each(|slot| slot.replica.trim_history_to(share));
     }
 }
 
@@ -119,9 +119,9 @@ pub(crate) fn trim_logs(mut total: usize, bound: usize, replicas: &mut Replicas,
             } else {
                 // The node is about to stop its writers, so no checkpoint may be put off.
                 if !replica.is_writing_checkpoint() {
-                    replica.want_checkpoint();
+                    replica.request_checkpoint();
                 }
-                replica.relieve_log(cx);
+                replica.force_truncate_log(cx);
             }
             total -= before.saturating_sub(replica.log_bytes());
         });

@@ -135,7 +135,7 @@ impl Replicas {
         cx: &mut Context<'_>,
         work: impl FnOnce(&mut Replica, &mut Context<'_>) -> R,
     ) -> Option<R> {
-        self.slots.slot(shard)?.guarded(&mut self.tables_bytes, cx, work)
+        self.slots.slot(shard)?.run_catching_panics(&mut self.tables_bytes, cx, work)
     }
 
     /// Gives a request to a replica that is here.
@@ -152,7 +152,7 @@ impl Replicas {
     /// Has a replica propose a command for which no request waits. False if the replica is not here, or too many wait.
     pub(super) fn queue(&mut self, shard: ShardId, command: Command) -> bool {
         let Some(replica) = self.get_mut(shard) else { return false };
-        let is_queued = replica.queue_own(command);
+        let is_queued = replica.queue_internal(command);
         self.touch(shard);
         is_queued
     }
@@ -221,7 +221,7 @@ impl Replicas {
 
     pub(super) fn end_turn(&mut self) {
         debug_assert!(self.changed.is_empty(), "a turn ends once");
-        in_order(&mut self.touched);
+        sort_and_dedup(&mut self.touched);
         self.changed.append(&mut self.touched);
     }
 
@@ -247,7 +247,7 @@ pub(super) fn replica_seed(seed: u64, shard: ShardId) -> u64 {
 }
 
 /// Ascending, each once.
-fn in_order(shards: &mut Vec<ShardId>) {
+fn sort_and_dedup(shards: &mut Vec<ShardId>) {
     shards.sort_unstable();
     shards.dedup();
 }

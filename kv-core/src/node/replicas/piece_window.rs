@@ -37,7 +37,7 @@ impl PieceWindow {
     }
 
     /// A piece of so many bytes was sent. An empty one could not be read.
-    pub(super) fn note_sent(&mut self, (file, offset): (u32, u64), bytes: u64, file_bytes: u64) {
+    pub(super) fn record_sent(&mut self, (file, offset): (u32, u64), bytes: u64, file_bytes: u64) {
         // A request that came during the read may have moved the window elsewhere, and then this piece does not count.
         if (file, Some(offset)) == (self.wanted.0, self.next) {
             self.piece_bytes = bytes;
@@ -54,7 +54,7 @@ mod tests {
     /// The offsets of the pieces of 10 bytes that follow a request for a file of 65.
     fn answer(window: &mut PieceWindow, piece: (u32, u64), ahead: u32) -> Vec<u64> {
         window.request(piece, ahead);
-        let send = || window.next().inspect(|piece| window.note_sent(*piece, (65 - piece.1).min(10), 65));
+        let send = || window.next().inspect(|piece| window.record_sent(*piece, (65 - piece.1).min(10), 65));
         std::iter::from_fn(send).map(|(_, offset)| offset).collect()
     }
 

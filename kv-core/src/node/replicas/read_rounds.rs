@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A peer asks for which of these shards it is still known here as the leader.
-pub(crate) fn asked(
+pub(crate) fn handle_request(
     from: NodeId,
     round: LeadershipRound,
     leaderships: &[ClaimedLeadership],
@@ -32,7 +32,7 @@ pub(crate) fn asked(
     let mut shards = Vec::with_capacity(leaderships.len());
     for leadership in leaderships {
         let shard = leadership.shard;
-        match replicas.get(shard).map(|replica| replica.recognises(from, *leadership, cx.map)) {
+        match replicas.get(shard).map(|replica| replica.accepts_leader(from, *leadership, cx.map)) {
             Some(Ok(true)) => shards.push(shard),
             Some(Ok(false)) => {}
             Some(Err(reason)) => lie = lie.or(Some((shard, reason))),
@@ -81,7 +81,7 @@ pub(crate) fn handle_response(
         return refuse(from, None, MessageRefusal::LeadershipAnswerSize, cx.outputs);
     }
     // An honest peer may answer a round from before this node's restart. That is no lie, but proves nothing.
-    if !cx.outbox.rounds.is_of_this_start(round) {
+    if !cx.outbox.rounds.is_from_this_run(round) {
         point!(StaleRoundConfirmed);
         return;
     }

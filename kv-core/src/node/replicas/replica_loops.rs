@@ -4,7 +4,7 @@
 //! There may be a thousand replicas, visited twenty times a second, and most of them are quiescent. So a visit of all
 //! is one walk, which touches only replicas for which a pass could do anything.
 
-use super::{Replicas, in_order, slots::Slot};
+use super::{Replicas, slots::Slot, sort_and_dedup};
 use crate::{
     model::types::{BatchNumber, NodeId, ShardId},
     replica::{Replica, consensus::heartbeats::TickWork},
@@ -18,7 +18,7 @@ use crate::{
 impl Replicas {
     /// A tick for every replica; returns the bytes of all sessions.
     pub(crate) fn tick(&mut self, cx: &mut Context<'_>) -> usize {
-        let may_rest = cx.pressure.lets_replicas_rest();
+        let may_rest = cx.pressure.allows_quiescence();
         let mut sessions_bytes = 0;
         for slot in self.slots.all() {
             let shard = slot.shard;
@@ -36,7 +36,7 @@ impl Replicas {
                 sessions_bytes += slot.replica.state().map_or(0, ShardState::sessions_bytes);
             }
 
-            let needs_pass = slot.guarded(&mut self.tables_bytes, cx, |replica, cx| {
+            let needs_pass = slot.run_catching_panics(&mut self.tables_bytes, cx, |replica, cx| {
                 replica.tick(cx);
                 replica.needs_pass(cx)
             });
@@ -52,9 +52,9 @@ impl Replicas {
     /// Takes a message of raft's in place of a quiescent replica, which knows its peers; false if it is for the replica
     /// to judge.
     #[inline]
-    pub(crate) fn hear_heartbeat(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage) -> bool {
+    pub(crate) fn handle_quiescent_heartbeat(&mut self, from: NodeId, shard: ShardId, message: &RaftMessage) -> bool {
         let Some(quiescence) = self.slots.quiescence(shard) else { return false };
-        let is_heard = quiescence.heartbeats.hear(from, message);
+        let is_heard = quiescence.heartbeats.receive(from, message);
         if is_heard && quiescence.heartbeats.has_unsent() {
             self.touched.push(shard);
         }
@@ -80,14 +80,14 @@ impl Replicas {
         for shard in shard.map_or_else(|| self.shards().to_vec(), |shard| vec![shard]) {
             self.work_on(shard, cx, |replica, _| {
                 if let Some(peer) = replica.replica_on(to) {
-                    replica.undelivered(peer);
+                    replica.report_unreachable(peer);
                 }
             });
         }
     }
 
     /// A peer is lost: the replicas that follow it elect another leader at once.
-    pub(crate) fn lose_leader(&mut self, peer: NodeId, cx: &mut Context<'_>) {
+    pub(crate) fn handle_leader_loss(&mut self, peer: NodeId, cx: &mut Context<'_>) {
         let followers = self.iter().filter(|replica| replica.leader() == Some(peer));
         for shard in followers.map(Replica::shard).collect::<Vec<_>>() {
             self.work_on(shard, cx, |replica, cx| replica.lose_leader(cx));
@@ -118,7 +118,7 @@ impl Replicas {
         mut send_snapshot: impl FnMut(ShardId, RaftMessage, &mut Self, &mut Context<'_>),
     ) {
         let mut touched = std::mem::take(&mut self.touched);
-        in_order(&mut touched);
+        sort_and_dedup(&mut touched);
 
         // Replicas that have only sent heartbeats leave the list: their status has not changed.
         touched.retain(|shard| {
@@ -156,10 +156,10 @@ impl Replicas {
 
     /// In a turn without a tick: has the replicas that were touched begin the checkpoints that are due.
     pub(crate) fn checkpoint_touched(&mut self, cx: &mut Context<'_>) {
-        in_order(&mut self.touched);
+        sort_and_dedup(&mut self.touched);
         for shard in &self.touched {
             if let Some(slot) = self.slots.slot(*shard) {
-                slot.guarded(&mut self.tables_bytes, cx, |replica, cx| replica.checkpoint_if_due(cx));
+                slot.run_catching_panics(&mut self.tables_bytes, cx, |replica, cx| replica.checkpoint_if_due(cx));
             }
         }
     }
@@ -167,13 +167,13 @@ impl Replicas {
     /// In a turn with a tick: has all replicas begin the checkpoints that are due, and lets those without work become
     /// quiescent. Returns the bytes of the entries that all keep.
     pub(crate) fn checkpoint_all(&mut self, cx: &mut Context<'_>) -> usize {
-        let may_rest = cx.pressure.lets_replicas_rest();
+        let may_rest = cx.pressure.allows_quiescence();
         let mut log_bytes = 0;
         for Slot { shard, quiescence, replica } in self.slots.all() {
             // A replica stays quiescent until a checkpoint may be due by its age, unless the node's pressure wakes all
             // of them.
             if let Some(quiescence) = quiescence.as_mut().filter(|_| may_rest)
-                && quiescence.visit()
+                && quiescence.skip_checkpoint_check()
             {
                 log_bytes += quiescence.log_bytes;
                 continue;
@@ -181,7 +181,7 @@ impl Replicas {
             self.touched.push(shard);
 
             let slot = Slot { shard, quiescence: &mut *quiescence, replica: &mut *replica };
-            let next = slot.guarded(&mut self.tables_bytes, cx, |replica, cx| {
+            let next = slot.run_catching_panics(&mut self.tables_bytes, cx, |replica, cx| {
                 replica.tick_checkpoints(cx);
                 replica.quiesce(cx)
             });

@@ -115,7 +115,7 @@ impl<'a> Slot<'a> {
     /// Invariant: a panic in it takes the replica out of service, never the node. raft panics on a state that it holds
     /// to be impossible, and one group must not take the others down.
     #[inline]
-    pub(super) fn guarded<R>(
+    pub(super) fn run_catching_panics<R>(
         self,
         tables_bytes: &mut usize,
         cx: &mut Context<'_>,

@@ -115,7 +115,7 @@ impl SnapshotSender {
     }
 
     /// A peer without a readable checkpoint asks for one at these indexes.
-    pub(crate) fn state_asked(
+    pub(crate) fn handle_state_request(
         &mut self,
         from: NodeId,
         shard: ShardId,
@@ -135,14 +135,14 @@ impl SnapshotSender {
             // The peer needs a newer checkpoint than this replica has.
             index if index.is_none_or(|index| index < *useful.start()) => {
                 point!(StateTooOldToGive);
-                replica.want_checkpoint();
+                replica.request_checkpoint();
             }
             // The peer's log does not reach this checkpoint. The leader gives up its log up to there, so that raft has
             // to send a snapshot.
             Some(_) if serves && replica.leads() => {
                 point!(StateTooNewToGive);
                 replicas.run(shard, cx, |replica, cx| {
-                    replica.want_checkpoint();
+                    replica.request_checkpoint();
                     replica.unpin_log(cx);
                 });
             }
@@ -234,7 +234,7 @@ impl SnapshotSender {
                 let Some((_, configuration)) = configuration.filter(|_| manifest.index >= wanted_index(message)) else {
                     self.end(number, StreamOutcome::Aborted, replicas, cx);
                     if let Some(replica) = replicas.get_mut(shard) {
-                        replica.want_checkpoint();
+                        replica.request_checkpoint();
                     }
                     return;
                 };
@@ -252,7 +252,7 @@ impl SnapshotSender {
     }
 
     /// The receiver asks for a piece.
-    pub(crate) fn piece_wanted(
+    pub(crate) fn handle_piece_request(
         &mut self,
         from: NodeId,
         number: u64,
@@ -263,7 +263,7 @@ impl SnapshotSender {
     ) {
         let Some(stream) = self.streams.get_mut(&number).filter(|stream| stream.to == from) else { return };
         stream.quiet_ticks = 0;
-        self.large_move.note_request(stream.shard, from);
+        self.large_move.record_request(stream.shard, from);
         stream.is_verifying = file == KEEP_STREAM && stream.sent_bytes > 0;
         point!(PieceAskedTwice if stream.is_reading && file != KEEP_STREAM);
 
@@ -294,7 +294,7 @@ impl SnapshotSender {
         debug_assert!(stream.is_reading, "one piece of a stream is read at a time");
         stream.is_reading = false;
         let description = stream.files.get(file as usize);
-        stream.window.note_sent((file, offset), bytes.len() as u64, description.map_or(0, |file| file.bytes));
+        stream.window.record_sent((file, offset), bytes.len() as u64, description.map_or(0, |file| file.bytes));
 
         // When the stream ends, the files up to this index are pinned, so that a further round can build on them.
         stream.sent_index = stream.sent_index.max(description.and_then(index_of));

@@ -125,13 +125,13 @@ impl CutScheduler {
         let Some(mut attempt) = self.attempt.take_if(|attempt| attempt.name == cut) else { return };
         match attempt.handle_response(from, answer, scope) {
             Ok(false) => self.attempt = Some(attempt),
-            Ok(true) => self.go_on(attempt, tables, scope),
+            Ok(true) => self.advance_stage(attempt, tables, scope),
             Err(refusal) => self.fail(&attempt, refusal, scope),
         }
     }
 
     /// Goes on from a stage that is complete.
-    fn go_on(&mut self, mut attempt: Attempt, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
+    fn advance_stage(&mut self, mut attempt: Attempt, tables: &mut SnapshotRegistry, scope: &mut SnapshotScope<'_>) {
         match attempt.stage {
             Stage::Ready => {
                 if self.running_backup.is_none() {

@@ -76,7 +76,7 @@ impl Holds {
         if let CutPurpose::Snapshots(users) = purpose
             && !shards.is_empty()
             && let Err(refusal) = self
-                .check_rested(scope.time())
+                .check_cooldown(scope.time())
                 .and_then(|()| pins.ensure_capacity(PinRequest { users, keys, shards: &shards }, scope))
         {
             return scope.report(cut, CutStep::Refused(refusal));
@@ -89,7 +89,7 @@ impl Holds {
         scope.report(cut, CutStep::Leaders(leaders));
     }
 
-    fn check_rested(&self, now: Time) -> Result<(), CutRefusal> {
+    fn check_cooldown(&self, now: Time) -> Result<(), CutRefusal> {
         let is_holding = self.current.as_ref().is_some_and(|hold| matches!(hold.stage, Stage::Holding(_)));
         if is_holding || now < self.rested_at {
             point!(CutWaitedForARest);
@@ -114,7 +114,7 @@ impl Holds {
             return;
         }
         if backup.is_none()
-            && let Err(refusal) = self.check_rested(now)
+            && let Err(refusal) = self.check_cooldown(now)
         {
             return scope.report(cut, CutStep::Refused(refusal));
         }

@@ -112,7 +112,7 @@ impl Snapshots {
             }
             SnapshotRequest::Renew(id) => return scope.answer(request, self.tables.renew(id, now)),
             SnapshotRequest::GiveWay(id, user) => {
-                self.tables.give_way(id, user, now).map(|table| scope.answer(request, table))
+                self.tables.renew_as_evictable(id, user, now).map(|table| scope.answer(request, table))
             }
             SnapshotRequest::Close(id, user) => {
                 self.tables.close(id, user, scope).map(|closed| scope.answer(request, closed))
@@ -157,7 +157,7 @@ impl Snapshots {
     pub(super) fn message(&mut self, sender: NodeId, message: CutMessage, scope: &mut SnapshotScope<'_>) {
         if message.to != scope.cx.node {
             // A message is passed on at most once.
-            if sender == message.from && scope.peers.hears(message.to) {
+            if sender == message.from && scope.peers.is_connected(message.to) {
                 point!(CutRelayed);
                 scope.cx.send(message.to, PeerMessage::Cut(Box::new(message)));
             }
@@ -179,7 +179,7 @@ impl Snapshots {
             }
 
             CutStep::Renewed => tables.confirm(cut, from, scope.time()),
-            CutStep::Lost(loss) if tables.depends_on(cut, from) => tables.lose(cut, loss, scope),
+            CutStep::Lost(loss) if tables.depends_on(cut, from) => tables.end_cut(cut, loss, scope),
             CutStep::Refused(CutRefusal::NoCapacity) if tables.depends_on(cut, from) => {
                 tables.end_abandoned_cut(cut, from, scope);
             }
@@ -193,7 +193,7 @@ impl Snapshots {
     }
 
     /// A checkpoint may have freed a memtable that pins still keep.
-    pub(super) fn note_checkpoint(&mut self) {
+    pub(super) fn record_checkpoint(&mut self) {
         self.pins.recount_soon();
     }
 
@@ -254,8 +254,8 @@ impl Snapshots {
     }
 
     /// At the end of a turn: narrows pins, and drops those that keep too much. Returns the bytes that the rest keeps.
-    pub(super) fn give_way(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
-        self.pins.give_way(scope)
+    pub(super) fn reclaim_memory(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
+        self.pins.reclaim_memory(scope)
     }
 
     /// Whether reads or pins wait only for the next turn.

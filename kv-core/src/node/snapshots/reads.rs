@@ -8,7 +8,7 @@ use crate::{
         error::{Error, RETRY_SOON_MS},
         range::KeyRange,
         ring,
-        snapshot::{CutName, Loss, SnapshotAnswer, outside_the_range},
+        snapshot::{CutName, Loss, SnapshotAnswer, out_of_range_error},
         types::{Key, RequestId, Time},
     },
     routing::scan::PageRequest,
@@ -112,7 +112,7 @@ impl PinReads {
                 Ok(Progress::Missed(number)) => _ = self.cold.insert(number, read),
                 Err(loss) => {
                     if loss != Loss::Unknown && pins.has(read.cut) {
-                        pins.lose(read.cut, loss, scope);
+                        pins.drop_and_notify(read.cut, loss, scope);
                     }
                     scope.answer(read.request, SnapshotAnswer::Lost(loss));
                 }
@@ -128,7 +128,7 @@ impl PinRead {
             Target::Page(page) => (page.arc.first, page.scan.range.clone()),
         };
         let Some(pinned) = pins.find(self.cut, position, &keys)? else {
-            return Ok(Progress::Done(Err(outside_the_range())));
+            return Ok(Progress::Done(Err(out_of_range_error())));
         };
         pinned.live_state(scope.replicas)?;
 
@@ -138,13 +138,13 @@ impl PinRead {
         if is_page && !pin.is_ordered() {
             // The replica sorts along, or each further snapshot would sort the same records again.
             cx.budget.allow_one_scan();
-            replicas.work_on(pinned.shard, cx, |replica, cx| replica.order(*cx.budget.scan_bytes_mut()));
+            replicas.work_on(pinned.shard, cx, |replica, cx| replica.sort_memtables(*cx.budget.scan_bytes_mut()));
             pin.order(cx.budget.scan_bytes_mut());
             return Ok(Progress::Prepared);
         }
 
         let misses_max = if is_page { SPAN_MISSES_MAX } else { KEY_MISSES_MAX };
-        let may_wait = self.misses >= misses_max && cx.budget.take_wait_of_read();
+        let may_wait = self.misses >= misses_max && cx.budget.take_read_wait();
         let looked_up = Tree::attempt(cx.store, pin.tree(), may_wait, |tree| self.target.look_up(pin, tree));
 
         // A damaged file ends only the snapshot. If the replica has that file too, its own reads or its scrub find it.

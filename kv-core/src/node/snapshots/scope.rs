@@ -78,7 +78,7 @@ impl SnapshotScope<'_> {
             return self.loopback.push_back(message);
         }
 
-        let through = if self.peers.hears(to) { to } else { self.pick_relay_node(to).unwrap_or(to) };
+        let through = if self.peers.is_connected(to) { to } else { self.pick_relay_node(to).unwrap_or(to) };
         if self.cx.map.node(through).is_some() {
             self.cx.send(through, PeerMessage::Cut(Box::new(message)));
         }
@@ -89,7 +89,7 @@ impl SnapshotScope<'_> {
         let map = self.cx.map.map();
         let ends = [to, self.cx.node];
         let others = map.nodes.iter().map(|node| node.node).filter(|node| !map.members.hosts.shares(*node, &ends));
-        let heard: Vec<_> = others.filter(|node| self.peers.hears(*node)).collect();
+        let heard: Vec<_> = others.filter(|node| self.peers.is_connected(*node)).collect();
         Some(heard[(self.random() as usize).checked_rem(heard.len())?])
     }
 

@@ -105,7 +105,12 @@ impl SnapshotRegistry {
     }
 
     /// Renews a snapshot, and lets it end early if it is abandoned.
-    pub(super) fn give_way(&mut self, id: SnapshotId, user: UserId, now: Time) -> Result<SnapshotAnswer, Error> {
+    pub(super) fn renew_as_evictable(
+        &mut self,
+        id: SnapshotId,
+        user: UserId,
+        now: Time,
+    ) -> Result<SnapshotAnswer, Error> {
         self.check_owner(id, user)?;
         if let Some(snapshot) = self.cuts.get_mut(&id.cut).and_then(|cut| cut.snapshots.get_mut(&id.number)) {
             snapshot.gives_way.get_or_insert(now);
@@ -137,7 +142,7 @@ impl SnapshotRegistry {
             Some((all?.into_iter().max(), *name))
         });
         if let Some((_, name)) = abandoned.min() {
-            self.lose(name, Loss::Fairness, scope);
+            self.end_cut(name, Loss::Fairness, scope);
         }
     }
 
@@ -169,7 +174,7 @@ impl SnapshotRegistry {
     }
 
     /// Ends all snapshots of a cut.
-    pub(super) fn lose(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
+    pub(super) fn end_cut(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.end(cut, loss, |_, _| true, scope);
     }
 
@@ -210,9 +215,9 @@ impl SnapshotRegistry {
             let Some(cut) = self.cuts.get_mut(&name) else { continue };
 
             if now.micros_since(cut.opened) >= AGE_MICROS_MAX {
-                self.lose(name, Loss::Age, scope);
+                self.end_cut(name, Loss::Age, scope);
             } else if cut.confirmed.values().any(|at| now.micros_since(*at) >= CONTACT_TIMEOUT_MICROS) {
-                self.lose(name, Loss::Silence, scope);
+                self.end_cut(name, Loss::Silence, scope);
             } else if now.micros_since(cut.asked) >= KEEP_MICROS {
                 cut.asked = now;
                 let users = distinct(cut.snapshots.values().map(|snapshot| snapshot.user));

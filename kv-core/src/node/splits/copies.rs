@@ -168,7 +168,7 @@ impl SplitCopies {
         let hard_state = HardState { term, vote: ReplicaId(0), commit: index };
         let log = RecoveredShard { replica, hard_state, boundary: boundary.clone(), ..RecoveredShard::default() };
 
-        let preferred = cut_off_here(child, replicas).and_then(|child| child.split.replicas.first());
+        let preferred = local_split_child(child, replicas).and_then(|child| child.split.replicas.first());
         let is_preferred = preferred.is_some_and(|place| place.node == cx.node);
         replicas.create(child, log, Some(boundary), cx, |replica, cx| {
             replica.load(cx);
@@ -205,7 +205,7 @@ impl SplitCopies {
             self.complete_at = None;
             // Only the split that makes the shard counts. A later split of it may need this replica for its majority.
             let may_still_be_copied = members.splits.values().any(|split| split.child == row.shard)
-                || cut_off_here(row.shard, scope.replicas).is_some()
+                || local_split_child(row.shard, scope.replicas).is_some()
                 || scope.lifecycle.is_copying(replica);
             if !may_still_be_copied {
                 point!(ReplicaMissing);
@@ -221,7 +221,7 @@ fn replica_on(node: NodeId, split: &Split) -> Option<ReplicaId> {
 }
 
 /// A child whose parent has a replica here that still keeps the frozen half.
-fn cut_off_here(child: ShardId, replicas: &Replicas) -> Option<&SplitChild> {
+fn local_split_child(child: ShardId, replicas: &Replicas) -> Option<&SplitChild> {
     let mut children = replicas.iter().filter_map(Replica::state).flat_map(|state| &state.header().offshoots);
     children.find(|cut_off| cut_off.shard() == child)
 }

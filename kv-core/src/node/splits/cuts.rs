@@ -53,7 +53,7 @@ impl Cuts {
             let small_bytes = (settings.active_bytes_max / SMALL_MEMTABLE_PARTS).min(SMALL_MEMTABLE_BYTES_MAX);
             if replica.table_bytes() > small_bytes && cut.checkpoints < CHECKPOINTS_BEFORE_CUT_MAX {
                 cut.checkpoints += 1;
-                replica.want_checkpoint();
+                replica.request_checkpoint();
                 return scope.replicas.touch(parent);
             }
         }

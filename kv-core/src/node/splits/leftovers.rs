@@ -78,7 +78,7 @@ impl Leftovers {
     }
 
     /// The checkpoint thread has found these keys in a slice. The next slice begins at `next`; `None` after the last.
-    pub(super) fn found(
+    pub(super) fn handle_search_result(
         &mut self,
         shard: ShardId,
         replica: ReplicaId,

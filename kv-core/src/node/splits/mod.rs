@@ -170,7 +170,7 @@ impl Splits {
             && self.is_retry_tick()
             && let Some(replica) = scope.replicas.get_mut(parent).filter(|replica| !replica.is_writing_checkpoint())
         {
-            replica.want_checkpoint();
+            replica.request_checkpoint();
             scope.replicas.touch(parent);
         }
     }
@@ -204,9 +204,9 @@ impl Splits {
                 point!(SplitChildNotMade);
                 lifecycle.end_copy(replica);
             }
-            CheckpointEvent::ChildSummed { replica, child } => self.settling.summed(replica, child),
+            CheckpointEvent::ChildSummed { replica, child } => self.settling.record_sum(replica, child),
             CheckpointEvent::Leftovers { shard, replica, keys, next } => {
-                self.leftovers.found(shard, replica, keys, next, replicas);
+                self.leftovers.handle_search_result(shard, replica, keys, next, replicas);
             }
             _ => debug_assert!(false, "the node gives the splits only their own events"),
         }

@@ -52,7 +52,7 @@ impl ChildSettler {
     }
 
     /// Takes the checkpoint thread's sum. Without one, the next step requests it again.
-    pub(super) fn summed(&mut self, replica: ReplicaId, child: Option<DroppedChild>) {
+    pub(super) fn record_sum(&mut self, replica: ReplicaId, child: Option<DroppedChild>) {
         match child {
             Some(_) => self.0.insert(replica, child),
             None => self.0.remove(&replica),

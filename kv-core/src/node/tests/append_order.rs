@@ -47,7 +47,7 @@ fn each_entry_is_sent_once_while_the_bulk_connection_lags() {
 
     // The long append is acknowledged, but ten short ones are still under way.
     for (to, input) in cluster.hooks.delayed.drain(..31).collect::<Vec<_>>() {
-        cluster.give(to, input);
+        cluster.push_input(to, input);
     }
     cluster.settle();
     start_put(&mut cluster, "a", 1);

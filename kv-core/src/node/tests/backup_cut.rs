@@ -57,7 +57,7 @@ impl Operator {
             let index = self.cluster.nodes[&NODE].replicas.get(shard).unwrap().confirmed_index().unwrap();
             let manifest = Manifest { files: Vec::new(), index, term: Term(1), digest: Digest(1) };
             let offered = CheckpointEvent::Offered { stream, manifest, header: StateHeader::default() };
-            self.cluster.give(NODE, Input::Checkpoint(Box::new(offered)));
+            self.cluster.push_input(NODE, Input::Checkpoint(Box::new(offered)));
         }
         self.cluster.settle();
     }

@@ -19,19 +19,19 @@ fn elect_with_a_slow_candidate(slow: usize, rival: usize) {
     cluster.hooks.cut = Some([leader, behind]);
     cluster.ask(leader, shard, put(write("a", "1"), Durability::Sync));
     cluster.settle();
-    cluster.nodes.get_mut(&slow).unwrap().environment.pressure.note_slow(true);
+    cluster.nodes.get_mut(&slow).unwrap().environment.pressure.set_slow(true);
 
     // The shorter log makes the slow replica campaign. The fourth follower still trusts the leader, and ignores that.
     let loss = Input::Contact { peer: leader, level: None };
     cluster.hooks.silent = Some(leader);
     cluster.delay(move |to, _| to == rival);
-    cluster.give(slow, loss.clone());
-    cluster.give(behind, loss.clone());
+    cluster.push_input(slow, loss.clone());
+    cluster.push_input(behind, loss.clone());
     cluster.settle();
     assert_eq!(role(&cluster, slow, shard), Role::PreCandidate);
 
     // The rival campaigns before it hears the others, so its request and that of the slow replica cross.
-    cluster.give(rival, loss);
+    cluster.push_input(rival, loss);
     cluster.end_delay();
     cluster.settle();
 

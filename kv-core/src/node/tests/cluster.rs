@@ -165,7 +165,7 @@ impl Hooks for TestHooks {
         node.turn(now, inputs, outputs);
     }
 
-    fn see_job(&mut self, job: &CheckpointJob) {
+    fn observe_job(&mut self, job: &CheckpointJob) {
         match job {
             CheckpointJob::Write { .. } => self.checkpoints += 1,
             CheckpointJob::Free { table } => {
@@ -228,7 +228,7 @@ impl Cluster {
     pub(super) fn end_delay(&mut self) {
         self.hooks.delays = None;
         for (to, input) in std::mem::take(&mut self.hooks.delayed) {
-            self.give(to, input);
+            self.push_input(to, input);
         }
     }
 
@@ -247,7 +247,7 @@ impl Cluster {
         let id = RequestId(self.hooks.next);
         let deadline = self.now.plus_micros(micros);
         let request = Request { id, shard, epoch: None, deadline, operation };
-        self.give(node, Input::Request(request));
+        self.push_input(node, Input::Request(request));
         id
     }
 

@@ -7,7 +7,7 @@ fn absent(name: &str, return_previous: bool, session: Option<SessionStamp>) -> O
     put(write, Durability::Sync)
 }
 
-fn met(answer: &Result<Answer, Error>) -> (Option<Revision>, Option<Entry>) {
+fn conflict_details(answer: &Result<Answer, Error>) -> (Option<Revision>, Option<Entry>) {
     let error = answer.as_ref().unwrap_err();
     assert_eq!((error.kind(), error.outcome()), (ErrorKind::Conflict, Outcome::NotApplied));
     (error.current(), error.current_entry().cloned())
@@ -19,11 +19,14 @@ fn a_conflict_brings_the_entry_to_who_asked_for_the_previous_one() {
     let (shard, leader) = cluster.place(&key("a"));
     cluster.answer(leader, shard, put(write("a", "theirs"), Durability::Sync)).unwrap();
     let held = Entry { revision: Revision(1), value: Value::new("theirs").unwrap() };
-    assert_eq!(met(&cluster.answer(leader, shard, absent("a", true, None))), (Some(Revision(1)), Some(held)));
-    assert_eq!(met(&cluster.answer(leader, shard, absent("a", false, None))), (Some(Revision(1)), None));
+    assert_eq!(
+        conflict_details(&cluster.answer(leader, shard, absent("a", true, None))),
+        (Some(Revision(1)), Some(held))
+    );
+    assert_eq!(conflict_details(&cluster.answer(leader, shard, absent("a", false, None))), (Some(Revision(1)), None));
     let delete = Write { action: Action::Delete, condition: Condition::RevisionIs(Revision(9)), ..write("b", "") };
     let delete = put(Write { return_previous: true, ..delete }, Durability::Sync);
-    assert_eq!(met(&cluster.answer(leader, shard, delete)), (Some(Revision(0)), None));
+    assert_eq!(conflict_details(&cluster.answer(leader, shard, delete)), (Some(Revision(0)), None));
 }
 
 #[test]
@@ -37,12 +40,12 @@ fn what_a_conflict_met_is_told_as_long_as_it_is_there_and_nothing_else_in_its_pl
         if !is_still_there {
             cluster.answer(leader, shard, put(write("a", "newer"), Durability::Sync)).unwrap();
         }
-        let (current, entry) = met(&cluster.answer(leader, shard, absent("a", true, Some(stamp))));
+        let (current, entry) = conflict_details(&cluster.answer(leader, shard, absent("a", true, Some(stamp))));
         assert_eq!((current, entry.is_some()), (Some(Revision(1)), is_still_there));
     }
     // Both in one entry of the log: when the answer is made, the second has changed what the first met.
     let conflict = cluster.ask(leader, shard, absent("a", true, None));
     cluster.ask(leader, shard, put(write("a", "newest"), Durability::Sync));
     cluster.settle();
-    assert_eq!(met(&cluster.hooks.replies[&conflict]), (Some(Revision(2)), None));
+    assert_eq!(conflict_details(&cluster.hooks.replies[&conflict]), (Some(Revision(2)), None));
 }

@@ -28,15 +28,15 @@ fn marked() -> (Cluster, ShardId, NodeId) {
 
 /// A node says that it holds these, as if it had been started again; its true reports are taken for those of a further
 /// start.
-fn tell(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, checkpoints: Vec<MarkDigest>) {
-    give(cluster, to, from, shard, MarkReport { checkpoints, ..MarkReport::default() });
+fn report_checkpoints(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, checkpoints: Vec<MarkDigest>) {
+    deliver_report(cluster, to, from, shard, MarkReport { checkpoints, ..MarkReport::default() });
 }
 
-fn give(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, report: MarkReport) {
+fn deliver_report(cluster: &mut Cluster, to: NodeId, from: NodeId, shard: ShardId, report: MarkReport) {
     cluster.hooks.next_told += 1;
     let report = MarkReport { number: (1 << 60) + cluster.hooks.next_told, ..report };
     let input = Input::Peer { from, message: PeerMessage::Marks { shard, report } };
-    cluster.give(to, input);
+    cluster.push_input(to, input);
 }
 
 fn others(leader: NodeId) -> [NodeId; 2] {
@@ -70,8 +70,8 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     let late = cluster.ask(leader, shard, put(write("a", "3"), Durability::Sync));
     let digest = MarkDigest { index: status.last_index.next(), digest: Digest(1) };
     let [one, two] = others(leader);
-    tell(&mut cluster, leader, one, shard, vec![digest]);
-    tell(&mut cluster, leader, two, shard, vec![digest]);
+    report_checkpoints(&mut cluster, leader, one, shard, vec![digest]);
+    report_checkpoints(&mut cluster, leader, two, shard, vec![digest]);
     cluster.settle();
     assert!(
         !cluster.hooks.replies.contains_key(&late),
@@ -81,8 +81,8 @@ fn whoever_waits_is_answered_when_the_state_goes() {
     // Both followers contradict a checkpoint that the leader has.
     let index = diverging_checkpoint(&mut cluster, leader, shard);
     let queued = cluster.ask(leader, shard, put(write("a", "4"), Durability::Sync));
-    tell(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
-    tell(&mut cluster, leader, two, shard, vec![MarkDigest { index, digest: OTHER }]);
+    report_checkpoints(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
+    report_checkpoints(&mut cluster, leader, two, shard, vec![MarkDigest { index, digest: OTHER }]);
     cluster.settle();
     assert!(!cluster.nodes[&leader].shard_status(shard).unwrap().live, "its state is thrown away");
     assert_eq!(outcome(&cluster, queued), (ErrorKind::NoQuorum, Outcome::NotApplied));
@@ -105,7 +105,7 @@ fn diverging_checkpoint(cluster: &mut Cluster, node: NodeId, shard: ShardId) -> 
     let header = StateHeader { index, term: Term(1), ..StateHeader::default() };
     let footer = Footer { header, digest: Digest(5) };
     let event = CheckpointEvent::Durable { shard, replica, data_bytes: 0, footer };
-    cluster.give(node, Input::Checkpoint(Box::new(event)));
+    cluster.push_input(node, Input::Checkpoint(Box::new(event)));
     index
 }
 
@@ -117,11 +117,11 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     let index = LogIndex(applied.0 + 1);
     cluster.hooks.silent = Some(leader);
 
-    tell(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
+    report_checkpoints(&mut cluster, leader, one, shard, vec![MarkDigest { index, digest: OTHER }]);
     cluster.settle();
     assert!(!cluster.nodes[&leader].shard_status(shard).unwrap().disputed, "one voice contradicts nobody");
 
-    tell(&mut cluster, leader, two, shard, vec![MarkDigest { index, digest: Digest(78) }]);
+    report_checkpoints(&mut cluster, leader, two, shard, vec![MarkDigest { index, digest: Digest(78) }]);
     let read = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let stale = cluster.ask(leader, shard, get("a", Consistency::Stale));
     let written = cluster.ask(leader, shard, put(write("a", "2"), Durability::Sync));
@@ -132,7 +132,7 @@ fn where_two_contradict_each_other_the_third_stops_too_until_a_majority_agrees()
     }
 
     // One follower takes its report back. That alone proves neither side right.
-    tell(&mut cluster, leader, one, shard, Vec::new());
+    report_checkpoints(&mut cluster, leader, one, shard, Vec::new());
     cluster.settle();
     assert!(cluster.nodes[&leader].shard_status(shard).unwrap().disputed);
 
@@ -152,7 +152,7 @@ fn accounts_that_no_replica_gives_are_refused_and_change_nothing() {
     let mark = |index: u64| MarkDigest { index: LogIndex(index), digest: OTHER };
     let too_many = (1..=MARKS_TOLD_MAX as u64 + 1).map(mark).collect();
     for checkpoints in [vec![mark(7), mark(7)], vec![mark(8), mark(7)], too_many] {
-        tell(&mut cluster, leader, one, shard, checkpoints);
+        report_checkpoints(&mut cluster, leader, one, shard, checkpoints);
         cluster.settle();
         assert_eq!(cluster.hooks.refused, [MessageRefusal::InvalidCheckpointReport]);
         cluster.hooks.refused.clear();
@@ -166,7 +166,7 @@ fn however_often_marks_are_asked_for_they_come_no_more_often() {
     let [one, _] = others(leader);
     let before = cluster.hooks.checkpoints;
     for _ in 0..100 {
-        give(&mut cluster, leader, one, shard, MarkReport { wants_mark: true, ..MarkReport::default() });
+        deliver_report(&mut cluster, leader, one, shard, MarkReport { wants_mark: true, ..MarkReport::default() });
         cluster.run_ticks(1);
     }
     let made = cluster.hooks.checkpoints - before;
@@ -186,7 +186,7 @@ fn the_only_voter_with_a_state_confirms_it_once_the_other_keeps_asking_for_one()
     let newest = cluster.nodes[&leader].shard_status(shard).unwrap().checkpoint;
     let mut ask_and_wait = |ticks: u64| {
         let message = PeerMessage::StateAsk { shard, at_least: newest.unwrap(), at_most: newest.unwrap() };
-        cluster.give(leader, Input::Peer { from: other, message });
+        cluster.push_input(leader, Input::Peer { from: other, message });
         cluster.run_ticks(ticks);
         cluster.nodes[&leader].shard_status(shard).unwrap().confirmed >= newest
     };

@@ -28,7 +28,7 @@ fn delete(number: usize) -> Operation {
 fn end_fetches(cluster: &mut Cluster, node: NodeId, are_lost: bool) {
     cluster.stores[&node].is_cold.set(are_lost);
     for fetch in std::mem::take(&mut cluster.hooks.fetches) {
-        cluster.give(node, Input::Fetched(Box::new(fetch)));
+        cluster.push_input(node, Input::Fetched(Box::new(fetch)));
     }
     cluster.settle();
 }

@@ -60,10 +60,11 @@ fn a_node_reports_half_of_its_free_space_as_usable_unless_a_compaction_needs_mor
     const MIB: u64 = 1024 * 1024;
     let mut cluster = Cluster::start(3, 1, &Settings::default());
     let node = NodeId(1);
-    cluster.give(node, Input::ReserveCompactionHeadroom);
+    cluster.push_input(node, Input::ReserveCompactionHeadroom);
 
     let mut usable_space_beside = |merge_bytes: u64| {
-        cluster.give(node, Input::Checkpoint(Box::new(CheckpointEvent::CompactionHeadroom { bytes: merge_bytes })));
+        cluster
+            .push_input(node, Input::Checkpoint(Box::new(CheckpointEvent::CompactionHeadroom { bytes: merge_bytes })));
         free(&mut cluster, Settings::default().disk_reserve_bytes + 1_000 * MIB);
         cluster.nodes[&node].status().usable_free_bytes
     };

@@ -38,7 +38,7 @@ impl LeaseFixture {
         is_leased
     }
 
-    fn keep_questions_back(&mut self) {
+    fn delay_read_rounds(&mut self) {
         self.cluster.delay(|_, message| matches!(message, PeerMessage::LeadershipAsk { .. }));
     }
 }
@@ -51,7 +51,7 @@ fn with_leases() -> Settings {
 fn a_round_gives_a_lease_of_half_an_election_timeout() {
     let mut leased = LeaseFixture::start();
     assert!(!leased.reads_by_lease());
-    leased.keep_questions_back();
+    leased.delay_read_rounds();
     leased.cluster.run_ticks(2);
     assert!(leased.reads_by_lease(), "no peer is asked");
     assert!(leased.cluster.hooks.delayed.is_empty(), "no peer is asked");

@@ -255,7 +255,7 @@ fn a_coordinator_that_stops_is_idle_only_when_it_leaves_no_lock_behind() {
         let coordinator = fixture.coordinator;
         fixture.cluster.delay(picks);
         let id = fixture.begin(Some("new"));
-        fixture.cluster.give(coordinator, Input::PrepareToStop);
+        fixture.cluster.push_input(coordinator, Input::PrepareToStop);
         fixture.cluster.run_ticks(8);
         let node = &fixture.cluster.nodes[&coordinator];
         assert!(node.status().shards.iter().all(|shard| shard.role != Role::Leader), "it has handed all over");

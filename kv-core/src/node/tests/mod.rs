@@ -297,7 +297,7 @@ fn what_can_not_be_served_is_refused_with_the_reason() {
     let meta = cluster.leader(META_SHARD);
     let misplaced = cluster.answer(meta, META_SHARD, put(write("a", "1"), Durability::Sync)).unwrap_err();
     assert_eq!(misplaced.kind(), ErrorKind::NotLeader);
-    cluster.give(leader, Input::DiskFree { bytes: 1 });
+    cluster.push_input(leader, Input::DiskFree { bytes: 1 });
     let full = cluster.answer(leader, shard, put(write("a", "1"), Durability::Sync)).unwrap_err();
     assert_eq!(full.kind(), ErrorKind::DiskFull);
 }

@@ -89,7 +89,7 @@ fn no_write_waits_on_a_full_disk_or_before_a_stop() {
         cluster.settle();
         assert!(cluster.hooks.replies.is_empty());
 
-        cluster.give(NODE, trouble);
+        cluster.push_input(NODE, trouble);
         cluster.settle();
         assert!(cluster.hooks.replies[&write].is_err());
     }

@@ -20,7 +20,7 @@ fn tick_with_lies(cluster: &mut Cluster, ping: Ping, pong: Pong) {
                 Input::Peer { from: LIAR, message: PeerMessage::Pong(told) } => *told = pong,
                 _ => {}
             }
-            cluster.give(to, input);
+            cluster.push_input(to, input);
         }
         cluster.settle();
     }

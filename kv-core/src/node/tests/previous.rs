@@ -70,7 +70,7 @@ fn an_entry_for_which_nobody_waits_keeps_no_values_and_makes_the_same_state() {
         let mut state = state.clone();
         let mut outcomes = Vec::new();
         let at = (state.applied().0.next(), state.applied().1);
-        state.apply_keeping(&tree, at, &commands, kept_bytes_max, &mut outcomes).unwrap();
+        state.apply_with_value_budget(&tree, at, &commands, kept_bytes_max, &mut outcomes).unwrap();
         let has_value = |outcome: &&_| matches!(outcome, CommandOutcome::Written { previous: Previous::Entry(_), .. });
         (outcomes.iter().filter(has_value).count(), state.header().clone())
     });

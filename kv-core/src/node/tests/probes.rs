@@ -35,8 +35,8 @@ impl Fixture {
         outputs
     }
 
-    fn hear(&mut self, node: NodeId, from: NodeId, message: PeerMessage) -> Vec<Output> {
-        self.cluster.give(node, Input::Peer { from, message });
+    fn deliver(&mut self, node: NodeId, from: NodeId, message: PeerMessage) -> Vec<Output> {
+        self.cluster.push_input(node, Input::Peer { from, message });
         self.turn(node)
     }
 
@@ -84,12 +84,12 @@ fn only_the_leader_that_was_asked_confirms_how_new_a_state_is() {
         (leader, place.answer(probe, u64::MAX), Some(MessageRefusal::OutOfRange)),
     ];
     for (from, message, refused) in cases {
-        let outputs = place.hear(follower, from, message.clone());
+        let outputs = place.deliver(follower, from, message.clone());
         assert!(!answers(&outputs, read), "{message:?}");
         assert_eq!(refusals(&outputs), Vec::from_iter(refused), "{message:?}");
     }
     let message = place.answer(probe, 1);
-    assert!(answers(&place.hear(follower, leader, message), read));
+    assert!(answers(&place.deliver(follower, leader, message), read));
 }
 
 #[test]
@@ -98,9 +98,9 @@ fn who_knows_no_index_is_asked_again_at_the_next_tick_and_not_before() {
     let [follower, _] = place.followers;
     let (read, probe) = place.ask(follower);
     let message = PeerMessage::ReadProbeAnswer { shard: place.shard, probe, index: None };
-    let outputs = place.hear(follower, place.leader, message);
+    let outputs = place.deliver(follower, place.leader, message);
     assert!(outputs.is_empty(), "{outputs:?}");
-    place.cluster.give(follower, Input::Tick);
+    place.cluster.push_input(follower, Input::Tick);
     let outputs = place.turn(follower);
     let asks = |output: &Output| matches!(output, Output::Send { message: PeerMessage::ReadProbe { .. }, .. });
     assert_eq!(outputs.iter().filter(|output| asks(output)).count(), 1);
@@ -126,7 +126,7 @@ fn a_read_that_is_bounded_below_the_round_trip_is_answered_after_its_own_confirm
 
     let second = place.cluster.ask(follower, shard, too_new.clone());
     let message = place.answer(*probe, 1);
-    let outputs = place.hear(follower, leader, message);
+    let outputs = place.deliver(follower, leader, message);
     assert!(answers(&outputs, first), "{outputs:?}");
     assert!(!answers(&outputs, second), "the probe had left before this read came");
     place.cluster.perform(follower, outputs);
@@ -168,7 +168,7 @@ fn an_index_that_only_an_earlier_leader_knew_is_not_waited_for_in_vain() {
     let [follower, other] = place.followers;
     let (read, probe) = place.ask(follower);
     let message = place.answer(probe, 1_000_000);
-    let outputs = place.hear(follower, place.leader, message);
+    let outputs = place.deliver(follower, place.leader, message);
     assert!(!answers(&outputs, read));
     assert!(refusals(&outputs).is_empty());
     place.cluster.ask(place.leader, place.shard, Operation::TransferLeader { to: other });
@@ -182,7 +182,7 @@ fn who_does_not_hold_the_shard_is_told_no_index() {
     let mut place = place(&Settings::default());
     let leader = place.leader;
     let shard = place.shard;
-    let outputs = place.hear(leader, place.stranger, PeerMessage::ReadProbe { shard, probe: 7, is_watched: false });
+    let outputs = place.deliver(leader, place.stranger, PeerMessage::ReadProbe { shard, probe: 7, is_watched: false });
     assert_eq!(refusals(&outputs), [MessageRefusal::SenderNotInGroup]);
     assert!(!outputs.iter().any(|output| matches!(output, Output::Send { .. })), "{outputs:?}");
 }
@@ -237,13 +237,13 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
     let own = row.replica_on(follower).unwrap();
     row.replicas.iter_mut().filter(|old| old.node == leader).for_each(|old| *old = new);
     let teller = map.shards[0].replicas.iter().map(|place| place.node).find(|node| *node != follower).unwrap();
-    place.hear(follower, teller, PeerMessage::MapTell(map));
+    place.deliver(follower, teller, PeerMessage::MapTell(map));
 
     let term = Term(place.cluster.nodes[&follower].shard_status(shard).unwrap().term.0 + 1);
     let mut answered = Vec::new();
     for _ in 0..4 {
         let message = Heartbeat { is_response: false, to: own, from: new.replica, term, commit: LogIndex(1) }.into();
-        let outputs = place.hear(follower, stranger, PeerMessage::Raft { shard, message });
+        let outputs = place.deliver(follower, stranger, PeerMessage::Raft { shard, message });
         answered.push(outputs.iter().any(|output| {
             matches!(output, Output::Send { to, message: PeerMessage::Raft { message, .. } }
                 if *to == stranger && message.kind == RaftMessageKind::HeartbeatResponse)
@@ -251,7 +251,7 @@ fn a_replica_that_lags_answers_the_heartbeats_of_a_new_leader() {
         for output in outputs {
             if let Output::LogBatch(batch) = output {
                 let report = LogReport { number: batch.number, ..LogReport::default() };
-                place.cluster.give(follower, Input::Synced(report));
+                place.cluster.push_input(follower, Input::Synced(report));
             }
         }
     }

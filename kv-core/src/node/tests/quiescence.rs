@@ -61,7 +61,7 @@ impl Run {
         match self.random.below(400) {
             0..=1 => self.cluster.hooks.silent = Some(node),
             2..=9 => self.cluster.hooks.silent = None,
-            10 => self.cluster.give(node, Input::Undelivered { to: NodeId(node.0 % 3 + 1), shard: None }),
+            10 => self.cluster.push_input(node, Input::Undelivered { to: NodeId(node.0 % 3 + 1), shard: None }),
             11..=15 => {
                 let name = format!("k{}", self.random.below(40));
                 let (shard, operation) = match self.random.below(3) {

@@ -15,8 +15,8 @@ fn turn(cluster: &mut Cluster, node: NodeId) -> Vec<Output> {
     outputs
 }
 
-fn hear(cluster: &mut Cluster, node: NodeId, from: NodeId, message: PeerMessage) -> Vec<Output> {
-    cluster.give(node, Input::Peer { from, message });
+fn deliver(cluster: &mut Cluster, node: NodeId, from: NodeId, message: PeerMessage) -> Vec<Output> {
+    cluster.push_input(node, Input::Peer { from, message });
     turn(cluster, node)
 }
 
@@ -85,10 +85,10 @@ fn one_message_to_each_peer_asks_for_all_shards_of_a_turn_and_nothing_is_written
 
     // One peer and the leader are a majority. The peer answers in the same turn, without waiting for its disk.
     let (to, round, leaderships) = asked[0].clone();
-    let outputs = hear(&mut cluster, to, leader, PeerMessage::LeadershipAsk { round, leaderships });
+    let outputs = deliver(&mut cluster, to, leader, PeerMessage::LeadershipAsk { round, leaderships });
     let [Output::Send { to: back, message }] = outputs.as_slice() else { panic!("{outputs:?}") };
     assert_eq!((*back, message), (leader, &PeerMessage::LeadershipAnswer { round, shards: led, promise_micros: 0 }));
-    let outputs = hear(&mut cluster, leader, to, message.clone());
+    let outputs = deliver(&mut cluster, leader, to, message.clone());
     assert!(reads.iter().all(|read| answers(&outputs, *read)));
 }
 
@@ -101,15 +101,15 @@ fn an_answer_counts_for_its_round_and_those_before_it_and_for_no_later_one() {
     assert_eq!((later.run, later.number), (round.run, round.number + 1));
 
     let answer = |round| PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 };
-    let outputs = hear(&mut cluster, leader, peer, answer(round));
+    let outputs = deliver(&mut cluster, leader, peer, answer(round));
     assert!(answers(&outputs, first));
     assert!(!answers(&outputs, second));
     // The same once more, as a network may bring it.
-    let outputs = hear(&mut cluster, leader, peer, answer(round));
+    let outputs = deliver(&mut cluster, leader, peer, answer(round));
     assert!(outputs.is_empty(), "{outputs:?}");
     let third = cluster.ask(leader, shard, get("a", Consistency::Linearizable));
     let last = asked(&turn(&mut cluster, leader))[0].1;
-    let outputs = hear(&mut cluster, leader, peer, answer(last));
+    let outputs = deliver(&mut cluster, leader, peer, answer(last));
     assert!(answers(&outputs, second));
     assert!(answers(&outputs, third));
 }
@@ -145,12 +145,12 @@ fn what_confirms_nothing_is_ignored_or_refused() {
     ];
 
     for (from, message, refused) in cases {
-        let outputs = hear(&mut cluster, leader, from, message.clone());
+        let outputs = deliver(&mut cluster, leader, from, message.clone());
         assert!(!answers(&outputs, read), "{message:?}");
         assert_eq!(refusals(&outputs), Vec::from_iter(refused), "{message:?}");
     }
 
-    let outputs = hear(&mut cluster, leader, peer, answer(round, shard));
+    let outputs = deliver(&mut cluster, leader, peer, answer(round, shard));
     assert!(answers(&outputs, read));
 }
 
@@ -177,13 +177,13 @@ fn a_replica_recognises_the_leader_of_its_own_term_only() {
     ];
 
     for (from, leaderships, refused) in cases {
-        let outputs = hear(&mut cluster, peer, from, PeerMessage::LeadershipAsk { round, leaderships });
+        let outputs = deliver(&mut cluster, peer, from, PeerMessage::LeadershipAsk { round, leaderships });
         assert!(!outputs.iter().any(|output| matches!(output, Output::Send { .. })), "{outputs:?}");
         assert_eq!(refusals(&outputs), Vec::from_iter(refused));
     }
 
     let leaderships = vec![*claimed];
-    let outputs = hear(&mut cluster, peer, leader, PeerMessage::LeadershipAsk { round, leaderships });
+    let outputs = deliver(&mut cluster, peer, leader, PeerMessage::LeadershipAsk { round, leaderships });
     let [Output::Send { message, .. }] = outputs.as_slice() else { panic!("{outputs:?}") };
     assert_eq!(message, &PeerMessage::LeadershipAnswer { round, shards: vec![shard], promise_micros: 0 });
 }
@@ -195,7 +195,7 @@ fn a_round_whose_messages_are_lost_is_asked_again() {
     let mut again = Vec::new();
     for _ in 0..settings.heartbeat_ticks {
         assert_eq!(again, [], "only when a heartbeat's time has passed");
-        cluster.give(leader, Input::Tick);
+        cluster.push_input(leader, Input::Tick);
         let outputs = turn(&mut cluster, leader);
         again.extend(outputs.into_iter().filter_map(|output| match output {
             Output::Send { to, message: message @ PeerMessage::LeadershipAsk { .. } } => Some((to, message)),
@@ -206,12 +206,12 @@ fn a_round_whose_messages_are_lost_is_asked_again() {
     let (to, message) = again.swap_remove(0);
     let PeerMessage::LeadershipAsk { round, .. } = &message else { panic!("{message:?}") };
     assert_eq!(round.number, asked[0].1.number + 1);
-    let outputs = hear(&mut cluster, to, leader, message);
+    let outputs = deliver(&mut cluster, to, leader, message);
     let answer = outputs.into_iter().find_map(|output| match output {
         Output::Send { message: message @ PeerMessage::LeadershipAnswer { .. }, .. } => Some(message),
         _ => None,
     });
-    let outputs = hear(&mut cluster, leader, to, answer.unwrap());
+    let outputs = deliver(&mut cluster, leader, to, answer.unwrap());
     assert!(answers(&outputs, read));
 }
 
@@ -219,7 +219,7 @@ fn a_round_whose_messages_are_lost_is_asked_again() {
 fn a_shard_is_named_once_however_often_it_asks_in_a_turn() {
     let (mut cluster, shard, leader, _, asked_before) = begin();
     for _ in 0..Settings::default().heartbeat_ticks {
-        cluster.give(leader, Input::Tick);
+        cluster.push_input(leader, Input::Tick);
     }
     // The round is asked again, and one begins for a read that came since.
     cluster.ask(leader, shard, get("a", Consistency::Linearizable));

@@ -39,7 +39,7 @@ fn sessions_memory_with(budgets: [usize; 3]) -> Vec<usize> {
     let mut cluster = Cluster::start(3, 4, &Settings::default());
     cluster.raise_level();
     for (node, bytes) in (1..).map(NodeId).zip(budgets) {
-        cluster.give(node, Input::MemoryBudget { bytes });
+        cluster.push_input(node, Input::MemoryBudget { bytes });
     }
 
     for shard in (1..=4).map(ShardId) {
@@ -88,7 +88,10 @@ fn a_session_for_a_key_is_not_opened_behind_the_split_that_takes_the_key() {
     let taken = open(keys().find(is_taken));
     let kept = open(keys().find(|key| !is_taken(key)));
     let node = cluster.nodes.get_mut(&leader).unwrap();
-    node.replicas.get_mut(shard).unwrap().queue_own(crate::model::command::Command::Split(Box::new(split.clone())));
+    node.replicas
+        .get_mut(shard)
+        .unwrap()
+        .queue_internal(crate::model::command::Command::Split(Box::new(split.clone())));
     node.replicas.touch(shard);
     let meanwhile = cluster.answer(leader, shard, taken.clone()).unwrap_err();
     assert_eq!((meanwhile.kind(), meanwhile.outcome()), (ErrorKind::NoQuorum, Outcome::NotApplied));

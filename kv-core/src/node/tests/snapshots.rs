@@ -110,7 +110,7 @@ impl Fixture {
     fn deliver(&mut self, table: &SnapshotTable, from: NodeId, to: NodeId, step: CutStep) {
         let message =
             PeerMessage::Cut(Box::new(CutMessage { from, to, cut: table.id.cut, step, keys: RangeSet::default() }));
-        self.cluster.give(to, Input::Peer { from, message });
+        self.cluster.push_input(to, Input::Peer { from, message });
         self.cluster.settle();
     }
 
@@ -228,7 +228,7 @@ fn pins_give_way_for_memory_files_and_disk_space() {
         let mut fixture = Fixture::new();
         let table = fixture.open(ADA).unwrap();
         fixture.cluster.stores[&fixture.leader].replaced.set(replaced);
-        fixture.cluster.give(fixture.leader, Input::DiskFree { bytes: free_bytes });
+        fixture.cluster.push_input(fixture.leader, Input::DiskFree { bytes: free_bytes });
         fixture.cluster.run_ticks(1);
 
         let write = fixture.put("new");
@@ -243,8 +243,8 @@ fn pins_give_way_for_memory_files_and_disk_space() {
 fn a_cut_gets_past_a_broken_link_and_its_snapshot_ends_with_a_silent_node() {
     let mut fixture = Fixture::new();
     fixture.cluster.hooks.cut = Some([fixture.coordinator, fixture.leader]);
-    fixture.cluster.give(fixture.coordinator, Input::Contact { peer: fixture.leader, level: None });
-    fixture.cluster.give(fixture.leader, Input::Contact { peer: fixture.coordinator, level: None });
+    fixture.cluster.push_input(fixture.coordinator, Input::Contact { peer: fixture.leader, level: None });
+    fixture.cluster.push_input(fixture.leader, Input::Contact { peer: fixture.coordinator, level: None });
     fixture.cluster.run_ticks(2 * TICKS_IN_A_SECOND);
     let table = fixture.open(ADA).unwrap();
     assert!(table.parts.iter().any(|part| part.node == fixture.leader));

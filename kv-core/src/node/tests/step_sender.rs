@@ -50,7 +50,7 @@ fn steps_reach_a_leader_that_is_cut_off_from_the_coordinator_through_a_third_nod
     let primary = cluster.place(&keys[0]);
     cluster.hooks.cut = Some([one, other]);
     for (node, peer) in [(one, other), (other, one)] {
-        cluster.give(node, Input::Contact { peer, level: None });
+        cluster.push_input(node, Input::Contact { peer, level: None });
     }
     cluster.run_ticks(100);
     assert_eq!((cluster.place(&keys[0]), cluster.place(&keys[1]).1), (primary, other));

@@ -15,9 +15,9 @@ fn tick(cluster: &mut Cluster, follower: NodeId) {
     let peers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != follower).collect();
     cluster.now = cluster.now.plus_micros(Settings::default().tick_micros);
     for peer in peers {
-        cluster.give(follower, Input::Peer { from: peer, message: PeerMessage::MapAsk { have } });
+        cluster.push_input(follower, Input::Peer { from: peer, message: PeerMessage::MapAsk { have } });
     }
-    cluster.give(follower, Input::Tick);
+    cluster.push_input(follower, Input::Tick);
     cluster.settle();
 }
 
@@ -66,7 +66,7 @@ fn start_with_a_slow_follower(position: usize) -> (Cluster, [NodeId; 3]) {
     let followers: Vec<NodeId> = cluster.nodes.keys().copied().filter(|node| *node != leader).collect();
     let slow = followers[position];
 
-    cluster.nodes.get_mut(&slow).unwrap().environment.pressure.note_slow(true);
+    cluster.nodes.get_mut(&slow).unwrap().environment.pressure.set_slow(true);
     cluster.hooks.silent = Some(leader);
     cluster.delay(|_, _| true);
     (cluster, [leader, slow, followers[1 - position]])
@@ -83,14 +83,14 @@ fn elect_after_the_timeout_of_a_slow_follower(position: usize) {
     for _ in 1..timeout_ticks {
         tick(&mut cluster, slow);
     }
-    cluster.give(slow, loss.clone());
+    cluster.push_input(slow, loss.clone());
     cluster.settle();
     assert_eq!(status(&cluster, slow).role, Role::Follower);
     tick(&mut cluster, slow);
     assert_eq!(status(&cluster, slow).role, Role::PreCandidate);
 
     // The two requests cross. No tick follows, so there is no leader if each replica yields to the other.
-    cluster.give(rival, loss);
+    cluster.push_input(rival, loss);
     cluster.settle();
     assert_eq!(status(&cluster, rival).role, Role::PreCandidate);
     cluster.end_delay();

@@ -158,7 +158,7 @@ fn commands_and_waits_fetch_the_keys_that_they_compute() {
     let mut fetched = Vec::new();
     while let Some(fetch) = fixture.cluster.hooks.fetches.pop() {
         fetched.push(format!("{:?}", fetch.lookup));
-        fixture.cluster.give(fixture.node, Input::Fetched(Box::new(fetch)));
+        fixture.cluster.push_input(fixture.node, Input::Fetched(Box::new(fetch)));
         fixture.cluster.settle();
     }
     assert_eq!(fixture.woken([wait]), [true]);
@@ -197,12 +197,12 @@ fn due_messages_take_only_the_free_space_that_the_disk_has_reported() {
     (0..10).for_each(|_| fixture.run(delayed(1, 100_000)));
 
     // Three quarters of the reserve and two copies of the memtable leave room for two copies of a few messages.
-    fixture.cluster.give(fixture.node, Input::DiskFree { bytes: 12_000_000 });
+    fixture.cluster.push_input(fixture.node, Input::DiskFree { bytes: 12_000_000 });
     fixture.cluster.run_ticks(40);
     let appended = fixture.head().next;
     assert!((1..=5).contains(&appended), "{appended}");
 
-    fixture.cluster.give(fixture.node, Input::DiskFree { bytes: 1 << 30 });
+    fixture.cluster.push_input(fixture.node, Input::DiskFree { bytes: 1 << 30 });
     fixture.cluster.run_ticks(2);
     assert_eq!(fixture.head().next, 10);
 }

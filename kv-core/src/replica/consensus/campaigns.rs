@@ -114,7 +114,7 @@ impl Consensus {
     fn may_campaign_early(&self, steady: Time) -> bool {
         let raft = &self.raft.raft;
         // The vote of a replica that hurries is that of an election which has ended. The lost leader has won it.
-        let has_voted = ![0, raft.id].contains(&raft.vote) && self.hurry().is_none();
+        let has_voted = ![0, raft.id].contains(&raft.vote) && self.active_fast_election().is_none();
         let is_vote_fresh = has_voted && raft.election_elapsed < VOTE_TICKS;
         point!(EarlyCampaignSpared if raft.state == StateRole::Candidate || is_vote_fresh);
         // raft does not check whether a replica that is told to campaign has a vote.
@@ -148,36 +148,36 @@ impl Consensus {
             let ticks_left = cx.settings.election_ticks;
             let is_slow = cx.pressure.is_slow();
             self.campaigns.hurry = Some(FastElection { term: self.term(), ticks_left, has_yielded: false, is_slow });
-            self.campaign_unasked(cx.steady);
+            self.campaign_fast_unless_slow(cx.steady);
         }
     }
 
     /// The hurry, unless it has ended because there is a leader or a new term.
-    fn hurry(&self) -> Option<FastElection> {
+    fn active_fast_election(&self) -> Option<FastElection> {
         self.campaigns.hurry.filter(|hurry| hurry.term == self.term() && self.raft.raft.leader_id == 0)
     }
 
     /// Each tick: asks for pre-votes again, until raft's own timeouts take over.
     pub(super) fn tick_fast_election(&mut self, cx: &Context<'_>) {
-        let hurry = self.hurry().filter(|hurry| hurry.ticks_left > 0);
+        let hurry = self.active_fast_election().filter(|hurry| hurry.ticks_left > 0);
         self.campaigns.hurry = hurry.map(|hurry| FastElection { ticks_left: hurry.ticks_left - 1, ..hurry });
-        self.campaign_unasked(cx.steady);
+        self.campaign_fast_unless_slow(cx.steady);
     }
 
-    fn campaign_unasked(&mut self, steady: Time) {
-        if self.hurry().is_some_and(|hurry| !hurry.is_slow) {
-            self.campaign_in_a_hurry(steady);
+    fn campaign_fast_unless_slow(&mut self, steady: Time) {
+        if self.active_fast_election().is_some_and(|hurry| !hurry.is_slow) {
+            self.campaign_fast(steady);
         }
     }
 
-    fn campaign_in_a_hurry(&mut self, steady: Time) {
-        if self.hurry().is_some_and(|hurry| !hurry.has_yielded) && self.may_campaign_early(steady) {
+    fn campaign_fast(&mut self, steady: Time) {
+        if self.active_fast_election().is_some_and(|hurry| !hurry.has_yielded) && self.may_campaign_early(steady) {
             let _ = self.raft.campaign();
         }
     }
 
     /// Whether raft may see a request for a pre-vote. A replica that hurries keeps those of lower ranks from it.
-    pub(super) fn gives_way_to(&mut self, request: &RaftMessage, cx: &Context<'_>) -> bool {
+    pub(super) fn yields_to(&mut self, request: &RaftMessage, cx: &Context<'_>) -> bool {
         // raft refuses a request for an old term, and tells its sender the present one.
         if request.term <= self.term() {
             return true;
@@ -186,7 +186,7 @@ impl Consensus {
         // The longer log ranks higher, because a voter refuses a candidate whose log is behind its own.
         let sender_rank = self.rank(request.log_term, request.index, request.from);
         let (last_term, last_index, hash) = self.rank(self.last_term(), self.last_index(), self.id);
-        let Some(hurry) = self.hurry() else {
+        let Some(hurry) = self.active_fast_election() else {
             // Two followers of a frozen leader can time out together, just before their nodes lose it. Outside a
             // hurry no request is ignored, since a replica that can't win might block the others for ever.
             if sender_rank > (last_term, last_index, hash) {
@@ -202,7 +202,7 @@ impl Consensus {
             point!(LowerRankIgnored);
             // Once a slow replica campaigns, the others rank it by its hash. It must too, or two would yield to each other.
             self.campaigns.hurry = Some(FastElection { is_slow: false, ..hurry });
-            self.campaign_in_a_hurry(cx.steady);
+            self.campaign_fast(cx.steady);
             return false;
         }
 

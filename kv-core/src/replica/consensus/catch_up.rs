@@ -40,7 +40,7 @@ impl CatchUp {
     }
 
     /// Notes the commit index that came with a leader's entries.
-    pub(super) fn note_commit(&mut self, commit: LogIndex) {
+    pub(super) fn record_commit(&mut self, commit: LogIndex) {
         self.told = self.told.max(commit);
     }
 

@@ -50,7 +50,7 @@ impl ElectionClock {
     }
 
     /// The timeout that was drawn last, as it is for a replica that is ready to lead.
-    pub(super) fn drawn_ticks(&self) -> u64 {
+    pub(super) fn randomized_ticks(&self) -> u64 {
         self.drawn as u64
     }
 

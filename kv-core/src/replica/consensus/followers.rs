@@ -47,23 +47,23 @@ impl Followers {
         self.ticks == 0 && self.heard.is_empty()
     }
 
-    /// A follower was heard so many ticks into those that [`Self::pass`] is about to count.
-    pub(super) fn note_heard_at(&mut self, replica: ReplicaId, ticks: u64) {
+    /// A follower was heard so many ticks into those that [`Self::advance_ticks`] is about to count.
+    pub(super) fn record_contact_at(&mut self, replica: ReplicaId, ticks: u64) {
         self.heard.insert(replica, self.ticks + ticks);
     }
 
     /// Whether a replica was heard within so many ticks, since this one leads.
-    pub(super) fn has_heard(&self, replica: ReplicaId, ticks: u64) -> bool {
+    pub(super) fn has_recent_contact(&self, replica: ReplicaId, ticks: u64) -> bool {
         self.heard.get(&replica).is_some_and(|heard| self.ticks - heard <= ticks)
     }
 
     /// Forgets replicas that are not in the group any more.
-    pub(super) fn forget(&mut self, is_gone: impl Fn(ReplicaId) -> bool) {
+    pub(super) fn remove_if(&mut self, is_gone: impl Fn(ReplicaId) -> bool) {
         self.heard.retain(|replica, _| !is_gone(*replica));
     }
 
     /// Counts ticks.
-    pub(super) fn pass(&mut self, ticks: u64) {
+    pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.ticks += ticks;
     }
 
@@ -76,8 +76,8 @@ impl Followers {
         }
     }
 
-    pub(super) fn note_heard(&mut self, replica: ReplicaId) {
-        self.note_heard_at(replica, 0);
+    pub(super) fn record_contact(&mut self, replica: ReplicaId) {
+        self.record_contact_at(replica, 0);
     }
 
     /// The status of one follower of this leader.
@@ -87,7 +87,7 @@ impl Followers {
             replica,
             node,
             matched: LogIndex(progress.map_or(0, |progress| progress.matched)),
-            active: self.has_heard(replica, raft.election_timeout() as u64),
+            active: self.has_recent_contact(replica, raft.election_timeout() as u64),
             snapshot: progress.is_some_and(|progress| progress.state == ProgressState::Snapshot),
             // The node sends the files, and adds their progress.
             snapshot_bytes: 0,

@@ -92,7 +92,7 @@ impl HeartbeatProxy {
 
     /// Takes a message from a node. False if it is no heartbeat, or another than is expected: the replica must be woken
     /// for it.
-    pub(crate) fn hear(&mut self, from: NodeId, message: &RaftMessage) -> bool {
+    pub(crate) fn receive(&mut self, from: NodeId, message: &RaftMessage) -> bool {
         let Some(heartbeat) = Heartbeat::of(message) else { return false };
         // A higher commit index or another term would change the replica, so raft must see such a heartbeat.
         let is_expected = heartbeat.is_response == self.leads
@@ -140,12 +140,12 @@ impl HeartbeatProxy {
         self.ticks
     }
 
-    fn heard_from(&self, other: &HeartbeatPeer, commit: LogIndex) -> RaftMessage {
+    fn heartbeat_from(&self, other: &HeartbeatPeer, commit: LogIndex) -> RaftMessage {
         Heartbeat { is_response: self.leads, to: self.own, from: other.replica, term: self.term, commit }.into()
     }
 
     /// Stands in for a replica that has nothing to handle but ticks and heartbeats; `None` for any other.
-    pub(crate) fn stand_in(consensus: &Consensus, cx: &Context<'_>) -> Option<Self> {
+    pub(crate) fn for_quiescent(consensus: &Consensus, cx: &Context<'_>) -> Option<Self> {
         let raft = &consensus.raft.raft;
         // The stand-in can only count and repeat heartbeats. So nothing may be left to sync or to commit, and no
         // campaign or hand-over may be under way.
@@ -159,13 +159,16 @@ impl HeartbeatProxy {
         {
             return None;
         }
-        debug_assert!(consensus.may_speak(), "with no Ready left, the term is synced: heartbeats may leave at once");
+        debug_assert!(
+            consensus.is_term_synced(),
+            "with no Ready left, the term is synced: heartbeats may leave at once"
+        );
 
         // A leader must be woken for its check of the majority, and a follower for its election timeout.
         let (leads, elapsed_ticks_max) = match raft.state {
             StateRole::Leader if leads_quiescent_followers(consensus, cx) => (true, raft.election_timeout() as u64),
             StateRole::Follower if raft.promotable() && consensus.followers.is_empty() => {
-                (false, consensus.election.drawn_ticks())
+                (false, consensus.election.randomized_ticks())
             }
             _ => return None,
         };
@@ -208,23 +211,23 @@ impl HeartbeatProxy {
             // leader.
             for other in self.others.iter().flatten() {
                 if let Some((ticks, commit)) = other.heard {
-                    consensus.followers.note_heard_at(other.replica, ticks);
-                    let _ = consensus.raft.step(message_to_raft(&self.heard_from(other, commit)));
+                    consensus.followers.record_contact_at(other.replica, ticks);
+                    let _ = consensus.raft.step(message_to_raft(&self.heartbeat_from(other, commit)));
                 }
             }
-            consensus.followers.pass(self.ticks);
+            consensus.followers.advance_ticks(self.ticks);
         } else {
             // raft gets only the heartbeats whose answers have not left yet, so that it makes those answers. All others
             // have only restarted the election timeout, which is set directly.
             for other in self.others.iter().flatten() {
                 for _ in 0..self.unsent {
-                    let _ = consensus.raft.step(message_to_raft(&self.heard_from(other, self.commit)));
+                    let _ = consensus.raft.step(message_to_raft(&self.heartbeat_from(other, self.commit)));
                 }
             }
             consensus.raft.raft.election_elapsed = usize::try_from(self.elapsed_ticks).unwrap_or(usize::MAX / 2);
         }
 
-        consensus.transfers.pass(self.ticks, self.leads);
+        consensus.transfers.advance_ticks(self.ticks, self.leads);
         debug_assert_eq!(
             (consensus.leads(), consensus.term()),
             (self.leads, self.term),

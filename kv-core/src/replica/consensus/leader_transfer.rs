@@ -131,7 +131,7 @@ impl LeaderTransferState {
     }
 
     /// Counts ticks in which the replica was fit to lead. If it led, no other replica was the preferred leader.
-    pub(super) fn pass(&mut self, ticks: u64, leads: bool) {
+    pub(super) fn advance_ticks(&mut self, ticks: u64, leads: bool) {
         if ticks == 0 {
             return;
         }
@@ -292,7 +292,7 @@ impl Consensus {
         }
 
         // During a move a new leader would have other files, and would begin to fill the learner anew.
-        let is_moving = self.fills_a_learner() || self.configuration.is_joint();
+        let is_moving = self.is_catching_up_learner() || self.configuration.is_joint();
         successor.eligible_ticks >= cx.settings.hand_over_ticks && has_paused && !is_moving
     }
 
@@ -374,7 +374,7 @@ impl Consensus {
         }
 
         // The successor's election ignores the voters' promises, so a lease that rests on them would allow stale reads.
-        self.promise.give_up_leases(self.term());
+        self.promise.revoke_leases(self.term());
 
         // An operator who asks again and again must not keep the writes waiting.
         let waited_ticks = self.successor().map_or(0, |earlier| earlier.waited_ticks);
@@ -413,7 +413,7 @@ impl Consensus {
 
     /// Whether another replica votes, answers, and has all entries up to an index.
     fn has_log_up_to(&self, replica: ReplicaId, index: LogIndex) -> bool {
-        self.is_voter(replica) && self.has_heard(replica) && self.matched(replica) >= Some(index)
+        self.is_voter(replica) && self.is_recently_active(replica) && self.matched(replica) >= Some(index)
     }
 
     pub(super) fn is_on_ineligible_node(&self, replica: ReplicaId, cx: &Context<'_>) -> bool {

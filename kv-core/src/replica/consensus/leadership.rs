@@ -49,7 +49,7 @@ impl Consensus {
     /// to no follower.
     pub(crate) fn lose_state(&mut self) {
         self.campaigns = Campaigns::default();
-        self.raft.mut_store().forget_checkpoint();
+        self.raft.mut_store().clear_checkpoint();
     }
 
     /// The node is about to stop.
@@ -73,7 +73,7 @@ impl Consensus {
         // raft draws its own timeout at each change of role or term, from a generator that no seed controls. So ours is
         // set before every tick. A replica that could not serve gets a longer one, and lets the others campaign first.
         let can_serve = applied.is_some() && !cx.pressure.declines_leadership() && !cx.pressure.is_slow();
-        let eagerness = self.eagerness(can_serve, cx.steady);
+        let eagerness = self.campaign_readiness(can_serve, cx.steady);
         let timeout = self.election.timeout(role, term, eagerness);
         self.raft.raft.set_randomized_election_timeout(timeout);
 
@@ -108,7 +108,7 @@ impl Consensus {
         }
     }
 
-    fn eagerness(&self, can_serve: bool, steady: Time) -> CampaignReadiness {
+    fn campaign_readiness(&self, can_serve: bool, steady: Time) -> CampaignReadiness {
         if self.stall.abstains(steady)
             || self.is_installing()
             || self.leadership.is_stopping
@@ -134,7 +134,7 @@ impl Consensus {
         cx: &mut Context<'_>,
     ) -> Result<(), &'static str> {
         // raft panics on some messages that no honest peer sends, so each is judged before raft sees it.
-        match validate::judge(self, from, message, cx.map) {
+        match validate::check_message(self, from, message, cx.map) {
             MessageAction::Step => {}
             MessageAction::Drop => return Ok(()),
             MessageAction::Refuse(reason) => {
@@ -169,14 +169,14 @@ impl Consensus {
             point!(ElectionHeldByAPromise);
             return Ok(());
         }
-        if message.kind == RaftMessageKind::RequestPreVote && !self.gives_way_to(message, cx) {
+        if message.kind == RaftMessageKind::RequestPreVote && !self.yields_to(message, cx) {
             return Ok(());
         }
 
         // An append carries the leader's real commit index. A heartbeat carries no more than this replica has
         // acknowledged, and so never shows that it lags.
         if message.kind == RaftMessageKind::Append {
-            self.catch_up.note_commit(message.commit);
+            self.catch_up.record_commit(message.commit);
         }
         let mut message = message_to_raft(message);
         // Invariant: a follower at its log's bound never falls silent. It takes an append as if that had no entries.
@@ -188,7 +188,7 @@ impl Consensus {
         }
 
         if self.leads() {
-            self.followers.note_heard(ReplicaId(message.from));
+            self.followers.record_contact(ReplicaId(message.from));
         }
         // raft drops responses of replicas that it does not know, and proposals without a leader.
         let _ = self.raft.step(message);
@@ -197,7 +197,7 @@ impl Consensus {
     }
 
     /// Whether role, term and leader are those that were last reported.
-    pub(super) fn has_told_role(&self) -> bool {
+    pub(super) fn is_role_reported(&self) -> bool {
         let SeenRole { leads, term, .. } = self.leadership.seen;
         (leads, term, self.leadership.seen_leader) == (self.leads(), self.term(), self.raft.raft.leader_id)
     }

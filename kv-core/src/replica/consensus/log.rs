@@ -163,7 +163,7 @@ impl LogStore {
     }
 
     /// The checkpoint may be unreadable: nothing is offered or given up on its strength.
-    pub(crate) fn forget_checkpoint(&mut self) {
+    pub(crate) fn clear_checkpoint(&mut self) {
         self.checkpoint = None;
     }
 

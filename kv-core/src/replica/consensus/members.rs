@@ -143,12 +143,12 @@ impl Consensus {
     }
 
     /// The group's replicas, if the meta shard must hear of them.
-    pub(crate) fn news(&self, map: &CheckedMap) -> Option<Configuration> {
-        self.is_news(&self.configuration, map).then(|| self.configuration.clone())
+    pub(crate) fn unreported_configuration(&self, map: &CheckedMap) -> Option<Configuration> {
+        self.needs_reporting(&self.configuration, map).then(|| self.configuration.clone())
     }
 
     /// Whether the row in the map differs from a configuration, or the plan is carried out with it.
-    fn is_news(&self, configuration: &Configuration, map: &CheckedMap) -> bool {
+    fn needs_reporting(&self, configuration: &Configuration, map: &CheckedMap) -> bool {
         let Some(plan) = map.map().members.plans.get(&self.shard) else { return false };
         // The map shows no joint configuration. And a plan that is older than the group's comes from an outdated map.
         if !self.leads() || configuration.is_joint() || plan.number < configuration.plan {
@@ -164,7 +164,7 @@ impl Consensus {
     }
 
     /// Gives raft the changes of the configuration among entries that it has handed out.
-    pub(super) fn hand_out_changes(&mut self, entries: &[eraftpb::Entry]) {
+    pub(super) fn apply_conf_changes(&mut self, entries: &[eraftpb::Entry]) {
         for entry in entries.iter().filter(|entry| entry.entry_type != eraftpb::EntryType::EntryNormal) {
             let entry = entry_from_raft(entry);
             // The state finds the same fault when it applies the entry, and takes the replica out of service.
@@ -181,13 +181,13 @@ impl Consensus {
             );
             self.configuration = next;
             let configuration = &self.configuration;
-            self.followers.forget(|replica| !configuration.nodes.contains_key(&replica));
+            self.followers.remove_if(|replica| !configuration.nodes.contains_key(&replica));
         }
     }
 
     /// Each tick at the leader: the next step towards the plan, and requests to nodes that are to have a replica.
     /// `doubts` says whether the state of a voter may be wrong. Returns whether the step waits for that doubt to end.
-    pub(crate) fn carry_out_plan(
+    pub(crate) fn advance_plan(
         &mut self,
         has_state: bool,
         doubts: impl Fn(ReplicaId) -> bool,
@@ -225,8 +225,9 @@ impl Consensus {
         }
         // A plan that the group has left behind is one of an old map.
         let plan = plan.filter(|plan| plan.number >= self.configuration.plan);
-        let is_ready =
-            |replica: ReplicaId| replica == self.id || self.has_heard(replica) && self.matched(replica) >= Some(before);
+        let is_ready = |replica: ReplicaId| {
+            replica == self.id || self.is_recently_active(replica) && self.matched(replica) >= Some(before)
+        };
         let voters = &self.configuration.voters;
 
         match next_step(&self.configuration, plan, self.id, is_ready) {
@@ -281,9 +282,9 @@ impl Consensus {
     }
 
     /// Whether this leader fills a learner that answers. Another leader has other files, and would start over.
-    pub(super) fn fills_a_learner(&self) -> bool {
+    pub(super) fn is_catching_up_learner(&self) -> bool {
         let election_ticks = self.raft.raft.election_timeout() as u64;
-        self.configuration.learners.iter().any(|learner| self.followers.has_heard(*learner, election_ticks))
+        self.configuration.learners.iter().any(|learner| self.followers.has_recent_contact(*learner, election_ticks))
     }
 
     /// Whether a replica votes, and no change of the voters is under way.
@@ -306,7 +307,7 @@ impl Consensus {
         let is_new = |place: &ReplicaPlace| {
             place.replica != self.id
                 && self.matched(place.replica) == Some(LogIndex(0))
-                && !self.followers.has_heard(place.replica, election_ticks)
+                && !self.followers.has_recent_contact(place.replica, election_ticks)
         };
         let new: Vec<_> = self.configuration.places().filter(is_new).collect();
         for ReplicaPlace { replica, node } in new {
@@ -480,7 +481,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever steps are admitted, raft comes to the same members. `hand_out_changes` relies on it.
+        /// Whatever steps are admitted, raft comes to the same members. `apply_conf_changes` relies on it.
         #[test]
         fn raft_comes_to_the_same_members(steps in prop::collection::vec(steps(), 1..30)) {
             let logger = slog::Logger::root(slog::Discard, slog::o!());

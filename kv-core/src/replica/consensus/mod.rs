@@ -232,7 +232,7 @@ impl Consensus {
     }
 
     /// Whether the replica leads, or has heard the leader lately. One that was removed from its group never does.
-    pub(crate) fn hears_leader(&self) -> bool {
+    pub(crate) fn has_leader_contact(&self) -> bool {
         let raft = &self.raft.raft;
         raft.state == StateRole::Leader
             || (self.leader().is_some() && raft.election_elapsed <= 2 * raft.election_timeout())
@@ -269,7 +269,7 @@ impl Consensus {
     }
 
     /// The last index that may be applied.
-    pub(crate) fn handed_out(&self) -> LogIndex {
+    pub(crate) fn applicable_index(&self) -> LogIndex {
         self.handed_out
     }
 
@@ -284,7 +284,7 @@ impl Consensus {
     }
 
     /// Whether the leader has heard a replica since it last checked that it has a majority.
-    pub(crate) fn has_heard(&self, replica: ReplicaId) -> bool {
+    pub(crate) fn is_recently_active(&self, replica: ReplicaId) -> bool {
         self.raft.raft.prs().get(replica.0).is_some_and(|progress| progress.recent_active)
     }
 
@@ -339,12 +339,12 @@ impl Consensus {
     }
 
     /// Sends followers the commit index by a heartbeat, before the next one is due.
-    pub(crate) fn tell_commit(&mut self) {
+    pub(crate) fn broadcast_commit(&mut self) {
         self.raft.ping();
     }
 
-    /// A number that grows whenever [`Self::tell_commit`] would tell any follower something new.
-    pub(crate) fn commit_news(&self) -> u64 {
+    /// A number that grows whenever [`Self::broadcast_commit`] would tell any follower something new.
+    pub(crate) fn commit_broadcast_version(&self) -> u64 {
         let others = self.configuration.nodes.keys().filter(|replica| **replica != self.id);
         // A heartbeat tells a follower the commit index only as far as that follower has acknowledged the log.
         others
@@ -359,7 +359,7 @@ impl Consensus {
     }
 
     /// Tells raft that a message to this replica did not arrive.
-    pub(crate) fn undelivered(&mut self, to: ReplicaId) {
+    pub(crate) fn report_unreachable(&mut self, to: ReplicaId) {
         if !self.is_out_of_service {
             self.raft.report_unreachable(to.0);
         }
@@ -375,7 +375,7 @@ impl Consensus {
     /// Whether a turn has nothing to do here: raft has no Ready, and role, term and leader are as they were last told.
     #[inline]
     pub(crate) fn is_idle(&self) -> bool {
-        self.has_told_role() && !self.raft.has_ready()
+        self.is_role_reported() && !self.raft.has_ready()
     }
 
     /// Whether a replica is in the group and can be handed the leadership.
@@ -390,7 +390,7 @@ impl Consensus {
 
     /// Whether the voters' promises protect this leader from an election.
     pub(crate) fn may_trust_promises(&self) -> bool {
-        let has_given_up = self.promise.has_given_up_leases(self.term());
+        let has_given_up = self.promise.has_revoked_leases(self.term());
         assert!(
             has_given_up || !self.is_transferring_leadership(),
             "a leader gives up its leases before it hands over"

@@ -58,11 +58,11 @@ impl Promise {
     }
 
     /// Ends this leader's leases for the rest of its term. Called before raft hears of a hand-over.
-    pub(super) fn give_up_leases(&mut self, term: Term) {
+    pub(super) fn revoke_leases(&mut self, term: Term) {
         self.transfer_term = Some(term);
     }
 
-    pub(super) fn has_given_up_leases(&self, term: Term) -> bool {
+    pub(super) fn has_revoked_leases(&self, term: Term) -> bool {
         self.transfer_term == Some(term)
     }
 }

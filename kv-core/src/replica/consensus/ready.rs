@@ -166,7 +166,7 @@ impl Consensus {
     }
 
     /// Whether the replica's term is on its disk, so that a leader may speak.
-    pub(super) fn may_speak(&self) -> bool {
+    pub(super) fn is_term_synced(&self) -> bool {
         self.pending_readies.synced_term >= self.term()
     }
 
@@ -179,9 +179,9 @@ impl Consensus {
         let mut held = Vec::new();
 
         // Only a leader's Ready has messages of this kind. They leave before the block, so that all disks work at once.
-        let may_speak = self.may_speak();
+        let may_speak = self.is_term_synced();
         for message in ready.take_messages() {
-            let Some(message) = self.own_message(message) else { continue };
+            let Some(message) = self.convert_message(message) else { continue };
             if may_speak {
                 self.send(message, cx, snapshots);
             } else {
@@ -202,7 +202,7 @@ impl Consensus {
         }
 
         // raft must know a new configuration before it hears below that the entry is applied.
-        self.hand_out_changes(ready.committed_entries());
+        self.apply_conf_changes(ready.committed_entries());
         let committed = ready.committed_entries().last().map(|entry| LogIndex(entry.index));
         if let Some(index) = committed {
             assert!(self.handed_out < index, "each entry is handed out once");
@@ -213,7 +213,7 @@ impl Consensus {
         // A vote or an acknowledgement promises what is on the disk. The answer to a heartbeat promises nothing.
         let may_overtake = |message: &RaftMessage| message.kind == RaftMessageKind::HeartbeatResponse;
         for message in ready.take_persisted_messages() {
-            match self.own_message(message) {
+            match self.convert_message(message) {
                 Some(message) if may_overtake(&message) => self.send(message, cx, snapshots),
                 late => held.extend(late),
             }
@@ -333,8 +333,8 @@ impl Consensus {
 
         // A leader whose term is not synced must hold its messages back, and a new role must be reported. Only the full
         // pass does either.
-        if !self.may_speak()
-            || !self.has_told_role()
+        if !self.is_term_synced()
+            || !self.is_role_reported()
             || self.raft.raft.msgs.iter().any(|message| message.msg_type != kind)
         {
             return false;
@@ -348,7 +348,7 @@ impl Consensus {
         }
 
         for message in messages.drain(..) {
-            if let Some(message) = self.own_message(message)
+            if let Some(message) = self.convert_message(message)
                 && let Some(to) = self.place_of(message.to, cx.map)
             {
                 cx.send(to, PeerMessage::Raft { shard: self.shard, message });
@@ -381,7 +381,7 @@ impl Consensus {
     }
 
     /// A message of raft's in our type. One with a snapshot carries the configuration at the newest checkpoint.
-    pub(super) fn own_message(&self, message: raft::eraftpb::Message) -> Option<RaftMessage> {
+    pub(super) fn convert_message(&self, message: raft::eraftpb::Message) -> Option<RaftMessage> {
         message_from_raft(message, self.raft.store().checkpoint())
     }
 }

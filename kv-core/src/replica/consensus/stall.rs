@@ -48,7 +48,7 @@ impl StallDetector {
         self.doublings = 0;
     }
 
-    fn note_step_down(&mut self, cx: &Context<'_>) {
+    fn record_step_down(&mut self, cx: &Context<'_>) {
         let after = |ticks: u64| cx.steady.plus_micros(ticks.saturating_mul(cx.settings.tick_micros));
         self.doublings = DOUBLINGS_MAX.min(self.doublings + 1);
         self.doubled_until = after(RELAPSE_FACTOR * self.ticks_max(cx));
@@ -85,7 +85,7 @@ impl Consensus {
         }
 
         point!(StalledLeaderSteppedDown);
-        self.stall.note_step_down(cx);
+        self.stall.record_step_down(cx);
         let raft = &mut self.raft.raft;
         raft.become_follower(raft.term, 0);
     }
@@ -121,7 +121,7 @@ impl Consensus {
         let awaits_snapshot = progress.is_some_and(|progress| progress.state == ProgressState::Snapshot);
         // A node that is merely slow or distant is better than a leader that commits nothing.
         let is_stuck = self.last_ping_of(replica, cx).is_some_and(|ping| !ping.is_healthy());
-        replica != self.id && self.has_heard(replica) && !awaits_snapshot && !is_stuck
+        replica != self.id && self.is_recently_active(replica) && !awaits_snapshot && !is_stuck
     }
 
     fn last_ping_of(&self, replica: ReplicaId, cx: &Context<'_>) -> Option<Ping> {

@@ -50,7 +50,12 @@ pub(crate) enum MessageAction {
 }
 
 /// Judges a message that came from this node.
-pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, map: &CheckedMap) -> MessageAction {
+pub(crate) fn check_message(
+    consensus: &Consensus,
+    from: NodeId,
+    message: &RaftMessage,
+    map: &CheckedMap,
+) -> MessageAction {
     if message.to != consensus.id {
         return MessageAction::Refuse(MessageRefusal::OtherReplica);
     }
@@ -75,7 +80,7 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
     }
 
     match message.kind {
-        RaftMessageKind::Append => judge_append(consensus, message),
+        RaftMessageKind::Append => check_append(consensus, message),
         // raft panics on a commit index beyond its log. An honest leader sends no more than this replica has
         // acknowledged.
         RaftMessageKind::Heartbeat if message.commit > consensus.last_index() => {
@@ -100,7 +105,7 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
             MessageAction::Refuse(MessageRefusal::UnsentEntriesAcknowledged)
         }
         _ if !message.entries.is_empty() => MessageAction::Refuse(MessageRefusal::EntriesWithoutAppend),
-        RaftMessageKind::Snapshot => judge_snapshot(consensus, message),
+        RaftMessageKind::Snapshot => check_snapshot(consensus, message),
         _ => MessageAction::Step,
     }
 }
@@ -108,8 +113,8 @@ pub(crate) fn judge(consensus: &Consensus, from: NodeId, message: &RaftMessage, 
 /// A snapshot stands for all entries that are committed up to its mark. raft compares terms only to see whether it
 /// needs the snapshot. One exactly at the commit index, with another term, it would put in the place of entries
 /// that were committed here.
-fn judge_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
-    let parted = message.snapshot.as_ref().is_some_and(|mark| has_parted(consensus, mark.index, mark.term));
+fn check_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
+    let parted = message.snapshot.as_ref().is_some_and(|mark| has_diverged(consensus, mark.index, mark.term));
     if parted && message.term.0 >= consensus.raft.raft.term {
         return MessageAction::Quarantine(
             "a leader's snapshot differs from this log at an index that is committed here",
@@ -119,14 +124,14 @@ fn judge_snapshot(consensus: &Consensus, message: &RaftMessage) -> MessageAction
 }
 
 /// Whether another term than this stands at an index that is committed here.
-pub(crate) fn has_parted(consensus: &Consensus, index: LogIndex, term: Term) -> bool {
+pub(crate) fn has_diverged(consensus: &Consensus, index: LogIndex, term: Term) -> bool {
     // This looks at raft's log, not at the store: entries that raft took over earlier in this turn may be committed by
     // now and not yet in the store.
     let own = consensus.raft.raft.raft_log.term(index.0);
     index <= consensus.commit() && own.is_ok_and(|own| own != 0 && own != term.0)
 }
 
-fn judge_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
+fn check_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
     // raft takes the term of an index that is not in its log for 0, so that an append of term 0 would fit anywhere.
     if message.log_term == Term(0) {
         return MessageAction::Refuse(MessageRefusal::NoPreviousTerm);
@@ -154,8 +159,8 @@ fn judge_append(consensus: &Consensus, message: &RaftMessage) -> MessageAction {
     if message.term.0 < consensus.raft.raft.term {
         return MessageAction::Step;
     }
-    if has_parted(consensus, message.index, message.log_term)
-        || message.entries.iter().any(|entry| has_parted(consensus, entry.index, entry.term))
+    if has_diverged(consensus, message.index, message.log_term)
+        || message.entries.iter().any(|entry| has_diverged(consensus, entry.index, entry.term))
     {
         return MessageAction::Quarantine("a leader's log differs from this one at an index that is committed here");
     }
@@ -185,7 +190,7 @@ pub(crate) fn term_max(consensus: &Consensus) -> Term {
 ///
 /// # Errors
 /// If no honest replica makes this claim.
-pub(crate) fn recognises(
+pub(crate) fn accepts_leader(
     consensus: &Consensus,
     from: NodeId,
     claimed: ClaimedLeadership,

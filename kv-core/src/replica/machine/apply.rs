@@ -42,7 +42,7 @@ impl Machine {
     ) -> Result<Option<Applied>, Fault> {
         let Phase::Live(state) = &mut self.phase else { return Ok(None) };
         let index = state.applied().0.next();
-        if index > consensus.handed_out() {
+        if index > consensus.applicable_index() {
             return Ok(None);
         }
         if !is_first && !cx.budget.may_apply() {
@@ -94,7 +94,7 @@ impl Machine {
 
         // Applying reads old records and can't be interrupted. So they are gathered first, and the entry waits while
         // any is being fetched from the disk.
-        if !self.gathering.gather(&commands, state, consensus, cx)? {
+        if !self.gathering.prefetch(&commands, state, consensus, cx)? {
             return Ok(None);
         }
 
@@ -105,7 +105,7 @@ impl Machine {
         let mut outcomes = Vec::with_capacity(commands.len());
         let before = state.revision();
         let tree = Tree::new(cx.store, self.replica);
-        state.apply_keeping(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
+        state.apply_with_value_budget(&tree, (index, term), &commands, kept_bytes_max, &mut outcomes)?;
         assert_eq!(state.applied(), (index, term), "entries are applied one by one, each whole");
         assert_eq!(outcomes.len(), commands.len(), "each command has one outcome");
 
@@ -114,7 +114,7 @@ impl Machine {
             // Only the leader that wrote the time knows how old it is. All others count on from now, and so never run
             // ahead.
             let is_own = consensus.leads() && consensus.term() == term;
-            self.clock.hear(state, is_own, cx.steady);
+            self.clock.observe_entry_time(state, is_own, cx.steady);
         }
 
         // The work counts against the turn's budgets, so that one shard's backlog can't hold up the other shards and
@@ -123,7 +123,7 @@ impl Machine {
         if read_bytes > 0 && holds_values() {
             cx.budget.take_answer_bytes(read_bytes);
         }
-        self.checkpointing.applied_bytes(entry.data.len());
+        self.checkpointing.add_applied_bytes(entry.data.len());
         cx.budget.take_apply_bytes(ENTRY_BYTES + entry.data.len() + read_bytes);
 
         cx.outbox.applied.record(|| AppliedEntry {
@@ -142,7 +142,7 @@ impl Machine {
     pub(crate) fn end_entry(&mut self) {
         self.gathering.end();
         if let Phase::Live(state) = &mut self.phase {
-            state.forget_gathered();
+            state.clear_prefetched();
         }
     }
 
@@ -160,7 +160,7 @@ impl Machine {
 
     /// Whether committed entries are left that only the bound of this turn kept from being applied.
     pub(crate) fn has_more_to_apply(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
-        let is_behind = self.applied().is_some_and(|applied| applied < consensus.handed_out());
+        let is_behind = self.applied().is_some_and(|applied| applied < consensus.applicable_index());
         is_behind && !cx.pressure.are_memtables_full() && !self.gathering.waits()
     }
 }

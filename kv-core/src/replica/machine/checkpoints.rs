@@ -118,7 +118,7 @@ struct DeferredCheckpoint {
 }
 
 impl CheckpointState {
-    pub(super) fn applied_bytes(&mut self, bytes: usize) {
+    pub(super) fn add_applied_bytes(&mut self, bytes: usize) {
         self.log_bytes += bytes;
     }
 
@@ -156,7 +156,7 @@ impl CheckpointState {
         checkpoint_ticks.saturating_sub(self.ticks)
     }
 
-    pub(super) fn pass(&mut self, ticks: u64) {
+    pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.ticks += ticks;
     }
 
@@ -201,7 +201,7 @@ impl Machine {
             || self.checkpointing.ticks >= settings.checkpoint_ticks;
         let is_changed = state.is_changed();
         // Others may need a newer checkpoint even of a state that has not changed.
-        let is_due = (has_grown && is_changed) || self.checkpointing.is_wanted || self.marks.holds_up_writes(consensus);
+        let is_due = (has_grown && is_changed) || self.checkpointing.is_wanted || self.marks.blocks_writes(consensus);
 
         let is_full = self.checkpointing.is_full(state, settings);
         if !is_full {
@@ -222,13 +222,13 @@ impl Machine {
             return false;
         }
 
-        is_due && self.marks.seek(is_full, consensus, cx)
+        is_due && self.marks.request_mark(is_full, consensus, cx)
     }
 
     /// A mark was just applied: freezes the state here, unless the last checkpoint is still being written.
-    pub(crate) fn pass_mark(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
+    pub(crate) fn checkpoint_at_mark(&mut self, index: LogIndex, consensus: &Consensus, cx: &mut Context<'_>) {
         debug_assert_eq!(self.applied(), Some(index), "all replicas freeze their state right behind the mark's entry");
-        self.marks.note_applied();
+        self.marks.record_applied();
         if self.is_checkpoint_in_progress() {
             self.marks.skip(index, consensus, cx);
         } else {
@@ -261,14 +261,14 @@ impl Machine {
             point!(CheckpointOfALostState);
             return false;
         }
-        self.note_checkpoint(footer);
-        if let Some(place) = place_of(footer.header.index, &footer.header, consensus) {
-            self.marks.hold(place, footer.digest, consensus);
+        self.record_checkpoint(footer);
+        if let Some(place) = boundary_of(footer.header.index, &footer.header, consensus) {
+            self.marks.add_checkpoint(place, footer.digest, consensus);
         }
         true
     }
 
-    pub(super) fn note_checkpoint(&mut self, footer: &Footer) {
+    pub(super) fn record_checkpoint(&mut self, footer: &Footer) {
         self.checkpointing.digest = Some(footer.digest);
         // The initial state has no files, and no snapshot can be made of it.
         if self.initial.as_ref().is_none_or(|initial| footer.header.index > initial.index) {
@@ -316,7 +316,7 @@ impl Machine {
     ///
     /// # Errors
     /// If a majority holds another state than this replica.
-    pub(crate) fn reported(
+    pub(crate) fn handle_mark_report(
         &mut self,
         from: NodeId,
         report: MarkReport,
@@ -329,7 +329,7 @@ impl Machine {
         match self.marks.take_report(from, report, self.is_disputed(), consensus, cx) {
             ReportOutcome::Ignored => return Ok(()),
             ReportOutcome::Digests => {}
-            ReportOutcome::WantsMark => self.want_checkpoint(),
+            ReportOutcome::WantsMark => self.request_checkpoint(),
         }
         self.compare(consensus, cx)
     }
@@ -338,14 +338,14 @@ impl Machine {
     ///
     /// # Errors
     /// If a majority holds another state than this replica.
-    pub(crate) fn state_asked(
+    pub(crate) fn handle_state_request(
         &mut self,
         from: NodeId,
         consensus: &Consensus,
         cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let Some(asker) = consensus.replica_on(from) else { return Ok(()) };
-        self.marks.note_state_request(asker, cx.steady);
+        self.marks.record_state_request(asker, cx.steady);
         self.compare(consensus, cx)
     }
 
@@ -362,14 +362,14 @@ impl Machine {
 
     /// The disk has noted that a majority agrees with a checkpoint. Only now is it confirmed: a replica that forgot the
     /// agreement in a restart would have neither the log nor a snapshot for one that lags.
-    pub(crate) fn confirmation_noted(&mut self, index: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
+    pub(crate) fn confirmation_persisted(&mut self, index: LogIndex, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(state) = self.phase.state() else { return };
         // The marks keep only the newest few checkpoints. The place of an older one is rebuilt from the log and the
         // state.
-        let place = self.marks.end_noting(index).or_else(|| place_of(index, state.header(), consensus));
+        let place = self.marks.finish_persisting(index).or_else(|| boundary_of(index, state.header(), consensus));
         if let Some(place) = place.filter(|place| consensus.confirmed_checkpoint() < Some(place.index)) {
             consensus.log_mut().set_checkpoint(place);
-            self.give_up_log(consensus, cx);
+            self.truncate_log(consensus, cx);
         }
     }
 
@@ -379,7 +379,7 @@ impl Machine {
     }
 
     /// Another replica, or the log on disk, needs a newer checkpoint.
-    pub(crate) fn want_checkpoint(&mut self) {
+    pub(crate) fn request_checkpoint(&mut self) {
         self.checkpointing.is_wanted = true;
     }
 
@@ -387,7 +387,7 @@ impl Machine {
     /// the log has just shrunk or is about to: that may be enough, and a node that needs more calls this again.
     pub(crate) fn unpin_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let was_pinned = std::mem::replace(&mut self.checkpointing.is_pinned, true);
-        self.give_up_log(consensus, cx);
+        self.truncate_log(consensus, cx);
 
         let checkpointing = &mut self.checkpointing;
         let is_recent = checkpointing.progress_at.is_some_and(|at| cx.steady.micros_since(at) < RELIEF_MICROS);
@@ -401,13 +401,13 @@ impl Machine {
 
     /// The node holds too much log, in memory or on disk. The replica gives up even the log that a replica being sent a
     /// snapshot needs next, which will need a further round.
-    pub(crate) fn relieve_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
+    pub(crate) fn force_truncate_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         self.retained.release_logs_below(consensus.confirmed_checkpoint());
         self.unpin_log(consensus, cx);
     }
 
     /// Gives up entries behind the newest confirmed checkpoint, as far as bounds require it and followers allow it.
-    fn give_up_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
+    fn truncate_log(&mut self, consensus: &mut Consensus, cx: &mut Context<'_>) {
         let Some(checkpoint) = consensus.confirmed_checkpoint() else { return };
         let Phase::Live(state) = &mut self.phase else { return };
 
@@ -472,7 +472,7 @@ impl Machine {
         let kept = cx.settings.checkpoint_log_bytes_max();
         match self.state() {
             Some(_) => self.checkpointing.log_bytes >= LOG_FULL_TIMES * kept,
-            None => consensus.log().bytes_up_to(consensus.handed_out()) >= STATELESS_LOG_FULL_TIMES * kept,
+            None => consensus.log().bytes_up_to(consensus.applicable_index()) >= STATELESS_LOG_FULL_TIMES * kept,
         }
     }
 }
@@ -493,7 +493,7 @@ fn due_bytes(bytes_max: usize, percent: usize, shard: ShardId) -> usize {
 }
 
 /// The boundary that a checkpoint of this replica's would make of the log; `None` if the log does not tell its term.
-pub(super) fn place_of(index: LogIndex, header: &StateHeader, consensus: &Consensus) -> Option<Boundary> {
+pub(super) fn boundary_of(index: LogIndex, header: &StateHeader, consensus: &Consensus) -> Option<Boundary> {
     let term = if index == header.index { Some(header.term) } else { consensus.log().term_at(index) }?;
     let configuration = configuration_at(header, index).unwrap_or(consensus.configuration()).clone();
     Some(Boundary { index, term, configuration })

@@ -72,7 +72,7 @@ impl ShardClock {
     }
 
     /// An entry has brought a time. Its own leader keeps counting, or it would lose the time that each entry takes.
-    pub(super) fn hear(&mut self, state: &ShardState, is_own: bool, steady: Time) {
+    pub(super) fn observe_entry_time(&mut self, state: &ShardState, is_own: bool, steady: Time) {
         let told = Estimate::of(state, steady);
         self.own =
             if is_own && self.own.now(steady) >= told.time { Estimate { index: told.index, ..self.own } } else { told };
@@ -88,13 +88,13 @@ impl ShardClock {
     }
 
     /// Whether it waits for the estimates of others. A time that a leader writes meanwhile would make them worthless.
-    pub(super) fn is_asking(&self, state: Option<&ShardState>) -> bool {
+    pub(super) fn awaits_estimates(&self, state: Option<&ShardState>) -> bool {
         self.asking_ticks.is_some() && state.is_some_and(shares_time)
     }
 
     /// Whether a tick would do nothing here.
     pub(super) fn is_quiescent(&self, state: &ShardState) -> bool {
-        self.heard.is_empty() && !self.is_asking(Some(state))
+        self.heard.is_empty() && !self.awaits_estimates(Some(state))
     }
 
     /// Each tick: requests the estimates of the others if it must, and takes their answers.

@@ -6,7 +6,7 @@
 //! The checkpoint thread reads and proves; it answers by [`LoadedState`], or that no checkpoint is of use. The log
 //! above the checkpoint is then applied to the state as if it had just been committed.
 
-use super::{Fault, Machine, Phase, checkpoints::place_of, clock::ShardClock, history::History, offer::Offer};
+use super::{Fault, Machine, Phase, checkpoints::boundary_of, clock::ShardClock, history::History, offer::Offer};
 use crate::{
     checkpoint::job::CheckpointJob,
     model::types::{Digest, LogIndex, SessionId},
@@ -189,7 +189,7 @@ impl Machine {
         let state = ShardState::from_header(footer.header.clone(), sessions, resident);
         let state = state.map_err(|error| Fault::NoCheckpoint(error.to_string()))?;
 
-        self.note_checkpoint(&footer);
+        self.record_checkpoint(&footer);
         self.checkpointing.begin_replay();
         let state = state.with_session_bounds(cx.settings.session_bounds).with_table_seed(self.table_seed);
         self.clock = ShardClock::new(&state, cx.steady);
@@ -203,24 +203,24 @@ impl Machine {
     ///
     /// # Errors
     /// If a majority holds another state.
-    pub(crate) fn hold_loaded(
+    pub(crate) fn adopt_loaded_checkpoints(
         &mut self,
         loaded: &LoadedCheckpoints,
         consensus: &mut Consensus,
         cx: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let boundary = consensus.log().boundary().index;
-        self.marks.resume_noting(loaded.confirmed);
+        self.marks.restore_confirmed(loaded.confirmed);
 
         // The comparison of digests is in memory only, so a load rebuilds it. A checkpoint below the boundary is left
         // out: the log does not go on from it.
         for (index, digest) in loaded.checkpoints.iter().filter(|(index, _)| *index >= boundary) {
-            if let Some(place) = place_of(*index, &loaded.header, consensus) {
-                self.marks.hold(place, *digest, consensus);
+            if let Some(place) = boundary_of(*index, &loaded.header, consensus) {
+                self.marks.add_checkpoint(place, *digest, consensus);
             }
         }
         if let Some(index) = loaded.confirmed {
-            self.confirmation_noted(index, consensus, cx);
+            self.confirmation_persisted(index, consensus, cx);
         }
 
         // The others may have confirmed another digest while this replica was away.
@@ -241,7 +241,7 @@ impl Machine {
     pub(crate) fn await_peer_state(&mut self, reason: String, cx: &mut Context<'_>) {
         point!(StateLost);
         self.phase = Phase::Stateless;
-        self.receiver.request_state_at_once();
+        self.receiver.request_state_on_next_tick();
         cx.notice(Notice::StateLost { shard: self.shard, reason });
     }
 
@@ -249,7 +249,7 @@ impl Machine {
     pub(crate) fn discard(&mut self, consensus: &mut Consensus) {
         self.lose_state(consensus);
         self.phase = Phase::Stateless;
-        self.receiver.request_state_at_once();
+        self.receiver.request_state_on_next_tick();
     }
 
     /// Has the replica's checkpoints deleted.
@@ -282,7 +282,7 @@ impl Machine {
     ///
     /// # Errors
     /// If the offer proves that this replica's log is not the group's.
-    pub(crate) fn offered(
+    pub(crate) fn handle_offer(
         &mut self,
         offer: Offer,
         consensus: &mut Consensus,
@@ -291,7 +291,7 @@ impl Machine {
         if self.is_quarantined() {
             return Ok(());
         }
-        self.receiver.offered(offer, &self.phase, &self.loads, consensus, cx)
+        self.receiver.handle_offer(offer, &self.phase, &self.loads, consensus, cx)
     }
 
     /// Each tick: requests again what a peer has not sent.

@@ -145,7 +145,7 @@ impl Machine {
     }
 
     /// Orders the state's memtables for scans, as far as the budget of bytes allows. Returns whether they are ordered.
-    pub(crate) fn order(&mut self, budget: &mut usize) -> bool {
+    pub(crate) fn sort_memtables(&mut self, budget: &mut usize) -> bool {
         let Phase::Live(state) = &mut self.phase else { return false };
         state.order(budget)
     }
@@ -188,7 +188,7 @@ impl Machine {
     }
 
     /// Whether a voter's state may be wrong: there is a dispute, or its last report contradicts this replica.
-    pub(crate) fn doubts(&self, voter: ReplicaId) -> bool {
+    pub(crate) fn is_suspect(&self, voter: ReplicaId) -> bool {
         self.is_disputed() || self.marks.is_contradicted_by(voter)
     }
 
@@ -230,7 +230,7 @@ impl Machine {
     /// checkpoint is requested.
     pub(crate) fn is_idle(&self, consensus: &Consensus, cx: &Context<'_>) -> bool {
         let has_applied_all = match &self.phase {
-            Phase::Live(state) => state.applied().0 >= consensus.handed_out(),
+            Phase::Live(state) => state.applied().0 >= consensus.applicable_index(),
             Phase::Quarantined(_) | Phase::Removed => false,
             Phase::Loading | Phase::Stateless => true,
         };
@@ -242,7 +242,7 @@ impl Machine {
     }
 
     /// If ticks would only count here: the number of ticks after which a checkpoint may be due. A turn with several
-    /// ticks counts as one, here and in [`Self::pass`].
+    /// ticks counts as one, here and in [`Self::advance_ticks`].
     pub(crate) fn quiesce(&self, consensus: &Consensus, cx: &Context<'_>) -> Option<u64> {
         let state = self.state()?;
         // A leader whose keys have deadlines looks for due ones at every tick.
@@ -261,9 +261,9 @@ impl Machine {
     }
 
     /// Counts ticks that passed while this was quiescent.
-    pub(crate) fn pass(&mut self, ticks: u64) {
-        self.checkpointing.pass(ticks);
-        self.marks.pass(ticks);
+    pub(crate) fn advance_ticks(&mut self, ticks: u64) {
+        self.checkpointing.advance_ticks(ticks);
+        self.marks.advance_ticks(ticks);
     }
 }
 
@@ -283,12 +283,12 @@ impl Machine {
     ) -> Result<DueKeys, StoreError> {
         let now = self.time(cx);
         let Phase::Live(state) = &mut self.phase else { return Ok(DueKeys::default()) };
-        state.due(tree, now, appended_bytes_max)
+        state.due_keys(tree, now, appended_bytes_max)
     }
 
     /// Whether the replica waits for the estimates of others, and must write no time meanwhile.
-    pub(crate) fn asks_for_time(&self) -> bool {
-        self.clock.is_asking(self.state())
+    pub(crate) fn awaits_time_estimates(&self) -> bool {
+        self.clock.awaits_estimates(self.state())
     }
 
     /// Each tick: exchanges estimates with the other replicas.
@@ -299,7 +299,7 @@ impl Machine {
     }
 
     /// Takes the estimate of another replica.
-    pub(crate) fn time_reported(
+    pub(crate) fn handle_time_report(
         &mut self,
         from: NodeId,
         report: TimeReport,

@@ -50,7 +50,7 @@ impl Offer {
             }
             // Any peer may answer a request for a state, so a mismatch proves nothing about the group's log. The state
             // is only useless here.
-            if validate::has_parted(consensus, manifest.index, manifest.term) {
+            if validate::has_diverged(consensus, manifest.index, manifest.term) {
                 return MessageAction::Refuse(MessageRefusal::OfferConflictsWithLog);
             }
             return MessageAction::Step;
@@ -64,6 +64,6 @@ impl Offer {
         if message.term < consensus.term() {
             return MessageAction::Refuse(MessageRefusal::OfferFromOldLeader);
         }
-        validate::judge(consensus, *from, message, map)
+        validate::check_message(consensus, *from, message, map)
     }
 }

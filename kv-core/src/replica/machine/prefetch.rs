@@ -65,7 +65,7 @@ impl Prefetcher {
     /// Gathers the records that the next entry lacks, and returns whether none is left. After a wait there may be more:
     /// a checkpoint may have taken some out of the memtables.
     #[inline]
-    pub(super) fn gather(
+    pub(super) fn prefetch(
         &mut self,
         commands: &[Command],
         state: &mut ShardState,
@@ -75,7 +75,7 @@ impl Prefetcher {
         // One record can name further ones: a topic's head names its groups, these name messages, and the sizes of
         // those decide how many more are dropped. So the search repeats until it finds nothing new.
         loop {
-            let may_name_more = state.lacking_records(commands, |key| self.keys.push((key, 0)))
+            let may_name_more = state.missing_records(commands, |key| self.keys.push((key, 0)))
                 && self.keys.iter().any(|(key, _)| !self.not_kept.contains(key));
             let has_all = self.advance(state, consensus, cx)?;
             if !(has_all && may_name_more) {
@@ -127,8 +127,8 @@ impl Prefetcher {
 
             // A lookup that keeps missing may wait for the disk. Otherwise a cache that keeps losing the record would
             // hold the entry up for ever.
-            let may_wait = misses >= KEY_MISSES_MAX && cx.budget.take_wait_of_shard();
-            match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| state.gather(tree, &key, bytes_max))? {
+            let may_wait = misses >= KEY_MISSES_MAX && cx.budget.take_shard_wait();
+            match Tree::attempt(cx.store, consensus.id(), may_wait, |tree| state.prefetch(tree, &key, bytes_max))? {
                 Ok(0) => {}
                 Ok(not_kept_bytes) => {
                     // No share bounds the records that are not kept, so the turn's budget bounds the work of reading
@@ -156,7 +156,7 @@ impl Prefetcher {
 
     fn fetch_ahead(&mut self, state: &ShardState, consensus: &Consensus, cx: &mut Context<'_>) {
         let next = state.applied().0.next();
-        let last = consensus.handed_out().min(LogIndex(next.0 + ENTRIES_AHEAD_MAX));
+        let last = consensus.applicable_index().min(LogIndex(next.0 + ENTRIES_AHEAD_MAX));
         self.fetched_ahead = self.fetched_ahead.max(next);
         while self.fetched_ahead < last && self.fetching.len() < FETCHES_MAX && cx.budget.may_apply() {
             self.fetched_ahead = self.fetched_ahead.next();
@@ -164,7 +164,7 @@ impl Prefetcher {
             let Some(entry) = entry else { continue };
             cx.budget.take_apply_bytes(entry.data.len());
             // A bad entry is reported when it is the next.
-            state.lacking_records(&decode_batch(&entry.data).unwrap_or_default(), |key| {
+            state.missing_records(&decode_batch(&entry.data).unwrap_or_default(), |key| {
                 point!(EntryFetchedAhead);
                 self.fetch(key, consensus, cx);
             });

@@ -110,7 +110,7 @@ impl SnapshotReceiver {
     }
 
     /// Has the next tick request a state from a peer.
-    pub(super) fn request_state_at_once(&mut self) {
+    pub(super) fn request_state_on_next_tick(&mut self) {
         self.stateless_ticks = 0;
     }
 
@@ -118,7 +118,7 @@ impl SnapshotReceiver {
     ///
     /// # Errors
     /// If the offer proves that this replica's log is not the group's.
-    pub(super) fn offered(
+    pub(super) fn handle_offer(
         &mut self,
         offer: Offer,
         phase: &Phase,
@@ -333,7 +333,7 @@ impl SnapshotReceiver {
         transfer.stage = Stage::Stepped;
 
         // The log went on while the files came: an entry that was committed meanwhile may differ from the snapshot.
-        match validate::judge(consensus, from, &message, cx.map) {
+        match validate::check_message(consensus, from, &message, cx.map) {
             MessageAction::Quarantine(reason) => {
                 self.drop_transfer(StreamEnd::Failed, cx);
                 return Err(Fault::BadLog(reason));
@@ -372,7 +372,7 @@ impl SnapshotReceiver {
         // handed it out.
         let fits = matches!(phase, Phase::Stateless)
             && consensus.log().boundary().index <= index
-            && index <= consensus.handed_out()
+            && index <= consensus.applicable_index()
             && consensus.log().term_at(index) == Some(term);
         if !fits {
             self.drop_transfer(StreamEnd::Failed, cx);
@@ -454,7 +454,7 @@ impl SnapshotReceiver {
             return;
         }
         self.stateless_ticks += 1;
-        let (at_least, at_most) = (consensus.log().boundary().index, consensus.handed_out());
+        let (at_least, at_most) = (consensus.log().boundary().index, consensus.applicable_index());
         // A new replica has no log that could go on from another's state. raft sends it a snapshot.
         if self.stateless_ticks % RESEND_TICKS != 1 || at_least == LogIndex(0) {
             return;

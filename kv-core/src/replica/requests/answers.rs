@@ -50,7 +50,7 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let Applied { index, term, commands, outcomes } = applied;
         if !self.topic_waits.is_idle() {
-            self.topic_waits.note_applied(&commands);
+            self.topic_waits.record_applied(&commands);
         }
 
         let Some(proposed) = self.proposals.take(index) else { return Ok(()) };
@@ -66,7 +66,7 @@ impl Requests {
 
         assert_eq!(proposed.waiting.len(), outcomes.len(), "index and term identify the entry that was proposed");
         if let [Command::BeginGeneration(_)] = commands[..] {
-            self.proposals.note_generation_applied();
+            self.proposals.record_generation_applied();
         }
         let token = Token { shard: self.shard, term, index };
         let token = machine.state().map_or(token, |state| flip_tag(state.header(), *cx.cluster, token));
@@ -78,15 +78,19 @@ impl Requests {
 
             let met = match outcome {
                 CommandOutcome::Stepped(_) => {
-                    machine.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
+                    machine
+                        .state()
+                        .inspect(|state| self.blocked.record_blocked_writer(command, &outcome, state, cx.steady));
                     Ok(None)
                 }
                 // The write has met a lock and changed nothing. It waits, and is proposed again when the lock is gone.
                 CommandOutcome::Locked => {
-                    machine.state().inspect(|state| self.blocked.note_held_up(command, &outcome, state, cx.steady));
+                    machine
+                        .state()
+                        .inspect(|state| self.blocked.record_blocked_writer(command, &outcome, state, cx.steady));
                     let state = machine.state().ok_or_else(|| not_serving(machine));
                     if let Err(error) =
-                        state.and_then(|state| self.blocked.hold_write(waiting, command, state, cx.settings))
+                        state.and_then(|state| self.blocked.block_write(waiting, command, state, cx.settings))
                     {
                         cx.reply(request, Err(error));
                     }
@@ -190,7 +194,7 @@ impl Requests {
 
     /// Lets a get wait for the fetch of its record.
     #[cold]
-    fn put_aside(&mut self, mut get: ColdGet, miss: CacheMiss, consensus: &Consensus, cx: &mut Context<'_>) {
+    fn wait_for_fetch(&mut self, mut get: ColdGet, miss: CacheMiss, consensus: &Consensus, cx: &mut Context<'_>) {
         point!(GetWaitedForAFetch);
         // Otherwise one turn could take on any number of large answers.
         cx.budget.take_answer_bytes(miss.record_bytes);
@@ -298,7 +302,7 @@ impl Requests {
             cx.reply(read.request, Err(error));
             return Ok(());
         }
-        if self.blocked.holds_up(read, age_micros, state, cx) {
+        if self.blocked.block_read_if_locked(read, age_micros, state, cx) {
             return Ok(());
         }
         self.answer_from(state, read, age_micros, (consensus, machine), cx)
@@ -338,13 +342,13 @@ impl Requests {
             Ok(()) => {
                 // A miss normally becomes a fetch, so that the loop does not wait for the disk. A read that keeps
                 // missing may wait, or a cache that keeps losing its record would hold it up for ever.
-                let may_wait = read.misses >= KEY_MISSES_MAX && cx.budget.take_wait_of_read();
+                let may_wait = read.misses >= KEY_MISSES_MAX && cx.budget.take_read_wait();
                 let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| state.stored(tree.caching(), key));
                 let stored = match found? {
                     Ok(stored) => stored,
                     Err(miss) => {
                         let get = ColdGet { read: read.clone(), index: state.applied().0, as_of: as_of(cx.now) };
-                        self.put_aside(get, *miss, consensus, cx);
+                        self.wait_for_fetch(get, *miss, consensus, cx);
                         return Ok(());
                     }
                 };
@@ -393,7 +397,7 @@ impl Requests {
     /// Whether requests wait for locks that are gone.
     #[inline]
     pub(crate) fn can_unblock(&self, machine: &Machine) -> bool {
-        self.blocked.has_freed(machine)
+        self.blocked.has_released_locks(machine)
     }
 
     /// Answers the reads whose locks are gone, and queues such writes again.
@@ -408,14 +412,14 @@ impl Requests {
     ) -> Result<(), StoreError> {
         let Some(state) = machine.state() else { return Ok(()) };
         let mut answered = Ok(());
-        for lock in self.blocked.freed(machine).collect::<Vec<_>>() {
+        for lock in self.blocked.released_locks(machine).collect::<Vec<_>>() {
             let (reads, writes) = self.blocked.take(lock);
             writes.into_iter().for_each(|queued| self.proposals.queue(queued));
             for blocked in reads {
                 // A read of a range may meet several older locks, one after the other. After a failure of the key index
                 // the remaining reads go back too, for the state that is loaded next.
                 if let Some(lock) = blocked.next_lock(state).or(answered.is_err().then_some(lock)) {
-                    self.blocked.wait_again(blocked, lock, state);
+                    self.blocked.requeue_read(blocked, lock, state);
                     continue;
                 }
 
@@ -428,7 +432,7 @@ impl Requests {
 
                 answered = self.answer_from(state, &blocked.read, age_micros, (consensus, machine), cx);
                 if answered.is_err() {
-                    self.blocked.wait_again(blocked, lock, state);
+                    self.blocked.requeue_read(blocked, lock, state);
                 }
             }
         }

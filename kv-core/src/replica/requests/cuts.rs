@@ -3,7 +3,7 @@
 use super::{
     ConfirmationId, Requests,
     backups::check_open,
-    refusals::{check_leading, elsewhere},
+    refusals::{check_leading, with_redirect},
 };
 use crate::{
     model::{
@@ -26,7 +26,7 @@ pub(crate) fn check_snapshot(
     match machine.state().zip(position) {
         Some((state, position)) if !state.header().has_position(position) => {
             let error = Error::not_applied(ErrorKind::NotLeader, "the keys are not in this shard's arc");
-            Err(elsewhere(error, state, position, consensus, cx))
+            Err(with_redirect(error, state, position, consensus, cx))
         }
         _ => Ok(()),
     }

@@ -115,9 +115,9 @@ impl Requests {
     }
 
     /// Counts ticks that passed while no request waited.
-    pub(crate) fn pass(&mut self, ticks: u64) {
-        self.reads.pass(ticks);
-        self.ranges.watches.pass(ticks);
+    pub(crate) fn advance_ticks(&mut self, ticks: u64) {
+        self.reads.advance_ticks(ticks);
+        self.ranges.watches.advance_ticks(ticks);
     }
 
     /// One tick of the logical clock: requests whose deadline has passed are answered, and rounds and probes without an
@@ -142,9 +142,9 @@ impl Requests {
         self.ranges.watches.is_announced = false;
         if change.is_new_role_or_term {
             // A round proves a leadership only in its own term, so the reads in it wait for a new one.
-            self.reads.start_again();
+            self.reads.reset_rounds();
             if change.led_before {
-                self.give_up_proposals(consensus, cx);
+                self.abandon_proposals(consensus, cx);
             }
         }
         if change.leads {
@@ -179,7 +179,7 @@ impl Requests {
                 Waiter::Probe { .. } | Waiter::Internal(_) => {}
             }
         }
-        self.reads.forget_probes();
+        self.reads.clear_probes();
 
         requests.extend(self.topic_waits.take_all());
         for request in requests {
@@ -304,7 +304,7 @@ impl Requests {
     /// The state was loaded at an index that this replica has not applied: the outcomes of the commands up to there
     /// will never be known here.
     pub(crate) fn state_loaded(&mut self, index: LogIndex, cx: &mut Context<'_>) {
-        self.proposals.give_up_to(index, cx);
+        self.proposals.abandon_up_to(index, cx);
     }
 }
 
@@ -323,7 +323,7 @@ impl Requests {
             self.proposals.propose(consensus, machine, cx);
         }
         if consensus.leads() {
-            self.ranges.watches.tell_commit(consensus);
+            self.ranges.watches.broadcast_commit(consensus);
             self.reads.begin_round(self.proposals.acknowledged_up_to(), consensus, cx);
         } else if self.needs_probe(cx.now) {
             self.probe(consensus, cx);
@@ -337,8 +337,8 @@ impl Requests {
     }
 
     /// Answers the proposed commands as unknown, since this replica leads no more.
-    pub(crate) fn give_up_proposals(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        self.proposals.give_up_all(consensus, cx);
+    pub(crate) fn abandon_proposals(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
+        self.proposals.abandon_all(consensus, cx);
     }
 
     /// Whether reads wait, and a round may be begun for them.
@@ -362,7 +362,7 @@ impl Requests {
 
     /// Whether reads or watches need a newer proof of this follower's state.
     fn needs_probe(&self, now: Time) -> bool {
-        !self.reads.follower.waiting.is_empty() || self.ranges.watches.need_a_probe(self.reads.fresh_as_of, now)
+        !self.reads.follower.waiting.is_empty() || self.ranges.watches.needs_probe(self.reads.fresh_as_of, now)
     }
 
     fn can_probe(&self, consensus: &Consensus) -> bool {
@@ -381,11 +381,11 @@ impl Requests {
     #[inline]
     pub(crate) fn has_message_for_watches(&self, consensus: &Consensus) -> bool {
         let watches = &self.ranges.watches;
-        watches.has_untold_commit(consensus) || (watches.is_unannounced() && self.can_probe(consensus))
+        watches.has_unsent_commit(consensus) || (watches.is_unannounced() && self.can_probe(consensus))
     }
 
     /// Takes another replica's request for a current index.
-    pub(crate) fn probed(
+    pub(crate) fn handle_probe(
         &mut self,
         from: NodeId,
         probe: u64,
@@ -397,9 +397,9 @@ impl Requests {
             point!(ProbeRefused);
             cx.send(from, PeerMessage::ReadProbeAnswer { shard: self.shard, probe, index: None });
         } else if is_watched {
-            self.ranges.watches.follower_is_watched();
+            self.ranges.watches.record_watched_follower();
         } else {
-            self.ranges.watches.follower_probes();
+            self.ranges.watches.record_follower_probe();
         }
     }
 

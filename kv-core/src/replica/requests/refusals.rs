@@ -88,7 +88,7 @@ pub(super) fn check_extended(
             "the nodes have not agreed yet that they all can do this; all must run, with a version that can",
             LEVEL_RETRY_MS,
         )
-    } else if needs_time && (state.applied().1 != consensus.term() || machine.asks_for_time()) {
+    } else if needs_time && (state.applied().1 != consensus.term() || machine.awaits_time_estimates()) {
         ("the shard's new leader is catching up", NEXT_COMMIT_RETRY_MS)
     } else {
         return Ok(());
@@ -118,11 +118,11 @@ pub(super) fn check_row(
     } else {
         return Ok(());
     };
-    Err(elsewhere(Error::not_applied(kind, why), state, ring::position(key.as_bytes()), consensus, cx))
+    Err(with_redirect(Error::not_applied(kind, why), state, ring::position(key.as_bytes()), consensus, cx))
 }
 
 /// Adds to a refusal where a position may be found. The map may not name yet the shard that it belongs to.
-pub(super) fn elsewhere(
+pub(super) fn with_redirect(
     error: Error,
     state: &ShardState,
     position: Position,

@@ -104,7 +104,7 @@ impl TopicWaits {
 
     /// Notes the partitions of the commands that were just applied.
     #[inline(never)]
-    pub(super) fn note_applied(&mut self, commands: &[Command]) {
+    pub(super) fn record_applied(&mut self, commands: &[Command]) {
         // A split may have given any of the partitions to the child.
         if commands.iter().any(|command| matches!(command, Command::Split(_))) {
             self.changed.extend(self.lines.keys().cloned());
@@ -115,7 +115,7 @@ impl TopicWaits {
         let expired = due.filter_map(|(_, key)| Some(Partition::of_key(key.as_bytes())?.0));
         self.changed.extend(expired.filter(|partition| self.lines.contains_key(partition)));
 
-        for command in commands.iter().filter_map(Command::on_topic) {
+        for command in commands.iter().filter_map(Command::topic_command) {
             let Some(lines) = self.lines.get_mut(&command.partition) else { continue };
             self.changed.insert(command.partition.clone());
             if let TopicAction::Claim { group, count, .. } = &command.action
@@ -187,7 +187,7 @@ impl TopicWaits {
                 }
 
                 let look = |tree: &Tree<'_>| {
-                    state.look(tree, |lookup| awaited.availability(partition, *topic_id, moment, lookup))
+                    state.with_lookup(tree, |lookup| awaited.availability(partition, *topic_id, moment, lookup))
                 };
                 match Tree::attempt(cx.store, consensus.id(), false, look)? {
                     Ok(availability) => {
@@ -198,7 +198,7 @@ impl TopicWaits {
                         if let Awaited::Offset(from) = *awaited
                             && ready > 0
                             && line.waiters.iter().any(|waiter| waiter.last_hash.is_some())
-                            && let Some(tail) = tail_at_hand(partition, *topic_id, from, consensus, machine, cx)?
+                            && let Some(tail) = tail_if_available(partition, *topic_id, from, consensus, machine, cx)?
                         {
                             self.count -= line.deliver(&tail, cx);
                         }
@@ -227,7 +227,7 @@ impl TopicWaits {
 }
 
 /// The tail of a partition, unless a get of one of its keys would be refused, or wait for a lock or the disk.
-fn tail_at_hand(
+fn tail_if_available(
     partition: &Partition,
     topic_id: u64,
     from: u64,
@@ -241,7 +241,7 @@ fn tail_at_hand(
     let mut is_locked = false;
     let mut read_bytes = 0;
     let found = Tree::attempt(cx.store, consensus.id(), false, |tree| {
-        state.look(tree, |lookup| {
+        state.with_lookup(tree, |lookup| {
             Tail::read(partition, topic_id, from, &mut |key| {
                 is_locked |= state.lock_of(key).is_some();
                 lookup(key).inspect(|entry| read_bytes += entry.value.as_bytes().len())

@@ -7,7 +7,7 @@
 //! to route calls of clients without a map.
 //!
 //! Time and randomness are arguments of each call. The caller provides the connections, the timer of the deadline, and
-//! the refresh of the map ([`Router::map_wanted`], [`Router::doubts_map`]).
+//! the refresh of the map ([`Router::map_wanted`], [`Router::has_conflicting_map`]).
 
 use std::collections::BTreeMap;
 
@@ -125,7 +125,7 @@ impl Router {
     }
 
     /// Whether the map is missing or known to be stale. Then the caller should fetch one from any node. Stays `true`
-    /// until [`Router::take_map`].
+    /// until [`Router::update_map`].
     #[must_use]
     pub fn map_wanted(&self) -> bool {
         self.map_wanted
@@ -135,7 +135,7 @@ impl Router {
     ///
     /// # Errors
     /// If the map is invalid. Nothing is changed then.
-    pub fn take_map(&mut self, map: &ShardMap) -> Result<bool, MapError> {
+    pub fn update_map(&mut self, map: &ShardMap) -> Result<bool, MapError> {
         let taken = match &mut self.map {
             Some(own) => own.take_map(map)?,
             None => {
@@ -165,22 +165,22 @@ impl Router {
     /// # Errors
     /// If the map is invalid. It is not taken then.
     pub fn handle_map_response(&mut self, node: NodeId, map: &ShardMap, now: Time) -> Result<bool, MapError> {
-        let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.take_map(map) };
+        let Some(own) = self.map.as_ref().map(CheckedMap::map) else { return self.update_map(map) };
         if map.version > own.version {
             // A node that joined after the copy was made may still run, with the map that was dropped.
             let is_left_over = own.node(node).is_none() && self.dropped == Some(restore::fingerprint(map));
-            return if is_left_over { Ok(false) } else { self.take_map(map) };
+            return if is_left_over { Ok(false) } else { self.update_map(map) };
         }
 
         self.map_wanted = false;
-        if !self.witnesses.outvote(own, node, map, now) {
+        if !self.witnesses.detect_restore(own, node, map, now) {
             return Ok(false);
         }
 
         // The cluster was restored, so the known leaders and the health of the nodes are void too. The router begins
         // anew.
         let mut restored = Self { restores: self.restores + 1, dropped: Some(self.witnesses.own), ..Self::default() };
-        restored.take_map(map)?;
+        restored.update_map(map)?;
         restored.zone = self.zone.take();
         *self = restored;
         Ok(true)
@@ -189,8 +189,8 @@ impl Router {
     /// Whether a node has lately told a map that is neither the router's nor newer. Then the caller should keep asking
     /// all nodes for whole maps.
     #[must_use]
-    pub fn doubts_map(&self, now: Time) -> bool {
-        self.witnesses.have_doubts(now)
+    pub fn has_conflicting_map(&self, now: Time) -> bool {
+        self.witnesses.has_recent_mismatch(now)
     }
 
     /// How often the router has dropped its map. A session must not be used once this has grown since it was opened,
@@ -204,13 +204,13 @@ impl Router {
     ///
     /// # Errors
     /// If they don't apply to the known map. Then the caller must fetch a whole map.
-    pub fn take_changes(&mut self, changes: &MapChanges) -> Result<bool, MapError> {
+    pub fn apply_changes(&mut self, changes: &MapChanges) -> Result<bool, MapError> {
         if self.map.is_some() && changes.changed.version <= self.map_version() {
             self.map_wanted = false;
             return Ok(false);
         }
         let map = self.map.as_ref().and_then(|own| own.with_changes(changes));
-        self.take_map(&map.ok_or(MapError("its changes are those of another map"))?)
+        self.update_map(&map.ok_or(MapError("its changes are those of another map"))?)
     }
 
     /// Puts the known leaders into the order of the map's rows, and forgets those that the map does not have.
@@ -296,13 +296,13 @@ impl Router {
     }
 
     /// Records whether a node accepted an operation, or refused it as overloaded.
-    fn node_took(&mut self, node: NodeId, overloaded: bool, now: Time) {
+    fn record_admission(&mut self, node: NodeId, overloaded: bool, now: Time) {
         self.throttles.entry(node).or_default().answered(overloaded, now);
     }
 
     /// Whether an operation must be held back, because the node refuses too many.
-    fn holds_back(&mut self, node: NodeId, now: Time, random: u64) -> bool {
-        let holds_back = self.throttles.get_mut(&node).is_some_and(|throttle| throttle.holds_back(now, random));
+    fn should_throttle(&mut self, node: NodeId, now: Time, random: u64) -> bool {
+        let holds_back = self.throttles.get_mut(&node).is_some_and(|throttle| throttle.should_throttle(now, random));
         point!(OperationHeldBack if holds_back);
         holds_back
     }
@@ -320,7 +320,7 @@ impl Router {
         leader
     }
 
-    fn take_leader(&mut self, shard: ShardId, node: NodeId) {
+    fn record_leader(&mut self, shard: ShardId, node: NodeId) {
         if let Some(index) = self.map.as_ref().and_then(|map| map.node(node).and(map.row_index(shard))) {
             self.set_leader(index, Some(node));
         } else {
@@ -329,7 +329,7 @@ impl Router {
         }
     }
 
-    fn forget_leader(&mut self, shard: ShardId, node: NodeId) {
+    fn clear_leader(&mut self, shard: ShardId, node: NodeId) {
         if let Some(index) = self.map.as_ref().and_then(|map| map.row_index(shard))
             && self.leaders[index].1 == Some(node)
         {
@@ -342,7 +342,7 @@ impl Router {
         let Some(row) = self.row(Destination::Shard(shard)) else { return };
         let next = row.replicas.iter().map(|place| place.node).skip_while(|other| *other != node).nth(1);
         if let (None, Some(next)) = (self.leader(shard), next) {
-            self.take_leader(shard, next);
+            self.record_leader(shard, next);
         }
     }
 
@@ -355,7 +355,7 @@ impl Router {
     }
 
     /// Takes a row from a refusal. Returns whether it was newer than the known one.
-    fn take_row(&mut self, row: &ShardRow) -> bool {
+    fn update_row(&mut self, row: &ShardRow) -> bool {
         let Some(map) = &mut self.map else { return false };
         let old_arc = map.row(row.shard).and_then(|old| old.arc);
         match map.take_row(row) {

@@ -45,22 +45,22 @@ impl RestoreDetector {
 
     /// Notes that a node has told a map that is not newer than the router's `own`. Returns whether it must replace
     /// that.
-    pub(super) fn outvote(&mut self, own: &ShardMap, node: NodeId, map: &ShardMap, now: Time) -> bool {
+    pub(super) fn detect_restore(&mut self, own: &ShardMap, node: NodeId, map: &ShardMap, now: Time) -> bool {
         let told = fingerprint(map);
-        self.note(node, told, now);
+        self.record(node, told, now);
         // The copy may have far fewer nodes than the cluster had at last. Those that it lacks are silent then.
         let is_backed = self.answers.values().any(|answer| answer.fingerprint == self.own);
-        told != self.own && (self.most_tell(own, told) || (!is_backed && self.most_tell(map, told)))
+        told != self.own && (self.majority_reports(own, told) || (!is_backed && self.majority_reports(map, told)))
     }
 
     /// Whether a node has lately told another map than the router's.
-    pub(super) fn have_doubts(&self, now: Time) -> bool {
+    pub(super) fn has_recent_mismatch(&self, now: Time) -> bool {
         self.answers
             .values()
             .any(|answer| answer.fingerprint != self.own && now.micros_since(answer.last) < DISSENT_MICROS_MAX)
     }
 
-    fn note(&mut self, node: NodeId, fingerprint: u64, now: Time) {
+    fn record(&mut self, node: NodeId, fingerprint: u64, now: Time) {
         self.answers.retain(|_, answer| now.micros_since(answer.last) < DISSENT_MICROS_MAX);
         // A node that changes its answer may only be catching up, so its time begins again.
         let same = self.answers.get(&node).filter(|answer| answer.fingerprint == fingerprint);
@@ -69,7 +69,7 @@ impl RestoreDetector {
     }
 
     /// Whether most nodes of a map have kept telling the map with this fingerprint.
-    fn most_tell(&self, of: &ShardMap, fingerprint: u64) -> bool {
+    fn majority_reports(&self, of: &ShardMap, fingerprint: u64) -> bool {
         let answers = of.nodes.iter().filter_map(|node| self.answers.get(&node.node));
         let lasts = |answer: &&ReportedMap| answer.last.micros_since(answer.first) >= DISSENT_MICROS_MIN;
         answers.filter(|answer| answer.fingerprint == fingerprint).filter(lasts).count() > of.nodes.len() / 2
@@ -107,12 +107,12 @@ mod tests {
 
     fn router(map: &ShardMap) -> Router {
         let mut router = Router::new();
-        router.take_map(map).unwrap();
+        router.update_map(map).unwrap();
         router
     }
 
     /// Whether the map is taken when these nodes tell it in this second.
-    fn tell(router: &mut Router, nodes: &[u64], map: &ShardMap, second: u64) -> bool {
+    fn report(router: &mut Router, nodes: &[u64], map: &ShardMap, second: u64) -> bool {
         let taken = nodes
             .iter()
             .filter(|node| router.handle_map_response(NodeId(**node), map, Time(second * 1_000_000)).unwrap());
@@ -123,11 +123,14 @@ mod tests {
     fn a_majority_that_keeps_telling_another_map_is_believed() {
         for restored in [map(5, 3, 2), map(9, 3, 2)] {
             let mut router = router(&map(9, 3, 4));
-            assert!(!tell(&mut router, &[1, 2], &restored, 0));
-            assert!(router.doubts_map(Time(0)));
-            assert!(!tell(&mut router, &[1], &restored, 1));
-            assert!(tell(&mut router, &[2], &restored, 1));
-            assert_eq!((router.map(), router.restores(), router.doubts_map(Time(0))), (Some(&restored), 1, false));
+            assert!(!report(&mut router, &[1, 2], &restored, 0));
+            assert!(router.has_conflicting_map(Time(0)));
+            assert!(!report(&mut router, &[1], &restored, 1));
+            assert!(report(&mut router, &[2], &restored, 1));
+            assert_eq!(
+                (router.map(), router.restores(), router.has_conflicting_map(Time(0))),
+                (Some(&restored), 1, false)
+            );
         }
     }
 
@@ -136,12 +139,12 @@ mod tests {
         let own = map(9, 3, 4);
         let older = map(8, 3, 4);
         let mut router = router(&own);
-        assert!(!tell(&mut router, &[1, 2], &older, 0), "a majority, for a moment");
-        assert!(!tell(&mut router, &[2, 3], &own, 1));
-        assert!((1..9).all(|second| !tell(&mut router, &[1], &older, second)), "one node, for long");
-        assert!((9..12).all(|second| !tell(&mut router, &[1], &map(1, 1, 4), second)), "a lone founder");
-        assert!(!tell(&mut router, &[1], &own, 12));
-        assert!(!router.doubts_map(Time(12_000_000)));
+        assert!(!report(&mut router, &[1, 2], &older, 0), "a majority, for a moment");
+        assert!(!report(&mut router, &[2, 3], &own, 1));
+        assert!((1..9).all(|second| !report(&mut router, &[1], &older, second)), "one node, for long");
+        assert!((9..12).all(|second| !report(&mut router, &[1], &map(1, 1, 4), second)), "a lone founder");
+        assert!(!report(&mut router, &[1], &own, 12));
+        assert!(!router.has_conflicting_map(Time(12_000_000)));
         assert_eq!(router.restores(), 0);
     }
 
@@ -150,10 +153,10 @@ mod tests {
         let lost = map(9, 5, 4);
         let restored = map(2, 1, 4);
         let mut router = router(&lost);
-        assert!(!tell(&mut router, &[1], &restored, 0));
-        assert!(tell(&mut router, &[1], &restored, 1));
-        assert!(!tell(&mut router, &[5], &lost, 2));
-        assert!(tell(&mut router, &[1], &map(3, 1, 4), 2));
+        assert!(!report(&mut router, &[1], &restored, 0));
+        assert!(report(&mut router, &[1], &restored, 1));
+        assert!(!report(&mut router, &[5], &lost, 2));
+        assert!(report(&mut router, &[1], &map(3, 1, 4), 2));
     }
 
     #[test]

@@ -27,14 +27,14 @@ pub(super) struct Throttle {
 impl Throttle {
     /// Records an answer of the node.
     pub(super) fn answered(&mut self, overloaded: bool, now: Time) {
-        self.age(now);
+        self.decay(now);
         self.meant = self.meant.saturating_add(1);
         self.taken = self.taken.saturating_add(u32::from(!overloaded));
     }
 
     /// Whether to hold the next operation back.
-    pub(super) fn holds_back(&mut self, now: Time, random: u64) -> bool {
-        self.age(now);
+    pub(super) fn should_throttle(&mut self, now: Time, random: u64) -> bool {
+        self.decay(now);
         let beyond = self.meant.saturating_sub(self.taken.saturating_mul(TIMES));
         let holds = (random >> 32) % u64::from(self.meant.saturating_add(SLACK)) < u64::from(beyond);
         // An operation that is held back counts like a refused one.
@@ -42,7 +42,7 @@ impl Throttle {
         holds
     }
 
-    fn age(&mut self, now: Time) {
+    fn decay(&mut self, now: Time) {
         let halvings = now.micros_since(self.since) / HALVED_MICROS;
         if halvings > 0 {
             let by = u32::try_from(halvings).unwrap_or(u32::MAX);
@@ -68,7 +68,7 @@ mod tests {
             sent = 0;
             for operation in 0..10_000_u64 {
                 random = random.wrapping_mul(0x5851_f42d_4c95_7f2d).wrapping_add(operation | 1);
-                if !throttle.holds_back(now, random) {
+                if !throttle.should_throttle(now, random) {
                     sent += 1;
                     throttle.answered(left == 0, now);
                     left = left.saturating_sub(1);

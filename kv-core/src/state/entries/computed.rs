@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use super::writer::{Writer, find, look};
+use super::writer::{Writer, find_granted, with_lookup};
 use crate::{
     model::{
         command::{
@@ -84,7 +84,7 @@ impl Writer<'_> {
         let mut sums = Vec::new();
         let mut revisions = vec![Revision(0); transaction.increments.len()];
         for ((key, by), revision) in transaction.increments.iter().zip(&mut revisions) {
-            if let Some(lock) = find(granted, key) {
+            if let Some(lock) = find_granted(granted, key) {
                 *revision = lock.revision;
                 continue;
             }
@@ -99,7 +99,7 @@ impl Writer<'_> {
         if let Some(command) = &transaction.topic {
             let moment = self.header.moment();
             let mut head_bytes = 0;
-            let plan = self.look(|lookup| {
+            let plan = self.with_lookup(|lookup| {
                 command.plan(moment, &mut |key| {
                     let entry = lookup(key)?;
                     if key == command.partition.head() {
@@ -127,17 +127,17 @@ impl Writer<'_> {
     }
 
     /// Does what follows from keys of topics that have expired.
-    pub(crate) fn note_expired(&mut self, expired: BTreeMap<Partition, Vec<ExpiredKey>>) -> Result<(), StoreError> {
+    pub(crate) fn handle_expired(&mut self, expired: BTreeMap<Partition, Vec<ExpiredKey>>) -> Result<(), StoreError> {
         for (partition, keys) in expired {
             let moment = self.header.moment();
-            let writes = self.look(|lookup| after_expiry(&partition, &keys, moment, lookup))?;
+            let writes = self.with_lookup(|lookup| after_expiry(&partition, &keys, moment, lookup))?;
             writes.into_iter().try_for_each(|write| self.write_planned(write))?;
         }
         Ok(())
     }
 
-    fn look<T>(&self, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
-        look(self.memtables, self.tree, rule)
+    fn with_lookup<T>(&self, rule: impl FnOnce(Lookup<'_>) -> T) -> Result<T, StoreError> {
+        with_lookup(self.memtables, self.tree, rule)
     }
 
     fn write_planned(&mut self, write: PlannedWrite) -> Result<(), StoreError> {

@@ -58,7 +58,7 @@ impl Deadlines {
     }
 
     /// Whether the leader has to note the time in the log.
-    pub(crate) fn is_note_due(&self, header: &StateHeader, now: LogTime) -> bool {
+    pub(crate) fn is_time_record_due(&self, header: &StateHeader, now: LogTime) -> bool {
         let passed = self.backlogs.iter().flatten().map(|backlog| &backlog.first_row);
         let Some(first) = passed.chain(&self.first_row).min() else { return false };
         let left = deadline_of_key(first).map_or(u64::MAX, |(deadline, _)| deadline.0.saturating_sub(now.0));

@@ -69,7 +69,7 @@ impl BacklogKind {
     /// The kind of a key, and whether a lock keeps it from expiring.
     fn of(key: &Key, locks: &Locks, level: Level) -> (Self, bool) {
         // The kind must not depend on the level, or a raise would hide a row from its backlog.
-        let Some((partition, _)) = ExpiredKey::concerns(key, Level::NEWEST) else {
+        let Some((partition, _)) = ExpiredKey::classify(key, Level::NEWEST) else {
             return (Self::Ordinary, locks.of(key).is_some());
         };
         let kind = if ExpiredKey::appended_bytes(key) > 0 { Self::DelayedMessage } else { Self::OfTopic };
@@ -162,7 +162,7 @@ impl Deadlines {
         // The first row may be gone long before its deadline. So before the leader notes the time for that row, the
         // search checks that it is still there.
         let now = search.now;
-        let is_doubted = self.is_note_due(search.header, now);
+        let is_doubted = self.is_time_record_due(search.header, now);
 
         let mut share = ExpiryShare::new(count_max, SEARCH_BYTES_MAX);
         let mut next = self.first_row.clone();
@@ -173,7 +173,7 @@ impl Deadlines {
             for (deadline, key) in page.rows {
                 let (kind, is_locked) = BacklogKind::of(&key, search.locks, search.header.level);
                 if deadline <= now && (kind != BacklogKind::Ordinary || is_locked) {
-                    self.pass(kind, deadline, &key);
+                    self.extend_backlog(kind, deadline, &key);
                     continue;
                 }
 
@@ -197,7 +197,7 @@ impl Deadlines {
     }
 
     /// Widens a backlog to this row.
-    fn pass(&mut self, kind: BacklogKind, deadline: LogTime, key: &Key) {
+    fn extend_backlog(&mut self, kind: BacklogKind, deadline: LogTime, key: &Key) {
         let mut wider = Backlog { first_row: deadline_key(deadline, key), last_deadline: deadline };
         if let Some(old) = self.backlogs[kind as usize].take() {
             wider.first_row = wider.first_row.min(old.first_row);

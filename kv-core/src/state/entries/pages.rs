@@ -71,7 +71,7 @@ pub(crate) fn page(
             if !arc.contains(ring::position(&key[1..])) {
                 continue;
             }
-            let found = found(key.slice(1..), record, request.scan.keys_only, now)?;
+            let found = decode_found(key.slice(1..), record, request.scan.keys_only, now)?;
 
             // An entry that is too large ends the page before it, so `next` leads to that entry again.
             if request.entry_bytes_max.is_some_and(|bytes_max| found.bytes() > bytes_max) {
@@ -189,7 +189,7 @@ fn passed_gap(span: &Span<'_>, first_live: Option<Bytes>, last: Option<&Bytes>, 
     Gap { from, to, tombstones }
 }
 
-fn found(key: Bytes, record: Bytes, keys_only: bool, now: LogTime) -> Result<Found, StoreError> {
+fn decode_found(key: Bytes, record: Bytes, keys_only: bool, now: LogTime) -> Result<Found, StoreError> {
     let key = Key::new(key).map_err(|error| StoreError(error.to_string()))?;
     let mut stored = decode_record(record).map_err(|error| StoreError(error.to_string()))?;
     if keys_only {

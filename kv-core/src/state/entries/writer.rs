@@ -71,7 +71,7 @@ fn deadline_after(ttl: Ttl, now: LogTime) -> LogTime {
 }
 
 /// Runs a rule of topics on the entries. If a lookup fails, the rule sees absent keys, and its result is dropped.
-pub(crate) fn look<T>(
+pub(crate) fn with_lookup<T>(
     memtables: &Memtables,
     tree: &Tree<'_>,
     rule: impl FnOnce(Lookup<'_>) -> T,
@@ -155,7 +155,7 @@ impl Writer<'_> {
         granted: &[GrantedLock],
     ) -> Result<Option<(usize, Revision)>, StoreError> {
         let required = transaction.requirements.iter().enumerate();
-        for (requirement, (key, revision)) in required.filter(|(_, (key, _))| find(granted, key).is_none()) {
+        for (requirement, (key, revision)) in required.filter(|(_, (key, _))| find_granted(granted, key).is_none()) {
             let current = revision_of(self.read(key)?.as_ref());
             if current != *revision {
                 return Ok(Some((requirement, current)));
@@ -178,7 +178,7 @@ impl Writer<'_> {
         // The reads come before all writes, so they return the old values, and `TooLarge` leaves nothing written.
         let mut reads = Vec::with_capacity(transaction.reads.len());
         for key in &transaction.reads {
-            let entry = match find(granted, key) {
+            let entry = match find_granted(granted, key) {
                 Some(lock) => lock.entry.clone(),
                 None => self.read(key)?.map(|stored| stored.entry),
             };
@@ -200,7 +200,7 @@ impl Writer<'_> {
         let mut revisions = Vec::with_capacity(transaction.mutations.len());
         for mutation in &transaction.mutations {
             // The shard that holds the lock does this write, at the revision that the lock has drawn.
-            if let Some(lock) = find(granted, &mutation.key) {
+            if let Some(lock) = find_granted(granted, &mutation.key) {
                 revisions.push(if lock.is_written { lock.revision } else { Revision(0) });
                 continue;
             }
@@ -300,6 +300,6 @@ fn revision_of(stored: Option<&StoredEntry>) -> Revision {
     stored.map_or(Revision(0), |stored| stored.entry.revision)
 }
 
-pub(super) fn find<'a>(granted: &'a [GrantedLock], key: &Key) -> Option<&'a GrantedLock> {
+pub(super) fn find_granted<'a>(granted: &'a [GrantedLock], key: &Key) -> Option<&'a GrantedLock> {
     granted.binary_search_by(|granted| granted.key.cmp(key)).ok().map(|at| &granted[at])
 }

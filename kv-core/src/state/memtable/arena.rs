@@ -105,7 +105,7 @@ impl Arena {
     }
 
     /// The part of those bytes that long values take.
-    pub(super) fn long_bytes(&self) -> usize {
+    pub(super) fn large_value_bytes(&self) -> usize {
         self.bytes - self.chunks.iter().map(|chunk| chunk.len()).sum::<usize>()
     }
 
@@ -194,7 +194,7 @@ impl Arena {
     /// The next record from this point on, in the order in which they were added; moves the point behind it. A record
     /// that has moved comes again, and its old place still has its key.
     pub(crate) fn next_added(&self, point: &mut ArenaCursor) -> Option<RecordOffset> {
-        if !self.has_behind(*point) {
+        if !self.has_records_after(*point) {
             return None;
         }
         if point.offset == self.chunks[point.chunk].len() {
@@ -207,7 +207,7 @@ impl Arena {
     }
 
     /// Whether records were added behind this point.
-    pub(crate) fn has_behind(&self, point: ArenaCursor) -> bool {
+    pub(crate) fn has_records_after(&self, point: ArenaCursor) -> bool {
         self.chunks.last().is_some_and(|last| point.chunk + 1 < self.chunks.len() || point.offset < last.len())
     }
 

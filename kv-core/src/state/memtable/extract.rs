@@ -65,7 +65,7 @@ impl RangeExtractor {
                 }
                 *budget = budget.saturating_sub(cost);
             }
-            if table.records.has_behind(*point) {
+            if table.records.has_records_after(*point) {
                 return false;
             }
         }

@@ -26,7 +26,7 @@ pub(crate) struct KeyOrder {
 impl KeyOrder {
     /// Whether it has all keys of its memtable.
     pub(crate) fn is_complete(&self, table: &Memtable) -> bool {
-        !table.records.has_behind(self.end)
+        !table.records.has_records_after(self.end)
     }
 
     /// Fills the last run, or a new one, with records that are missing. Returns the length of that run.
@@ -69,7 +69,7 @@ impl<'a> MergedKeys<'a> {
     }
 
     /// Goes behind a key, if it is the next. Returns whether it was.
-    pub(crate) fn pass(&mut self, key: &[u8]) -> bool {
+    pub(crate) fn skip_key(&mut self, key: &[u8]) -> bool {
         let is_next = self.peek() == Some(key);
         while self.peek() == Some(key)
             && let Some(run) = self.0.pop()
@@ -137,7 +137,7 @@ mod tests {
             }
             let span = Span { from: &[from], to: &[to], reverse, count_max: 1, bytes_max: 1, shares_buffers: false };
             let mut keys = MergedKeys::new([(&table, &order)].into_iter(), &span);
-            let mut found: Vec<u8> = std::iter::from_fn(|| keys.peek().filter(|key| keys.pass(key)).map(|key| key[0])).collect();
+            let mut found: Vec<u8> = std::iter::from_fn(|| keys.peek().filter(|key| keys.skip_key(key)).map(|key| key[0])).collect();
             if reverse {
                 found.reverse();
             }

@@ -134,7 +134,7 @@ impl Memtable {
 
         // One of a few long values among many short ones must not pass for hundreds.
         let [short, long] = sums.map(|sum| sum.saturating_mul(self.count) / self.count.clamp(1, samples));
-        short + long.min(self.records.long_bytes())
+        short + long.min(self.records.large_value_bytes())
     }
 
     /// The places of its records, ascending by key, for [`Memtable::record`].

@@ -105,21 +105,21 @@ impl Memtables {
     }
 
     pub(crate) fn get(&self, tree: &Tree<'_>, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.changed(key).map_or_else(|| self.gathered.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
+        self.get_changed(key).map_or_else(|| self.gathered.get(key).cloned().map_or_else(|| tree.get(key), Ok), Ok)
     }
 
     /// The result of a lookup of this key, if that ends before the tree.
-    pub(crate) fn known(&self, key: &[u8]) -> Option<Option<Bytes>> {
-        self.changed(key).or_else(|| self.gathered.get(key).cloned())
+    pub(crate) fn get_in_memory(&self, key: &[u8]) -> Option<Option<Bytes>> {
+        self.get_changed(key).or_else(|| self.gathered.get(key).cloned())
     }
 
     /// Whether a lookup of this key ends before the tree.
     pub(crate) fn has(&self, key: &[u8]) -> bool {
-        self.changed(key).is_some() || self.gathered.contains_key(key)
+        self.get_changed(key).is_some() || self.gathered.contains_key(key)
     }
 
-    /// See [`ShardState::gather`](crate::state::ShardState::gather).
-    pub(crate) fn gather(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
+    /// See [`ShardState::prefetch`](crate::state::ShardState::prefetch).
+    pub(crate) fn prefetch(&mut self, tree: &Tree<'_>, key: &RecordKey, bytes_max: usize) -> Result<usize, StoreError> {
         if self.has(key) {
             return Ok(0);
         }
@@ -134,7 +134,7 @@ impl Memtables {
     }
 
     #[inline]
-    pub(crate) fn forget_gathered(&mut self) {
+    pub(crate) fn clear_prefetched(&mut self) {
         if self.gathered_bytes > 0 {
             (self.gathered, self.gathered_bytes) = Default::default();
         }
@@ -159,7 +159,7 @@ impl Memtables {
     pub(crate) fn pin(&mut self) -> Self {
         self.active.records.seal();
         let mut pinned = self.clone();
-        pinned.forget_gathered();
+        pinned.clear_prefetched();
         pinned
     }
 
@@ -235,7 +235,7 @@ impl Memtables {
             let record = match (next, changed.peek()) {
                 (Some((key, value)), newer) if newer != Some(&key[..]) => VisitedRecord::Stored(key, value),
                 (_, Some(key)) => {
-                    changed.pass(key);
+                    changed.skip_key(key);
                     let mut tables = [&self.active].into_iter().chain(frozen.map(|(table, _)| table));
                     let record = tables.find_map(|table| Some(VisitedRecord::Changed(table, table.place_of(key)?)));
                     let record = record.expect("an order has only keys of its memtable");
@@ -266,7 +266,7 @@ impl Memtables {
         }
     }
 
-    fn changed(&self, key: &[u8]) -> Option<Option<Bytes>> {
+    fn get_changed(&self, key: &[u8]) -> Option<Option<Bytes>> {
         self.active.get(key).or_else(|| self.frozen.as_ref()?.1.get(key))
     }
 }

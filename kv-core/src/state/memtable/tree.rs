@@ -65,7 +65,7 @@ impl<'a> Tree<'a> {
         } else {
             self.store.try_get(self.replica, key)
         };
-        found.map_err(|reason| self.give_up(reason, Lookup::Key(Bytes::copy_from_slice(key))))
+        found.map_err(|reason| self.fail_lookup(reason, Lookup::Key(Bytes::copy_from_slice(key))))
     }
 
     pub(super) fn scan(&self, span: &Span<'_>) -> Result<Scanned, StoreError> {
@@ -73,7 +73,7 @@ impl<'a> Tree<'a> {
             return self.store.scan_in_turn(self.replica, span);
         }
         let found = self.store.try_scan(self.replica, span);
-        found.map_err(|reason| self.give_up(reason, Lookup::Span(OwnedSpan::new(span))))
+        found.map_err(|reason| self.fail_lookup(reason, Lookup::Span(OwnedSpan::new(span))))
     }
 
     pub(crate) fn range(&self, from: &[u8], count_max: usize) -> Result<Vec<(Bytes, Bytes)>, StoreError> {
@@ -81,7 +81,7 @@ impl<'a> Tree<'a> {
     }
 
     #[cold]
-    fn give_up(&self, reason: NotRead, lookup: Lookup) -> StoreError {
+    fn fail_lookup(&self, reason: NotRead, lookup: Lookup) -> StoreError {
         match reason {
             NotRead::Failed(error) => error,
             NotRead::Cold { record_bytes } => {

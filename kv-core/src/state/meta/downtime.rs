@@ -12,7 +12,7 @@ pub struct DowntimeHistory(u64);
 impl DowntimeHistory {
     /// One more minute.
     #[must_use]
-    pub fn after(self, is_unresponsive: bool) -> Self {
+    pub fn with_next_minute(self, is_unresponsive: bool) -> Self {
         Self(((self.0 << 1) | u64::from(is_unresponsive)) & ((1 << MINUTES) - 1))
     }
 
@@ -30,7 +30,7 @@ impl DowntimeHistory {
 
     /// Whether the node has answered for as long as it was silent.
     #[must_use]
-    pub fn is_back(self) -> bool {
+    pub fn has_recovered(self) -> bool {
         self.0.trailing_zeros() >= self.minutes()
     }
 
@@ -55,7 +55,7 @@ mod tests {
 
     fn minutes(mut downtime: DowntimeHistory, number: u32, is_unresponsive: bool) -> DowntimeHistory {
         for _ in 0..number {
-            downtime = downtime.after(is_unresponsive);
+            downtime = downtime.with_next_minute(is_unresponsive);
         }
         downtime
     }
@@ -68,7 +68,7 @@ mod tests {
         // A node that comes and goes is found too, but only while it is away.
         let flapping = minutes(nine, 40, false);
         assert!(!flapping.is_dead(10));
-        assert!(flapping.after(true).is_dead(10));
+        assert!(flapping.with_next_minute(true).is_dead(10));
         // Older silence is forgotten.
         assert_eq!(minutes(nine, 60, false), DowntimeHistory::default());
     }
@@ -76,8 +76,8 @@ mod tests {
     #[test]
     fn a_node_is_back_after_as_long_as_it_was_away() {
         let away = minutes(DowntimeHistory::default(), 20, true);
-        assert!(!minutes(away, 19, false).is_back());
-        assert!(minutes(away, 20, false).is_back());
-        assert!(DowntimeHistory::default().is_back());
+        assert!(!minutes(away, 19, false).has_recovered());
+        assert!(minutes(away, 20, false).has_recovered());
+        assert!(DowntimeHistory::default().has_recovered());
     }
 }

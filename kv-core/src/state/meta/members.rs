@@ -47,7 +47,7 @@ impl ClusterState {
         changes.push(self.counters());
         self.record_member_state(self.last_node, member_state, changes);
         if let Some(host) = newcomer.host {
-            self.note_host(self.last_node, host, changes);
+            self.record_host(self.last_node, host, changes);
 
             // The host's other members hand replicas to the new one, and may lose all their leaderships that way. So
             // they are filled again too.
@@ -155,7 +155,7 @@ impl ClusterState {
 
         if member_state == Standing::Removed {
             // A node can't go while a row may name it, nor a first member while others run in its process.
-            if self.rows.values().any(|row| row.names(node)) || self.hosts.members(node).len() > 1 {
+            if self.rows.values().any(|row| row.involves_node(node)) || self.hosts.members(node).len() > 1 {
                 return Err(NoChangeReason::HoldsReplicas(node));
             }
 
@@ -193,7 +193,7 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn note_host(&mut self, member: NodeId, host: NodeId, changes: &mut Changes) {
+    pub(super) fn record_host(&mut self, member: NodeId, host: NodeId, changes: &mut Changes) {
         self.hosts.0.insert(member, host);
         let mut record = Vec::new();
         put_varint(&mut record, host.0);

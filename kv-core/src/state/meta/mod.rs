@@ -245,7 +245,7 @@ impl ClusterState {
                 self.set_host_member_states(*node, *member_state, (level, version), nodes, changes)
             }
             ClusterCommand::RecordUnreachableMinute { silent } => {
-                self.note_minute(silent, nodes, changes);
+                self.record_minute(silent, nodes, changes);
                 Ok(())
             }
 
@@ -284,7 +284,7 @@ impl ClusterState {
 
             ClusterCommand::Split { shard, epoch } => self.plan_split(*shard, *epoch, level, changes),
             ClusterCommand::SplitReady { shard, node } => {
-                self.ready(*shard, *node, changes);
+                self.mark_split_ready(*shard, *node, changes);
                 Ok(())
             }
             ClusterCommand::Divide { shard, child } => self.divide(*shard, *child, changes),
@@ -331,7 +331,7 @@ impl ClusterState {
         }
     }
 
-    fn note_minute(
+    fn record_minute(
         &mut self,
         unresponsive: &[NodeId],
         nodes: &BTreeMap<NodeId, NodeDescription>,
@@ -344,7 +344,7 @@ impl ClusterState {
 
         for node in known {
             let minute = unresponsive.contains(&node) && self.member_state(node) != Standing::Removed;
-            let downtime = self.downtimes.get(&node).copied().unwrap_or_default().after(minute);
+            let downtime = self.downtimes.get(&node).copied().unwrap_or_default().with_next_minute(minute);
             let record = if downtime == DowntimeHistory::default() {
                 self.downtimes.remove(&node);
                 None
@@ -356,7 +356,7 @@ impl ClusterState {
         }
     }
 
-    fn note_removed(&mut self, place: ReplicaPlace, changes: &mut Changes) {
+    fn record_removed(&mut self, place: ReplicaPlace, changes: &mut Changes) {
         self.removed.insert(place.replica, place.node);
         let mut record = Vec::new();
         put_varint(&mut record, place.node.0);
@@ -374,14 +374,14 @@ impl ClusterState {
 
 impl ClusterRow {
     /// All replicas that may exist.
-    fn known(&self) -> BTreeSet<ReplicaPlace> {
+    fn possible_replicas(&self) -> BTreeSet<ReplicaPlace> {
         let planned = self.plan.iter().flat_map(|plan| plan.replicas.iter().chain(&plan.others));
         self.row.replicas.iter().chain(planned).copied().collect()
     }
 
     /// Whether a replica may be on this node, or is planned there.
-    fn names(&self, node: NodeId) -> bool {
-        self.known().iter().any(|place| place.node == node)
+    fn involves_node(&self, node: NodeId) -> bool {
+        self.possible_replicas().iter().any(|place| place.node == node)
     }
 
     fn record(&self) -> (RecordKey, Option<Vec<u8>>) {

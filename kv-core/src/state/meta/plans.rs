@@ -40,7 +40,7 @@ impl ClusterState {
 
         // A node keeps the replica that it has or that is planned for it. New ids are drawn from a copy of the counter,
         // because a refused plan must change nothing.
-        let known = row.known();
+        let known = row.possible_replicas();
         let planned = row.plan.as_ref().map_or(&row.row.replicas, |plan| &plan.replicas);
         let mut last_replica = self.last_replica;
         let mut replicas = Vec::with_capacity(wanted.len());
@@ -73,7 +73,7 @@ impl ClusterState {
         let others: Vec<_> = known.into_iter().filter(|place| !replicas.contains(place)).collect();
 
         // Nothing refuses the plan from here on. A planned split would put its child on the old nodes, so it gives way.
-        self.give_up_split(shard, changes);
+        self.abort_split(shard, changes);
         self.unmark_chosen(shard, changes);
 
         // A new order of the same replicas needs no change in the group, so the row takes it at once.
@@ -148,7 +148,7 @@ impl ClusterState {
             return Ok(());
         }
 
-        let known = row.known();
+        let known = row.possible_replicas();
         // A group has no replicas but those that were planned for it.
         if !voters.iter().chain(others).all(|place| known.contains(place)) {
             return Err(NoChangeReason::Outdated);
@@ -196,7 +196,7 @@ impl ClusterState {
 
         changes.push(row.record());
         for place in removed {
-            self.note_removed(place, changes);
+            self.record_removed(place, changes);
         }
         Ok(())
     }

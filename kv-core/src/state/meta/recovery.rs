@@ -60,7 +60,7 @@ impl ClusterState {
             changes.push((key(KIND_HOST, member.0), None));
         }
         for (member, host) in &map.members.hosts.0 {
-            self.note_host(*member, *host, changes);
+            self.record_host(*member, *host, changes);
         }
 
         // The lost nodes may have drawn ids that this state has not seen, so the counters leap ahead.

@@ -63,18 +63,18 @@ impl ClusterState {
         debug_assert!(arc.first < cut && cut <= arc.last, "a split leaves both shards a position");
         debug_assert!(!self.rows.contains_key(&child), "the id of a shard is drawn once");
 
-        self.note_split(shard, Some(split), changes);
+        self.record_split(shard, Some(split), changes);
         changes.push(self.counters());
         Ok(())
     }
 
     /// Ends a split that is not prepared yet. Its nodes delete their copies.
-    pub(super) fn give_up_split(&mut self, shard: ShardId, changes: &mut Changes) {
+    pub(super) fn abort_split(&mut self, shard: ShardId, changes: &mut Changes) {
         let Some(split) = self.splits.get(&shard).cloned() else { return };
         assert!(!split.is_prepared(), "no leader can have proposed a split that gives way");
         point!(SplitAborted);
-        self.note_split(shard, None, changes);
-        split.replicas.into_iter().for_each(|place| self.note_removed(place, changes));
+        self.record_split(shard, None, changes);
+        split.replicas.into_iter().for_each(|place| self.record_removed(place, changes));
 
         // The child never gets a row, so the counter has to keep its id from being drawn again.
         self.last_shard = self.last_shard.max(split.child);
@@ -82,14 +82,14 @@ impl ClusterState {
     }
 
     /// A node has copied what the new shard will hold.
-    pub(super) fn ready(&mut self, shard: ShardId, node: NodeId, changes: &mut Changes) {
+    pub(super) fn mark_split_ready(&mut self, shard: ShardId, node: NodeId, changes: &mut Changes) {
         let Some(mut split) = self.splits.get(&shard).cloned() else { return };
         let is_its_own = split.replicas.iter().any(|place| place.node == node);
         if let Err(at) = split.ready.binary_search(&node)
             && is_its_own
         {
             split.ready.insert(at, node);
-            self.note_split(shard, Some(split), changes);
+            self.record_split(shard, Some(split), changes);
         }
     }
 
@@ -124,11 +124,11 @@ impl ClusterState {
         // The split must stay until `divide` has made the child's row from it.
         let is_known = self.splits.get(&shard).is_some_and(|split| split.child == child);
         if is_known && self.rows.contains_key(&child) {
-            self.note_split(shard, None, changes);
+            self.record_split(shard, None, changes);
         }
     }
 
-    fn note_split(&mut self, shard: ShardId, split: Option<Split>, changes: &mut Changes) {
+    fn record_split(&mut self, shard: ShardId, split: Option<Split>, changes: &mut Changes) {
         let record = split.as_ref().map(|split| {
             let mut record = Vec::new();
             split.encode(&mut record);

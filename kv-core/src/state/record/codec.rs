@@ -91,14 +91,14 @@ pub fn deadline_of_key(key: &[u8]) -> Option<(LogTime, &[u8])> {
 
 /// The key of the record that puts a lock on the list of a primary shard.
 #[must_use]
-pub fn listed_key(primary: Position, lock: LockId) -> RecordKey {
+pub fn commit_list_key(primary: Position, lock: LockId) -> RecordKey {
     let numbers = [primary.0, lock.position.0, lock.revision.0];
     [SPACE_LISTED].into_iter().chain(numbers.into_iter().flat_map(u64::to_be_bytes)).collect()
 }
 
 /// The primary shard and the lock in such a record key; `None` if it is another.
 #[must_use]
-pub fn listed_of_key(key: &[u8]) -> Option<(Position, LockId)> {
+pub fn parse_commit_list_key(key: &[u8]) -> Option<(Position, LockId)> {
     let ([primary, position, revision], []) = key.strip_prefix(&[SPACE_LISTED])?.as_chunks() else { return None };
     let [primary, position, revision] = [*primary, *position, *revision].map(u64::from_be_bytes);
     Some((Position(primary), LockId { position: Position(position), revision: Revision(revision) }))
@@ -182,12 +182,12 @@ pub fn decode_record(bytes: Bytes) -> Result<StoredEntry, CodecError> {
 /// The value that [`decode_record`] would find, without a look at the numbers before it; `None` if they have no end.
 #[inline]
 pub(crate) fn value_in_record(record: &[u8]) -> Option<&[u8]> {
-    fn behind_varint(bytes: &[u8]) -> Option<&[u8]> {
+    fn skip_varint(bytes: &[u8]) -> Option<&[u8]> {
         Some(&bytes[bytes.iter().position(|byte| byte & 0x80 == 0)? + 1..])
     }
     match record {
-        [0, timed @ ..] => behind_varint(behind_varint(timed)?),
-        _ => behind_varint(record),
+        [0, timed @ ..] => skip_varint(skip_varint(timed)?),
+        _ => skip_varint(record),
     }
 }
 

@@ -21,7 +21,7 @@
 //! the outcomes of somebody else's writes.
 
 use super::{
-    codec::{deadline_of_key, listed_of_key, session_key},
+    codec::{deadline_of_key, parse_commit_list_key, session_key},
     header::{SESSION_BITS, SplitChild, StateHeader},
     keys::{RecordKey, SPACE_CHILD_SESSIONS, SPACE_DEADLINES, SPACE_ENTRIES, SPACE_LISTED, SPACE_LOCKS},
 };
@@ -120,7 +120,7 @@ pub(crate) fn position_of(key: &[u8]) -> Option<Position> {
     match key.split_first()? {
         (&(SPACE_ENTRIES | SPACE_LOCKS), name) => Some(ring::position(name)),
         (&SPACE_DEADLINES, _) => Some(ring::position(deadline_of_key(key)?.1)),
-        (&SPACE_LISTED, _) => Some(listed_of_key(key)?.0),
+        (&SPACE_LISTED, _) => Some(parse_commit_list_key(key)?.0),
         _ => None,
     }
 }
@@ -166,7 +166,7 @@ impl StateHeader {
     }
 
     /// A search that began when `strays_since` was `since` has found and discarded all leftover records.
-    pub(crate) fn swept(&mut self, since: LogIndex) {
+    pub(crate) fn finish_sweep(&mut self, since: LogIndex) {
         // Another split may have been settled during the search, which then has missed some of its records.
         if self.strays_since <= since {
             self.strays_since = LogIndex(0);

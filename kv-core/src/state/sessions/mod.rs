@@ -148,7 +148,7 @@ impl Sessions {
         if self.sessions.contains_key(&id) || self.by_use.contains_key(&session.last_applied) {
             return Err(CodecError("sessions that differ"));
         }
-        self.put_in(id, session);
+        self.insert(id, session);
         Ok(())
     }
 
@@ -185,9 +185,9 @@ impl Sessions {
 
     pub(crate) fn open(&mut self, id: SessionId, at: LastApplied, owner: UserId) {
         debug_assert!(!self.sessions.contains_key(&id), "a new session has a number that is not in use");
-        self.put_in(id, Session::restore(owner, at, Sequence(0), SequenceMap::default()));
-        self.note_change(id);
-        self.keep_bounds();
+        self.insert(id, Session::restore(owner, at, Sequence(0), SequenceMap::default()));
+        self.mark_changed(id);
+        self.enforce_bounds();
     }
 
     /// The answer to a write in a session that must not be run; `None` if it must be run.
@@ -244,7 +244,7 @@ impl Sessions {
             self.with_entries.insert(slot.session.last_applied, stamp.session);
         }
 
-        self.keep_bounds();
+        self.enforce_bounds();
     }
 
     /// Remembers the outcome of a transaction over shards, even in a full session: its locks can't go before that. A
@@ -257,10 +257,10 @@ impl Sessions {
         slot.session.raise_floor(stamp.floor);
         self.bytes += slot.session.bytes;
         if slot.session.open() >= 2 * self.bounds.open_max {
-            return self.forget(stamp.session);
+            return self.remove(stamp.session);
         }
 
-        self.note_change(stamp.session);
+        self.mark_changed(stamp.session);
         self.remember(stamp, outcome);
     }
 
@@ -293,36 +293,36 @@ impl Sessions {
         records
     }
 
-    fn keep_bounds(&mut self) {
+    fn enforce_bounds(&mut self) {
         while self.sessions.len() > self.bounds.sessions_max {
             self.evict();
         }
         while self.bytes > self.bounds.bytes_max {
-            self.free_some();
+            self.reclaim_bytes();
         }
     }
 
     /// Drops the previous entries of one session, or a whole session if none has any.
-    fn free_some(&mut self) {
-        let Some(id) = self.least_used_with_entries() else { return self.evict() };
+    fn reclaim_bytes(&mut self) {
+        let Some(id) = self.least_recently_used_with_entries() else { return self.evict() };
         point!(SessionShrunk);
         let slot = self.sessions.get_mut(&id).expect("both maps have only known sessions");
         self.bytes -= slot.session.bytes;
         debug_assert!(slot.session.entries > 0, "each round frees bytes, so the loop ends");
         slot.session.drop_entries();
         self.bytes += slot.session.bytes;
-        self.note_change(id);
+        self.mark_changed(id);
     }
 
     fn evict(&mut self) {
         point!(SessionEvicted);
-        let id = self.least_used();
-        self.forget(id);
+        let id = self.least_recently_used();
+        self.remove(id);
     }
 
     /// The least recently used session. A key in `by_use` is the time of the last use or an earlier one. So the first
     /// entry whose key is up to date comes before all others, whatever their true times are.
-    fn least_used(&mut self) -> SessionId {
+    fn least_recently_used(&mut self) -> SessionId {
         loop {
             let (at, id) = self.by_use.pop_first().expect("there is a session if the bound is exceeded");
             let slot = self.sessions.get_mut(&id).expect("both maps have only known sessions");
@@ -335,7 +335,7 @@ impl Sessions {
     }
 
     /// The least recently used session that has remembered previous entries.
-    fn least_used_with_entries(&mut self) -> Option<SessionId> {
+    fn least_recently_used_with_entries(&mut self) -> Option<SessionId> {
         loop {
             let (at, id) = self.with_entries.pop_first()?;
             let slot = self.sessions.get_mut(&id).expect("both maps have only known sessions");
@@ -348,7 +348,7 @@ impl Sessions {
         }
     }
 
-    fn forget(&mut self, id: SessionId) {
+    fn remove(&mut self, id: SessionId) {
         let Some(slot) = self.sessions.remove(&id) else { return };
         self.by_use.remove(&slot.by_use);
         if let Some(at) = slot.with_entries {
@@ -361,14 +361,14 @@ impl Sessions {
     }
 
     /// Notes that the next checkpoint must write a session.
-    fn note_change(&mut self, id: SessionId) {
+    fn mark_changed(&mut self, id: SessionId) {
         let slot = self.sessions.get_mut(&id).expect("only a known session changes");
         if !std::mem::replace(&mut slot.is_changed, true) {
             self.changed.insert(id);
         }
     }
 
-    fn put_in(&mut self, id: SessionId, session: Session) {
+    fn insert(&mut self, id: SessionId, session: Session) {
         let at = session.last_applied;
         self.by_use.insert(at, id);
         let with_entries = (session.entries > 0).then_some(at);

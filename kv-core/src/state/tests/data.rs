@@ -111,7 +111,7 @@ fn many_due_keys_go_in_steps_and_the_oldest_first() {
     replica.reload();
     let now = LogTime(600_001);
     let mut gone = Vec::new();
-    while let due @ [_, ..] = &replica.state.due(&Tree::new(&replica.store, REPLICA), now, 0).unwrap().rows[..] {
+    while let due @ [_, ..] = &replica.state.due_keys(&Tree::new(&replica.store, REPLICA), now, 0).unwrap().rows[..] {
         assert!(due.len() <= 256);
         gone.extend(due.iter().map(|(_, key)| key.clone()));
         replica.apply(Term(1), &[Command::Time(now), Command::Expire(due.to_vec())]);
@@ -131,7 +131,7 @@ fn deleted_keys_between_the_due_ones_do_not_slow_expiry() {
     replica.insert();
     let deletes = (0..3_000).filter(|number| number % 10 > 0).map(|number| change(name(number), Action::Delete));
     replica.apply(Term(1), &deletes.collect::<Vec<_>>());
-    let due = replica.state.due(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000), 0).unwrap().rows;
+    let due = replica.state.due_keys(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000), 0).unwrap().rows;
     assert!(due.into_iter().map(|(_, key)| key).eq((0..3_000).step_by(10).map(name)));
 }
 
@@ -141,7 +141,7 @@ fn an_expiry_grows_by_the_deadlines_that_were_set_since_the_last_search() {
     replica.apply(Term(1), &[Command::Time(LogTime(1))]);
     let mut due_after_puts = |numbers: std::ops::Range<usize>| {
         replica.apply(Term(1), &Vec::from_iter(numbers.map(|number| timed(number, 1))));
-        replica.state.due(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000), 0).unwrap().rows.len()
+        replica.state.due_keys(&Tree::new(&replica.store, REPLICA), LogTime(4_000_000), 0).unwrap().rows.len()
     };
 
     assert_eq!(due_after_puts(0..3_000), 256 + 2_048);
@@ -182,7 +182,7 @@ fn a_shard_whose_last_deadline_is_gone_notes_no_time() {
     let mut replica = raised();
     replica.apply(Term(1), &[Command::Time(LogTime(1)), timed(1, Ttl::MILLIS_MAX), change(name(1), Action::Delete)]);
     let later = LogTime(2 * NOTE_MICROS);
-    assert_eq!(replica.state.due(&Tree::new(&replica.store, REPLICA), later, 0).unwrap().rows, []);
+    assert_eq!(replica.state.due_keys(&Tree::new(&replica.store, REPLICA), later, 0).unwrap().rows, []);
     assert!(!replica.state.has_deadlines());
-    assert!(!replica.state.is_note_due(later));
+    assert!(!replica.state.is_time_record_due(later));
 }

@@ -14,7 +14,7 @@ use crate::{
         types::{Ttl, VALUE_BYTES_MAX},
     },
     state::{
-        record::codec::listed_key,
+        record::codec::commit_list_key,
         sessions::SESSION_OPEN_MAX,
         transactions::locks::{Intent, KeyLock, LISTED_MAX, LOCK_BYTES_MAX},
     },
@@ -128,7 +128,7 @@ fn the_stored_bytes() {
     let (key, record) = KeyLock { key: name(7), owner: owner(3), revision: Revision(4), intent }.record();
     assert_eq!((&key[..], hex(&record)), (&b"l7"[..], format!("{owned}04020576")));
     let lock = LockId { position: Position(2), revision: Revision(3) };
-    assert_eq!(hex(&listed_key(Position(1), lock)), "70000000000000000100000000000000020000000000000003");
+    assert_eq!(hex(&commit_list_key(Position(1), lock)), "70000000000000000100000000000000020000000000000003");
 
     let granted = vec![GrantedLock { key: name(7), revision: Revision(4), is_written: true, entry: None }];
     let part = "000001013701017600";

@@ -27,7 +27,7 @@ fn set(replica: &mut Replica, key: Key, value: Vec<u8>, millis: u64) {
 
 /// Searches and expires once, and returns the keys that the search has found.
 fn expire(replica: &mut Replica, appended_bytes_max: u64) -> Vec<Key> {
-    let rows = replica.state.due(&Tree::new(&replica.store, REPLICA), NOW, appended_bytes_max).unwrap().rows;
+    let rows = replica.state.due_keys(&Tree::new(&replica.store, REPLICA), NOW, appended_bytes_max).unwrap().rows;
     replica.apply(Term(1), &[Command::Time(NOW), Command::Expire(rows.clone())]);
     rows.into_iter().map(|(_, key)| key).collect()
 }

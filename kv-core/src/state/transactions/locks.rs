@@ -29,7 +29,7 @@ use crate::{
         memtable::Memtable,
         record::{
             SPACE_LOCKS,
-            codec::{listed_key, listed_of_key},
+            codec::{commit_list_key, parse_commit_list_key},
         },
     },
 };
@@ -138,7 +138,7 @@ impl Locks {
     /// Adds the record of a lock or of the list.
     pub(crate) fn restore(&mut self, key: &Bytes, record: Bytes) -> Result<(), CodecError> {
         if key.first() != Some(&SPACE_LOCKS) {
-            let listed = listed_of_key(key).filter(|_| record.is_empty());
+            let listed = parse_commit_list_key(key).filter(|_| record.is_empty());
             self.list.insert(listed.ok_or(CodecError("a lock of the list"))?);
             return Ok(());
         }
@@ -155,7 +155,7 @@ impl Locks {
         if let Some(lock) = key.strip_prefix(&[SPACE_LOCKS]).and_then(|name| self.by_key.remove(name)) {
             self.keys.remove(&lock.id());
             self.bytes -= lock.bytes();
-        } else if let Some(listed) = listed_of_key(key) {
+        } else if let Some(listed) = parse_commit_list_key(key) {
             self.list.remove(&listed);
         }
         debug_assert!(!self.by_key.is_empty() || self.bytes == 0, "the last lock takes the last bytes along");
@@ -165,7 +165,7 @@ impl Locks {
     pub(crate) fn forget_all(&mut self, is_gone: impl Fn(&[u8]) -> bool) {
         let gone: Vec<_> = self.iter().map(|lock| lock_key(&lock.key)).filter(|key| is_gone(key)).collect();
         gone.iter().for_each(|key| self.forget(key));
-        self.list.retain(|(primary, lock)| !is_gone(&listed_key(*primary, *lock)));
+        self.list.retain(|(primary, lock)| !is_gone(&commit_list_key(*primary, *lock)));
     }
 
     /// The lock of a key.
@@ -230,7 +230,7 @@ impl Locks {
     }
 
     /// The commit list: each lock with the position of its transaction's primary key.
-    pub(crate) fn list(&self) -> &BTreeSet<(Position, LockId)> {
+    pub(crate) fn commit_list(&self) -> &BTreeSet<(Position, LockId)> {
         &self.list
     }
 
@@ -254,16 +254,16 @@ impl Locks {
     }
 
     /// Puts a lock on the commit list.
-    pub(super) fn enlist(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
+    pub(super) fn add_to_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
         if self.list.insert((primary, lock)) {
-            records.set(&listed_key(primary, lock), Some(&[]));
+            records.set(&commit_list_key(primary, lock), Some(&[]));
         }
     }
 
     /// Takes a lock off the commit list.
-    pub(super) fn delist(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
+    pub(super) fn remove_from_commit_list(&mut self, records: &mut Memtable, primary: Position, lock: LockId) {
         if self.list.remove(&(primary, lock)) {
-            records.set(&listed_key(primary, lock), None);
+            records.set(&commit_list_key(primary, lock), None);
         }
     }
 }

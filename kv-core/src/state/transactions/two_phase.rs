@@ -73,7 +73,7 @@ impl Participant<'_> {
             }
             Step::Forget(locks) => {
                 for (primary, lock) in locks {
-                    self.locks.delist(&mut self.writer.memtables.active, *primary, *lock);
+                    self.locks.remove_from_commit_list(&mut self.writer.memtables.active, *primary, *lock);
                 }
                 StepAnswer::Done
             }
@@ -159,7 +159,7 @@ impl Participant<'_> {
         // An outcome in the session stands, whether an earlier `Decide` or a `Resolve` has left it.
         let is_full = match self.sessions.answer(*stamp, at) {
             None if transaction.topic.is_some() && !self.writer.may_read_head() => true,
-            None => self.locks.list().len() >= LISTED_MAX,
+            None => self.locks.commit_list().len() >= LISTED_MAX,
             // A write would be refused, but other shards hold locks that wait for a decision. So the transaction is
             // aborted.
             Some(CommandOutcome::SessionFull) => true,
@@ -185,7 +185,7 @@ impl Participant<'_> {
         if let Decision::Committed { revisions, .. } = &decision {
             // The session may forget the outcome before the locks are finished. The list stays until a `Forget`.
             for lock in granted.iter().filter(|granted| granted.is_written) {
-                self.locks.enlist(&mut self.writer.memtables.active, transaction.position(), lock.id());
+                self.locks.add_to_commit_list(&mut self.writer.memtables.active, transaction.position(), lock.id());
             }
 
             // Only the own keys change here. The others change in their shards, with the `Finish` of their locks.
@@ -212,7 +212,7 @@ impl Participant<'_> {
     /// The decision, with those of these locks that are on the commit list.
     fn answer(&self, decision: Decision, primary: Position, locks: impl Iterator<Item = LockId>) -> StepAnswer {
         // The session may have forgotten the outcome. The list then still tells which locks have committed.
-        let listed: Vec<_> = locks.filter(|lock| self.locks.list().contains(&(primary, *lock))).collect();
+        let listed: Vec<_> = locks.filter(|lock| self.locks.commit_list().contains(&(primary, *lock))).collect();
         point!(ListOutlivedItsOutcome if decision == Decision::Forgotten && !listed.is_empty());
         StepAnswer::Decided(decision, listed)
     }

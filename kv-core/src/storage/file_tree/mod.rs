@@ -202,7 +202,7 @@ impl<F: OpenFile> FileTree<F> {
         purpose: LookupPurpose,
     ) -> Result<Option<Bytes>, E> {
         let mut has_read = false;
-        for file in self.files.iter().rev().filter(|file| file.index.may_have(key)) {
+        for file in self.files.iter().rev().filter(|file| file.index.may_contain(key)) {
             // A fetch skips the cache, since a row may be evicted before the turn repeats the lookup.
             let cached = if purpose == LookupPurpose::Fetch { None } else { file.file.cached_row(key)? };
             let row = if let Some(row) = cached {
@@ -310,7 +310,7 @@ impl<F: OpenFile> FileTree<F> {
             }
 
             // Outside a turn there is time to check that a lookup would find the key.
-            if !is_in_turn && !self.files[newest].index.may_have(&key) {
+            if !is_in_turn && !self.files[newest].index.may_contain(&key) {
                 return Err(StoreError(format!("the filter of {} lacks a key", self.files[newest].file.path())).into());
             }
 

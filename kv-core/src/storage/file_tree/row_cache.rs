@@ -150,7 +150,7 @@ impl RowCache {
         let row_bytes = key.len() + value.len();
         let bytes = memory_bytes(row_bytes);
         let hash = row_hash(self.seed, file, key);
-        if row_bytes > ROW_BYTES_MAX || !self.note_read(hash) || !self.evict_to_fit(bytes) {
+        if row_bytes > ROW_BYTES_MAX || !self.record_read(hash) || !self.evict_to_fit(bytes) {
             return;
         }
 
@@ -167,7 +167,7 @@ impl RowCache {
     }
 
     /// Takes out the rows of a file. They may be millions, so the caller drops them without holding a lock.
-    pub fn forget(&mut self, file: u64) -> impl Sized + use<> {
+    pub fn remove_file(&mut self, file: u64) -> impl Sized + use<> {
         let numbers = table_number(file, 0)..=table_number(file, u64::MAX);
         let tables: Vec<_> = numbers.filter_map(|table| self.tables.remove(&table)).collect();
         self.bytes -= tables.iter().map(|rows| rows.bytes).sum::<usize>();
@@ -188,7 +188,7 @@ impl RowCache {
     }
 
     /// Remembers a read of a row. Returns whether an earlier one was remembered.
-    fn note_read(&mut self, hash: u64) -> bool {
+    fn record_read(&mut self, hash: u64) -> bool {
         let slot = hash as u32 as usize % self.first_reads.len();
         let fingerprint = (hash >> 48) as u16 | 1;
         std::mem::replace(&mut self.first_reads[slot], fingerprint) == fingerprint
@@ -315,7 +315,7 @@ mod tests {
             assert_eq!(cache.get(1, b"key"), Ok(Some(row)));
             assert_eq!(cache.get(2, b"key"), Ok(None));
 
-            cache.forget(1);
+            cache.remove_file(1);
             assert_eq!(cache.get(1, b"key"), Ok(None));
             assert_eq!(cache.bytes(), 0);
         }

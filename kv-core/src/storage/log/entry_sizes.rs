@@ -16,7 +16,7 @@ pub(super) struct EntrySizes {
 
 impl EntrySizes {
     /// Counts a record that the table has accepted.
-    pub(super) fn note(&mut self, record: &Record, table: &ShardTable) {
+    pub(super) fn count_record(&mut self, record: &Record, table: &ShardTable) {
         let sizes = self.shards.entry(record.shard()).or_default();
         if let Record::Entry { entry, .. } = record {
             sizes.push_back(u32::try_from(entry.data.len()).unwrap_or(u32::MAX));

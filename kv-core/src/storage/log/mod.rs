@@ -227,7 +227,7 @@ impl<D: LogDisk> Log<D> {
 
         // Usually one of the first shards still holds the oldest segment, which saves a walk over all shards for each
         // block.
-        let oldest = if self.table.held_by(self.oldest).next().is_some() {
+        let oldest = if self.table.shards_with_entries_in(self.oldest).next().is_some() {
             self.oldest
         } else if batch.is_disk_full {
             self.oldest_needed()
@@ -291,7 +291,7 @@ impl<D: LogDisk> Log<D> {
         }
 
         // Until the disk has room for the next segment, checkpoints would free nothing.
-        Ok(self.table.held_by(last).filter(|_| self.tail.segment > last).collect())
+        Ok(self.table.shards_with_entries_in(last).filter(|_| self.tail.segment > last).collect())
     }
 
     /// The disk, for upkeep that changes no content.
@@ -377,7 +377,7 @@ impl<D: LogDisk> Log<D> {
 
     /// The oldest segment with a live entry, according to the synced blocks; at most the current one.
     fn oldest_needed(&self) -> SegmentNumber {
-        self.table.lowest_held().map_or(self.tail.segment, |held| held.min(self.tail.segment))
+        self.table.oldest_live_segment().map_or(self.tail.segment, |held| held.min(self.tail.segment))
     }
 
     /// The oldest segment that the next append leaves. Later appends recycle the other free ones.
@@ -425,10 +425,10 @@ impl<D: LogDisk> Log<D> {
 
         // Checkpoints can't free the current segment, so no shard is asked for one if that is all there is.
         let pinned = is_too_large && self.oldest < self.tail.segment;
-        let pinned_by = if pinned { self.table.held_by(self.oldest).collect() } else { Vec::new() };
+        let pinned_by = if pinned { self.table.shards_with_entries_in(self.oldest).collect() } else { Vec::new() };
         let wants_meta_checkpoint = begins_segment
             && segments > META_SEGMENTS_MAX
-            && self.table.held_by(self.oldest).any(|shard| shard == META_SHARD);
+            && self.table.shards_with_entries_in(self.oldest).any(|shard| shard == META_SHARD);
 
         // Shards that were told to let go will write a record when they have. Empty blocks until then would only use
         // up the last segment.

@@ -289,7 +289,7 @@ impl Recovery {
                     let entries = table.rows.iter();
                     self.entries = entries.map(|(shard, row)| (*shard, Entries::new(first(row)))).collect();
                     self.table = table;
-                } else if !self.table.states_the_same(&table) {
+                } else if !self.table.has_same_content(&table) {
                     return Err(self.corrupt("the segment's table is not what the log says before it"));
                 }
                 Ok(false)
@@ -324,7 +324,7 @@ impl Recovery {
     /// Takes the entry out of a record that the table has accepted.
     fn fold(&mut self, record: Record) {
         let last_table = match &mut self.pass {
-            Pass::Measure(sizes) => return sizes.note(&record, &self.table),
+            Pass::Measure(sizes) => return sizes.count_record(&record, &self.table),
             Pass::Load(last_table) => last_table.as_ref(),
         };
         let is_given_up = |shard: ShardId, index: LogIndex| {
@@ -349,7 +349,7 @@ impl Recovery {
             }
             Record::Boundary { shard, boundary } => {
                 if let Some(entries) = self.entries.get_mut(&shard) {
-                    entries.cut(boundary.index);
+                    entries.truncate_prefix(boundary.index);
                 }
             }
             Record::Install { shard, install } => {
@@ -489,7 +489,7 @@ impl Entries {
     }
 
     /// Removes all entries at or below a boundary.
-    fn cut(&mut self, boundary: LogIndex) {
+    fn truncate_prefix(&mut self, boundary: LogIndex) {
         let gone = usize::try_from(boundary.0.saturating_add(1).saturating_sub(self.first)).unwrap_or(usize::MAX);
         self.entries.drain(..gone.min(self.entries.len()));
 

@@ -76,18 +76,18 @@ impl ShardTable {
     }
 
     /// Shards with live entries in the segment, which must be the oldest.
-    pub(crate) fn held_by(&self, oldest: SegmentNumber) -> impl Iterator<Item = ShardId> {
+    pub(crate) fn shards_with_entries_in(&self, oldest: SegmentNumber) -> impl Iterator<Item = ShardId> {
         let holds = move |row: &Row| row.held.front().is_some_and(|(segment, _)| *segment <= oldest);
         self.rows.iter().filter(move |(_, row)| holds(row)).map(|(shard, _)| *shard)
     }
 
     /// The lowest segment that holds a live entry.
-    pub(crate) fn lowest_held(&self) -> Option<SegmentNumber> {
+    pub(crate) fn oldest_live_segment(&self) -> Option<SegmentNumber> {
         self.rows.values().filter_map(|row| row.held.front()).map(|(segment, _)| *segment).min()
     }
 
     /// Whether both tables have the same content on disk.
-    pub(crate) fn states_the_same(&self, other: &Self) -> bool {
+    pub(crate) fn has_same_content(&self, other: &Self) -> bool {
         let same = |(a_shard, a): (&ShardId, &Row), (b_shard, b): (&ShardId, &Row)| {
             a_shard == b_shard
                 && a.replica == b.replica
@@ -219,7 +219,7 @@ impl Row {
             _ => self.held.push_back((segment, index)),
         }
         self.last = index;
-        self.assert_held();
+        self.assert_live_segments();
         Ok(())
     }
 
@@ -252,12 +252,12 @@ impl Row {
             self.held.pop_front();
         }
         self.boundary = new.clone();
-        self.assert_held();
+        self.assert_live_segments();
         Ok(())
     }
 
     /// Checks in debug builds that `held` keeps exactly the segments with live entries from being recycled.
-    fn assert_held(&self) {
+    fn assert_live_segments(&self) {
         assert!(self.held.back().is_none_or(|(_, last)| *last == self.last), "the last entry holds its segment");
         debug_assert!(
             self.held.front().is_none_or(|(_, last)| *last > self.boundary.index),
@@ -332,7 +332,7 @@ mod tests {
             }
             let mut bytes = Vec::new();
             table.encode(&mut bytes);
-            prop_assert!(ShardTable::decode(bytes.into()).is_ok_and(|read| read.states_the_same(&table)));
+            prop_assert!(ShardTable::decode(bytes.into()).is_ok_and(|read| read.has_same_content(&table)));
         }
 
         #[test]

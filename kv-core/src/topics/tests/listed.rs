@@ -33,7 +33,7 @@ impl Shard {
     }
 
     /// Runs an action and the sweep after it, and returns its count.
-    fn tend(&mut self, action: TopicAction) -> u32 {
+    fn run_and_sweep(&mut self, action: TopicAction) -> u32 {
         let Ok(TopicResult::Done { count, .. }) = self.run(action) else { panic!("it is refused") };
         while self.head().needs_sweep {
             self.run(TopicAction::Sweep).unwrap();
@@ -96,7 +96,7 @@ fn the_retries_of_a_removed_group_take_no_message_from_its_successor() {
         for pause in [0, HOUR] {
             let (mut shard, waiting) = Shard::scattered(origin, QUEUE);
             shard.pass(pause);
-            shard.tend(TopicAction::RemoveGroup(name("old")));
+            shard.run_and_sweep(TopicAction::RemoveGroup(name("old")));
             shard.pass(HOUR);
 
             assert_eq!(shard.stored(), waiting);
@@ -111,7 +111,7 @@ fn a_sweep_steps_over_retried_messages_and_the_last_retry_frees_each() {
     let (mut shard, waiting) = Shard::scattered(Level::LISTED_RETRIES, QUEUE);
     shard.append(3, 1).unwrap();
     shard.drain("new");
-    shard.tend(TopicAction::RemoveGroup(name("old")));
+    shard.run_and_sweep(TopicAction::RemoveGroup(name("old")));
     assert_eq!(shard.stored(), waiting[RETRIES_PENDING_MAX..]);
 
     shard.pass(HOUR);
@@ -142,7 +142,7 @@ fn age_and_a_purge_empty_the_pages() {
     assert_eq!(aged.head().dropped, 1_000);
 
     let (mut purged, _) = Shard::scattered(Level::LISTED_RETRIES, QUEUE);
-    while purged.tend(TopicAction::Purge(u64::MAX)) > 0 {}
+    while purged.run_and_sweep(TopicAction::Purge(u64::MAX)) > 0 {}
     purged.pass(HOUR);
     purged.assert_empty();
 }
@@ -151,11 +151,11 @@ fn age_and_a_purge_empty_the_pages() {
 fn a_group_skips_and_rewinds_over_pages() {
     let (mut shard, waiting) = Shard::scattered(Level::LISTED_RETRIES, QUEUE);
     let running = shard.claim("new", 1);
-    assert_eq!(shard.tend(TopicAction::Skip(name("new"), waiting[900])), 899);
+    assert_eq!(shard.run_and_sweep(TopicAction::Skip(name("new"), waiting[900])), 899);
     shard.ack("new", &running, Verdict::Done).unwrap();
     assert_eq!(shard.drain("new"), waiting[900..]);
 
-    assert_eq!(shard.tend(TopicAction::Rewind(name("new"), waiting[200])), 800);
+    assert_eq!(shard.run_and_sweep(TopicAction::Rewind(name("new"), waiting[200])), 800);
     assert_eq!(shard.drain("new"), waiting[200..]);
 }
 
@@ -183,7 +183,7 @@ fn deliveries_of_purged_messages_leave_their_places_from_level_5_on() {
             shard.append(128, 1).unwrap();
             shard.claim("g", 128);
         }
-        while shard.tend(TopicAction::Purge(u64::MAX)) > 0 {}
+        while shard.run_and_sweep(TopicAction::Purge(u64::MAX)) > 0 {}
 
         shard.append(1, 1).unwrap();
         assert_eq!(shard.drain("g"), expected);
@@ -206,12 +206,12 @@ fn a_rewound_ordered_group_waits_for_its_running_job() {
         let running = shard.claim("g", 1);
 
         for offset in [1, 0] {
-            shard.tend(TopicAction::Rewind(name("g"), offset));
+            shard.run_and_sweep(TopicAction::Rewind(name("g"), offset));
             shard.ack("g", &running, Verdict::Extend(seconds(HOUR))).unwrap();
             shard.pass(HOUR - 1);
             assert_eq!(offsets(&shard.claim("g", 1)), []);
         }
-        shard.tend(TopicAction::Skip(name("g"), skipped));
+        shard.run_and_sweep(TopicAction::Skip(name("g"), skipped));
         end(&mut shard, &running);
         assert_eq!(shard.drain("g"), Vec::from_iter(skipped..4));
     }

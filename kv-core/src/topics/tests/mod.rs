@@ -71,7 +71,7 @@ impl Shard {
         }
     }
 
-    fn moment(&self) -> Moment {
+    fn apply_context(&self) -> Moment {
         Moment { time: LogTime(self.seconds * 1_000_000), revision: self.revision.next(), level: self.level }
     }
 
@@ -79,7 +79,7 @@ impl Shard {
     fn prefetch(&self, actions: &[TopicAction]) -> BTreeSet<Key> {
         let actions: Vec<_> = actions.iter().collect();
         let mut prefetched = BTreeSet::new();
-        prefetch_keys(&partition(), &actions, &[], self.moment(), &mut |key| {
+        prefetch_keys(&partition(), &actions, &[], self.apply_context(), &mut |key| {
             prefetched.insert(key.clone());
             self.entries.get(key).cloned()
         });
@@ -89,10 +89,11 @@ impl Shard {
     /// Runs the commands of one entry, which may read only these keys.
     fn run_with(&mut self, prefetched: &BTreeSet<Key>, actions: impl IntoIterator<Item = TopicAction>) {
         for action in actions {
-            let plan = TopicCommand { partition: partition(), topic_id: 7, action }.plan(self.moment(), &mut |key| {
-                assert!(prefetched.contains(key), "{key:?} at {:?}", self.level);
-                self.entries.get(key).cloned()
-            });
+            let plan =
+                TopicCommand { partition: partition(), topic_id: 7, action }.plan(self.apply_context(), &mut |key| {
+                    assert!(prefetched.contains(key), "{key:?} at {:?}", self.level);
+                    self.entries.get(key).cloned()
+                });
             plan.writes.into_iter().for_each(|write| self.write(write));
         }
     }
@@ -106,7 +107,7 @@ impl Shard {
         assert_eq!(TopicCommand::decode(&mut Reader::new(bytes.into())).unwrap(), command);
 
         let prefetched = self.prefetch(std::slice::from_ref(&command.action));
-        let moment = self.moment();
+        let moment = self.apply_context();
         self.lookups = 0;
         let Plan { writes, result } = command.plan(moment, &mut |key| {
             assert!(prefetched.contains(key), "{key:?} of {command:?}");
@@ -312,7 +313,8 @@ fn a_message_whose_key_is_gone_does_not_fill_the_topic() {
     (0..3).for_each(|offset| drop(shard.entries.remove(&partition().message(offset))));
     shard.append(1, 4).unwrap();
     let expired = [ExpiredKey::Message { offset: 2, bytes: 4 }];
-    let writes = after_expiry(&partition(), &expired, shard.moment(), &mut |key| shard.entries.get(key).cloned());
+    let writes =
+        after_expiry(&partition(), &expired, shard.apply_context(), &mut |key| shard.entries.get(key).cloned());
     writes.into_iter().for_each(|write| shard.write(write));
     assert_eq!((shard.messages(), shard.head().dropped), (vec![3], 3));
 }

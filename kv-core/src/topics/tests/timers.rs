@@ -28,18 +28,18 @@ impl Shard {
 
         for keys in due.chunks(256) {
             let kinds: Vec<_> =
-                keys.iter().filter_map(|(_, key)| Some(ExpiredKey::concerns(key, self.level)?.1)).collect();
+                keys.iter().filter_map(|(_, key)| Some(ExpiredKey::classify(key, self.level)?.1)).collect();
             let mut prefetched = BTreeSet::new();
-            prefetch_keys(&partition(), &[], &kinds, self.moment(), &mut |key| {
+            prefetch_keys(&partition(), &[], &kinds, self.apply_context(), &mut |key| {
                 prefetched.insert(key.clone());
                 self.entries.get(key).cloned()
             });
 
             let gone = keys
                 .iter()
-                .filter_map(|(_, key)| Some((self.entries.remove(key)?, ExpiredKey::concerns(key, self.level)?.1)));
+                .filter_map(|(_, key)| Some((self.entries.remove(key)?, ExpiredKey::classify(key, self.level)?.1)));
             let expired: Vec<_> = gone.map(|(entry, kind)| ExpiredKey::of(kind, entry)).collect();
-            let writes = after_expiry(&partition(), &expired, self.moment(), &mut |key| {
+            let writes = after_expiry(&partition(), &expired, self.apply_context(), &mut |key| {
                 assert!(prefetched.contains(key) || !self.entries.contains_key(partition().head()), "{key:?}");
                 self.entries.get(key).cloned()
             });

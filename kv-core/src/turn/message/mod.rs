@@ -309,7 +309,9 @@ impl PeerMessage {
         match self {
             Self::Raft { message, .. } if message.follows_long_append => Lane::Bulk,
             Self::Raft { message, .. } if message.payload_bytes() > MAIN_LANE_BYTES_MAX => Lane::Bulk,
-            Self::Step { .. } | Self::StepAnswer { .. } | Self::Cut(_) if self.bytes_about() > MAIN_LANE_BYTES_MAX => {
+            Self::Step { .. } | Self::StepAnswer { .. } | Self::Cut(_)
+                if self.estimated_bytes() > MAIN_LANE_BYTES_MAX =>
+            {
                 Lane::Bulk
             }
             Self::SnapshotOffer { .. }
@@ -358,7 +360,7 @@ impl PeerMessage {
 
     /// An estimate of its bytes on the network, and of those in memory beyond its own size.
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         64 + match self {
             Self::Raft { message, .. } => message.payload_bytes(),
             Self::SnapshotChunk { bytes, .. } => bytes.len(),
@@ -372,12 +374,12 @@ impl PeerMessage {
             Self::MapTell(map) => 200 * map.nodes.len() + 100 * map.shards.len(),
             Self::MapChanges(changes) => 200 * changes.changed.nodes.len() + 100 * changes.changed.shards.len(),
             Self::CreateReplica { configuration, .. } => configuration.bytes_about(),
-            Self::ClusterTell(command) => command.encoded_bytes_about(),
+            Self::ClusterTell(command) => command.estimated_encoded_bytes(),
             Self::UsersTell { users, .. } => users.encode().len(),
             Self::DiskUsage(usage) => 48 * usage.shards.len(),
-            Self::Step { step, .. } => step.bytes_about(),
-            Self::StepAnswer { result, .. } => (**result).as_ref().map_or(0, StepAnswer::bytes_about),
-            Self::Cut(message) => message.bytes_about(),
+            Self::Step { step, .. } => step.estimated_bytes(),
+            Self::StepAnswer { result, .. } => (**result).as_ref().map_or(0, StepAnswer::estimated_bytes),
+            Self::Cut(message) => message.estimated_bytes(),
             Self::Settings(_) => size_of::<ClusterSettings>(),
             Self::Unheard { nodes } => 8 * nodes.len(),
             _ => 0,

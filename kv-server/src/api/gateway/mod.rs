@@ -68,7 +68,7 @@ impl Gateway {
     }
 
     /// The same, but only replicas of this node answer calls and scans.
-    pub(crate) fn here_only(self) -> Self {
+    pub(crate) fn local_only(self) -> Self {
         Self { is_here_only: true, ..self }
     }
 
@@ -112,7 +112,7 @@ impl Gateway {
         request: v1::ScanRequest,
     ) -> Result<ScanPages, Error> {
         let opened = scan::open(self, caller, timeout, request).await;
-        opened.map_err(|error| self.shared.metrics.requests.refused(Method::Scan, error))
+        opened.map_err(|error| self.shared.metrics.requests.record_refusal(Method::Scan, error))
     }
 
     /// Opens a watch. Its stream ends only behind an error, and has no response of the kind `FAILED`.
@@ -121,25 +121,25 @@ impl Gateway {
         caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
-        self.watch_beside(Backlog::new(caller.connection()), caller, request)
+        self.watch_multiplexed(Backlog::new(caller.connection()), caller, request)
     }
 
     /// The same, for one of several watches that have one reader.
-    pub(crate) fn watch_beside(
+    pub(crate) fn watch_multiplexed(
         &self,
         backlog: Arc<Backlog>,
         caller: Caller,
         request: v1::WatchRequest,
     ) -> Result<BoxStream<'static, Result<v1::WatchResponse, Error>>, Error> {
         let opened = self.watches.open(backlog, caller, request);
-        opened.map_err(|error| self.shared.metrics.requests.refused(Method::Watch, error))
+        opened.map_err(|error| self.shared.metrics.requests.record_refusal(Method::Watch, error))
     }
 
     /// Passes an operation of another node on.
     pub(crate) async fn relay_operation(&self, remote: RemoteOperation) -> Result<v1::result::Result, Error> {
         let shared = &self.shared;
         let to = remote.to;
-        if !shared.peering.starts.is_answering(to) {
+        if !shared.peering.starts.is_connected(to) {
             let message = format!("node {to} can't be reached, also not through node {}", shared.identity.node());
             return Err(Error::not_applied(ErrorKind::NoQuorum, message));
         }

@@ -69,22 +69,25 @@ impl RangeReader {
     pub(super) fn authorize_and_charge(&mut self, bytes: usize) -> Result<(), Error> {
         let admission = Admission::new(&self.shared.security, &self.caller);
         self.user = admission.user();
-        admission.read_on(self.what, &self.range, bytes)
+        admission.admit_more_bytes(self.what, &self.range, bytes)
     }
 
     /// Waits until the caller's limit of bytes allows it to read on.
-    pub(super) async fn until_paid(&self) {
-        until_paid(&self.shared.security, self.user).await;
+    pub(super) async fn wait_for_byte_quota(&self) {
+        wait_for_byte_quota(&self.shared.security, self.user).await;
     }
 
     /// The denial if the right that the caller has lost is the one to this range. With `other` the caller begins again.
     fn revocation_error(&self, other: Error) -> Error {
-        Admission::new(&self.shared.security, &self.caller).read_on(self.what, &self.range, 0).err().unwrap_or(other)
+        Admission::new(&self.shared.security, &self.caller)
+            .admit_more_bytes(self.what, &self.range, 0)
+            .err()
+            .unwrap_or(other)
     }
 }
 
-async fn until_paid(security: &Security, user: UserId) {
-    while let Some(Err(millis)) = security.users.meter(user).map(|meter| meter.pay()) {
+async fn wait_for_byte_quota(security: &Security, user: UserId) {
+    while let Some(Err(millis)) = security.users.meter(user).map(|meter| meter.check_byte_debt()) {
         Box::pin(sleep(Duration::from_millis(millis))).await;
     }
 }
@@ -93,8 +96,8 @@ async fn until_paid(security: &Security, user: UserId) {
 /// or the node closes.
 pub(crate) async fn charge(shared: &Shared, caller: &Caller, bytes: usize) {
     let user = Admission::new(&shared.security, caller).user();
-    shared.lifecycle.closing.run_until_cancelled(until_paid(&shared.security, user)).await;
-    shared.security.users.meter(user).iter().for_each(|meter| meter.owe(bytes));
+    shared.lifecycle.closing.run_until_cancelled(wait_for_byte_quota(&shared.security, user)).await;
+    shared.security.users.meter(user).iter().for_each(|meter| meter.charge_bytes(bytes));
 }
 
 /// The items of a source, until the node closes or the caller loses a right.

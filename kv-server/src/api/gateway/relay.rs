@@ -59,7 +59,7 @@ impl RemoteOperation {
         let to = self.to;
         let is_relay_candidate = |node: &NodeId| {
             !map.map().members.hosts.shares(*node, &[to, shared.identity.node()])
-                && shared.peering.starts.is_answering(*node)
+                && shared.peering.starts.is_connected(*node)
         };
         // Older builds pass nothing on.
         let nodes = map.map().nodes.iter().filter(|_| map.map().members.level >= Level::DETOURS);
@@ -67,7 +67,7 @@ impl RemoteOperation {
             || fastrand::choice(nodes.clone().map(|node| node.node).filter(is_relay_candidate).collect::<Vec<_>>());
 
         let mut remote = self;
-        let through = match (!shared.peering.starts.is_answering(to)).then(relay_node).flatten() {
+        let through = match (!shared.peering.starts.is_connected(to)).then(relay_node).flatten() {
             Some(through) => through,
             None => {
                 // A detour follows only if the call was never sent, so that it can't take effect twice.

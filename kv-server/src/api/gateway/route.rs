@@ -122,7 +122,7 @@ impl<'a> Route<'a> {
         };
 
         if let Some(charge) = charge {
-            charge.answered(&result);
+            charge.settle(&result);
         }
 
         let mut answer = result?;
@@ -138,8 +138,9 @@ impl<'a> Route<'a> {
         operation: &Operation,
     ) -> Result<Reply, Error> {
         let kind = kind_of(operation);
-        let first = self.first_choice(key, kind)?;
-        let mut relay = Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_here_only).toward(first);
+        let first = self.preferred_node(key, kind)?;
+        let mut relay =
+            Relay::new(self.shared.identity.node(), self.deadline, kind, self.is_here_only).with_leader_hint(first);
         let mut call = Cow::Borrowed(call);
         let mut operation = Cow::Borrowed(operation);
 
@@ -151,7 +152,7 @@ impl<'a> Route<'a> {
 
             let (node, answer_micros_max) = relay.next(row, clock::now());
             let tried = if node == self.shared.identity.node() {
-                self.ask_here(row, operation.as_ref().clone()).await.map(Reply::Local)
+                self.ask_local(row, operation.as_ref().clone()).await.map(Reply::Local)
             } else {
                 let wait_millis = if let Operation::AwaitMessages(wait) = &*operation { wait.millis } else { 0 };
                 let timeout = Duration::from_micros(answer_micros_max) + Duration::from_millis(wait_millis);
@@ -198,7 +199,7 @@ impl<'a> Route<'a> {
 
     /// Returns the remote node to ask first. That is the known leader, unless any replica may serve the read. Such a read
     /// prefers a reachable replica that has not failed recently, and then one in this node's zone.
-    fn first_choice(&self, key: Position, kind: OperationKind) -> Result<Option<NodeId>, Error> {
+    fn preferred_node(&self, key: Position, kind: OperationKind) -> Result<Option<NodeId>, Error> {
         let map = self.shared.view.known_map()?;
         let Some(row) = map.row_at(key) else { return Ok(None) };
         if kind != OperationKind::ReadAnywhere {
@@ -218,7 +219,7 @@ impl<'a> Route<'a> {
             (is_avoided, !is_near, if is_near { fastrand::u32(..) } else { 0 })
         };
         let replicas = row.replicas.iter().map(|place| place.node);
-        Ok(replicas.filter(|node| self.shared.peering.starts.is_answering(*node)).min_by_key(rank))
+        Ok(replicas.filter(|node| self.shared.peering.starts.is_connected(*node)).min_by_key(rank))
     }
 
     /// Remembers which node answers as the leader of a shard, unless a replica here knows better.
@@ -228,7 +229,7 @@ impl<'a> Route<'a> {
         }
     }
 
-    async fn ask_here(&self, row: &ShardRow, operation: Operation) -> Result<Answer, Error> {
+    async fn ask_local(&self, row: &ShardRow, operation: Operation) -> Result<Answer, Error> {
         let request = kv_core::io::Request {
             id: RequestId(0),
             shard: row.shard,
@@ -237,7 +238,7 @@ impl<'a> Route<'a> {
             operation,
         };
         #[cfg(feature = "traces")]
-        return super::traced::ask_here(self.shared, request).await;
+        return super::traced::ask_local(self.shared, request).await;
         #[cfg(not(feature = "traces"))]
         self.shared.inbox.call(request).await
     }

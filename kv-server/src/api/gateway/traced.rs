@@ -28,7 +28,7 @@ use crate::{
 };
 
 /// Asks a replica here. For a sync write the span ends when the leader has committed and applied it.
-pub(crate) async fn ask_here(shared: &Shared, request: Request) -> Result<Answer, Error> {
+pub(crate) async fn ask_local(shared: &Shared, request: Request) -> Result<Answer, Error> {
     let name = if method_of(&request.operation).effect() == Effect::Read { "read" } else { "commit" };
     let shard = Some(("kv.shard", request.shard.0));
     span((name, SpanKind::Internal), shared.identity.node(), shard, shared.inbox.call(request)).await

@@ -33,7 +33,7 @@ pub(super) struct AccessService {
 }
 
 impl AccessService {
-    async fn counted<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
+    async fn with_metrics<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
         let counted = self.shared.metrics.requests.call(Method::Other);
         counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
     }
@@ -47,7 +47,7 @@ impl AccessService {
     ) -> Result<Response<v1::ChangeUserResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let deadline = deadline_of(&request);
-        self.counted(async {
+        self.with_metrics(async {
             let (token, change) = change_of(request.into_inner())?;
             Ok(v1::ChangeUserResponse { token, ..user_store::change(&self.shared, &caller, change, deadline).await? })
         })
@@ -60,10 +60,10 @@ impl AccessService {
     ) -> Result<Response<v1::ListUsersResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let deadline = deadline_of(&request);
-        self.counted(async {
+        self.with_metrics(async {
             let store = user_store::read(&self.shared, &caller, false).await?;
             let unconfirmed =
-                user_store::unconfirmed(&self.shared, &store, deadline.min(Instant::now() + LIST_WAIT)).await;
+                user_store::unconfirmed_members(&self.shared, &store, deadline.min(Instant::now() + LIST_WAIT)).await;
             Ok(v1::ListUsersResponse { enabled: store.enabled, users: store.users, unconfirmed })
         })
         .await
@@ -74,7 +74,7 @@ impl AccessService {
         request: Request<v1::ListActsRequest>,
     ) -> Result<Response<v1::ListActsResponse>, Status> {
         let caller = Caller::of(request.extensions());
-        self.counted(async {
+        self.with_metrics(async {
             Ok(v1::ListActsResponse { acts: user_store::read(&self.shared, &caller, true).await?.acts })
         })
         .await
@@ -129,7 +129,7 @@ fn change_of(v1::ChangeUserRequest { name, change }: v1::ChangeUserRequest) -> R
             Err(Error::invalid("the overlap is at most a year"))
         }
         Some(Change::Rotate(overlap)) => {
-            token::draw().map(|(token, hash)| (token, UserChange::Rotate(name, hash, overlap)))
+            token::generate().map(|(token, hash)| (token, UserChange::Rotate(name, hash, overlap)))
         }
         Some(Change::Rights(rights)) => {
             Ok((String::new(), UserChange::SetPermissions(name, rights_from_wire(rights)?)))

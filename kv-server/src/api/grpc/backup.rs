@@ -42,13 +42,13 @@ impl BackupService {
         let caller = Caller::of(request.extensions());
         let v1::RunStepsRequest { cut, steps } = request.into_inner();
         let count = |kind| steps.iter().filter(|step| step.kind() == kind).count();
-        self.counted(async {
+        self.with_metrics(async {
             if count(BackupStepKind::Read) > BACKUP_READS_MAX {
                 return Err(Error::invalid(format!("a call reads at most {BACKUP_READS_MAX} pieces")));
             }
             if count(BackupStepKind::Offer) > 0 {
                 let security = &self.shared.security;
-                security.audit.begin(caller.line(security, "take a backup")).end(None);
+                security.audit.begin(caller.audit_line(security, "take a backup")).end(None);
             }
             let service = &*self;
             let results = steps.iter().map(|step| async move {
@@ -67,7 +67,7 @@ impl BackupService {
     ) -> Result<Response<v1::NoteResponse>, Status> {
         let backup_seconds = clock::seconds().saturating_sub(request.get_ref().age_seconds);
         let notes = BackupNotes { backup_seconds, ..BackupNotes::default() };
-        self.counted(self.note(META_SHARD, NotesUpdate { notes, ..NotesUpdate::default() })).await
+        self.with_metrics(self.record_note(META_SHARD, NotesUpdate { notes, ..NotesUpdate::default() })).await
     }
 
     pub(super) async fn note_restore(
@@ -89,12 +89,12 @@ impl BackupService {
         };
         let what = verb.map(|verb| format!("{verb} the restore of backup {:016x}", restore.backup));
 
-        self.counted(async {
+        self.with_metrics(async {
             let operation = Operation::Backup(Box::new(BackupRequest::Note(note)));
             Admission::new(&self.shared.security, &caller).check(&operation)?;
             let mut response = v1::NoteResponse::default();
-            let noted = async { self.note(shard, note).await.map(|noted| response = noted) };
-            user_store::recorded(&self.shared, &caller, what.as_deref(), noted).await?;
+            let noted = async { self.record_note(shard, note).await.map(|noted| response = noted) };
+            user_store::run_audited(&self.shared, &caller, what.as_deref(), noted).await?;
             Ok(response)
         })
         .await
@@ -106,12 +106,12 @@ impl BackupService {
     ) -> Result<Response<v1::PutRestoredResponse>, Status> {
         let caller = Caller::of(request.extensions());
         let request = request.into_inner();
-        self.counted(async {
+        self.with_metrics(async {
             let puts = transaction_from_wire(v1::TransactRequest { mutations: request.puts, ..Default::default() })?;
             let mut operation = Operation::Backup(Box::new(BackupRequest::Put(request.restore, puts)));
             let charge = Admission::new(&self.shared.security, &caller).admit(&mut operation, UserId::NOBODY)?;
             let result = self.call(ShardId(request.shard), operation).await.and_then(answer_to_wire);
-            charge.into_iter().for_each(|charge| charge.answered(&result));
+            charge.into_iter().for_each(|charge| charge.settle(&result));
             result.map(|_| v1::PutRestoredResponse {})
         })
         .await
@@ -119,12 +119,12 @@ impl BackupService {
 }
 
 impl BackupService {
-    async fn counted<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
+    async fn with_metrics<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<Response<T>, Status> {
         let counted = self.shared.metrics.requests.call(Method::Other);
         counted.finish(call.await).map(Response::new).map_err(|error| error_to_status(&error))
     }
 
-    async fn note(&self, shard: ShardId, note: NotesUpdate) -> Result<v1::NoteResponse, Error> {
+    async fn record_note(&self, shard: ShardId, note: NotesUpdate) -> Result<v1::NoteResponse, Error> {
         let BackupAnswer::Noted(noted) = self.ask(shard, BackupRequest::Note(note)).await? else {
             return Err(unexpected_answer());
         };

@@ -77,7 +77,7 @@ impl ClusterService {
         self: Arc<Self>,
         request: Request<v1::StatusRequest>,
     ) -> Result<Response<v1::StatusResponse>, Status> {
-        let mut status = status::of_node(&self.shared).await.map_err(|error| error_to_status(&error))?;
+        let mut status = status::node_status(&self.shared).await.map_err(|error| error_to_status(&error))?;
         if let Some(vitals) = &mut status.vitals {
             let caller = Caller::of(request.extensions());
             vitals.prefixes.retain(|busy| caller.is_permitted(&self.shared.security, Need::Read(&busy.prefix)));
@@ -99,7 +99,8 @@ impl ClusterService {
             operation: Operation::TransferLeader { to: NodeId(request.to) },
         };
         let what = format!("hand the leadership of shard {} to node {}", request.shard, request.to);
-        self.audited(&caller, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) }).await?;
+        self.change_with_audit(&caller, Some(&what), false, async { self.shared.inbox.call(asked).await.map(drop) })
+            .await?;
         Ok(Response::new(v1::TransferLeaderResponse {}))
     }
 
@@ -153,7 +154,7 @@ impl ClusterService {
                 )),
             }
         };
-        self.audited(&caller, Some(&format!("invite {host:?}")), false, invited).await?;
+        self.change_with_audit(&caller, Some(&format!("invite {host:?}")), false, invited).await?;
         tracing::info!(host, "new nodes on this host may join for an hour");
         Ok(Response::new(v1::InviteResponse {}))
     }
@@ -172,7 +173,7 @@ impl ClusterService {
         let is_forwarded = request.forwarded;
         let mut response = v1::ChangePolicyResponse::default();
         let change = async { policy::change(&self.shared, request).await.map(|policy| response = policy) };
-        self.audited(&caller, what.as_deref(), is_forwarded, change).await?;
+        self.change_with_audit(&caller, what.as_deref(), is_forwarded, change).await?;
         Ok(Response::new(response))
     }
 
@@ -206,22 +207,22 @@ impl ClusterService {
         if !membership::is_supported(&self.shared) {
             return Err(unknown_call());
         }
-        self.audited(caller, what, is_forwarded, membership::change(&self.shared, operation)).await
+        self.change_with_audit(caller, what, is_forwarded, membership::change(&self.shared, operation)).await
     }
 
     /// Records an operation and does it. Without a description it is part of an operation that was recorded. It counts as a request at
     /// the node that its client asked.
-    async fn audited(
+    async fn change_with_audit(
         &self,
         caller: &Caller,
         what: Option<&str>,
         is_forwarded: bool,
         work: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Status> {
-        let recorded = user_store::recorded(&self.shared, caller, what, work);
+        let recorded = user_store::run_audited(&self.shared, caller, what, work);
         let requests = &self.shared.metrics.requests;
         let changed = if is_forwarded {
-            requests.came(1, true);
+            requests.record_received(1, true);
             recorded.await
         } else {
             let counted = requests.call(Method::Other);

@@ -44,10 +44,11 @@ impl KvService {
             && theirs.as_bytes() != shared.identity.cluster_id().to_string().as_bytes()
         {
             let message = format!("this node belongs to cluster {}; check the addresses", shared.identity.cluster_id());
-            let error = shared.metrics.requests.refused(method, Error::not_applied(ErrorKind::WrongCluster, message));
+            let error =
+                shared.metrics.requests.record_refusal(method, Error::not_applied(ErrorKind::WrongCluster, message));
             return Err(error_to_status(&error));
         }
-        Ok(if metadata.contains_key(HERE_ONLY) { self.gateway.clone().here_only() } else { self.gateway.clone() })
+        Ok(if metadata.contains_key(HERE_ONLY) { self.gateway.clone().local_only() } else { self.gateway.clone() })
     }
 
     /// Opens a stream of watches, for [`watch_route`](super::watch_route).

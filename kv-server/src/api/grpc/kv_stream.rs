@@ -111,7 +111,7 @@ impl StreamReader {
         loop {
             match inbound.message().await {
                 Ok(Some(v1::BatchRequestMessage { message: Some(Message::Batch(batch)) })) => {
-                    if self.take(batch) {
+                    if self.admit_batch(batch) {
                         sleep(RATE_LIMIT_DELAY).await;
                     }
                 }
@@ -184,9 +184,9 @@ impl StreamReader {
     }
 
     /// Admits the operations of a message. Returns whether any of a user with limits was refused.
-    fn take(&self, batch: v1::BatchRequest) -> bool {
+    fn admit_batch(&self, batch: v1::BatchRequest) -> bool {
         let now = clock::now();
-        self.shared.metrics.requests.came(batch.ops.len(), self.sender.is_from_node());
+        self.shared.metrics.requests.record_received(batch.ops.len(), self.sender.is_from_node());
         let mut asked = Vec::with_capacity(batch.ops.len());
         let mut refused = false;
         let admission = Admission::new(&self.shared.security, &self.caller);
@@ -237,7 +237,7 @@ impl StreamReader {
                     #[cfg(feature = "traces")]
                     if self.sender.is_from_node() && Trace::current().is_some() {
                         let shared = Arc::clone(&self.shared);
-                        let work = async move { traced::ask_here(&shared, request).await.and_then(answer_to_wire) };
+                        let work = async move { traced::ask_local(&shared, request).await.and_then(answer_to_wire) };
                         self.answer_later(id, charge, work);
                         continue;
                     }
@@ -250,12 +250,12 @@ impl StreamReader {
             }
         }
 
-        if let Err(asked) = self.shared.inbox.ask(asked) {
+        if let Err(asked) = self.shared.inbox.push_requests(asked) {
             refused = true;
             for (reply_to, request) in asked {
                 if let ReplyTo::Stream(_, id, charge) = reply_to {
                     if let Some(charge) = charge {
-                        charge.answered(&Err(self.shared.inbox.overloaded()));
+                        charge.settle(&Err(self.shared.inbox.overloaded()));
                     }
                     self.refuse(id, method_of(&request.operation), self.shared.inbox.overloaded());
                 }
@@ -279,9 +279,9 @@ impl StreamReader {
         spawn(async move {
             let result = work.await;
             if let Some(charge) = charge {
-                charge.answered(&result);
+                charge.settle(&result);
             }
-            sender.pass(id, result);
+            sender.push_forwarded(id, result);
             sender.flush();
         });
     }

@@ -98,7 +98,7 @@ impl WatchStream {
     }
 
     /// Begins or cancels a watch.
-    fn take(&mut self, request: v1::WatchRequest) -> Result<(), Error> {
+    fn handle_request(&mut self, request: v1::WatchRequest) -> Result<(), Error> {
         let id = request.id;
         let earlier = self.ids.remove(&id).inspect(AbortHandle::abort);
         if request.cancel {
@@ -108,9 +108,9 @@ impl WatchStream {
             let error = Error::invalid(format!(
                 "two watches of the stream have the id {id}, and both are ended; give each its own"
             ));
-            return Err(self.gateway.shared().metrics.requests.refused(Method::Watch, error));
+            return Err(self.gateway.shared().metrics.requests.record_refusal(Method::Watch, error));
         }
-        let watch = self.gateway.watch_beside(Arc::clone(&self.backlog), self.caller.clone(), request)?;
+        let watch = self.gateway.watch_multiplexed(Arc::clone(&self.backlog), self.caller.clone(), request)?;
         let responses = watch.map(move |result| result.unwrap_or_else(|error| failure_to_wire(id, &error))).boxed();
         let (handle, registration) = AbortHandle::new_pair();
         self.watches.push(Abortable::new(responses, registration));
@@ -135,7 +135,7 @@ impl WatchStream {
             match request.map(|boxed| *boxed).transpose()? {
                 Some((request, _unread)) => {
                     let id = request.id;
-                    if let Err(error) = self.take(request) {
+                    if let Err(error) = self.handle_request(request) {
                         return Poll::Ready(Some(Ok(failure_to_wire(id, &error))));
                     }
                 }

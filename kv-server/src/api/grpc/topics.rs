@@ -51,7 +51,7 @@ impl KvService {
         request: Request<v1::CreateTopicRequest>,
     ) -> Answer<v1::CreateTopicResponse> {
         let (client, v1::CreateTopicRequest { topic, settings }) = self.client(request)?;
-        client.topic(topic).create(options_from_wire(settings.unwrap_or_default())).await.map_err(failed)?;
+        client.topic(topic).create(options_from_wire(settings.unwrap_or_default())).await.map_err(to_status)?;
         Ok(Response::new(v1::CreateTopicResponse {}))
     }
 
@@ -60,7 +60,7 @@ impl KvService {
         request: Request<v1::DescribeTopicRequest>,
     ) -> Answer<v1::DescribeTopicResponse> {
         let (client, request) = self.client(request)?;
-        Ok(Response::new(status_to_wire(&client.topic(request.topic).describe().await.map_err(failed)?)))
+        Ok(Response::new(status_to_wire(&client.topic(request.topic).describe().await.map_err(to_status)?)))
     }
 
     pub(super) async fn list_topics(
@@ -68,7 +68,7 @@ impl KvService {
         request: Request<v1::ListTopicsRequest>,
     ) -> Answer<v1::ListTopicsResponse> {
         let (client, request) = self.client(request)?;
-        let topics = client.topics_with_prefix(&request.prefix).await.map_err(failed)?;
+        let topics = client.topics_with_prefix(&request.prefix).await.map_err(to_status)?;
         Ok(Response::new(v1::ListTopicsResponse { topics }))
     }
 
@@ -77,7 +77,7 @@ impl KvService {
         request: Request<v1::DeleteTopicRequest>,
     ) -> Answer<v1::DeleteTopicResponse> {
         let (client, request) = self.client(request)?;
-        client.topic(request.topic).delete().await.map_err(failed)?;
+        client.topic(request.topic).delete().await.map_err(to_status)?;
         Ok(Response::new(v1::DeleteTopicResponse {}))
     }
 
@@ -107,7 +107,7 @@ impl KvService {
         if !id.is_empty() {
             publish = publish.id(id);
         }
-        Ok(Response::new(published_to_wire(gateway.publish(&caller, publish).await.map_err(failed)?)))
+        Ok(Response::new(published_to_wire(gateway.publish(&caller, publish).await.map_err(to_status)?)))
     }
 
     pub(super) async fn subscribe(
@@ -116,9 +116,10 @@ impl KvService {
     ) -> Answer<BoxStream<'static, Result<v1::SubscribeResponse, Status>>> {
         let (gateway, caller, time) = self.begin(&request)?;
         let request = request.into_inner();
-        let start = if request.position.is_empty() { Start::Now } else { request.position.parse().map_err(failed)? };
-        let news = gateway.subscribe(caller, time, &request.topic, start).await.map_err(failed)?;
-        Ok(Response::new(news.map_ok(news_to_wire).map_err(failed).boxed()))
+        let start =
+            if request.position.is_empty() { Start::Now } else { request.position.parse().map_err(to_status)? };
+        let news = gateway.subscribe(caller, time, &request.topic, start).await.map_err(to_status)?;
+        Ok(Response::new(news.map_ok(subscription_item_to_wire).map_err(to_status).boxed()))
     }
 
     pub(super) async fn claim(self: Arc<Self>, request: Request<v1::ClaimRequest>) -> Answer<v1::ClaimResponse> {
@@ -139,7 +140,7 @@ impl KvService {
         let mut request = request.into_inner();
         request.wait_ms = request.wait_ms.min(wait_max.map_or(u64::MAX, |wait| wait.as_millis() as u64));
         let answer = |deliveries: &[Delivery]| deliveries.iter().map(delivery_to_wire).collect();
-        let deliveries = gateway.claim(caller, time, request, answer).await.map_err(failed)?;
+        let deliveries = gateway.claim(caller, time, request, answer).await.map_err(to_status)?;
         Ok(Response::new(v1::ClaimResponse { deliveries }))
     }
 
@@ -150,21 +151,21 @@ impl KvService {
             Some(ack_request::Verdict::RetryAfterMs(millis)) => Verdict::RetryAfter(Duration::from_millis(millis)),
             Some(ack_request::Verdict::ExtendMs(millis)) => Verdict::Extend(Duration::from_millis(millis)),
         };
-        let ids = delivery_ids(&ids).map_err(failed)?;
-        let late = client.topic(topic).group(group).settle(ids, verdict).await.map_err(failed)?;
+        let ids = delivery_ids(&ids).map_err(to_status)?;
+        let late = client.topic(topic).group(group).settle(ids, verdict).await.map_err(to_status)?;
         Ok(Response::new(v1::AckResponse { late: id_texts(&late) }))
     }
 
     pub(super) async fn fail(self: Arc<Self>, request: Request<v1::FailRequest>) -> Answer<v1::AckResponse> {
         let (client, v1::FailRequest { topic, group, ids, reason, retry_after_ms, dead }) = self.client(request)?;
-        let ids = delivery_ids(&ids).map_err(failed)?;
+        let ids = delivery_ids(&ids).map_err(to_status)?;
         let nack = nack(&reason, retry_after_ms.map(Duration::from_millis), dead);
-        let late = client.topic(topic).group(group).fail(ids, nack).await.map_err(failed)?;
+        let late = client.topic(topic).group(group).fail(ids, nack).await.map_err(to_status)?;
         Ok(Response::new(v1::AckResponse { late: id_texts(&late) }))
     }
 }
 
-fn failed(error: Error) -> Status {
+fn to_status(error: Error) -> Status {
     match TopicError::from(error) {
         TopicError::NotFound(message) => refused_call(Code::NotFound, &message),
         TopicError::Conflict(message) => refused_call(Code::AlreadyExists, &message),
@@ -253,7 +254,7 @@ fn message_to_wire(message: &Message) -> v1::TopicMessage {
     v1::TopicMessage { value, key, time_ms: time_ms(message.time).unwrap_or(0) }
 }
 
-fn news_to_wire((received, position): SubscriptionItem) -> v1::SubscribeResponse {
+fn subscription_item_to_wire((received, position): SubscriptionItem) -> v1::SubscribeResponse {
     let bare = v1::SubscribeResponse { position, ..Default::default() };
     match received {
         None => bare,

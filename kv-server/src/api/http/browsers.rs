@@ -52,7 +52,7 @@ const PREFLIGHT: [(&str, &str); 3] = [
     ("access-control-max-age", "600"),
 ];
 
-/// The state of [`screen`].
+/// The state of [`enforce_origin_policy`].
 pub(super) struct OriginPolicy {
     /// The names and origins for which the port serves data; `None` if it serves none.
     pub(super) sites: Option<Sites>,
@@ -60,13 +60,17 @@ pub(super) struct OriginPolicy {
 }
 
 /// Applies the rules to a request for keys, or for the events of the page. It runs before `access`, because a preflight has no credentials.
-pub(super) async fn screen(State(rules): State<Arc<OriginPolicy>>, request: Request, next: Next) -> Response {
+pub(super) async fn enforce_origin_policy(
+    State(rules): State<Arc<OriginPolicy>>,
+    request: Request,
+    next: Next,
+) -> Response {
     let is_for_page = request.uri().path() == PAGE_EVENTS;
     if !is_for_page && !request.uri().path().starts_with(HTTP_DATA) {
         return next.run(request).await;
     }
     let judged = match rules.sites.as_ref().filter(|sites| if is_for_page { sites.has_page } else { sites.has_keys }) {
-        Some(sites) => judge(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
+        Some(sites) => check_origin(sites, &request).inspect_err(|_| rules.metrics.denied(Port::Http.name())),
         None if is_for_page => Err(Error::denied("this node serves no page; start it with --ui")),
         // With 404 a script would take every key for absent.
         None => Err(Error::denied("this node serves no data over HTTP; start it with --http-data")),
@@ -75,7 +79,7 @@ pub(super) async fn screen(State(rules): State<Arc<OriginPolicy>>, request: Requ
         request.method() == Method::OPTIONS && request.headers().contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
     let (mut response, origin) = match judged {
         Ok(Some(origin)) if is_preflight => ((StatusCode::NO_CONTENT, PREFLIGHT).into_response(), Some(origin)),
-        Ok(origin) => (Problem::in_place_of_page(next.run(request).await), origin),
+        Ok(origin) => (Problem::replace_denial_body(next.run(request).await), origin),
         Err(error) => (Problem::from(error).into_response(), None),
     };
     let headers = response.headers_mut();
@@ -87,10 +91,10 @@ pub(super) async fn screen(State(rules): State<Arc<OriginPolicy>>, request: Requ
 }
 
 /// Returns the request's origin if that is configured.
-fn judge(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error> {
+fn check_origin(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error> {
     let headers = request.headers();
     // A target with a host counts before the header, as in HTTP/2 and in requests to proxies.
-    let host = request.uri().authority().map(|host| host.as_str()).or_else(|| text(headers, "host"));
+    let host = request.uri().authority().map(|host| host.as_str()).or_else(|| header_text(headers, "host"));
     let host = host.ok_or_else(|| Error::denied("the request has no header Host; send one"))?;
     if !sites.has_host(host) {
         let host = quoted(host.as_bytes());
@@ -99,7 +103,7 @@ fn judge(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error>
         )));
     }
 
-    let origin = text(headers, "origin");
+    let origin = header_text(headers, "origin");
     if origin.is_some_and(|origin| sites.has_origin(origin)) {
         return Ok(headers.get(header::ORIGIN).cloned());
     }
@@ -124,7 +128,7 @@ fn judge(sites: &Sites, request: &Request) -> Result<Option<HeaderValue>, Error>
 }
 
 /// The value of a header. If it is no text or comes twice, the value is empty, which no rule accepts.
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let mut values = headers.get_all(name).iter();
     Some(values.next()?.to_str().ok().filter(|_| values.next().is_none()).unwrap_or_default())
 }

@@ -93,7 +93,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         .filter(|_| !is_lost)
         .map(|text| WatchToken::decode(&from_base64(&text).unwrap_or_default()))
         .transpose()
-        .map_err(|error| wrong_start(last_id.is_some(), "after", error.message()))?;
+        .map_err(|error| invalid_start(last_id.is_some(), "after", error.message()))?;
 
     let request = v1::WatchRequest {
         generations: true,
@@ -110,7 +110,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
     let keys_only = request.keys_only;
     let id_chars_max = id_chars_max.unwrap_or(ID_CHARS_MAX);
 
-    let refused = |error| Problem::of_read(query.name_long_bound(&["prefix", "from", "to"], error));
+    let refused = |error| Problem::of_read(query.explain_oversized_bound(&["prefix", "from", "to"], error));
     let (feed, started) = WatchFeed::start(&call, request, DEADLINE_MAX).await.map_err(refused)?;
     let shared = Arc::clone(call.gateway.shared());
     let token = started.token;
@@ -127,7 +127,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
         rest: None,
     };
 
-    let first = writer.beginning(is_lost);
+    let first = writer.first_chunk(is_lost);
     let pieces = stream::unfold(Some((feed, writer)), |state| async {
         let (mut feed, mut writer) = state?;
         Some(match writer.next(&mut feed).await {
@@ -140,7 +140,7 @@ pub(super) async fn watch(call: Call<'_>) -> Result<Response, Problem> {
 }
 
 /// The refusal of a stream's start, which is either in `Last-Event-ID` or in a parameter.
-pub(super) fn wrong_start(is_in_header: bool, parameter: &str, cause: &str) -> Problem {
+pub(super) fn invalid_start(is_in_header: bool, parameter: &str, cause: &str) -> Problem {
     if is_in_header {
         return Problem::invalid(format!("the header Last-Event-ID is wrong: {cause}"));
     }
@@ -167,14 +167,14 @@ struct EventWriter {
 
 impl EventWriter {
     /// The first piece. `is_lost` says that the caller has come back with [`RELIST`].
-    fn beginning(&self, is_lost: bool) -> String {
+    fn first_chunk(&self, is_lost: bool) -> String {
         let id = self.id(&self.token);
         if !is_lost {
-            return block("started", &id, "{}\n");
+            return format_event("started", &id, "{}\n");
         }
         self.shared.clients.watches.histories_lost.inc();
         // A caller that gets only the first event must hear of the loss at its next resume.
-        block("started", RELIST, "{}\n") + &block("history_lost", &id, "{}\n")
+        format_event("started", RELIST, "{}\n") + &format_event("history_lost", &id, "{}\n")
     }
 
     /// The next piece.
@@ -190,7 +190,7 @@ impl EventWriter {
             self.rest = Some((text, end));
             return Ok(piece);
         }
-        if self.events.is_empty() { self.take(feed.next().await?) } else { self.piece() }
+        if self.events.is_empty() { self.begin_response(feed.next().await?) } else { self.write_chunk() }
     }
 
     fn id(&self, token: &[u8]) -> String {
@@ -199,24 +199,24 @@ impl EventWriter {
     }
 
     /// Takes the next response, and returns its first piece.
-    fn take(&mut self, response: v1::WatchResponse) -> Result<String, Error> {
+    fn begin_response(&mut self, response: v1::WatchResponse) -> Result<String, Error> {
         let news = response.news();
         let before = std::mem::replace(&mut self.token, response.token);
         self.passed = (response.events.len() > 1).then(|| WatchToken::decode(&before)).transpose()?;
         self.events = response.events.into();
         let name = match news {
-            _ if !self.events.is_empty() => return self.piece(),
+            _ if !self.events.is_empty() => return self.write_chunk(),
             v1::WatchNews::Started => "started",
             v1::WatchNews::Events => "progress",
             v1::WatchNews::HistoryLost => "history_lost",
             v1::WatchNews::Synced => "synced",
             v1::WatchNews::Failed | v1::WatchNews::Unspecified => return Err(unexpected()),
         };
-        Ok(block(name, &self.id(&self.token), "{}\n"))
+        Ok(format_event(name, &self.id(&self.token), "{}\n"))
     }
 
     /// Writes the next events.
-    fn piece(&mut self) -> Result<String, Error> {
+    fn write_chunk(&mut self) -> Result<String, Error> {
         let mut piece = String::new();
         while piece.len() < PIECE_BYTES
             && let Some(event) = self.events.pop_front()
@@ -250,18 +250,18 @@ impl EventWriter {
             let value = (exists && !self.keys_only).then_some(&event.value[..]);
             let entry = json::Entry { key: &event.key, value, revision: event.revision, ttl_ms: None };
             if value.is_some_and(|value| value.len() > PIECE_BYTES && str::from_utf8(value).is_ok()) {
-                let (before, behind) = json::around_value(entry);
+                let (before, behind) = json::split_at_value(entry);
                 self.rest = Some((event.value, format!("{behind}id: {id}\n\n")));
                 return Ok(format!("{piece}event: {name}\ndata: {before}"));
             }
-            piece += &block(name, &id, &json::line(&entry));
+            piece += &format_event(name, &id, &json::line(&entry));
         }
         Ok(piece)
     }
 }
 
 /// One event. `data` is a line with its end.
-pub(super) fn block(name: &str, id: &str, data: &str) -> String {
+pub(super) fn format_event(name: &str, id: &str, data: &str) -> String {
     format!("event: {name}\ndata: {data}id: {id}\n\n")
 }
 

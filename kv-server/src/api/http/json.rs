@@ -41,7 +41,7 @@ pub(super) fn line(value: &impl Serialize) -> String {
 }
 
 /// The line of an entry with an empty value, cut where the text of the value belongs.
-pub(super) fn around_value(entry: Entry<'_>) -> (String, String) {
+pub(super) fn split_at_value(entry: Entry<'_>) -> (String, String) {
     const NAME: &str = "\"value\":\"";
     let mut before = line(&Entry { value: Some(&[]), ..entry });
     let behind = before.split_off(before.rfind(NAME).expect("an empty value is text") + NAME.len());

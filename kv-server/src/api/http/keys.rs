@@ -53,12 +53,12 @@ pub(super) async fn get(call: Call<'_>, key: Key) -> Result<Response, Problem> {
             ))
         }
         Some(_) if !is_linearizable => Err(Error::invalid("`wait` reads linearizably; leave `consistency` out")),
-        Some(wait) => read_once_it_holds(&call, &request, &condition, Instant::now() + wait).await,
+        Some(wait) => read_when_condition_holds(&call, &request, &condition, Instant::now() + wait).await,
     };
 
     let v1::GetResponse { entry, age_ms, .. } = read.map_err(Problem::of_read)?;
     let age = age_ms.filter(|_| !is_linearizable).map(|age_ms| [("kv-age-ms", age_ms.to_string())]);
-    let Some(v1::Entry { revision, value }) = entry else { return Ok((age, problem::absent()).into_response()) };
+    let Some(v1::Entry { revision, value }) = entry else { return Ok((age, problem::key_not_found()).into_response()) };
 
     match condition {
         _ if condition.holds(revision) => {
@@ -87,7 +87,7 @@ async fn read_with_ttl(call: &Call<'_>, request: v1::GetRequest) -> Result<v1::G
 /// Returns the first state of the key for which the condition holds, or its state at the end of the wait.
 ///
 /// The watch starts before the read, so each change is in one of them.
-async fn read_once_it_holds(
+async fn read_when_condition_holds(
     call: &Call<'_>,
     request: &v1::GetRequest,
     condition: &Condition,
@@ -203,7 +203,9 @@ pub(super) async fn patch(call: Call<'_>, key: Key) -> Result<Response, Problem>
     let renew =
         v1::RenewRequest { key: key.as_bytes().clone(), ttl_ms, if_revision, session: None, remove_ttl: ttl_ms == 0 };
     match write(&call, Operation::Renew(renew)).await {
-        Err(error) if error.kind() == ErrorKind::Conflict && if_revision == 0 => Ok(problem::absent().into_response()),
+        Err(error) if error.kind() == ErrorKind::Conflict && if_revision == 0 => {
+            Ok(problem::key_not_found().into_response())
+        }
         written => Ok(written.map(|written| (etag(written.revision), json::response(&written)))?.into_response()),
     }
 }

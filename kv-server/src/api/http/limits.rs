@@ -91,7 +91,7 @@ impl Slots {
     pub(super) fn take(&self, connection: &Arc<ConnectionState>, head: &Parts) -> Result<Slot, Error> {
         if !connection.has_called() {
             let permit = Arc::clone(&self.free).try_acquire_owned();
-            connection.add_permit(permit.map_err(|_| full(self.connections_max, "HTTP connections"))?);
+            connection.add_permit(permit.map_err(|_| overloaded_error(self.connections_max, "HTTP connections"))?);
         }
 
         let header_bytes: usize = head.headers.iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
@@ -108,14 +108,15 @@ impl Slots {
     }
 
     /// Whether the free slots must be kept for short requests.
-    pub(super) fn are_short(&self) -> bool {
+    pub(super) fn are_scarce(&self) -> bool {
         self.free.available_permits() < self.free_min
     }
 
     /// Lets a request keep its slot for long.
     pub(super) fn allow_wait(&self, slot: &Slot) -> Result<(), Error> {
         let permit = Arc::clone(&self.waits).try_acquire_owned();
-        let permit = permit.map_err(|_| full(self.connections_max - self.free_min, "waiting HTTP requests"))?;
+        let permit =
+            permit.map_err(|_| overloaded_error(self.connections_max - self.free_min, "waiting HTTP requests"))?;
         slot.request.wait.get_or_init(|| permit);
         Ok(())
     }
@@ -128,7 +129,7 @@ impl Slots {
     }
 }
 
-fn full(limit: usize, what: &str) -> Error {
+fn overloaded_error(limit: usize, what: &str) -> Error {
     let message = format!(
         "this node serves {limit} {what} at a time; wait, ask another node, or raise --http-connections-max and ulimit -n"
     );
@@ -238,7 +239,7 @@ impl Slot {
     }
 
     /// Whether the connection can serve another request.
-    pub(super) fn may_stay(&self) -> bool {
+    pub(super) fn can_keep_alive(&self) -> bool {
         self.is_received && !self.request.call.connection().is_closing()
     }
 

@@ -79,7 +79,7 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
         snapshot: id.map(|id| id.to_string()).unwrap_or_default(),
     };
 
-    let refused = |error| Problem::of_read(query.name_long_bound(&["prefix", "from", "to", "after"], error));
+    let refused = |error| Problem::of_read(query.explain_oversized_bound(&["prefix", "from", "to", "after"], error));
     let mut scan = call.gateway.scan(call.caller.clone(), DEADLINE_DEFAULT, request).await.map_err(refused)?;
     let late = |_| Err(Error::not_applied(ErrorKind::Timeout, "the page was not complete in time; lower `limit`"));
     let collected = timeout(DEADLINE_MAX, collect(&mut scan, limit)).await.unwrap_or_else(late);
@@ -92,13 +92,13 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
         if call.head.method == Method::GET {
             // Many callers want only a first page, and none has a way to close its snapshot.
             if has_more && id.is_none() {
-                Box::pin(snapshot.give_way()).await;
+                Box::pin(snapshot.allow_eviction()).await;
             }
             snapshot.set_closes_on_drop(!has_more);
         }
     }
 
-    let path = if has_passed_a_proxy(call.head) { "" } else { "/v1/keys" };
+    let path = if is_proxied(call.head) { "" } else { "/v1/keys" };
     let next = entries.last().filter(|_| has_more).map(|last| format!("{path}?{}", call.query.with_after(&last.key)));
     let entries = entries.iter().map(|v1::KeyEntry { key, revision, value, ttl_ms }| json::Entry {
         key,
@@ -109,12 +109,12 @@ pub(super) async fn page(mut call: Call<'_>) -> Result<Response, Problem> {
     Ok(json::response(&Page { entries: entries.collect(), next }))
 }
 
-fn has_passed_a_proxy(head: &Parts) -> bool {
+fn is_proxied(head: &Parts) -> bool {
     head.version == Version::HTTP_10 || PROXY_HEADERS.iter().any(|name| head.headers.contains_key(*name))
 }
 
 /// Takes `/?after=...` for the next page of a listing. Callers that append `next` to the node's address ask for that.
-pub(super) async fn from_root(mut request: Request) -> Request {
+pub(super) async fn rewrite_root_listing(mut request: Request) -> Request {
     let is_next =
         |query: &&str| query.split('&').any(|pair| pair.starts_with("after=") || pair.starts_with("after64="));
     let query = request.uri().query().filter(|_| request.uri().path() == "/").filter(is_next);

@@ -69,7 +69,7 @@ const KEEP_ALIVE: &str = "timeout=5";
 pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: Arc<Shared>, serves_data: DropGuard) {
     let slots = Slots::new(listener.connections_max(), &shared.clients.memory);
     let page = sites.as_ref().filter(|sites| sites.has_page).map(|sites| Page::start(sites, &shared));
-    let files = page.as_ref().map_or_else(page::absent, Page::files);
+    let files = page.as_ref().map_or_else(page::disabled_routes, Page::files);
     let api = Arc::new(Api { gateway: Gateway::new(&shared), slots, page });
 
     let data =
@@ -78,11 +78,11 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
 
     let rules = browsers::OriginPolicy { sites, metrics: Arc::clone(&shared.metrics) };
     let router = access::guard_http(router, &shared)
-        .layer(from_fn_with_state(Arc::new(rules), browsers::screen))
+        .layer(from_fn_with_state(Arc::new(rules), browsers::enforce_origin_policy))
         .layer(from_fn(keep_event_source_retrying))
-        .layer(map_response(close_unless_kept));
+        .layer(map_response(close_unless_keep_alive));
     // A layer runs after the route is chosen, so the layer that rewrites paths needs an outer router.
-    let router = Router::new().fallback_service(router).layer(map_request(listing::from_root));
+    let router = Router::new().fallback_service(router).layer(map_request(listing::rewrite_root_listing));
     let router = router.into_make_service_with_connect_info::<Origin>();
 
     let serves =
@@ -97,7 +97,7 @@ pub(crate) async fn serve(listener: PortListener, sites: Option<Sites>, shared: 
     }
 }
 
-async fn close_unless_kept(mut response: Response) -> Response {
+async fn close_unless_keep_alive(mut response: Response) -> Response {
     if !response.headers().contains_key("keep-alive") {
         response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
@@ -141,7 +141,7 @@ async fn answer(State(api): State<Arc<Api>>, request: Request) -> Response {
         }
     };
     let mut response = api.run(&head, body, &mut slot).await.into_response();
-    if slot.may_stay() && !api.slots.are_short() && !api.gateway.shared().lifecycle.closing.is_cancelled() {
+    if slot.can_keep_alive() && !api.slots.are_scarce() && !api.gateway.shared().lifecycle.closing.is_cancelled() {
         response.headers_mut().insert("keep-alive", HeaderValue::from_static(KEEP_ALIVE));
     }
     response.map(|body| slot.send(body))
@@ -219,7 +219,7 @@ impl Api {
             (Some(key), &Method::POST) if call.query.bytes("increment").is_some() => {
                 keys::increment(call, key, &body).await
             }
-            (Some(_), _) => Err(Problem::method(
+            (Some(_), _) => Err(Problem::method_not_allowed(
                 if method == Method::POST {
                     "GET, HEAD, PUT, PATCH, DELETE"
                 } else {
@@ -229,9 +229,9 @@ impl Api {
             )),
 
             (None, &Method::GET) if path == "/v1/watch" => events::watch(call).await,
-            (None, _) if path == "/v1/watch" => Err(Problem::method("GET", "a watch only reads")),
+            (None, _) if path == "/v1/watch" => Err(Problem::method_not_allowed("GET", "a watch only reads")),
             (None, &Method::GET | &Method::HEAD) => listing::page(call).await,
-            (None, _) => Err(Problem::method("GET, HEAD", "to change a key, name it: /v1/keys/KEY")),
+            (None, _) => Err(Problem::method_not_allowed("GET, HEAD", "to change a key, name it: /v1/keys/KEY")),
         }
     }
 }

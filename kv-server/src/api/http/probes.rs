@@ -90,7 +90,7 @@ async fn metrics(State(pages): State<Arc<ProbeState>>) -> impl IntoResponse {
     let first = &pages.shared;
     let pages = &pages;
     let members =
-        std::iter::once(Arc::clone(first)).chain(first.further_members().filter(|it| it.identity.node() != NodeId(0)));
+        std::iter::once(Arc::clone(first)).chain(first.extra_members().filter(|it| it.identity.node() != NodeId(0)));
     let reports = try_join_all(members.map(|member| async move {
         let report = member.inbox.report(&member.stop).await?;
         ScanSchedule::begin_if_due(

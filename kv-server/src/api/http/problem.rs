@@ -67,7 +67,7 @@ impl Problem {
     }
 
     /// A request with another method than those that are `allowed`.
-    pub(super) fn method(allowed: &'static str, advice: &str) -> Self {
+    pub(super) fn method_not_allowed(allowed: &'static str, advice: &str) -> Self {
         let problem = Self::refused(StatusCode::METHOD_NOT_ALLOWED, format!("this path takes {allowed}; {advice}"));
         Self { header: Some(Box::new((header::ALLOW, HeaderValue::from_static(allowed)))), ..problem }
     }
@@ -88,7 +88,7 @@ impl Problem {
     }
 
     /// Replaces the text with which `access` has refused a caller. Other responses stay as they are.
-    pub(super) fn in_place_of_page(mut page: Response) -> Response {
+    pub(super) fn replace_denial_body(mut page: Response) -> Response {
         let Some(refusal) = page.extensions_mut().remove::<Status>() else { return page };
         let error = match refusal.code() {
             Code::Unauthenticated | Code::PermissionDenied => Error::denied(refusal.message().to_owned()),
@@ -160,7 +160,7 @@ impl<'a> Document<'a> {
 }
 
 /// The answer to a read of an absent key. That is no error in gRPC, so it has no kind.
-pub(super) fn absent() -> Response {
+pub(super) fn key_not_found() -> Response {
     let document = Document::new(StatusCode::NOT_FOUND, "the key is absent".into());
     Document { current: Some(0), ..document }.response(StatusCode::NOT_FOUND)
 }

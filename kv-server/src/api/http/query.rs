@@ -143,7 +143,7 @@ impl Query {
     }
 
     /// Adds to the refusal of a range which of these parameters is too long. The store knows only the range that they make.
-    pub(super) fn name_long_bound(&self, names: &[&str], error: Error) -> Error {
+    pub(super) fn explain_oversized_bound(&self, names: &[&str], error: Error) -> Error {
         let long = names.iter().find(|name| self.bytes(name).is_some_and(|bound| bound.len() > KEY_BYTES_MAX));
         match long {
             Some(name) if error.kind() == ErrorKind::Invalid && !error.is_denial() => {

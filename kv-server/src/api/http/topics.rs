@@ -31,7 +31,7 @@ use serde_json::{Value, json};
 
 use super::{
     call::Call,
-    events::{HEADERS, block, wrong_start},
+    events::{HEADERS, format_event, invalid_start},
     json::{line, response},
     problem::Problem,
     query::ttl_millis,
@@ -49,7 +49,7 @@ pub(super) fn route(path: &str) -> Option<(&str, &str)> {
 /// Answers a request with such a path.
 pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: Bytes) -> Answer {
     if call.head.uri.path() == "/v1/topics" && ![Method::GET, Method::HEAD].contains(&call.head.method) {
-        return Err(Problem::method("GET, HEAD", "to change a topic, name it: /v1/topics/TOPIC"));
+        return Err(Problem::method_not_allowed("GET, HEAD", "to change a topic, name it: /v1/topics/TOPIC"));
     }
 
     match (action, &call.head.method) {
@@ -73,12 +73,14 @@ pub(super) async fn answer(call: Call<'_>, (topic, action): (&str, &str), body: 
             client(&call)?.topic(topic).delete().await?;
             Ok(StatusCode::NO_CONTENT.into_response())
         }
-        ("", _) => Err(Problem::method("GET, HEAD, PUT, POST, DELETE", "PUT creates a topic, and POST publishes")),
+        ("", _) => {
+            Err(Problem::method_not_allowed("GET, HEAD, PUT, POST, DELETE", "PUT creates a topic, and POST publishes"))
+        }
 
         ("events", &Method::GET) => subscribe(&call, topic).await,
-        ("events", _) => Err(Problem::method("GET", "a subscription only reads")),
+        ("events", _) => Err(Problem::method_not_allowed("GET", "a subscription only reads")),
         ("claim", &Method::POST) => claim(&call, topic).await,
-        ("claim" | "ack" | "fail", _) => Err(Problem::method("POST", "the request changes its group")),
+        ("claim" | "ack" | "fail", _) => Err(Problem::method_not_allowed("POST", "the request changes its group")),
         _ => Err(Problem::refused(
             StatusCode::NOT_FOUND,
             "there is no such path; a topic has /events, /claim, /ack and /fail",
@@ -176,13 +178,13 @@ async fn subscribe(call: &Call<'_>, topic: &str) -> Answer {
     let last_id = call.head.headers.get("last-event-id").filter(|id| !id.is_empty());
     let from = last_id.map(|id| String::from_utf8_lossy(id.as_bytes()).into_owned()).or_else(|| text_of(call, "from"));
     let start = from.map_or(Ok(Start::Now), |from| from.parse::<Start>());
-    let start = start.map_err(|error| wrong_start(last_id.is_some(), "from", error.message()))?;
+    let start = start.map_err(|error| invalid_start(last_id.is_some(), "from", error.message()))?;
     let news = call.gateway.subscribe(call.caller.clone(), call.timeout()?, topic, start).await?;
     let events = news.enumerate().map(|(number, news)| match news {
-        Ok((None, id)) => block(if number == 0 { "started" } else { "progress" }, &id, "{}\n"),
-        Ok((Some(Received::Message(message)), id)) => block("message", &id, &line(&as_json(&message))),
+        Ok((None, id)) => format_event(if number == 0 { "started" } else { "progress" }, &id, "{}\n"),
+        Ok((Some(Received::Message(message)), id)) => format_event("message", &id, &line(&as_json(&message))),
         Ok((Some(Received::Dropped { partition, count }), id)) => {
-            block("dropped", &id, &line(&json!({ "partition": partition, "count": count })))
+            format_event("dropped", &id, &line(&json!({ "partition": partition, "count": count })))
         }
         Err(error) => format!("event: failed\ndata: {}\n", line(&Problem::from(error).document())),
     });

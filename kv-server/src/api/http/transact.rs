@@ -30,7 +30,7 @@ pub(super) const PATH: &str = "/v1/transact";
 
 pub(super) async fn answer(call: Call<'_>, body: Bytes) -> Result<Response, Problem> {
     if call.head.method != Method::POST {
-        return Err(Problem::method("POST", "send the transaction as JSON in the body"));
+        return Err(Problem::method_not_allowed("POST", "send the transaction as JSON in the body"));
     }
     call.query.allow("a transaction", &["timeout"])?;
     check_headers(&call.head.headers)?;

@@ -68,7 +68,7 @@ impl Params {
                 let bytes = STANDARD.decode(encoded).map_err(|_| must_be(&name64, "base64 with padding"))?;
                 Ok(Some(bytes.into()))
             }
-            (Some(_), Some(_)) => Err(both(name, &name64)),
+            (Some(_), Some(_)) => Err(mutually_exclusive(name, &name64)),
         }
     }
 
@@ -134,7 +134,7 @@ pub(crate) fn missing(name: &str) -> Failure {
     Failure::invalid(format!("`{name}` is missing"))
 }
 
-pub(crate) fn both(one: &str, other: &str) -> Failure {
+pub(crate) fn mutually_exclusive(one: &str, other: &str) -> Failure {
     Failure::invalid(format!("the call has both `{one}` and `{other}`; leave one out"))
 }
 

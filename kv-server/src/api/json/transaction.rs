@@ -10,7 +10,7 @@ use serde_json::Value;
 use super::{
     failure::{Failure, Result},
     object::Object,
-    params::{Params, both, missing},
+    params::{Params, missing, mutually_exclusive},
 };
 
 /// Adds one step to a transaction.
@@ -86,7 +86,7 @@ pub(crate) fn lifetime(params: &mut Params) -> Result<Lifetime> {
         (None, false) => Ok(Lifetime::Forever),
         (Some(ttl), false) => Ok(Lifetime::For(ttl)),
         (None, true) => Ok(Lifetime::Unchanged),
-        (Some(_), true) => Err(both("ttl", "keep_ttl")),
+        (Some(_), true) => Err(mutually_exclusive("ttl", "keep_ttl")),
     }
 }
 
@@ -98,13 +98,13 @@ pub(crate) fn addend(params: &mut Params) -> Result<i64> {
 pub(crate) fn answer(committed: &Committed) -> Value {
     let revisions: Value = committed.revisions.iter().map(|revision| revision.0.to_string()).collect();
     let reads = match &committed.reads {
-        Some(reads) => reads.iter().map(|read| read.as_ref().map(found)).collect(),
+        Some(reads) => reads.iter().map(|read| read.as_ref().map(entry_to_json)).collect(),
         None => Value::Null,
     };
     let published = committed.published.as_ref().map(Object::of_published);
     Object::default().with("revisions", revisions).with("reads", reads).with("published", published).into()
 }
 
-pub(crate) fn found(entry: &Entry) -> Object {
+pub(crate) fn entry_to_json(entry: &Entry) -> Object {
     Object::default().bytes("value", Some(&entry.value)).decimal("revision", entry.revision.0)
 }

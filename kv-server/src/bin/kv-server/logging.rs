@@ -61,7 +61,7 @@ fn is_directive(word: &str) -> bool {
 }
 
 /// Starts to log to stderr: as text if that is a terminal, else as JSON.
-pub(crate) fn begin(level: &str) -> Result<Logger, Failure> {
+pub(crate) fn init(level: &str) -> Result<Logger, Failure> {
     let mistake = |what: &str| {
         let message = format!(
             "the log level `{level}` is not known: {what}; it is error, warn, info or debug, or a filter such as \

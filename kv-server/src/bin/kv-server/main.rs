@@ -44,7 +44,7 @@ fn main() -> ExitCode {
         Err(error) => tokens::without_tokens(error).exit(),
     };
 
-    let _last = match output::begin() {
+    let _last = match output::init() {
         Ok(last) => last,
         // Without output there is no way to report the error.
         Err(_) => return ExitCode::from(Trouble::Internal.exit_code()),
@@ -65,12 +65,12 @@ fn main() -> ExitCode {
         Some(Command::Completion { shell }) => {
             let mut script = Vec::new();
             clap_complete::generate(shell, &mut Cli::command(), "kv-server", &mut script);
-            written("the script", io::stdout().write_all(&script))
+            write_exit_code("the script", io::stdout().write_all(&script))
         }
         Some(Command::Man { directory }) => {
             let pages =
                 fs::create_dir_all(&directory).and_then(|()| clap_mangen::generate_to(Cli::command(), &directory));
-            written("the pages", pages)
+            write_exit_code("the pages", pages)
         }
         None => Ok(ExitCode::SUCCESS),
     };
@@ -81,7 +81,7 @@ fn main() -> ExitCode {
     })
 }
 
-fn written(what: &str, result: io::Result<()>) -> Result<ExitCode, Failure> {
+fn write_exit_code(what: &str, result: io::Result<()>) -> Result<ExitCode, Failure> {
     result.map_err(|error| Failure::new(Trouble::Disk, format!("{what} can't be written: {error}")))?;
     Ok(ExitCode::SUCCESS)
 }

@@ -56,7 +56,7 @@ thread_local! {
 ///
 /// # Errors
 /// If a thread can't be started or a stream can't be used.
-pub(crate) fn begin() -> io::Result<FlushOnExit> {
+pub(crate) fn init() -> io::Result<FlushOnExit> {
     block_output_signals()?;
     let stdout = io::stdout().as_fd().try_clone_to_owned()?;
     let stderr = io::stderr().as_fd().try_clone_to_owned()?;
@@ -96,7 +96,7 @@ pub(crate) fn print_line(line: impl Display) {
 
 /// Prints a line to stderr that is not part of the log. It shows no token, and nothing that a terminal would obey.
 pub(crate) fn print_error(line: impl Display) {
-    print(&STDERR, &tokens::hidden(shown_lines(&format!("{line}\n")).as_bytes()));
+    print(&STDERR, &tokens::redact(shown_lines(&format!("{line}\n")).as_bytes()));
 }
 
 fn print(outlet: &OutputQueue, line: &[u8]) {
@@ -148,7 +148,7 @@ impl Write for Log {
     fn write(&mut self, lines: &[u8]) -> io::Result<usize> {
         let is_own = OWN_LINES.with_borrow_mut(|own| own.as_mut().map(|own| own.extend_from_slice(lines)).is_some());
         if !is_own {
-            STDERR.push(&tokens::hidden(lines), 0);
+            STDERR.push(&tokens::redact(lines), 0);
         }
         Ok(lines.len())
     }

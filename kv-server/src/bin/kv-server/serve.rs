@@ -29,7 +29,7 @@ const WITH_USERS: &str = "TLS required, authentication on: peers need certificat
 /// Runs the node.
 pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
     let keys = serve.keys()?;
-    let logger = logging::begin(keys.log_level())?;
+    let logger = logging::init(keys.log_level())?;
     let stop_delay = keys.stop_delay();
     let members = keys.members();
     let config = keys.config()?;
@@ -39,18 +39,18 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
         tracing::warn!("--loops has no effect; --members uses more cores");
     }
 
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
+    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
     let ending = runtime.block_on(async {
         // Signals are handled before the node starts, so that none is missed.
-        let mut terminate = signal(SignalKind::terminate()).map_err(system)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
-        let mut hangup = signal(SignalKind::hangup()).map_err(system)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
+        let mut hangup = signal(SignalKind::hangup()).map_err(system_error)?;
 
         let host = Host::start(config.clone(), members)?;
         logger.follow(host.first());
-        introduce(&host, &config);
+        print_banner(&host, &config);
         tokio::select! {
-            ending = until_ended(&host, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
+            ending = wait_for_exit(&host, stop_delay, [&mut terminate, &mut interrupt, &mut hangup]) => Ok::<_, Failure>(ending),
             never = supervisor::report_running(host.members().collect()) => match never {},
         }
     })?;
@@ -63,7 +63,7 @@ pub(crate) fn run(serve: cli::Serve) -> Result<ExitCode, Failure> {
 }
 
 /// Prints what runs, and where.
-fn introduce(host: &Host, config: &Config) {
+fn print_banner(host: &Host, config: &Config) {
     let first = host.first();
     let data = shown_path(&config.data);
     let addresses = first.addresses();
@@ -89,11 +89,11 @@ fn introduce(host: &Host, config: &Config) {
     if config.ui {
         print_line(format_args!("page {}://{http}/", if config.tls.is_some() { "https" } else { "http" }));
     }
-    print_line(if first.has_users() { WITH_USERS } else { protection(config) });
+    print_line(if first.has_users() { WITH_USERS } else { security_summary(config) });
 }
 
 /// The first signal shuts the node down after the delay, the second kills it.
-async fn until_ended(host: &Host, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
+async fn wait_for_exit(host: &Host, delay: Duration, [terminate, interrupt, hangup]: [&mut Signal; 3]) -> Ending {
     let mut is_stopping = false;
     let mut shutdown_at = None;
     loop {
@@ -124,7 +124,7 @@ async fn until_ended(host: &Host, delay: Duration, [terminate, interrupt, hangup
 }
 
 /// Says how a node with this configuration is protected.
-fn protection(config: &Config) -> &'static str {
+fn security_summary(config: &Config) -> &'static str {
     match config.tls.as_ref().map(|tls| (tls.mode, tls.client_certificates)) {
         Some((TlsMode::Require, ClientCertificates::Required | ClientCertificates::OrToken)) => {
             "TLS required: peers and clients need certificates; until authentication is on, each client may do everything"
@@ -182,6 +182,6 @@ fn list(members: &BTreeMap<kv_core::types::NodeId, String>) -> String {
     members.join(",")
 }
 
-pub(crate) fn system(error: std::io::Error) -> Failure {
+pub(crate) fn system_error(error: std::io::Error) -> Failure {
     Failure::new(Trouble::Internal, error.to_string())
 }

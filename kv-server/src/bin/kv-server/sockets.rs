@@ -15,12 +15,12 @@ use tokio_util::sync::CancellationToken;
 use crate::{
     cli, logging,
     output::print_line,
-    serve::{raise_file_limit, system},
+    serve::{raise_file_limit, system_error},
     supervisor,
 };
 
 pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
-    logging::begin(&arguments.log_level)?;
+    logging::init(&arguments.log_level)?;
     for variable in cli::Sockets::unknown_variables() {
         tracing::warn!(
             variable,
@@ -29,7 +29,7 @@ pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
     }
     raise_file_limit();
 
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
+    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
     let ended = runtime.block_on(serve(arguments.settings()));
     // A lookup of a node's name may hang, and must not hold up the exit.
     runtime.shutdown_background();
@@ -37,10 +37,10 @@ pub(crate) fn run(arguments: cli::Sockets) -> Result<ExitCode, Failure> {
 }
 
 async fn serve(settings: Settings) -> Result<ExitCode, Failure> {
-    let mut terminate = signal(SignalKind::terminate()).map_err(system)?;
-    let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
+    let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
+    let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
     // Tools that renew certificates send SIGHUP. The server notices the files by itself, and only has to survive.
-    let _hangup = signal(SignalKind::hangup()).map_err(system)?;
+    let _hangup = signal(SignalKind::hangup()).map_err(system_error)?;
 
     let server = SocketServer::bind(settings)?;
     let http = server.http_address().map_or_else(|| "off".to_owned(), |address| address.to_string());

@@ -11,10 +11,10 @@ const DIGITS_MIN: usize = 16;
 const HIDDEN: &[u8] = b"<hidden>";
 
 /// The text without the digits of any token.
-pub(crate) fn hidden(text: &[u8]) -> Cow<'_, [u8]> {
+pub(crate) fn redact(text: &[u8]) -> Cow<'_, [u8]> {
     let mut shown = Vec::new();
     let mut rest = text;
-    while let Some((before, behind)) = around_token(rest) {
+    while let Some((before, behind)) = split_at_token(rest) {
         shown.extend_from_slice(before);
         shown.extend_from_slice(HIDDEN);
         rest = behind;
@@ -23,7 +23,7 @@ pub(crate) fn hidden(text: &[u8]) -> Cow<'_, [u8]> {
 }
 
 /// The text before and behind the digits of its first token.
-fn around_token(text: &[u8]) -> Option<(&[u8], &[u8])> {
+fn split_at_token(text: &[u8]) -> Option<(&[u8], &[u8])> {
     let prefixes = text.windows(PREFIX.len()).enumerate().filter(|(_, found)| found.eq_ignore_ascii_case(PREFIX));
     prefixes.map(|(at, _)| text.split_at(at + PREFIX.len())).find_map(|(before, rest)| {
         let digits = rest.iter().take_while(|byte| byte.is_ascii_hexdigit()).count();
@@ -34,7 +34,7 @@ fn around_token(text: &[u8]) -> Option<(&[u8], &[u8])> {
 /// The same error of the command line, unless it shows a token. The help counts too, because it shows variables.
 pub(crate) fn without_tokens(error: Error) -> Error {
     let text = error.to_string();
-    let Cow::Owned(shown) = hidden(text.as_bytes()) else { return error };
+    let Cow::Owned(shown) = redact(text.as_bytes()) else { return error };
     let shown = String::from_utf8_lossy(&shown);
     let advice = "an argument or a variable holds a user's token, and kv-server takes none; remove it";
     Error::raw(ErrorKind::InvalidValue, format!("{advice}\n\n{}", shown.trim_start_matches("error: ")))
@@ -48,7 +48,7 @@ mod tests {
     fn tokens_are_hidden_and_other_words_stay() {
         let digits = "0123456789abcdef".repeat(4);
         let text = format!("kv_kv_{digits}, `KV_{}` kv_added_total kv_", &digits[..20]);
-        assert_eq!(hidden(text.as_bytes()), &b"kv_kv_<hidden>, `KV_<hidden>` kv_added_total kv_"[..]);
-        assert!(matches!(hidden(digits.as_bytes()), Cow::Borrowed(_)));
+        assert_eq!(redact(text.as_bytes()), &b"kv_kv_<hidden>, `KV_<hidden>` kv_added_total kv_"[..]);
+        assert!(matches!(redact(digits.as_bytes()), Cow::Borrowed(_)));
     }
 }

@@ -91,7 +91,7 @@ impl MemoryBudget {
     /// that were set explicitly keep their values; 0 means that `unread_bytes_max` follows from the budget.
     pub(crate) fn new(memory_bytes: Option<usize>, unread_bytes_max: usize, settings: &Settings) -> Self {
         let budget_bytes = memory_bytes.unwrap_or_else(|| budget_bytes(1));
-        let thousandths = thousandths(budget_bytes);
+        let thousandths = scale_permille(budget_bytes);
         let shrunk = |bytes| shrunk_bytes(bytes, thousandths);
         let usual = Limits::default();
 
@@ -137,7 +137,7 @@ impl MemoryBudget {
 
     /// Publishes the budget and its parts as metrics.
     pub(crate) fn publish(&self, metrics: &Metrics) {
-        let tell = |name, text, bytes: usize| metrics.own_gauge(name, text).set(bytes as f64);
+        let tell = |name, text, bytes: usize| metrics.custom_gauge(name, text).set(bytes as f64);
         let settings = &self.settings;
         if self.thousandths < 1_000 {
             tracing::info!(
@@ -203,7 +203,7 @@ pub(crate) fn budget_bytes(nodes: usize) -> usize {
 }
 
 /// Factor for the limits, in thousandths of their defaults.
-fn thousandths(budget_bytes: usize) -> usize {
+fn scale_permille(budget_bytes: usize) -> usize {
     let free = budget_bytes.saturating_sub(BASE_BYTES);
     let index_bytes = (free / 100 * INDEX_PERCENT).max(budget_bytes / 5);
     (free.saturating_sub(index_bytes) / (parts_bytes() / 1_000)).min(1_000)
@@ -241,7 +241,7 @@ mod tests {
             let log = settings.kept_node_bytes_max;
             let waiting = [inbox.requests_bytes_max, inbox.peer_bytes_max];
             let bounds = [tables, log, unread_bytes_max, settings.answer_bytes_max];
-            let queues = shrunk_bytes(PARTS[6].0, thousandths(budget_mib * MIB));
+            let queues = shrunk_bytes(PARTS[6].0, scale_permille(budget_mib * MIB));
             let rest = [queues, settings.watch_history_bytes];
             let bounds = bounds.into_iter().chain(waiting).chain(rest).zip(PARTS);
             let cost = index_bytes + bounds.map(|(bytes, (_, percent))| bytes / 100 * percent).sum::<usize>();

@@ -373,9 +373,9 @@ pub(crate) fn answer_to_wire(answer: Answer) -> Result<result::Result, Error> {
             Ok(result::Result::Messages(v1::AwaitedMessages { entries }))
         }
         Answer::Snapshot(answer) => Ok(result::Result::Snapshot(snapshot_answer_to_wire(*answer))),
-        Answer::Durable => Ok(fate(v1::Fate::Durable)),
-        Answer::Lost => Ok(fate(v1::Fate::Lost)),
-        Answer::Forgotten => Ok(fate(v1::Fate::Unknown)),
+        Answer::Durable => Ok(fate_to_result(v1::Fate::Durable)),
+        Answer::Lost => Ok(fate_to_result(v1::Fate::Lost)),
+        Answer::Forgotten => Ok(fate_to_result(v1::Fate::Unknown)),
         other @ (Answer::Stepped(_) | Answer::Backup(_) | Answer::ClusterChanged(_) | Answer::TransferBegun) => {
             Err(mismatch(&other))
         }
@@ -414,7 +414,7 @@ fn answer_to_write(answer: Answer) -> Result<v1::WriteResponse, Error> {
     }
 }
 
-fn fate(fate: v1::Fate) -> result::Result {
+fn fate_to_result(fate: v1::Fate) -> result::Result {
     result::Result::WaitDurable(v1::WaitDurableResponse { fate: fate.into() })
 }
 

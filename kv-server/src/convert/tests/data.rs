@@ -23,7 +23,7 @@ use tonic::Status;
 
 use super::{
     super::*,
-    fuzz::{REQUEST_TIMES, bounded, undecoded},
+    fuzz::{REQUEST_TIMES, decode_error_kind, with_memory_limit},
     snapshots,
 };
 
@@ -230,7 +230,7 @@ fn a_range_or_its_answer() {
     Target { name: "range", runs: 40_000, bytes_max: 4 * 1024, seeds }.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
-        let read: Result<Result<&str, Error>, Status> = bounded(REQUEST_TIMES, bytes.len(), || {
+        let read: Result<Result<&str, Error>, Status> = with_memory_limit(REQUEST_TIMES, bytes.len(), || {
             Ok(match what % 4 {
                 0 => scan_from_wire(frame::decode(bytes)?)
                     .map(|(scan, _)| scan.range.check().map(|()| "a scan").unwrap()),
@@ -253,7 +253,7 @@ fn a_range_or_its_answer() {
             Ok(Err(error)) => {
                 error.message().chars().take_while(|letter| !letter.is_ascii_digit() && *letter != '"').collect()
             }
-            Err(status) => undecoded(&status),
+            Err(status) => decode_error_kind(&status),
         }
     });
 }

@@ -46,7 +46,7 @@ const PEER_TIMES: u64 = 340;
 pub(super) const REQUEST_TIMES: u64 = 480;
 
 /// Runs a decoder, which may hold at most `times` bytes for each byte of input, plus 64 KiB.
-pub(super) fn bounded<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
+pub(super) fn with_memory_limit<R>(times: u64, input_bytes: usize, decode: impl FnOnce() -> R) -> R {
     let mut result = None;
     let info = allocation_counter::measure(|| result = Some(catch_unwind(AssertUnwindSafe(decode))));
     let result = result.expect("it was just set").unwrap_or_else(|panic| resume_unwind(panic));
@@ -74,7 +74,7 @@ fn a_peers_frame() {
     seeds.push(envelope(vec![v1::PeerMessage::default(); 4_000]));
     for answers in [false, true] {
         let heartbeats: Vec<_> = (0..50).map(|_| peers::heartbeat(answers, &mut random)).collect();
-        seeds.push(envelope(vec![peers::gathered(&heartbeats)]));
+        seeds.push(envelope(vec![peers::combined(&heartbeats)]));
     }
     for hello in [peer_hello(), v1::PeerHello { cluster: Bytes::new(), ..peer_hello() }] {
         seeds.push(v1::Envelope { content: Some(Content::Hello(hello)) }.encode_to_vec());
@@ -83,10 +83,10 @@ fn a_peers_frame() {
     let target = Target { name: "peer", runs: 40_000, bytes_max: 12 * 1024, seeds };
     target.run(|input| {
         let bytes = Bytes::copy_from_slice(input);
-        let said = bounded(PEER_TIMES, input.len(), || {
+        let said = with_memory_limit(PEER_TIMES, input.len(), || {
             let content = match frame::decode::<v1::Envelope>(bytes) {
                 Ok(envelope) => envelope.content,
-                Err(status) => return Err(undecoded(&status)),
+                Err(status) => return Err(decode_error_kind(&status)),
             };
             let batch = match content {
                 Some(Content::Batch(batch)) => batch,
@@ -181,7 +181,7 @@ fn peer_hello() -> v1::PeerHello {
 }
 
 /// Errors that differ only in their position are the same kind.
-pub(super) fn undecoded(status: &Status) -> String {
+pub(super) fn decode_error_kind(status: &Status) -> String {
     status.message().split(':').next().unwrap_or_default().to_owned()
 }
 
@@ -196,7 +196,7 @@ fn a_frame_of_nothing_but_small_items_costs_no_memory() {
         prost::encoding::encode_varint(items.len() as u64, &mut bytes);
         bytes.extend_from_slice(&items);
         let bytes = Bytes::from(bytes);
-        assert!(!bounded(0, bytes.len(), || decodes(bytes.clone())));
+        assert!(!with_memory_limit(0, bytes.len(), || decodes(bytes.clone())));
     }
 }
 
@@ -239,7 +239,7 @@ fn an_admin_operation() {
     target.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
-        let read = bounded(REQUEST_TIMES, bytes.len(), || {
+        let read = with_memory_limit(REQUEST_TIMES, bytes.len(), || {
             let operation = match what % 5 {
                 0 => frame::decode(bytes).map(AdminOperation::Join),
                 1 => frame::decode(bytes).map(AdminOperation::ChangeNode),
@@ -260,7 +260,7 @@ fn an_admin_operation() {
             Ok(Err(error)) => {
                 error.message().split(|letter: char| letter.is_ascii_digit()).next().unwrap_or_default().to_owned()
             }
-            Err(status) => undecoded(&status),
+            Err(status) => decode_error_kind(&status),
         }
     });
 }
@@ -299,7 +299,7 @@ fn a_clients_request() {
     target.run(|input| {
         let Some((what, bytes)) = input.split_first() else { return "nothing".to_owned() };
         let bytes = Bytes::copy_from_slice(bytes);
-        let read = bounded(REQUEST_TIMES, bytes.len(), || match what % 4 {
+        let read = with_memory_limit(REQUEST_TIMES, bytes.len(), || match what % 4 {
             0 => frame::decode::<v1::BatchRequestMessage>(bytes).map(|message| match message.message {
                 Some(Message::Batch(batch)) => {
                     batch.ops.into_iter().map(|op| operation_from_wire(op.operation)).collect::<Result<Vec<_>, _>>()
@@ -319,7 +319,7 @@ fn a_clients_request() {
             }
             // Quoted keys differ.
             Ok(Err(error)) => error.message().split('"').next().unwrap_or_default().to_owned(),
-            Err(status) => undecoded(&status),
+            Err(status) => decode_error_kind(&status),
         }
     });
 }

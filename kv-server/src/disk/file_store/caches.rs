@@ -22,9 +22,9 @@ impl SharedIndexState {
         }
     }
 
-    pub(super) fn forget_rows(&self, file: u64) {
+    pub(super) fn evict_rows(&self, file: u64) {
         let mut rows = lock(&self.rows);
-        let _freed_without_the_lock = rows.forget(file);
+        let _freed_without_the_lock = rows.remove_file(file);
         self.meters.rows.set(rows.bytes() as f64);
         drop(rows);
     }

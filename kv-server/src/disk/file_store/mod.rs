@@ -174,7 +174,7 @@ impl TreeFile {
     fn mark_replaced(&self) {
         self.share.replaced_files.fetch_add(1, Ordering::Relaxed);
         self.is_replaced.store(true, Ordering::Relaxed);
-        self.share.forget_rows(self.number);
+        self.share.evict_rows(self.number);
         self.stop_counting();
         if self.kept.get().is_some() {
             lock(&self.share.open).pop(&self.number);
@@ -192,7 +192,7 @@ impl Drop for TreeFile {
     fn drop(&mut self) {
         let _closed_without_the_lock = lock(&self.share.open).pop(&self.number);
         // The gets of a snapshot cache rows of replaced files too.
-        self.share.forget_rows(self.number);
+        self.share.evict_rows(self.number);
         if *self.is_replaced.get_mut() {
             self.share.replaced_files.fetch_sub(1, Ordering::Relaxed);
         } else {
@@ -205,8 +205,10 @@ impl KeyIndex {
     /// Opens the index of these checkpoints. It has no trees yet.
     pub(crate) fn open(files: Inventory, memory_bytes_max: u64, files_max: u64, metrics: &Metrics) -> Self {
         let limits = FileLimits { memory_bytes_max, open_max: files_max / FILES_DIVISOR };
-        let meters =
-            IndexMetrics::new(|name, text| metrics.own_counter(name, text), |name, text| metrics.own_gauge(name, text));
+        let meters = IndexMetrics::new(
+            |name, text| metrics.custom_counter(name, text),
+            |name, text| metrics.custom_gauge(name, text),
+        );
         Self::new(files, limits, meters)
     }
 

@@ -68,7 +68,7 @@ impl TreeFile {
     fn read_unless_slow(&self, extent: &Extent) -> Option<Bytes> {
         let mut stalls = lock(&self.share.stalls);
         let began = Instant::now();
-        if !stalls.allow_a_read(began) {
+        if !stalls.allows_read(began) {
             return None;
         }
 
@@ -76,7 +76,7 @@ impl TreeFile {
         // lost.
         let stored = self.read_cached(extent).unwrap_or_else(|_| self.read_at(extent.offset, extent.bytes).ok());
         let records = stored.and_then(|stored| self.decompress(extent, stored).ok());
-        stalls.note_read(began, began.elapsed(), extent.record_bytes);
+        stalls.record_read(began, began.elapsed(), extent.record_bytes);
 
         // Consumers read their messages in order, so a section that is read twice in a row will be read again.
         let is_repeated = self.last_read.swap(extent.offset, Ordering::Relaxed) == extent.offset;
@@ -104,10 +104,10 @@ impl TreeFile {
         let file = self.open()?;
         let mut bytes = vec![0; extent.bytes];
         let read = page_cache::read_cached(&file, &mut bytes, extent.offset);
-        Ok(read.inspect_err(|_| lacks.store(true, Ordering::Relaxed))?.then(|| self.counted(bytes)))
+        Ok(read.inspect_err(|_| lacks.store(true, Ordering::Relaxed))?.then(|| self.record_read(bytes)))
     }
 
-    fn counted(&self, bytes: Vec<u8>) -> Bytes {
+    fn record_read(&self, bytes: Vec<u8>) -> Bytes {
         self.share.meters.reads.inc();
         self.share.meters.read_bytes.inc_by(bytes.len() as u64);
         bytes.into()
@@ -120,8 +120,8 @@ impl TreeFile {
 
 impl OpenFile for TreeFile {
     fn read_at(&self, offset: u64, count: usize) -> Result<Bytes, StoreError> {
-        let read = self.open().and_then(|file| read_waiting(&file, offset, count));
-        Ok(self.counted(read.map_err(|error| self.read_error(&error))?))
+        let read = self.open().and_then(|file| read_blocking(&file, offset, count));
+        Ok(self.record_read(read.map_err(|error| self.read_error(&error))?))
     }
 
     fn read_ahead(&self, bytes: Range<u64>) {
@@ -154,7 +154,7 @@ impl OpenFile for TreeFile {
             let part = part.to_vec();
             let done = done.clone();
             extents[0].0.share.readers.run(Lane::Checkpoints, move || {
-                let read = part.into_iter().map(|(at, file, offset, count)| (at, read_waiting(&file, offset, count)));
+                let read = part.into_iter().map(|(at, file, offset, count)| (at, read_blocking(&file, offset, count)));
                 let _another_has_failed = done.send(read.collect::<Vec<_>>());
             });
         }
@@ -163,7 +163,7 @@ impl OpenFile for TreeFile {
         drop(done);
         for (at, read) in results.into_iter().flatten() {
             let (file, extent) = &extents[at];
-            let stored = file.counted(read.map_err(|error| file.read_error(&error))?);
+            let stored = file.record_read(read.map_err(|error| file.read_error(&error))?);
             all[at] = file.decompress(extent, stored)?;
         }
         Ok(all)
@@ -190,7 +190,7 @@ impl OpenFile for TreeFile {
     }
 }
 
-fn read_waiting(file: &File, offset: u64, count: usize) -> io::Result<Vec<u8>> {
+fn read_blocking(file: &File, offset: u64, count: usize) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; count];
     file.read_exact_at(&mut bytes, offset).map(|()| bytes)
 }

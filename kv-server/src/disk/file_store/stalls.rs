@@ -43,18 +43,18 @@ impl StallLimiter {
         self.switches = None;
     }
 
-    pub(super) fn allow_a_read(&mut self, now: Instant) -> bool {
+    pub(super) fn allows_read(&mut self, now: Instant) -> bool {
         self.switches.get_or_insert_with(ContextSwitches::of_this_thread);
         self.paid_at.is_none_or(|paid_at| paid_at <= now + BURST * (PARTS - 1))
     }
 
-    pub(super) fn note_read(&mut self, began: Instant, took: Duration, bytes: usize) {
+    pub(super) fn record_read(&mut self, began: Instant, took: Duration, bytes: usize) {
         if took > Duration::from_micros(CACHED_MICROS + bytes as u64 / CACHED_BYTES_PER_MICRO) {
-            self.note_slow_read(began, took, ContextSwitches::of_this_thread());
+            self.record_slow_read(began, took, ContextSwitches::of_this_thread());
         }
     }
 
-    fn note_slow_read(&mut self, began: Instant, took: Duration, after: ContextSwitches) {
+    fn record_slow_read(&mut self, began: Instant, took: Duration, after: ContextSwitches) {
         let before = self.switches.replace(after).unwrap_or(after);
         let was_only_preempted = after.preemptions != before.preemptions && after.sleeps == before.sleeps;
         if !was_only_preempted {
@@ -89,11 +89,11 @@ mod tests {
         for (sleeps, preemptions, is_excused) in [(0, 1, true), (1, 1, false), (1, 0, false), (0, 0, false)] {
             let mut stalls = StallLimiter { switches: Some(ContextSwitches::default()), ..StallLimiter::default() };
             let after = ContextSwitches { sleeps, preemptions };
-            stalls.note_slow_read(now, COUNTED_MAX, after);
-            assert_eq!(stalls.allow_a_read(now), is_excused);
+            stalls.record_slow_read(now, COUNTED_MAX, after);
+            assert_eq!(stalls.allows_read(now), is_excused);
 
-            stalls.note_slow_read(now, COUNTED_MAX, after);
-            assert!(!stalls.allow_a_read(now), "a preemption excuses one read");
+            stalls.record_slow_read(now, COUNTED_MAX, after);
+            assert!(!stalls.allows_read(now), "a preemption excuses one read");
         }
     }
 
@@ -105,10 +105,10 @@ mod tests {
             let took = Duration::from_micros(micros);
             let mut reads = 0;
             for now in (0..8_000).map(|step| start + took * step) {
-                if stalls.allow_a_read(now) {
+                if stalls.allows_read(now) {
                     // A real preemption of the test must not excuse a read.
                     stalls.switches = None;
-                    stalls.note_read(now, took, 4_096);
+                    stalls.record_read(now, took, 4_096);
                     reads += 1;
                 }
             }

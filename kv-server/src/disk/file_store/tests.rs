@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use super::*;
 use crate::{
     disk::{DataPath, FileGuard, GuardedFiles, RealFiles},
-    telemetry::metrics::{unlisted_counter, unlisted_gauge},
+    telemetry::metrics::{unregistered_counter, unregistered_gauge},
 };
 
 const SHARD: ShardId = ShardId(1);
@@ -46,7 +46,7 @@ impl Fixture {
     }
 
     fn on(directory: TempDir, memory_bytes_max: u64, open_max: u64) -> Self {
-        let meters = IndexMetrics::new(|_, _| unlisted_counter(), |_, _| unlisted_gauge());
+        let meters = IndexMetrics::new(|_, _| unregistered_counter(), |_, _| unregistered_gauge());
         std::fs::write(directory.path().join("lock"), "").unwrap();
         let guard =
             FileGuard::new(DataPath::hold(directory.path()).unwrap(), &Arc::default(), &Metrics::new()).unwrap();
@@ -215,7 +215,7 @@ fn a_loop_that_may_not_read_finds_exactly_what_was_fetched() {
     bench.write(replica, 2, 0..2_000);
     let store = &bench.store;
     let tree = bench.store.tree(replica).unwrap();
-    lock(&store.share.stalls).note_read(Instant::now(), Duration::from_secs(86_400), 0);
+    lock(&store.share.stalls).record_read(Instant::now(), Duration::from_secs(86_400), 0);
 
     for (reverse, from) in [(false, 500), (true, 1_000)] {
         let span = Span {

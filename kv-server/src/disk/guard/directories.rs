@@ -60,7 +60,7 @@ impl Locks {
 impl Directories {
     /// For a data directory that this process has locked.
     pub(super) fn new(root: DataPath) -> Self {
-        let configured = std::path::absolute(root.shown()).unwrap_or_else(|_| root.shown());
+        let configured = std::path::absolute(root.display_path()).unwrap_or_else(|_| root.display_path());
         let home = fs::canonicalize(root.alias()).unwrap_or_else(|_| configured.clone());
         Self { root, configured, home, known: Mutex::default() }
     }
@@ -86,7 +86,7 @@ impl Directories {
     }
 
     /// Locks the data directory again after the file `lock` was lost. Recreates the directory if it was deleted.
-    pub(super) fn lock_again(&self) -> Result<File, DirectoryError> {
+    pub(super) fn relock(&self) -> Result<File, DirectoryError> {
         let path = self.root.join(LOCK_PATH);
         let found = if_present(path.lstat()).map_err(|error| path.error("look at", &error))?;
         if found.is_some_and(|found| !found.kind.is_file()) {
@@ -94,13 +94,13 @@ impl Directories {
         }
         // Only in a deleted directory does the creation of a file find none.
         if let Ok(None) = if_present(path.create_new()) {
-            self.remake_root()?;
+            self.recreate_root()?;
         }
         directory::lock(&self.root)
     }
 
     /// Takes a new, empty directory where the deleted one was at the start.
-    fn remake_root(&self) -> Result<(), DirectoryError> {
+    fn recreate_root(&self) -> Result<(), DirectoryError> {
         let home = shown_path(&self.home);
         let failed = |error| self.root.error("make", &error);
 
@@ -114,7 +114,7 @@ impl Directories {
         }
 
         // The further members of a host may have been quicker.
-        directory::make(&self.home)?;
+        directory::create_synced(&self.home)?;
         let successor = DataPath::hold(&self.home).map_err(failed)?;
         let names = successor.list().map_err(failed)?;
         let is_link = self.home.symlink_metadata().map_err(failed)?.is_symlink();
@@ -133,7 +133,7 @@ impl Directories {
     }
 
     /// Makes sure that a directory below the root exists, and that no link on the way leads to a foreign directory.
-    pub(super) fn make(&self, directory: &DataPath) -> io::Result<()> {
+    pub(super) fn ensure_exists(&self, directory: &DataPath) -> io::Result<()> {
         let mut path = self.root.clone();
         for name in directory.relative() {
             path = path.join(name);
@@ -168,7 +168,7 @@ impl Directories {
         let kept = set_aside(&self.root, path)?;
         tracing::warn!(
             file = %shown_path(path.relative()),
-            now = %shown_path(kept.shown()),
+            now = %shown_path(kept.display_path()),
             "a file that this node has not written was in its way, and is set aside; delete it if you don't need it"
         );
         Ok(())

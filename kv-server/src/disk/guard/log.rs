@@ -112,7 +112,7 @@ impl GuardedLog {
         let creator = Arc::clone(guard);
         log.next.create_with(move |path| {
             // After a disturbance the file is begun again later, as on a full disk.
-            let created = creator.make_way(path).and_then(|()| path.create_new());
+            let created = creator.free_name(path).and_then(|()| path.create_new());
             created.map_err(|error| {
                 if creator.is_disturbance(&error) { io::Error::new(io::ErrorKind::StorageFull, error) } else { error }
             })
@@ -153,7 +153,7 @@ impl GuardedLog {
             lost.into_iter().partition(|number| self.segments[number].is_corrupt && is_in_use(*number));
 
         // The strangers go first, because the node counts as whole after the last copy.
-        self.set_strangers_aside();
+        self.set_foreign_files_aside();
         repairable.into_iter().for_each(|number| self.write_back(number));
         damaged.last().copied()
     }
@@ -174,7 +174,7 @@ impl GuardedLog {
     }
 
     /// An older copy of the directory may have brought segments back that were recycled. A start would refuse them.
-    fn set_strangers_aside(&mut self) {
+    fn set_foreign_files_aside(&mut self) {
         for (number, _) in self.log.segments().unwrap_or_default() {
             if !self.segments.contains_key(&number) {
                 self.guard.set_aside(&self.log.path(number));
@@ -238,9 +238,9 @@ impl GuardedLog {
     }
 
     /// Gives a file the name of a segment.
-    fn name(&self, file: &DataPath, number: SegmentNumber) -> Result<(), DiskError> {
+    fn rename_to_segment(&self, file: &DataPath, number: SegmentNumber) -> Result<(), DiskError> {
         let path = self.log.path(number);
-        self.unless_disturbed("rename", file, self.guard.make_way(&path).and_then(|()| file.rename(&path)))
+        self.unless_disturbed("rename", file, self.guard.free_name(&path).and_then(|()| file.rename(&path)))
     }
 
     /// Syncs the log's directory. Callers update `segments` first, so that the last check after a failure expects the
@@ -292,7 +292,7 @@ impl LogDisk for GuardedLog {
 
         let next = self.log.next.path();
         if next.probe(&file).map_err(|error| next.error("look at", &error))? == Probe::Own {
-            self.name(next, segment)?;
+            self.rename_to_segment(next, segment)?;
         }
         self.segments.insert(segment, Segment::new(bytes, Some(Sample { offset: 0, bytes: [0; SAMPLE_BYTES] })));
         self.log.open.insert(segment, file);
@@ -303,13 +303,13 @@ impl LogDisk for GuardedLog {
     fn rename(&mut self, from: SegmentNumber, to: SegmentNumber) -> Result<(), DiskError> {
         self.wait_for_directory()?;
         if self.probe(from)? == Probe::Own {
-            self.name(&self.log.path(from), to)?;
+            self.rename_to_segment(&self.log.path(from), to)?;
         }
         if let (Some(file), Some(segment)) = (self.log.open.remove(&from), self.segments.remove(&from)) {
             self.log.open.insert(to, file);
             self.segments.insert(to, segment);
         }
-        self.guard.renamed(&self.log.path(from), &self.log.path(to));
+        self.guard.record_rename(&self.log.path(from), &self.log.path(to));
         self.sync_names()?;
 
         // A damaged segment is a spare now, and zeros can replace it.
@@ -326,7 +326,7 @@ impl LogDisk for GuardedLog {
         }
 
         self.segments.remove(&segment);
-        self.guard.settled(&path);
+        self.guard.clear_loss(&path);
         self.sync_names()?;
         self.log.open.remove(&segment).into_iter().for_each(removal::free);
         Ok(())

@@ -117,9 +117,11 @@ impl FileGuard {
             has_missing_files: AtomicBool::new(false),
             stop: Arc::clone(stop),
             failures: LogRateLimit::default(),
-            lost_total: metrics
-                .own_counter("kv_files_lost_total", "Data files that another program deleted, replaced or shortened."),
-            missing: metrics.own_gauge("kv_files_missing", "Lost data files that the node has not repaired yet."),
+            lost_total: metrics.custom_counter(
+                "kv_files_lost_total",
+                "Data files that another program deleted, replaced or shortened.",
+            ),
+            missing: metrics.custom_gauge("kv_files_missing", "Lost data files that the node has not repaired yet."),
         })
     }
 
@@ -134,7 +136,7 @@ impl FileGuard {
     }
 
     /// Whether the log thread is about to find a shortened segment. It waits for the disk.
-    pub(crate) fn has_short_segment(&self) -> bool {
+    pub(crate) fn has_truncated_segment(&self) -> bool {
         let segments = RealLog::at(self.root().join("log")).segments().unwrap_or_default();
         segments.iter().any(|(_, bytes)| *bytes < LogSettings::default().segment_bytes as u64)
     }
@@ -152,7 +154,7 @@ impl FileGuard {
     }
 
     /// Whether the files get a last check before the node closes them. A kill stands for a crash, which has none.
-    pub(crate) fn checks_at_the_end(&self) -> bool {
+    pub(crate) fn needs_final_check(&self) -> bool {
         self.stop.ending() != Some(Ending::Kill)
     }
 
@@ -170,7 +172,7 @@ impl FileGuard {
             format!(
                 "the data directory was moved: the node goes on in {place}, and {} no longer leads there; correct \
                  --data or undo the move before the next start, which would not find this data",
-                shown_path(self.root().shown())
+                shown_path(self.root().display_path())
             )
         });
         let before = std::mem::replace(&mut lock(&self.losses).move_warning, warning.clone());
@@ -201,7 +203,7 @@ impl FileGuard {
     /// A supervisor must not take the end of a node that lacks a file for a clean stop.
     fn fail_if_unrepaired(&self) {
         let Some(loss) = self.unrepaired() else { return };
-        self.stop.fail_with(match check_links(&self.root().shown()) {
+        self.stop.fail_with(match check_links(&self.root().display_path()) {
             Ok(()) => Failure::damaged(format!("{loss}, and the node was stopped before it had repaired that")),
             Err(dangling) => dangling.into(),
         });
@@ -210,7 +212,7 @@ impl FileGuard {
     /// Records the result of a probe of a needed file: either a loss, or the end of one.
     fn record(&self, path: &DataPath, probe: Probe) {
         let fate = match probe {
-            Probe::Own => return self.settled(path),
+            Probe::Own => return self.clear_loss(path),
             Probe::Changed => "shortened or overwritten",
             Probe::Absent => "deleted",
             Probe::Foreign => "replaced",
@@ -227,7 +229,7 @@ impl FileGuard {
         let description = describe(path.relative(), fate);
         tracing::error!(
             loss = description,
-            directory = %shown_path(self.root().shown()),
+            directory = %shown_path(self.root().display_path()),
             "another program has destroyed a data file; keep this node running while it repairs that, and exclude the \
              directory from clean-up jobs and log rotation"
         );
@@ -235,7 +237,7 @@ impl FileGuard {
     }
 
     /// Notes that a file has a new name, so that its loss is not reported twice.
-    fn renamed(&self, from: &DataPath, to: &DataPath) {
+    fn record_rename(&self, from: &DataPath, to: &DataPath) {
         let mut losses = lock(&self.losses);
         if let Some(fate) = losses.unrepaired.remove(from.relative()) {
             losses.unrepaired.insert(to.relative().to_owned(), fate);
@@ -243,7 +245,7 @@ impl FileGuard {
     }
 
     /// Notes that a file is whole, or no longer needed.
-    fn settled(&self, path: &DataPath) {
+    fn clear_loss(&self, path: &DataPath) {
         let mut losses = lock(&self.losses);
         if losses.unrepaired.remove(path.relative()).is_none() {
             return;
@@ -265,14 +267,14 @@ impl FileGuard {
             self.directories.clear(&leftover)?;
         }
 
-        let rename = |copy: &DataPath, _: &File| self.make_way(path).and_then(|()| copy.rename(path));
-        copies::write_copy(path, source, bytes, rename).inspect(|_| self.settled(path))
+        let rename = |copy: &DataPath, _: &File| self.free_name(path).and_then(|()| copy.rename(path));
+        copies::write_copy(path, source, bytes, rename).inspect(|_| self.clear_loss(path))
     }
 
     /// Logs an error of the periodic check or of a repair. The next check tries again.
     fn log_failure(&self, path: &DataPath, error: &io::Error) {
         let Some(unsaid) = self.failures.check() else { return };
-        let path = shown_path(path.shown());
+        let path = shown_path(path.display_path());
         if self.has_missing_files() {
             tracing::error!(
                 %path, %error, unsaid,
@@ -293,7 +295,7 @@ impl FileGuard {
             return Ok(());
         }
 
-        let successor = self.directories.lock_again().map_err(|error| {
+        let successor = self.directories.relock().map_err(|error| {
             let reason = io::Error::new(io::ErrorKind::ResourceBusy, error.to_string());
             // The directory now belongs to that process, whose files must stay as they are.
             if matches!(error, DirectoryError::InUse(_)) {
@@ -302,28 +304,28 @@ impl FileGuard {
             reason
         })?;
         locks.successor = Some(successor);
-        self.settled(&path);
+        self.clear_loss(&path);
         Ok(())
     }
 
     /// Makes sure that a directory exists, and that the node may change the names in it.
     fn make_directory(&self, path: &DataPath) -> io::Result<()> {
         self.keep_locked()?;
-        self.directories.make(path)
+        self.directories.ensure_exists(path)
     }
 
     /// Frees a name for a new file of the node.
-    fn make_way(&self, path: &DataPath) -> io::Result<()> {
+    fn free_name(&self, path: &DataPath) -> io::Result<()> {
         self.make_directory(&path.parent())?;
         self.directories.clear(path)
     }
 
     /// Sets a foreign file aside whose name the node does not need now.
     fn set_aside(&self, path: &DataPath) {
-        if let Err(error) = self.make_way(path)
+        if let Err(error) = self.free_name(path)
             && let Some(unsaid) = self.failures.check()
         {
-            let path = shown_path(path.shown());
+            let path = shown_path(path.display_path());
             tracing::error!(path, %error, unsaid, "a file that this node has not written can't be set aside; move it away");
         }
     }

@@ -16,7 +16,7 @@ use crate::disk::{disk_error, files::sync_directory, set_aside::SET_ASIDE};
 pub(super) const COPIES_PREFIX: &str = "recovery-";
 
 /// The directory for the next copies of a data directory. Nothing has its name yet.
-pub(super) fn next_place(data: &Path) -> PathBuf {
+pub(super) fn next_directory(data: &Path) -> PathBuf {
     let mut places = (1..u64::MAX).map(|number| data.join(format!("{SET_ASIDE}/{COPIES_PREFIX}{number}")));
     places.find(|place| place.symlink_metadata().is_err()).expect("no directory has so many entries")
 }

@@ -61,7 +61,7 @@ impl OfflineDirectory {
 
         let locked = DirectoryLock { _file: Arc::new(lock(&path.into())?) };
         let owner = Owner::of(path)?;
-        owner.iter().try_for_each(Owner::give_lock)?;
+        owner.iter().try_for_each(Owner::chown_lock)?;
         for name in ["log", "checkpoints", SET_ASIDE] {
             check_link(&path.join(name)).map_err(|error| match error.kind {
                 DiskErrorKind::NotFound => DirectoryError::Foreign(error.message),
@@ -91,7 +91,7 @@ impl OfflineDirectory {
         let bytes = bytes_below(&checkpoints).map_err(|error| disk_error("look at", &checkpoints, &error))?;
 
         let disks = Disks { node, files, checkpoints: RealFiles::at(checkpoints), log: RealLog::at(log_path) };
-        Ok(Self { node, record, map, disks, written, bytes, aside: copies::next_place(path), owner, lock: locked })
+        Ok(Self { node, record, map, disks, written, bytes, aside: copies::next_directory(path), owner, lock: locked })
     }
 
     /// Copies these parts of the directory at `path` to [`Self::aside`].

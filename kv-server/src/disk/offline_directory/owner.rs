@@ -47,20 +47,20 @@ impl Owner {
     }
 
     /// Hands over the lock, which even a reader of the directory may have made.
-    pub(super) fn give_lock(&self) -> Result<(), DiskError> {
-        self.give_in("", |name| name == "lock")
+    pub(super) fn chown_lock(&self) -> Result<(), DiskError> {
+        self.chown_in("", |name| name == "lock")
     }
 
     /// Hands over all that a recovery may have made, also one that was killed.
-    pub(crate) fn give_all(&self) -> Result<(), DiskError> {
-        self.give_in("", |name| [STARTS_PATH, MAP_PATH, USERS_PATH, "log", "checkpoints", SET_ASIDE].contains(&name))?;
-        self.give_in("log", |name| name == "next" || name.strip_suffix(".log").is_some_and(is_number))?;
-        self.give_in("checkpoints", |name| name.strip_prefix('r').is_some_and(is_number))?;
-        self.give_in(SET_ASIDE, |name| name.strip_prefix(COPIES_PREFIX).is_some_and(is_number))
+    pub(crate) fn chown_all(&self) -> Result<(), DiskError> {
+        self.chown_in("", |name| [STARTS_PATH, MAP_PATH, USERS_PATH, "log", "checkpoints", SET_ASIDE].contains(&name))?;
+        self.chown_in("log", |name| name == "next" || name.strip_suffix(".log").is_some_and(is_number))?;
+        self.chown_in("checkpoints", |name| name.strip_prefix('r').is_some_and(is_number))?;
+        self.chown_in(SET_ASIDE, |name| name.strip_prefix(COPIES_PREFIX).is_some_and(is_number))
     }
 
     /// Hands over the chosen entries of a part of the directory. The part itself may be a link to another disk.
-    fn give_in(&self, part: &str, is_chosen: fn(&str) -> bool) -> Result<(), DiskError> {
+    fn chown_in(&self, part: &str, is_chosen: fn(&str) -> bool) -> Result<(), DiskError> {
         // With a trailing slash, a file of that name counts as absent.
         let path = self.directory.join(part);
         if !exists(&path.join(""))? {
@@ -68,7 +68,7 @@ impl Owner {
         }
 
         let is_recursive = !part.is_empty();
-        File::open(&path).and_then(|opened| self.give_entries(&opened, is_chosen, is_recursive)).map_err(|error| {
+        File::open(&path).and_then(|opened| self.chown_entries(&opened, is_chosen, is_recursive)).map_err(|error| {
             let Self { user, group, .. } = self;
             let path = shown_path(&path);
             let message = format!(
@@ -78,7 +78,7 @@ impl Owner {
         })
     }
 
-    fn give_entries(&self, directory: &File, is_chosen: fn(&str) -> bool, is_recursive: bool) -> io::Result<()> {
+    fn chown_entries(&self, directory: &File, is_chosen: fn(&str) -> bool, is_recursive: bool) -> io::Result<()> {
         for entry in Dir::read_from(directory)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().to_str() else { continue };
@@ -98,7 +98,7 @@ impl Owner {
                 file.sync_all()?;
             }
             if metadata.is_dir() && is_recursive {
-                self.give_entries(&file, |_| true, true)?;
+                self.chown_entries(&file, |_| true, true)?;
             }
         }
         Ok(())

@@ -49,11 +49,11 @@ pub(super) fn remove_all(root: &Path, kept: &Path) {
 
 /// Truncates the files that no copy shares. The database of a failed index is never closed, and an open file keeps its
 /// disk space when it is removed.
-pub(super) fn empty(directory: &Path) {
+pub(super) fn truncate_files(directory: &Path) {
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
         let Ok(kind) = entry.file_type() else { continue };
         if kind.is_dir() {
-            empty(&entry.path());
+            truncate_files(&entry.path());
         } else if kind.is_file() && entry.metadata().is_ok_and(|metadata| metadata.nlink() == 1) {
             // If this fails, the file is only removed.
             let _ = OpenOptions::new().write(true).open(entry.path()).and_then(|file| file.set_len(0));

@@ -70,7 +70,7 @@ impl StoredIndexes {
         // `get` prefers a file to sled, so an earlier file of the same hash must go.
         let _usually_absent = fs::remove_file(self.path(replica, hash));
         let stored = if bytes.len() > SLED_VALUE_BYTES_MAX {
-            self.put_bulky(replica, hash, bytes).map_err(|error| error.to_string())
+            self.put_large(replica, hash, bytes).map_err(|error| error.to_string())
         } else {
             self.put_small(replica, hash, bytes).map_err(|error| error.0)
         };
@@ -81,7 +81,7 @@ impl StoredIndexes {
         }
     }
 
-    fn put_bulky(&self, replica: ReplicaId, hash: u128, bytes: &[u8]) -> io::Result<()> {
+    fn put_large(&self, replica: ReplicaId, hash: u128, bytes: &[u8]) -> io::Result<()> {
         fs::create_dir_all(self.directory(replica))?;
         let mut file = File::create(self.path(replica, hash))?;
         file.write_all(bytes)?;

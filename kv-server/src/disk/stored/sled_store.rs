@@ -21,7 +21,7 @@ use kv_core::{
 };
 use sled::Db;
 
-use super::directories::{directory, empty, newest_generation, remove_all};
+use super::directories::{directory, newest_generation, remove_all, truncate_files};
 use crate::{
     disk::{is_transient, open_unshared},
     support::{caught_panic, locks::lock},
@@ -145,7 +145,7 @@ impl IndexStore {
         if let Some(database) = state.database.take() {
             tracing::warn!(%reason, "the store of indexes failed; the next start rebuilds them");
             std::mem::forget(database);
-            empty(&directory(&state.root, state.generation));
+            truncate_files(&directory(&state.root, state.generation));
         }
         state.generation += 1;
         Err(StoreError(reason))

@@ -320,7 +320,7 @@ impl RequestBody {
 
     /// Whether memory is short, and the connection's other incomplete messages are a large part of the cause. Those go
     /// on, so some always arrive.
-    fn must_give_way(&self) -> bool {
+    fn should_shed(&self) -> bool {
         let connection = self.call.connection();
         let memory = connection.port_memory();
         self.permits.is_some()
@@ -385,7 +385,7 @@ impl Body for RequestBody {
     type Error = Status;
 
     fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if self.must_give_way() {
+        if self.should_shed() {
             return self.refuse();
         }
 
@@ -469,7 +469,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_message_counts_until_it_is_complete() {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         let connection = ConnectionState::open(&memory, None);
         let call = Arc::new(connection.call(100));
         let own = memory.request_bytes();
@@ -500,7 +500,7 @@ mod tests {
 
     #[test]
     fn above_the_limit_the_largest_sender_is_aborted() {
-        let memory = PortMemory::new(1_000_000, UnreadCounters::unlisted());
+        let memory = PortMemory::new(1_000_000, UnreadCounters::unregistered());
         let greedy = ConnectionState::open(&memory, None);
         let modest = ConnectionState::open(&memory, None);
         let small = modest.call(0);

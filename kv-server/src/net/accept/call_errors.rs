@@ -73,7 +73,7 @@ impl CallMonitor {
 
         let is_read = method.is_some_and(|method| method.effect() == Effect::Read);
         let is_retried_write = is_retried_write(method, request.headers());
-        let response_deadline = shorten(request.headers_mut()).map(|left| Instant::now() + left);
+        let response_deadline = shorten_deadline(request.headers_mut()).map(|left| Instant::now() + left);
         Some(Self { closing: closing.clone(), call: Arc::clone(call), is_read, is_retried_write, response_deadline })
     }
 
@@ -86,7 +86,7 @@ impl CallMonitor {
             }
         };
         let closed = async {
-            self.call.connection().told_to_close().await;
+            self.call.connection().until_closing().await;
             let is_stopping = self.closing.is_cancelled();
 
             // The call may still end by itself until shortly before the connection is closed.
@@ -197,7 +197,7 @@ pub(crate) fn timeout_in(headers: &HeaderMap) -> Option<Duration> {
 }
 
 /// Shortens the deadline in the headers. Returns how long the call may take at most.
-fn shorten(headers: &mut HeaderMap) -> Option<Duration> {
+fn shorten_deadline(headers: &mut HeaderMap) -> Option<Duration> {
     let theirs = timeout_in(headers)?;
     let early = (theirs / 10).min(ANSWER_MARGIN);
     let own = theirs.saturating_sub(2 * early).min(DEADLINE_MAX);
@@ -233,19 +233,19 @@ mod tests {
     fn a_call_is_answered_before_its_deadline_and_the_node_has_less_time() {
         let shortened = |timeout: &str| {
             let mut headers = HeaderMap::from_iter([(TIMEOUT, timeout.parse().unwrap())]);
-            let last = shorten(&mut headers).unwrap();
+            let last = shorten_deadline(&mut headers).unwrap();
             (last.as_micros(), headers[TIMEOUT].to_str().unwrap().to_owned())
         };
         assert_eq!(shortened("5S"), (4_900_000, "4800000u".to_owned()));
         assert_eq!(shortened("100m"), (90_000, "80000u".to_owned()));
         assert_eq!(shortened("1m"), (900, "800u".to_owned()));
         assert_eq!(shortened("99999999H").1, "60000000u");
-        assert_eq!(shorten(&mut HeaderMap::new()), None);
+        assert_eq!(shorten_deadline(&mut HeaderMap::new()), None);
     }
 
     /// A call of this method on a connection of its own.
     fn call(method: &str, timeout: Option<&'static str>) -> CallMonitor {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         let call = Arc::new(ConnectionState::open(&memory, None).call(0));
         let mut request = Request::builder().uri(format!("http://kv/kv.v1.Kv/{method}"));
         if let Some(timeout) = timeout {
@@ -254,14 +254,14 @@ mod tests {
         CallMonitor::new(&CancellationToken::new(), &call, &mut request.body(Body::empty()).unwrap()).unwrap()
     }
 
-    fn told(headers: &HeaderMap) -> (Code, v1::ErrorKind, v1::Outcome) {
+    fn error_detail(headers: &HeaderMap) -> (Code, v1::ErrorKind, v1::Outcome) {
         let status = Status::from_header_map(headers).unwrap();
         let detail = from_details(status.details()).unwrap();
         (status.code(), detail.kind(), detail.outcome())
     }
 
     async fn ended(ends: &CallMonitor) -> (Code, v1::ErrorKind, v1::Outcome) {
-        told(ends.run(std::future::pending()).await.headers())
+        error_detail(ends.run(std::future::pending()).await.headers())
     }
 
     #[tokio::test]
@@ -290,7 +290,7 @@ mod tests {
         publish.call.connection().close();
 
         let response = publish.run(std::future::pending()).await;
-        assert_eq!(told(response.headers()), (Code::Unknown, v1::ErrorKind::NoQuorum, v1::Outcome::Unknown));
+        assert_eq!(error_detail(response.headers()), (Code::Unknown, v1::ErrorKind::NoQuorum, v1::Outcome::Unknown));
         assert_eq!(response.headers().get(PUSHBACK), None);
     }
 
@@ -304,12 +304,12 @@ mod tests {
 
         let overloaded = retried(Error::overloaded("busy", 30));
         assert_eq!(
-            told(overloaded.headers()),
+            error_detail(overloaded.headers()),
             (Code::ResourceExhausted, v1::ErrorKind::Overloaded, v1::Outcome::Unknown)
         );
         assert_eq!(overloaded.headers()[PUSHBACK], "30");
         let conflict = retried(Error::conflict(kv_core::types::Revision(3)));
-        assert_eq!(told(conflict.headers()).2, v1::Outcome::NotApplied);
+        assert_eq!(error_detail(conflict.headers()).2, v1::Outcome::NotApplied);
     }
 
     #[test]
@@ -323,17 +323,20 @@ mod tests {
         };
         let too_long = Status::out_of_range("too long");
         let headers = failed(&too_long);
-        assert_eq!(told(&headers), (Code::OutOfRange, v1::ErrorKind::Invalid, v1::Outcome::NotApplied));
+        assert_eq!(error_detail(&headers), (Code::OutOfRange, v1::ErrorKind::Invalid, v1::Outcome::NotApplied));
         let detail = from_details(Status::from_header_map(&headers).unwrap().details()).unwrap();
         assert_eq!(detail.message, "too long");
         write.call.set_begun();
         for (code, told_as) in [(Code::Unavailable, Code::Unknown), (Code::Cancelled, Code::DeadlineExceeded)] {
             let headers = failed(&Status::new(code, "gone"));
-            assert_eq!((told(&headers).0, told(&headers).2), (told_as, v1::Outcome::Unknown));
+            assert_eq!((error_detail(&headers).0, error_detail(&headers).2), (told_as, v1::Outcome::Unknown));
             assert_eq!(headers[PUSHBACK], "-1");
         }
         let own = error_to_status(&Error::invalid("fix it"));
-        assert_eq!(told(&failed(&own)), (Code::InvalidArgument, v1::ErrorKind::Invalid, v1::Outcome::NotApplied));
+        assert_eq!(
+            error_detail(&failed(&own)),
+            (Code::InvalidArgument, v1::ErrorKind::Invalid, v1::Outcome::NotApplied)
+        );
         assert!(!failed(&Status::ok("")).contains_key(Status::GRPC_STATUS_DETAILS));
     }
 }

@@ -85,7 +85,7 @@ impl Connection {
     /// Credits sent bytes to the rate limit for frames.
     fn count_sent(&mut self, written: &Poll<io::Result<usize>>) {
         if let (Some(rate_limiter), Poll::Ready(Ok(bytes))) = (&mut self.rate_limiter, written) {
-            rate_limiter.sent(*bytes);
+            rate_limiter.record_sent(*bytes);
         }
     }
 
@@ -133,16 +133,16 @@ impl AsyncRead for Connection {
         if read.is_pending() {
             connection.turn_bytes = 0;
             if let Some(rate_limiter) = &mut connection.rate_limiter {
-                rate_limiter.drained();
+                rate_limiter.record_drained();
             }
         } else {
-            connection.socket.heard(&into.filled()[before..], &connection.state);
+            connection.socket.detect_unexpected_tls(&into.filled()[before..], &connection.state);
             let bytes = into.filled().len() - before;
             connection.turn_bytes += bytes;
             if let Some(read_buffer) = &mut connection.read_buffer {
-                read_buffer.note_read(bytes);
+                read_buffer.record_read(bytes);
             }
-            if connection.upload.note_read(bytes, connection.state.whole_bytes()) {
+            if connection.upload.record_read(bytes, connection.state.whole_bytes()) {
                 connection.state.report_progress();
             }
             if let Some(rate_limiter) = &mut connection.rate_limiter {

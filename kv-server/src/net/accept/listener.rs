@@ -158,7 +158,7 @@ impl PortListener {
 
         // No HTTP client repeats a write whose connection was cut, so a connection gets time to ask and to leave.
         while is_full()
-            && let Some(due) = self.request_due()
+            && let Some(due) = self.first_request_deadline()
         {
             if let Ok(permit) = timeout_at(due, Arc::clone(&self.permits).acquire_owned()).await {
                 return permit.ok();
@@ -179,7 +179,7 @@ impl PortListener {
     }
 
     /// When the oldest unused connection of the HTTP port has had its time, if that is yet to come.
-    fn request_due(&self) -> Option<Instant> {
+    fn first_request_deadline(&self) -> Option<Instant> {
         if self.port != Port::Http {
             return None;
         }

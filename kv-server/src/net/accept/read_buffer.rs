@@ -27,7 +27,7 @@ impl ReadBuffer {
         Self { connection, whole_bytes: 0, read_bytes: 0, counted_bytes: 0 }
     }
 
-    pub(super) fn note_read(&mut self, bytes: usize) {
+    pub(super) fn record_read(&mut self, bytes: usize) {
         let whole_bytes = self.connection.whole_bytes();
         if std::mem::replace(&mut self.whole_bytes, whole_bytes) != whole_bytes {
             self.read_bytes = 0;

@@ -12,7 +12,7 @@ use tokio::{sync::mpsc, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    call_accounting::CountedCalls, connection::Connection, listener::PortListener, write_coalescing::gather_writes,
+    call_accounting::CountedCalls, connection::Connection, listener::PortListener, write_coalescing::coalesce_writes,
 };
 use crate::net::{http2::Server, limits::eviction::CLOSE_TIMEOUT};
 
@@ -47,7 +47,7 @@ pub(crate) async fn serve(
         let open = open.clone();
         let closing = closing.clone();
         tokio::spawn(async move {
-            if let Some(connection) = offer(other, connection, &closing).await {
+            if let Some(connection) = try_other_protocol(other, connection, &closing).await {
                 serve_one(server, calls, connection, closing).await;
             }
             drop(open);
@@ -60,7 +60,7 @@ pub(crate) async fn serve(
 }
 
 /// Serves a connection if it speaks the other protocol, and otherwise gives it back.
-async fn offer(
+async fn try_other_protocol(
     other: Option<OtherProtocol>,
     mut connection: Connection,
     closing: &CancellationToken,
@@ -79,19 +79,19 @@ async fn offer(
         biased;
         left = served => left,
         () = closing.cancelled() => None,
-        () = state.told_to_close() => None,
+        () = state.until_closing() => None,
     }
 }
 
 async fn serve_one(server: Server, calls: CountedCalls, connection: Connection, closing: CancellationToken) {
     let state = &Arc::clone(connection.state());
-    let served = gather_writes(connection, |stream| async move {
+    let served = coalesce_writes(connection, |stream| async move {
         let service = service_fn(move |request| calls.answer(state, request));
         let mut served = pin!(server.serve_connection(TokioIo::new(stream), service));
         tokio::select! {
             biased;
             () = closing.cancelled() => state.close(),
-            () = state.told_to_close() => {}
+            () = state.until_closing() => {}
             ended = &mut served => return ended,
         }
 

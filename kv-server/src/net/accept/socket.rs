@@ -160,7 +160,7 @@ impl SocketAcceptor {
         let accepted = poll_fn(|context| self.timed(|| accepting.as_mut().poll(context))).await;
         let stream = accepted.inspect_err(|error| match tls_error(error) {
             Some(error) => self.record_failure(state, &explain("the caller's certificate", error)),
-            None => self.hung_up(state),
+            None => self.record_hang_up(state),
         })?;
 
         state.set_credentials(
@@ -186,7 +186,7 @@ impl SocketAcceptor {
     }
 
     /// No warning: a client that has its answer from another node also hangs up.
-    fn hung_up(&self, state: &ConnectionState) {
+    fn record_hang_up(&self, state: &ConnectionState) {
         self.counts.handshakes_failed.inc();
         if let Some(unsaid) = self.hang_ups.check() {
             let port = self.port.name();
@@ -221,7 +221,7 @@ impl Socket {
     }
 
     /// Looks at bytes that were read, to report a caller that tries TLS at a node without it.
-    pub(crate) fn heard(&mut self, bytes: &[u8], state: &ConnectionState) {
+    pub(crate) fn detect_unexpected_tls(&mut self, bytes: &[u8], state: &ConnectionState) {
         if let Some(opener) = self.unheard.take()
             && bytes.first() == Some(&HANDSHAKE_RECORD)
         {

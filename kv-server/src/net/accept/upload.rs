@@ -22,7 +22,7 @@ pub(super) struct UploadProgress {
 
 impl UploadProgress {
     /// Counts a read. `whole_bytes` is the connection's total of complete messages. Returns whether a sign is due.
-    pub(super) fn note_read(&mut self, bytes: usize, whole_bytes: u64) -> bool {
+    pub(super) fn record_read(&mut self, bytes: usize, whole_bytes: u64) -> bool {
         if whole_bytes != self.whole_bytes {
             *self = Self { whole_bytes, ..Self::default() };
         }
@@ -57,7 +57,7 @@ mod tests {
             ("the next message", 500, 5_000, 15_000, false),
         ] {
             tokio::time::advance(Duration::from_millis(pause_ms)).await;
-            assert_eq!(upload.note_read(bytes, whole_bytes), expected, "{case}");
+            assert_eq!(upload.record_read(bytes, whole_bytes), expected, "{case}");
         }
     }
 }

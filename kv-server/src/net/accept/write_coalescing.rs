@@ -30,7 +30,7 @@ struct Buffered<S> {
 
 /// Runs `work` on a stream, until it ends or the gathered bytes can't be sent. To be sure that its last bytes leave,
 /// `work` must shut the stream down.
-pub(super) async fn gather_writes<S: AsyncWrite + Unpin, F: Future>(
+pub(super) async fn coalesce_writes<S: AsyncWrite + Unpin, F: Future>(
     stream: S,
     work: impl FnOnce(CoalescingStream<S>) -> F,
 ) -> io::Result<F::Output> {
@@ -117,7 +117,7 @@ mod tests {
     #[tokio::test]
     async fn short_writes_leave_when_the_task_waits() {
         let (near, mut far) = duplex(100);
-        let work = gather_writes(near, |mut near| async move {
+        let work = coalesce_writes(near, |mut near| async move {
             near.write_u8(7).await.unwrap();
             near.flush().await.unwrap();
             assert!(far.read_u8().now_or_never().is_none());
@@ -132,7 +132,7 @@ mod tests {
         let pieces = lengths.map(|length| (0..length).map(|index| (index % 251) as u8).collect::<Vec<_>>());
         let expected = pieces.concat();
         let (near, mut far) = duplex(100);
-        tokio::spawn(gather_writes(near, |mut near| async move {
+        tokio::spawn(coalesce_writes(near, |mut near| async move {
             for piece in pieces {
                 near.write_all(&piece).await.unwrap();
                 assert!(lock(&near.0).unsent.len() <= GATHERED_BYTES_MAX);
@@ -148,7 +148,7 @@ mod tests {
     #[tokio::test]
     async fn a_failed_send_ends_the_work() {
         let (near, _) = duplex(100);
-        let work = gather_writes(near, |mut near| async move {
+        let work = coalesce_writes(near, |mut near| async move {
             near.write_u8(7).await.unwrap();
             std::future::pending::<()>().await;
         });

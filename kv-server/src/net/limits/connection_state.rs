@@ -312,7 +312,7 @@ impl ConnectionState {
     }
 
     /// Waits until the connection is told to close.
-    pub(crate) async fn told_to_close(&self) {
+    pub(crate) async fn until_closing(&self) {
         self.closing.cancelled().await;
     }
 

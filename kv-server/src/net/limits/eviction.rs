@@ -168,7 +168,7 @@ mod tests {
     const WAIT: Duration = Duration::from_secs(20);
 
     fn evictor(connections_max: usize) -> (Arc<Evictor>, Arc<PortMemory>) {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         (Evictor::new(PortLimits { connections_max, first_call_timeout: WAIT, idle_timeout: None }), memory)
     }
 

@@ -45,7 +45,7 @@ impl TokenBucket {
         (limit > 0).then(|| Self { limit, left: Mutex::new((limit * MILLION, now)) })
     }
 
-    fn left(&self, now: Time) -> MutexGuard<'_, (i128, Time)> {
+    fn refill(&self, now: Time) -> MutexGuard<'_, (i128, Time)> {
         let mut left = lock(&self.left);
         let filled = left.0 + i128::from(now.micros_since(left.1)) * self.limit;
         *left = (filled.min(self.limit * MILLION), now.max(left.1));
@@ -54,7 +54,7 @@ impl TokenBucket {
 
     /// Takes so much if that is left, or the allowance is full. Otherwise returns the milliseconds to wait.
     fn take(&self, wanted: usize, now: Time) -> Result<(), u64> {
-        let mut left = self.left(now);
+        let mut left = self.refill(now);
         let wanted = wanted as i128;
         let lacking = wanted.min(self.limit) * MILLION - left.0;
         if lacking > 0 {
@@ -95,21 +95,21 @@ impl<C: Clock> UserRateLimiter<C> {
     }
 
     /// Succeeds if the user owes no bytes, or returns the milliseconds to wait.
-    pub(crate) fn pay(&self) -> Result<(), u64> {
+    pub(crate) fn check_byte_debt(&self) -> Result<(), u64> {
         self.bytes.as_ref().map_or(Ok(()), |rate| rate.take(0, self.clock.now()))
     }
 
     /// Counts the bytes of an answer.
-    pub(crate) fn owe(&self, bytes: usize) {
+    pub(crate) fn charge_bytes(&self, bytes: usize) {
         if let Some(rate) = self.bytes.as_ref().filter(|_| bytes > 0) {
-            rate.left(self.clock.now()).0 -= bytes as i128 * MILLION;
+            rate.refill(self.clock.now()).0 -= bytes as i128 * MILLION;
         }
     }
 
     /// Counts the opening of a snapshot as one operation for each of its shards. The first was counted at its admission.
-    pub(crate) fn owe_opening(&self, shards: usize) {
+    pub(crate) fn charge_snapshot_open(&self, shards: usize) {
         if let Some(rate) = &self.operations {
-            rate.left(self.clock.now()).0 -= shards.saturating_sub(1) as i128 * MILLION;
+            rate.refill(self.clock.now()).0 -= shards.saturating_sub(1) as i128 * MILLION;
         }
     }
 
@@ -150,7 +150,7 @@ mod tests {
         while waited < 100_000 {
             match meter.take(request_bytes).map_err(|error| error.retry_after_ms().unwrap()) {
                 Ok(()) => {
-                    meter.owe(answer_bytes);
+                    meter.charge_bytes(answer_bytes);
                     served += 1;
                 }
                 Err(ms) => {
@@ -167,7 +167,7 @@ mod tests {
         let clock = &Cell::new(Time(0));
         let meter = UserRateLimiter::new(Limits { operations: 10, ..Limits::default() }, clock);
         meter.take(0).unwrap();
-        meter.owe_opening(7);
+        meter.charge_snapshot_open(7);
         assert_eq!((0..10).filter(|_| meter.take(0).is_ok()).count(), 3);
     }
 
@@ -176,7 +176,7 @@ mod tests {
         for (seconds, is_served) in [(90, false), (101, true)] {
             let clock = &Cell::new(Time(0));
             let meter = UserRateLimiter::new(Limits { bytes: 1_000, ..Limits::default() }, clock);
-            meter.owe(100_000);
+            meter.charge_bytes(100_000);
             clock.set(Time(seconds * 1_000_000));
             assert_eq!(meter.take(1).is_ok(), is_served);
         }

@@ -68,14 +68,14 @@ impl WatchLimits {
     pub(crate) fn new(thousandths: usize, metrics: &Metrics) -> Arc<Self> {
         let limits = (shrunk_bytes(WATCHES_MAX, thousandths), shrunk_bytes(FOLLOWED_MAX, thousandths));
         metrics
-            .own_gauge("kv_watches_max", "Limit of the open watches: above it new ones are refused.")
+            .custom_gauge("kv_watches_max", "Limit of the open watches: above it new ones are refused.")
             .set(limits.0 as f64);
         let lost = "Times that a watch was told that no replica has its history any more.";
         Arc::new(Self {
             taken: Mutex::default(),
             limits,
-            open: metrics.own_gauge("kv_watches", "Open watches."),
-            histories_lost: metrics.own_counter("kv_watch_histories_lost_total", lost),
+            open: metrics.custom_gauge("kv_watches", "Open watches."),
+            histories_lost: metrics.custom_counter("kv_watch_histories_lost_total", lost),
         })
     }
 
@@ -202,7 +202,7 @@ impl Mailbox {
     }
 
     /// Notes that it sends such a poll.
-    pub(crate) fn let_go(&self, now: Time) {
+    pub(crate) fn release_poll(&self, now: Time) {
         let mut held = lock(&self.held_back);
         held.polls -= 1;
         if held.polls == 0 {
@@ -211,7 +211,7 @@ impl Mailbox {
     }
 
     /// The time on a clock that stands still while any poll is held back.
-    pub(crate) fn own_time(&self, now: Time) -> Time {
+    pub(crate) fn time_excluding_holds(&self, now: Time) -> Time {
         let held = lock(&self.held_back);
         if held.polls == 0 { now } else { held.since }.minus_micros(held.earlier_micros)
     }
@@ -231,7 +231,7 @@ impl Mailbox {
     }
 
     /// Waits until there is an entry.
-    pub(crate) fn filled(&self) -> impl Future<Output = ()> {
+    pub(crate) fn until_non_empty(&self) -> impl Future<Output = ()> {
         std::future::poll_fn(|context| {
             let mut waiting = lock(&self.waiting);
             waiting.1 = Some(context.waker().clone());
@@ -396,7 +396,7 @@ mod tests {
 
     #[test]
     fn a_long_change_for_many_watchers_is_put_off_for_a_while_and_closes_none() {
-        let memory = PortMemory::new(8 * MIB, UnreadCounters::unlisted());
+        let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connections: Vec<_> = (0..20).map(|_| ConnectionState::open(&memory, None)).collect();
         let open = |connection| {
@@ -416,7 +416,7 @@ mod tests {
 
     #[test]
     fn a_change_of_medium_length_for_very_many_watchers_closes_none() {
-        let memory = PortMemory::new(8 * MIB, UnreadCounters::unlisted());
+        let memory = PortMemory::new(8 * MIB, UnreadCounters::unregistered());
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let connection = ConnectionState::open(&memory, None);
         let open =
@@ -432,7 +432,7 @@ mod tests {
 
     #[test]
     fn a_full_backlog_drops_answers_and_a_closed_mailbox_frees_them() {
-        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted());
+        let memory = PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered());
         let backlog = Backlog::new(Some(&ConnectionState::open(&memory, None)));
         let watches = WatchLimits::new(1_000, &Metrics::new());
         let mailbox = Mailbox::open(KeyRange::default(), false, backlog, watches.slot(12).unwrap());

@@ -15,7 +15,7 @@ use crate::{
 const MIB: usize = 1024 * 1024;
 
 fn memory(mib: usize) -> Arc<PortMemory> {
-    PortMemory::new(mib * MIB, UnreadCounters::unlisted())
+    PortMemory::new(mib * MIB, UnreadCounters::unregistered())
 }
 
 #[test]

@@ -29,16 +29,16 @@ impl PendingCharge {
     }
 
     /// Counts the bytes that were read and the shards that were pinned, and audits the outcome.
-    pub(crate) fn answered(self, result: &Result<Answered, Error>) {
+    pub(crate) fn settle(self, result: &Result<Answered, Error>) {
         if let Some(meter) = &self.meter {
-            meter.owe(match result {
+            meter.charge_bytes(match result {
                 Ok(answer) => read_bytes(answer),
                 Err(error) => error.current_entry().map_or(0, |entry| entry.value.as_bytes().len()),
             });
             if self.opens_snapshot
                 && let Ok(Answered::Snapshot(v1::SnapshotResult { state: Some(State::Table(table)) })) = result
             {
-                meter.owe_opening(table.parts.len());
+                meter.charge_snapshot_open(table.parts.len());
             }
         }
 

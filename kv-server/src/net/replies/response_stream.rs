@@ -147,7 +147,7 @@ impl ResponseSender {
     }
 
     /// Keeps the result that another node has given, until [`Self::flush`].
-    pub(crate) fn pass(&self, operation: u64, result: Result<v1::result::Result, Error>) {
+    pub(crate) fn push_forwarded(&self, operation: u64, result: Result<v1::result::Result, Error>) {
         match result {
             Ok(result) => lock(&self.queue.waiting).results.push(v1::Result {
                 id: operation,
@@ -351,12 +351,12 @@ impl OpenStreams {
     /// Whether another node has a stream open.
     pub(crate) fn any_from_node(&self) -> bool {
         let mut found = false;
-        self.each(|sender| found |= sender.is_from_node() && !sender.is_closed());
+        self.for_each(|sender| found |= sender.is_from_node() && !sender.is_closed());
         found
     }
 
     /// Calls `work` for each open stream.
-    pub(crate) fn each(&self, work: impl FnMut(Arc<ResponseSender>)) {
+    pub(crate) fn for_each(&self, work: impl FnMut(Arc<ResponseSender>)) {
         let open: Vec<_> = {
             let open = lock(&self.open);
             open.iter().filter_map(Weak::upgrade).collect()
@@ -376,7 +376,7 @@ pub(crate) mod tests {
     };
 
     /// A result with a value of this length.
-    pub(crate) fn got(bytes: usize) -> Result<Answer, Error> {
+    pub(crate) fn get_result(bytes: usize) -> Result<Answer, Error> {
         let value = Value::new(vec![0; bytes]).unwrap();
         let entry = kv_core::types::Entry { revision: Revision(1), value };
         Ok(Answer::Got { entry: Some(entry), revision: Revision(1), age_micros: Some(0) })
@@ -385,7 +385,7 @@ pub(crate) mod tests {
     /// Queues so many results of 1 MiB that the stream may not refuse.
     pub(crate) fn fill(sender: &ResponseSender, mib: u64) {
         for operation in 0..mib {
-            sender.pass(operation, got(1 << 20).and_then(crate::convert::answer_to_wire));
+            sender.push_forwarded(operation, get_result(1 << 20).and_then(crate::convert::answer_to_wire));
         }
         sender.flush();
     }
@@ -402,7 +402,7 @@ pub(crate) mod tests {
 
     fn open() -> (Arc<ResponseSender>, ResponseStream) {
         ResponseSender::new(&ConnectionState::open(
-            &PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted()),
+            &PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered()),
             None,
         ))
     }
@@ -419,12 +419,12 @@ pub(crate) mod tests {
         let (sender, mut messages) = open();
         for operation in 0..10 {
             assert!(sender.begin_operation());
-            assert_eq!(sender.answer(operation, got(1)), operation == 0);
+            assert_eq!(sender.answer(operation, get_result(1)), operation == 0);
         }
         sender.flush();
         assert_eq!(results(messages.try_next()), 10);
         for operation in 0..3 {
-            sender.answer(operation, got(700 * 1024));
+            sender.answer(operation, get_result(700 * 1024));
         }
         sender.flush();
         assert_eq!(results(messages.try_next()), 1);
@@ -437,13 +437,13 @@ pub(crate) mod tests {
         let (sender, mut messages) = open();
         assert!((0..OUTSTANDING_MAX).all(|_| sender.begin_operation()));
         assert!(!sender.begin_operation());
-        sender.answer(1, got(1));
-        sender.answer(2, got(1));
+        sender.answer(1, get_result(1));
+        sender.answer(2, get_result(1));
         sender.flush();
         assert!(!sender.begin_operation());
         assert_eq!(results(messages.try_next()), 2);
         assert!(!sender.begin_operation(), "two more were refused meanwhile, and are to be answered too");
-        sender.answer(3, got(1));
+        sender.answer(3, get_result(1));
         sender.flush();
         assert_eq!(results(messages.try_next()), 1);
         assert!(!sender.begin_operation());
@@ -471,7 +471,7 @@ pub(crate) mod tests {
 
     #[test]
     fn long_pages_of_many_shards_are_refused_before_their_stream_is_closed() {
-        let memory = PortMemory::new(8 << 20, UnreadCounters::unlisted());
+        let memory = PortMemory::new(8 << 20, UnreadCounters::unregistered());
         let (sender, mut messages) = ResponseSender::new(&ConnectionState::open(&memory, None));
         for _round in 0..2 {
             (0..64).for_each(|operation| _ = sender.answer(operation, page(1_000_000)));
@@ -487,7 +487,7 @@ pub(crate) mod tests {
     #[test]
     fn a_stream_ends_when_either_half_is_dropped() {
         let (sender, mut messages) = open();
-        sender.answer(1, got(1));
+        sender.answer(1, get_result(1));
         sender.flush();
         drop(sender);
         assert_eq!(results(messages.try_next()), 1, "what was flushed still goes");
@@ -497,7 +497,7 @@ pub(crate) mod tests {
         let (other, messages) = open();
         drop(messages);
         assert!(other.is_closed());
-        other.answer(1, got(1));
+        other.answer(1, get_result(1));
         other.flush();
         assert_eq!(other.queue.connection.port_memory().bytes(), 0);
     }

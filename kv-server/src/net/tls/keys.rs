@@ -107,9 +107,9 @@ impl TlsContext {
             ));
         }
 
-        let begins = certified.cert.iter().filter_map(beginning).max().unwrap_or(SystemTime::UNIX_EPOCH);
+        let begins = certified.cert.iter().filter_map(not_before).max().unwrap_or(SystemTime::UNIX_EPOCH);
         let expires = certified.cert.iter().filter_map(expiry).min().ok_or_else(|| format!("{name} has no expiry"))?;
-        let ends = authority_ends(&files.authorities.certificates()?, &certified.cert);
+        let ends = authority_expiries(&files.authorities.certificates()?, &certified.cert);
 
         let asks: Arc<dyn ClientCertVerifier> = Arc::new(KeyPossessionVerifier(Arc::clone(&verifier)));
         let of_clients = if clients == ClientCertificates::Off { Arc::new(NoClientAuth) } else { Arc::clone(&asks) };
@@ -150,7 +150,7 @@ pub(super) fn expiry(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     time_of(parsed(certificate)?.validity().not_after)
 }
 
-fn beginning(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
+fn not_before(certificate: &CertificateDer<'_>) -> Option<SystemTime> {
     time_of(parsed(certificate)?.validity().not_before)
 }
 
@@ -163,7 +163,7 @@ fn parsed<'a>(certificate: &'a CertificateDer<'_>) -> Option<X509Certificate<'a>
 }
 
 /// The ends of these authorities. One that was renewed with its name and key counts once, with its later end.
-fn authority_ends(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Vec<AuthorityExpiry> {
+fn authority_expiries(authorities: &[CertificateDer<'_>], chain: &[CertificateDer<'_>]) -> Vec<AuthorityExpiry> {
     let chain: Vec<_> = chain.iter().filter_map(parsed).collect();
     let mut ends = BTreeMap::new();
     for authority in authorities.iter().filter_map(parsed) {

@@ -94,7 +94,7 @@ impl NodeTls {
 
     /// Publishes the days that the certificate and the authorities have left. Returns whether any has few, and warns of
     /// those if `warns`.
-    fn check_ends(&self, [own_days, authority_days]: &[Gauge; 2], warns: bool) -> bool {
+    fn check_expiry(&self, [own_days, authority_days]: &[Gauge; 2], warns: bool) -> bool {
         let keys = self.keys();
         let own = days_until(*keys.valid.end());
         let authorities = || keys.authorities.iter().map(|authority| (authority, days_until(authority.expires)));
@@ -136,23 +136,24 @@ impl NodeTls {
 
     /// Follows the files, and watches the ends of the certificates. It compares contents, so it also sees a
     /// link that is pointed elsewhere.
-    pub(crate) async fn follow_files(self: Arc<Self>, metrics: &Metrics) {
+    pub(crate) async fn watch_files(self: Arc<Self>, metrics: &Metrics) {
         let days = [
-            metrics.own_gauge(
+            metrics.custom_gauge(
                 "kv_certificate_days_left",
                 "Days until the node's certificate, or an authority that has signed it, expires.",
             ),
-            metrics.own_gauge("kv_authority_days_left", "Days until the first of the authorities in --tls-ca expires."),
+            metrics
+                .custom_gauge("kv_authority_days_left", "Days until the first of the authorities in --tls-ca expires."),
         ];
         let unusable =
-            metrics.own_gauge("kv_certificate_files_unusable", "1 while the certificate files can't be used.");
+            metrics.custom_gauge("kv_certificate_files_unusable", "1 while the certificate files can't be used.");
 
         let mut warned = None::<Instant>;
         let mut was_refused = false;
         let mut failures = 0_u64;
         loop {
             let warns = warned.is_none_or(|warned| warned.elapsed() >= DAY);
-            if self.check_ends(&days, warns) && warns {
+            if self.check_expiry(&days, warns) && warns {
                 warned = Some(Instant::now());
             }
 

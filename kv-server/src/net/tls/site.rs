@@ -48,7 +48,7 @@ impl SiteTls {
     }
 
     /// Takes the files whenever they have changed, unless they can't be used.
-    pub(crate) async fn follow_files(&self) -> Infallible {
+    pub(crate) async fn watch_files(&self) -> Infallible {
         let mut failures = 0_u64;
         loop {
             sleep(RELOAD_INTERVAL).await;

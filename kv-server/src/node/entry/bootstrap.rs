@@ -96,7 +96,7 @@ impl BootstrapDriver {
     }
 
     /// Carries out the outputs from the start. Returns `true` once the cluster is founded.
-    pub(super) fn first(&mut self, peers: &Peers) -> bool {
+    pub(super) fn start(&mut self, peers: &Peers) -> bool {
         let outputs = std::mem::take(&mut self.first);
         self.perform(outputs, peers)
     }

@@ -84,7 +84,7 @@ impl JoinDriver {
         }
         let incarnation = id_to_wire(file.incarnation.0);
         let request = v1::JoinRequest { incarnation, level: shared.identity.level.0, ..membership::join_request(own) };
-        Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.contacts(), request })
+        Ok(Self { directory, shared: Arc::clone(shared), file, ask: config.seed_addresses(), request })
     }
 
     pub(super) fn membership(&self) -> Result<Option<Membership>, Failure> {
@@ -93,7 +93,7 @@ impl JoinDriver {
     }
 
     /// Begins to ask.
-    pub(super) fn ask(&self) {
+    pub(super) fn start(&self) {
         let addresses = self.ask.clone();
         let request = self.request.clone();
         self.shared.spawn("the request to join", |shared| async move {
@@ -102,7 +102,7 @@ impl JoinDriver {
     }
 
     /// Stores the answer. True if it is one, and is on the disk.
-    pub(super) fn admitted(&mut self, admittance: Admittance) -> bool {
+    pub(super) fn on_admitted(&mut self, admittance: Admittance) -> bool {
         if self.file.admittance.is_some() {
             return false;
         }
@@ -151,7 +151,7 @@ async fn join_with_retries(shared: &Shared, addresses: &[String], request: &v1::
         match answer.and_then(|response| membership::parse_join_response(response, shared.identity.incarnation())) {
             // The admittance makes the node a member, so the users and the cluster's incarnation must be on disk before
             // it.
-            Ok(admittance) => match store_first(shared, cluster_incarnation, users).await {
+            Ok(admittance) => match store_prerequisites(shared, cluster_incarnation, users).await {
                 Ok(true) => {
                     tracing::info!(node = %admittance.node, %address, "the cluster has admitted this node");
                     return shared.inbox.push(Event::Admitted(Box::new(admittance)));
@@ -207,7 +207,7 @@ async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinReque
     // A leader of an older build would ignore the host, and admit the member as a machine of its own.
     if map.map().members.level < Level::HOSTS {
         // The upgrade waits for this host to be ready, and at its end the members of all hosts join at once.
-        further.lifecycle.excuse();
+        further.lifecycle.exempt_from_readiness();
         let reason = "further members join once all nodes run this version, and no upgrade is held";
         return Err(Error::not_applied(ErrorKind::NoQuorum, reason));
     }
@@ -218,7 +218,11 @@ async fn join_host(further: &Shared, first: &Arc<Shared>, request: v1::JoinReque
 }
 
 /// Stores the parts of the answer without which the node must not begin. False if the disk has no room.
-async fn store_first(shared: &Shared, cluster_incarnation: ClusterIncarnation, users: Bytes) -> Result<bool, Failure> {
+async fn store_prerequisites(
+    shared: &Shared,
+    cluster_incarnation: ClusterIncarnation,
+    users: Bytes,
+) -> Result<bool, Failure> {
     if !users.is_empty() {
         let users = Arc::new(Users::decode(users).unwrap_or_else(|_| Users::locked()));
         shared.security.enforce(Arc::clone(&users))?;

@@ -84,11 +84,11 @@ impl ClusterEntry {
     }
 
     /// Begins, once the event loop runs. Like all that follow, returns `true` once the node may begin as a member.
-    pub(crate) fn first(&mut self, peers: &Peers) -> bool {
+    pub(crate) fn start(&mut self, peers: &Peers) -> bool {
         match self {
-            Self::Bootstrap(founding) => founding.first(peers),
+            Self::Bootstrap(founding) => founding.start(peers),
             Self::Joining(joining) => {
-                joining.ask();
+                joining.start();
                 false
             }
         }
@@ -109,7 +109,7 @@ impl ClusterEntry {
         if let Some(joining) = founding.join_instead() {
             // The connections have greeted their peers under the id that the node has just given up.
             peers.disconnect();
-            joining.ask();
+            joining.start();
             *self = Self::Joining(joining);
         }
         is_member
@@ -123,10 +123,10 @@ impl ClusterEntry {
     }
 
     /// The cluster has admitted the node.
-    pub(crate) fn admitted(&mut self, admittance: Admittance) -> bool {
+    pub(crate) fn on_admitted(&mut self, admittance: Admittance) -> bool {
         match self {
             Self::Bootstrap(_) => false,
-            Self::Joining(joining) => joining.admitted(admittance),
+            Self::Joining(joining) => joining.on_admitted(admittance),
         }
     }
 }

@@ -50,7 +50,7 @@ impl ResponseDispatcher {
     }
 
     /// Gives a request its id, and returns it for the core.
-    pub(super) fn expect(&mut self, pending: PendingRequest, mut request: Request) -> Request {
+    pub(super) fn register(&mut self, pending: PendingRequest, mut request: Request) -> Request {
         // Only some requests are sampled for the vitals. Each sample says how many to skip.
         self.gap = self.gap.checked_sub(1).unwrap_or_else(|| self.vitals.sample(&request));
         request.id = self.pending.add(pending);
@@ -89,12 +89,12 @@ impl ResponseDispatcher {
             let took = Duration::from_micros(now.micros_since(pending.since));
             self.metrics.requests.record_response(pending.method, took, result.as_ref().err());
         }
-        self.slow.answered(&pending, now, result.is_ok(), &self.vitals);
+        self.slow.record(&pending, now, result.is_ok(), &self.vitals);
 
         match pending.reply_to {
             ReplyTo::Stream(sender, operation, charge) => {
                 if let Some(charge) = charge {
-                    charge.answered(&result.clone().and_then(answer_to_wire));
+                    charge.settle(&result.clone().and_then(answer_to_wire));
                 }
                 // The stream is flushed once, at the end of the turn, so that its results share a message.
                 if sender.answer(operation, result) {

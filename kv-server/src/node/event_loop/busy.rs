@@ -27,10 +27,10 @@ impl BusyMeter {
         if self.readings.back().is_some_and(|(last, _)| now - *last < PERIOD) {
             return None;
         }
-        self.note(now, clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default())
+        self.record(now, clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default())
     }
 
-    fn note(&mut self, now: Instant, used: Duration) -> Option<Input> {
+    fn record(&mut self, now: Instant, used: Duration) -> Option<Input> {
         if self.readings.len() == READINGS_MAX {
             self.readings.pop_front();
         }
@@ -60,14 +60,14 @@ mod tests {
     fn the_core_hears_of_the_last_second_and_the_doctor_of_the_last_minute() {
         let mut meter = BusyMeter::default();
         let began = Instant::now();
-        assert!(meter.note(began, Duration::ZERO).is_none());
+        assert!(meter.record(began, Duration::ZERO).is_none());
 
         // Half a core for 90 seconds, then a whole one for 30.
         let mut used = Duration::ZERO;
         for second in 1..=120 {
             let expected = if second <= 90 { 500 } else { 1_000 };
             used += Duration::from_millis(expected.into());
-            let told = meter.note(began + PERIOD * second, used);
+            let told = meter.record(began + PERIOD * second, used);
             assert!(matches!(told, Some(Input::CpuUsage { thousandths }) if thousandths == expected), "{told:?}");
             assert_eq!(meter.share_of_minute() > 0.0, second >= 60);
         }

@@ -27,12 +27,16 @@ pub(super) fn is_distant(node: &Node, status: &NodeStatus, contacts: &PeerContac
 
     let mut distances = contacts.handshake_times();
     distances.retain(|peer, _| node.map().zone_of(*peer) != zone);
-    explain(&distances, &status.round_trips, Duration::from_millis(settings.value(Setting::SlowMs)))
+    explains_round_trips(&distances, &status.round_trips, Duration::from_millis(settings.value(Setting::SlowMs)))
 }
 
 /// Whether the distances to the peers in other zones explain all round trips. A distance is a peer's quickest answer
 /// ever: a busy machine or a failing link was quicker once.
-fn explain(distances: &BTreeMap<NodeId, Duration>, round_trips: &[(NodeId, u64)], margin: Duration) -> bool {
+fn explains_round_trips(
+    distances: &BTreeMap<NodeId, Duration>,
+    round_trips: &[(NodeId, u64)],
+    margin: Duration,
+) -> bool {
     let is_explained = |(peer, micros): &(NodeId, u64)| {
         let distance = distances.get(peer).copied().unwrap_or_default();
         Duration::from_micros(*micros) <= 2 * distance + margin
@@ -55,7 +59,7 @@ mod tests {
         ] {
             let distances = BTreeMap::from([(NodeId(1), Duration::from_millis(distance_ms))]);
             let round_trips = [(NodeId(1), other_zone_ms * 1_000), (NodeId(2), own_zone_ms * 1_000)];
-            assert_eq!(explain(&distances, &round_trips, Duration::from_millis(10)), expected, "{case}");
+            assert_eq!(explains_round_trips(&distances, &round_trips, Duration::from_millis(10)), expected, "{case}");
         }
     }
 }

@@ -26,7 +26,7 @@ pub(super) struct FailoverTracker(BTreeMap<ShardId, LastLeader>);
 
 impl FailoverTracker {
     /// Takes a notice of the core. If it ends the election after a failure, returns the cause with its text.
-    pub(super) fn note(&mut self, notice: &Notice, is_connected: impl Fn(NodeId) -> bool) -> Option<(Cause, String)> {
+    pub(super) fn record(&mut self, notice: &Notice, is_connected: impl Fn(NodeId) -> bool) -> Option<(Cause, String)> {
         match *notice {
             Notice::Role { shard, term, leader: None, .. } => {
                 let followed = self.0.get_mut(&shard).filter(|followed| followed.term == term)?;
@@ -64,7 +64,7 @@ mod tests {
         let mut texts = Vec::new();
         for &(term, leader) in roles {
             let notice = Notice::Role { shard: ShardId(1), leads: false, term: Term(term), leader: leader.map(NodeId) };
-            texts.extend(elections.note(&notice, |peer| peer != NodeId(2)).map(|(_, text)| text));
+            texts.extend(elections.record(&notice, |peer| peer != NodeId(2)).map(|(_, text)| text));
         }
         texts
     }

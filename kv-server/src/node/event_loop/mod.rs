@@ -27,7 +27,7 @@ use std::{
 };
 
 use kv_core::{
-    bootstrap::after_accepted_copy,
+    bootstrap::accepted_copy_advice,
     io::{Input, Notice, Output, Request},
     level::Level,
     log::record::LogBatch,
@@ -105,7 +105,7 @@ struct DiskUse {
 }
 
 impl DiskUse {
-    fn note(&mut self, input: &Input) {
+    fn record(&mut self, input: &Input) {
         match input {
             Input::DiskFree { bytes } => self.free_bytes = Some(*bytes),
             Input::Synced(report) => {
@@ -176,8 +176,8 @@ impl EventLoop {
         match node {
             Some(node) => this.begin_node(node),
             None => {
-                let is_member = this.entry.first(&this.peers);
-                this.entered(is_member);
+                let is_member = this.entry.start(&this.peers);
+                this.open_node_if_member(is_member);
             }
         }
         this
@@ -192,7 +192,7 @@ impl EventLoop {
         let mut events = Vec::new();
         let mut is_closing = false;
         let mut is_quiet = false;
-        let mut abrupt = std::pin::pin!(shared.stop.abrupt());
+        let mut abrupt = std::pin::pin!(shared.stop.until_abrupt());
         let mut closing = std::pin::pin!(shared.lifecycle.closing.cancelled());
 
         // The first turn tells the level of the stored data, with which a node that holds the level greets. So it comes
@@ -213,7 +213,7 @@ impl EventLoop {
                     is_quiet = false;
                     shared.inbox.push(Event::Input(Input::Tick));
                 }
-                () = shared.inbox.filled() => {}
+                () = shared.inbox.wait_for_events() => {}
             }
 
             // Lets other tasks run first, so that their events belong to the same turn. A yield polls the sockets, which
@@ -233,7 +233,7 @@ impl EventLoop {
             // Work that is left over, in the inbox or in the core, must wake the loop again without a new event.
             let has_more = !is_last || self.node.as_ref().is_some_and(Node::has_more);
             if has_more {
-                shared.inbox.more();
+                shared.inbox.notify_remaining();
             }
             is_quiet = event_count <= QUIET_EVENTS_MAX && !has_more && shared.inbox.len() == 0;
         }
@@ -246,7 +246,7 @@ impl EventLoop {
         self.index.begin_turn();
         self.now = clock::now();
         for event in events.drain(..) {
-            self.take(event);
+            self.handle_event(event);
         }
 
         // After a panic the core's state can't be trusted, so the node ends instead of taking another turn.
@@ -263,21 +263,21 @@ impl EventLoop {
         }
 
         self.perform();
-        self.shared.metrics.turn(count, self.slow_turns.took("turn", began));
+        self.shared.metrics.record_turn(count, self.slow_turns.measure("turn", began));
     }
 
-    fn take(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Input(input) => {
                 match &input {
-                    Input::Tick => self.ticked(),
-                    other => self.disk.note(other),
+                    Input::Tick => self.on_tick(),
+                    other => self.disk.record(other),
                 }
                 if self.node.is_some() {
                     self.inputs.push(input);
                 }
             }
-            Event::Request(reply_to, request, since) => self.ask(reply_to, request, since),
+            Event::Request(reply_to, request, since) => self.submit_request(reply_to, request, since),
             Event::Expired(reply_to, request, since) => {
                 let pending = PendingRequest::new(reply_to, &request, since);
                 self.responses.answer(
@@ -294,11 +294,11 @@ impl EventLoop {
             }
             Event::Peer(from, FromPeer::Bootstrap(message)) => {
                 let is_member = self.entry.message(from, message, &mut self.peers);
-                self.entered(is_member);
+                self.open_node_if_member(is_member);
             }
             Event::Admitted(admittance) => {
-                let is_member = self.entry.admitted(*admittance);
-                self.entered(is_member);
+                let is_member = self.entry.on_admitted(*admittance);
+                self.open_node_if_member(is_member);
             }
             Event::MemberHandshake(cluster) => self.entry.on_member_handshake(cluster),
 
@@ -309,7 +309,7 @@ impl EventLoop {
         }
     }
 
-    fn ask(&mut self, reply_to: ReplyTo, request: Request, since: Time) {
+    fn submit_request(&mut self, reply_to: ReplyTo, request: Request, since: Time) {
         let pending = PendingRequest::new(reply_to, &request, since);
         if self.node.is_none() {
             self.responses.answer(pending, Err(self.shared.lifecycle.not_bootstrapped()), self.now);
@@ -319,15 +319,15 @@ impl EventLoop {
         } else if let Err(error) = lost_files::admit(&request.operation, &self.shared.guard) {
             self.responses.answer(pending, Err(error), self.now);
         } else {
-            self.inputs.push(Input::Request(self.responses.expect(pending, request)));
+            self.inputs.push(Input::Request(self.responses.register(pending, request)));
         }
     }
 
-    fn ticked(&mut self) {
+    fn on_tick(&mut self) {
         match &self.node {
             None => {
                 let is_member = self.entry.tick(&self.peers);
-                self.entered(is_member);
+                self.open_node_if_member(is_member);
                 // Without a node there is no leadership to hand over and no request to answer.
                 self.shared.lifecycle.set_idle(self.node.is_none());
             }
@@ -348,7 +348,7 @@ impl EventLoop {
     }
 
     /// Creates the node once it belongs to a cluster.
-    fn entered(&mut self, is_member: bool) {
+    fn open_node_if_member(&mut self, is_member: bool) {
         if !is_member {
             return;
         }
@@ -372,7 +372,7 @@ impl EventLoop {
         // The id is set before the map is published, because a further member of the host needs it once it sees the
         // map.
         self.shared.identity.set_cluster(cluster);
-        self.take_map(node.map().clone());
+        self.apply_map(node.map().clone());
         self.shared.lifecycle.set_unready(Some("the replicas load their state".to_owned()));
         self.node = Some(node);
         self.readiness = Readiness::new(clock::now());
@@ -388,8 +388,8 @@ impl EventLoop {
     }
 
     /// Follows a new map: connects to its nodes, and tells it to clients.
-    fn take_map(&mut self, map: ShardMap) {
-        self.peers.follow(&map);
+    fn apply_map(&mut self, map: ShardMap) {
+        self.peers.apply_map(&map);
         let own = self.shared.identity.node();
         map_log::log_changes(own, self.shared.view.map().as_deref(), &map);
 
@@ -434,20 +434,20 @@ impl EventLoop {
                     let result = result.and_then(|answer| lost_files::acknowledge(answer, &self.shared.guard));
                     self.responses.reply(request, result, self.now);
                 }
-                Output::MapChanged(map) => self.take_map(map),
+                Output::MapChanged(map) => self.apply_map(map),
                 Output::EnforceUsers(users) => {
                     self.shared.security.enforce(users).unwrap_or_else(|failure| self.shared.stop.fail_with(failure))
                 }
                 Output::StoreUsers(users) => self.shared.security.users.store(users),
-                Output::RequireLevel(level) => self.need_level(level),
+                Output::RequireLevel(level) => self.require_level(level),
                 Output::Notice(notice) => {
-                    let is_connected = |peer| self.shared.peering.starts.is_answering(peer);
-                    if let Some((cause, text)) = self.elections.note(&notice, is_connected) {
-                        self.shared.vitals.disruptions.note(cause, text, self.now);
+                    let is_connected = |peer| self.shared.peering.starts.is_connected(peer);
+                    if let Some((cause, text)) = self.elections.record(&notice, is_connected) {
+                        self.shared.vitals.disruptions.record(cause, text, self.now);
                     }
                     notice_log::log_notice(&notice, &self.shared.view, &self.shared.peering, &self.shared.metrics);
                     if let Notice::RolledBack { leader, .. } = notice {
-                        self.end_as_older_copy(leader);
+                        self.fail_as_stale_copy(leader);
                     }
                 }
             }
@@ -459,7 +459,7 @@ impl EventLoop {
     }
 
     /// Ends the node for good.
-    fn end_as_older_copy(&self, leader: NodeId) {
+    fn fail_as_stale_copy(&self, leader: NodeId) {
         let node = self.shared.identity.node();
         self.shared.peering.starts.mark_as_copy(node);
         self.shared.stop.fail(
@@ -467,14 +467,14 @@ impl EventLoop {
             format!(
                 "node {leader} has writes that this disk has lost. Either the disk ignores syncs, or this data directory \
                  of node {node} is an older copy. {}",
-                after_accepted_copy(node)
+                accepted_copy_advice(node)
             ),
         );
     }
 
-    fn need_level(&self, level: Level) {
+    fn require_level(&self, level: Level) {
         tracing::info!(%level, "peers need a build of this level");
-        self.peers.need_level(level);
+        self.peers.require_level(level);
     }
 
     fn report(&self) -> Report {

@@ -21,10 +21,10 @@ impl Display for DisplayList {
 /// Logs a notice. Notices about leaders also update the known leaders.
 pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering, metrics: &Metrics) {
     match notice {
-        Notice::Role { shard, leads, leader, .. } => view.leaders.replica_reports(*shard, *leads, *leader),
+        Notice::Role { shard, leads, leader, .. } => view.leaders.record_replica_report(*shard, *leads, *leader),
         // No replica here hears a leader any more, and the last known one may be gone.
         Notice::Quarantined { shard, .. } | Notice::ReplicaRemoved { shard, .. } => {
-            view.leaders.replica_reports(*shard, false, None)
+            view.leaders.record_replica_report(*shard, false, None)
         }
         _ => {}
     }
@@ -76,9 +76,9 @@ pub(crate) fn log_notice(notice: &Notice, view: &ClusterView, peering: &Peering,
         Notice::Refused { from, shard, reason } => {
             let what = shard.map_or_else(|| "the map, or several shards".to_owned(), |shard| format!("shard {shard}"));
             if reason.may_follow_a_change() {
-                peering.refused_messages.mismatch(*from, *reason, &what, view.map_version(), metrics);
+                peering.refused_messages.record_mismatch(*from, *reason, &what, view.map_version(), metrics);
             } else {
-                peering.refused_messages.refused(*from, *reason, &what, metrics);
+                peering.refused_messages.record(*from, *reason, &what, metrics);
             }
         }
 

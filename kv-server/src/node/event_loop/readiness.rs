@@ -56,7 +56,8 @@ impl Readiness {
         // Peers that took this node for the member that it replaces have shown that its address is right.
         let is_address_confirmed =
             unready.is_some() && shared.peering.taken_for_member.is_cancelled() && predecessor(node).is_some();
-        let uncalled = why_uncalled(shared, node, &shards, unready.is_some()).filter(|_| !is_address_confirmed);
+        let uncalled =
+            no_inbound_peer_reason(shared, node, &shards, unready.is_some()).filter(|_| !is_address_confirmed);
 
         // Clients refuse a bad certificate, and a node that lacks files refuses their writes. So the core hands its
         // leaderships to nodes that serve them.
@@ -108,7 +109,7 @@ fn problem(shard: &ShardStatus) -> Option<&'static str> {
 
 /// Whether this node has a voting replica of the shard, as far as the map says. The others are not awaited: they are
 /// being filled, or are about to go.
-fn votes(node: &Node, shard: ShardId) -> bool {
+fn is_voter(node: &Node, shard: ShardId) -> bool {
     let rows = &node.map().shards;
     let index = rows.binary_search_by_key(&shard, |row| row.shard);
     index.is_ok_and(|index| rows[index].replica_on(node.id()).is_some())
@@ -116,23 +117,23 @@ fn votes(node: &Node, shard: ShardId) -> bool {
 
 fn voting_shards(node: &Node) -> Vec<ShardStatus> {
     let mut shards = node.status().shards;
-    shards.retain(|shard| votes(node, shard.shard));
+    shards.retain(|shard| is_voter(node, shard.shard));
     shards
 }
 
 fn lagging_shard(node: &Node) -> Option<ShardId> {
-    node.lagging_shard().filter(|shard| votes(node, *shard))
+    node.lagging_shard().filter(|shard| is_voter(node, *shard))
 }
 
 /// Why a node to which no peer has connected is not ready. Without replicas nothing else would show it. With them, it is the
 /// cause of what else is missing if the peers are up.
-fn why_uncalled(shared: &Shared, node: &Node, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
+fn no_inbound_peer_reason(shared: &Shared, node: &Node, shards: &[ShardStatus], is_unready: bool) -> Option<String> {
     let matters = if shards.is_empty() {
         node.map().nodes.iter().any(|other| !node.map().members.hosts.shares(other.node, &[node.id()]))
     } else {
-        is_unready && shared.hears_another_host()
+        is_unready && shared.reaches_another_host()
     };
-    (matters && !shared.peering.contacts.was_called()).then(|| shared.view.not_called())
+    (matters && !shared.peering.contacts.had_inbound_peer()).then(|| shared.view.no_inbound_peer_message())
 }
 
 /// Whether clients find this node on the map, and all others if those are awaited.

@@ -23,7 +23,7 @@ pub(crate) struct SlowRequests {
 
 impl SlowRequests {
     /// Called when a request is answered.
-    pub(crate) fn answered(&self, pending: &PendingRequest, now: Time, succeeded: bool, vitals: &Vitals) {
+    pub(crate) fn record(&self, pending: &PendingRequest, now: Time, succeeded: bool, vitals: &Vitals) {
         let took = now.micros_since(pending.since);
         // Waiting for durability, for a cut or for changes is expected to take long.
         if took < SLOW_MICROS
@@ -43,7 +43,7 @@ impl SlowRequests {
         if self.note_limit.check().or(logged).is_some() {
             let seconds = clock::seconds();
             let method = what.to_owned();
-            vitals.note_slow(v1::SlowOperation { seconds, method, shard: shard.0, took_ms, succeeded });
+            vitals.record_slow(v1::SlowOperation { seconds, method, shard: shard.0, took_ms, succeeded });
         }
     }
 }

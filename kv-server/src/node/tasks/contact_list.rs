@@ -45,7 +45,7 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
     let mut was_lost = false;
     for contact in contacts.iter().cycle() {
         sleep(CHECK_INTERVAL).await;
-        let Some(trusted) = whom_to_trust(&shared) else {
+        let Some(trusted) = meta_node_if_isolated(&shared) else {
             was_lost = false;
             continue;
         };
@@ -75,11 +75,11 @@ pub(crate) async fn find_lost_peers(shared: Arc<Shared>, contacts: Vec<String>, 
 
 /// If there are peers and none answers: a node with a replica of the meta shard. A link that was cut on request is no
 /// reason to look for others.
-fn whom_to_trust(shared: &Shared) -> Option<NodeId> {
+fn meta_node_if_isolated(shared: &Shared) -> Option<NodeId> {
     let map = shared.view.known_map().ok()?;
     let own = shared.identity.node();
     let mut others = map.map().nodes.iter().filter(|node| node.node != own);
-    if shared.hears_another_host() || others.any(|node| !shared.peering.links.allows(own, node.node)) {
+    if shared.reaches_another_host() || others.any(|node| !shared.peering.links.allows(own, node.node)) {
         return None;
     }
     meta_node(&map, own)

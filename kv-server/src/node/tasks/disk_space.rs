@@ -55,13 +55,13 @@ pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics
         match measured {
             Ok(disk) => {
                 is_told = true;
-                metrics.disk_size(disk.f_blocks.saturating_mul(disk.f_frsize));
+                metrics.set_disk_size(disk.f_blocks.saturating_mul(disk.f_frsize));
 
-                let lacks_inodes = lacks_inodes(disk.f_files, disk.f_favail);
+                let lacks_inodes = is_low_on_inodes(disk.f_files, disk.f_favail);
                 if lacks_inodes && !lacked_inodes {
                     tracing::warn!(
                         free_inodes = disk.f_favail,
-                        path = %shown_path(data.shown()),
+                        path = %shown_path(data.display_path()),
                         "the disk has run out of inodes, and counts as full; remove files of other programs"
                     );
                 }
@@ -78,7 +78,7 @@ pub(crate) async fn watch_disk(data: &DataPath, inbox: &Inbox, metrics: &Metrics
             }
             Err(error) => {
                 if std::mem::take(&mut is_told) {
-                    tracing::warn!(%error, path = %shown_path(data.shown()), "the free space can't be determined");
+                    tracing::warn!(%error, path = %shown_path(data.display_path()), "the free space can't be determined");
                 }
                 sleep(INTERVAL_MAX).await;
             }
@@ -93,7 +93,7 @@ async fn measure(data: DataPath) -> io::Result<StatVfs> {
 }
 
 /// File systems without a fixed number of inodes, such as Btrfs, report a total of 0.
-fn lacks_inodes(total: u64, free: u64) -> bool {
+fn is_low_on_inodes(total: u64, free: u64) -> bool {
     total > 0 && free < FREE_INODES_MIN
 }
 
@@ -136,9 +136,9 @@ mod tests {
 
     #[test]
     fn only_a_disk_that_counts_its_inodes_can_lack_them() {
-        assert!(lacks_inodes(500, 63));
-        assert!(!lacks_inodes(500, 64));
-        assert!(!lacks_inodes(0, 0));
+        assert!(is_low_on_inodes(500, 63));
+        assert!(!is_low_on_inodes(500, 64));
+        assert!(!is_low_on_inodes(0, 0));
     }
 
     #[test]

@@ -56,7 +56,7 @@ impl JobReceiver {
     /// # Errors
     /// If none comes, or the sender is gone and no jobs are left.
     pub(crate) fn recv_timeout(&self, time: Duration) -> Result<CheckpointJob, RecvTimeoutError> {
-        self.jobs.recv_timeout(time).inspect(|job| self.taken(job))
+        self.jobs.recv_timeout(time).inspect(|job| self.mark_dequeued(job))
     }
 
     /// Returns the next job without waiting.
@@ -64,10 +64,10 @@ impl JobReceiver {
     /// # Errors
     /// If there is none, or the sender is gone as well.
     pub(crate) fn try_recv(&self) -> Result<CheckpointJob, TryRecvError> {
-        self.jobs.try_recv().inspect(|job| self.taken(job))
+        self.jobs.try_recv().inspect(|job| self.mark_dequeued(job))
     }
 
-    fn taken(&self, job: &CheckpointJob) {
+    fn mark_dequeued(&self, job: &CheckpointJob) {
         if is_scrub(job) {
             self.scrub_waits.store(false, Ordering::Relaxed);
         }

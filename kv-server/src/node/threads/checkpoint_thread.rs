@@ -49,11 +49,11 @@ pub(crate) fn start(
     inbox: Arc<Inbox>,
     stop: Arc<StopSignal>,
 ) -> std::io::Result<JoinHandle<()>> {
-    let written = metrics.own_counter("kv_checkpoint_written_bytes_total", "Bytes written to checkpoint files.");
+    let written = metrics.custom_counter("kv_checkpoint_written_bytes_total", "Bytes written to checkpoint files.");
     let unverified =
-        metrics.own_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
+        metrics.custom_gauge("kv_replicas_unproven", "Replicas whose files were not read yet since the start.");
     let compaction_headroom =
-        metrics.own_gauge("kv_disk_merge_bytes", "Free bytes that a merge of the largest replica may need.");
+        metrics.custom_gauge("kv_disk_merge_bytes", "Free bytes that a merge of the largest replica may need.");
     let measure = move |worker: &Worker, events: &[CheckpointEvent]| {
         unverified.set(worker.unverified_replicas() as f64);
         for event in events {
@@ -77,7 +77,7 @@ pub(crate) fn start(
         if let Err(panic) = catch_unwind(AssertUnwindSafe(|| run(&mut worker, &files, &jobs, &inbox, &stop, measure))) {
             stop.panicked("the checkpoint thread", panic.as_ref());
         }
-        if disks.guard.checks_at_the_end() {
+        if disks.guard.needs_final_check() {
             files.check_all();
         }
     })

@@ -50,7 +50,7 @@ pub(crate) fn start(
         }
 
         // A deleted segment is lost for good once it is closed.
-        if shared.guard.checks_at_the_end() {
+        if shared.guard.needs_final_check() {
             log.disk_mut().check();
         }
     })
@@ -93,9 +93,9 @@ fn run(log: &mut Log<GuardedLog>, batches: &mpsc::Receiver<LogBatch>, shared: &S
         }
 
         let mut report = log.append(&batch)?;
-        let took = slow.took("sync of the log", began);
+        let took = slow.measure("sync of the log", began);
         report.sync_micros = took.as_micros() as u64;
-        shared.metrics.log_synced(took, batch.records.len(), report.bytes);
+        shared.metrics.record_log_sync(took, batch.records.len(), report.bytes);
         // The node sends messages that depend on this batch only after it has received this event.
         shared.inbox.push(Event::Input(Input::Synced(report)));
 
@@ -124,7 +124,7 @@ fn prepare(log: &mut Log<GuardedLog>, slow: &SlowStepLogger, is_disk_full: &mut 
     let was_disk_full = std::mem::take(is_disk_full);
     let began = Instant::now();
     let prepared = log.prepare_next();
-    slow.took("preparation of a log segment", began);
+    slow.measure("preparation of a log segment", began);
     match prepared {
         Err(LogError::Disk(error)) if error.kind == DiskErrorKind::Full => {
             *is_disk_full = true;

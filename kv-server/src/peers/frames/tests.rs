@@ -23,7 +23,7 @@ fn batch(messages: u64) -> v1::Envelope {
 }
 
 fn state() -> Arc<ConnectionState> {
-    ConnectionState::open(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unlisted()), None)
+    ConnectionState::open(&PortMemory::new(UNREAD_BYTES_MAX, UnreadCounters::unregistered()), None)
 }
 
 /// Two ends that have greeted each other over a pipe that holds so many bytes.
@@ -46,7 +46,7 @@ async fn pair(
 }
 
 /// A callee that has got these bytes behind the preface, and the caller's end of the pipe.
-async fn after(bytes: &[u8]) -> (InboundConnection<DuplexStream>, DuplexStream) {
+async fn receiver_after(bytes: &[u8]) -> (InboundConnection<DuplexStream>, DuplexStream) {
     let (mut one, other) = duplex(1 << 20);
     one.write_all(&[PREFACE, bytes].concat()).await.unwrap();
     (InboundConnection::open(other, state()).await.unwrap(), one)
@@ -109,7 +109,7 @@ async fn a_stall_of_both_ends_is_no_silence() {
 
 #[tokio::test(start_paused = true)]
 async fn an_unfinished_frame_counts_as_memory_until_the_callee_gives_up() {
-    let (mut receiving, _open) = after(&[&100_000_u32.to_be_bytes()[..], &[0; 60_000]].concat()).await;
+    let (mut receiving, _open) = receiver_after(&[&100_000_u32.to_be_bytes()[..], &[0; 60_000]].concat()).await;
     let state = Arc::clone(&receiving.state);
     let began = Instant::now();
     assert_eq!(receiving.next().await.unwrap_err().code(), Code::Unavailable);
@@ -131,11 +131,11 @@ async fn bytes_that_are_no_frame_are_refused() {
         // An empty frame before the greeting.
         (&[0; 4], Code::ResourceExhausted),
     ] {
-        assert_eq!(after(bytes).await.0.next().await.unwrap_err().code(), code);
+        assert_eq!(receiver_after(bytes).await.0.next().await.unwrap_err().code(), code);
     }
     let zeros = |frames| vec![0; LENGTH_BYTES * frames];
     let bytes = [framed(batch(1)), zeros(EMPTY_FRAMES_MAX), framed(batch(2)), zeros(EMPTY_FRAMES_MAX + 1)].concat();
-    let (mut receiving, _open) = after(&bytes).await;
+    let (mut receiving, _open) = receiver_after(&bytes).await;
     assert_eq!([receiving.next().await.unwrap(), receiving.next().await.unwrap()], [Some(batch(1)), Some(batch(2))]);
     assert_eq!(receiving.next().await.unwrap_err().code(), Code::ResourceExhausted);
     let (mut one, other) = duplex(64);

@@ -47,7 +47,7 @@ impl FailureStreak {
     }
 
     /// Notes the trouble once more, and returns for how many microseconds it has lasted.
-    pub(super) fn again(&mut self, now: Time) -> u64 {
+    pub(super) fn record(&mut self, now: Time) -> u64 {
         if now.micros_since(std::mem::replace(&mut self.last, now)) > APART_MICROS_MAX {
             self.since = now;
         }
@@ -102,7 +102,7 @@ impl PeerContacts {
     }
 
     /// Notes that the main connection to a peer is up.
-    pub(crate) fn reach(&self, peer: NodeId, address: &str) {
+    pub(crate) fn record_connected(&self, peer: NodeId, address: &str) {
         lock(&self.refused_by).remove(&peer);
         let was_absent = lock(&self.outages).remove(&peer).is_some();
         if lock(&self.reached).insert(peer) || was_absent {
@@ -215,17 +215,17 @@ impl PeerContacts {
         if caller.reason != reason {
             *caller = first();
         }
-        caller.streak.again(now) >= grace_micros && !std::mem::replace(&mut caller.has_warned, true)
+        caller.streak.record(now) >= grace_micros && !std::mem::replace(&mut caller.has_warned, true)
     }
 
     /// Notes that a caller was accepted.
-    pub(crate) fn accept(&self, from: NodeId) {
+    pub(crate) fn record_accepted_caller(&self, from: NodeId) {
         lock(&self.refused).remove(&from.0);
         self.was_called.store(true, Ordering::Relaxed);
     }
 
     /// Whether any peer has connected to this node since its start.
-    pub(crate) fn was_called(&self) -> bool {
+    pub(crate) fn had_inbound_peer(&self) -> bool {
         self.was_called.load(Ordering::Relaxed)
     }
 }
@@ -250,7 +250,7 @@ mod tests {
         assert_eq!([said("refused", 0), said("refused", 1)], [FailureLogLevel::Info, FailureLogLevel::Silent]);
         assert_eq!([said("no answer", 2), said("refused", 29)], [FailureLogLevel::Info, FailureLogLevel::Silent]);
         assert_eq!([said("refused", 30), said("refused", 90)], [FailureLogLevel::Warning, FailureLogLevel::Silent]);
-        contacts.reach(NodeId(2), "a:1");
+        contacts.record_connected(NodeId(2), "a:1");
         assert_eq!(said("refused", 91), FailureLogLevel::Info);
         let expected = contacts.update_outage(&unreachable_peer("a:1", "refused"), &addresses, true, second(900));
         assert_eq!(expected, FailureLogLevel::Silent, "a drained node may be off");
@@ -277,7 +277,7 @@ mod tests {
         assert!(is_due(7, "one reason"));
         assert!(!is_due(7, "one reason"));
         assert!(is_due(7, "another"));
-        contacts.accept(NodeId(7));
+        contacts.record_accepted_caller(NodeId(7));
         assert!(is_due(7, "another"));
         (0..1_000).for_each(|from| assert!(is_due(100 + from, "x")));
         assert!(contacts.refused.lock().unwrap().len() <= REFUSED_MAX);

@@ -95,30 +95,30 @@ impl DirectoryStarts {
     }
 
     /// Notes that this start of a peer answers on the main connection.
-    pub(crate) fn mark_answering(&self, peer: NodeId, start: Start) -> ConnectedGuard<'_> {
+    pub(crate) fn mark_connected(&self, peer: NodeId, start: Start) -> ConnectedGuard<'_> {
         lock(&self.answering).insert(peer, start.run);
         ConnectedGuard { starts: self, peer }
     }
 
     /// Whether this peer answers on its main connection.
-    pub(crate) fn is_answering(&self, peer: NodeId) -> bool {
+    pub(crate) fn is_connected(&self, peer: NodeId) -> bool {
         lock(&self.answering).contains_key(&peer)
     }
 
     /// The peers that answer on their main connections.
-    pub(crate) fn answering(&self) -> Vec<NodeId> {
+    pub(crate) fn connected_peers(&self) -> Vec<NodeId> {
         lock(&self.answering).keys().copied().collect()
     }
 
     /// Waits until another start of the peer is seen.
-    pub(crate) async fn replaced(&self, peer: NodeId, start: Start) {
+    pub(crate) async fn until_replaced(&self, peer: NodeId, start: Start) {
         let mut known = self.known.subscribe();
         // The sender lives as long as `self`, so the wait ends only when the condition holds.
         let _closed = known.wait_for(|known| known.is_over(peer, start)).await;
     }
 
     /// Waits until the number of this node's start exceeds `told`, and returns the new one.
-    pub(crate) async fn has_counted(&self, told: u64) -> u64 {
+    pub(crate) async fn until_number_exceeds(&self, told: u64) -> u64 {
         let mut known = self.known.subscribe();
         let counted = known.wait_for(|known| known.own().start.number > told).await;
         counted.map_or(told, |known| known.own().start.number)
@@ -181,7 +181,7 @@ impl DirectoryStarts {
     }
 
     /// Raises the number of this node's start for as long as it runs, so that copies of its directory fall behind.
-    pub(crate) async fn keep_counting(&self, stop: &StopSignal) {
+    pub(crate) async fn increment_periodically(&self, stop: &StopSignal) {
         loop {
             sleep(Duration::from_micros(COUNT_MICROS)).await;
             let _changing = self.changing.lock().await;

@@ -34,7 +34,7 @@ impl LevelHold {
 
     /// Ends the hold if a peer's refusal shows that the level has risen while this node was away. It would otherwise
     /// never be let in again. Only the words tell that refusal from others. Returns whether it is one.
-    pub(crate) fn refused(&self, own: NodeId, present: Level, words: &str) -> bool {
+    pub(crate) fn release_if_level_rose(&self, own: NodeId, present: Level, words: &str) -> bool {
         let refusal = |needed| check_level(own, present, Level(needed)).err();
         let has_risen = (present.0..=self.build.0).filter_map(refusal).any(|refusal| refusal.to_string() == words);
         if has_risen && self.holds() {
@@ -59,9 +59,9 @@ mod tests {
         let own = NodeId(2);
         let present = Level::MEMBERS;
         let refusal = |theirs, needed| check_level(own, theirs, needed).unwrap_err().to_string();
-        hold.refused(own, present, &refusal(Level::FIRST, present));
+        hold.release_if_level_rose(own, present, &refusal(Level::FIRST, present));
         assert_eq!(hold.advertised_level(present), present);
-        hold.refused(own, present, &refusal(present, Level::NEWEST));
+        hold.release_if_level_rose(own, present, &refusal(present, Level::NEWEST));
         assert_eq!(hold.advertised_level(present), Level::NEWEST);
     }
 }

@@ -55,7 +55,7 @@ impl Peering {
     }
 
     /// Requires this level from now on.
-    pub(crate) fn need_level(&self, level: Level) {
+    pub(crate) fn require_level(&self, level: Level) {
         self.level_needed.send_replace(level);
     }
 

@@ -23,7 +23,7 @@ pub(crate) struct RefusedMessages {
 
 impl RefusedMessages {
     /// Handles a refused message. `what` has the details.
-    pub(crate) fn refused(&self, from: NodeId, reason: MessageRefusal, what: &dyn Display, metrics: &Metrics) {
+    pub(crate) fn record(&self, from: NodeId, reason: MessageRefusal, what: &dyn Display, metrics: &Metrics) {
         let label = reason.label();
         metrics.peer_message_refused(label);
         if let Some(unnamed) = self.log_limit.check() {
@@ -33,7 +33,7 @@ impl RefusedMessages {
 
     /// Handles a message that does not fit this node's map. Nodes learn of a move or a split one after the other, so
     /// it is a fault only if it goes on while the map stays the same.
-    pub(crate) fn mismatch(
+    pub(crate) fn record_mismatch(
         &self,
         from: NodeId,
         reason: MessageRefusal,
@@ -42,7 +42,7 @@ impl RefusedMessages {
         metrics: &Metrics,
     ) {
         if self.has_lasted(from, map, clock::now()) {
-            return self.refused(from, reason, what, metrics);
+            return self.record(from, reason, what, metrics);
         }
         let label = reason.label();
         metrics.peer_message_refused(label);
@@ -54,7 +54,7 @@ impl RefusedMessages {
         if mismatches.0 != map {
             *mismatches = (map, BTreeMap::new());
         }
-        mismatches.1.entry(from).or_insert(FailureStreak::new(now)).again(now) >= OUTAGE_GRACE_MICROS
+        mismatches.1.entry(from).or_insert(FailureStreak::new(now)).record(now) >= OUTAGE_GRACE_MICROS
     }
 }
 

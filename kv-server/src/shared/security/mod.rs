@@ -40,7 +40,7 @@ pub(crate) struct Security {
 
 impl Security {
     pub(super) fn new(tls: Option<Arc<NodeTls>>, files: SmallFiles, metrics: &Arc<Metrics>) -> Self {
-        let lost = metrics.own_counter("kv_audit_lines_lost_total", "Lines of the audit log that were lost.");
+        let lost = metrics.custom_counter("kv_audit_lines_lost_total", "Lines of the audit log that were lost.");
         Self {
             tls,
             users: KnownUsers::new(files),
@@ -68,12 +68,12 @@ impl Security {
     }
 
     /// Counts, logs and audits a denial.
-    pub(crate) fn note_denial(&self, port: Port, line: Line, reason: &str) {
+    pub(crate) fn record_denial(&self, port: Port, line: Line, reason: &str) {
         self.metrics.denied(port.name());
         if let Some(unsaid) = self.denials.check() {
             let from = line.from.map(tracing::field::display);
             tracing::warn!(port = port.name(), from, reason, unsaid, "a call is denied");
         }
-        self.audit.refused(|| line, "denied", reason);
+        self.audit.record_refusal(|| line, "denied", reason);
     }
 }

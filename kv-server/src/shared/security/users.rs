@@ -46,7 +46,7 @@ impl KnownUsers {
         self.enforced.borrow().clone()
     }
 
-    pub(crate) fn are_on(&self) -> bool {
+    pub(crate) fn is_auth_enabled(&self) -> bool {
         self.enforced.borrow().is_some()
     }
 
@@ -96,7 +96,7 @@ impl KnownUsers {
     }
 
     /// Stores each new table for as long as the node runs.
-    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &StopSignal) {
+    pub(crate) async fn persist_changes(&self, identity: &NodeIdentity, stop: &StopSignal) {
         identity.until_bootstrapped().await;
         let mut tables = self.to_store.subscribe();
         loop {

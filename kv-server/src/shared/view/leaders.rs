@@ -18,7 +18,7 @@ pub(crate) struct KnownLeaders {
 
 impl KnownLeaders {
     /// A replica here reports that it leads, or whom it knows as the leader.
-    pub(crate) fn replica_reports(&self, shard: ShardId, leads_here: bool, leader: Option<NodeId>) {
+    pub(crate) fn record_replica_report(&self, shard: ShardId, leads_here: bool, leader: Option<NodeId>) {
         let mut known = lock(&self.known);
         match leader.filter(|_| !leads_here) {
             Some(leader) => known.insert(shard, leader),
@@ -51,12 +51,12 @@ mod tests {
     #[test]
     fn a_leader_is_forgotten_when_the_replica_no_longer_hears_it() {
         let leaders = KnownLeaders::default();
-        leaders.replica_reports(SHARD, false, Some(NodeId(2)));
+        leaders.record_replica_report(SHARD, false, Some(NodeId(2)));
         assert_eq!(leaders.leader_of(SHARD), Some(NodeId(2)));
-        leaders.replica_reports(SHARD, false, None);
+        leaders.record_replica_report(SHARD, false, None);
         assert_eq!(leaders.leader_of(SHARD), None);
-        leaders.replica_reports(SHARD, false, Some(NodeId(3)));
-        leaders.replica_reports(SHARD, true, Some(NodeId(1)));
+        leaders.record_replica_report(SHARD, false, Some(NodeId(3)));
+        leaders.record_replica_report(SHARD, true, Some(NodeId(1)));
         assert_eq!(leaders.leader_of(SHARD), None, "this node asks itself first in any case");
     }
 

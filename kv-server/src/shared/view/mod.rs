@@ -129,7 +129,7 @@ impl ClusterView {
 
     /// Whether a node may be off without a fault: it is drained, on its way out or known to be dead, or the founding
     /// still waits for it.
-    pub(crate) fn may_be_off(&self, node: NodeId) -> bool {
+    pub(crate) fn may_be_offline(&self, node: NodeId) -> bool {
         self.map.borrow().as_ref().is_none_or(|map| !map.map().members.standing(node).takes_replicas())
     }
 
@@ -142,7 +142,7 @@ impl ClusterView {
     }
 
     /// Says that no peer has connected to this node, and what to do.
-    pub(crate) fn not_called(&self) -> String {
+    pub(crate) fn no_inbound_peer_message(&self) -> String {
         let usual = "check that address (--peer or --cluster) and firewalls. `kv node list` shows the peers' reasons";
         let advice = self.addresses.loopback_advice.get().map_or(usual, String::as_str);
         format!("no peer has connected to this node at {}; {advice}", self.addresses.own)
@@ -151,7 +151,7 @@ impl ClusterView {
     /// Stores each new map for as long as the node runs, so that it begins with that at its next start. The event loop does
     /// not wait for it, and several changes in a row are stored as one. The map of the founding has version 0 and follows from the
     /// founding record.
-    pub(crate) async fn keep_stored(&self, identity: &NodeIdentity, stop: &StopSignal) {
+    pub(crate) async fn persist_changes(&self, identity: &NodeIdentity, stop: &StopSignal) {
         if identity.level < Level::MEMBERS {
             return;
         }

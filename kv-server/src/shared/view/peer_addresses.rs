@@ -31,7 +31,7 @@ pub(crate) struct PeerAddresses {
 impl PeerAddresses {
     pub(super) fn new(config: &Config) -> Self {
         let own = config.own_address().unwrap_or_default().to_owned();
-        Self { own, configured: config.contacts(), loopback_advice: OnceLock::new(), announced: Mutex::default() }
+        Self { own, configured: config.seed_addresses(), loopback_advice: OnceLock::new(), announced: Mutex::default() }
     }
 
     /// Adds to the reason why a new node waits that a name may lead to loopback. Clients on other machines can't ask the
@@ -52,7 +52,7 @@ impl PeerAddresses {
     }
 
     /// Notes the address of a member. Builds before 0.1.2 announce none.
-    pub(crate) fn note(&self, member: NodeId, address: &str) {
+    pub(crate) fn record(&self, member: NodeId, address: &str) {
         if (1..=ADDRESS_BYTES_MAX).contains(&address.len()) {
             lock(&self.announced).insert(member, address.to_owned());
         }

@@ -61,7 +61,7 @@ impl Buffer {
         self.start = behind;
     }
 
-    pub(crate) fn place_of(&self, cursor: Cursor) -> CursorLocation {
+    pub(crate) fn locate(&self, cursor: Cursor) -> CursorLocation {
         let index = self.events.partition_point(|(_, behind)| behind.next <= cursor.next);
         let own = index.checked_sub(1).map_or(self.start, |last| self.events[last].1);
         let is_last = index == self.events.len();
@@ -75,12 +75,12 @@ impl Buffer {
     }
 
     /// Whether the event at this index exceeds an ordinary notification.
-    pub(crate) fn is_long(&self, index: usize) -> bool {
+    pub(crate) fn is_large(&self, index: usize) -> bool {
         self.events[index].0.len() > events::NOTIFICATION_BYTES
     }
 
     /// One notification with the events from this index on, their number, and the cursor behind them.
-    pub(crate) fn copy(&self, index: usize, stream: &Id) -> (String, usize, Cursor) {
+    pub(crate) fn notification_from(&self, index: usize, stream: &Id) -> (String, usize, Cursor) {
         let (notification, count) = events::pack(stream, self.events.range(index..).map(|(event, _)| &**event));
         (notification, count, self.events[index + count - 1].1)
     }

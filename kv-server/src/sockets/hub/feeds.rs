@@ -174,7 +174,7 @@ impl Hub {
     }
 
     /// Ends the feeds that nobody needs, and shortens the others if memory is short.
-    pub(super) fn tidy_feeds(&self) {
+    pub(super) fn evict_and_shrink_feeds(&self) {
         self.end_feeds_idle_for(IDLE_TIMEOUT);
         if let Some(share) = self.feed_share() {
             self.feeds.borrow().values().for_each(|running| running.feed.buffer.borrow_mut().shrink_to(share));

@@ -145,15 +145,15 @@ impl Hub {
         });
 
         spawn_local(hub.clone().watch_tickets());
-        spawn_local(hub.clone().tidy());
+        spawn_local(hub.clone().run_maintenance());
         hub
     }
 
-    async fn tidy(self: Rc<Self>) {
+    async fn run_maintenance(self: Rc<Self>) {
         let mut tight_for = Duration::ZERO;
         for tick in 1_u64.. {
             sleep(TICK).await;
-            self.tidy_feeds();
+            self.evict_and_shrink_feeds();
             if tick.is_multiple_of(USER_TICKS) {
                 self.users.borrow_mut().retain(|_, user| !user.is_idle());
             }
@@ -182,7 +182,7 @@ impl Hub {
     }
 
     /// Waits for a drain, and then for a random moment of it, so that the sockets don't move all at once.
-    pub(super) async fn time_to_leave(&self) {
+    pub(super) async fn wait_for_drain_turn(&self) {
         loop {
             if let Some(end) = self.drain_end.get() {
                 return sleep(end.saturating_duration_since(Instant::now()).mul_f64(fastrand::f64())).await;

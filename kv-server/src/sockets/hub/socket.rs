@@ -81,7 +81,7 @@ pub(crate) struct AdmittedSocket {
 impl Hub {
     /// Admits a new connection, or says why not. While it waits, further connections queue in the kernel.
     pub(crate) async fn admit(self: &Rc<Self>, address: SocketAddr) -> Result<AdmittedSocket, &'static str> {
-        while let Some(oldest) = self.oldest_of_too_many() {
+        while let Some(oldest) = self.eviction_candidate() {
             if timeout_at(oldest.accepted + ANONYMOUS_MIN, self.socket_left.notified()).await.is_err() {
                 let was_anonymous = self.anonymous.borrow_mut().remove(&oldest.number).is_some();
                 if was_anonymous {
@@ -117,7 +117,7 @@ impl Hub {
         Ok(AdmittedSocket { hub: self.clone(), socket })
     }
 
-    fn oldest_of_too_many(&self) -> Option<Rc<Socket>> {
+    fn eviction_candidate(&self) -> Option<Rc<Socket>> {
         let anonymous = self.anonymous.borrow();
         anonymous.values().next().filter(|_| anonymous.len() >= self.limits.anonymous_sockets).cloned()
     }

@@ -94,7 +94,7 @@ impl Ticket {
         })?;
 
         let rights = rights_of(&entry).map_err(|why| Failure::denied(format!("the ticket is invalid: {why}")))?;
-        Ok((Self { registration, revision: entry.revision, valid_until: end_of(&entry, asked) }, rights))
+        Ok((Self { registration, revision: entry.revision, valid_until: expiry_of(&entry, asked) }, rights))
     }
 
     /// Whether the watch has shown a later write. It may also bring the put that issued the ticket.
@@ -103,7 +103,7 @@ impl Ticket {
     }
 
     /// Closes the socket when its ticket changes, expires, or stays unreadable.
-    pub(crate) async fn guard(mut self, socket: &Socket, rights: &Rights) {
+    pub(crate) async fn enforce(mut self, socket: &Socket, rights: &Rights) {
         let mut next_read = self.valid_until;
         loop {
             socket.trust_until(self.valid_until);
@@ -121,7 +121,7 @@ impl Ticket {
             let asked = Instant::now();
             match Box::pin(self.registration.read()).await {
                 Ok(Some(entry)) if entry.revision == self.revision && rights_of(&entry).as_ref() == Ok(rights) => {
-                    self.valid_until = end_of(&entry, asked);
+                    self.valid_until = expiry_of(&entry, asked);
                     next_read = self.valid_until;
                 }
                 Ok(_) => break,
@@ -144,7 +144,7 @@ impl Ticket {
 /// The reason for closing a socket whose ticket has ended.
 pub(crate) const TICKET_ENDED: &str = "the ticket has expired, or was changed or revoked; get a new one";
 
-fn end_of(entry: &KeyEntry, asked: Instant) -> Instant {
+fn expiry_of(entry: &KeyEntry, asked: Instant) -> Instant {
     asked + entry.ttl.unwrap_or(UNREAD_MAX).clamp(UNREAD_MIN, UNREAD_MAX)
 }
 
@@ -170,21 +170,21 @@ impl Hub {
             match self.client.watch(Keys::prefix(TICKETS)).keys_only().await {
                 Ok(mut watching) => {
                     self.can_read_tickets.set(true);
-                    self.alert_all();
+                    self.notify_all();
                     while let Some(event) = watching.next().await {
                         let is_watching = event.is_ok();
-                        self.pass_on(event);
-                        self.can_read_tickets.set(is_watching || self.reads_some_ticket().await);
+                        self.dispatch_event(event);
+                        self.can_read_tickets.set(is_watching || self.can_read_any_ticket().await);
                     }
                 }
                 Err(error) => {
                     self.log_error("the watch of the tickets can't start", &error);
-                    self.can_read_tickets.set(self.reads_some_ticket().await);
+                    self.can_read_tickets.set(self.can_read_any_ticket().await);
                 }
             }
 
             if alerted.elapsed() >= UNWATCHED_MAX {
-                self.alert_all();
+                self.notify_all();
                 alerted = Instant::now();
             }
             sleep(RETRY_DELAY).await;
@@ -192,12 +192,12 @@ impl Hub {
     }
 
     /// The watch needs every shard. One dead shard must not take all servers out of their load balancer.
-    async fn reads_some_ticket(&self) -> bool {
+    async fn can_read_any_ticket(&self) -> bool {
         let keys = (0..8).map(|number| format!("{TICKETS}{number}"));
         self.client.get_many(keys).deadline(READ_TIMEOUT).await.iter().any(|read| read.is_ok())
     }
 
-    fn pass_on(&self, event: kv_client::Result<Event>) {
+    fn dispatch_event(&self, event: kv_client::Result<Event>) {
         match event {
             Ok(
                 Event::Put(KeyEntry { key, revision, .. })
@@ -210,16 +210,16 @@ impl Hub {
                 }
             }
             // The listing between these two events omits a ticket that is deleted meanwhile.
-            Ok(Event::HistoryLost | Event::Synced) => self.alert_all(),
+            Ok(Event::HistoryLost | Event::Synced) => self.notify_all(),
             Ok(_) => {}
             Err(error) => {
                 self.log_error("the watch of the tickets fails", &error);
-                self.alert_all();
+                self.notify_all();
             }
         }
     }
 
-    fn alert_all(&self) {
+    fn notify_all(&self) {
         self.tickets.borrow().values().for_each(|alert| alert.raised.notify_one());
     }
 }

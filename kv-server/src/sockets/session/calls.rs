@@ -87,7 +87,8 @@ fn prepare(caller: &Rc<Caller>, id: &Id, Request { method, mut params }: Request
         }
     };
 
-    let deferred = predecessor.map(|signal| chains::after(signal, caller.clone(), read_call, params.clone(), timeout));
+    let deferred =
+        predecessor.map(|signal| chains::run_after(signal, caller.clone(), read_call, params.clone(), timeout));
     let call = read_call(caller, &mut params, timeout)?;
     params.finish()?;
     let call = match method.as_str() {

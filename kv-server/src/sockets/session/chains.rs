@@ -38,12 +38,12 @@ pub(super) fn predecessor(caller: &Caller, params: &mut Params) -> Result<Option
     let follows = Id::read(params, "follows")?;
     match last {
         Some((id, settled)) if id == follows => Ok(Some(settled)),
-        _ => Err(untried()),
+        _ => Err(not_attempted_error()),
     }
 }
 
 /// Lets a write wait for its predecessor. The method reads the parameters anew, to get the time that is left by then.
-pub(super) fn after(
+pub(super) fn run_after(
     predecessor: Receiver<()>,
     caller: Rc<Caller>,
     method: Method,
@@ -55,7 +55,10 @@ pub(super) fn after(
     let latest_start = deadline - timeout / 10;
 
     Box::pin(async move {
-        timeout_at(latest_start, predecessor).await.map_err(|_| Failure::timeout())?.map_err(|_| untried())?;
+        timeout_at(latest_start, predecessor)
+            .await
+            .map_err(|_| Failure::timeout())?
+            .map_err(|_| not_attempted_error())?;
 
         // The calls of an ended ticket have little time to finish, which a long chain would exceed.
         if caller.socket.ending().is_some() {
@@ -93,7 +96,7 @@ fn is_settled(result: &Result<Value>, is_backend: bool) -> bool {
     is_final && failure.outcome == Outcome::NotApplied
 }
 
-fn untried() -> Failure {
+fn not_attempted_error() -> Failure {
     Failure::new(
         ErrorKind::Unavailable,
         "the write was not tried: the one that it follows has failed, or is not the socket's latest; send it again",

@@ -34,10 +34,10 @@ pub(super) async fn handshake(
     let socket = &admitted.socket;
     let first = admitted.while_anonymous(first_text(connection)).await;
     let first = first.unwrap_or(Err(socket.ending().unwrap_or(MISSING)));
-    let first = first.inspect_err(|ending| super::log_ending(admitted, *ending))?;
+    let first = first.inspect_err(|ending| super::log_close(admitted, *ending))?;
 
     let (id, request) = protocol::read(first.as_payload());
-    let (caller, ticket) = identify(admitted, request, has_origin).await.map_err(|failure| {
+    let (caller, ticket) = authenticate(admitted, request, has_origin).await.map_err(|failure| {
         let ending = match failure.kind {
             ErrorKind::Denied | ErrorKind::Invalid => {
                 CloseReason::ByServer(CloseCode::POLICY_VIOLATION, "hello was refused")
@@ -76,7 +76,11 @@ async fn first_text(connection: &mut Connection) -> std::result::Result<Message,
     Err(MISSING)
 }
 
-async fn identify(admitted: &AdmittedSocket, request: Result<Request>, has_origin: bool) -> Result<(Caller, Ticket)> {
+async fn authenticate(
+    admitted: &AdmittedSocket,
+    request: Result<Request>,
+    has_origin: bool,
+) -> Result<(Caller, Ticket)> {
     let Request { method, mut params } = request?;
     if method != "hello" {
         return Err(Failure::denied("the first call must be hello, with a ticket"));

@@ -16,8 +16,8 @@ use super::{
 use crate::api::json::{
     failure::{Failure, Result},
     object::Object,
-    params::{Params, both, missing},
-    transaction::{Lifetime, addend, found, lifetime},
+    params::{Params, missing, mutually_exclusive},
+    transaction::{Lifetime, addend, entry_to_json, lifetime},
 };
 
 const PAGE_ENTRIES_DEFAULT: u32 = 100;
@@ -35,7 +35,7 @@ pub(super) fn get(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -
         return Ok(Box::pin(async { Ok(get.await?.map(|entry| Object::of_entry(&entry, false)).into()) }));
     }
     let get = client.get(&key).consistency(consistency).deadline(timeout);
-    Ok(Box::pin(async move { Ok(get.await?.map(|entry| found(&entry).bytes("key", Some(&key))).into()) }))
+    Ok(Box::pin(async move { Ok(get.await?.map(|entry| entry_to_json(&entry).bytes("key", Some(&key))).into()) }))
 }
 
 pub(super) fn put(caller: &Rc<Caller>, params: &mut Params, timeout: Duration) -> Result<Call> {
@@ -119,7 +119,7 @@ pub(super) fn watch(stream: Stream, params: &mut Params, timeout: Duration) -> R
         (None, false) => watch,
         (None, true) => watch.initial(),
         (Some(token), false) => watch.after(token.clone()),
-        (Some(_), true) => return Err(both("after", "initial")),
+        (Some(_), true) => return Err(mutually_exclusive("after", "initial")),
     };
     let keys_only = params.switch("keys_only")?;
     if keys_only {

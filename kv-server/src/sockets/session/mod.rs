@@ -65,7 +65,7 @@ pub(super) async fn run(admitted: AdmittedSocket, io: Box<dyn Io>, has_origin: b
         Ok((caller, ticket)) => {
             let mut session = Session::new(caller, ticket);
             let ending = poll_fn(|context| session.poll(&mut connection, context)).await;
-            log_ending(&admitted, ending);
+            log_close(&admitted, ending);
             if matches!(ending, CloseReason::ByServer(code, _) if code == CloseCode::POLICY_VIOLATION) {
                 Box::pin(session.finish_calls(&mut connection)).await;
             }
@@ -81,7 +81,7 @@ pub(super) async fn run(admitted: AdmittedSocket, io: Box<dyn Io>, has_origin: b
     }
 }
 
-fn log_ending(admitted: &AdmittedSocket, ending: CloseReason) {
+fn log_close(admitted: &AdmittedSocket, ending: CloseReason) {
     if let CloseReason::ByServer(code, reason) = ending
         && code != CloseCode::SERVICE_RESTART
     {
@@ -110,8 +110,8 @@ impl Session {
     fn new(caller: Rc<Caller>, ticket: Ticket) -> Self {
         let jobs = FuturesUnordered::<Job>::new();
         let holder = caller.clone();
-        jobs.push(Box::pin(async move { ticket.guard(&holder.socket, &holder.rights).await }));
-        jobs.push(Box::pin(beat(caller.clone())));
+        jobs.push(Box::pin(async move { ticket.enforce(&holder.socket, &holder.rights).await }));
+        jobs.push(Box::pin(send_heartbeats(caller.clone())));
         jobs.push(Box::pin(leave(caller.clone())));
 
         let limits = &caller.hub.limits;
@@ -208,7 +208,7 @@ impl Session {
         match connection.poll_flush(context) {
             Poll::Ready(Err(ending)) => return Poll::Ready(ending),
             Poll::Ready(Ok(())) => {
-                caller.outbox.flushed();
+                caller.outbox.mark_flushed();
                 if blocked_since.take().is_some() {
                     context.waker().wake_by_ref();
                 }
@@ -220,7 +220,7 @@ impl Session {
 }
 
 /// Each beat also wakes the session, which then looks whether the socket is silent.
-async fn beat(caller: Rc<Caller>) {
+async fn send_heartbeats(caller: Rc<Caller>) {
     loop {
         sleep(HEARTBEAT_INTERVAL).await;
         caller.outbox.push(Message::ping(""));
@@ -229,7 +229,7 @@ async fn beat(caller: Rc<Caller>) {
 }
 
 async fn leave(caller: Rc<Caller>) {
-    caller.hub.time_to_leave().await;
+    caller.hub.wait_for_drain_turn().await;
     caller.outbox.push(Message::text(LEAVE));
     sleep(LEAVE_MAX).await;
     caller.is_drained.set(true);

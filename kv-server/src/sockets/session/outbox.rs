@@ -50,7 +50,7 @@ impl Outbox {
     }
 
     /// Notes that the connection has written all frames.
-    pub(super) fn flushed(&self) {
+    pub(super) fn mark_flushed(&self) {
         self.unsent_bytes.set(0);
         if self.holds_turn.take() {
             self.turn.add_permits(1);

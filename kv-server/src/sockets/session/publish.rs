@@ -42,12 +42,12 @@ pub(super) fn publish(caller: &Rc<Caller>, params: &mut Params, timeout: Duratio
     let attempt = Attempt::read(params, timeout)?;
     let publish = with_delay_and_id(read_message(caller, &topic, params)?, caller, params, attempt)?;
 
-    let place = QueueSlot::last(caller, topic);
+    let place = QueueSlot::enqueue(caller, topic);
     let call = async move {
         attempt.begin(&place, &publish).await?;
         Ok(Object::of_published(&attempt.store(publish).await?).into())
     };
-    Ok(Box::pin(async move { call.await.map_err(|failure| attempt.as_told(failure)) }))
+    Ok(Box::pin(async move { call.await.map_err(|failure| attempt.adjust_for_resend(failure)) }))
 }
 
 /// Publishes several messages, and answers with a result for each. `null` stands for one that was left untried.
@@ -75,8 +75,8 @@ pub(super) fn publish_batch(caller: &Rc<Caller>, params: &mut Params, timeout: D
     if let Some(user) = caller.user() {
         user.calls.spend(publishes.len() - 1);
     }
-    let batch = Batch { place: QueueSlot::last(caller, topic), attempt, shared_id, publishes };
-    Ok(Box::pin(async move { batch.run().await.map_err(|failure| attempt.as_told(failure)) }))
+    let batch = Batch { place: QueueSlot::enqueue(caller, topic), attempt, shared_id, publishes };
+    Ok(Box::pin(async move { batch.run().await.map_err(|failure| attempt.adjust_for_resend(failure)) }))
 }
 
 fn read_message(caller: &Caller, topic: &Topic, params: &mut Params) -> Result<Publish> {
@@ -133,7 +133,7 @@ impl Attempt {
     }
 
     /// The attempt before a resend may have been stored.
-    fn as_told(self, failure: Failure) -> Failure {
+    fn adjust_for_resend(self, failure: Failure) -> Failure {
         if self.is_resend { failure.with_outcome(Outcome::Unknown) } else { failure }
     }
 }
@@ -161,7 +161,7 @@ impl Batch {
             results[*index] = match result {
                 Ok(published) => Object::default().with("result", Object::of_published(&published)).into(),
                 Err(failure) => {
-                    let failure = self.place.caller.redact(self.attempt.as_told(failure));
+                    let failure = self.place.caller.redact(self.attempt.adjust_for_resend(failure));
                     Object::default().with("error", failure.json()).into()
                 }
             };
@@ -178,8 +178,8 @@ impl Batch {
         let id = [id.as_ref(), &partition.to_be_bytes()].concat();
         let together = publishes.reduce(Publish::and).expect("a part has a message").id(id);
         match self.attempt.store(together).await {
-            Ok(first) => (0..indexes.len() as u64).map(|number| Ok(behind(first, number))).collect(),
-            Err(failure) if self.may_fit_singly(&failure) => Vec::new(),
+            Ok(first) => (0..indexes.len() as u64).map(|number| Ok(advance_offset(first, number))).collect(),
+            Err(failure) if self.may_succeed_individually(&failure) => Vec::new(),
             Err(failure) => vec![Err(failure); indexes.len()],
         }
     }
@@ -200,7 +200,7 @@ impl Batch {
 
     /// Whether the client should send the messages again, under other ids. An earlier attempt that is still under way
     /// may yet find room in a full topic, but is as invalid as this one.
-    fn may_fit_singly(&self, failure: &Failure) -> bool {
+    fn may_succeed_individually(&self, failure: &Failure) -> bool {
         let is_too_much = match failure.kind {
             ErrorKind::Invalid => true,
             ErrorKind::Full => !self.attempt.is_resend,
@@ -210,7 +210,7 @@ impl Batch {
     }
 }
 
-fn behind(mut published: Published, messages: u64) -> Published {
+fn advance_offset(mut published: Published, messages: u64) -> Published {
     published.offset += messages;
     published
 }
@@ -238,7 +238,7 @@ struct QueueSlot {
 }
 
 impl QueueSlot {
-    fn last(caller: &Rc<Caller>, topic: Topic) -> Self {
+    fn enqueue(caller: &Rc<Caller>, topic: Topic) -> Self {
         let is_first = Rc::new(Notify::new());
         let mut queues = caller.publishes.borrow_mut();
         let queue = queues.entry(topic.name().to_owned()).or_default();

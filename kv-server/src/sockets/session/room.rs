@@ -56,9 +56,9 @@ impl Reader {
     }
 
     async fn step(&mut self) -> Result<()> {
-        let place = self.feed.buffer.borrow().place_of(self.cursor);
+        let place = self.feed.buffer.borrow().locate(self.cursor);
         match (place, self.feed.fatal_error.get()) {
-            (CursorLocation::Inside(_), _) if self.cursor.next >= self.shared_from => self.copy().await,
+            (CursorLocation::Inside(_), _) if self.cursor.next >= self.shared_from => self.send_buffered().await,
             (CursorLocation::Inside(_) | CursorLocation::Outside, None) => Box::pin(self.catch_up()).await?,
             (CursorLocation::End | CursorLocation::Ahead, None) => self.wait().await,
             (CursorLocation::End, Some(failure)) => return Err(failure.clone()),
@@ -68,14 +68,14 @@ impl Reader {
     }
 
     /// Sends one notification from the buffer. The longer the socket takes to get its turn, the more that carries.
-    async fn copy(&mut self) {
+    async fn send_buffered(&mut self) {
         let caller = &self.stream.caller;
         let turn = caller.outbox.turn().await;
         {
             let buffer = self.feed.buffer.borrow();
-            let CursorLocation::Inside(index) = buffer.place_of(self.cursor) else { return };
-            if !(buffer.is_long(index) && caller.hub.is_memory_tight()) {
-                let (notification, count, behind) = buffer.copy(index, &self.stream.id);
+            let CursorLocation::Inside(index) = buffer.locate(self.cursor) else { return };
+            if !(buffer.is_large(index) && caller.hub.is_memory_tight()) {
+                let (notification, count, behind) = buffer.notification_from(index, &self.stream.id);
                 self.cursor = behind;
                 return self.stream.send(turn, notification, count);
             }
@@ -104,7 +104,7 @@ impl Reader {
 
         let caller = self.stream.caller.clone();
         let _socket_turn = caller.catch_up_turns.acquire().await;
-        self.stream.wait_for_allowance().await;
+        self.stream.wait_for_quota().await;
         let server_turn = caller.hub.catch_up_turns.acquire().await;
         caller.hub.wait_for_memory().await;
         let reservation = caller.reserve(ReadKind::Page).await;

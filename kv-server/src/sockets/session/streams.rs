@@ -130,7 +130,7 @@ impl Stream {
     /// Sends all events of a source that no other socket shares.
     pub(super) async fn forward(self, mut source: Source, _place: Charge) -> Failure {
         loop {
-            self.wait_for_allowance().await;
+            self.wait_for_quota().await;
 
             let has_backlog = source.has_backlog();
 
@@ -159,7 +159,7 @@ impl Stream {
         has_capacity && !caller.hub.is_memory_full() && caller.user().is_none_or(User::may_stream)
     }
 
-    pub(super) async fn wait_for_allowance(&self) {
+    pub(super) async fn wait_for_quota(&self) {
         while !self.may_read() {
             sleep(QUOTA_POLL_INTERVAL.mul_f64(0.5 + fastrand::f64())).await;
         }

@@ -186,7 +186,7 @@ impl Audit {
     }
 
     /// Whether the log has these contents.
-    pub(crate) fn has(&self, audited: Audited) -> bool {
+    pub(crate) fn is_enabled_for(&self, audited: Audited) -> bool {
         self.audited.get() >= Some(&audited)
     }
 
@@ -196,15 +196,15 @@ impl Audit {
     }
 
     /// Notes a refusal.
-    pub(crate) fn refused(&self, line: impl FnOnce() -> Line, outcome: &'static str, reason: &str) {
-        if !self.has(Audited::Acts) {
+    pub(crate) fn record_refusal(&self, line: impl FnOnce() -> Line, outcome: &'static str, reason: &str) {
+        if !self.is_enabled_for(Audited::Acts) {
             return;
         }
         let line = line();
         let mut queues = lock(&self.queues);
         let caller = (line.user.clone(), line.from.map(|from| from.ip()), outcome);
         if queues.refusals.len() >= CALLERS_MAX && !queues.refusals.contains_key(&caller) {
-            return self.lose(&mut queues, 1);
+            return self.count_lost(&mut queues, 1);
         }
         queues.refusals.entry(caller).or_insert_with(|| Record::new(line, outcome, reason)).count += 1;
     }
@@ -219,7 +219,7 @@ impl Audit {
             + key.iter().chain(to).map(Vec::len).sum::<usize>();
         let (records, bytes) = &mut queues.lines[usize::from(key.is_some())];
         if *bytes + more > QUEUE_BYTES_MAX {
-            return self.lose(&mut queues, 1);
+            return self.count_lost(&mut queues, 1);
         }
         *bytes += more;
         records.push(record);
@@ -239,11 +239,11 @@ impl Audit {
         if !sink.append(&records.iter().chain(&loss).map(Record::json).collect::<String>()) {
             let mut queues = lock(&self.queues);
             queues.unreported += unreported;
-            self.lose(&mut queues, records.len() as u64);
+            self.count_lost(&mut queues, records.len() as u64);
         }
     }
 
-    fn lose(&self, queues: &mut Queues, lines: u64) {
+    fn count_lost(&self, queues: &mut Queues, lines: u64) {
         queues.unreported += lines;
         self.lost.inc_by(lines);
     }
@@ -270,7 +270,7 @@ impl PendingLine {
     }
 
     fn push(&mut self, outcome: &'static str, reason: &str) {
-        if let Some(line) = self.line.take().filter(|_| self.audit.has(Audited::Acts)) {
+        if let Some(line) = self.line.take().filter(|_| self.audit.is_enabled_for(Audited::Acts)) {
             self.audit.push(Record::new(line, outcome, reason));
         }
     }

@@ -7,10 +7,10 @@ use super::{
     sink::{FILE_BYTES_MAX, OLDER_FILES},
     *,
 };
-use crate::{net::replies::pending_charge::PendingCharge, telemetry::metrics::unlisted_counter};
+use crate::{net::replies::pending_charge::PendingCharge, telemetry::metrics::unregistered_counter};
 
 fn audit(path: &Path) -> (Arc<Audit>, Sink) {
-    let audit = Audit::new(unlisted_counter());
+    let audit = Audit::new(unregistered_counter());
     audit.audited.set(Audited::Reads).unwrap();
     (audit, Sink::open(Some(path.to_owned())).unwrap())
 }
@@ -29,7 +29,7 @@ fn floods_cost_no_act_and_each_lost_line_is_counted() {
     let (audit, mut sink) = audit(file.path());
     for port in 0..3_000 {
         audit.begin(Line { key: Some(vec![b'k'; 4_096]), ..Line::default() }).end(None);
-        audit.refused(|| Line::new("", Some(([127, 0, 0, 1], port).into()), "/"), "denied", "no");
+        audit.record_refusal(|| Line::new("", Some(([127, 0, 0, 1], port).into()), "/"), "denied", "no");
     }
     drop(audit.begin(Line::new("admin", None, &"\n\u{fc}".repeat(1_000))));
     audit.write(&mut sink, true);
@@ -51,7 +51,7 @@ fn only_a_transaction_that_commits_is_recorded_as_done() {
     ] {
         let open = [b"a", b"b"].map(|key| audit.begin(Line { key: Some(key.into()), ..Line::new(user, None, "put") }));
         let answer = Answered::Transact(v1::TransactResponse { outcome: Some(outcome) });
-        PendingCharge::new(None, open.into(), false).unwrap().answered(&Ok(answer));
+        PendingCharge::new(None, open.into(), false).unwrap().settle(&Ok(answer));
     }
     audit.write(&mut sink, true);
     let users = |outcome| {

@@ -8,7 +8,7 @@ use kv_core::{
 };
 use prometheus::{Gauge, GaugeVec, IntCounter};
 
-use super::registry::{Registry, take_over};
+use super::registry::{Registry, set_counter};
 use crate::{
     support::clock,
     telemetry::{status::Report, vitals::disruptions::Cause},
@@ -18,7 +18,9 @@ type Row<T> = (&'static str, &'static str, fn(&T) -> f64);
 
 const OF_NODE: [Row<Report>; 22] = [
     ("kv_ready", "1 if the node takes traffic.", |report| f64::from(u8::from(report.ready))),
-    ("kv_node_distant", "1 if the node is slow only because its zone is far away.", |report| yes(report.is_distant)),
+    ("kv_node_distant", "1 if the node is slow only because its zone is far away.", |report| {
+        bool_to_f64(report.is_distant)
+    }),
     ("kv_inbox_events", "Events that wait for a turn.", |report| report.inbox_events as f64),
     ("kv_requests_outstanding", "Requests taken and not yet answered.", |report| report.requests_outstanding as f64),
     ("kv_unread_bytes", "Bytes of responses that clients have not read.", |report| report.unread_bytes as f64),
@@ -27,10 +29,10 @@ const OF_NODE: [Row<Report>; 22] = [
         report.peer_queue_messages as f64
     }),
     ("kv_disk_full", "1 if the node refuses puts, to keep its free space for deletes and merges.", |report| {
-        report.node.as_ref().map_or(0.0, |node| yes(node.disk_full))
+        report.node.as_ref().map_or(0.0, |node| bool_to_f64(node.disk_full))
     }),
     ("kv_log_stalled", "1 if the log's disk does not answer.", |report| {
-        report.node.as_ref().map_or(0.0, |node| yes(node.log_stalled))
+        report.node.as_ref().map_or(0.0, |node| bool_to_f64(node.log_stalled))
     }),
     ("kv_disk_free_bytes", "Free bytes on the disk of the data directory.", |report| report.disk_free_bytes as f64),
     ("kv_disk_room_bytes", "Bytes of data for which the disk has room.", |report| {
@@ -65,26 +67,26 @@ const OF_NODE: [Row<Report>; 22] = [
     ("kv_cluster_moves", "Shards whose replicas are being moved.", |report| report.members.plans.len() as f64),
     ("kv_cluster_splits", "Shards that are being split.", |report| report.members.splits.len() as f64),
     ("kv_cluster_awaits_acceptance", "1 if the cluster changes nothing by itself until a person accepts.", |report| {
-        yes(report.members.awaits_acceptance)
+        bool_to_f64(report.members.awaits_acceptance)
     }),
     ("kv_cluster_repair_held", "At the leader of the meta shard: 1 if no further silent node is replaced.", |report| {
-        yes(report.planner.as_ref().is_some_and(|planner| planner.hold.is_some()))
+        bool_to_f64(report.planner.as_ref().is_some_and(|planner| planner.hold.is_some()))
     }),
 ];
 
 const OF_SHARD: [Row<ShardStatus>; 16] = [
-    ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| yes(shard.role == Role::Leader)),
+    ("kv_shard_leads", "1 if the replica here leads its shard.", |shard| bool_to_f64(shard.role == Role::Leader)),
     ("kv_shard_term", "The replica's term.", |shard| shard.term.0 as f64),
     ("kv_shard_commit", "The last index known to be committed.", |shard| shard.commit.0 as f64),
     ("kv_shard_applied", "The last index applied.", |shard| shard.applied.0 as f64),
-    ("kv_shard_lag", "Committed indexes that are not applied yet.", |shard| behind(shard, shard.applied)),
+    ("kv_shard_lag", "Committed indexes that are not applied yet.", |shard| lag(shard, shard.applied)),
     ("kv_shard_live", "1 if the replica's state is proven and it serves.", |shard| {
-        yes(shard.live && !shard.quarantined)
+        bool_to_f64(shard.live && !shard.quarantined)
     }),
     (
         "kv_shard_disputed",
         "1 if replicas hold different states and no majority agrees on one: the shard stops.",
-        |shard| yes(shard.disputed),
+        |shard| bool_to_f64(shard.disputed),
     ),
     ("kv_shard_unconfirmed", "Indexes applied since the newest checkpoint that a majority agrees with.", |shard| {
         shard.applied.0.saturating_sub(shard.confirmed.unwrap_or_default().0) as f64
@@ -99,7 +101,7 @@ const OF_SHARD: [Row<ShardStatus>; 16] = [
     (
         "kv_shard_followers_lag",
         "At the leader: committed indexes that the furthest follower does not have on disk.",
-        |shard| shard.followers.iter().map(|follower| behind(shard, follower.matched)).fold(0.0, f64::max),
+        |shard| shard.followers.iter().map(|follower| lag(shard, follower.matched)).fold(0.0, f64::max),
     ),
     (
         "kv_shard_followers_silent",
@@ -116,11 +118,11 @@ const OF_SHARD: [Row<ShardStatus>; 16] = [
     ("kv_shard_data_bytes", "Bytes of the keys and values in the newest checkpoint.", |shard| shard.data_bytes as f64),
 ];
 
-fn yes(is_so: bool) -> f64 {
+fn bool_to_f64(is_so: bool) -> f64 {
     f64::from(u8::from(is_so))
 }
 
-fn behind(shard: &ShardStatus, index: LogIndex) -> f64 {
+fn lag(shard: &ShardStatus, index: LogIndex) -> f64 {
     shard.commit.0.saturating_sub(index.0) as f64
 }
 
@@ -179,13 +181,13 @@ impl Gauges {
         for (gauge, (_, _, read)) in self.of_node.iter().zip(OF_NODE) {
             gauge.set(read(report));
         }
-        take_over(&self.log_written_bytes, report.log_written_bytes);
-        take_over(&self.leased_reads, report.node.as_ref().map_or(0, |node| node.leased_reads));
-        take_over(&self.delayed_writes, report.node.as_ref().map_or(0, |node| node.delayed_writes));
+        set_counter(&self.log_written_bytes, report.log_written_bytes);
+        set_counter(&self.leased_reads, report.node.as_ref().map_or(0, |node| node.leased_reads));
+        set_counter(&self.delayed_writes, report.node.as_ref().map_or(0, |node| node.delayed_writes));
 
         for reason in SlowReason::ALL {
             let is_slow = report.node.as_ref().is_some_and(|node| node.slow == Some(reason));
-            self.slow.with_label_values(&[reason.name()]).set(yes(is_slow));
+            self.slow.with_label_values(&[reason.name()]).set(bool_to_f64(is_slow));
         }
 
         for cause in Cause::ALL {
@@ -204,7 +206,7 @@ impl Gauges {
             }
             for follower in &shard.followers {
                 let labels = [&id, &follower.node.0.to_string()];
-                self.follower_lag.with_label_values(&labels).set(behind(shard, follower.matched));
+                self.follower_lag.with_label_values(&labels).set(lag(shard, follower.matched));
             }
         }
     }

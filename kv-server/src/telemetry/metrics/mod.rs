@@ -27,7 +27,7 @@ use prometheus::{Gauge, Histogram, IntCounter, IntCounterVec};
 use self::{
     gauges::{Gauges, label},
     process::ProcessMetrics,
-    registry::{Registry, sum_of, take_over},
+    registry::{Registry, set_counter, sum_of},
     security::SecurityMetrics,
     snapshots::SnapshotMetrics,
 };
@@ -52,13 +52,13 @@ pub(crate) static LOG_LINES_LOST: AtomicU64 = AtomicU64::new(0);
 
 /// A counter that no scrape shows, for a part that runs without a node.
 #[cfg(test)]
-pub(crate) fn unlisted_counter() -> IntCounter {
+pub(crate) fn unregistered_counter() -> IntCounter {
     IntCounter::new("unlisted", "No scrape shows it.").expect("the name is valid")
 }
 
 /// The same for a gauge.
 #[cfg(test)]
-pub(crate) fn unlisted_gauge() -> Gauge {
+pub(crate) fn unregistered_gauge() -> Gauge {
     Gauge::new("unlisted", "No scrape shows it.").expect("the name is valid")
 }
 
@@ -81,8 +81,8 @@ pub(crate) struct UnreadCounters {
 #[cfg(test)]
 impl UnreadCounters {
     /// Counters that no scrape shows.
-    pub(crate) fn unlisted() -> Self {
-        Self { streams: unlisted_counter(), connections: unlisted_counter() }
+    pub(crate) fn unregistered() -> Self {
+        Self { streams: unregistered_counter(), connections: unregistered_counter() }
     }
 }
 
@@ -234,31 +234,31 @@ impl Metrics {
     }
 
     /// A counter of another module, which describes it.
-    pub(crate) fn own_counter(&self, name: &'static str, text: &'static str) -> IntCounter {
-        self.registry.own_counter(name, text)
+    pub(crate) fn custom_counter(&self, name: &'static str, text: &'static str) -> IntCounter {
+        self.registry.custom_counter(name, text)
     }
 
     /// A gauge of another module, which describes it.
-    pub(crate) fn own_gauge(&self, name: &'static str, text: &'static str) -> Gauge {
-        self.registry.own_gauge(name, text)
+    pub(crate) fn custom_gauge(&self, name: &'static str, text: &'static str) -> Gauge {
+        self.registry.custom_gauge(name, text)
     }
 
     /// Counts a turn.
-    pub(crate) fn turn(&self, inputs: usize, took: Duration) {
+    pub(crate) fn record_turn(&self, inputs: usize, took: Duration) {
         self.work.turns.inc();
         self.work.turn_inputs.observe(inputs as f64);
         self.work.turn_seconds.observe(took.as_secs_f64());
     }
 
     /// Counts a batch that was written and synced.
-    pub(crate) fn log_synced(&self, took: Duration, records: usize, log_bytes: u64) {
+    pub(crate) fn record_log_sync(&self, took: Duration, records: usize, log_bytes: u64) {
         self.work.log_sync_seconds.observe(took.as_secs_f64());
         self.work.log_batch_records.observe(records as f64);
         self.work.log_bytes.set(log_bytes as f64);
     }
 
     /// Sets the size of the disk that holds the data directory.
-    pub(crate) fn disk_size(&self, bytes: u64) {
+    pub(crate) fn set_disk_size(&self, bytes: u64) {
         self.work.disk_size_bytes.set(bytes as f64);
     }
 
@@ -294,7 +294,7 @@ impl Metrics {
 
     pub(crate) fn totals(&self) -> Totals {
         let syncs = sum_of(&SYNC_BUCKETS, [&self.work.log_sync_seconds]);
-        Totals { requests: self.requests.times(), failed: self.requests.failures(), syncs }
+        Totals { requests: self.requests.latency_buckets(), failed: self.requests.failures(), syncs }
     }
 
     /// Renders all metrics in Prometheus' text format, with gauges from the report.
@@ -312,7 +312,7 @@ impl Metrics {
         self.process.set();
         self.topics.set();
         self.snapshots.set(&report.snapshots);
-        take_over(&self.log_lines_lost, LOG_LINES_LOST.load(Ordering::Relaxed));
+        set_counter(&self.log_lines_lost, LOG_LINES_LOST.load(Ordering::Relaxed));
         for shard in report.shards() {
             self.refusals.marks_skipped.with_label_values(&[label(shard.shard)]);
             self.refusals.states_replaced.with_label_values(&[label(shard.shard)]);

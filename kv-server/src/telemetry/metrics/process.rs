@@ -2,7 +2,7 @@
 
 use prometheus::{Counter, Gauge, IntCounter};
 
-use super::registry::{Registry, take_over};
+use super::registry::{Registry, set_counter};
 use crate::telemetry::metrics::process_usage;
 
 /// The metrics; `None` where the system provides no values.
@@ -24,7 +24,7 @@ impl ProcessMetrics {
         }
         Self(process_usage::of_this_process().map(|_| {
             ProcessCollectors {
-                cpu_seconds: registry.counter_of_parts(
+                cpu_seconds: registry.float_counter(
                     "process_cpu_seconds_total",
                     "CPU time of the process, in user code and in the kernel.",
                 ),
@@ -44,7 +44,7 @@ impl ProcessMetrics {
             known.cpu_seconds.reset();
             known.cpu_seconds.inc_by(usage.cpu_micros as f64 / 1_000_000.0);
             known.resident_bytes.set(usage.resident_bytes as f64);
-            take_over(&known.voluntary_switches, usage.voluntary_switches);
+            set_counter(&known.voluntary_switches, usage.voluntary_switches);
         }
         if let Some((open, max)) = process_usage::files() {
             known.open_files.set(open as f64);
@@ -61,7 +61,7 @@ pub(crate) fn text_with(samples: &[Sample]) -> String {
     let registry = Registry::default();
     for &(name, help, value) in samples {
         if name.ends_with("_total") {
-            registry.counter_of_parts(name, help).inc_by(value);
+            registry.float_counter(name, help).inc_by(value);
         } else {
             registry.gauge(name, help).set(value);
         }

@@ -38,7 +38,7 @@ impl Registry {
     }
 
     /// A counter of fractional values.
-    pub(super) fn counter_of_parts(&self, name: &str, help: &str) -> prometheus::Counter {
+    pub(super) fn float_counter(&self, name: &str, help: &str) -> prometheus::Counter {
         self.add(prometheus::Counter::new(name, help))
     }
 
@@ -63,13 +63,13 @@ impl Registry {
     }
 
     /// A counter of another module. Requests with the same name get the same counter.
-    pub(super) fn own_counter(&self, name: &'static str, help: &str) -> IntCounter {
+    pub(super) fn custom_counter(&self, name: &'static str, help: &str) -> IntCounter {
         let mut own = lock(&self.own);
         own.counters.entry(name).or_insert_with(|| self.counter(name, help)).clone()
     }
 
     /// A gauge of another module. Requests with the same name get the same gauge.
-    pub(super) fn own_gauge(&self, name: &'static str, help: &str) -> Gauge {
+    pub(super) fn custom_gauge(&self, name: &'static str, help: &str) -> Gauge {
         let mut own = lock(&self.own);
         own.gauges.entry(name).or_insert_with(|| self.gauge(name, help)).clone()
     }
@@ -115,7 +115,7 @@ fn text(families: &[MetricFamily]) -> String {
 }
 
 /// Sets a counter to a total that is counted elsewhere.
-pub(super) fn take_over(counter: &IntCounter, total: u64) {
+pub(super) fn set_counter(counter: &IntCounter, total: u64) {
     counter.reset();
     counter.inc_by(total);
 }
@@ -142,10 +142,10 @@ mod tests {
     #[test]
     fn a_metric_of_another_module_is_created_once() {
         let registry = Registry::default();
-        registry.own_counter("kv_things_total", "Things.").inc_by(2);
-        registry.own_counter("kv_things_total", "Things.").inc();
-        registry.own_gauge("kv_size", "Size.").set(5.5);
-        registry.own_gauge("kv_size", "Size.").dec();
+        registry.custom_counter("kv_things_total", "Things.").inc_by(2);
+        registry.custom_counter("kv_things_total", "Things.").inc();
+        registry.custom_gauge("kv_size", "Size.").set(5.5);
+        registry.custom_gauge("kv_size", "Size.").dec();
         let text = registry.text();
         assert!(text.contains("# HELP kv_things_total Things.\n# TYPE kv_things_total counter\nkv_things_total 3\n"));
         assert!(text.contains("# HELP kv_size Size.\n# TYPE kv_size gauge\nkv_size 4.5\n"), "{text}");

@@ -95,7 +95,7 @@ impl RequestMetrics {
     }
 
     /// Counts requests of a stream, from a client or forwarded by a node.
-    pub(crate) fn came(&self, count: usize, is_from_node: bool) {
+    pub(crate) fn record_received(&self, count: usize, is_from_node: bool) {
         let counter = if is_from_node { &self.from_nodes } else { &self.taken };
         counter.inc_by(count as u64);
     }
@@ -114,7 +114,7 @@ impl RequestMetrics {
     }
 
     /// The times of the operations on keys that were carried out, but for those that are meant to wait.
-    pub(super) fn times(&self) -> Buckets {
+    pub(super) fn latency_buckets(&self) -> Buckets {
         let is_timed = |method: &Method| {
             method.label() != "other" && !matches!(method, Method::WaitDurable | Method::Snapshot) && !method.is_poll()
         };
@@ -143,15 +143,15 @@ impl RequestMetrics {
     }
 
     /// Counts a single call that is refused without being executed.
-    pub(crate) fn refused(&self, method: Method, error: Error) -> Error {
-        self.came(1, false);
+    pub(crate) fn record_refusal(&self, method: Method, error: Error) -> Error {
+        self.record_received(1, false);
         self.record_response(method, Duration::ZERO, Some(&error));
         error
     }
 
     /// Counts a single call of a client.
     pub(crate) fn call(&self, method: Method) -> Call<'_> {
-        self.came(1, false);
+        self.record_received(1, false);
         Call { requests: self, method, since: Instant::now(), is_answered: false }
     }
 }
@@ -209,8 +209,8 @@ mod tests {
     #[test]
     fn a_request_counts_once_by_its_method_and_end() {
         let text = text(|requests| {
-            requests.came(4, false);
-            requests.came(2, true);
+            requests.record_received(4, false);
+            requests.record_received(2, true);
             let took = Duration::from_micros(800);
             requests.record_response(Method::Put, took, None);
             requests.record_response(Method::Put, took, Some(&Error::conflict(kv_core::types::Revision(3))));

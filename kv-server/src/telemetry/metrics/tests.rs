@@ -79,11 +79,11 @@ fn has(text: &str, lines: &[&str]) {
 fn two_nodes_count_apart() {
     let one = Metrics::new();
     let other = Metrics::new();
-    one.turn(3, Duration::from_micros(60));
+    one.record_turn(3, Duration::from_micros(60));
     one.peer_message_refused("it has no term");
     one.state_replaced(ShardId(3));
     one.peer_refused("REFUSAL_REASON_WIPED");
-    one.log_synced(Duration::from_micros(700), 4, 4096);
+    one.record_log_sync(Duration::from_micros(700), 4, 4096);
 
     let text = one.render(&Report { log_written_bytes: 9_000, ..report(vec![leader()]) });
     has(
@@ -152,7 +152,7 @@ fn two_scrapes_differ_in_values_only() {
     };
     let shards: Vec<_> = (0..20).map(|id| ShardStatus { shard: ShardId(id), ..leader() }).collect();
     let before = names(metrics.render(&report(shards.clone())));
-    metrics.turn(3, Duration::from_micros(60));
+    metrics.record_turn(3, Duration::from_micros(60));
     metrics.requests.record_response(Method::Get, Duration::from_micros(60), None);
     assert_eq!(names(metrics.render(&report(shards))), before);
     assert!(before.len() > 600, "{before:?}");

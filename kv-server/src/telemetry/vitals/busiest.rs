@@ -48,7 +48,7 @@ impl HotspotSampler {
     pub(super) fn sample(&mut self, shard: ShardId, key: Option<&[u8]>) -> u32 {
         if let Some(key) = key.map(|key| &key[..key.len().min(PREFIX_BYTES_MAX)]) {
             if self.prefixes.len() == PREFIXES_MAX {
-                self.prefixes = take_most(&mut self.prefixes, PREFIXES_MAX / 2).collect();
+                self.prefixes = take_top(&mut self.prefixes, PREFIXES_MAX / 2).collect();
             }
             let prefix = key.split_inclusive(|byte| b"/:".contains(byte)).next().unwrap_or(key);
             *self.prefixes.entry(prefix.to_vec()).or_default() += u64::from(self.gap) + 1;
@@ -68,8 +68,8 @@ impl HotspotSampler {
         let rate = |count: u64| count as f64 / lasted.as_secs_f64();
         let busy = |shard, prefix, count| v1::Busy { shard, prefix, per_second: rate(count) };
         let all = rate(self.shards.values().sum());
-        let shards = take_most(&mut self.shards, TOLD_MAX).map(|(shard, count)| busy(shard.0, Bytes::new(), count));
-        let prefixes = take_most(&mut self.prefixes, TOLD_MAX).map(|(prefix, count)| busy(0, prefix.into(), count));
+        let shards = take_top(&mut self.shards, TOLD_MAX).map(|(shard, count)| busy(shard.0, Bytes::new(), count));
+        let prefixes = take_top(&mut self.prefixes, TOLD_MAX).map(|(prefix, count)| busy(0, prefix.into(), count));
         self.told = (shards.collect(), prefixes.collect(), all);
         self.since = Some(now);
         self.samples = 0;
@@ -81,7 +81,7 @@ impl HotspotSampler {
 }
 
 /// Empties the counts, and returns so many of the highest.
-fn take_most<K>(counts: &mut BTreeMap<K, u64>, most: usize) -> impl Iterator<Item = (K, u64)> + use<K> {
+fn take_top<K>(counts: &mut BTreeMap<K, u64>, most: usize) -> impl Iterator<Item = (K, u64)> + use<K> {
     let mut all = Vec::from_iter(std::mem::take(counts));
     all.sort_by_key(|(_, count)| Reverse(*count));
     all.into_iter().take(most)

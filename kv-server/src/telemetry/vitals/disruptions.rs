@@ -95,15 +95,15 @@ pub(crate) struct Disruptions(Mutex<BTreeMap<Kind, Vec<Disruption>>>);
 
 impl Disruptions {
     /// Counts a disruption that has just happened, unless it belongs to the same fault as the last one.
-    pub(crate) fn note(&self, cause: Cause, text: String, now: Time) {
+    pub(crate) fn record(&self, cause: Cause, text: String, now: Time) {
         let last_expires = lock(&self.0).get(&cause.kind()).and_then(|kept| kept.last()).map(|last| last.expires);
         if last_expires.is_none_or(|last| expiry(0, now).micros_since(last) >= SAME_FAULT_MICROS) {
-            self.note_past(cause, text, 0, now);
+            self.record_past(cause, text, 0, now);
         }
     }
 
     /// Counts a disruption of this age. It logs a warning when the kind becomes frequent.
-    pub(crate) fn note_past(&self, cause: Cause, text: String, age_seconds: u64, now: Time) {
+    pub(crate) fn record_past(&self, cause: Cause, text: String, age_seconds: u64, now: Time) {
         if age_seconds >= WINDOW_SECONDS {
             return;
         }
@@ -156,7 +156,7 @@ mod tests {
         let disruptions = Disruptions::default();
         for (at, text) in [(0, "first"), (10, "usual"), (20, "usual"), (30, "last")] {
             assert_eq!(disruptions.instability(Kind::Election, second(at)), None);
-            disruptions.note(Cause::LeaderSilent, text.to_owned(), second(at));
+            disruptions.record(Cause::LeaderSilent, text.to_owned(), second(at));
         }
 
         assert_eq!(disruptions.instability(Kind::Election, second(WINDOW_SECONDS - 1)).unwrap().cause, "usual");
@@ -167,10 +167,10 @@ mod tests {
     #[test]
     fn one_fault_counts_once_and_the_count_is_bounded() {
         let disruptions = Disruptions::default();
-        (0..1_000).for_each(|micros| disruptions.note(Cause::ConnectionClosed, String::new(), Time(micros)));
+        (0..1_000).for_each(|micros| disruptions.record(Cause::ConnectionClosed, String::new(), Time(micros)));
         assert_eq!(disruptions.causes(second(1)), [Cause::ConnectionClosed]);
 
-        (0..500).for_each(|at| disruptions.note(Cause::ConnectionClosed, String::new(), second(at)));
+        (0..500).for_each(|at| disruptions.record(Cause::ConnectionClosed, String::new(), second(at)));
         assert_eq!(disruptions.causes(second(500)).len(), KEPT_MAX);
     }
 }

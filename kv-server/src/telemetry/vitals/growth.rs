@@ -25,7 +25,7 @@ pub(super) fn cluster_bytes(replicas: &[ShardStatus], map: &ShardMap) -> Option<
 }
 
 impl Growth {
-    pub(super) fn note(&mut self, bytes: f64, now: Instant) {
+    pub(super) fn record(&mut self, bytes: f64, now: Instant) {
         if self.0.len() == SAMPLES_MAX {
             self.0.pop_front();
         }
@@ -58,7 +58,8 @@ mod tests {
         let after = |minutes: u32, bytes: fn(u32) -> u32| {
             let mut growth = Growth::default();
             let began = Instant::now();
-            (0..minutes).for_each(|minute| growth.note(bytes(minute).into(), began + Duration::from_secs(60) * minute));
+            (0..minutes)
+                .for_each(|minute| growth.record(bytes(minute).into(), began + Duration::from_secs(60) * minute));
             growth.per_day().map(|(bytes, _)| bytes)
         };
         assert_eq!(

@@ -35,15 +35,15 @@ pub(crate) struct Vitals {
 
 impl Vitals {
     /// Called once a second.
-    pub(crate) fn note_second(&self, metrics: &Metrics, now: Instant) {
-        lock(&self.rates).note(metrics.totals(), now);
+    pub(crate) fn record_second(&self, metrics: &Metrics, now: Instant) {
+        lock(&self.rates).record(metrics.totals(), now);
         lock(&self.busiest).roll(now);
     }
 
     /// Called once a minute.
-    pub(crate) fn note_sizes(&self, replicas: &[ShardStatus], map: &ShardMap, now: Instant) {
+    pub(crate) fn record_sizes(&self, replicas: &[ShardStatus], map: &ShardMap, now: Instant) {
         if let Some(bytes) = growth::cluster_bytes(replicas, map) {
-            lock(&self.growth).note(bytes, now);
+            lock(&self.growth).record(bytes, now);
         }
     }
 
@@ -53,7 +53,7 @@ impl Vitals {
         lock(&self.busiest).sample(request.shard, busiest::key_of(&request.operation))
     }
 
-    pub(crate) fn note_slow(&self, operation: v1::SlowOperation) {
+    pub(crate) fn record_slow(&self, operation: v1::SlowOperation) {
         let mut slow = lock(&self.slow);
         if slow.len() == SLOW_MAX {
             slow.pop_front();

@@ -15,7 +15,7 @@ const SYNC_SECONDS: usize = 60;
 pub(super) struct Rates(VecDeque<(Instant, Totals)>);
 
 impl Rates {
-    pub(super) fn note(&mut self, totals: Totals, now: Instant) {
+    pub(super) fn record(&mut self, totals: Totals, now: Instant) {
         self.0.truncate(SYNC_SECONDS);
         self.0.push_front((now, totals));
     }

@@ -1,6 +1,6 @@
 //! Plots put latency over time during a leader fault, with one panel per fault and one line per system.
 
-use kv_judge::report::svg::{Scale, along, dot, line, short, text};
+use kv_judge::report::svg::{Scale, dot, horizontal_grid, line, short, text};
 
 use super::{Plot, class, polyline};
 use crate::{
@@ -27,7 +27,7 @@ pub(super) fn plot(series: &[Series]) -> Plot {
     let all_seconds: f64 = Fault::ALL.into_iter().map(seconds).sum();
     let second = (WIDTH - LEFT - RIGHT - 2.0 * GAP) / all_seconds;
     let mut svg = text(16.0, 26.0, "start", "title", "The longest put of each 100 ms, in ms");
-    svg += &along(&y, LEFT, WIDTH - RIGHT);
+    svg += &horizontal_grid(&y, LEFT, WIDTH - RIGHT);
     svg += &text(WIDTH - RIGHT, HEIGHT - 12.0, "end", "tick", "seconds since the fault");
 
     let mut left = LEFT;

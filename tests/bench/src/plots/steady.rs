@@ -1,7 +1,7 @@
 //! Plots the throughput and p99 latency of overwrites over time, with one panel per metric and one line per system.
 //! Each line concatenates the measurement windows of all rounds.
 
-use kv_judge::report::svg::{Scale, along, line, text};
+use kv_judge::report::svg::{Scale, horizontal_grid, line, text};
 
 use super::{Plot, polyline};
 use crate::{
@@ -44,7 +44,7 @@ fn panel(results: &Results, workload: &Workload, figure: &str, top: f64, bottom:
 
     let x = |second: f64| LEFT + (RIGHT - LEFT) * second / secs as f64;
     let y = Scale::of(timelines.iter().flat_map(|(_, values)| values.iter().copied()), bottom, top);
-    let mut svg = along(&y, LEFT, RIGHT);
+    let mut svg = horizontal_grid(&y, LEFT, RIGHT);
     for second in (0..=secs).step_by(secs.div_ceil(12)) {
         let at = x(second as f64);
         svg += &line("grid", (at, top), (at, bottom));

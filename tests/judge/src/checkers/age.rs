@@ -9,7 +9,7 @@ use kv_core::types::Revision;
 
 use super::{Status, formatting::counted};
 use crate::{
-    consistency::revisions::highest_told,
+    consistency::revisions::highest_reported,
     history::{Answer, Call, Consistency, Operation, index::Index, run::Settings},
 };
 
@@ -26,7 +26,7 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
         .enumerate()
         .filter_map(|(place, operation)| {
             let (at, _) = operation.completed.as_ref()?;
-            Some((at.micros, highest_told(operation)?, place))
+            Some((at.micros, highest_reported(operation)?, place))
         })
         .collect();
     answers.sort_unstable();

@@ -3,7 +3,7 @@
 //! A token names a place in the log of the leader that acknowledged the write. If that place is committed otherwise, so
 //! is every later place of that leader's term. So the writes that it acknowledged are lost from some index on, and none
 //! before it. Their number that is not committed yet is bounded. Conversely, a place that is kept keeps all earlier
-//! places of that leader: [`kept_early`] returns the writes that are known by this, for the search for an order.
+//! places of that leader: [`known_durable_writes`] returns the writes that are known by this, for the search for an order.
 //!
 //! For all terms together: a shard has one log, so a place is committed once, and terms never fall as the index rises.
 
@@ -31,14 +31,14 @@ struct TermFacts {
 /// Judges the suffix, and `wait_durable`.
 #[must_use]
 pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) {
-    let (said, contradiction) = said(operations);
+    let (said, contradiction) = durability_answers(operations);
     let truth = contradiction.map(|(by, place)| {
         let why = "wait_durable called one write durable and lost".into();
         Status::violated(why, &[&operations[by], &operations[place]], operations.len())
     });
     let answers =
         operations.iter().filter(|operation| matches!(operation.answer(), Some(Answer::Durability(_)))).count();
-    let reigns = reigns(operations, &said);
+    let reigns = facts_by_term(operations, &said);
     let lost_and_kept = || {
         operations.iter().find_map(|operation| {
             let (Durability::Lost, by) = *said.get(&token_of(operation)?)? else { return None };
@@ -51,14 +51,14 @@ pub fn judge(operations: &[Operation], settings: &Settings) -> (Status, Status) 
         0 => Status::NotApplicable("wait_durable was not called"),
         _ => Status::Held(counted(answers, "answer")),
     });
-    (suffix(operations, reigns, settings), truth)
+    (check_lost_suffix(operations, reigns, settings), truth)
 }
 
 /// The first answer of `wait_durable` for each token with its operation, and two contradicting answers for one token,
 /// if there are any.
 type DurabilityAnswers = (HashMap<Token, (Durability, usize)>, Option<(usize, usize)>);
 
-fn said(operations: &[Operation]) -> DurabilityAnswers {
+fn durability_answers(operations: &[Operation]) -> DurabilityAnswers {
     let mut said: HashMap<Token, (Durability, usize)> = HashMap::new();
     let mut contradiction = None;
     for (place, operation) in operations.iter().enumerate() {
@@ -77,7 +77,7 @@ fn said(operations: &[Operation]) -> DurabilityAnswers {
     (said, contradiction)
 }
 
-fn reigns(
+fn facts_by_term(
     operations: &[Operation],
     said: &HashMap<Token, (Durability, usize)>,
 ) -> BTreeMap<(ShardId, Term), TermFacts> {
@@ -127,9 +127,9 @@ fn reigns(
 /// Async writes whose place is known to be kept. Each comes with the first operation that was told so, which may
 /// concern a later place of the same leader.
 #[must_use]
-pub fn kept_early(operations: &[Operation]) -> HashMap<usize, usize> {
+pub fn known_durable_writes(operations: &[Operation]) -> HashMap<usize, usize> {
     let mut kept = HashMap::new();
-    for mut reign in reigns(operations, &said(operations).0).into_values() {
+    for mut reign in facts_by_term(operations, &durability_answers(operations).0).into_values() {
         let event = |place: usize| operations[place].completed.as_ref().map_or(u64::MAX, |(at, _)| at.event);
         reign.kept.sort_unstable();
         reign.accepted.sort_unstable();
@@ -145,7 +145,7 @@ pub fn kept_early(operations: &[Operation]) -> HashMap<usize, usize> {
 }
 
 /// Two places of one shard that can't both be committed as clients were told.
-fn two_logs(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), TermFacts>) -> Option<Status> {
+fn find_log_conflict(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), TermFacts>) -> Option<Status> {
     let kept = reigns.iter().flat_map(|((shard, term), reign)| {
         reign.kept.iter().map(move |(index, place)| (*shard, *index, *term, *place))
     });
@@ -162,8 +162,12 @@ fn two_logs(operations: &[Operation], reigns: &BTreeMap<(ShardId, Term), TermFac
     Some(Status::violated(why, &[&operations[by], &operations[other]], operations.len()))
 }
 
-fn suffix(operations: &[Operation], reigns: BTreeMap<(ShardId, Term), TermFacts>, settings: &Settings) -> Status {
-    if let Some(broken) = two_logs(operations, &reigns) {
+fn check_lost_suffix(
+    operations: &[Operation],
+    reigns: BTreeMap<(ShardId, Term), TermFacts>,
+    settings: &Settings,
+) -> Status {
+    if let Some(broken) = find_log_conflict(operations, &reigns) {
         return broken;
     }
 

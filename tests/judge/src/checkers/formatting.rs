@@ -106,7 +106,7 @@ pub fn counted(count: impl ToString, noun: &str) -> String {
 
 /// Introduces the few operations that prove a violation.
 #[must_use]
-pub fn enough(few: usize, all: usize, of_key: &str) -> String {
+pub fn counterexample_intro(few: usize, all: usize, of_key: &str) -> String {
     let (these, are) = if few == 1 { ("This", "is") } else { ("These", "are") };
     format!("{these} {} of {}{of_key} {are} enough to see it", number(few), counted(all, "operation"))
 }

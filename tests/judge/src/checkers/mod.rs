@@ -41,7 +41,7 @@ pub mod values;
 
 use crate::history::{
     Name, Operation,
-    index::{Index, shard_told},
+    index::{Index, reported_shard},
     run::{Run, RunEventData},
 };
 
@@ -130,20 +130,20 @@ pub enum Verdict {
 pub fn judge(run: &Run) -> CheckResults {
     let index = Index::of(&run.history);
     // Keys that one shard answered before its split have revisions of two shards afterwards.
-    judge_by(run, &if has_split(run) { index.apart() } else { index })
+    judge_with_index(run, &if has_split(run) { index.without_shards() } else { index })
 }
 
 /// Whether an answer or an event names a shard that the cluster did not have when the run began.
 fn has_split(run: &Run) -> bool {
     let is_new = |shard: u64| run.about.shards > 0 && shard > run.about.shards;
-    run.history.operations().iter().filter_map(shard_told).any(|shard| is_new(shard.0))
+    run.history.operations().iter().filter_map(reported_shard).any(|shard| is_new(shard.0))
         || run.events.iter().any(|event| matches!(event.what, RunEventData::Leader { shard, .. } if is_new(shard)))
 }
 
 /// Judges a run with an index that may know the shards of more keys than the answers tell. The promises about a shard
 /// are then judged over all of its keys.
 #[must_use]
-pub fn judge_by(run: &Run, index: &Index) -> CheckResults {
+pub fn judge_with_index(run: &Run, index: &Index) -> CheckResults {
     let mut findings = Vec::new();
     if run.transactions.is_empty() || !run.history.operations().is_empty() {
         findings = judge_operations(run, index);
@@ -213,12 +213,12 @@ impl Guarantee {
     /// Its usual term.
     #[must_use]
     pub fn term(self) -> &'static str {
-        self.words().split(':').next().unwrap_or_default()
+        self.description().split(':').next().unwrap_or_default()
     }
 
     /// Its usual term, and after a colon what that means.
     #[must_use]
-    pub fn words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Self::Order => "linearizability: each key behaves like a single copy",
             Self::Revisions => "monotonic revisions: each change of a shard gets a new, higher revision",

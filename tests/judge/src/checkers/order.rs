@@ -31,15 +31,19 @@ pub fn judge(operations: &[Operation], index: &Index, settings: &Settings) -> St
 /// Judges every key with this number of steps for each.
 #[must_use]
 pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings, steps_max: u64) -> Status {
-    if !operations.iter().any(|operation| operation.call.key().is_some() && tells(operation)) {
+    if !operations.iter().any(|operation| operation.call.key().is_some() && is_informative(operation)) {
         return Status::NotApplicable("nobody was told anything of a key");
     }
 
-    let kept_early = durable::kept_early(operations);
+    let kept_early = durable::known_durable_writes(operations);
     let mut given_up: Vec<usize> = Vec::new();
     for (key, places) in index.by_key.iter().enumerate() {
-        let mut own: Vec<_> = places.iter().map(|place| judged(&operations[*place], settings)).collect();
-        own.extend(places.iter().filter_map(|place| kept(*place, &operations[*kept_early.get(place)?], operations)));
+        let mut own: Vec<_> = places.iter().map(|place| normalized(&operations[*place], settings)).collect();
+        own.extend(
+            places
+                .iter()
+                .filter_map(|place| synthetic_wait_durable(*place, &operations[*kept_early.get(place)?], operations)),
+        );
         let steps_max = if given_up.len() < GIVEN_UP_MAX { steps_max } else { steps_max.min(STEPS_LATER_MAX) };
         match judge_key(&own, steps_max) {
             Verdict::Linearizable => {}
@@ -65,7 +69,7 @@ pub fn judge_within(operations: &[Operation], index: &Index, settings: &Settings
 
 /// An operation as the search takes it: ages are converted to the history's clock, and fields that the search ignores
 /// are left out.
-fn judged(operation: &Operation, settings: &Settings) -> Operation {
+fn normalized(operation: &Operation, settings: &Settings) -> Operation {
     let Operation { id, client, call, invoked, completed, .. } = operation;
     let call = call.clone();
     let invoked = *invoked;
@@ -80,7 +84,7 @@ fn judged(operation: &Operation, settings: &Settings) -> Operation {
 }
 
 /// Whether an answer reveals something about the key. An error without effect does not.
-fn tells(operation: &Operation) -> bool {
+fn is_informative(operation: &Operation) -> bool {
     match operation.answer() {
         Some(Answer::Failed { current, .. }) => current.is_some(),
         answer => answer.is_some(),
@@ -89,7 +93,7 @@ fn tells(operation: &Operation) -> bool {
 
 /// An operation which states that an async write is kept, as if `wait_durable` had said so when another answer proved
 /// it.
-fn kept(place: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
+fn synthetic_wait_durable(place: usize, by: &Operation, operations: &[Operation]) -> Option<Operation> {
     let call = Call::WaitDurable { token: token_of(&operations[place])? };
     let (at, _) = by.completed.as_ref()?;
     // No operation of a history has this number. The event of its call leads back to the other operation.

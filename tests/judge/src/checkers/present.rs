@@ -41,7 +41,7 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
     for (place, operation) in operations.iter().enumerate() {
         if let Some(key) = index.key_of[place] {
             let read_from = keys[key].final_read.map_or(u64::MAX, |last| operations[last].invoked.event);
-            keys[key].learn(operation, place, read_from);
+            keys[key].observe(operation, place, read_from);
         }
     }
 
@@ -53,7 +53,7 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
             continue;
         };
         judged += 1;
-        if let Some(why) = known.lost(&operations[last]) {
+        if let Some(why) = known.describe_loss(&operations[last]) {
             return Status::violated(why, &[&operations[known.by], &operations[last]], operations.len());
         }
     }
@@ -68,7 +68,7 @@ pub fn judge(operations: &[Operation], index: &Index, final_reads_from: Option<u
 impl KeyFacts {
     /// Adds the facts that clients were told before the event at which the final read was called. Of writes that were
     /// open then, only their existence counts.
-    fn learn(&mut self, operation: &Operation, place: usize, read_from: u64) {
+    fn observe(&mut self, operation: &Operation, place: usize, read_from: u64) {
         let is_before = operation.completed.as_ref().is_some_and(|(at, _)| at.event < read_from);
         let mut told = |revision: Revision, is_delete| {
             if is_before && revision > self.revision {
@@ -99,7 +99,7 @@ impl KeyFacts {
         }
     }
 
-    fn lost(&self, last: &Operation) -> Option<String> {
+    fn describe_loss(&self, last: &Operation) -> Option<String> {
         let Some(Answer::Read { entry, .. }) = last.answer() else { return None };
         match entry {
             Some(seen) if seen.revision < self.revision => Some(format!(

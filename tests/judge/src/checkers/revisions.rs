@@ -6,7 +6,7 @@
 
 use super::{Status, formatting::counted};
 use crate::{
-    consistency::revisions::{self, RevisionViolation, highest_told},
+    consistency::revisions::{self, RevisionViolation, highest_reported},
     history::{Operation, index::Index},
 };
 
@@ -18,13 +18,13 @@ pub fn judge(operations: &[Operation], index: &Index) -> (Status, Status) {
         Status::violated(broken.why, &shown, operations.len())
     };
     let shards = revisions::judge(operations, index).map(violated);
-    let shards = shards.unwrap_or_else(|| match operations.iter().filter_map(highest_told).count() {
+    let shards = shards.unwrap_or_else(|| match operations.iter().filter_map(highest_reported).count() {
         0 => Status::NotApplicable("nobody was told a revision"),
         told => {
             Status::Held(format!("{} in {} of revisions", counted(told, "answer"), counted(index.groups, "sequence")))
         }
     });
-    let forward = match revisions::forward(operations, index) {
+    let forward = match revisions::check_monotonic_reads(operations, index) {
         Ok(0) => Status::NotApplicable("no key was read after something was known of it"),
         Ok(judged) => Status::Held(counted(judged, "read")),
         Err(broken) => violated(broken),

@@ -41,7 +41,7 @@ impl Counts {
             keys.extend(transaction.steps.iter().map(Step::key));
         }
         for operation in run.history.operations() {
-            counts.add(how(operation));
+            counts.add(outcome_of(operation));
             counts.gets += usize::from(matches!(operation.call, Call::Get { .. }));
             clients.insert(operation.client);
             keys.extend(operation.call.key());
@@ -63,7 +63,7 @@ impl Counts {
 
 /// How an operation ended.
 #[must_use]
-pub fn how(operation: &Operation) -> End {
+pub fn outcome_of(operation: &Operation) -> End {
     match operation.answer() {
         None => End::Info,
         Some(Answer::Failed { outcome: kv_core::error::Outcome::Unknown, .. }) => End::Info,
@@ -164,10 +164,10 @@ pub fn report(run: &Run, judged: &CheckResults) -> String {
             Status::Undecided(why) => ("UNDECIDED", why.as_str()),
             Status::Violated(_) => ("VIOLATED", "see below"),
         };
-        let _ = writeln!(out, "  {status:<10} {}\n  {:<10}   {detail}", finding.promise.words(), "");
+        let _ = writeln!(out, "  {status:<10} {}\n  {:<10}   {detail}", finding.promise.description(), "");
     }
     for (promise, violated) in judged.violations() {
-        let _ = writeln!(out, "\nVIOLATED: {}\n{}", promise.words(), violation(violated));
+        let _ = writeln!(out, "\nVIOLATED: {}\n{}", promise.description(), violation(violated));
     }
     out
 }
@@ -184,7 +184,7 @@ pub fn violation(violated: &Counterexample) -> String {
         return out + &describe_anomaly(anomaly);
     }
 
-    let _ = writeln!(out, "{}:\n", formatting::enough(violated.operations.len(), violated.among, ""));
+    let _ = writeln!(out, "{}:\n", formatting::counterexample_intro(violated.operations.len(), violated.among, ""));
     let rows: Vec<_> = violated.operations.iter().map(row).collect();
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default();
     let widths: [usize; 4] = [0, 1, 2, 3].map(width);
@@ -200,7 +200,7 @@ pub fn violation(violated: &Counterexample) -> String {
 fn describe_anomaly(anomaly: &Anomaly) -> String {
     let mut out = String::from("\n");
     for transaction in &anomaly.transactions {
-        let _ = writeln!(out, "  {}: {}", transaction.heading(), transaction.words().join(", "));
+        let _ = writeln!(out, "  {}: {}", transaction.heading(), transaction.describe_steps().join(", "));
     }
     out += if anomaly.cycle.is_empty() {
         "\n"

@@ -19,15 +19,15 @@ pub fn judge(operations: &[Operation], index: &Index, workload: &str) -> Status 
     for (key, places) in index.keys.iter().zip(&index.by_key) {
         // In a run of several workloads the key names its workload.
         let judge_key = match key.as_str().split_once('/').map_or(workload, |(own, _)| own) {
-            "append" => list,
-            "counter" => counter,
+            "append" => check_list,
+            "counter" => check_counter,
             _ => continue,
         };
         keys += 1;
 
         let mut sights: Vec<Observation<'_>> = Vec::new();
         for place in places {
-            sights.extend(sights_of(&operations[*place], *place));
+            sights.extend(observations_of(&operations[*place], *place));
         }
         sights.sort_unstable();
         judged += sights.len();
@@ -54,7 +54,7 @@ fn may_have_put(operation: &Operation) -> bool {
     matches!(operation.call, Call::Write { value: Some(_), .. }) && !is_refused
 }
 
-fn sights_of(operation: &Operation, place: usize) -> Vec<Observation<'_>> {
+fn observations_of(operation: &Operation, place: usize) -> Vec<Observation<'_>> {
     let mut sights = Vec::new();
     match (&operation.call, operation.answer()) {
         (_, Some(Answer::Read { entry: Some(seen), .. })) => sights.push((seen.revision, seen.value.as_str(), place)),
@@ -71,7 +71,7 @@ fn sights_of(operation: &Operation, place: usize) -> Vec<Observation<'_>> {
 
 type MaybeViolation = Option<(String, Vec<usize>)>;
 
-fn list(sights: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViolation {
+fn check_list(sights: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViolation {
     for pair in sights.windows(2) {
         let ((_, shorter, by), (revision, longer, place)) = (pair[0], pair[1]);
         let goes_on = longer.strip_prefix(shorter).is_some_and(|rest| rest.is_empty() || rest.starts_with(','));
@@ -92,7 +92,7 @@ fn list(sights: &[Observation<'_>], _: &[Operation], _: u64) -> MaybeViolation {
 }
 
 /// Each put of a counter adds one. So the count is higher at each revision, and never higher than the number of puts.
-fn counter(sights: &[Observation<'_>], operations: &[Operation], possible: u64) -> MaybeViolation {
+fn check_counter(sights: &[Observation<'_>], operations: &[Operation], possible: u64) -> MaybeViolation {
     let count = |value: &str| value.split('/').next().and_then(|count| count.parse::<u64>().ok());
     let mut increments = 0;
 

@@ -40,14 +40,14 @@ pub fn check(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Result<(
 /// Checks the revisions of each shard, as far as the index knows which keys belong to one.
 #[must_use]
 pub fn judge(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
-    stands_for_two(operations, index).or_else(|| goes_back(operations, index))
+    find_duplicate_revision(operations, index).or_else(|| find_regression(operations, index))
 }
 
 /// Checks linearizable reads by the revisions of single keys, and returns how many reads there were.
 ///
 /// # Errors
 /// If a read returned an earlier state of its key.
-pub fn forward(operations: &[Operation], index: &Index) -> Result<usize, RevisionViolation> {
+pub fn check_monotonic_reads(operations: &[Operation], index: &Index) -> Result<usize, RevisionViolation> {
     let mut judged = 0;
     let is_forward = |operation: &Operation, floor: Revision, by: &Operation| {
         let Call::Get { consistency: Consistency::Linearizable, .. } = operation.call else { return true };
@@ -56,7 +56,7 @@ pub fn forward(operations: &[Operation], index: &Index) -> Result<usize, Revisio
         // An absent key may have been deleted. The search for an order decides whether that was possible.
         by.id == operation.id || entry.as_ref().is_none_or(|seen| seen.revision >= floor)
     };
-    match before_each_call(operations, index.keys.len(), |place| index.key_of[place], entry_told, is_forward) {
+    match before_each_call(operations, index.keys.len(), |place| index.key_of[place], entry_revision, is_forward) {
         None => Ok(judged),
         Some((by, place)) => {
             let why = "the second was called after the first was answered, and saw the key as it was before".into();
@@ -65,7 +65,7 @@ pub fn forward(operations: &[Operation], index: &Index) -> Result<usize, Revisio
     }
 }
 
-fn goes_back(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
+fn find_regression(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
     let group = |place: usize| index.key_of[place].map(|key| index.group_of[key]);
     let grows = |operation: &Operation, floor: Revision, _: &Operation| match (&operation.call, operation.answer()) {
         (Call::Write { .. }, Some(Answer::Written { revision, .. })) => *revision == Revision(0) || *revision > floor,
@@ -74,13 +74,13 @@ fn goes_back(operations: &[Operation], index: &Index) -> Option<RevisionViolatio
         }
         _ => true,
     };
-    let (by, place) = before_each_call(operations, index.groups, group, highest_told, grows)?;
+    let (by, place) = before_each_call(operations, index.groups, group, highest_reported, grows)?;
     let why = "the second was called after the first was answered, in the same shard, and was given no higher revision"
         .into();
     Some(RevisionViolation { why, places: vec![by, place] })
 }
 
-fn stands_for_two(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
+fn find_duplicate_revision(operations: &[Operation], index: &Index) -> Option<RevisionViolation> {
     let mut entries: Vec<Entry<'_>> = Vec::with_capacity(operations.len());
     for (place, operation) in operations.iter().enumerate() {
         let (Some(key), Some(answer)) = (index.key_of[place], operation.answer()) else { continue };
@@ -151,7 +151,7 @@ struct ReportedRevision {
     place: usize,
 }
 
-fn told_in_order(
+fn reported_in_order(
     operations: &[Operation],
     group: impl Fn(usize) -> Option<usize>,
     of: fn(&Operation) -> Option<Revision>,
@@ -174,7 +174,7 @@ fn before_each_call(
     of: fn(&Operation) -> Option<Revision>,
     mut judge: impl FnMut(&Operation, Revision, &Operation) -> bool,
 ) -> Option<(usize, usize)> {
-    let mut told = told_in_order(operations, &group, of).into_iter().peekable();
+    let mut told = reported_in_order(operations, &group, of).into_iter().peekable();
     let mut floors: Vec<Option<(Revision, usize)>> = vec![None; groups];
     for (place, operation) in operations.iter().enumerate() {
         while let Some(told) = told.next_if(|told| told.event < operation.invoked.event) {
@@ -193,7 +193,7 @@ fn before_each_call(
 
 /// The highest shard revision in an answer: the shard had reached it by then.
 #[must_use]
-pub fn highest_told(operation: &Operation) -> Option<Revision> {
+pub fn highest_reported(operation: &Operation) -> Option<Revision> {
     match operation.answer()? {
         Answer::Read { entry, at, .. } => entry.as_ref().map(|seen| seen.revision).max(*at),
         Answer::Written { revision, .. } => Some(*revision),
@@ -203,7 +203,7 @@ pub fn highest_told(operation: &Operation) -> Option<Revision> {
 }
 
 /// The highest revision in an answer that belongs to the key's own entry.
-fn entry_told(operation: &Operation) -> Option<Revision> {
+fn entry_revision(operation: &Operation) -> Option<Revision> {
     match operation.answer()? {
         Answer::Read { entry, .. } => entry.as_ref().map(|seen| seen.revision),
         other => match (other, &operation.call) {

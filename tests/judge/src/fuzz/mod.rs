@@ -99,7 +99,7 @@ impl Target<'_> {
         for (number, input) in kept.iter().enumerate() {
             let name = number.checked_sub(self.seeds.len()).map(|file| files[file].0.as_str());
             let said = self.check(&test, input, name.unwrap_or("a valid encoding"), 0);
-            seen.news(&said, &points::take());
+            seen.find_new(&said, &points::take());
         }
 
         let runs = number_of("KV_FUZZ_RUNS").unwrap_or(self.runs);
@@ -110,7 +110,7 @@ impl Target<'_> {
             let input = mutate(&kept, self.bytes_max, &mut random);
             let said = self.check(&test, &input, "a made-up input", run);
             if kept.len() < KEPT_MAX
-                && let Some(news) = seen.news(&said, &points::take())
+                && let Some(news) = seen.find_new(&said, &points::take())
             {
                 if written < WRITTEN_MAX {
                     written += 1;
@@ -250,7 +250,7 @@ struct Coverage {
 impl Coverage {
     /// Finds something new among these effects: a line, or a point of the core that was reached for the first time or
     /// far more often.
-    fn news(&mut self, said: &str, counts: &Counts) -> Option<String> {
+    fn find_new(&mut self, said: &str, counts: &Counts) -> Option<String> {
         let mut news = None;
         for point in Point::ALL {
             let count = counts.of(*point);
@@ -309,9 +309,9 @@ mod tests {
     fn a_new_line_is_news_once() {
         let mut seen = Coverage::default();
         let none = Counts::default();
-        assert_eq!(seen.news("one\ntwo 1", &none).as_deref(), Some("two 1"));
-        assert_eq!(seen.news("two 2", &none), None);
-        assert_eq!(seen.news("two 2\nthree", &none).as_deref(), Some("three"));
+        assert_eq!(seen.find_new("one\ntwo 1", &none).as_deref(), Some("two 1"));
+        assert_eq!(seen.find_new("two 2", &none), None);
+        assert_eq!(seen.find_new("two 2\nthree", &none).as_deref(), Some("three"));
     }
 
     #[test]

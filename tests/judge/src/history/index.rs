@@ -29,22 +29,22 @@ impl Index {
     /// The index of a history, with shards only as far as the answers tell them.
     #[must_use]
     pub fn of(history: &History) -> Self {
-        Self::knowing(history, |_| None)
+        Self::with_known_shards(history, |_| None)
     }
 
     /// The index of a run, with the shard of each key from the caller.
     #[must_use]
     pub fn with_shards(history: &History, shard_of: impl Fn(&Name) -> ShardId) -> Self {
-        Self::knowing(history, |key| Some(shard_of(key)))
+        Self::with_known_shards(history, |key| Some(shard_of(key)))
     }
 
     /// The same index with each key as if it were alone in a shard.
     #[must_use]
-    pub fn apart(self) -> Self {
+    pub fn without_shards(self) -> Self {
         Self { group_of: (0..self.keys.len()).collect(), groups: self.keys.len(), ..self }
     }
 
-    fn knowing(history: &History, known: impl Fn(&Name) -> Option<ShardId>) -> Self {
+    fn with_known_shards(history: &History, known: impl Fn(&Name) -> Option<ShardId>) -> Self {
         let mut index = Self::default();
         let mut numbers: HashMap<&Name, usize> = HashMap::new();
         let mut shards: Vec<Option<ShardId>> = Vec::new();
@@ -64,7 +64,7 @@ impl Index {
 
             index.key_of.push(Some(key));
             index.by_key[key].push(place);
-            shards[key] = shards[key].or_else(|| shard_told(operation));
+            shards[key] = shards[key].or_else(|| reported_shard(operation));
             if let Some(token) = token_of(operation) {
                 let keys = keys_of_token.entry(token).or_default();
                 if !keys.contains(&key) {
@@ -107,7 +107,7 @@ pub fn token_of(operation: &Operation) -> Option<Token> {
 
 /// The shard that answered an operation, if that is known.
 #[must_use]
-pub fn shard_told(operation: &Operation) -> Option<ShardId> {
+pub fn reported_shard(operation: &Operation) -> Option<ShardId> {
     // The last shard that a write was sent to is the one that answered it.
     let stamped = || operation.stamps.last().map(|stamp| stamp.shard).filter(|_| is_committed(operation));
     token_of(operation).map(|token| token.shard).or_else(stamped)

@@ -282,20 +282,20 @@ fn escaped(bytes: &[u8]) -> String {
 
 impl Name {
     /// A name that was printed before. It is taken as it stands, since escaping it again would change it.
-    pub(crate) fn printed(text: &str) -> Self {
+    pub(crate) fn from_escaped(text: &str) -> Self {
         Self(text.into())
     }
 
     /// A name from a file of another program. It is taken as it stands unless it would split a line.
-    pub(crate) fn foreign(text: &str) -> Self {
+    pub(crate) fn from_external(text: &str) -> Self {
         let breaks = |letter: char| letter.is_whitespace() || letter.is_control();
-        if text.is_empty() || text.contains(breaks) { Self::whole(text) } else { Self::printed(text) }
+        if text.is_empty() || text.contains(breaks) { Self::untruncated(text) } else { Self::from_escaped(text) }
     }
 
     /// The name of a text that is kept whole at any length, because the judge of its workload reads it (a list, for
     /// example).
     #[must_use]
-    pub fn whole(text: &str) -> Self {
+    pub fn untruncated(text: &str) -> Self {
         Self(escaped(text.as_bytes()).into())
     }
 }

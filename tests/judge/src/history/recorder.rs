@@ -73,7 +73,7 @@ impl Recorder {
         let id = state.calls;
         state.calls += 1;
         let written = state.writer.invoke(id, client, call, at);
-        state.note(written);
+        state.record_error(written);
         PendingCall { id }
     }
 
@@ -82,7 +82,7 @@ impl Recorder {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let written = state.writer.complete(call.id, answer, stamps, at);
-        state.note(written);
+        state.record_error(written);
     }
 
     /// Records the call of a transaction. Make the call right after this.
@@ -92,7 +92,7 @@ impl Recorder {
         let id = state.calls;
         state.calls += 1;
         let written = state.writer.invoke_transaction(id, client, steps, at);
-        state.note(written);
+        state.record_error(written);
         PendingCall { id }
     }
 
@@ -101,7 +101,7 @@ impl Recorder {
         let mut state = self.lock();
         let at = self.next(&mut state);
         let written = state.writer.complete_transaction(call.id, end, steps, at);
-        state.note(written);
+        state.record_error(written);
     }
 
     /// Records an event once all of it is known: a fault when it is over. It is in the file at once, so that a command
@@ -109,7 +109,7 @@ impl Recorder {
     pub fn event(&self, event: &RunEvent) {
         let mut state = self.lock();
         let written = state.writer.event(event).and_then(|()| state.writer.flush());
-        state.note(written);
+        state.record_error(written);
     }
 
     /// Records that no more faults are made, and that the calls from now on read every key that was written.
@@ -118,7 +118,7 @@ impl Recorder {
         let at = self.next(&mut state);
         let what = RunEventData::FinalReads { event: at.event };
         let written = state.writer.event(&RunEvent { from_micros: at.micros, until_micros: None, what });
-        state.note(written);
+        state.record_error(written);
     }
 
     /// Writes the buffer to the file and returns its path. Open calls stay open.
@@ -145,7 +145,7 @@ impl Recorder {
 }
 
 impl State {
-    fn note(&mut self, written: io::Result<()>) {
+    fn record_error(&mut self, written: io::Result<()>) {
         if let Err(fault) = written {
             self.write_error.get_or_insert(fault);
         }

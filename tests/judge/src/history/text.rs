@@ -147,7 +147,7 @@ impl<'a> LineParser<'a> {
             let [shard, session, sequence] = three_numbers(word)?;
             stamps.push(Stamp { shard: ShardId(shard), session: SessionId(session), sequence: Sequence(sequence) });
         }
-        self.exactly("=>")?;
+        self.expect_word("=>")?;
         let completed = if self.rest.next_if_eq(&"never").is_some() {
             None
         } else {
@@ -256,7 +256,7 @@ impl<'a> LineParser<'a> {
         self.rest.next().ok_or(expected)
     }
 
-    fn exactly(&mut self, word: &'static str) -> Parsed<()> {
+    fn expect_word(&mut self, word: &'static str) -> Parsed<()> {
         self.rest.next_if_eq(&word).map(|_| ()).ok_or(word)
     }
 
@@ -266,7 +266,7 @@ impl<'a> LineParser<'a> {
 }
 
 fn name(word: &str) -> Name {
-    Name::printed(word)
+    Name::from_escaped(word)
 }
 
 fn number(word: &str) -> Parsed<u64> {

@@ -81,7 +81,7 @@ impl Transaction {
 
     /// Its steps in words.
     #[must_use]
-    pub fn words(&self) -> Vec<String> {
+    pub fn describe_steps(&self) -> Vec<String> {
         let words = self.steps.iter().map(|step| match step {
             Step::Append(key, element) => format!("append {element} to {key}"),
             Step::Read(key, list) if self.end() == End::Ok => format!("read {key} = {}", shown(list)),
@@ -102,7 +102,7 @@ impl Step {
 
 impl From<&str> for Element {
     fn from(text: &str) -> Self {
-        text.parse().map_or_else(|_| Self::Text(Name::foreign(text)), Self::Number)
+        text.parse().map_or_else(|_| Self::Text(Name::from_external(text)), Self::Number)
     }
 }
 

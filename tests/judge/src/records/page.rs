@@ -1,6 +1,6 @@
 //! The parts of docs/reliability.md that are generated from the records.
 //!
-//! Each stands between `<!-- records: NAME -->` and `<!-- end -->`. [`filled`] writes these parts, and leaves the rest of
+//! Each stands between `<!-- records: NAME -->` and `<!-- end -->`. [`regenerate`] writes these parts, and leaves the rest of
 //! the page alone.
 
 use std::fmt::Write;
@@ -20,7 +20,7 @@ pub struct Records<'a> {
 ///
 /// # Errors
 /// An invalid record, a marker with an unknown name, or a marker without an end.
-pub fn filled(page: &str, records: &Records<'_>) -> Result<String, String> {
+pub fn regenerate(page: &str, records: &Records<'_>) -> Result<String, String> {
     let simulated = Campaign::sum(&Campaign::read_all(records.simulated)?);
     let runs = chaos::read_all(records.chaos)?;
     let real = chaos::Sum::of(&runs);
@@ -60,10 +60,10 @@ mod tests {
     #[test]
     fn only_the_text_between_the_markers_changes() {
         let page = "a\n<!-- records: matrix -->\nstale\n<!-- end -->\nc\n";
-        let once = filled(page, &RECORDS).unwrap();
+        let once = regenerate(page, &RECORDS).unwrap();
         assert!(once.starts_with("a\n<!-- records: matrix -->\n| fault |"), "{once}");
         assert!(once.ends_with(" |\n<!-- end -->\nc\n"), "{once}");
-        assert_eq!(filled(&once, &RECORDS).unwrap(), once);
+        assert_eq!(regenerate(&once, &RECORDS).unwrap(), once);
     }
 
     #[test]
@@ -73,7 +73,7 @@ mod tests {
             ("<!-- records: matrix -->\n", "matrix has no end"),
             ("<!-- records: matrix", "a marker has no end"),
         ] {
-            assert_eq!(filled(page, &RECORDS), Err(why.to_owned()));
+            assert_eq!(regenerate(page, &RECORDS), Err(why.to_owned()));
         }
     }
 }

@@ -21,7 +21,8 @@ pub(super) fn section(promise: Guarantee, anomaly: &Anomaly) -> String {
     let mut edges = anomaly.cycle.iter().zip(&anomaly.sentences);
     let mut explanation = String::new();
     for transaction in &anomaly.transactions {
-        let steps: Vec<_> = transaction.words().iter().map(|step| format!("<code>{}</code>", escaped(step))).collect();
+        let steps: Vec<_> =
+            transaction.describe_steps().iter().map(|step| format!("<code>{}</code>", escaped(step))).collect();
         explanation +=
             &format!("<div class=\"transaction\"><b>{}</b>{}</div>\n", escaped(&transaction.heading()), steps.concat());
         if let Some((dependency, sentence)) = edges.next() {

@@ -139,7 +139,7 @@ fn tiles(run: &Run, slices: &Slices) -> String {
         } else {
             tile("-", "faults not recorded")
         },
-        tile(&formatting::span(slices.longest_silence_micros()), "longest without an answer"),
+        tile(&formatting::span(slices.longest_gap_micros()), "longest without an answer"),
     ];
     format!("<div class=\"tiles\">{}</div>\n", tiles.concat())
 }
@@ -153,7 +153,7 @@ fn promises(judged: &CheckResults, outcome: &Outcome) -> String {
     };
 
     for finding in &judged.findings {
-        let words = finding.promise.words();
+        let words = finding.promise.description();
         match &finding.status {
             Status::Held(judged) => row(marks(Verdict::Ok), words, judged),
             Status::NotApplicable(why) => row(("none", "&#8211;"), words, &format!("not asked for: {why}")),

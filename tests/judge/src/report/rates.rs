@@ -3,7 +3,7 @@
 use super::{
     axis::{Axis, END, LEFT, WIDTH},
     slices::{Slice, Slices},
-    svg::{Scale, along, line, rect, short, text},
+    svg::{Scale, horizontal_grid, line, rect, short, text},
 };
 use crate::{checkers::formatting::span, history::run::Run};
 
@@ -68,7 +68,7 @@ pub(super) fn latency(run: &Run, slices: &Slices, axis: &Axis) -> String {
     let mut svg = open("Latency in ms");
     svg += &legend(&[("fp50", "median"), ("fp99", "99th percentile")]);
     svg += &axis.ticks(TOP, BOTTOM);
-    svg += &along(&y, LEFT, END);
+    svg += &horizontal_grid(&y, LEFT, END);
     svg += &axis.bands(run, TOP, BOTTOM);
 
     let curves: [(&str, Latency); 2] = [("lp50", |slice| slice.p50_micros), ("lp99", |slice| slice.p99_micros)];

@@ -2,7 +2,7 @@
 
 use super::axis::Axis;
 use crate::{
-    checkers::text::how,
+    checkers::text::outcome_of,
     history::{End, run::Run},
 };
 
@@ -38,10 +38,9 @@ impl Slices {
         let mut spans: Vec<Vec<u64>> = vec![Vec::new(); all.len()];
         let mut answered: Vec<u64> = Vec::new();
 
-        let operations =
-            run.history.operations().iter().map(|operation| {
-                (operation.invoked, operation.completed.as_ref().map(|(at, _)| (*at, how(operation))))
-            });
+        let operations = run.history.operations().iter().map(|operation| {
+            (operation.invoked, operation.completed.as_ref().map(|(at, _)| (*at, outcome_of(operation))))
+        });
         let transactions = run.transactions.iter().map(|transaction| (transaction.invoked, transaction.completed));
         for (invoked, completed) in operations.chain(transactions) {
             // An operation without an answer belongs to the slice of its call.
@@ -77,7 +76,7 @@ impl Slices {
     }
 
     /// The longest time between two successful operations.
-    pub(super) fn longest_silence_micros(&self) -> u64 {
+    pub(super) fn longest_gap_micros(&self) -> u64 {
         self.longest_silence_micros
     }
 
@@ -110,7 +109,7 @@ mod tests {
         let count = |place: usize| (slices.all[place].ok, slices.all[place].fail, slices.all[place].unknown);
         assert_eq!((slices.all.len(), count(0), count(1), count(232)), (233, (0, 0, 1), (1, 0, 0), (1, 1, 0)));
         assert_eq!((slices.quantile(0.5), slices.quantile(0.0)), (Some(1_000), Some(0)));
-        assert_eq!((slices.longest_silence_micros(), slices.per_second(3)), (231_000, 3_000.0));
+        assert_eq!((slices.longest_gap_micros(), slices.per_second(3)), (231_000, 3_000.0));
         assert_eq!(Slices::of(&Run::default(), &Axis::of(0)).quantile(0.5), None);
     }
 }

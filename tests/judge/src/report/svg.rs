@@ -89,7 +89,7 @@ pub fn dot(class: &str, x: f64, y: f64, says: &str) -> String {
 
 /// Vertical lines of a scale over a height, each with its value below.
 #[must_use]
-pub fn across(scale: &Scale, top: f64, bottom: f64) -> String {
+pub fn vertical_grid(scale: &Scale, top: f64, bottom: f64) -> String {
     let tick = |value: f64| {
         let x = scale.at(value);
         line("grid", (x, top), (x, bottom)) + &text(x, bottom + 16.0, "middle", "tick", &short(value))
@@ -99,7 +99,7 @@ pub fn across(scale: &Scale, top: f64, bottom: f64) -> String {
 
 /// Horizontal lines of a scale over a width, each with its value to the left.
 #[must_use]
-pub fn along(scale: &Scale, left: f64, right: f64) -> String {
+pub fn horizontal_grid(scale: &Scale, left: f64, right: f64) -> String {
     let tick = |value: f64| {
         let y = scale.at(value);
         line("grid", (left, y), (right, y)) + &text(left - 8.0, y + 4.0, "end", "tick", &short(value))

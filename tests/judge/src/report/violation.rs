@@ -28,7 +28,7 @@ pub(super) fn section(promise: Guarantee, violated: &Counterexample) -> String {
          call to its answer, and moments stand in their order, not to scale.</p>\n{}</div>\n",
         escaped(promise.term()),
         escaped(&violated.why),
-        formatting::enough(violated.operations.len(), violated.among, ""),
+        formatting::counterexample_intro(violated.operations.len(), violated.among, ""),
         picture(&violated.operations[..violated.operations.len().min(SHOWN_MAX)])
     )
 }

@@ -41,7 +41,7 @@ impl SimFile {
 
     pub(crate) fn sync(&mut self) {
         for sector in std::mem::take(&mut self.dirty) {
-            self.bring(sector);
+            self.persist_sector(sector);
         }
         // A sync also makes the length durable, which only writes have increased.
         if self.durable.len() != self.cached.len() {
@@ -60,7 +60,7 @@ impl SimFile {
     }
 
     /// Those of them whose loss would show, since the disk holds something else there.
-    pub(crate) fn unsynced_and_other(&self) -> impl Iterator<Item = u64> {
+    pub(crate) fn unsynced_and_changed(&self) -> impl Iterator<Item = u64> {
         self.unsynced().filter(|sector| {
             let part = |bytes: &[u8]| {
                 let start = (*sector as usize * SECTOR_BYTES).min(bytes.len());
@@ -75,7 +75,7 @@ impl SimFile {
         let unsynced: Vec<u64> = self.unsynced().collect();
         for sector in unsynced {
             if keep(sector) {
-                self.bring(sector);
+                self.persist_sector(sector);
             }
         }
         self.dirty.clear();
@@ -109,7 +109,7 @@ impl SimFile {
         }
     }
 
-    fn bring(&mut self, sector: u64) {
+    fn persist_sector(&mut self, sector: u64) {
         let start = sector as usize * SECTOR_BYTES;
         let end = (start + SECTOR_BYTES).min(self.cached.len());
         let durable = Arc::make_mut(&mut self.durable);

@@ -65,7 +65,7 @@ impl SimOpenFile {
 
 impl Drop for SimOpenFile {
     fn drop(&mut self) {
-        self.rows.borrow_mut().forget(self.number);
+        self.rows.borrow_mut().remove_file(self.number);
     }
 }
 

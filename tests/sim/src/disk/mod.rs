@@ -148,8 +148,8 @@ impl SimDisk {
     /// Simulates a loss of power: any subset of the unsynced data is lost.
     pub fn crash(&self, random: &mut fastrand::Rng) {
         // Often all or nothing survives, so that long runs of sectors do so too.
-        let name_percent = chance(random);
-        let sector_percent = chance(random);
+        let name_percent = random_survival_percent(random);
+        let sector_percent = random_survival_percent(random);
         let mut random_name = random.fork();
         self.crash_keeping(|| random_name.u8(0..100) < name_percent, |_, _| random.u8(0..100) < sector_percent);
     }
@@ -159,12 +159,12 @@ impl SimDisk {
     pub fn crash_keeping(&self, keep_name: impl FnMut() -> bool, keep_sector: impl FnMut(&str, u64) -> bool) {
         let mut inner = self.inner.borrow_mut();
         inner.tree.crash(keep_name, keep_sector);
-        inner.revive();
+        inner.power_on();
     }
 
     /// Simulates the end of the process without a loss of power: the caches show the same data as before.
     pub fn kill(&self) {
-        self.inner.borrow_mut().revive();
+        self.inner.borrow_mut().power_on();
     }
 
     /// The sectors that a crash may lose, with the paths of their files.
@@ -306,7 +306,7 @@ impl SimDisk {
 }
 
 impl Inner {
-    fn revive(&mut self) {
+    fn power_on(&mut self) {
         self.fail_sync = false;
         self.fail_write = false;
         self.fail_read = false;
@@ -367,7 +367,7 @@ impl Inner {
             if self.tree.find(&done).is_none() {
                 self.step()?;
                 self.fail_names(&done)?;
-                self.tree.make(&done, true).ok_or_else(|| not_found(&done))?;
+                self.tree.create(&done, true).ok_or_else(|| not_found(&done))?;
             } else if durable.contains(&done) {
                 continue;
             }
@@ -381,7 +381,7 @@ impl Inner {
         self.step()?;
         if self.tree.find(path).is_none() {
             self.fail_names(path)?;
-            self.tree.make(path, false).ok_or_else(|| not_found(path))?;
+            self.tree.create(path, false).ok_or_else(|| not_found(path))?;
         }
         self.counters.writes += 1;
         self.counters.bytes_written += bytes.len() as u64;
@@ -470,12 +470,12 @@ const FAULTS: [&str; 6] = [
 
 /// Whether the reason that a process gave for its end names a simulated fault of its disk.
 #[must_use]
-pub fn names_a_fault(reason: &str) -> bool {
+pub fn is_injected_fault(reason: &str) -> bool {
     FAULTS.iter().any(|fault| reason.contains(fault))
 }
 
 /// Draws the percentage of changes that survive a crash.
-fn chance(random: &mut fastrand::Rng) -> u8 {
+fn random_survival_percent(random: &mut fastrand::Rng) -> u8 {
     match random.u8(0..4) {
         0 => 0,
         1 => 100,

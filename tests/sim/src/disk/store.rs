@@ -96,7 +96,7 @@ impl MemoryStore {
     }
 
     /// Undoes up to `writes` of the last writes and deletions of stored indexes.
-    pub fn go_back(&self, writes: usize) {
+    pub fn undo_writes(&self, writes: usize) {
         let mut inner = self.inner.borrow_mut();
         for _ in 0..writes {
             let Some((file, before)) = inner.journal.as_mut().and_then(VecDeque::pop_back) else { return };
@@ -105,7 +105,7 @@ impl MemoryStore {
     }
 
     /// Cuts half of the stored indexes short, as if they had not been synced.
-    pub fn lose_values(&self) {
+    pub fn truncate_indexes(&self) {
         for (_, bytes) in self.inner.borrow_mut().stored.iter_mut().filter(|((_, hash), _)| hash % 2 == 1) {
             bytes.truncate(bytes.len() / 2);
         }
@@ -130,7 +130,7 @@ impl MemoryStore {
     }
 
     /// Makes the lookups of a replica miss one of its keys. Returns the key, if there was a record.
-    pub fn flip_in(&self, replica: ReplicaId, random: &mut fastrand::Rng) -> Option<Bytes> {
+    pub fn hide_random_key(&self, replica: ReplicaId, random: &mut fastrand::Rng) -> Option<Bytes> {
         let mut inner = self.inner.borrow_mut();
         let (key, _) = random.choice(inner.trees.get(&replica)?.range(b"", usize::MAX).ok()?)?;
         inner.missed.insert(replica, key.clone());

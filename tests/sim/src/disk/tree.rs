@@ -79,7 +79,7 @@ impl Tree {
     }
 
     /// Creates an empty file or directory; `None` if its parent does not exist.
-    pub(crate) fn make(&mut self, path: &str, directory: bool) -> Option<()> {
+    pub(crate) fn create(&mut self, path: &str, directory: bool) -> Option<()> {
         let (parent, name) = self.parent(path)?;
         let inode = self.next;
         self.next += 1;
@@ -145,7 +145,7 @@ impl Tree {
         }
 
         if unnamed {
-            self.forget_unreachable();
+            self.remove_unreachable();
         }
     }
 
@@ -160,7 +160,7 @@ impl Tree {
     pub(crate) fn at_risk(&self) -> (usize, Vec<(String, u64)>) {
         let mut sectors = Vec::new();
         self.walk(ROOT, "", &mut |path, file| {
-            sectors.extend(file.unsynced_and_other().map(|sector| (path.to_owned(), sector)));
+            sectors.extend(file.unsynced_and_changed().map(|sector| (path.to_owned(), sector)));
         });
         (self.pending.len(), sectors)
     }
@@ -192,7 +192,7 @@ impl Tree {
                 }
             }
         }
-        self.forget_unreachable();
+        self.remove_unreachable();
     }
 
     fn parent(&self, path: &str) -> Option<(Inode, String)> {
@@ -227,7 +227,7 @@ impl Tree {
         unnamed
     }
 
-    fn forget_unreachable(&mut self) {
+    fn remove_unreachable(&mut self) {
         let mut reached = BTreeSet::new();
         let mut ahead = vec![ROOT];
         ahead.extend(self.pending.iter().flat_map(|operation| &operation.changes).filter_map(|(_, _, inode)| *inode));

@@ -24,7 +24,7 @@ use kv_core::{
 use super::{
     commands::{number, parsed},
     expect::check_trace,
-    format::place_of,
+    format::intern,
 };
 
 /// The members of a future cluster.
@@ -233,7 +233,7 @@ impl BootstrapCluster {
 
     /// Names incarnations in the order in which they first appear: A, B, ...
     fn incarnation(&mut self, incarnation: Incarnation) -> String {
-        let at = place_of(&mut self.incarnations, incarnation);
+        let at = intern(&mut self.incarnations, incarnation);
         char::from(b'A' + u8::try_from(at % 26).expect("below 26")).to_string()
     }
 

@@ -106,22 +106,22 @@ impl Cluster {
     pub fn start(&mut self, node: NodeId) -> Result<(), String> {
         let started = self.host(node).start();
         if let Err(error) = &started {
-            self.tell(node, format!("does not start: {error}"));
+            self.add_trace(node, format!("does not start: {error}"));
         }
         self.perform(node, started?);
         if self.have_met {
-            self.meet();
+            self.connect_all();
         }
         Ok(())
     }
 
     /// Tells all running nodes that they are connected, and that all run this build.
-    pub fn meet(&mut self) {
+    pub fn connect_all(&mut self) {
         self.have_met = true;
         let running: Vec<_> = self.hosts.iter().filter(|(_, host)| host.process.is_some()).map(|(id, _)| *id).collect();
         for node in &running {
             for peer in running.iter().filter(|peer| *peer != node) {
-                self.host(*node).give(Input::Contact { peer: *peer, level: Some(Level::NEWEST) });
+                self.host(*node).push_input(Input::Contact { peer: *peer, level: Some(Level::NEWEST) });
             }
         }
     }
@@ -143,7 +143,7 @@ impl Cluster {
         };
 
         let command = Box::new(ClusterCommand::Join(newcomer));
-        let id = self.ask(through, META_SHARD, None, 5_000, Operation::ChangeCluster(command));
+        let id = self.submit(through, META_SHARD, None, 5_000, Operation::ChangeCluster(command));
         self.settle();
         let Some(Some(Ok(Answer::ClusterChanged(ClusterOutcome::Joined(node))))) = self.answers.get(&id) else {
             return Err(format!("{:?}", self.answers.get(&id)));
@@ -162,19 +162,19 @@ impl Cluster {
     /// Simulates a loss of power on a node.
     pub fn crash(&mut self, node: NodeId) {
         let lost = self.host(node).crash();
-        self.tell(node, "crashes");
+        self.add_trace(node, "crashes");
         if let Some(lost) = lost.and_then(|batch| self.formatter.block(node, &batch)) {
-            self.tell(node, format!("loses {lost}"));
+            self.add_trace(node, format!("loses {lost}"));
         }
         if self.have_met {
-            self.hosts.values_mut().for_each(|host| host.give(Input::Contact { peer: node, level: None }));
+            self.hosts.values_mut().for_each(|host| host.push_input(Input::Contact { peer: node, level: None }));
         }
         // Messages that the node had sent are still under way. Those to the node are lost.
         self.in_flight.retain(|(_, to), _| *to != node);
     }
 
     /// Gives a request to the next turn of a node.
-    pub fn ask(
+    pub fn submit(
         &mut self,
         node: NodeId,
         shard: ShardId,
@@ -186,7 +186,7 @@ impl Cluster {
         let id = RequestId(self.requests);
         let host = self.host(node);
         let deadline = host.now().plus_micros(millis * 1_000);
-        host.give(Input::Request(Request { id, shard, epoch, deadline, operation }));
+        host.push_input(Input::Request(Request { id, shard, epoch, deadline, operation }));
         self.answers.insert(id, None);
         id
     }
@@ -227,7 +227,7 @@ impl Cluster {
             if !self.held.contains(&(from, to)) {
                 has_moved = true;
                 let messages = self.in_flight.remove(&(from, to)).unwrap_or_default();
-                self.arrive(from, to, messages);
+                self.deliver(from, to, messages);
             }
         }
 
@@ -249,16 +249,16 @@ impl Cluster {
         has_moved
     }
 
-    fn arrive(&mut self, from: NodeId, to: NodeId, messages: Vec<PeerMessage>) {
+    fn deliver(&mut self, from: NodeId, to: NodeId, messages: Vec<PeerMessage>) {
         let is_cut = self.cut.contains(&(from, to));
         if is_cut || self.host(to).process.is_none() {
             if !is_cut {
-                self.host(from).give(Input::Undelivered { to, shard: None });
+                self.host(from).push_input(Input::Undelivered { to, shard: None });
             }
             return;
         }
         for message in messages {
-            self.host(to).give(Input::Peer { from, message });
+            self.host(to).push_input(Input::Peer { from, message });
         }
     }
 
@@ -268,7 +268,7 @@ impl Cluster {
             Ok(None) => return false,
             Ok(Some(batch)) => {
                 if let Some(block) = self.formatter.block(node, &batch) {
-                    self.tell(node, format!("syncs {block}"));
+                    self.add_trace(node, format!("syncs {block}"));
                 }
             }
             Err(reason) => self.fail(node, &reason),
@@ -284,7 +284,7 @@ impl Cluster {
         match self.host(node).step() {
             Ok(events) => {
                 for event in events.iter().filter_map(|event| self.formatter.event(event)).collect::<Vec<_>>() {
-                    self.tell(node, event);
+                    self.add_trace(node, event);
                 }
             }
             Err(reason) => self.fail(node, &reason),
@@ -293,12 +293,12 @@ impl Cluster {
     }
 
     fn fail(&mut self, node: NodeId, reason: &str) {
-        self.tell(node, format!("stops: {reason}"));
+        self.add_trace(node, format!("stops: {reason}"));
         self.host(node).process = None;
     }
 
     /// Drops the messages that a link holds, and returns their number.
-    pub fn lose(&mut self, link: (NodeId, NodeId)) -> usize {
+    pub fn drop_held_messages(&mut self, link: (NodeId, NodeId)) -> usize {
         self.in_flight.remove(&link).map_or(0, |messages| messages.len())
     }
 
@@ -315,11 +315,11 @@ impl Cluster {
         let applied = self.hosts.get_mut(&node).and_then(|host| host.process.as_mut());
         for entry in applied.map(|process| process.node.take_applied()).unwrap_or_default() {
             if let Some(words) = self.formatter.applied(&entry) {
-                self.tell(node, words);
+                self.add_trace(node, words);
             }
         }
 
-        for output in in_order(outputs) {
+        for output in sort_by_receiver(outputs) {
             match output {
                 Output::Send { to, message } => self.send(node, to, message),
                 Output::LogBatch(batch) => {
@@ -328,7 +328,7 @@ impl Cluster {
                 }
                 Output::Checkpoint(job) => {
                     if let Some(words) = self.formatter.job(&job) {
-                        self.tell(node, words);
+                        self.add_trace(node, words);
                     }
                     self.host(node).process.as_mut().expect("it just took a turn").submit(*job);
                 }
@@ -347,7 +347,7 @@ impl Cluster {
 
     fn notice(&mut self, node: NodeId, notice: &Notice) {
         if let Some(words) = self.formatter.notice(notice) {
-            self.tell(node, words);
+            self.add_trace(node, words);
         }
     }
 
@@ -363,7 +363,7 @@ impl Cluster {
         self.in_flight.entry((from, to)).or_default().push(message);
     }
 
-    fn tell(&mut self, node: NodeId, what: impl AsRef<str>) {
+    fn add_trace(&mut self, node: NodeId, what: impl AsRef<str>) {
         self.trace.push(format!("n{node} {}", what.as_ref()));
     }
 
@@ -384,7 +384,7 @@ impl Cluster {
 
 /// Raft sends messages in the order of an internal map. To make the trace stable, messages that are sent together are
 /// sorted by the receiving node.
-fn in_order(mut outputs: Vec<Output>) -> Vec<Output> {
+fn sort_by_receiver(mut outputs: Vec<Output>) -> Vec<Output> {
     let to = |output: &Output| match output {
         Output::Send { to, .. } => Some(*to),
         _ => None,

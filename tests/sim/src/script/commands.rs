@@ -65,7 +65,7 @@ use super::{
 /// How long a request waits by default, in milliseconds.
 const DEADLINE_MILLIS: u64 = 5_000;
 
-/// The number of sessions that [`crowd`] opens in one turn.
+/// The number of sessions that [`open_sessions`] opens in one turn.
 const OPENED_AT_ONCE: u64 = 1_024;
 
 /// A script that is being run.
@@ -108,7 +108,7 @@ impl Script {
                 (Some(&"founders"), _) => self.bootstrap = Some(BootstrapCluster::new(number(&words, 1)?)),
                 (_, Some(founders)) => founders.command(&words)?,
                 (Some(&"cluster"), _) => self.begin(&words)?,
-                _ => command_of(self.cluster()?, &words)?,
+                _ => run_command(self.cluster()?, &words)?,
             }
         }
 
@@ -175,7 +175,7 @@ fn set(settings: &mut Settings, name: &str, value: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// If it can't be understood.
-pub fn command_of(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
+pub fn run_command(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let Some(command) = words.first() else { return Ok(()) };
     match *command {
         "put" | "del" | "get" | "open" | "wait" | "transfer" | "snapshot" | "close" | "restore" => {
@@ -183,12 +183,12 @@ pub fn command_of(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         }
         "fill" => fill(cluster, words),
         "raise" | "join" | "plan" | "stand" => change_members(cluster, words),
-        "crowd" => crowd(cluster, words),
-        "urge" => urge(cluster, words),
-        "tick" | "stall" | "crash" | "restart" | "image" | "rollback" | "free" | "leave" => happen(cluster, words),
+        "crowd" => open_sessions(cluster, words),
+        "urge" => send_timeout_now(cluster, words),
+        "tick" | "stall" | "crash" | "restart" | "image" | "rollback" | "free" | "leave" => run_event(cluster, words),
         "cut" | "heal" | "hold" | "release" | "lose" | "sync" | "work" => hold(cluster, words),
         "losetree" | "lietree" | "spoil" | "differ" => corrupt(cluster, words),
-        "files" | "status" | "heartbeats" => tell(cluster, words),
+        "files" | "status" | "heartbeats" => report(cluster, words),
         other => Err(format!("there is no command {other}")),
     }
 }
@@ -235,7 +235,7 @@ fn request(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let usual_shard = if words[0] == "snapshot" { META_SHARD } else { SHARD };
     let shard = parse("shard").transpose()?.map_or(usual_shard, ShardId);
     let millis = parse("within").transpose()?.unwrap_or(DEADLINE_MILLIS);
-    cluster.ask(node, shard, parse("epoch").transpose()?.map(Epoch), millis, operation);
+    cluster.submit(node, shard, parse("epoch").transpose()?.map(Epoch), millis, operation);
     Ok(())
 }
 
@@ -252,7 +252,7 @@ fn snapshot(cluster: &Cluster, opening: &str) -> Result<SnapshotId, String> {
 fn change_members(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let command = match words {
         ["raise"] => {
-            cluster.meet();
+            cluster.connect_all();
             return Ok(());
         }
         ["join", _] => return cluster.join(node(words, 1)?).map(drop),
@@ -275,7 +275,7 @@ fn change_members(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     };
 
     let operation = Operation::ChangeCluster(Box::new(command));
-    cluster.ask(node(words, 1)?, META_SHARD, None, DEADLINE_MILLIS, operation);
+    cluster.submit(node(words, 1)?, META_SHARD, None, DEADLINE_MILLIS, operation);
     Ok(())
 }
 
@@ -322,7 +322,7 @@ fn fill(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
         let stamp = words.get(4).map(|session| format!("{session}/{}/1", round + 1));
         let options: Vec<&str> = stamp.iter().map(String::as_str).collect();
         let write = write("put", &format!("f{}=x*{bytes}", round % 5), &options)?;
-        let id = cluster.ask(at, SHARD, None, DEADLINE_MILLIS, write);
+        let id = cluster.submit(at, SHARD, None, DEADLINE_MILLIS, write);
         cluster.settle();
         match cluster.answers.remove(&id).flatten() {
             Some(Ok(Answer::Written { .. })) => {}
@@ -339,13 +339,13 @@ fn fill(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     Ok(())
 }
 
-fn crowd(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
+fn open_sessions(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let at = node(words, 1)?;
     let count = number(words, 2)?;
     let told = cluster.trace.len();
     cluster.number_from(Some(UNNUMBERED));
     for opened in 1..=count {
-        cluster.ask(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession(UserId::NOBODY, None));
+        cluster.submit(at, SHARD, None, DEADLINE_MILLIS, Operation::OpenSession(UserId::NOBODY, None));
         if opened == count || opened.is_multiple_of(OPENED_AT_ONCE) {
             cluster.settle();
         }
@@ -357,7 +357,7 @@ fn crowd(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     if refused == 0 { Ok(()) } else { Err(format!("{refused} sessions were refused")) }
 }
 
-fn urge(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
+fn send_timeout_now(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let (from, to) = (node(words, 1)?, node(words, 2)?);
     let replica =
         |node: NodeId| cluster.formatter.replicas.iter().find(|(_, at)| **at == node).map(|(replica, _)| *replica);
@@ -367,11 +367,11 @@ fn urge(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     let message = RaftMessage { kind: RaftMessageKind::TimeoutNow, ..plain.into() };
     let message = PeerMessage::Raft { shard: SHARD, message };
     cluster.trace.extend(cluster.formatter.message(from, to, &message));
-    cluster.host(to).give(Input::Peer { from, message });
+    cluster.host(to).push_input(Input::Peer { from, message });
     Ok(())
 }
 
-fn happen(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
+fn run_event(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     if words[0] == "tick" {
         let nodes = match words.get(2) {
             Some(list) => list.split(',').map(|id| parsed(id).map(NodeId)).collect::<Result<Vec<_>, _>>()?,
@@ -394,8 +394,8 @@ fn happen(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
             cluster.host(node).disk = cluster.host(node).image.take().ok_or("the node has no image")?;
             cluster.crash(node);
         }
-        "free" => cluster.host(node).give(Input::DiskFree { bytes: number(words, 2)? }),
-        _ => cluster.host(node).give(Input::PrepareToStop),
+        "free" => cluster.host(node).push_input(Input::DiskFree { bytes: number(words, 2)? }),
+        _ => cluster.host(node).push_input(Input::PrepareToStop),
     }
     Ok(())
 }
@@ -423,7 +423,7 @@ fn hold(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
                     "hold" => drop(cluster.held.insert(link)),
                     "release" => drop(cluster.held.remove(&link)),
                     _ => {
-                        let count = cluster.lose(link);
+                        let count = cluster.drop_held_messages(link);
                         cluster.trace.push(format!("{count} messages from n{} to n{} are lost", link.0, link.1));
                     }
                 }
@@ -463,7 +463,7 @@ fn corrupt(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     match words[0] {
         "losetree" => host.store.lose(),
         "differ" => {
-            if !host.differ(SHARD) {
+            if !host.diverge_state(SHARD) {
                 return Err(format!("node {node} has no proven state"));
             }
         }
@@ -490,7 +490,7 @@ fn directory(cluster: &Cluster, node: NodeId) -> Result<String, String> {
     replica.map(|(replica, _)| format!("files/r{replica}/")).ok_or_else(|| format!("node {node} has no replica"))
 }
 
-fn tell(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
+fn report(cluster: &mut Cluster, words: &[&str]) -> Result<(), String> {
     match words {
         ["heartbeats"] => cluster.formatter.heartbeats = true,
         ["files", _] => {

@@ -446,11 +446,11 @@ fn span(entries: &[LogEntry]) -> Option<String> {
 }
 
 fn name<T: PartialEq>(letter: char, known: &mut Vec<T>, what: T) -> String {
-    format!("{letter}{}", place_of(known, what) + 1)
+    format!("{letter}{}", intern(known, what) + 1)
 }
 
 /// The place of an item among the known ones, to which it is added if it is new.
-pub(super) fn place_of<T: PartialEq>(known: &mut Vec<T>, what: T) -> usize {
+pub(super) fn intern<T: PartialEq>(known: &mut Vec<T>, what: T) -> usize {
     known.iter().position(|known| *known == what).unwrap_or_else(|| {
         known.push(what);
         known.len() - 1

@@ -138,12 +138,12 @@ impl Host {
     }
 
     /// Alters a replica's state without a log entry; returns false if there is none.
-    pub fn differ(&mut self, shard: ShardId) -> bool {
+    pub fn diverge_state(&mut self, shard: ShardId) -> bool {
         self.process.as_mut().is_some_and(|process| process.node.corrupt_state(shard, 0))
     }
 
     /// Gives the next turn an input, if the process runs.
-    pub fn give(&mut self, input: Input) {
+    pub fn push_input(&mut self, input: Input) {
         if let Some(process) = &mut self.process {
             process.inbox.push(input);
         }
@@ -152,7 +152,7 @@ impl Host {
     /// Advances the clock by a tick.
     pub fn tick(&mut self) {
         self.micros += self.settings.tick_micros;
-        self.give(Input::Tick);
+        self.push_input(Input::Tick);
     }
 
     /// Lets time pass without a tick, as in a stall.

@@ -39,7 +39,7 @@ pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> b
     loop {
         let before = search.best.report.plan.to_text();
         search.shorten();
-        search.leave_kinds_out();
+        search.drop_fault_kinds();
         search.make_smaller();
         search.shorten();
 
@@ -49,11 +49,11 @@ pub fn shrink(report: Report, history: History, may_go_on: &mut dyn FnMut() -> b
         let losses = plan.losses.kept.clone();
         let unaware = plan.unaware.kept.clone();
         let operations = plan.members.kept.clone();
-        search.leave_some_out("faults_kept", faults, |counts| counts.faults.iter().sum());
-        search.leave_some_out("divergences.kept", divergences, |counts| counts.divergences_drawn);
-        search.leave_some_out("losses.kept", losses, |counts| counts.losses_drawn);
-        search.leave_some_out("unaware.kept", unaware, |counts| counts.unaware_drawn);
-        search.leave_some_out("members.kept", operations, |counts| counts.operations_drawn);
+        search.drop_single_faults("faults_kept", faults, |counts| counts.faults.iter().sum());
+        search.drop_single_faults("divergences.kept", divergences, |counts| counts.divergences_drawn);
+        search.drop_single_faults("losses.kept", losses, |counts| counts.losses_drawn);
+        search.drop_single_faults("unaware.kept", unaware, |counts| counts.unaware_drawn);
+        search.drop_single_faults("members.kept", operations, |counts| counts.operations_drawn);
 
         if search.best.report.plan.to_text() == before {
             return search.best;
@@ -108,7 +108,7 @@ struct Search<'a> {
 impl Search<'_> {
     /// Runs the best plan with changes. If the same property fails, the changed plan becomes the best; returns whether
     /// it did.
-    fn holds_not_with(&mut self, settings: &[String]) -> bool {
+    fn still_fails_with(&mut self, settings: &[String]) -> bool {
         let mut plan = self.best.report.plan.clone();
         for setting in settings {
             plan.set(setting).expect("the names of choices are right here");
@@ -130,14 +130,14 @@ impl Search<'_> {
     fn shorten(&mut self) {
         let failed_at = self.best.report.failure.as_ref().map_or(0, |failure| failure.at.micros);
         if failed_at < self.best.report.plan.faults_micros {
-            self.holds_not_with(&[format!("faults_micros={}", failed_at + 1)]);
+            self.still_fails_with(&[format!("faults_micros={}", failed_at + 1)]);
         }
         while self.best.report.plan.faults_micros > 1_000_000
-            && self.holds_not_with(&[format!("faults_micros={}", self.best.report.plan.faults_micros / 2)])
+            && self.still_fails_with(&[format!("faults_micros={}", self.best.report.plan.faults_micros / 2)])
         {}
     }
 
-    fn leave_kinds_out(&mut self) {
+    fn drop_fault_kinds(&mut self) {
         let kinds = |plan: &Plan| -> Vec<String> {
             let text = plan.to_text();
             let kinds = text.lines().filter_map(|line| line.split_once(" = "));
@@ -174,7 +174,7 @@ impl Search<'_> {
             let all = kinds(&self.best.report.plan);
             let piece = all.len().div_ceil(pieces).max(1);
             for some in all.chunks(piece) {
-                self.holds_not_with(some);
+                self.still_fails_with(some);
             }
             if piece == 1 {
                 return;
@@ -196,7 +196,7 @@ impl Search<'_> {
                 if *name == "nodes" && self.best.report.plan.replication > *value {
                     settings.push(format!("replication={value}"));
                 }
-                if self.holds_not_with(&settings) {
+                if self.still_fails_with(&settings) {
                     break;
                 }
             }
@@ -205,7 +205,7 @@ impl Search<'_> {
 
     /// Leaves out single faults by their numbers, beginning with the last, since the faults before a removed one stay
     /// the same.
-    fn leave_some_out(&mut self, name: &str, kept: FaultSelection, drawn: fn(&Counts) -> u64) {
+    fn drop_single_faults(&mut self, name: &str, kept: FaultSelection, drawn: fn(&Counts) -> u64) {
         let mut kept: Vec<u64> = match kept {
             FaultSelection::All => (1..=drawn(&self.best.report.counts)).collect(),
             FaultSelection::Only(numbers) => numbers,
@@ -218,7 +218,7 @@ impl Search<'_> {
                 let left: Vec<u64> = kept[..start].iter().chain(&kept[end..]).copied().collect();
                 let numbers: Vec<_> = left.iter().map(u64::to_string).collect();
                 let numbers = if left.is_empty() { "none".to_owned() } else { numbers.join(",") };
-                if self.holds_not_with(&[format!("{name}={numbers}")]) {
+                if self.still_fails_with(&[format!("{name}={numbers}")]) {
                     kept = left;
                 }
                 end = start;

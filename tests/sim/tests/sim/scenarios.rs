@@ -140,8 +140,8 @@ fn topics_under_faults_keep_their_promises() {
 fn a_sample_of_networks_is_safe_and_as_live_as_is_owed() {
     let all = digraphs::all();
     for number in (0..all.len()).step_by(343).chain([all.len() - 1]) {
-        let borne = every_network::bear(number, all[number], Trace::new(None));
-        if let Some(what) = borne.broken() {
+        let borne = every_network::run_network(number, all[number], Trace::new(None));
+        if let Some(what) = borne.violation() {
             panic!("network {number} ({}): {what}", borne.network);
         }
     }
@@ -151,5 +151,5 @@ fn a_sample_of_networks_is_safe_and_as_live_as_is_owed() {
 #[ignore = "slow"]
 fn ten_times_the_load_costs_neither_goodput_nor_elections() {
     let figures = overload::measure_briefly(1);
-    assert_eq!(figures.broken(), Vec::<String>::new(), "{figures:#?}");
+    assert_eq!(figures.violations(), Vec::<String>::new(), "{figures:#?}");
 }

@@ -21,7 +21,7 @@ const LINES_SHOWN_MAX: usize = 5;
 
 /// Brings the cluster back, checks that it serves, reads every key, and keeps the nodes' metrics.
 pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), String> {
-    watch::look_for_the_dead(world);
+    watch::handle_unexpected_exits(world);
     for node in world.nodes() {
         let is_down = world.cluster.borrow().process(node).is_none() && !world.out.borrow().contains(&node);
         if is_down {
@@ -33,10 +33,13 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     let has_failed = [Kind::Violation, Kind::Slow].into_iter().any(|kind| world.outcome.borrow().count(kind) > 0);
     let can_settle = world.out.borrow().is_empty() && !has_failed;
     if can_settle && let Err(why) = changes::settle(world).await {
-        world.late(why);
+        world.record_missed_deadline(why);
     }
-    if let Err(lacks) = world.wait_whole(HEALTHY_TIMEOUT).await {
-        world.late(format!("not whole {} s after all faults were undone: {lacks}", HEALTHY_TIMEOUT.as_secs()));
+    if let Err(lacks) = world.wait_healthy(HEALTHY_TIMEOUT).await {
+        world.record_missed_deadline(format!(
+            "not whole {} s after all faults were undone: {lacks}",
+            HEALTHY_TIMEOUT.as_secs()
+        ));
     }
 
     let shards = world.arcs.borrow().shards();
@@ -44,8 +47,10 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
     for (shard, took) in shards.iter().zip(probes) {
         match took {
             Some(took) if took <= WRITE_TIMEOUT => {}
-            Some(took) => world.late(format!("a write to shard {shard} took {took:?} after all was whole")),
-            None => world.late(format!("shard {shard} took no write after all was whole")),
+            Some(took) => {
+                world.record_missed_deadline(format!("a write to shard {shard} took {took:?} after all was whole"))
+            }
+            None => world.record_missed_deadline(format!("shard {shard} took no write after all was whole")),
         }
     }
 
@@ -58,12 +63,16 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
         }
         // A new client, so that the result does not depend on what the others have cached.
         let client = builder.connect().await.unwrap_or_else(|error| {
-            world.late(format!("no client could connect in the end: {error}"));
+            world.record_missed_deadline(format!("no client could connect in the end: {error}"));
             world.client.clone()
         });
         let (keys, unread) = load.final_reads(client).await;
         if !unread.is_empty() {
-            world.late(format!("{} of {keys} keys could not be read in the end, first {}", unread.len(), unread[0]));
+            world.record_missed_deadline(format!(
+                "{} of {keys} keys could not be read in the end, first {}",
+                unread.len(),
+                unread[0]
+            ));
         }
     }
 
@@ -74,7 +83,7 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
             finding.add_to(&mut world.outcome.borrow_mut());
             // The cluster is whole, so it had to answer the final read.
             if let Some(why) = finding.unread() {
-                world.late(why);
+                world.record_missed_deadline(why);
             }
         }
         *world.findings.borrow_mut() = findings;
@@ -82,11 +91,11 @@ pub(crate) async fn heal(world: &World, builder: ClientBuilder) -> Result<(), St
 
     // The judges have to know of a split that the cluster made by itself meanwhile.
     world.status().await?;
-    keep_metrics(world).await;
+    save_metrics(world).await;
     Ok(())
 }
 
-async fn keep_metrics(world: &World) {
+async fn save_metrics(world: &World) {
     let access = world.cluster.borrow().access.clone();
     for node in world.nodes() {
         let (address, directory) = {
@@ -101,7 +110,7 @@ async fn keep_metrics(world: &World) {
 }
 
 /// A panic that was caught took a replica out of service or stopped the node: either is a bug.
-pub(super) fn look_for_panics(world: &World) {
+pub(super) fn check_for_panics(world: &World) {
     for node in world.cluster.borrow().machines() {
         let text = fs::read(world.cluster.borrow().log_file(node)).unwrap_or_default();
         let text = String::from_utf8_lossy(&text);

@@ -76,9 +76,10 @@ pub(crate) fn main(options: &Options) -> ExitCode {
 fn list(options: &Options) {
     let namespaces = options.namespaces();
     for nemesis in Nemesis::all() {
-        let lacks =
-            options.lacks(nemesis, namespaces.is_ok()).map_or(String::new(), |lacks| format!(" [not here: {lacks}]"));
-        println!("{:<11} {}{lacks}", nemesis.name(), nemesis.about());
+        let lacks = options
+            .unavailable_reason(nemesis, namespaces.is_ok())
+            .map_or(String::new(), |lacks| format!(" [not here: {lacks}]"));
+        println!("{:<11} {}{lacks}", nemesis.name(), nemesis.description());
     }
     match namespaces {
         Ok(()) => println!("each node gets a network namespace"),

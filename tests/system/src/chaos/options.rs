@@ -180,24 +180,26 @@ impl Options {
             return Err("asked for by --loopback".to_owned());
         }
         let named: Vec<_> = self.names().into_iter().filter_map(Nemesis::named).collect();
-        if Self::need(&named, Requirement::ClientProxies) {
+        if Self::any_requires(&named, Requirement::ClientProxies) {
             return Err("clients reach the nodes through proxies".to_owned());
         }
         if !tools::is_root() {
             return Err("namespaces need root".to_owned());
         }
         [Tool::Ip, Tool::Nsenter, Tool::Iptables].into_iter().find_map(Tool::missing).map_or(Ok(()), Err)?;
-        Namespaces::possible()
+        Namespaces::check_available()
     }
 
     /// The reason why a nemesis can't run here and with these options, if there is one.
-    pub(crate) fn lacks(&self, nemesis: Nemesis, namespaces: bool) -> Option<String> {
+    pub(crate) fn unavailable_reason(&self, nemesis: Nemesis, namespaces: bool) -> Option<String> {
         if nemesis == Nemesis::Stall && self.secure {
             return Some("with --secure, nodes forward calls to the peer ports, past its proxies".to_owned());
         }
 
-        let lacks_older = nemesis.needs().contains(&Requirement::Older) && self.older.is_none();
-        nemesis.lacks(namespaces).or_else(|| lacks_older.then(|| "it needs an older server, see --older".to_owned()))
+        let lacks_older = nemesis.requirements().contains(&Requirement::Older) && self.older.is_none();
+        nemesis
+            .unavailable_reason(namespaces)
+            .or_else(|| lacks_older.then(|| "it needs an older server, see --older".to_owned()))
     }
 
     /// The nemeses that were asked for. With `all`, also the reasons for those that can't run here.
@@ -207,7 +209,7 @@ impl Options {
         for name in self.names() {
             if name == "all" {
                 for nemesis in Nemesis::OF_CLUSTER {
-                    match self.lacks(nemesis, namespaces) {
+                    match self.unavailable_reason(nemesis, namespaces) {
                         None => chosen.push(nemesis),
                         Some(lacks) => lacking.push(format!("{nemesis} is left out: {lacks}")),
                     }
@@ -216,23 +218,23 @@ impl Options {
             }
 
             let nemesis = Nemesis::named(name).ok_or_else(|| format!("there is no nemesis {name}; see --list"))?;
-            if let Some(lacks) = self.lacks(nemesis, namespaces) {
+            if let Some(lacks) = self.unavailable_reason(nemesis, namespaces) {
                 return Err(format!("{nemesis}: {lacks}"));
             }
-            if nemesis.needs().contains(&Requirement::Command) && self.command.is_empty() {
+            if nemesis.requirements().contains(&Requirement::Command) && self.command.is_empty() {
                 return Err(format!("{nemesis}: it needs your command, after --"));
             }
             chosen.push(nemesis);
         }
 
         // Nodes that join are known under one address everywhere, and proxies give each link one of its own.
-        let has_proxies =
-            Self::need(&chosen, Requirement::Proxies) || (!namespaces && Self::need(&chosen, Requirement::Links));
-        if has_proxies && Self::need(&chosen, Requirement::Direct) {
+        let has_proxies = Self::any_requires(&chosen, Requirement::Proxies)
+            || (!namespaces && Self::any_requires(&chosen, Requirement::Links));
+        if has_proxies && Self::any_requires(&chosen, Requirement::Direct) {
             if !self.names().contains(&"all") {
                 return Err("join and replace can't go with slow and cut, nor with partitions on loopback".to_owned());
             }
-            chosen.retain(|nemesis| !nemesis.needs().contains(&Requirement::Direct));
+            chosen.retain(|nemesis| !nemesis.requirements().contains(&Requirement::Direct));
             lacking.push("join and replace are left out: proxies are between the nodes".to_owned());
         }
 
@@ -240,19 +242,19 @@ impl Options {
     }
 
     /// The further flags of the servers, with those that nemeses need.
-    pub(crate) fn flags_of_servers(&self, nemeses: &[Nemesis]) -> Vec<String> {
+    pub(crate) fn all_server_flags(&self, nemeses: &[Nemesis]) -> Vec<String> {
         let mut flags: Vec<_> = self.server_flags.split_whitespace().map(str::to_owned).collect();
         let is_set = flags.iter().any(|flag| flag.starts_with("--checkpoint-ticks"));
         // Checkpoints would save the writes that lying syncs are meant to lose.
-        if Self::need(nemeses, Requirement::Checkpoints) && !is_set && !self.lying_syncs {
+        if Self::any_requires(nemeses, Requirement::Checkpoints) && !is_set && !self.lying_syncs {
             flags.push("--checkpoint-ticks=20".to_owned());
         }
         flags
     }
 
     /// Whether any of these nemeses has this requirement.
-    pub(crate) fn need(nemeses: &[Nemesis], need: Requirement) -> bool {
-        nemeses.iter().any(|nemesis| nemesis.needs().contains(&need))
+    pub(crate) fn any_requires(nemeses: &[Nemesis], need: Requirement) -> bool {
+        nemeses.iter().any(|nemesis| nemesis.requirements().contains(&need))
     }
 
     /// The workloads of the clients.

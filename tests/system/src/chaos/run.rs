@@ -106,7 +106,7 @@ async fn until_interrupted(
     if let Some(world) = world.get() {
         world.is_interrupted.set(true);
         // Once the faults have stopped by themselves, only checks are left, and those need the nodes.
-        if !world.stops.replace(true) || world.faults_now() > 0 {
+        if !world.stops.replace(true) || world.active_faults() > 0 {
             let _cut_short = timeout(UNDO_TIMEOUT, running).await;
         }
     }
@@ -180,15 +180,15 @@ async fn run_in(
         spares: spares(nemeses),
         shards: options.shards,
         namespaces: namespaces.is_ok(),
-        proxies: Options::need(nemeses, Requirement::Proxies)
-            || (namespaces.is_err() && !Options::need(nemeses, Requirement::Direct)),
-        client_proxies: Options::need(nemeses, Requirement::ClientProxies),
+        proxies: Options::any_requires(nemeses, Requirement::Proxies)
+            || (namespaces.is_err() && !Options::any_requires(nemeses, Requirement::Direct)),
+        client_proxies: Options::any_requires(nemeses, Requirement::ClientProxies),
         http_data: !options.command.is_empty(),
-        disks: Options::need(nemeses, Requirement::Disks),
-        clocks: Options::need(nemeses, Requirement::Clocks),
+        disks: Options::any_requires(nemeses, Requirement::Disks),
+        clocks: Options::any_requires(nemeses, Requirement::Clocks),
         lies: options.lying_syncs,
         secure: options.secure,
-        flags: options.flags_of_servers(nemeses),
+        flags: options.all_server_flags(nemeses),
     };
     describe(options, nemeses, &setup, namespaces.as_ref().err());
 
@@ -196,7 +196,7 @@ async fn run_in(
     for node in cluster.numbers() {
         cluster.spawn(node)?;
     }
-    cluster.wait_whole().await?;
+    cluster.wait_healthy().await?;
 
     let endpoints = cluster.endpoints();
     let deadline = if options.patient { PATIENT_DEADLINE } else { DEADLINE };
@@ -209,7 +209,7 @@ async fn run_in(
     let about = about(options, nemeses, &workloads, namespaces.is_ok());
     let recorder = Recorder::start(&path, &about).map_err(|error| format!("{}: {error}", path.display()))?;
     let world = shared.get_or_init(|| World::new(cluster, links, recorder, client));
-    world.wait_whole(START_TIMEOUT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
+    world.wait_healthy(START_TIMEOUT).await.map_err(|lacks| format!("the cluster did not become whole: {lacks}"))?;
 
     let url = access.url(&endpoints);
     let token = access.add_users(&endpoints).await.map_err(|error| format!("users can't be added: {error}"))?;
@@ -248,7 +248,7 @@ async fn run_in(
     *world.data.borrow_mut() = data;
     *world.load.borrow_mut() = Some(Load::start(&clients, &world.recorder, &shape));
 
-    let contacts = contacts(&world.cluster.borrow(), token);
+    let contacts = connection_info(&world.cluster.borrow(), token);
     let under_faults = async {
         sleep(CALM).await;
         let application = world.application.get_or_init(|| Application::new(options, directory, contacts));
@@ -262,8 +262,8 @@ async fn run_in(
     if world.is_interrupted.get() {
         return Ok(());
     }
-    if let Err(why) = injected.and_then(|()| made_every_fault(options, nemeses, world)) {
-        world.found(Kind::Incomplete, why);
+    if let Err(why) = injected.and_then(|()| check_all_faults_injected(options, nemeses, world)) {
+        world.record_problem(Kind::Incomplete, why);
     }
 
     end::heal(world, builder).await?;
@@ -271,18 +271,18 @@ async fn run_in(
         // A nemesis that waits for a whole cluster may strike after the command has ended.
         let has_met_fault = world.first_fault_micros.get().is_some_and(|first| first < ended_micros);
         match application.verify().await {
-            Err(how) => world.found(Kind::Application, how),
+            Err(how) => world.record_problem(Kind::Application, how),
             Ok(()) if has_met_fault || options.command.is_empty() => {}
             Ok(()) => {
                 let why = "the command succeeded, but met no fault; add --min-faults, which repeats it";
-                world.found(Kind::NotTested, why.to_owned());
+                world.record_problem(Kind::NotTested, why.to_owned());
             }
         }
     }
     Ok(())
 }
 
-fn contacts(cluster: &Cluster, token: Option<String>) -> ConnectionInfo {
+fn connection_info(cluster: &Cluster, token: Option<String>) -> ConnectionInfo {
     let scheme = if cluster.setup().secure { "https" } else { "http" };
     let http = cluster.for_command(|addresses| addresses.http).into_iter().take(cluster.setup().nodes);
     ConnectionInfo {
@@ -293,7 +293,7 @@ fn contacts(cluster: &Cluster, token: Option<String>) -> ConnectionInfo {
 }
 
 /// Checks that every nemesis made its fault. Otherwise the run proves nothing about it.
-fn made_every_fault(options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
+fn check_all_faults_injected(options: &Options, nemeses: &[Nemesis], world: &World) -> Result<(), String> {
     let faults = world.faults.borrow();
     let idle = nemeses.iter().filter(|nemesis| !faults.contains_key(nemesis.name()));
     let idle: Vec<_> = idle.map(|nemesis| nemesis.name()).collect();
@@ -336,10 +336,10 @@ async fn run_application(world: &World, options: &Options, application: &Applica
     }
 
     match &outcome {
-        Err(how) => world.found(Kind::Application, how.clone()),
+        Err(how) => world.record_problem(Kind::Application, how.clone()),
         Ok(()) if lacks_faults() => {
             let made = world.faults_made();
-            world.found(
+            world.record_problem(
                 Kind::Incomplete,
                 format!("the command met only {made} faults; raise --secs, or lower --every-ms"),
             );

@@ -44,20 +44,20 @@ impl Report {
         let mut report = Self::default();
         let is_complete = ran.is_ok();
         if let Some(world) = world {
-            end::look_for_panics(world);
+            end::check_for_panics(world);
             report.outcome = world.outcome.take();
 
             let mut judged = report.judge(options, world, is_complete);
             if is_complete {
                 judged = judged.and_then(|()| report.close(options, nemeses, world));
             }
-            report.needs(judged);
+            report.record_step(judged);
         }
-        report.needs(ran);
+        report.record_step(ran);
         report
     }
 
-    fn needs(&mut self, step: Result<(), String>) {
+    fn record_step(&mut self, step: Result<(), String>) {
         if let Err(why) = step {
             self.outcome.add(Kind::Incomplete, why);
         }
@@ -72,7 +72,7 @@ impl Report {
         // ended early may not have learned of the last split.
         self.judged = if is_complete {
             let index = Index::with_shards(&self.run.history, |key| world.arcs.borrow().shard_of(key.as_str()));
-            checkers::judge_by(&self.run, &index)
+            checkers::judge_with_index(&self.run, &index)
         } else {
             checkers::judge(&self.run)
         };
@@ -80,7 +80,7 @@ impl Report {
 
         if options.patient
             && !world.is_interrupted.get()
-            && let Some(why) = waits::impatient(self.run.history.operations(), PATIENT_DEADLINE)
+            && let Some(why) = waits::find_early_failures(self.run.history.operations(), PATIENT_DEADLINE)
         {
             self.outcome.add(Kind::Violation, why);
         }
@@ -95,7 +95,7 @@ impl Report {
             self.campaign = Some(campaign::sum(path)?);
         }
 
-        match options.workloads()?.into_iter().find(|workload| !is_heard(*workload, &self.run)) {
+        match options.workloads()?.into_iter().find(|workload| !has_acknowledged_write(*workload, &self.run)) {
             Some(workload) => Err(format!("nothing of the workload {workload} was done: the run says nothing of it")),
             None => Ok(()),
         }
@@ -212,7 +212,7 @@ fn answers(run: &Run) -> BTreeMap<String, u64> {
 }
 
 /// Whether any write of a workload was acknowledged.
-fn is_heard(workload: Workload, run: &Run) -> bool {
+fn has_acknowledged_write(workload: Workload, run: &Run) -> bool {
     if workload == Workload::Transactions {
         let committed = run.transactions.iter().filter(|transaction| transaction.end() == End::Ok);
         return committed.flat_map(|transaction| &transaction.steps).any(|step| matches!(step, Step::Append(..)));

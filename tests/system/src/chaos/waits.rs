@@ -46,7 +46,7 @@ impl fmt::Display for LongestWaits {
 }
 
 /// Counts the calls that failed before their deadline, or for another reason than time, and shows the first.
-pub(crate) fn impatient(operations: &[Operation], time: Duration) -> Option<String> {
+pub(crate) fn find_early_failures(operations: &[Operation], time: Duration) -> Option<String> {
     let failed: Vec<_> = operations.iter().filter(|operation| has_failed_early(operation, time)).collect();
     failed.first().map(|first| format!("{} calls failed though they had {time:?}, first {first}", failed.len()))
 }
@@ -83,15 +83,18 @@ mod tests {
     fn only_time_may_end_a_patient_call() {
         let ten = Duration::from_secs(10);
         let told = |answer: &str| {
-            impatient(&operations(&format!("0 c1 1@0 get mix/0/1 linearizable => {answer}\n")), ten).is_some()
+            find_early_failures(&operations(&format!("0 c1 1@0 get mix/0/1 linearizable => {answer}\n")), ten).is_some()
         };
         assert!(!told("2@9500000 failed Timeout NotApplied"));
         assert!(told("2@5000000 failed Timeout NotApplied"));
         assert!(told("2@9500000 failed Overloaded NotApplied"));
         assert!(!told("2@5000000 failed Conflict NotApplied current:1"));
         assert!(
-            impatient(&operations("0 c1 1@0 get sessions/0/1 linearizable => 2@50 failed Timeout NotApplied\n"), ten)
-                .is_none()
+            find_early_failures(
+                &operations("0 c1 1@0 get sessions/0/1 linearizable => 2@50 failed Timeout NotApplied\n"),
+                ten
+            )
+            .is_none()
         );
     }
 

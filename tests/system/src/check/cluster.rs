@@ -16,7 +16,7 @@ use kv_judge::{
 use tokio::time::sleep;
 
 use crate::{
-    check::{Arguments, faults::Faults, say, target},
+    check::{Arguments, faults::Faults, print_progress, target},
     harness::Interrupts,
     workloads::{
         Load, LoadConfig, Workload,
@@ -86,7 +86,7 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
 
     let suffix = format!(".kv-test-{:016x}", fastrand::u64(..));
     let size = format!("{}, {}", counted(nodes.len(), "node"), counted(shards, "shard"));
-    say(&format!("check: {size}; the keys of this run end with {suffix}"));
+    print_progress(&format!("check: {size}; the keys of this run end with {suffix}"));
     for workload in &shape.workloads {
         // Without this, a user who may only read would pass.
         let tried = steady.delete(format!("{workload}/0/0{suffix}")).await;
@@ -113,7 +113,7 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
     }
     let chosen = WorkloadSelection { data: arguments.data, topics: arguments.topics, ..WorkloadSelection::default() };
     let data = DataLoad::start(&clients, chosen, shape.seed).await?;
-    say(&format!("check: {TASKS} tasks for {secs} s"));
+    print_progress(&format!("check: {TASKS} tasks for {secs} s"));
     let mut interrupts = Interrupts::catch()?;
     let load = Load::start_with_suffix(&clients, &recorder, shape, &suffix);
     let faults = Faults::start(arguments.fault.clone(), Duration::from_secs(arguments.fault_secs), recorder.clone());
@@ -130,7 +130,7 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
     }
     // A fault may still be active, and the user must not learn that only after the final reads have timed out.
     if let Some(why) = &cut_short {
-        say(&format!("check: cleaning up early: {why}"));
+        print_progress(&format!("check: cleaning up early: {why}"));
     }
 
     let finished = tokio::select! {
@@ -147,23 +147,23 @@ async fn run(arguments: &Arguments, shape: &LoadConfig) -> Result<LiveRunResult,
 async fn finish(mut load: Load, data: Option<DataLoad>, steady: &Client) -> Result<LiveRunResult, String> {
     load.stop().await?;
     let (read, unread) = load.final_reads(steady.clone()).await;
-    say(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
+    print_progress(&format!("check: {read} keys read in the end, {} of them not answered", unread.len()));
     if let Some(count) = load.snapshots() {
-        say(&format!("check: {count} snapshots among the transactions"));
+        print_progress(&format!("check: {count} snapshots among the transactions"));
     }
 
     let mut findings = Vec::new();
     if let Some(mut data) = data {
-        say("check: waiting for watchers to catch up and for keys to expire");
+        print_progress("check: waiting for watchers to catch up and for keys to expire");
         findings = data.finish().await?;
         if let Err(fault) = data.clear(steady).await {
-            say(&format!("check: {fault}"));
+            print_progress(&format!("check: {fault}"));
         }
     }
 
     // The history is complete. Keys that can't be deleted only take up disk space.
     if let Err(fault) = load.clear(steady).await {
-        say(&format!("check: some keys of this run stay: {fault}"));
+        print_progress(&format!("check: some keys of this run stay: {fault}"));
     }
     let cut_short = unread.first().map(|key| format!("{key} could not be read in the end; is the cluster back?"));
     Ok(LiveRunResult { findings, cut_short: Vec::from_iter(cut_short) })

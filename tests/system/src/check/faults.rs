@@ -17,7 +17,7 @@ use kv_judge::history::{
 };
 use rustix::process::{Pid, Signal, kill_process_group};
 
-use super::say;
+use super::print_progress;
 
 /// A command that takes longer is killed, and has failed.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
@@ -67,7 +67,7 @@ impl Drop for Faults {
     fn drop(&mut self) {
         self.running = None;
         if let Err(error) = self.join() {
-            say(&format!("check: {error}"));
+            print_progress(&format!("check: {error}"));
         }
     }
 }
@@ -102,7 +102,7 @@ fn repeat(commands: &[String], time: Duration, recorder: &Recorder, stop: &Recei
 
 /// Runs a command in a shell. What it starts in the background stays, since that may be a restarted node.
 fn run(command: &str) -> Result<(), String> {
-    say(&format!("check: {command}"));
+    print_progress(&format!("check: {command}"));
     let failed = |error| format!("`{command}` can't be run: {error}");
     let mut shell =
         Command::new("sh").args(["-c", command]).stdin(Stdio::null()).process_group(0).spawn().map_err(failed)?;

@@ -129,7 +129,7 @@ pub(crate) fn main(arguments: &Arguments) -> ExitCode {
             Some(Kind::Incomplete) => 3,
         }),
         Err(fault) => {
-            say(&format!("check: {fault}"));
+            print_progress(&format!("check: {fault}"));
             ExitCode::from(3)
         }
     }
@@ -166,7 +166,7 @@ fn run(arguments: &Arguments) -> Result<Outcome, String> {
         Input::Run(run) => judge_run(&run, arguments, &mut outcome)?,
         Input::Jepsen(history) => judge_jepsen(history, arguments, &mut outcome)?,
     }
-    say(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
+    print_progress(&format!("read in {read_secs:.2} s, judged in {:.2} s", began.elapsed().as_secs_f64() - read_secs));
     Ok(outcome)
 }
 
@@ -182,7 +182,7 @@ fn record(arguments: &Arguments) -> Result<Outcome, String> {
         }
     }
     for why in ran.cut_short {
-        say(&format!("check: {why}"));
+        print_progress(&format!("check: {why}"));
         outcome.add(Kind::Incomplete, why);
     }
     outcome.problems.iter().for_each(|problem| print(&format!("{problem}\n")));
@@ -271,7 +271,7 @@ fn print(text: &str) {
 }
 
 /// Prints a remark about the work itself, apart from the verdict.
-fn say(line: &str) {
+fn print_progress(line: &str) {
     let _ = writeln!(std::io::stderr(), "{}", printable(line));
 }
 

@@ -46,10 +46,10 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
     let Context { endpoints, token } = match (context, variable("KV_CONTEXT"), variable("KV_ENDPOINTS")) {
         (Some(_), ..) if !addresses.is_empty() => return Err("give either addresses or --context".into()),
         _ if !addresses.is_empty() => Context { endpoints: address, token: None },
-        (Some(name), ..) => saved(name)?,
+        (Some(name), ..) => load_context(name)?,
         (None, Some(_), Some(_)) => return Err("both KV_CONTEXT and KV_ENDPOINTS are set; unset one of them".into()),
         (None, None, Some(endpoints)) => Context { endpoints, token: None },
-        (None, Some(name), None) => saved(&name)?,
+        (None, Some(name), None) => load_context(&name)?,
         (None, None, None) => return Err("name the cluster by its addresses, KV_ENDPOINTS or --context".into()),
     };
 
@@ -66,7 +66,7 @@ pub(super) fn builder(addresses: &[String], context: Option<&str>) -> Result<Cli
 }
 
 /// The context of this name.
-fn saved(name: &str) -> Result<Context, String> {
+fn load_context(name: &str) -> Result<Context, String> {
     let settings = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")? + "/.config"));
     let path = variable("KV_CONTEXTS").or_else(|| Some(settings? + "/kv/contexts.toml"));
     let path = path.ok_or("HOME is not set; name the file of contexts in KV_CONTEXTS")?;

@@ -98,8 +98,8 @@ impl LocalCluster {
                 cluster.spawn_with(node, Command::new(server))?;
             }
 
-            let Err(error) = cluster.wait_whole().await else { return Ok(cluster) };
-            let mut exits = (1..=nodes).filter_map(|node| cluster.has_ended(node));
+            let Err(error) = cluster.wait_healthy().await else { return Ok(cluster) };
+            let mut exits = (1..=nodes).filter_map(|node| cluster.take_exit_status(node));
             if !exits.any(|status| status.code() == Some(EXIT_ADDRESS)) {
                 return Err(error);
             }
@@ -167,7 +167,7 @@ impl LocalCluster {
     ///
     /// # Errors
     /// If a node ends, or the time runs out.
-    pub async fn wait_whole(&mut self) -> Result<(), String> {
+    pub async fn wait_healthy(&mut self) -> Result<(), String> {
         let running = self.nodes.iter().filter(|node| node.process.is_some()).count();
         let look = async || {
             // It is no use to wait for a node that has ended.
@@ -176,7 +176,7 @@ impl LocalCluster {
             }
             // On a busy machine, a TLS handshake can take more than a second.
             let status = self.client(Duration::from_secs(3)).await?.status().await;
-            what_is_missing(&status.map_err(|error| error.to_string())?, running).map_or(Ok(Ok(())), Err)
+            unhealthy_reason(&status.map_err(|error| error.to_string())?, running).map_or(Ok(Ok(())), Err)
         };
         let whole = until(HEALTHY_TIMEOUT, look).await;
         whole.map_err(|missing| format!("the cluster is not whole after {} s: {missing}", HEALTHY_TIMEOUT.as_secs()))?
@@ -221,7 +221,7 @@ impl LocalCluster {
         self.directory.join(format!("node-{node}.log"))
     }
 
-    /// The id of a node's process, from its start until it is killed or known to [have ended](Self::has_ended).
+    /// The id of a node's process, from its start until it is killed or known to [have ended](Self::take_exit_status).
     #[must_use]
     pub fn process(&self, node: usize) -> Option<u32> {
         self.nodes[node - 1].process.as_ref().map(Process::id)
@@ -235,7 +235,7 @@ impl LocalCluster {
 
     /// Whether a node has a process that is not stopped.
     #[must_use]
-    pub fn runs(&self, node: usize) -> bool {
+    pub fn is_running(&self, node: usize) -> bool {
         self.process(node).is_some() && !self.nodes[node - 1].is_stopped
     }
 
@@ -244,14 +244,15 @@ impl LocalCluster {
     /// # Errors
     /// Names a node that has ended, with the end of its log.
     pub fn check_running(&mut self) -> Result<(), String> {
-        let ended = (1..).zip(&mut self.nodes).find_map(|(node, own)| Some((node, own.process.as_mut()?.ended()?)));
+        let ended =
+            (1..).zip(&mut self.nodes).find_map(|(node, own)| Some((node, own.process.as_mut()?.exit_status()?)));
         let Some((node, status)) = ended else { return Ok(()) };
         Err(format!("node {node} ended by itself with {status}: {}", last_lines(&self.log_file(node), SHOWN_LINES)))
     }
 
     /// The status of a node that has ended by itself. The node then has no process, so this reports it once.
-    pub fn has_ended(&mut self, node: usize) -> Option<ExitStatus> {
-        let status = self.nodes[node - 1].process.as_mut()?.ended()?;
+    pub fn take_exit_status(&mut self, node: usize) -> Option<ExitStatus> {
+        let status = self.nodes[node - 1].process.as_mut()?.exit_status()?;
         self.nodes[node - 1].process = None;
         Some(status)
     }
@@ -270,7 +271,7 @@ impl LocalCluster {
     }
 
     /// Tells a node to end, as an operator does (SIGTERM).
-    pub fn tell_to_end(&mut self, node: usize) {
+    pub fn terminate(&mut self, node: usize) {
         self.signal(node, Signal::TERM);
     }
 
@@ -299,7 +300,7 @@ fn owned(words: &[&str]) -> Vec<String> {
 
 /// Says why a cluster with so many running nodes is not whole: a node is not ready, or a shard has no leader.
 #[must_use]
-pub fn what_is_missing(status: &ClusterStatus, running: usize) -> Option<String> {
+pub fn unhealthy_reason(status: &ClusterStatus, running: usize) -> Option<String> {
     let ready = status.nodes.iter().filter(|node| node.report.as_ref().is_ok_and(|report| report.ready)).count();
     if ready < running {
         return Some(format!("{ready} of {running} nodes are ready"));

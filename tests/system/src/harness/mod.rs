@@ -14,7 +14,7 @@ mod wait;
 
 pub(crate) use self::interrupts::Interrupts;
 pub use self::{
-    cluster::{Addresses, LocalCluster, what_is_missing},
+    cluster::{Addresses, LocalCluster, unhealthy_reason},
     ports::free_ports,
     process::{Process, last_lines},
     server::find_server,

@@ -43,14 +43,14 @@ impl Process {
 
     /// Sends a signal, unless the process has ended: its id may then be that of another.
     pub fn signal(&mut self, signal: Signal) {
-        if self.ended().is_none() {
+        if self.exit_status().is_none() {
             // If it ends just now, it keeps its id until it is awaited, and the signal does nothing.
             let _sent = kill_process(Pid::from_child(&self.0), signal);
         }
     }
 
     /// The exit status, if the process has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
         self.0.try_wait().ok().flatten()
     }
 
@@ -103,7 +103,7 @@ mod tests {
     fn a_process_ends_with_its_handle() {
         let mut process = Process::spawn(Command::new("sleep").arg("600")).unwrap();
         let id = process.id();
-        assert!(process.ended().is_none());
+        assert!(process.exit_status().is_none());
         assert!(usage::cpu(id).is_ok());
         drop(process);
         assert!(usage::cpu(id).is_err());

@@ -41,10 +41,10 @@ impl SyscallInjector {
 
     /// Detaches from the node, and returns how many calls of this name were tampered with.
     #[must_use]
-    pub fn end(self, call: &str) -> usize {
+    pub fn detach(self, call: &str) -> usize {
         let trace = self.trace.clone();
         drop(self);
-        tampered_in(&trace, call)
+        count_injected(&trace, call)
     }
 }
 
@@ -56,7 +56,7 @@ impl Drop for SyscallInjector {
     }
 }
 
-fn tampered_in(trace: &Path, call: &str) -> usize {
+fn count_injected(trace: &Path, call: &str) -> usize {
     // If strace could not attach there may be no file.
     let text = fs::read_to_string(trace).unwrap_or_default();
     let is_tampered = |line: &&str| line.contains(call) && MARKS.iter().any(|mark| line.contains(mark));
@@ -71,13 +71,13 @@ mod tests {
     fn only_calls_that_were_tampered_with_count() {
         let directory = tempfile::tempdir().unwrap();
         let trace = directory.path().join("trace");
-        assert_eq!(tampered_in(&trace, "fdatasync"), 0, "there is none");
+        assert_eq!(count_injected(&trace, "fdatasync"), 0, "there is none");
         let text = "7 fdatasync(9) = 0\n\
                     7 fdatasync(9) = -1 EIO (Input/output error) (INJECTED)\n\
                     8 fdatasync(9 <unfinished ...>\n\
                     7 fsync(11) = -1 EIO (Input/output error) (INJECTED)\n\
                     8 <... fdatasync resumed>) = 0 (DELAYED)\n";
         fs::write(&trace, text).unwrap();
-        assert_eq!((tampered_in(&trace, "fdatasync"), tampered_in(&trace, "sync")), (2, 3));
+        assert_eq!((count_injected(&trace, "fdatasync"), count_injected(&trace, "sync")), (2, 3));
     }
 }

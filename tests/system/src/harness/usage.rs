@@ -39,7 +39,7 @@ pub fn cpu(process: u32) -> Result<Duration, String> {
 ///
 /// # Errors
 /// If the process has ended.
-pub fn stands_still(process: u32) -> Result<bool, String> {
+pub fn is_stopped(process: u32) -> Result<bool, String> {
     let directory = format!("/proc/{process}/task");
     let threads = fs::read_dir(&directory).map_err(|error| format!("{directory}: {error}"))?;
     // A thread that ends meanwhile was not stopped.
@@ -89,15 +89,15 @@ mod tests {
             }
         };
         wait(&|| cpu(id).unwrap() > Duration::ZERO);
-        assert!(!stands_still(id).unwrap());
+        assert!(!is_stopped(id).unwrap());
         kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
-        wait(&|| stands_still(id).unwrap());
+        wait(&|| is_stopped(id).unwrap());
         let before = cpu(id).unwrap();
         thread::sleep(Duration::from_millis(50));
         assert_eq!(cpu(id).unwrap(), before);
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(stands_still(id).is_err(), "it is no more");
+        assert!(is_stopped(id).is_err(), "it is no more");
     }
 
     #[test]

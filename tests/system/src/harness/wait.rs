@@ -11,10 +11,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 ///
 /// # Errors
 /// The last error of `look`, once `patience` has run out.
-pub async fn until<T, E>(timeout: Duration, mut look: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
+pub async fn until<T, E>(timeout: Duration, mut check: impl AsyncFnMut() -> Result<T, E>) -> Result<T, E> {
     let began = Instant::now();
     loop {
-        match look().await {
+        match check().await {
             Err(_) if began.elapsed() < timeout => sleep(POLL_INTERVAL).await,
             result => return result,
         }
@@ -28,12 +28,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn it_gives_the_first_success_or_the_last_error() {
         let succeeds_at = async |wanted: u32| {
-            let mut looks = 0;
-            let look = async || {
-                looks += 1;
-                if looks == wanted { Ok(looks) } else { Err(looks) }
+            let mut checks = 0;
+            let check = async || {
+                checks += 1;
+                if checks == wanted { Ok(checks) } else { Err(checks) }
             };
-            until(POLL_INTERVAL * 5, look).await
+            until(POLL_INTERVAL * 5, check).await
         };
         assert_eq!((succeeds_at(1).await, succeeds_at(6).await, succeeds_at(7).await), (Ok(1), Ok(6), Err(6)));
     }

@@ -125,7 +125,7 @@ impl Caller {
     pub async fn write(&self, change: &Change) -> WriteResult {
         let call = Call::Write {
             key: Name::of(change.key.as_bytes()),
-            value: change.value.as_deref().map(Name::whole),
+            value: change.value.as_deref().map(Name::untruncated),
             condition: change.condition,
             return_previous: change.return_previous,
             mode: change.mode,
@@ -213,7 +213,7 @@ fn seen(entry: &Entry) -> ObservedEntry {
 /// The value of an entry that was read.
 pub(super) fn value(bytes: &[u8]) -> Name {
     match std::str::from_utf8(bytes) {
-        Ok(text) => Name::whole(text),
+        Ok(text) => Name::untruncated(text),
         // No client wrote this: the judges refuse it as a value that was never written.
         Err(_) => Name::of(bytes),
     }

@@ -263,7 +263,7 @@ impl Load {
                 continue;
             }
             let mut attempts = 0;
-            while !read_finally(&caller, key).await {
+            while !final_read(&caller, key).await {
                 attempts += 1;
                 if attempts == FINAL_READ_ATTEMPTS {
                     unread.push(key.clone());
@@ -276,9 +276,9 @@ impl Load {
 }
 
 /// Reads a key in the form that its checker knows, and returns whether that succeeded.
-async fn read_finally(caller: &Caller, key: &str) -> bool {
+async fn final_read(caller: &Caller, key: &str) -> bool {
     if key.starts_with(lists::PREFIX) {
-        return caller.transact(lists::Method::Get, &[Step::Read(Name::whole(key), Vec::new())]).await;
+        return caller.transact(lists::Method::Get, &[Step::Read(Name::untruncated(key), Vec::new())]).await;
     }
     caller.get(key, Consistency::Linearizable).await.is_some()
 }

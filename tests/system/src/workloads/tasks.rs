@@ -33,8 +33,8 @@ pub(super) async fn run(common: Arc<SharedState>, workload: Workload, caller: Ca
             Workload::Append => task.append().await,
             Workload::Counter => task.count().await,
             Workload::Mix => task.mix().await,
-            Workload::Sessions => task.hasty().await,
-            Workload::Async => task.early().await,
+            Workload::Sessions => task.write_with_short_deadline().await,
+            Workload::Async => task.write_async().await,
             Workload::Transactions => lists::transact(&task.common, &task.caller, &mut task.random).await,
         }
         task.pause().await;
@@ -178,7 +178,7 @@ impl Task {
         }
     }
 
-    async fn hasty(&mut self) {
+    async fn write_with_short_deadline(&mut self) {
         let key = self.key();
         let patient = self.caller.deadline;
         self.caller.deadline = Duration::from_millis(self.random.u64(HASTY_MS));
@@ -195,7 +195,7 @@ impl Task {
         }
     }
 
-    async fn early(&mut self) {
+    async fn write_async(&mut self) {
         let key = self.key();
         match self.random.u8(0..10) {
             0..2 => {

@@ -25,7 +25,7 @@ fn start(directory: &Path, arguments: &[&str]) -> Process {
 }
 
 async fn expect_status(mut process: Process, directory: &Path, expected: i32) -> String {
-    let status = until(WAIT, async || process.ended().ok_or("it still runs")).await.unwrap();
+    let status = until(WAIT, async || process.exit_status().ok_or("it still runs")).await.unwrap();
     let log = fs::read_to_string(directory.join("log")).unwrap();
     assert_eq!(status.code(), Some(expected), "{log}");
     log

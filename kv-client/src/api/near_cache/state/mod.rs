@@ -158,7 +158,7 @@ impl State {
     }
 
     /// Notes that a key is read with this bound. Returns the first position of its arc if the caller must start a task for it.
-    pub(super) fn want(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Position> {
+    pub(super) fn record_demand(&mut self, key: &[u8], bound_micros: u64, now: Time) -> Option<Position> {
         let (first, arc) = self.arcs.range_mut(..=ring::position(key)).next_back()?;
         let pace_micros = (bound_micros / ROUNDS_PER_BOUND).min(PACE_MICROS_MAX);
         if pace_micros <= arc.pace_micros || now >= arc.wanted_until {
@@ -218,7 +218,7 @@ impl State {
     }
 
     /// Forgets all entries, revisions and tasks. The answers to questions under way must not be taken.
-    pub(super) fn start_over(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.entries.clear();
         self.statistics.bytes = 0;
         for arc in self.arcs.values_mut() {
@@ -269,10 +269,10 @@ impl State {
                 }
                 match question.after {
                     None => self.begin_round(&mut arc, question.asked_at, changes.revision),
-                    Some(_) => self.pass(&mut arc, &changes),
+                    Some(_) => self.apply_changes(&mut arc, &changes),
                 }
             }
-            Reply::HistoryLost => self.begin_anew(&mut arc),
+            Reply::HistoryLost => self.reset_arc(&mut arc),
             Reply::Failed => {
                 arc.round = None;
                 arc.paused_until = now.plus_micros(BACKOFF_MICROS.0);
@@ -302,12 +302,12 @@ impl State {
             self.statistics.bytes = 0;
         }
         if arc.place.is_none_or(|place| place > revision || revision.0 - place.0 > BEHIND_MAX) {
-            self.begin_anew(arc);
+            self.reset_arc(arc);
         }
     }
 
     /// Skips the changes up to the revision of the round. That makes all entries from before it void.
-    fn begin_anew(&mut self, arc: &mut ArcState) {
+    fn reset_arc(&mut self, arc: &mut ArcState) {
         let Some((_, revision)) = arc.round else { return };
         self.statistics.resets += u64::from(arc.place.is_some());
         arc.start = revision;
@@ -315,7 +315,7 @@ impl State {
         arc.place = Some(revision);
     }
 
-    fn pass(&mut self, arc: &mut ArcState, changes: &Changes) {
+    fn apply_changes(&mut self, arc: &mut ArcState, changes: &Changes) {
         for change in &changes.changes {
             let key = &change.key.as_bytes()[..];
             if self.entries.peek(key).is_some_and(|cached| cached.read_at < change.place) {

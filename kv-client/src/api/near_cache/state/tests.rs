@@ -90,14 +90,14 @@ impl World {
             _ if self.pending.is_empty() => {}
             _ => {
                 let pending = self.pending.swap_remove(self.rng.usize(..self.pending.len()));
-                self.carry_out(pending);
+                self.execute(pending);
             }
         }
     }
 
     fn read(&mut self, key: &'static str) {
         let bound = [SECOND / 10, SECOND / 2, 2 * SECOND, u64::MAX][self.rng.usize(..4)];
-        self.pending.extend(self.cache.want(key.as_bytes(), bound, self.now).map(Pending::Task));
+        self.pending.extend(self.cache.record_demand(key.as_bytes(), bound, self.now).map(Pending::Task));
         let newest = self.shard(ring::position(key.as_bytes())).revision;
         let Some(hit) = self.cache.read(key.as_bytes(), bound, self.now) else {
             // The replica may lag.
@@ -114,7 +114,7 @@ impl World {
         assert!(missed.is_none_or(|one| self.now.micros_since(one.at) <= age), "it is older than it says");
     }
 
-    fn carry_out(&mut self, pending: Pending) {
+    fn execute(&mut self, pending: Pending) {
         match pending {
             Pending::Task(first) => match self.cache.next(first, self.now) {
                 Step::Ask(question) => self.pending.push(Pending::Query(question)),
@@ -206,7 +206,7 @@ fn absent(revision: u64) -> Read {
 /// A cache that has the key "a" at revision 7, proven at time 0.
 fn warm(bytes_max: usize) -> State {
     let mut cache = State::new(&[Arc::RING], bytes_max);
-    assert_eq!(cache.want(b"a", 3 * SECOND, Time(0)), Some(Position(0)));
+    assert_eq!(cache.record_demand(b"a", 3 * SECOND, Time(0)), Some(Position(0)));
     cache.fill(b"a", &absent(7));
     assert_eq!(answer(&mut cache, 0, at(7)), None);
     cache
@@ -216,10 +216,10 @@ fn warm(bytes_max: usize) -> State {
 fn rounds_keep_the_pace_of_the_lowest_bound_and_end_without_reads() {
     let mut cache = warm(1_000);
     assert_eq!(cache.next(Position(0), Time(0)), Step::Wait(SECOND));
-    assert_eq!([300_000, u64::MAX].map(|bound| cache.want(b"a", bound, Time(0))), [None, None]);
+    assert_eq!([300_000, u64::MAX].map(|bound| cache.record_demand(b"a", bound, Time(0))), [None, None]);
     assert_eq!(cache.next(Position(0), Time(0)), Step::Wait(100_000));
     assert_eq!(cache.next(Position(0), Time(3 * SECOND)), Step::End);
-    assert_eq!(cache.want(b"a", u64::MAX, Time(4 * SECOND)), Some(Position(0)));
+    assert_eq!(cache.record_demand(b"a", u64::MAX, Time(4 * SECOND)), Some(Position(0)));
     // Other keys have changed. The entry stays, and is as new as the first question of the round.
     assert_eq!(
         [answer(&mut cache, 4 * SECOND, at(9)), answer(&mut cache, 5 * SECOND, at(9))],

@@ -44,9 +44,9 @@ impl fmt::Debug for LockGuard {
 impl LockGuard {
     /// The guard of a lock whose time to live was set by a write that left at `sent`.
     pub(super) fn new(backend: &Backend, claim: Arc<Claim>, sent: Moment) -> Self {
-        let backend = backend.relying_on(slice::from_ref(&claim));
+        let backend = backend.with_claims(slice::from_ref(&claim));
         let runtime = Handle::current();
-        let renewals = runtime.spawn(keep(backend.clone(), claim.clone(), sent)).abort_handle();
+        let renewals = runtime.spawn(keep_alive(backend.clone(), claim.clone(), sent)).abort_handle();
         Self { backend, claim, runtime, renewals, is_released: false }
     }
 
@@ -69,7 +69,7 @@ impl LockGuard {
     /// Whether the lock is lost: see [`LockGuard::lost`].
     #[must_use]
     pub fn is_lost(&self) -> bool {
-        self.claim.left().is_none()
+        self.claim.time_left().is_none()
     }
 
     /// Completes when the lock is lost or released. The future does not borrow the guard.
@@ -100,7 +100,7 @@ impl LockGuard {
     /// `Conflict` if the store no longer had the lock for this guard; otherwise as
     /// [`Client::delete`](crate::Client::delete). In any case the renewals end, so the lock is free after its time to live.
     pub async fn release(mut self) -> Result<()> {
-        let deleted = self.give_up().await;
+        let deleted = self.begin_release().await;
         self.is_released = true;
         deleted.map(drop).map_err(|error| match error.kind() {
             ErrorKind::Conflict => {
@@ -112,7 +112,7 @@ impl LockGuard {
     }
 
     /// Ends the renewals, and returns the delete that frees the lock.
-    fn give_up(&self) -> Delete {
+    fn begin_release(&self) -> Delete {
         self.renewals.abort();
         self.claim.end();
         Delete::new(self.backend.clone(), self.name()).if_revision(self.token()).durability(Durability::Sync)
@@ -124,17 +124,17 @@ impl Drop for LockGuard {
         if !self.is_released {
             // The renewals may have ended with their runtime.
             let here = Handle::try_current().ok().filter(|_| self.renewals.is_finished());
-            let delete = self.give_up();
+            let delete = self.begin_release();
             self.backend.releases().spawn(here.as_ref().unwrap_or(&self.runtime), async { delete.await.map(drop) });
         }
     }
 }
 
 /// Renews the lock until it is lost.
-async fn keep(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
+async fn keep_alive(backend: Backend, claim: Arc<Claim>, mut sent: Moment) {
     loop {
         sent.until(claim.ttl / 3).await;
-        let Some(left) = claim.left() else { break };
+        let Some(left) = claim.time_left() else { break };
         let now = Moment::now();
         match Renew::new(backend.clone(), &claim.name, Some(claim.ttl)).if_revision(claim.token).deadline(left).await {
             Ok(_) => {

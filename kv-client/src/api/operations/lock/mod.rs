@@ -47,7 +47,7 @@ const BACKOFF_MILLIS_MAX: u64 = 400;
 /// A number that no other contender has; `None` if the system gives no random numbers.
 ///
 /// Each comes from the operating system, since a generator in the process would repeat itself in the children of a fork.
-fn unique() -> Option<u128> {
+fn unique_id() -> Option<u128> {
     let random = rand::generate(&rand::SystemRandom::new()).ok()?;
     Some(u128::from_le_bytes(random.expose()))
 }
@@ -77,7 +77,7 @@ impl fmt::Debug for Lock {
 
 impl Lock {
     pub(crate) fn new(backend: Backend, name: &[u8]) -> Self {
-        let unique = unique();
+        let unique = unique_id();
         Self {
             backend,
             name: Bytes::copy_from_slice(name),
@@ -152,7 +152,7 @@ impl Lock {
             let attempt = lock.backend.releases().shield(async move { contender.attempt(is_uncertain).await });
             let error = match attempt.await {
                 Ok(Ok(guard)) => return Ok(guard),
-                Ok(Err(error)) if error.kind() == ErrorKind::Conflict => lock.held(&error),
+                Ok(Err(error)) if error.kind() == ErrorKind::Conflict => lock.already_held_error(&error),
                 Ok(Err(error)) if error.is_transient() || error.kind() == ErrorKind::SessionExpired => error,
                 Ok(Err(error)) => return Err(error),
                 Err(_) => return Err(runtime_ended().with_outcome(Outcome::Unknown)),
@@ -209,7 +209,7 @@ impl Lock {
     async fn confirm(&self, token: Revision) -> Result<LockGuard> {
         let sent = Moment::now();
         let claim = self.claim(token, sent);
-        let renewed = Renew::new(self.backend.relying_on(slice::from_ref(&claim)), &self.name, Some(self.ttl))
+        let renewed = Renew::new(self.backend.with_claims(slice::from_ref(&claim)), &self.name, Some(self.ttl))
             .if_revision(token)
             .await;
         // The put has happened even if the renewal fails, so only a conflict proves that the lock is not held.
@@ -228,7 +228,7 @@ impl Lock {
         Arc::new(Claim::new(self.name.clone(), self.value.clone(), self.ttl, token, sent))
     }
 
-    fn held(&self, conflict: &Error) -> Error {
+    fn already_held_error(&self, conflict: &Error) -> Error {
         let message = format!("the lock {} is held by another; try again, or wait longer", shown(&self.name));
         Error::not_applied(ErrorKind::Conflict, message).with_current(conflict.current()).with_key(&self.name)
     }
@@ -236,7 +236,7 @@ impl Lock {
     /// Waits until the lock may be free after this failure.
     async fn wait_before_retry(&self, failure: &Error, watching: &mut Option<Watching>) -> Result<()> {
         let waited = match (failure.current(), watching.as_mut()) {
-            (Some(held), Some(watching)) => until_gone(watching, held).await,
+            (Some(held), Some(watching)) => wait_for_release(watching, held).await,
             // The lock may be released before the watch has started, so another attempt follows at once.
             (Some(_), None) => Watch::new(self.backend.clone(), Keys::key(&self.name))
                 .keys_only()
@@ -259,7 +259,7 @@ impl Lock {
 }
 
 /// Waits until the key that was at revision `held` has gone, or may have.
-async fn until_gone(watching: &mut Watching, held: Revision) -> Result<()> {
+async fn wait_for_release(watching: &mut Watching, held: Revision) -> Result<()> {
     while let Some(event) = watching.next().await {
         match event? {
             Event::Delete { revision, .. } | Event::Expired { revision, .. } if revision > held => break,

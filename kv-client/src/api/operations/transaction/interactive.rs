@@ -87,7 +87,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
             }
             match commit.run(&backend, &mut budget).await {
                 Ok(_) => return result,
-                Err(error) if is_race(&error, &commit) => {}
+                Err(error) if is_write_conflict(&error, &commit) => {}
                 // The closure's own error is not given out either: its reads may have been of different moments.
                 Err(error) => return Err(error.into()),
             }
@@ -108,7 +108,7 @@ impl<'a, T, E: From<Error>> Interactive<'a, T, E> {
 }
 
 /// Whether another writer came between. A lock or a delivery that is lost stays lost.
-fn is_race(error: &Error, commit: &Transaction) -> bool {
+fn is_write_conflict(error: &Error, commit: &Transaction) -> bool {
     let is_its_key = |(lock, _): &(Key, Revision)| error.key() == Some(lock.as_bytes());
     (error.kind(), error.outcome()) == (ErrorKind::Conflict, Outcome::NotApplied)
         && !commit.locks().any(is_its_key)
@@ -119,7 +119,7 @@ fn sum(value: Option<&Bytes>, by: i64) -> Result<Bytes> {
     Ok(counter::add(value.map(|value| &value[..]), by).map_err(CoreError::from)?.to_string().into())
 }
 
-fn left(deadline: Instant) -> Duration {
+fn time_left(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now())
 }
 
@@ -176,11 +176,11 @@ impl Txn {
     }
 
     async fn read(&self, key: Key) -> Result<Option<Entry>> {
-        if let Some(known) = lock(&self.notes).known(&key) {
+        if let Some(known) = lock(&self.notes).cached_entry(&key) {
             return Ok(known);
         }
         let get = Get::new(self.backend.clone(), key.as_bytes()).consistency(Consistency::Linearizable);
-        let entry = get.deadline(left(self.deadline)).await?;
+        let entry = get.deadline(time_left(self.deadline)).await?;
         let mut notes = lock(&self.notes);
         if notes.reads.len() >= TRANSACTION_KEYS_MAX && !notes.reads.contains_key(&key) {
             let message = format!("the transaction reads more than {TRANSACTION_KEYS_MAX} keys; divide it");
@@ -258,7 +258,7 @@ impl Txn {
 }
 
 impl TxnState {
-    fn known(&self, key: &Key) -> Option<Option<Entry>> {
+    fn cached_entry(&self, key: &Key) -> Option<Option<Entry>> {
         let Some(written) = self.commit.steps.mutations.iter().find(|mutation| mutation.key == *key) else {
             return self.reads.get(key).cloned();
         };

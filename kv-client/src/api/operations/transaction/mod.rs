@@ -121,7 +121,7 @@ impl Transaction {
 
     pub(crate) fn on_topic(mut self, step: Result<impl TopicStep>) -> Self {
         let step = step.and_then(|step| match self.topic.take() {
-            Some(earlier) => step.after(earlier),
+            Some(earlier) => step.combine_after(earlier),
             None => Ok(step),
         });
         match step {
@@ -152,7 +152,7 @@ impl Transaction {
     }
 
     /// The error for a requirement that did not hold.
-    fn unmet(&self, requirement: usize, current: Revision) -> Error {
+    fn unmet_requirement_error(&self, requirement: usize, current: Revision) -> Error {
         let Some((key, required)) = self.steps.requirements.get(requirement) else {
             return Error::not_applied(ErrorKind::Internal, "the node names a requirement that the transaction lacks");
         };
@@ -179,7 +179,7 @@ impl Transaction {
         loop {
             let began = Instant::now();
             let sent = self.send(backend, budget.deadline).await;
-            budget.wrote(began);
+            budget.record_write(began);
 
             match sent {
                 // Without writes it has no effect, so it can run anew if the shard has forgotten its reads.
@@ -205,7 +205,7 @@ impl Transaction {
 
     /// `None` if the cluster has aborted it.
     async fn send(&self, backend: &Backend, deadline: Instant) -> Result<Option<Committed>> {
-        let backend = backend.relying_on(&self.claims);
+        let backend = backend.with_claims(&self.claims);
         let mut full = Vec::new();
         loop {
             let on_topic =
@@ -227,7 +227,9 @@ impl Transaction {
                     part.handle_rejection(&command, refusal, &mut full, deadline).await?;
                     continue;
                 }
-                Answer::Transacted(Transacted::Unmet { requirement, current }) => Err(self.unmet(requirement, current)),
+                Answer::Transacted(Transacted::Unmet { requirement, current }) => {
+                    Err(self.unmet_requirement_error(requirement, current))
+                }
                 Answer::Transacted(Transacted::Aborted) => Ok(None),
                 other => Err(unexpected_answer(&other)),
             };

@@ -18,7 +18,7 @@ use crate::model::error::{Error, ErrorKind, Result};
 /// The step of a transaction on a topic. Its command is made for each try, because a publish may change its partition.
 pub(crate) trait TopicStep: Any + Debug + Send + Sync + RefUnwindSafe {
     /// The transaction's earlier step and this one, as one step.
-    fn after(self, earlier: Arc<dyn TopicStep>) -> Result<Self>
+    fn combine_after(self, earlier: Arc<dyn TopicStep>) -> Result<Self>
     where
         Self: Sized;
 

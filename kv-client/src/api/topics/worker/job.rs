@@ -103,7 +103,7 @@ pub(super) async fn run(delivery: Arc<Delivery>, rules: Arc<JobContext>) -> Resu
         HandlerOutcome::Stopped => (Disposition::of(Verdict::Release)?, JobOutcome::Released),
         HandlerOutcome::Failed(nack) => {
             (rules.report)(Trouble::Failed(delivery, &nack.reason));
-            (delivery.group.ending_of(&acceptable(nack, delivery).await?).await?, JobOutcome::Failed)
+            (delivery.group.disposition_for(&supported_nack(nack, delivery).await?).await?, JobOutcome::Failed)
         }
         HandlerOutcome::Lost => {
             (rules.report)(Trouble::Lost(delivery));
@@ -114,13 +114,13 @@ pub(super) async fn run(delivery: Arc<Delivery>, rules: Arc<JobContext>) -> Resu
 }
 
 /// The nearest failure that the cluster takes. A refusal would end the whole worker because of one message.
-async fn acceptable(nack: Nack, delivery: &Delivery) -> Result<Nack> {
+async fn supported_nack(nack: Nack, delivery: &Delivery) -> Result<Nack> {
     let level = delivery.group.topic.client().backend.level().await?;
     let pause = nack.pause.map(|pause| pause.min(Duration::from_millis(Ttl::MILLIS_MAX)));
     Ok(Nack { pause, is_final: nack.is_final && level >= Level::TOPIC_TIMERS, ..nack })
 }
 
-fn has_come(signal: &Signal) -> bool {
+fn has_fired(signal: &Signal) -> bool {
     signal.clone().now_or_never().is_some()
 }
 
@@ -133,13 +133,13 @@ async fn handle(delivery: &Delivery, rules: &Arc<JobContext>) -> Result<HandlerO
     let shared = Arc::clone(rules);
     task.spawn(async move { (shared.handler)(job).await });
 
-    let mut keeping = std::pin::pin!(keep(delivery, rules).fuse());
+    let mut keeping = std::pin::pin!(keep_alive(delivery, rules).fuse());
     let cause = tokio::select! {
         biased;
         Some(ended) = task.join_next() => return Ok(match nack_of(ended) {
             None => HandlerOutcome::Succeeded,
             // The stop may be the cause, as when one signal has reached a whole group of processes.
-            Some(_) if has_come(&rules.stop) => HandlerOutcome::Stopped,
+            Some(_) if has_fired(&rules.stop) => HandlerOutcome::Stopped,
             Some(nack) => HandlerOutcome::Failed(nack),
         }),
         () = rules.cancel.clone() => Ok(HandlerOutcome::Stopped),
@@ -176,7 +176,7 @@ fn nack_of(ended: std::result::Result<std::result::Result<(), JobError>, JoinErr
 }
 
 /// Extends the visibility time. It ends only when the delivery is lost.
-async fn keep(delivery: &Delivery, rules: &JobContext) -> Result<()> {
+async fn keep_alive(delivery: &Delivery, rules: &JobContext) -> Result<()> {
     delivery.keep_and_report(&|error| (rules.report)(Trouble::Outage(error))).await?;
 
     // The handler has settled the message itself, and may have more to do.
@@ -193,7 +193,7 @@ async fn settle(delivery: &Delivery, ending: &Disposition, end: JobOutcome, rule
     // After an unknown outcome, it may be this very verdict that makes the next try late.
     let mut may_be_settled = delivery.is_settling();
     loop {
-        let error = match delivery.group.end_together(&[delivery.id()], ending).await {
+        let error = match delivery.group.settle_batch(&[delivery.id()], ending).await {
             Ok(()) => return Ok(end),
             Err(error) if is_late(&error) && may_be_settled => return Ok(end),
             Err(error) if is_late(&error) => {
@@ -206,7 +206,7 @@ async fn settle(delivery: &Delivery, ending: &Disposition, end: JobOutcome, rule
 
         may_be_settled |= error.outcome() == Outcome::Unknown;
         (rules.report)(Trouble::Outage(&error));
-        if has_come(&rules.cancel) || (!rules.retries_outages && began.elapsed() > rules.visibility) {
+        if has_fired(&rules.cancel) || (!rules.retries_outages && began.elapsed() > rules.visibility) {
             (rules.report)(Trouble::Unsettled(delivery));
             return Ok(JobOutcome::Lost);
         }

@@ -316,8 +316,8 @@ impl Worker {
     async fn claim(&mut self, claims: &mut Claims, number: usize, count: usize) -> Result<()> {
         // After an outage a claim could overtake the extension or the verdict of a job, and so start that job again.
         self.held.retain(|delivery| delivery.strong_count() > 0);
-        if self.held.iter().filter_map(Weak::upgrade).any(|delivery| delivery.is_running_out()) {
-            claims.turns.again(number);
+        if self.held.iter().filter_map(Weak::upgrade).any(|delivery| delivery.is_expiring()) {
+            claims.turns.requeue(number);
             sleep(RETRY_DELAY).await;
             return Ok(());
         }

@@ -18,7 +18,7 @@ use crate::options::typed;
 
 /// The arguments of the process: reordered if they are those of a command on keys; with ids in one word if they are those of `node`
 /// or `shard`.
-pub(crate) fn marked(kv: &Command, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
+pub(crate) fn normalize_arguments(kv: &Command, arguments: impl IntoIterator<Item = OsString>) -> Vec<OsString> {
     let mut kv = kv.clone();
     // This copies the global options to the subcommands.
     kv.build();
@@ -119,7 +119,7 @@ mod tests {
 
     fn parsed(words: &[&str]) -> Result<Args, ErrorKind> {
         let words = ["kv"].iter().chain(words).map(OsString::from);
-        Args::try_parse_from(marked(&Args::command(), words)).map_err(|error| error.kind())
+        Args::try_parse_from(normalize_arguments(&Args::command(), words)).map_err(|error| error.kind())
     }
 
     fn put(words: &[&str]) -> Put {

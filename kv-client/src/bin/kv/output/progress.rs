@@ -20,17 +20,17 @@ const FIRST_LINE_AFTER: Duration = Duration::from_secs(3);
 /// An operation that can be submitted with or without a wait.
 pub(crate) trait Submittable: IntoFuture<Output = kv_client::Result<()>> {
     /// The operation with a wait.
-    fn waited(self, time: Duration) -> Wait<'static>;
+    fn with_wait(self, time: Duration) -> Wait<'static>;
 }
 
 impl Submittable for Order {
-    fn waited(self, time: Duration) -> Wait<'static> {
+    fn with_wait(self, time: Duration) -> Wait<'static> {
         self.wait(time)
     }
 }
 
 impl Submittable for Removal {
-    fn waited(self, time: Duration) -> Wait<'static> {
+    fn with_wait(self, time: Duration) -> Wait<'static> {
         self.wait(time)
     }
 }
@@ -60,7 +60,7 @@ pub(crate) async fn submit(
     };
 
     let mut display = Display::new(&begun);
-    let waited = operation.waited(time).on_progress(|progress| display.show(progress)).into_future();
+    let waited = operation.with_wait(time).on_progress(|progress| display.show(progress)).into_future();
     let progress = tokio::select! {
         progress = waited => Some(progress),
         () = crate::signals::ctrl_c() => None,
@@ -123,7 +123,7 @@ pub(crate) struct Display {
     bar: Option<ProgressBar>,
     /// The last line, and when it was written.
     last: Option<(ProgressKey, Instant)>,
-    /// The earliest time for the next line of [`Display::tell`].
+    /// The earliest time for the next line of [`Display::show_wait`].
     quiet_until: Instant,
 }
 
@@ -142,7 +142,7 @@ impl Display {
     }
 
     /// Shows a wait that follows no operation.
-    pub(crate) fn tell(&mut self, percent: usize, awaited: String) {
+    pub(crate) fn show_wait(&mut self, percent: usize, awaited: String) {
         if let Some(bar) = &self.bar {
             bar.set_position(percent as u64);
             bar.set_message(awaited);

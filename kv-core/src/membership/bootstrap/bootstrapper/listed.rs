@@ -44,7 +44,7 @@ impl ListedNodeState {
     }
 
     /// Why it founds no cluster, if it knows of one.
-    pub(super) fn waits_for(&self) -> Option<String> {
+    pub(super) fn wait_reason(&self) -> Option<String> {
         let cluster = self.known?;
         Some(format!(
             "waiting for a member of cluster {cluster} among --peers. If all of these are empty, start this node \

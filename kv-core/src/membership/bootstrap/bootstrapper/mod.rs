@@ -178,7 +178,7 @@ impl Bootstrapper {
             None => {
                 // The node announces its incarnation only once that is on disk. The lowest member is bound to itself
                 // from the start.
-                let incarnation = bootstrapper.draw_incarnation();
+                let incarnation = bootstrapper.generate_incarnation();
                 let lowest = bootstrapper.is_lowest().then_some(incarnation);
                 bootstrapper.persist(IdentityFile { incarnation, lowest, ..bootstrapper.file.clone() }, &mut outputs);
             }
@@ -237,7 +237,7 @@ impl Bootstrapper {
             (Phase::Unbootstrapped, BootstrapMessage::Announcement(other)) => {
                 self.handle_announcement(from, other, &mut outputs)
             }
-            (Phase::Unbootstrapped, BootstrapMessage::Offer(record)) => self.offered(record, &mut outputs),
+            (Phase::Unbootstrapped, BootstrapMessage::Offer(record)) => self.handle_offer(record, &mut outputs),
             // A refusal of an earlier incarnation may still be in the network, and says nothing about this one.
             (Phase::Unbootstrapped, BootstrapMessage::Refusal { incarnation, reason })
                 if incarnation == self.file.incarnation =>
@@ -349,7 +349,7 @@ impl Bootstrapper {
                 // needs a new one.
                 point!(BoundAnew if self.file.lowest.is_some());
                 let incarnation =
-                    if self.file.lowest.is_some() { self.draw_incarnation() } else { self.file.incarnation };
+                    if self.file.lowest.is_some() { self.generate_incarnation() } else { self.file.incarnation };
                 self.persist(IdentityFile { incarnation, lowest: wanted, ..self.file.clone() }, outputs);
             } else {
                 self.send(from, self.announcement(), outputs);
@@ -382,7 +382,7 @@ impl Bootstrapper {
         self.report_waiting(outputs);
     }
 
-    fn offered(&mut self, record: BootstrapRecord, outputs: &mut Vec<BootstrapOutput>) {
+    fn handle_offer(&mut self, record: BootstrapRecord, outputs: &mut Vec<BootstrapOutput>) {
         if self.listed.as_ref().is_some_and(|listed| !listed.may_adopt(record.cluster_id())) {
             return;
         }
@@ -517,7 +517,7 @@ impl Bootstrapper {
             (true, false) => format!("waiting for {}: a cluster's first start needs all members", names.join(", ")),
             (false, _) => format!("waiting for {} to found the cluster", names.join(", ")),
         };
-        let sentence = self.listed.as_ref().and_then(ListedNodeState::waits_for).unwrap_or(sentence);
+        let sentence = self.listed.as_ref().and_then(ListedNodeState::wait_reason).unwrap_or(sentence);
 
         if self.waiting != sentence {
             self.waiting.clone_from(&sentence);
@@ -525,7 +525,7 @@ impl Bootstrapper {
         }
     }
 
-    fn draw_incarnation(&mut self) -> Incarnation {
+    fn generate_incarnation(&mut self) -> Incarnation {
         let drawn = self.incarnations_drawn;
         self.incarnations_drawn += 1;
         Incarnation(xxh3_128_with_seed(&self.start.entropy.to_le_bytes(), drawn))

@@ -2,7 +2,7 @@
 
 use super::BootstrapParams;
 use crate::{
-    membership::bootstrap::{BootstrapRefusal, WEIGHT_MAX, if_lost},
+    membership::bootstrap::{BootstrapRefusal, WEIGHT_MAX, lost_directory_advice},
     model::{
         error::Error,
         shard_map::ADDRESS_BYTES_MAX,
@@ -65,7 +65,7 @@ pub(super) fn existing_cluster_message(own: NodeId, cluster: ClusterId) -> Strin
         "members of cluster {cluster} call node {own}, but its data directory is empty: the disk was wiped or replaced, \
          or is not mounted. Start the node with its old directory as --data. {}. To found a new cluster at this \
          address, stop the old one's nodes first",
-        if_lost(own)
+        lost_directory_advice(own)
     )
 }
 
@@ -74,7 +74,7 @@ pub(super) fn refusal_message(own: NodeId, from: NodeId, reason: BootstrapRefusa
         BootstrapRefusal::Wiped { .. } => format!(
             "the cluster knows node {own} with another data directory (says node {from}): the disk was wiped or \
              replaced. Put that very directory back, after moving this one away. {}",
-            if_lost(own)
+            lost_directory_advice(own)
         ),
         BootstrapRefusal::NotNamed { cluster } => format!(
             "node {from} belongs to cluster {cluster}, which was founded without node {own}; correct the addresses of \

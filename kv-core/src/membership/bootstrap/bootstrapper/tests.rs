@@ -176,7 +176,7 @@ impl World {
     }
 
     /// Starts all members, including those that had stopped, and loses no messages.
-    fn calm(&mut self) {
+    fn run_without_faults(&mut self) {
         for machine in self.machines.values_mut() {
             if machine.stopped.take().is_some() {
                 machine.bootstrapper = None;
@@ -303,7 +303,7 @@ fn another_configuration_stops_the_higher_id() {
 /// Founds node 1 of three members, and returns its answer to an announcement.
 fn answer_of_bootstrapped_node(from: NodeId, change: impl Fn(&mut Announcement)) -> (BootstrapMessage, Announcement) {
     let mut world = World::new(3, 0);
-    world.calm();
+    world.run_without_faults();
 
     let third = world.machines[&NodeId(3)].disk.clone().unwrap();
     let digest = settings(3).digest();
@@ -354,7 +354,7 @@ fn a_refusal_stops_only_the_incarnation_that_it_names() {
 #[test]
 fn settings_that_are_not_those_of_the_directory_are_refused() {
     let mut world = World::new(3, 0);
-    world.calm();
+    world.run_without_faults();
     let disk = world.machines[&NodeId(2)].disk.clone();
     let refused = |start| Bootstrapper::new(start).unwrap_err().message().to_owned();
     assert!(refused(start(NodeId(3), 3, disk.clone(), 1)).contains("belongs to node 2"));
@@ -366,7 +366,7 @@ fn settings_that_are_not_those_of_the_directory_are_refused() {
 }
 
 /// Starts a node as the lowest that was first started with settings in which it was not.
-fn begun_as_another(lowest: Option<Incarnation>) -> Result<(Bootstrapper, Vec<BootstrapOutput>), Error> {
+fn restart_as_lowest_member(lowest: Option<Incarnation>) -> Result<(Bootstrapper, Vec<BootstrapOutput>), Error> {
     let file = IdentityFile { node: NodeId(1), incarnation: Incarnation(7), lowest, record: None };
     Bootstrapper::new(start(NodeId(1), 3, Some(file), 1))
 }
@@ -374,11 +374,11 @@ fn begun_as_another(lowest: Option<Incarnation>) -> Result<(Bootstrapper, Vec<Bo
 #[test]
 fn a_node_that_becomes_the_lowest_binds_the_others_to_itself() {
     let mut world = World::new(3, 0);
-    let (bootstrapper, outputs) = begun_as_another(None).unwrap();
+    let (bootstrapper, outputs) = restart_as_lowest_member(None).unwrap();
     world.machines.get_mut(&NodeId(1)).unwrap().bootstrapper = Some(bootstrapper);
     world.take(NodeId(1), outputs);
     (2..=3).for_each(|id| world.start(NodeId(id)));
-    world.calm();
+    world.run_without_faults();
     assert_eq!(
         (world.bootstrapped_count(), world.records().len()),
         (3, 1),
@@ -388,9 +388,9 @@ fn a_node_that_becomes_the_lowest_binds_the_others_to_itself() {
 
 #[test]
 fn a_bound_node_does_not_bootstrap_its_own_cluster() {
-    let error = begun_as_another(Some(Incarnation(5))).unwrap_err();
+    let error = restart_as_lowest_member(Some(Incarnation(5))).unwrap_err();
     assert!(error.message().contains("another member than node 1 had the lowest id"), "{error}");
-    assert!(begun_as_another(Some(Incarnation(7))).is_ok());
+    assert!(restart_as_lowest_member(Some(Incarnation(7))).is_ok());
 }
 
 #[test]
@@ -398,7 +398,7 @@ fn crashes_and_a_bad_network_only_delay_bootstrap() {
     for seed in 0..600 {
         let mut world = World::new(3, seed);
         (0..120).for_each(|_| world.step(30, 0));
-        world.calm();
+        world.run_without_faults();
         assert_eq!(world.bootstrapped_count(), 3, "seed {seed}");
     }
 }
@@ -412,8 +412,8 @@ fn with_wiped_disks_too_there_is_at_most_one_record() {
         let mut world = World::new(3, seed);
         (0..250).for_each(|_| world.step(20, 25));
         // Twice, because the first time may deliver refusals from members that were wiped since.
-        world.calm();
-        world.calm();
+        world.run_without_faults();
+        world.run_without_faults();
         bootstrapped += world.bootstrapped_count();
         stopped += world.machines.values().filter(|machine| machine.stopped.is_some()).count();
         for machine in world.machines.values() {
@@ -443,18 +443,18 @@ fn a_record_of_a_wiped_lowest_member_names_no_existing_member() {
     let second = world.records()[0].clone();
     assert_ne!(first, second);
     world.network.extend(offers);
-    world.calm();
+    world.run_without_faults();
     assert_eq!((world.bootstrapped_count(), world.records()), (3, vec![&second]));
 
     // Once a member has adopted the record, a wiped lowest member can't found another cluster, and the third does not
     // give the record up.
     let mut world = World::new(3, 0);
-    world.calm();
+    world.run_without_faults();
     world.wipe(NodeId(1));
     let third = world.machines.get_mut(&NodeId(3)).unwrap();
     third.bootstrapper = None;
     third.disk.as_mut().unwrap().record = None;
-    world.calm();
+    world.run_without_faults();
     assert_eq!(world.bootstrapped_count(), 2);
     assert!(world.machines[&NodeId(1)].stopped.as_ref().unwrap().contains("wiped"));
 }

@@ -66,7 +66,7 @@ fn the_members_of_three_hosts_form_triples_whenever_they_come() {
 }
 
 #[test]
-fn triples_outlast_the_splits_that_new_members_cause() {
+fn triples_survive_the_splits_that_new_members_cause() {
     let mut cluster = Cluster::new(3, 24, 3);
     for row in &cluster.map().shards[1..=6] {
         cluster.plan(&ClusterCommand::Split { shard: row.shard, epoch: row.epoch });

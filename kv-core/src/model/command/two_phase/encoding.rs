@@ -121,7 +121,7 @@ impl TransactionId {
 /// Encodes the result of a step for the node that has sent it.
 #[must_use]
 pub fn encode_step_result(result: &Result<StepAnswer, StepFailure>) -> Bytes {
-    let mut bytes = Vec::with_capacity(32 + result.as_ref().map_or(0, StepAnswer::bytes_about));
+    let mut bytes = Vec::with_capacity(32 + result.as_ref().map_or(0, StepAnswer::estimated_bytes));
     let out = &mut bytes;
 
     match result {

@@ -286,7 +286,7 @@ impl From<Transacted> for Decision {
 impl StepAnswer {
     /// An estimate of its bytes.
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         match self {
             Self::Granted(granted) => granted.iter().map(|granted| 32 + granted.bytes()).sum(),
             Self::Decided(Decision::Committed { revisions, reads, topic }, listed) => {
@@ -378,7 +378,7 @@ impl Step {
 
     /// An estimate of its encoded bytes. It is never too low.
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         let keys = self.transaction().map_or(0, |transaction| 16 * transaction.keys().count() + transaction.bytes());
         let locks = match self {
             Self::Prepare(_) => 0,

@@ -89,7 +89,7 @@ impl Pins {
                 return Err(CutRefusal::NoCapacity);
             }
             if !self.drop_for_fairness(demand.users, scope) {
-                if !has_place || self.bytes_beside_the_largest() > shares.small {
+                if !has_place || self.bytes_excluding_largest() > shares.small {
                     self.ask_for_abandoned(demand.users, scope);
                 }
                 return Err(CutRefusal::NoCapacity);
@@ -117,7 +117,7 @@ impl Pins {
     }
 
     /// The memory of all cuts but the largest. If that is little, the end of further cuts would make no room.
-    fn bytes_beside_the_largest(&self) -> usize {
+    fn bytes_excluding_largest(&self) -> usize {
         let sizes =
             self.cuts.values().map(|cut| cut.shards.values().map(|pinned| pinned.cost().narrow_bytes).sum::<usize>());
         sizes.clone().sum::<usize>() - sizes.max().unwrap_or(0)
@@ -136,7 +136,7 @@ impl Pins {
         let large = demand.states(scope.replicas).filter(|(_, state)| state.bytes_needed_for(demand.keys) > bytes_max);
         for shard in large.map(|(replica, _)| replica.shard()).collect::<Vec<_>>() {
             point!(CheckpointForAPin);
-            scope.replicas.work_on(shard, &mut scope.cx, |replica, _| replica.want_checkpoint());
+            scope.replicas.work_on(shard, &mut scope.cx, |replica, _| replica.request_checkpoint());
         }
         *self.shortage.insert(MemoryShortage { at: now, has_lasted })
     }
@@ -148,7 +148,7 @@ impl Pins {
 
         // With a difference of one, two users would take the last place from each other for ever.
         let Some((.., name)) = greediest.filter(|(count, ..)| *count > Some(own + 1)) else { return false };
-        self.lose(name, Loss::Fairness, scope);
+        self.drop_and_notify(name, Loss::Fairness, scope);
         true
     }
 

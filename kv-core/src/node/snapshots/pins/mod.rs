@@ -149,7 +149,7 @@ impl Pins {
     ) {
         let Some(cut) = self.cuts.get_mut(&name) else {
             // A node whose pins are not needed forgets the cut. A duplicate of this step must not end the snapshot.
-            let answer = if shards.is_empty() { CutStep::Settled } else { CutStep::Lost(self.loss_of(name)) };
+            let answer = if shards.is_empty() { CutStep::Settled } else { CutStep::Lost(self.end_reason(name)) };
             return scope.report(name, answer);
         };
 
@@ -181,7 +181,7 @@ impl Pins {
         keys: &KeyRange,
     ) -> Result<Option<&mut PinnedShard>, Loss> {
         if !self.cuts.get(&name).is_some_and(|cut| cut.is_readable) {
-            return Err(self.loss_of(name));
+            return Err(self.end_reason(name));
         }
         let cut = self.cuts.get_mut(&name).filter(|cut| cut.keys.covers(keys));
         let next = cut.and_then(|cut| cut.shards.range_mut(position..).next());
@@ -191,7 +191,9 @@ impl Pins {
     }
 
     pub(super) fn renew(&mut self, name: CutName, users: Vec<UserId>, scope: &mut SnapshotScope<'_>) {
-        let Some(cut) = self.cuts.get_mut(&name) else { return scope.report(name, CutStep::Lost(self.loss_of(name))) };
+        let Some(cut) = self.cuts.get_mut(&name) else {
+            return scope.report(name, CutStep::Lost(self.end_reason(name)));
+        };
         cut.users = users;
         cut.renewed = scope.time();
         scope.report(name, CutStep::Renewed);
@@ -210,12 +212,12 @@ impl Pins {
         };
         let lost: Vec<_> = self.cuts.iter().filter_map(|(name, cut)| Some((*name, loss_of(cut)?))).collect();
         for (name, loss) in lost {
-            self.lose(name, loss, scope);
+            self.drop_and_notify(name, loss, scope);
         }
     }
 
     /// Drops the pins of a cut, and tells its coordinator.
-    pub(super) fn lose(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
+    pub(super) fn drop_and_notify(&mut self, cut: CutName, loss: Loss, scope: &mut SnapshotScope<'_>) {
         self.remove(cut, loss, scope);
         scope.report(cut, CutStep::Lost(loss));
     }
@@ -227,7 +229,7 @@ impl Pins {
         self.ended.push_front((name, loss));
     }
 
-    fn loss_of(&self, cut: CutName) -> Loss {
+    fn end_reason(&self, cut: CutName) -> Loss {
         self.ended.iter().find(|(other, _)| *other == cut).map_or(Loss::Unknown, |(_, loss)| *loss)
     }
 

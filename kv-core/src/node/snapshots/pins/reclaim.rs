@@ -28,7 +28,7 @@ impl Pins {
     }
 
     /// Narrows and drops pins until the rest fits beside the memtables. Returns the memory that those must leave to it.
-    pub(crate) fn give_way(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
+    pub(crate) fn reclaim_memory(&mut self, scope: &mut SnapshotScope<'_>) -> usize {
         let shares = PinBudget::of(scope);
         let spare_bytes = scope.cx.settings.tables_bytes_max.saturating_sub(scope.replicas.tables_bytes());
         let assured_bytes = if self.are_checkpoints_stuck(scope) { shares.small } else { shares.assured };
@@ -43,9 +43,9 @@ impl Pins {
 
             if self.kept.memory_bytes > spare_bytes as u64 && !self.is_narrowing() {
                 point!(PinGaveUpMemory);
-                self.lose_largest(memory_of, Loss::Memory, scope);
+                self.evict_largest(memory_of, Loss::Memory, scope);
             } else if self.kept.files > scope.cx.store.replaced_files_max() {
-                self.lose_largest(|cut, scope| replaced(cut.shards.values(), scope).files, Loss::Files, scope);
+                self.evict_largest(|cut, scope| replaced(cut.shards.values(), scope).files, Loss::Files, scope);
             } else {
                 return shares.most.min(self.kept.memory_bytes as usize);
             }
@@ -117,7 +117,7 @@ impl Pins {
                 return freeing_bytes;
             }
             point!(PinGaveUpDisk);
-            self.lose_largest(|cut, scope| replaced(cut.shards.values(), scope).file_bytes, Loss::Disk, scope);
+            self.evict_largest(|cut, scope| replaced(cut.shards.values(), scope).file_bytes, Loss::Disk, scope);
         }
     }
 
@@ -144,7 +144,7 @@ impl Pins {
         self.freeing.remove(&first);
     }
 
-    fn lose_largest(
+    fn evict_largest(
         &mut self,
         size: fn(&PinnedCut, &SnapshotScope<'_>) -> u64,
         loss: Loss,
@@ -152,7 +152,7 @@ impl Pins {
     ) {
         let largest = self.cuts.iter().max_by_key(|(_, cut)| size(cut, scope));
         let (&name, _) = largest.expect("only pins keep anything");
-        self.lose(name, loss, scope);
+        self.drop_and_notify(name, loss, scope);
     }
 }
 

@@ -37,7 +37,7 @@ impl EvictedChanges {
     }
 
     /// Notes a change. Places ascend.
-    pub(super) fn note(&mut self, key: &[u8], place: Revision) {
+    pub(super) fn record(&mut self, key: &[u8], place: Revision) {
         let head = head(key);
         let at = self.spans.partition_point(|span| span.last < head);
         match self.spans.get_mut(at).filter(|span| span.first <= head) {
@@ -45,7 +45,7 @@ impl EvictedChanges {
             None => self.spans.insert(at, Span { first: head, last: head, place }),
         }
         if self.spans.len() >= SPANS_MAX {
-            self.join_closest();
+            self.merge_closest();
         }
     }
 
@@ -64,7 +64,7 @@ impl EvictedChanges {
     }
 
     /// Two spans are the closer, the more bytes their ends begin with in common.
-    fn join_closest(&mut self) {
+    fn merge_closest(&mut self) {
         let common = |pair: &[Span]| pair[0].last.iter().zip(&pair[1].first).take_while(|(a, b)| a == b).count();
         let mut gaps: Vec<_> = self.spans.windows(2).map(common).zip(0..).collect();
         gaps.sort_unstable();
@@ -104,7 +104,7 @@ mod tests {
         #[test]
         fn no_change_is_missed(keys in proptest::collection::vec(key(), 0..120), from in key(), to in key(), after in 0..120_usize) {
             let mut forgotten = EvictedChanges::default();
-            keys.iter().zip(1..).for_each(|(key, place)| forgotten.note(key, Revision(place)));
+            keys.iter().zip(1..).for_each(|(key, place)| forgotten.record(key, Revision(place)));
             for range in [KeyRange::prefix(&from), KeyRange { from: from.clone().into(), to: Some(to.into()) }] {
                 let has_changed = keys.iter().skip(after).any(|key| range.contains(key));
                 prop_assert!(!has_changed || forgotten.may_have(&range, Revision(after as u64)));
@@ -116,9 +116,10 @@ mod tests {
     #[test]
     fn a_quiet_prefix_stays_apart_from_its_busy_neighbours() {
         let mut forgotten = EvictedChanges::up_to(Revision(5));
-        forgotten.note(b"config/a", Revision(6));
+        forgotten.record(b"config/a", Revision(6));
         for place in 7..10_000 {
-            forgotten.note(format!("{}/{place}", ["cache", "orders"][place as usize % 2]).as_bytes(), Revision(place));
+            forgotten
+                .record(format!("{}/{place}", ["cache", "orders"][place as usize % 2]).as_bytes(), Revision(place));
         }
         let has = |prefix: &str, after| forgotten.may_have(&KeyRange::prefix(prefix.as_bytes()), Revision(after));
         assert_eq!([has("config/", 6), has("config/", 5), has("x", 5), has("x", 4)], [false, true, false, true]);

@@ -132,18 +132,18 @@ impl History {
     }
 
     /// The number of revisions that it reaches back from the present one.
-    pub(crate) fn reach(&self, revision: Revision) -> u64 {
+    pub(crate) fn depth(&self, revision: Revision) -> u64 {
         revision.0.saturating_sub(self.since.0)
     }
 
     /// Whether it has met its bound, so that new changes push old ones out.
-    pub(crate) fn is_cut(&self) -> bool {
+    pub(crate) fn is_trimmed(&self) -> bool {
         self.is_cut
     }
 
     /// Forgets the oldest changes, until it keeps at most so many bytes. Their summary costs a second decoding, which
     /// short changes get only in a replica that is watched.
-    pub(crate) fn cut_to(&mut self, bytes_max: usize, is_watched: bool) {
+    pub(crate) fn trim_to(&mut self, bytes_max: usize, is_watched: bool) {
         while self.bytes > bytes_max
             && let Some(oldest) = self.entries.pop_front()
         {
@@ -153,7 +153,7 @@ impl History {
             // Without a summary any key may have changed, and every watch from before this entry loses its place.
             let is_long = oldest.bytes() as u64 >= LONG_CHANGE_BYTES.saturating_mul(oldest.last.0 - self.since.0);
             if is_watched || is_long {
-                events_of(&oldest).iter().for_each(|event| self.forgotten.note(event.key.as_bytes(), event.place));
+                events_of(&oldest).iter().for_each(|event| self.forgotten.record(event.key.as_bytes(), event.place));
             } else {
                 self.forgotten = EvictedChanges::up_to(oldest.last);
             }

@@ -127,7 +127,7 @@ enum ReportRequest {
 
 impl Marks {
     /// Counts ticks in which nothing was to be done.
-    pub(super) fn pass(&mut self, ticks: u64) {
+    pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.since_mark_ticks += ticks;
         self.since_told_ticks += ticks;
         self.since_asked_ticks += ticks;
@@ -158,7 +158,7 @@ impl Marks {
     }
 
     /// Notes that the replica has applied a mark.
-    pub(super) fn note_applied(&mut self) {
+    pub(super) fn record_applied(&mut self) {
         self.outstanding_ticks = None;
         self.since_mark_ticks = 0;
     }
@@ -172,38 +172,38 @@ impl Marks {
     }
 
     /// Adds a durable checkpoint of this replica.
-    pub(super) fn hold(&mut self, place: Boundary, digest: Digest, consensus: &Consensus) {
+    pub(super) fn add_checkpoint(&mut self, place: Boundary, digest: Digest, consensus: &Consensus) {
         self.reports.own.push_back(OwnCheckpoint { place, digest });
         // Reports are short. But a checkpoint that is confirmed, being noted or disputed must stay in them, since other
         // replicas may still need its digest for their verdicts.
-        self.reports.forget_oldest([consensus.confirmed_checkpoint(), self.noting, self.disputed]);
+        self.reports.evict_oldest([consensus.confirmed_checkpoint(), self.noting, self.disputed]);
     }
 
     /// Notes the checkpoint that a load has found confirmed on the disk.
-    pub(super) fn resume_noting(&mut self, confirmed: Option<LogIndex>) {
+    pub(super) fn restore_confirmed(&mut self, confirmed: Option<LogIndex>) {
         self.noting = confirmed;
     }
 
     /// The disk has noted a confirmation. Returns the checkpoint's place, if it is still held here.
-    pub(super) fn end_noting(&mut self, index: LogIndex) -> Option<Boundary> {
+    pub(super) fn finish_persisting(&mut self, index: LogIndex) -> Option<Boundary> {
         self.noting = self.noting.filter(|noting| *noting > index);
         self.reports.own_at(index).map(|own| own.place.clone())
     }
 
     /// Notes that another replica has requested a state.
-    pub(super) fn note_state_request(&mut self, asker: ReplicaId, steady: Time) {
+    pub(super) fn record_state_request(&mut self, asker: ReplicaId, steady: Time) {
         self.reports.asking.entry(asker).or_insert(StateRequestTimes { first: steady, last: steady }).last = steady;
     }
 
     /// Requests the reports of the others now and then. The report that ends a doubt is sent once, and may be lost.
-    pub(crate) fn ask_for_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
+    pub(crate) fn request_reports(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         if self.since_told_ticks >= RESEND_TICKS {
             self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
     }
 
     /// Whether no majority agrees with the newest checkpoint yet.
-    fn is_newest_open(&self, consensus: &Consensus) -> bool {
+    fn is_newest_unconfirmed(&self, consensus: &Consensus) -> bool {
         self.reports.newest().is_some_and(|newest| consensus.confirmed_checkpoint() < Some(newest))
     }
 
@@ -254,7 +254,7 @@ impl Marks {
         let grants_mark = wants_mark
             && consensus.leads()
             && self.until_heeding_ticks == 0
-            && (!is_disputed || self.may_learn_more(consensus));
+            && (!is_disputed || self.expects_more_reports(consensus));
         if grants_mark {
             self.until_heeding_ticks = RESEND_TICKS / 2;
         }
@@ -313,10 +313,10 @@ impl Marks {
             "a confirmation ends every dispute at or below it"
         );
 
-        // The agreement counts only once it is on the disk. `confirmation_noted` goes on from there.
+        // The agreement counts only once it is on the disk. `confirmation_persisted` goes on from there.
         if known.max(self.noting) < confirmed {
             self.noting = confirmed;
-            self.note_confirmed(consensus, cx);
+            self.persist_confirmation(consensus, cx);
         }
         Ok(())
     }
@@ -345,7 +345,7 @@ impl Marks {
     }
 
     /// Has it noted on the disk that a checkpoint is confirmed.
-    fn note_confirmed(&self, consensus: &Consensus, cx: &mut Context<'_>) {
+    fn persist_confirmation(&self, consensus: &Consensus, cx: &mut Context<'_>) {
         if let Some(own) = self.noting.and_then(|index| self.reports.own_at(index)) {
             let shard = consensus.shard();
             let replica = consensus.id();
@@ -358,7 +358,7 @@ impl Marks {
     /// Reports a checkpoint that was just made. Called after [`Self::compare`]: if the last report that was lacking has
     /// come, there is nothing to request any more.
     pub(crate) fn report_checkpoint(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
-        let wants = if self.is_newest_open(consensus) { ReportRequest::Answer } else { ReportRequest::Nothing };
+        let wants = if self.is_newest_unconfirmed(consensus) { ReportRequest::Answer } else { ReportRequest::Nothing };
         self.report_to_all(wants, consensus, cx);
     }
 
@@ -391,12 +391,12 @@ impl Marks {
             && self.disputed.is_none()
             && self.reports.asking.is_empty()
             && self.outstanding_ticks.is_none()
-            && !self.is_newest_open(consensus)
+            && !self.is_newest_unconfirmed(consensus)
     }
 
     /// Each tick: reports again where no answer came, and says whether a further mark may end a dispute.
     pub(super) fn tick(&mut self, is_disputed: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
-        self.pass(1);
+        self.advance_ticks(1);
         self.reports.asking.retain(|_, asking| cx.steady.micros_since(asking.last) < ASKING_MICROS_MAX);
 
         // A proposed mark can be lost, for example with the leadership. Without a timeout it would block all further
@@ -405,21 +405,21 @@ impl Marks {
         self.outstanding_ticks = outstanding_ticks.filter(|ticks| *ticks < MARK_TIMEOUT_TICKS);
 
         // Reports can be lost, so they are repeated until the newest checkpoint is confirmed.
-        if self.since_told_ticks >= RESEND_TICKS && self.is_newest_open(consensus) {
+        if self.since_told_ticks >= RESEND_TICKS && self.is_newest_unconfirmed(consensus) {
             // The disk may have had no room to note the confirmation.
-            self.note_confirmed(consensus, cx);
+            self.persist_confirmation(consensus, cx);
             self.report_to_all(ReportRequest::Answer, consensus, cx);
         }
 
         let bytes_max = UNCONFIRMED_TIMES_MAX * cx.settings.checkpoint_log_bytes_max();
-        self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus.handed_out(), consensus);
+        self.is_unconfirmed_full = has_unconfirmed_bytes(bytes_max, consensus.applicable_index(), consensus);
         self.is_full_for_bulk =
-            has_unconfirmed_bytes(WriteClass::Bulk.bound(bytes_max), consensus.handed_out(), consensus);
+            has_unconfirmed_bytes(WriteClass::Bulk.bound(bytes_max), consensus.applicable_index(), consensus);
 
         // Each further mark in a dispute costs every replica a checkpoint, and may end nothing. So the pauses double.
         let pause_ticks = DISPUTE_TICKS << self.dispute_marks.min(DISPUTE_DOUBLINGS_MAX);
         let has_paused = self.since_mark_ticks.min(self.since_asked_ticks) >= pause_ticks;
-        let wants_mark = is_disputed && has_paused && self.may_learn_more(consensus);
+        let wants_mark = is_disputed && has_paused && self.expects_more_reports(consensus);
         self.dispute_marks += u32::from(wants_mark);
         wants_mark
     }
@@ -427,15 +427,15 @@ impl Marks {
     /// Whether a leader that holds writes back, since too much is committed and not confirmed, should try a further mark.
     /// Replicas may each have made a checkpoint of their own, without a mark and at another index: then nothing is left
     /// to confirm, and with no writes coming nothing else would be due for a mark until the next periodic one.
-    pub(super) fn holds_up_writes(&self, consensus: &Consensus) -> bool {
+    pub(super) fn blocks_writes(&self, consensus: &Consensus) -> bool {
         self.is_full_for_bulk && consensus.leads() && !self.is_disputed() && self.since_mark_ticks >= RESEND_TICKS
     }
 
     /// Whether a voter that has not reported on the newest checkpoint here may yet do so, this replica included. Only
     /// the leader knows which voters answer.
-    fn may_learn_more(&self, consensus: &Consensus) -> bool {
+    fn expects_more_reports(&self, consensus: &Consensus) -> bool {
         let Some(newest) = self.reports.newest() else { return true };
-        let answers = |voter: &ReplicaId| !consensus.leads() || consensus.has_heard(*voter);
+        let answers = |voter: &ReplicaId| !consensus.leads() || consensus.is_recently_active(*voter);
         let has_told =
             |voter: &ReplicaId| self.reports.others.get(voter).is_some_and(|report| report.digest_at(newest).is_some());
         let mut others = consensus.configuration().all_voters().filter(|voter| *voter != consensus.id());
@@ -443,7 +443,7 @@ impl Marks {
     }
 
     /// True if this leader must propose a mark. A follower requests one from the leader.
-    pub(super) fn seek(&mut self, is_full: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
+    pub(super) fn request_mark(&mut self, is_full: bool, consensus: &Consensus, cx: &mut Context<'_>) -> bool {
         if consensus.leads() {
             // Unless memory forces it, the next mark waits for the slow replicas, or they would skip every other one.
             let may_propose = !consensus.is_transferring_leadership()
@@ -468,14 +468,14 @@ impl Marks {
 
     /// Whether the newest checkpoint is confirmed, or no further report on it is worth a wait.
     pub(crate) fn is_last_mark_settled(&self, consensus: &Consensus) -> bool {
-        let Some(newest) = self.reports.newest().filter(|_| self.is_newest_open(consensus)) else {
+        let Some(newest) = self.reports.newest().filter(|_| self.is_newest_unconfirmed(consensus)) else {
             return true;
         };
 
         // A voter that does not even answer heartbeats is not waited for.
         let is_awaited = |voter: ReplicaId| {
             voter != consensus.id()
-                && consensus.has_heard(voter)
+                && consensus.is_recently_active(voter)
                 && !self.reports.others.get(&voter).is_some_and(|report| report.has_answered(newest))
         };
         self.since_mark_ticks >= REPORT_TIMEOUT_TICKS || !consensus.configuration().all_voters().any(is_awaited)

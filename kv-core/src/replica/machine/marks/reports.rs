@@ -183,7 +183,7 @@ impl Reports {
     }
 
     /// Keeps the newest checkpoints, and those at the indexes `kept`.
-    pub(super) fn forget_oldest(&mut self, kept: [Option<LogIndex>; 3]) {
+    pub(super) fn evict_oldest(&mut self, kept: [Option<LogIndex>; 3]) {
         while self.own.len() > MARKS_TOLD_MAX {
             let oldest = self.own.iter().position(|own| !kept.contains(&Some(own.place.index)));
             self.own.remove(oldest.unwrap_or(0));

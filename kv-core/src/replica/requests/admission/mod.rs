@@ -9,7 +9,7 @@ use super::{
     refusals::{NEXT_COMMIT_RETRY_MS, check_extended, check_leading, check_row, not_leading, not_serving},
 };
 use crate::{
-    membership::planner::is_another_order,
+    membership::planner::is_reordering_only,
     model::{
         command::{Action, ClusterCommand, Command, Condition, Transaction, Write, two_phase::Step},
         error::{Error, ErrorKind, RETRY_MUCH_LATER_MS, RETRY_SOON_MS},
@@ -111,7 +111,7 @@ impl Requests {
                 self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
             }
             Operation::ChangeCluster(command) => {
-                let command = Command::Cluster(Box::new(mark_choice(*command, cx.map)));
+                let command = Command::Cluster(Box::new(persist_leader_choice(*command, cx.map)));
                 self.proposals.queue(QueuedCommand { waiting, command, durability: Durability::Sync });
             }
 
@@ -131,7 +131,7 @@ impl Requests {
                 point!(TokenWaited if is_undecided);
                 // Only a follower that counts as watched hears of the commit before the next heartbeat.
                 if is_undecided && !consensus.leads() {
-                    self.ranges.watches.note_request();
+                    self.ranges.watches.record_request();
                 }
             }
             Operation::TransferLeader { to } => {
@@ -245,16 +245,17 @@ impl Requests {
     }
 
     /// Queues a command of the node's own, unless too many wait. No request waits for it.
-    pub(crate) fn queue_own(&mut self, command: Command) -> bool {
+    pub(crate) fn queue_internal(&mut self, command: Command) -> bool {
         // In the meta shard all waiting commands count. In other shards only upkeep counts, so that busy clients can't
         // keep a split or a raise of the level out.
-        let waiting = if self.shard == META_SHARD { self.proposals.len() } else { 2 * self.proposals.upkeep() };
+        let waiting =
+            if self.shard == META_SHARD { self.proposals.len() } else { 2 * self.proposals.maintenance_count() };
         let is_too_much =
             if command == Command::Mark { self.proposals.has_mark() } else { waiting >= OWN_COMMANDS_MAX };
         if is_too_much {
             return false;
         }
-        self.proposals.queue(QueuedCommand::own(command));
+        self.proposals.queue(QueuedCommand::internal(command));
         true
     }
 
@@ -280,7 +281,7 @@ impl Requests {
 
     /// Queues an expiry, whatever else waits.
     pub(crate) fn queue_expiry(&mut self, command: Command) {
-        self.proposals.queue(QueuedCommand::own(command));
+        self.proposals.queue(QueuedCommand::internal(command));
     }
 
     fn queue_read(
@@ -448,11 +449,11 @@ fn returns_values(operation: &Operation) -> bool {
 }
 
 /// Turns an operator's plan that only chooses a preferred leader into the command that makes the choice last.
-fn mark_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCommand {
+fn persist_leader_choice(command: ClusterCommand, map: &CheckedMap) -> ClusterCommand {
     match command {
         ClusterCommand::Plan { shard, epoch, nodes }
             if map.map().members.level >= Level::LEADER_PLACEMENT
-                && map.row(shard).is_some_and(|row| is_another_order(row, &nodes)) =>
+                && map.row(shard).is_some_and(|row| is_reordering_only(row, &nodes)) =>
         {
             ClusterCommand::SetPreferredLeader { shard, epoch, nodes }
         }

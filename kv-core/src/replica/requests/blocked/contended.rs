@@ -34,7 +34,7 @@ struct Contention {
 
 impl ContendedKeys {
     /// A reader has held up a writer of this key.
-    pub(super) fn held_up(&mut self, key: &Key, steady: Time) {
+    pub(super) fn record_blocked_writer(&mut self, key: &Key, steady: Time) {
         match self.0.get_mut(key).filter(|contest| contest.until > steady) {
             Some(contest) if !contest.is_reserved && steady.micros_since(contest.since) >= WRITER_WAIT_MICROS_MAX => {
                 contest.is_reserved = true;

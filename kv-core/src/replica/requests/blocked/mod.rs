@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 
 use self::{
     contended::ContendedKeys,
-    overdue::{OverdueKeys, head_beside},
+    overdue::{OverdueKeys, partition_head},
 };
 use super::{
     proposals::{CommandWaiter, QueuedCommand},
@@ -26,7 +26,7 @@ use super::{
 use crate::{
     model::{
         command::{
-            Command, CommandOutcome, Transaction, encoded_bytes_about,
+            Command, CommandOutcome, Transaction, estimated_encoded_bytes,
             two_phase::{AbortReason, Decision, LockId, Prepare, Step, StepAnswer},
         },
         error::{Error, RETRY_SOON_MS},
@@ -100,7 +100,7 @@ impl BlockedRequests {
 
     /// Lets a read wait if it must, or refuses it if too many wait. The state was current so many microseconds ago.
     #[inline]
-    pub(super) fn holds_up(
+    pub(super) fn block_read_if_locked(
         &mut self,
         read: &Read,
         age_micros: Option<u64>,
@@ -114,7 +114,7 @@ impl BlockedRequests {
         }
         point!(ReadWaitedForALock);
         let as_of = age_micros.map(|age| cx.now.minus_micros(age));
-        self.at(lock, state).reads.push(BlockedRead { read: read.clone(), revision: state.revision(), as_of });
+        self.waiters_of(lock, state).reads.push(BlockedRead { read: read.clone(), revision: state.revision(), as_of });
         true
     }
 
@@ -133,14 +133,14 @@ impl BlockedRequests {
     ///
     /// # Errors
     /// If too many wait.
-    pub(super) fn hold_write(
+    pub(super) fn block_write(
         &mut self,
         waiting: CommandWaiter,
         command: &Command,
         state: &ShardState,
         settings: &Settings,
     ) -> Result<(), Error> {
-        let bytes = encoded_bytes_about(command);
+        let bytes = estimated_encoded_bytes(command);
         self.check_capacity(bytes, settings)?;
         point!(WriteWaitedForALock);
         self.bytes += bytes;
@@ -150,7 +150,7 @@ impl BlockedRequests {
             _ => None,
         };
         // A later command of the same entry may have freed the lock. No lock has the default name.
-        let waiters = self.at(lock.map(KeyLock::id).unwrap_or_default(), state);
+        let waiters = self.waiters_of(lock.map(KeyLock::id).unwrap_or_default(), state);
         waiters.writes.push(QueuedCommand { waiting, command: command.clone(), durability: Durability::Sync });
         Ok(())
     }
@@ -159,7 +159,7 @@ impl BlockedRequests {
     /// expiry that has waited longer.
     pub(super) fn refusal(&mut self, prepare: &Prepare, state: &ShardState, steady: Time) -> Option<StepAnswer> {
         let reserved = |key: &Key| {
-            let of_partition = head_beside(key).and_then(|head| self.contested.reserved_micros(&head, steady));
+            let of_partition = partition_head(key).and_then(|head| self.contested.reserved_micros(&head, steady));
             Some((self.contested.reserved_micros(key, steady).max(of_partition)?, key.clone()))
         };
 
@@ -184,7 +184,7 @@ impl BlockedRequests {
             // reservation of the key for writers.
             let is_read = !waiting.is_empty() && self.contested.reserved_micros(key, steady).is_none();
             if is_read && !prepare.is_read_only {
-                self.contested.held_up(key, steady);
+                self.contested.record_blocked_writer(key, steady);
             }
             is_read
         };
@@ -192,7 +192,7 @@ impl BlockedRequests {
     }
 
     /// Notes the keys on which a command that writes has met the lock of a reader.
-    pub(super) fn note_held_up(
+    pub(super) fn record_blocked_writer(
         &mut self,
         command: &Command,
         outcome: &CommandOutcome,
@@ -220,27 +220,27 @@ impl BlockedRequests {
 
         // A lock that keeps its key unchanged belongs to a transaction that only reads that key.
         for key in keys.filter(|key| state.lock_of(key).is_some_and(|lock| lock.intent == Intent::Keep)) {
-            self.contested.held_up(key, steady);
+            self.contested.record_blocked_writer(key, steady);
         }
 
         // A command on a topic waits for any lock in its partition. The head stands for all those keys.
-        if let Some(command) = command.on_topic()
+        if let Some(command) = command.topic_command()
             && state.lock_in(&command.partition).is_some_and(|lock| lock.intent == Intent::Keep)
         {
-            self.contested.held_up(command.partition.head(), steady);
+            self.contested.record_blocked_writer(command.partition.head(), steady);
         }
     }
 
     /// Keeps only the reads for which `keep` says so.
     pub(super) fn retain_reads(&mut self, mut keep: impl FnMut(&Read) -> bool) {
         self.waiting.values_mut().for_each(|waiters| waiters.reads.retain(|blocked| keep(&blocked.read)));
-        self.count_again();
+        self.recount();
     }
 
     /// Keeps only the writes for which `keep` says so.
     pub(super) fn retain_writes(&mut self, mut keep: impl FnMut(&CommandWaiter) -> bool) {
         self.waiting.values_mut().for_each(|waiters| waiters.writes.retain(|queued| keep(&queued.waiting)));
-        self.count_again();
+        self.recount();
     }
 
     pub(super) fn clock_went_back(&mut self, micros: u64) {
@@ -254,22 +254,22 @@ impl BlockedRequests {
     }
 
     /// The waiters of a lock, to which the caller adds one.
-    fn at(&mut self, lock: LockId, state: &ShardState) -> &mut Waiters {
+    fn waiters_of(&mut self, lock: LockId, state: &ShardState) -> &mut Waiters {
         self.count += 1;
         let waiters = self.waiting.entry(lock).or_default();
         waiters.index = waiters.index.max(state.applied().0);
         waiters
     }
 
-    fn count_again(&mut self) {
+    fn recount(&mut self) {
         self.waiting.retain(|_, waiters| waiters.reads.len() + waiters.writes.len() > 0);
         self.count = self.waiting.values().map(|waiters| waiters.reads.len() + waiters.writes.len()).sum();
         let writes = self.waiting.values().flat_map(|waiters| &waiters.writes);
-        self.bytes = writes.map(|queued| encoded_bytes_about(&queued.command)).sum();
+        self.bytes = writes.map(|queued| estimated_encoded_bytes(&queued.command)).sum();
     }
 
     /// The locks that are gone, and for which requests still wait.
-    pub(super) fn freed<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = LockId> {
+    pub(super) fn released_locks<'a>(&'a self, machine: &'a Machine) -> impl Iterator<Item = LockId> {
         let is_gone = |(lock, waiters): &(&LockId, &Waiters)| {
             let state = machine.state().filter(|_| !machine.is_disputed());
             state.is_some_and(|state| state.applied().0 >= waiters.index && !state.holds(**lock))
@@ -281,20 +281,20 @@ impl BlockedRequests {
     pub(super) fn take(&mut self, lock: LockId) -> (Vec<BlockedRead>, Vec<QueuedCommand>) {
         let Waiters { reads, writes, .. } = self.waiting.remove(&lock).unwrap_or_default();
         self.count -= reads.len() + writes.len();
-        self.bytes -= writes.iter().map(|queued| encoded_bytes_about(&queued.command)).sum::<usize>();
+        self.bytes -= writes.iter().map(|queued| estimated_encoded_bytes(&queued.command)).sum::<usize>();
         debug_assert_eq!(self.count == 0, self.waiting.is_empty(), "the count is that of the waiters");
         (reads, writes)
     }
 
     /// Puts a read back that was taken out.
-    pub(super) fn wait_again(&mut self, read: BlockedRead, lock: LockId, state: &ShardState) {
-        self.at(lock, state).reads.push(read);
+    pub(super) fn requeue_read(&mut self, read: BlockedRead, lock: LockId, state: &ShardState) {
+        self.waiters_of(lock, state).reads.push(read);
     }
 
     /// Whether requests wait for locks that are gone.
     #[inline]
-    pub(super) fn has_freed(&self, machine: &Machine) -> bool {
-        self.count > 0 && self.freed(machine).next().is_some()
+    pub(super) fn has_released_locks(&self, machine: &Machine) -> bool {
+        self.count > 0 && self.released_locks(machine).next().is_some()
     }
 }
 

@@ -43,19 +43,19 @@ impl OverdueKeys {
     /// Whether a lock on this key would hold up an overdue key.
     pub(super) fn reserves(&self, key: &Key) -> bool {
         !self.0.is_empty()
-            && (self.0.contains_key(key) || head_beside(key).is_some_and(|head| self.0.contains_key(&head)))
+            && (self.0.contains_key(key) || partition_head(key).is_some_and(|head| self.0.contains_key(&head)))
     }
 }
 
 fn reserved_for(key: &Key) -> Key {
-    match ExpiredKey::concerns(key, Level::NEWEST) {
+    match ExpiredKey::classify(key, Level::NEWEST) {
         Some((partition, _)) => partition.head().clone(),
         None => key.clone(),
     }
 }
 
 /// The head of the partition whose prefix this key has. The key need not have a role there.
-pub(super) fn head_beside(key: &Key) -> Option<Key> {
+pub(super) fn partition_head(key: &Key) -> Option<Key> {
     let key = key.as_bytes();
     if !key.starts_with(TOPICS.as_bytes()) {
         return None;

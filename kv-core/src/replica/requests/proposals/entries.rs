@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     model::{
-        command::{Command, encode_commands, encoded_bytes_about},
+        command::{Command, encode_commands, estimated_encoded_bytes},
         error::{Error, ErrorKind, RETRY_IMMEDIATELY_MS},
         level::Level,
         types::{Generation, LogIndex, Token},
@@ -85,7 +85,7 @@ impl Proposals {
             return None;
         }
         let index = consensus.last_index().next();
-        self.propose_group(vec![QueuedCommand::own(Command::Mark)], consensus, machine, cx);
+        self.propose_group(vec![QueuedCommand::internal(Command::Mark)], consensus, machine, cx);
         (consensus.last_index() == index).then_some(index)
     }
 
@@ -101,7 +101,7 @@ impl Proposals {
 
         // `propose_group` does not report a refusal. Only a longer log shows that raft has taken the entry.
         let last = consensus.last_index();
-        self.propose_group(vec![QueuedCommand::own(Command::BeginGeneration(generation))], consensus, machine, cx);
+        self.propose_group(vec![QueuedCommand::internal(Command::BeginGeneration(generation))], consensus, machine, cx);
         if consensus.last_index() > last {
             self.generation = proposed;
         }
@@ -141,12 +141,12 @@ impl Proposals {
         // Replicas must apply an entry alike, so none may read its own clock. The leader puts its time before the
         // commands.
         if group.iter().any(needs_time) {
-            group.insert(0, QueuedCommand::own(Command::Time(machine.time(cx))));
+            group.insert(0, QueuedCommand::internal(Command::Time(machine.time(cx))));
         }
         let data = encode_commands(group.iter().map(|queued| &queued.command));
         let bytes = data.len();
         let Ok(index) = consensus.propose(data) else { return self.refuse_group(group, cx) };
-        cx.pressure.note_proposed(bytes);
+        cx.pressure.record_proposed(bytes);
 
         let term = consensus.term();
         let mut share = EntryTotals { stamps: Vec::with_capacity(group.len()), ..EntryTotals::default() };
@@ -206,7 +206,7 @@ impl Proposals {
 
         let settings = cx.settings;
         let few = self.early_commands < settings.async_commands_max;
-        let small = self.early_bytes + encoded_bytes_about(command) <= settings.async_bytes_max;
+        let small = self.early_bytes + estimated_encoded_bytes(command) <= settings.async_bytes_max;
         let young = self.is_oldest_early_within(cx.now, settings.async_micros_max);
         // These bounds limit what the loss of this leader can take from callers that were told "accepted".
         if !(few && small && young) {
@@ -227,7 +227,7 @@ impl Proposals {
     }
 
     /// Answers the commands up to an index that this replica has not applied as unknown.
-    pub(in crate::replica::requests) fn give_up_to(&mut self, index: LogIndex, cx: &mut Context<'_>) {
+    pub(in crate::replica::requests) fn abandon_up_to(&mut self, index: LogIndex, cx: &mut Context<'_>) {
         while let Some(first) = self.proposed.first_key_value().map(|(first, _)| *first).filter(|first| *first <= index)
         {
             let waiting = self.take(first).map(|proposed| proposed.waiting).unwrap_or_default();
@@ -239,7 +239,7 @@ impl Proposals {
     }
 
     /// The leadership is lost: commands that are not applied may still be committed.
-    pub(in crate::replica::requests) fn give_up_all(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
+    pub(in crate::replica::requests) fn abandon_all(&mut self, consensus: &Consensus, cx: &mut Context<'_>) {
         for waiting in self.take_all() {
             if !waiting.answered {
                 point!(WritesUnknown);

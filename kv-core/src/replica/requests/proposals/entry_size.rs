@@ -4,7 +4,7 @@
 //! than their bytes, and an entry is bounded by the values that it may return or write again.
 
 use crate::model::{
-    command::{Action, Command, Condition, Lifetime, Transaction, Write, encoded_bytes_about, two_phase::Step},
+    command::{Action, Command, Condition, Lifetime, Transaction, Write, estimated_encoded_bytes, two_phase::Step},
     types::LogTime,
 };
 
@@ -20,10 +20,10 @@ pub(super) fn entry_commands<'a>(
 ) -> usize {
     let all = commands.len();
     // The leader may put the time before the commands.
-    let mut bytes = encoded_bytes_about(&Command::Time(LogTime(0)));
+    let mut bytes = estimated_encoded_bytes(&Command::Time(LogTime(0)));
     let mut held = 0;
     let cut = commands.position(|command| {
-        bytes += encoded_bytes_about(command);
+        bytes += estimated_encoded_bytes(command);
         // A plain put reads no old record, so only its own bytes count.
         if !matches!(
             command,

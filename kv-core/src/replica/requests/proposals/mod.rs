@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{
     model::{
-        command::{Command, Condition, SessionStamp, Write, encoded_bytes_about, two_phase::Step},
+        command::{Command, Condition, SessionStamp, Write, estimated_encoded_bytes, two_phase::Step},
         error::Error,
         types::{LogIndex, META_SHARD, RequestId, Sequence, SessionId, ShardId, Term, Time},
     },
@@ -62,7 +62,7 @@ pub(super) struct QueuedCommand {
 
 impl QueuedCommand {
     /// A command of the node's own. No request waits for it.
-    pub(super) fn own(command: Command) -> Self {
+    pub(super) fn internal(command: Command) -> Self {
         let waiting = CommandWaiter { request: RequestId(0), deadline: Time(0), answered: true };
         Self { waiting, command, durability: Durability::Sync }
     }
@@ -127,7 +127,7 @@ pub(super) struct Proposals {
     splits: usize,
     /// The same for steps that lock keys, and for notes: a write behind one may find its key locked, or its shard closed.
     prepares: usize,
-    /// Commands of [`is_upkeep`] that are not applied yet.
+    /// Commands of [`is_maintenance`] that are not applied yet.
     upkeep: usize,
     marks: usize,
     expiries: usize,
@@ -145,7 +145,7 @@ impl Proposals {
     }
 
     /// Notes that the generation which this leader has proposed is applied.
-    pub(super) fn note_generation_applied(&mut self) {
+    pub(super) fn record_generation_applied(&mut self) {
         self.generation = OwnGeneration::Applied;
     }
 
@@ -157,13 +157,13 @@ impl Proposals {
     /// Queues a command, to be proposed at the end of the turn.
     pub(super) fn queue(&mut self, queued: QueuedCommand) {
         self.count += 1;
-        self.queued_bytes += encoded_bytes_about(&queued.command);
+        self.queued_bytes += estimated_encoded_bytes(&queued.command);
         self.queued.push(queued);
     }
 
-    /// How many commands of [`is_upkeep`] wait.
-    pub(super) fn upkeep(&self) -> usize {
-        self.upkeep + self.queued.iter().filter(|queued| is_upkeep(&queued.command)).count()
+    /// How many commands of [`is_maintenance`] wait.
+    pub(super) fn maintenance_count(&self) -> usize {
+        self.upkeep + self.queued.iter().filter(|queued| is_maintenance(&queued.command)).count()
     }
 
     /// Whether a mark waits. Another one would do the same.
@@ -216,7 +216,7 @@ impl Proposals {
         self.queued.retain(keep);
         self.count -= before - self.queued.len();
         if self.queued.len() < before {
-            self.queued_bytes = self.queued.iter().map(|queued| encoded_bytes_about(&queued.command)).sum();
+            self.queued_bytes = self.queued.iter().map(|queued| estimated_encoded_bytes(&queued.command)).sum();
         }
     }
 
@@ -248,7 +248,7 @@ impl Proposals {
                 (matches!(command, Command::OpenSession(_)), &mut self.sessions, &mut share.sessions),
                 (matches!(command, Command::Split(_)), &mut self.splits, &mut share.splits),
                 (may_block_writes(command), &mut self.prepares, &mut share.prepares),
-                (is_upkeep(command), &mut self.upkeep, &mut share.upkeep),
+                (is_maintenance(command), &mut self.upkeep, &mut share.upkeep),
                 (matches!(command, Command::Mark), &mut self.marks, &mut share.marks),
                 (matches!(command, Command::Expire(_)), &mut self.expiries, &mut share.expiries),
             ];
@@ -270,7 +270,7 @@ impl Proposals {
         }
 
         if let Some(now) = early {
-            let bytes = encoded_bytes_about(command);
+            let bytes = estimated_encoded_bytes(command);
             self.early_commands += 1;
             self.early_bytes += bytes;
             share.early_commands += 1;
@@ -430,7 +430,7 @@ impl Proposals {
 }
 
 /// Whether a command is one that a leader gives again and again until it is applied.
-fn is_upkeep(command: &Command) -> bool {
+fn is_maintenance(command: &Command) -> bool {
     matches!(
         command,
         Command::RaiseLevel(_)
@@ -446,7 +446,7 @@ fn is_upkeep(command: &Command) -> bool {
 fn may_block_writes(command: &Command) -> bool {
     match command {
         Command::Step(step) => matches!(**step, Step::Prepare(_)),
-        Command::Note(note) => note.closes(),
+        Command::Note(note) => note.closes_shard(),
         _ => false,
     }
 }

@@ -16,7 +16,7 @@ use self::watches::Watches;
 use super::{
     cold::{age_after_fetch, begin_fetch},
     reads::{Read, Reads, Target},
-    refusals::elsewhere,
+    refusals::with_redirect,
 };
 use crate::{
     model::{
@@ -132,7 +132,7 @@ impl RangeReads {
         // timeout.
         let micros = PROGRESS_MICROS.min(read.deadline.micros_since(cx.now) / 2);
         let ticks_max = (micros / cx.settings.tick_micros).max(1);
-        self.watches.note_request();
+        self.watches.record_request();
         self.queue.push_back(RangeRead {
             read,
             index: LogIndex(0),
@@ -215,7 +215,7 @@ impl RangeReads {
                 Target::Changes(request) => request.unlisted.is_some() && request.after.is_some(),
                 _ => true,
             });
-            if needs_order && !machine.order(cx.budget.scan_bytes_mut()) {
+            if needs_order && !machine.sort_memtables(cx.budget.scan_bytes_mut()) {
                 break;
             }
 
@@ -229,7 +229,7 @@ impl RangeReads {
                 continue;
             }
 
-            let may_wait = range.read.misses >= SPAN_MISSES_MAX && cx.budget.take_wait_of_read();
+            let may_wait = range.read.misses >= SPAN_MISSES_MAX && cx.budget.take_read_wait();
             let found = Tree::attempt(cx.store, self.replica, may_wait, |tree| {
                 self.read_range(&range, (state, tree), (consensus, machine), cx)
             });
@@ -271,7 +271,7 @@ impl RangeReads {
         let own = |arc: Arc| state.arc().and_then(|own| arc.beginning_in(own));
         let refusal = |arc: Arc, cx: &Context<'_>| {
             let error = Error::not_applied(ErrorKind::NotLeader, "the keys are not in this shard's arc");
-            Ok(Some(Err(elsewhere(error, state, arc.first, consensus, cx))))
+            Ok(Some(Err(with_redirect(error, state, arc.first, consensus, cx))))
         };
 
         let request = match &range.read.target {

@@ -79,19 +79,19 @@ impl Watches {
     }
 
     /// Counts ticks that passed while it was idle.
-    pub(in crate::replica::requests) fn pass(&mut self, ticks: u64) {
+    pub(in crate::replica::requests) fn advance_ticks(&mut self, ticks: u64) {
         self.eager_ticks = self.eager_ticks.saturating_sub(ticks);
         self.expected_ticks = self.expected_ticks.saturating_sub(ticks);
     }
 
     /// Ends the oldest waits if the history is about to leave the tokens of their callers behind.
-    fn renew_places(&mut self, queue: &mut VecDeque<RangeRead>, history: &History, revision: Revision) {
-        let reach = history.reach(revision);
+    fn renew_tokens(&mut self, queue: &mut VecDeque<RangeRead>, history: &History, revision: Revision) {
+        let reach = history.depth(revision);
         let last_tick = std::mem::replace(&mut self.ticked, revision);
         // A request that waits keeps its place. One that is answered would lose it to a history that lasts less than a
         // tick.
         let lasts = revision.0.saturating_sub(last_tick.0) <= reach / 2;
-        if !history.is_cut() || !lasts {
+        if !history.is_trimmed() || !lasts {
             return;
         }
 
@@ -111,7 +111,7 @@ impl Watches {
     }
 
     /// Whether a follower whose state was proven at this time has to probe.
-    pub(in crate::replica::requests) fn need_a_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
+    pub(in crate::replica::requests) fn needs_probe(&self, fresh_as_of: Option<Time>, now: Time) -> bool {
         self.is_unannounced()
             || (!self.is_idle() && fresh_as_of.is_none_or(|since| now.micros_since(since) >= PROBE_MICROS))
     }
@@ -121,18 +121,18 @@ impl Watches {
         !self.is_idle() && !self.is_announced
     }
 
-    pub(in crate::replica::requests) fn follower_is_watched(&mut self) {
+    pub(in crate::replica::requests) fn record_watched_follower(&mut self) {
         self.eager_ticks = WATCHED_TICKS;
         self.expect_more();
     }
 
     /// A probe ends only when its follower has applied the index of the answer, so that follower waits for the commit.
-    pub(in crate::replica::requests) fn follower_probes(&mut self) {
+    pub(in crate::replica::requests) fn record_follower_probe(&mut self) {
         self.eager_ticks = self.eager_ticks.max(PROBED_TICKS);
     }
 
     /// Notes a request that waits for commits.
-    pub(in crate::replica::requests) fn note_request(&mut self) {
+    pub(in crate::replica::requests) fn record_request(&mut self) {
         self.watched_ticks = WATCHED_TICKS;
     }
 
@@ -143,18 +143,18 @@ impl Watches {
 
     /// The leader tells watched followers of new commits, which they would otherwise hear with the next heartbeat.
     #[inline]
-    pub(in crate::replica::requests) fn tell_commit(&mut self, consensus: &mut Consensus) {
-        if self.has_untold_commit(consensus) {
-            self.told_commit = consensus.commit_news();
-            consensus.tell_commit();
+    pub(in crate::replica::requests) fn broadcast_commit(&mut self, consensus: &mut Consensus) {
+        if self.has_unsent_commit(consensus) {
+            self.told_commit = consensus.commit_broadcast_version();
+            consensus.broadcast_commit();
         }
     }
 
-    /// Whether [`Self::tell_commit`] has work. It may have some after the last write was answered, because a follower
+    /// Whether [`Self::broadcast_commit`] has work. It may have some after the last write was answered, because a follower
     /// hears of a commit only when it has acknowledged the entry.
     #[inline]
-    pub(in crate::replica::requests) fn has_untold_commit(&self, consensus: &Consensus) -> bool {
-        self.eager_ticks > 0 && consensus.leads() && self.told_commit != consensus.commit_news()
+    pub(in crate::replica::requests) fn has_unsent_commit(&self, consensus: &Consensus) -> bool {
+        self.eager_ticks > 0 && consensus.leads() && self.told_commit != consensus.commit_broadcast_version()
     }
 
     /// Whether this replica, or a follower while it led, was watched in the last minutes.
@@ -172,7 +172,7 @@ impl Watches {
         cx: &mut Context<'_>,
     ) {
         // A replica that is cut off would report for ever that nothing changes.
-        if !consensus.hears_leader() {
+        if !consensus.has_leader_contact() {
             return cx.reply(range.read.request, Err(isolated_error()));
         }
         let Target::Changes(request) = &mut range.read.target else { unreachable!("only a watch waits for changes") };
@@ -226,7 +226,7 @@ impl Watches {
         machine: &Machine,
         cx: &mut Context<'_>,
     ) {
-        self.pass(1);
+        self.advance_ticks(1);
         self.watched_ticks = self.watched_ticks.saturating_sub(1);
         if self.len() == 0 {
             return;
@@ -237,7 +237,7 @@ impl Watches {
             || fresh_as_of.is_some_and(|since| cx.now.micros_since(since) < ISOLATION_TIMEOUT_MICROS);
 
         if let Some(state) = machine.state().filter(|_| is_recent) {
-            self.renew_places(queue, &machine.history, state.revision());
+            self.renew_tokens(queue, &machine.history, state.revision());
         }
 
         let unconfirmed_ticks_max =

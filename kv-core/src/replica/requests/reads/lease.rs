@@ -63,7 +63,7 @@ impl Lease {
     }
 
     /// The rest of the lease at a time of the steady clock. The node has run without a pause since `awake_since`.
-    pub(super) fn left(&self, steady: Time, awake_since: Time, consensus: &Consensus) -> LeaseRemaining {
+    pub(super) fn remaining(&self, steady: Time, awake_since: Time, consensus: &Consensus) -> LeaseRemaining {
         if self.grants.is_empty() {
             return LeaseRemaining::Expired;
         }

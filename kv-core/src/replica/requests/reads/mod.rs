@@ -162,7 +162,7 @@ impl Reads {
     pub(super) fn clock_went_back(&mut self, micros: u64) {
         self.fresh_as_of = None;
         // The start times of the rounds are of the old clock. The reads get new rounds, whose age is known.
-        self.start_again();
+        self.reset_rounds();
         let reads = self.waiting.iter_mut().filter_map(|waiter| match waiter {
             Waiter::Read(read) => Some(read),
             Waiter::Probe { .. } | Waiter::Internal(_) => None,
@@ -190,13 +190,13 @@ impl Reads {
     }
 
     /// Role or term changed: earlier rounds and indexes prove nothing any more.
-    pub(super) fn start_again(&mut self) {
+    pub(super) fn reset_rounds(&mut self) {
         point!(ReadRetried if !self.rounds.is_empty());
         point!(ConfirmedReadRetried if !self.confirmed.is_empty());
         self.acked_rounds.clear();
         self.lease.end();
         // The next leader is probed at once, and no read waits for an index that an earlier one has told.
-        self.follower.forget_probe();
+        self.follower.cancel_probe();
         let asked: Vec<Waiter> = std::mem::take(&mut self.rounds).into_iter().flat_map(|round| round.waiters).collect();
         let confirmed = std::mem::take(&mut self.confirmed).into_iter().map(|confirmed| confirmed.waiter);
         for waiter in asked.into_iter().chain(confirmed) {
@@ -210,7 +210,7 @@ impl Reads {
     }
 
     /// A replica that does not lead proves nothing to others: they probe the one that does.
-    pub(super) fn forget_probes(&mut self) {
+    pub(super) fn clear_probes(&mut self) {
         self.probes.clear();
     }
 
@@ -245,7 +245,7 @@ impl Reads {
     }
 
     /// Counts ticks that passed while no read waited.
-    pub(super) fn pass(&mut self, ticks: u64) {
+    pub(super) fn advance_ticks(&mut self, ticks: u64) {
         self.unanswered_ticks += ticks;
     }
 
@@ -285,13 +285,13 @@ impl Reads {
         if !self.probes.is_empty() {
             // The replica that sent the probe waits until it has applied the proven index, and may not have heard yet
             // that it is committed.
-            consensus.tell_commit();
+            consensus.broadcast_commit();
             let probes = std::mem::take(&mut self.probes);
             waiters.extend(probes.into_iter().map(|(from, probe)| Waiter::Probe { from, probe }));
         }
 
         // Under a lease no other replica can have been elected, so the commit index is current without a round.
-        let left = self.lease.left(cx.steady, cx.outbox.rounds.awake_since(), consensus);
+        let left = self.lease.remaining(cx.steady, cx.outbox.rounds.awake_since(), consensus);
         let needs_round = || waiters.iter().any(|waiter| matches!(waiter, Waiter::Internal(_)));
         if left != LeaseRemaining::Expired && consensus.term() == self.term && !needs_round() {
             point!(ReadByLease);
@@ -319,7 +319,7 @@ impl Reads {
 
         self.send_round(consensus, cx);
         // A replica without others needs no answer.
-        self.settle_rounds(acknowledged, consensus);
+        self.complete_rounds(acknowledged, consensus);
     }
 
     /// Adds this shard to the round that the node sends at the end of this turn. An answer to it proves the rounds
@@ -372,12 +372,12 @@ impl Reads {
         let last = self.acked_rounds.entry(replica).or_default();
         *last = number.max(*last);
 
-        Ok(self.settle_rounds(acknowledged, consensus))
+        Ok(self.complete_rounds(acknowledged, consensus))
     }
 
     /// Ends the rounds that a majority has answered; true if there are any. Their reads may be answered once the index
     /// is applied.
-    fn settle_rounds(&mut self, acknowledged: LogIndex, consensus: &Consensus) -> bool {
+    fn complete_rounds(&mut self, acknowledged: LogIndex, consensus: &Consensus) -> bool {
         assert!(consensus.leads() && consensus.term() == self.term, "answers count only in the term of their round");
         assert!(consensus.has_committed_in_term(), "a leader's commit index is current only after its first commit");
 

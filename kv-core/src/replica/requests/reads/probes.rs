@@ -58,7 +58,7 @@ impl FollowerReads {
     }
 
     /// Forgets the probe under way: its answer would be that of an earlier leader, or of an earlier clock.
-    pub(super) fn forget_probe(&mut self) {
+    pub(super) fn cancel_probe(&mut self) {
         self.probe = None;
         self.waiting.iter_mut().for_each(|read| read.asked = false);
     }

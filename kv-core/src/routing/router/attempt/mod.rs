@@ -219,10 +219,10 @@ impl Attempt {
     pub fn succeeded(&mut self, router: &mut Router, now: Time) {
         if let Some(sent) = self.sent.take() {
             router.node_answered(sent.node, now);
-            router.node_took(sent.node, false, now);
+            router.record_admission(sent.node, false, now);
             // Any replica answers such a read, so its success does not show who leads.
             if self.kind != OperationKind::ReadAnywhere {
-                router.take_leader(sent.shard, sent.node);
+                router.record_leader(sent.shard, sent.node);
             }
         }
     }
@@ -254,21 +254,21 @@ impl Attempt {
 
     fn refused(&mut self, router: &mut Router, sent: SentRequest, error: &Error, now: Time) -> Reaction {
         router.node_answered(sent.node, now);
-        router.node_took(sent.node, error.kind() == ErrorKind::Overloaded, now);
+        router.record_admission(sent.node, error.kind() == ErrorKind::Overloaded, now);
 
         // A conflict is the answer to the first run, so no doubt about earlier attempts is added to it.
         if error.kind() == ErrorKind::Conflict {
             return Reaction::GiveUp(error.clone());
         }
 
-        self.note(error.outcome());
+        self.record_outcome(error.outcome());
         self.last_error = Some(error.clone());
         let may_retry = self.may_resend();
 
         // The router takes the hints even if this operation ends here, because later operations need them too.
-        let moved = error.row().is_some_and(|row| router.take_row(row));
+        let moved = error.row().is_some_and(|row| router.update_row(row));
         if let Some(leader) = error.leader().filter(|leader| *leader != sent.node) {
-            router.take_leader(sent.shard, leader);
+            router.record_leader(sent.shard, leader);
         }
 
         if !may_retry {
@@ -296,7 +296,7 @@ impl Attempt {
             Remedy::Backoff => {
                 // A leader with a full disk gives up its leadership.
                 if error.kind() == ErrorKind::DiskFull {
-                    router.forget_leader(sent.shard, sent.node);
+                    router.clear_leader(sent.shard, sent.node);
                 }
                 Reaction::Wait { micros_min: micros(error) }
             }
@@ -327,7 +327,7 @@ impl Attempt {
             _ => (Outcome::Unknown, format!("node {node} did not answer in time")),
         };
 
-        self.note(outcome);
+        self.record_outcome(outcome);
         let problem = Error::unknown(ErrorKind::Timeout, message);
         let is_down = if matches!(failure, LastResult::NodeDown | LastResult::ConnectionLost) {
             router.node_failed(node, now, random);
@@ -440,7 +440,7 @@ impl Attempt {
         now: Time,
         random: u64,
     ) -> Decision {
-        if router.holds_back(node, now, random) {
+        if router.should_throttle(node, now, random) {
             let what = format!("node {node} is overloaded, and is asked less for a while");
             self.last_error = Some(Error::overloaded(what, NO_WAIT_MS));
             return self.back_off(THROTTLED_BACKOFF_MICROS, now, random);
@@ -483,11 +483,11 @@ impl Attempt {
     }
 
     fn skip_node(&mut self, router: &mut Router, sent: SentRequest) {
-        router.forget_leader(sent.shard, sent.node);
+        router.clear_leader(sent.shard, sent.node);
         self.tried.push(sent.node);
     }
 
-    fn note(&mut self, outcome: Outcome) {
+    fn record_outcome(&mut self, outcome: Outcome) {
         let is_write = matches!(self.kind, OperationKind::Write | OperationKind::SessionWrite);
         self.unknown |= is_write && outcome == Outcome::Unknown;
     }

@@ -81,7 +81,7 @@ impl Relay {
 
     /// Sets the node to ask first, such as the known leader of the call's shard.
     #[must_use]
-    pub fn toward(self, leader: Option<NodeId>) -> Self {
+    pub fn with_leader_hint(self, leader: Option<NodeId>) -> Self {
         Self { hint: leader, ..self }
     }
 

@@ -58,7 +58,7 @@ fn the_own_replica_is_asked_first_then_a_named_leader_then_all_in_turn() {
 
 #[test]
 fn the_known_leader_is_asked_first_then_the_own_replica() {
-    let mut relay = relay(3, OperationKind::Write).toward(Some(NodeId(4)));
+    let mut relay = relay(3, OperationKind::Write).with_leader_hint(Some(NodeId(4)));
     assert_eq!(asks(&mut relay, 1), 4);
     assert_eq!(relay.failed(NodeId(4), &refused(ErrorKind::NoQuorum), Time(1)), PAUSE);
     assert_eq!(asks(&mut relay, 1), 3, "the own replica knows best which node leads now");
@@ -105,7 +105,7 @@ fn it_ends_where_nothing_is_won_and_in_time() {
     ] {
         assert_eq!(relay(2, OperationKind::Read).failed(NodeId(2), &refused(kind), Time(1)), Retry::No, "{kind:?}");
     }
-    let mut here = Relay::new(NodeId(9), DEADLINE, OperationKind::Read, true).toward(Some(NodeId(2)));
+    let mut here = Relay::new(NodeId(9), DEADLINE, OperationKind::Read, true).with_leader_hint(Some(NodeId(2)));
     assert_eq!(asks(&mut here, 1), 9, "the caller has chosen this node");
     assert_eq!(here.failed(NodeId(9), &led_by(2), Time(1)), Retry::No);
 }
@@ -113,7 +113,7 @@ fn it_ends_where_nothing_is_won_and_in_time() {
 #[test]
 fn a_silent_leader_is_left_for_others_although_they_still_name_it() {
     for kind in [OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::SessionWrite] {
-        let mut relay = relay(3, kind).toward(Some(NodeId(4)));
+        let mut relay = relay(3, kind).with_leader_hint(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), RESPONSE_TIMEOUT_MICROS_MIN));
         assert!(relay.ends_at_silence());
 
@@ -155,7 +155,7 @@ fn the_pause_is_a_quarter_of_the_time_since_the_first_failure() {
 
 #[test]
 fn a_new_leader_is_asked_as_soon_as_it_is_named() {
-    let mut relay = relay(3, OperationKind::Read).toward(Some(NodeId(4)));
+    let mut relay = relay(3, OperationKind::Read).with_leader_hint(Some(NodeId(4)));
     asks(&mut relay, 0);
     relay.failed(NodeId(4), &silence(), Time(RESPONSE_TIMEOUT_MICROS_MIN));
     assert_eq!(asks(&mut relay, RESPONSE_TIMEOUT_MICROS_MIN), 3);
@@ -168,7 +168,7 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
     let unreachable = refused(ErrorKind::NoQuorum);
     for (waited, is_silent) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (1_000, false)] {
         // Also for a write without a session, because it was not sent.
-        let mut relay = relay(3, OperationKind::Write).toward(Some(NodeId(4)));
+        let mut relay = relay(3, OperationKind::Write).with_leader_hint(Some(NodeId(4)));
         assert_eq!(relay.next(&row(), Time(0)), (NodeId(4), DEADLINE.0));
         assert_ne!(relay.failed(NodeId(4), &unreachable, Time(waited)), Retry::No);
         assert_eq!(asks(&mut relay, waited), 3);
@@ -180,7 +180,7 @@ fn a_node_that_no_connection_reaches_is_silent_too_and_one_that_refuses_is_not()
 #[test]
 fn a_call_that_is_stuck_behind_others_is_asked_elsewhere_and_one_that_is_refused_for_load_is_not() {
     for (waited, goes_on) in [(RESPONSE_TIMEOUT_MICROS_MIN, true), (500_000, false)] {
-        let mut relay = relay(3, OperationKind::Read).toward(Some(NodeId(4)));
+        let mut relay = relay(3, OperationKind::Read).with_leader_hint(Some(NodeId(4)));
         asks(&mut relay, 0);
         let further = relay.failed(NodeId(4), &Error::overloaded("too much waits for it", 20), Time(waited));
         assert_eq!(further != Retry::No, goes_on, "after {waited}");

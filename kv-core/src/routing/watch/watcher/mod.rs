@@ -75,7 +75,7 @@ pub struct WatchCall {
     pub request: ChangesRequest,
 }
 
-/// One watch. The caller sends all [asks](Self::asks) and gives it each [answer](Self::handle_response), again and again. It
+/// One watch. The caller sends all [asks](Self::next_calls) and gives it each [answer](Self::handle_response), again and again. It
 /// asks for more only when its own caller has taken the news.
 #[derive(Debug)]
 pub struct Watcher {
@@ -152,7 +152,7 @@ impl Watcher {
     /// The requests to send now. Each goes to the replica that answered last. At first it goes to one on the node `near`,
     /// or else in that node's zone.
     #[must_use]
-    pub fn asks(&mut self, map: &CheckedMap, near: NodeId) -> Vec<WatchCall> {
+    pub fn next_calls(&mut self, map: &CheckedMap, near: NodeId) -> Vec<WatchCall> {
         debug_assert_eq!(self.retries.len(), self.token.places.len(), "each place has its tries");
         let mut asks = Vec::new();
         let mut listing = self.arcs_being_listed();
@@ -212,7 +212,7 @@ impl Watcher {
         now < self.told_at || now.micros_since(self.told_at) >= PROGRESS_MICROS / 2
     }
 
-    /// [`News::Started`], once, as soon as every arc has a place. Call it before the first [`Self::asks`].
+    /// [`News::Started`], once, as soon as every arc has a place. Call it before the first [`Self::next_calls`].
     #[must_use]
     pub fn started(&mut self) -> Vec<(News, WatchToken)> {
         let mut news = Vec::new();
@@ -293,7 +293,7 @@ impl Watcher {
             self.retries[at] = RetryState::default();
             return Ok(Vec::new());
         }
-        Ok(self.begin_again(map))
+        Ok(self.restart_listing(map))
     }
 
     fn take(&mut self, at: usize, changes: Changes, now: Time) -> Result<Vec<(News, WatchToken)>, Error> {
@@ -350,7 +350,7 @@ impl Watcher {
         Ok(news)
     }
 
-    fn begin_again(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {
+    fn restart_listing(&mut self, map: &CheckedMap) -> Vec<(News, WatchToken)> {
         point!(WatchLostHistory);
         // The caller has missed changes, so it gets all entries anew.
         self.token.is_listing = true;

@@ -7,7 +7,7 @@ use crate::{membership::bootstrap::tests::record, model::types::Revision};
 fn started() -> (Watcher, CheckedMap) {
     let map = CheckedMap::new(record(3, 1, 3).layout()).unwrap();
     let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
-    let ask = watcher.asks(&map, NodeId(1)).remove(0);
+    let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
     let arc = ask.request.arc;
     let shard = ask.shard;
     let revision = Revision(7);
@@ -22,7 +22,7 @@ fn started() -> (Watcher, CheckedMap) {
 fn with_slow_reader(answer: fn(NodeId) -> Result<Option<Changes>, Error>) -> (u64, Result<News, Error>) {
     let (mut watcher, map) = started();
     let said = (1..100).find_map(|count| {
-        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
         let news = watcher.handle_response(ask.id, answer(ask.node), &map, Time(count * 60_000_000));
         Some((count, news.map(|news| news.into_iter().next().map(|(news, _)| news)).transpose()?))
     });
@@ -54,7 +54,7 @@ fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
     let (mut watcher, map) = started();
     let mut told_at = 0;
     for second in 1..100 {
-        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
         let result = if ask.node == NodeId(3) { silent(ask.node) } else { Ok(None) };
         if let Some((news, _)) = watcher.handle_response(ask.id, result, &map, Time(second * 1_000_000)).unwrap().pop()
         {
@@ -70,7 +70,7 @@ fn a_watch_waits_for_a_replica_that_is_out_of_reach_and_shows_that_it_lives() {
 fn a_place_that_a_replica_renews_early_is_told() {
     let (mut watcher, map) = started();
     for (revision, is_told) in [(8, true), (8, false), (9, true)] {
-        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
         assert_eq!(watcher.handle_response(ask.id, nothing_up_to(revision, &ask, None), &map, Time(1)), Ok(Vec::new()));
         let told = watcher.progress().pop().and_then(|(_, token)| token.first_place().0);
         assert_eq!(told, is_told.then_some(Revision(revision)));
@@ -83,7 +83,7 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
     let mut watcher = Watcher::new(KeyRange::default(), Start::Initial, false, ClusterId(1), &map).unwrap();
     let mut last = None;
     while last != Some(News::Synced) {
-        let asks = watcher.asks(&map, NodeId(1));
+        let asks = watcher.next_calls(&map, NodeId(1));
         assert!(!asks.is_empty());
         for ask in asks {
             // Each listing has two pages.
@@ -105,7 +105,7 @@ fn the_token_of_a_listing_has_few_keys_however_many_shards_there_are() {
 fn a_watch_that_is_referred_to_a_shard_which_never_serves_ends_with_an_error() {
     let (mut watcher, map) = started();
     let error = (1..100).find_map(|count| {
-        let ask = watcher.asks(&map, NodeId(1)).remove(0);
+        let ask = watcher.next_calls(&map, NodeId(1)).remove(0);
         let referral = nothing_up_to(7, &ask, None).unwrap().map(|changes| Changes { shard: ShardId(2), ..changes });
         let result = if ask.shard == ShardId(1) { Ok(referral) } else { silent(ask.node) };
         watcher.handle_response(ask.id, result, &map, Time(count * 400_000)).err()
@@ -124,10 +124,10 @@ fn a_node_without_a_replica_asks_its_own_zone_first() {
 
     let map = CheckedMap::new(map).unwrap();
     let mut watcher = Watcher::new(KeyRange::default(), Start::Now, false, ClusterId(1), &map).unwrap();
-    let ask = watcher.asks(&map, own).remove(0);
+    let ask = watcher.next_calls(&map, own).remove(0);
     assert_eq!(ask.node, replicas[2]);
 
     let down = Error::not_applied(ErrorKind::NoQuorum, "it is down");
     watcher.handle_response(ask.id, Err(down), &map, Time(0)).unwrap();
-    assert_eq!(watcher.asks(&map, own)[0].node, replicas[0]);
+    assert_eq!(watcher.next_calls(&map, own)[0].node, replicas[0]);
 }

@@ -7,7 +7,7 @@ use crc32fast::Hasher;
 use fastbloom::BloomFilter;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::{FileIndex, HASHES_MAX, IndexPlan, PackedSectionHandle, part};
+use super::{FileIndex, HASHES_MAX, IndexPlan, PackedSectionHandle, mul_div};
 use crate::{
     model::{codec::CodecError, types::LogIndex},
     storage::file_tree::section::Section,
@@ -39,16 +39,16 @@ impl IndexBuilder {
         records: u64,
     ) -> Self {
         // No index needs more than its file has, whatever number of records a footer claims.
-        let bytes_max = part(file_bytes, plan.bytes_per_mib, 1 << 20).min(file_bytes);
+        let bytes_max = mul_div(file_bytes, plan.bytes_per_mib, 1 << 20).min(file_bytes);
 
         // A lookup reads from every file whose filter passes it, so the filter comes first, above all in a delta.
         let bits = match based_on {
-            None => records.saturating_mul(BASE_BITS_PER_KEY).min(part(bytes_max, 2 * 8, 3)),
-            Some(_) => records.saturating_mul(DELTA_BITS_PER_KEY).min(part(bytes_max, 9 * 8, 10)),
+            None => records.saturating_mul(BASE_BITS_PER_KEY).min(mul_div(bytes_max, 2 * 8, 3)),
+            Some(_) => records.saturating_mul(DELTA_BITS_PER_KEY).min(mul_div(bytes_max, 9 * 8, 10)),
         };
         // The best number of hashes is ln 2, about two thirds, times the bits for each key. If that gives none, the
         // file gets no filter and its sections get the memory.
-        let hashes = part(bits, 2, records.max(1).saturating_mul(3)).min(HASHES_MAX);
+        let hashes = mul_div(bits, 2, records.max(1).saturating_mul(3)).min(HASHES_MAX);
         let size = usize::try_from(bits).ok().filter(|_| hashes > 0);
         let filter = size.map(|bits| BloomFilter::with_num_bits(bits).seed(&0).hashes(hashes as u32));
         let sections_bytes_max = (bytes_max - size.map_or(0, |_| bits / 8)).min(u64::from(u32::MAX / 2));
@@ -145,7 +145,7 @@ impl IndexBuilder {
     /// Whether the file up to this offset has earned the memory for two more sections with a bound of so many bytes.
     fn fits_budget(&self, offset: u64, key_bytes: usize) -> bool {
         let needed = self.index.sections_bytes() + 2 * (key_bytes + size_of::<PackedSectionHandle>()) as u64;
-        needed <= part(self.sections_bytes_max, offset, self.index.file_bytes)
+        needed <= mul_div(self.sections_bytes_max, offset, self.index.file_bytes)
     }
 
     /// The bound of the next section, which has these keys.
@@ -177,7 +177,7 @@ impl IndexBuilder {
         self.index.decompressed.shrink_to_fit();
         self.index.keys.shrink_to_fit();
         self.index.places.shrink_to_fit();
-        self.index.checksum = self.index.sum();
+        self.index.checksum = self.index.compute_checksum();
         self.index
     }
 }

@@ -86,7 +86,7 @@ impl FileIndex {
         }
 
         let index = Self { based_on, state, file_bytes, seed, filter, keys, places, decompressed, checksum: 0 };
-        Ok(Self { checksum: index.sum(), ..index })
+        Ok(Self { checksum: index.compute_checksum(), ..index })
     }
 }
 

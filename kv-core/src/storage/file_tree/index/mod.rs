@@ -124,15 +124,15 @@ impl FileIndex {
 
     /// Whether the index takes more memory than a plan gives to its file.
     pub(crate) fn exceeds(&self, plan: IndexPlan) -> bool {
-        self.filter_bytes() + self.sections_bytes() > part(self.file_bytes, plan.bytes_per_mib, 1 << 20)
+        self.filter_bytes() + self.sections_bytes() > mul_div(self.file_bytes, plan.bytes_per_mib, 1 << 20)
     }
 
     /// Whether the filter and the keys are as they were made.
     pub(super) fn is_intact(&self) -> bool {
-        self.sum() == self.checksum
+        self.compute_checksum() == self.checksum
     }
 
-    fn sum(&self) -> u64 {
+    fn compute_checksum(&self) -> u64 {
         let words = self.filter.iter().flat_map(BloomFilter::iter);
         let words = words.chain(self.places.iter().flat_map(|place| [place.extent, place.key_end.into()]));
         let words = words.chain(self.decompressed.iter().copied().map(u64::from));
@@ -177,13 +177,13 @@ impl FileIndex {
     }
 
     /// False if the file certainly lacks the key.
-    pub(super) fn may_have(&self, key: &[u8]) -> bool {
+    pub(super) fn may_contain(&self, key: &[u8]) -> bool {
         self.filter.as_ref().is_none_or(|filter| filter.contains_hash(xxh3_64_with_seed(key, self.seed)))
     }
 
     /// The only section that may have the key; `None` if the file certainly lacks it.
     pub(super) fn section_for(&self, key: &[u8]) -> Option<usize> {
-        if self.may_have(key) { self.section_by_bounds(key) } else { None }
+        if self.may_contain(key) { self.section_by_bounds(key) } else { None }
     }
 
     /// The same without asking the filter.
@@ -204,7 +204,7 @@ impl FileIndex {
 }
 
 /// `whole * numerator / denominator`, without overflow.
-fn part(whole: u64, numerator: u64, denominator: u64) -> u64 {
+fn mul_div(whole: u64, numerator: u64, denominator: u64) -> u64 {
     u64::try_from(u128::from(whole) * u128::from(numerator) / u128::from(denominator.max(1))).unwrap_or(u64::MAX)
 }
 

@@ -150,7 +150,7 @@ impl fmt::Display for CutRefusal {
 impl CutMessage {
     /// An estimate of its bytes.
     #[must_use]
-    pub fn bytes_about(&self) -> usize {
+    pub fn estimated_bytes(&self) -> usize {
         let items = match &self.step {
             CutStep::Ready(CutPurpose::Snapshots(users)) | CutStep::Renew(users) => users.len(),
             CutStep::Leaders(leaders) => leaders.len(),

@@ -141,7 +141,7 @@ pub(super) async fn open(
     let scan = OpenScan {
         scans: Arc::clone(&gateway.scans),
         is_here_only: gateway.is_here_only,
-        merge: ScanMerger::new(scan, limit, map.map()).fetching_ahead(ahead_bytes),
+        merge: ScanMerger::new(scan, limit, map.map()).with_prefetch_bytes(ahead_bytes),
         unread: UnreadCharge::new(reader.caller.connection(), 0),
         renewal,
         progress,
@@ -170,7 +170,7 @@ impl ScanSource {
             ScanConsistency::NewSnapshot => {
                 let snapshot = Box::pin(Snapshot::open(route(), range)).await?;
                 if let Some(meter) = gateway.shared.security.users.meter(user) {
-                    meter.owe_opening(snapshot.table.parts.len());
+                    meter.charge_snapshot_open(snapshot.table.parts.len());
                 }
                 snapshot
             }
@@ -193,13 +193,13 @@ impl Source for OpenScan {
             tokio::select! {
                 biased;
                 Some(Ok(error)) = self.renewal.join_next() => return Err(error),
-                () = self.reader.until_paid() => {}
+                () = self.reader.wait_for_byte_quota() => {}
             }
 
             let counted = scans.shared.metrics.requests.call(Method::Scan);
             let round = async {
                 self.wait_for_turn().await?;
-                self.round().await
+                self.fetch_and_merge_page().await
             };
             let entries = counted.finish(round.await)?;
             if !entries.is_empty() {
@@ -222,7 +222,7 @@ impl OpenScan {
     async fn wait_for_turn(&mut self) -> Result<(), Error> {
         let connection = self.reader.caller.connection();
         let _admitted = match (&self.turn, connection) {
-            (Some(turn), _) if !turn.is_over() => return Ok(()),
+            (Some(turn), _) if !turn.is_expired() => return Ok(()),
             (None, Some(connection)) => {
                 Some(timeout(DEADLINE_MAX, connection.admit_scan()).await.map_err(|_| no_memory_for_value())?)
             }
@@ -235,14 +235,19 @@ impl OpenScan {
     }
 
     /// Asks the shards that are short of entries, and merges a page. It may be empty.
-    async fn round(&mut self) -> Result<Vec<Found>, Error> {
+    async fn fetch_and_merge_page(&mut self) -> Result<Vec<Found>, Error> {
         let mut requests = self.merge.requests().into_iter();
         let mut pages = JoinSet::new();
         loop {
             // Tasks count their pages even if the stream is not polled in the middle of a round.
             for request in requests.by_ref().take(CONCURRENT_SHARDS_MAX - pages.len()) {
-                let page =
-                    page(Arc::clone(&self.scans), self.is_here_only, self.reader.user, request, self.state.clone());
+                let page = fetch_page(
+                    Arc::clone(&self.scans),
+                    self.is_here_only,
+                    self.reader.user,
+                    request,
+                    self.state.clone(),
+                );
                 let mut unread = UnreadCharge::new(self.reader.caller.connection(), 0);
                 pages.spawn(async move {
                     let page = page.await?;
@@ -276,7 +281,7 @@ async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> 
         sleep(RENEW_INTERVAL).await;
         let mut page_timeout = Duration::ZERO;
         if is_own && progressed.elapsed() >= STALL_TIMEOUT {
-            snapshot.give_way().await;
+            snapshot.allow_eviction().await;
             page_timeout = STALLED_RENEW_INTERVAL;
         }
         if timeout(page_timeout, progress.notified()).await.is_ok() {
@@ -292,7 +297,7 @@ async fn renew(snapshot: Arc<Snapshot>, is_own: bool, progress: Arc<Notify>) -> 
 }
 
 /// Reads the page of one shard. An overload does not end the scan while the page has time left.
-async fn page(
+async fn fetch_page(
     scans: Arc<ScanDriver>,
     is_here_only: bool,
     user: UserId,

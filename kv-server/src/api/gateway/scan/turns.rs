@@ -49,7 +49,7 @@ impl Turns {
 }
 
 impl Turn {
-    pub(super) fn is_over(&self) -> bool {
+    pub(super) fn is_expired(&self) -> bool {
         self.0.is_closed()
     }
 }
@@ -67,10 +67,10 @@ mod tests {
         drop(turns.next(Arc::default()).await);
         let kept = turns.next(Arc::default()).await;
         assert!(began.elapsed().is_zero());
-        assert!(!kept.is_over());
+        assert!(!kept.is_expired());
         let _next = turns.next(Arc::default()).await;
         assert!(began.elapsed() >= TURN_MAX);
-        assert!(kept.is_over());
+        assert!(kept.is_expired());
     }
 
     #[tokio::test(start_paused = true)]

@@ -14,7 +14,7 @@ use kv_core::{
     router::{OperationKind, Relay, Retry},
     scan::{Page, PageRequest},
     shard_map::{CheckedMap, ShardRow},
-    snapshot::{Loss, SnapshotAnswer, SnapshotId, SnapshotTable, outside_the_range},
+    snapshot::{Loss, SnapshotAnswer, SnapshotId, SnapshotTable, out_of_range_error},
     types::{META_SHARD, NodeId, Position},
 };
 use kv_proto::limits::DEADLINE_DEFAULT;
@@ -76,10 +76,10 @@ impl Snapshot {
     }
 
     /// Lets it end early if its reader doesn't come back, and its user's new snapshots find no room.
-    pub(crate) async fn give_way(&self) {
+    pub(crate) async fn allow_eviction(&self) {
         let route = SnapshotRoute::new(&self.route.gateway, self.route.user, ALLOW_EVICTION_TIMEOUT);
         let request = SnapshotRequest::GiveWay(self.id(), route.user);
-        let _or_it_keeps_its_minute = table(&route, self.id(), request).await;
+        let _or_it_keeps_its_minute = request_table(&route, self.id(), request).await;
     }
 
     /// Reads the page of one pin.
@@ -95,15 +95,15 @@ impl Snapshot {
         position: Position,
         request: SnapshotRequest,
     ) -> Result<Reply, Error> {
-        let part = self.table.part_at(position).ok_or_else(outside_the_range)?;
+        let part = self.table.part_at(position).ok_or_else(out_of_range_error)?;
         match route.ask(part.node, part.shard, request).await? {
             SnapshotReply::Read(reply) => Ok(reply),
             // The pin is gone, and the coordinator may know why.
             SnapshotReply::State(SnapshotAnswer::Lost(Loss::Unknown)) => match renew(route, self.id()).await {
                 Err(error) if error.kind() == ErrorKind::HistoryLost => Err(error),
-                _ => Err(lost(Loss::Unknown)),
+                _ => Err(lost_error(Loss::Unknown)),
             },
-            SnapshotReply::State(SnapshotAnswer::Lost(loss)) => Err(lost(loss)),
+            SnapshotReply::State(SnapshotAnswer::Lost(loss)) => Err(lost_error(loss)),
             SnapshotReply::State(_) => Err(unexpected_answer()),
         }
     }
@@ -129,18 +129,18 @@ impl Drop for Snapshot {
 
 /// Keeps a snapshot for another minute, and gets its table.
 async fn renew(route: &SnapshotRoute, id: SnapshotId) -> Result<SnapshotTable, Error> {
-    table(route, id, SnapshotRequest::Renew(id)).await
+    request_table(route, id, SnapshotRequest::Renew(id)).await
 }
 
 /// Sends a request that the coordinator answers with the snapshot's table.
-pub(super) async fn table(
+pub(super) async fn request_table(
     route: &SnapshotRoute,
     id: SnapshotId,
     request: SnapshotRequest,
 ) -> Result<SnapshotTable, Error> {
     match route.ask(id.cut.coordinator, META_SHARD, request).await? {
         SnapshotReply::State(SnapshotAnswer::Table(table)) => Ok(table),
-        SnapshotReply::State(SnapshotAnswer::Lost(loss)) => Err(lost(loss)),
+        SnapshotReply::State(SnapshotAnswer::Lost(loss)) => Err(lost_error(loss)),
         _ => Err(unexpected_answer()),
     }
 }
@@ -153,7 +153,7 @@ pub(super) async fn close(route: &SnapshotRoute, id: SnapshotId) -> Result<(), E
     }
 }
 
-fn lost(loss: Loss) -> Error {
+fn lost_error(loss: Loss) -> Error {
     Error::not_applied(ErrorKind::HistoryLost, loss.to_string())
 }
 
@@ -166,7 +166,8 @@ async fn open_at_leader(
     let shared = &route.gateway.shared;
     let leader = shared.view.leaders.leader_of(row_of(&*shared.view.known_map()?, position)?.shard);
     let relay_toward = |node| {
-        Relay::new(shared.identity.node(), route.deadline, OperationKind::Read, route.gateway.is_here_only).toward(node)
+        Relay::new(shared.identity.node(), route.deadline, OperationKind::Read, route.gateway.is_here_only)
+            .with_leader_hint(node)
     };
     let mut relay = relay_toward(leader);
     let mut reason = None;

@@ -51,7 +51,7 @@ pub(super) async fn call(
         result = run(SnapshotRoute::new(gateway, user, timeout), caller, *request) => result,
     };
     if let Some(charge) = charge {
-        charge.answered(&result.clone().map(|(_, answer)| answer));
+        charge.settle(&result.clone().map(|(_, answer)| answer));
     }
 
     let (id, answer) = result?;
@@ -69,7 +69,7 @@ async fn run(route: SnapshotRoute, caller: &Caller, request: SnapshotRequest) ->
             Ok((snapshot.id(), state(SnapshotAnswer::Table(snapshot.table.clone()))))
         }
         SnapshotRequest::Renew(id) | SnapshotRequest::GiveWay(id, _) => {
-            Ok((id, state(SnapshotAnswer::Table(handle::table(&route, id, request).await?))))
+            Ok((id, state(SnapshotAnswer::Table(handle::request_table(&route, id, request).await?))))
         }
         SnapshotRequest::Close(id, _) => handle::close(&route, id).await.map(|()| (id, state(SnapshotAnswer::Closed))),
         SnapshotRequest::Get(id, key) => {

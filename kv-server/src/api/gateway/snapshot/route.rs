@@ -70,7 +70,7 @@ impl SnapshotRoute {
                 Err(error) => error.with_outcome(Outcome::NotApplied),
             };
             let is_unreachable = match error.kind() {
-                ErrorKind::NoQuorum | ErrorKind::Timeout => is_remote && !shared.peering.starts.is_answering(node),
+                ErrorKind::NoQuorum | ErrorKind::Timeout => is_remote && !shared.peering.starts.is_connected(node),
                 ErrorKind::Overloaded => false,
                 _ => return Err(error),
             };

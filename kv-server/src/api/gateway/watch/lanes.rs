@@ -25,7 +25,11 @@ pub(super) struct Lanes(Mutex<BTreeMap<NodeId, Vec<Arc<Forwarder>>>>);
 
 impl Lanes {
     /// A forwarder with room for a poll to a node. The caller keeps it until the poll has ended.
-    pub(super) fn to(&self, node: NodeId, open: impl FnOnce() -> Forwarder) -> Result<Arc<Forwarder>, Error> {
+    pub(super) fn forwarder_for(
+        &self,
+        node: NodeId,
+        open: impl FnOnce() -> Forwarder,
+    ) -> Result<Arc<Forwarder>, Error> {
         let mut nodes = lock(&self.0);
         let lanes = nodes.entry(node).or_default();
         let polls = |lane: &Arc<Forwarder>| Arc::strong_count(lane) - 1;
@@ -57,7 +61,7 @@ mod tests {
     #[test]
     fn lanes_grow_with_the_polls_up_to_their_limit_and_shrink_again() {
         let lanes = Lanes::default();
-        let poll = || lanes.to(NodeId(2), Forwarder::default);
+        let poll = || lanes.forwarder_for(NodeId(2), Forwarder::default);
         let count = || lanes.0.lock().unwrap()[&NodeId(2)].len();
         let mut polls: Vec<_> = (0..=LANE_POLLS_MAX).map(|_| poll().unwrap()).collect();
         assert_eq!(count(), 2);

@@ -115,7 +115,7 @@ impl WatchDriver {
         let (mut watcher, slot) = begun?;
 
         self.polls.retain(&map);
-        shared.metrics.requests.came(1, false);
+        shared.metrics.requests.record_received(1, false);
         let mailbox = Mailbox::open(range, keys_only, backlog, slot);
         let news = watcher.started().into_iter();
 
@@ -131,7 +131,7 @@ impl WatchDriver {
                 let result = tokio::select! {
                     biased;
                     () = sender.closed() => return,
-                    result = driver.starts.in_turn(only, followed, driver.first_news(user, &mailbox, &mut watcher)) => result,
+                    result = driver.starts.run_limited(only, followed, driver.first_news(user, &mailbox, &mut watcher)) => result,
                 };
                 // The watch may have ended.
                 let _gone = sender.send(result.map(|news| (watcher, news)));
@@ -171,8 +171,8 @@ impl WatchDriver {
                 }
                 Some(MailboxItem::Retry(poll)) => self.send(user, Duration::ZERO, poll),
                 None => {
-                    self.ask(user, mailbox, watcher)?;
-                    mailbox.filled().await;
+                    self.send_polls(user, mailbox, watcher)?;
+                    mailbox.until_non_empty().await;
                 }
             }
         }
@@ -187,13 +187,13 @@ impl WatchDriver {
         result: Result<Option<Box<Changes>>, Error>,
     ) -> Result<NewsBatch, Error> {
         // A shard has not failed for the time in which this node has held polls back. Progress is due by the real time.
-        let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.own_time(clock::now()) };
+        let now = if matches!(result, Ok(Some(_))) { clock::now() } else { mailbox.time_excluding_holds(clock::now()) };
         watcher.handle_response(id, result.map(|found| found.map(|boxed| *boxed)), &*self.shared.view.known_map()?, now)
     }
 
     /// Sends a poll for each arc that has none.
-    fn ask(self: &Arc<Self>, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
-        for ask in watcher.asks(&*self.shared.view.known_map()?, self.shared.identity.node()) {
+    fn send_polls(self: &Arc<Self>, user: UserId, mailbox: &Arc<Mailbox>, watcher: &mut Watcher) -> Result<(), Error> {
+        for ask in watcher.next_calls(&*self.shared.view.known_map()?, self.shared.identity.node()) {
             self.send(user, Duration::from_micros(ask.backoff_micros), Poll::new(mailbox, ask));
         }
         Ok(())
@@ -213,25 +213,25 @@ impl WatchDriver {
             self.shared.inbox.poll(poll);
         } else {
             let shards = self.shared.view.known_map().map_or(1, |map| map.map().shards.len());
-            if let Some(sent) = self.outbox.enter((user, poll), shards, clock::now()) {
-                Arc::clone(self).send_there(sent);
+            if let Some(sent) = self.outbox.acquire_or_queue((user, poll), shards, clock::now()) {
+                Arc::clone(self).send_remote(sent);
             }
         }
     }
 
     /// Sends a poll that has a place in its window, and passes the place on.
-    fn send_there(self: Arc<Self>, (user, poll): OutgoingPoll) {
+    fn send_remote(self: Arc<Self>, (user, poll): OutgoingPoll) {
         tokio::spawn(async move {
             let result = {
                 let line = WindowKey::of(&poll);
-                let mut asked = pin!(self.ask_there(user, &poll));
+                let mut asked = pin!(self.ask_remote(user, &poll));
                 let early = tokio::select! {
                     biased;
                     result = &mut asked => Some(result),
                     () = line.slot_timeout() => None,
                 };
-                if let Some(next) = self.outbox.leave(line, clock::now()) {
-                    Arc::clone(&self).send_there(next);
+                if let Some(next) = self.outbox.release(line, clock::now()) {
+                    Arc::clone(&self).send_remote(next);
                 }
                 match early {
                     Some(result) => result,
@@ -242,10 +242,10 @@ impl WatchDriver {
         });
     }
 
-    async fn ask_there(&self, user: UserId, poll: &Poll) -> Result<Answer, Error> {
+    async fn ask_remote(&self, user: UserId, poll: &Poll) -> Result<Answer, Error> {
         let shared = &self.shared;
         let node = poll.node;
-        let lane = self.polls.to(node, || forwarder(shared))?;
+        let lane = self.polls.forwarder_for(node, || forwarder(shared))?;
         let call = v1::op::Operation::Changes(changes_request_to_wire(poll.changes()));
         // The other node answers after half of this time at the latest.
         let timeout = Duration::from_micros(poll.deadline_micros.into());
@@ -274,7 +274,7 @@ impl Source for OpenWatch {
 
     async fn next(&mut self) -> Result<Option<v1::WatchResponse>, Error> {
         loop {
-            self.reader.until_paid().await;
+            self.reader.wait_for_byte_quota().await;
             if let Some(response) = self.response()? {
                 return Ok(Some(response));
             }
@@ -287,11 +287,11 @@ impl Source for OpenWatch {
                 Stage::Running(watcher) => {
                     let driver = &self.driver;
                     let user = self.reader.user;
-                    driver.ask(user, &self.mailbox, watcher)?;
+                    driver.send_polls(user, &self.mailbox, watcher)?;
                     for poll in std::mem::take(&mut self.polls_to_retry) {
                         driver.send(user, poll.retry_delay(), poll);
                     }
-                    self.mailbox.filled().await;
+                    self.mailbox.until_non_empty().await;
                 }
             }
         }

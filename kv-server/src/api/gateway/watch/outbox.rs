@@ -60,7 +60,12 @@ pub(super) struct Outbox(Mutex<BTreeMap<WindowKey, Window>>);
 
 impl Outbox {
     /// Returns the poll if it has got a place, and otherwise keeps it. The cluster has so many shards.
-    pub(super) fn enter(&self, (user, poll): OutgoingPoll, shards: usize, now: Time) -> Option<OutgoingPoll> {
+    pub(super) fn acquire_or_queue(
+        &self,
+        (user, poll): OutgoingPoll,
+        shards: usize,
+        now: Time,
+    ) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.entry(WindowKey::of(&poll)).or_default();
         if window.in_flight < (PLACES / shards.max(1)).clamp(WINDOW.0, WINDOW.1) {
@@ -73,12 +78,12 @@ impl Outbox {
     }
 
     /// Gives up a place. Returns the poll that gets it.
-    pub(super) fn leave(&self, line: WindowKey, now: Time) -> Option<OutgoingPoll> {
+    pub(super) fn release(&self, line: WindowKey, now: Time) -> Option<OutgoingPoll> {
         let mut windows = lock(&self.0);
         let window = windows.get_mut(&line)?;
         if let Some((user, poll)) = std::iter::from_fn(|| window.waiting.pop_front()).find(|(_, poll)| poll.is_wanted())
         {
-            poll.mailbox.let_go(now);
+            poll.mailbox.release_poll(now);
             return Some((user, poll));
         }
         window.in_flight -= 1;
@@ -131,16 +136,17 @@ mod tests {
     fn polls_past_a_window_wait_in_order_and_delay_no_other_line() {
         let outbox = Outbox::default();
         let watches = mailboxes(7);
-        let sent = watches.iter().map(|watch| outbox.enter(poll(watch, 2, 1, None), SHARDS, Time(0)).is_some());
+        let sent =
+            watches.iter().map(|watch| outbox.acquire_or_queue(poll(watch, 2, 1, None), SHARDS, Time(0)).is_some());
         assert_eq!(sent.collect::<Vec<_>>(), [true, true, true, true, false, false, false]);
         for (node, shard, after) in [(3, 1, None), (2, 2, None), (2, 1, Some(Revision(1)))] {
-            let other = outbox.enter(poll(&watches[0], node, shard, after), SHARDS, Time(0)).unwrap();
-            assert!(outbox.leave(WindowKey::of(&other.1), Time(0)).is_none());
+            let other = outbox.acquire_or_queue(poll(&watches[0], node, shard, after), SHARDS, Time(0)).unwrap();
+            assert!(outbox.release(WindowKey::of(&other.1), Time(0)).is_none());
         }
         watches[5].close();
         let line = WindowKey::of(&poll(&watches[0], 2, 1, None).1);
         let next = |_| {
-            let (_, poll) = outbox.leave(line, Time(0))?;
+            let (_, poll) = outbox.release(line, Time(0))?;
             watches.iter().position(|watch| Arc::ptr_eq(watch, &poll.mailbox))
         };
         assert_eq!((0..6).map(next).collect::<Vec<_>>(), [Some(4), Some(6), None, None, None, None]);
@@ -152,13 +158,16 @@ mod tests {
         let outbox = Outbox::default();
         let watches = mailboxes(2);
         let [first, second] = [(1, 10), (2, 20)].map(|(shard, since)| {
-            (0..4).for_each(|_| drop(outbox.enter(poll(&watches[0], 2, shard, None), SHARDS, Time(0))));
-            assert!(outbox.enter(poll(&watches[1], 2, shard, None), SHARDS, Time(since)).is_none());
+            (0..4).for_each(|_| drop(outbox.acquire_or_queue(poll(&watches[0], 2, shard, None), SHARDS, Time(0))));
+            assert!(outbox.acquire_or_queue(poll(&watches[1], 2, shard, None), SHARDS, Time(since)).is_none());
             WindowKey::of(&poll(&watches[1], 2, shard, None).1)
         });
-        assert!(outbox.leave(second, Time(30)).is_some());
-        assert_eq!(watches[1].own_time(Time(40)), Time(10));
-        assert!(outbox.leave(first, Time(50)).is_some());
-        assert_eq!((watches[0].own_time(Time(60)), watches[1].own_time(Time(60))), (Time(60), Time(20)));
+        assert!(outbox.release(second, Time(30)).is_some());
+        assert_eq!(watches[1].time_excluding_holds(Time(40)), Time(10));
+        assert!(outbox.release(first, Time(50)).is_some());
+        assert_eq!(
+            (watches[0].time_excluding_holds(Time(60)), watches[1].time_excluding_holds(Time(60))),
+            (Time(60), Time(20))
+        );
     }
 }

@@ -36,7 +36,7 @@ impl StartLimiter {
     ///
     /// # Errors
     /// That of the start. If a shard does not serve a start, all that wait behind it fail too. Otherwise each would take 10 s more.
-    pub(super) async fn in_turn<T>(
+    pub(super) async fn run_limited<T>(
         &self,
         only: Option<ShardId>,
         shards: usize,
@@ -78,10 +78,10 @@ mod tests {
     #[test]
     fn a_start_waits_for_a_turn_and_fails_with_a_shard_that_serves_nobody() {
         let starts = StartLimiter::default();
-        let quick = |only| starts.in_turn(only, 12, ready(Ok(()))).boxed();
+        let quick = |only| starts.run_limited(only, 12, ready(Ok(()))).boxed();
         let slow = || {
             let (end, ended) = oneshot::channel::<Result<(), Error>>();
-            let mut start = starts.in_turn(None, 12, ended.map(Result::unwrap)).boxed();
+            let mut start = starts.run_limited(None, 12, ended.map(Result::unwrap)).boxed();
             assert!((&mut start).now_or_never().is_none());
             move |result| end.send(result).map(|()| start.now_or_never().unwrap()).unwrap()
         };

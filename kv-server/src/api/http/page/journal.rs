@@ -24,10 +24,10 @@ const EVENTS_MAX: usize = 12;
 pub(super) struct Journal(Mutex<VecDeque<(u64, String)>>);
 
 /// The peers that answer this node.
-pub(super) fn answering(shared: &Shared) -> BTreeSet<NodeId> {
+pub(super) fn reachable_peers(shared: &Shared) -> BTreeSet<NodeId> {
     let map = shared.view.map();
     let nodes = map.iter().flat_map(|map| &map.map().nodes).map(|node| node.node);
-    nodes.filter(|node| shared.peering.starts.is_answering(*node)).collect()
+    nodes.filter(|node| shared.peering.starts.is_connected(*node)).collect()
 }
 
 impl Journal {
@@ -36,8 +36,8 @@ impl Journal {
     }
 
     pub(super) async fn run(self: Arc<Self>, shared: Arc<Shared>) {
-        self.note(vec!["this node has started".to_owned()]);
-        let look = || (answering(&shared), shared.view.map(), *shared.settings.borrow());
+        self.record(vec!["this node has started".to_owned()]);
+        let look = || (reachable_peers(&shared), shared.view.map(), *shared.settings.borrow());
         let (mut peers_before, mut map_before, mut settings_before) = look();
         loop {
             sleep(Duration::from_secs(1)).await;
@@ -45,21 +45,21 @@ impl Journal {
             for (verb, nodes) in
                 [("lost contact with", &peers_before - &peers), ("in contact with", &peers - &peers_before)]
             {
-                self.note((!nodes.is_empty()).then(|| format!("{verb} {}", node_names(&Vec::from_iter(nodes)))));
+                self.record((!nodes.is_empty()).then(|| format!("{verb} {}", node_names(&Vec::from_iter(nodes)))));
             }
             if let Some((before, now)) =
                 map_before.as_ref().zip(map.as_ref()).filter(|(before, now)| !Arc::ptr_eq(before, now))
             {
-                self.note(changes(before.map(), now.map()));
+                self.record(changes(before.map(), now.map()));
             }
-            self.note(map.iter().flat_map(|map| settings::changes(&settings_before, &settings, map.map())));
+            self.record(map.iter().flat_map(|map| settings::changes(&settings_before, &settings, map.map())));
             peers_before = peers;
             map_before = map;
             settings_before = settings;
         }
     }
 
-    fn note(&self, events: impl IntoIterator<Item = String>) {
+    fn record(&self, events: impl IntoIterator<Item = String>) {
         let mut kept = lock(&self.0);
         events.into_iter().for_each(|event| kept.push_front((clock::seconds(), event)));
         kept.truncate(EVENTS_MAX);

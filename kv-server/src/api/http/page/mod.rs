@@ -86,7 +86,7 @@ pub(super) struct Page {
 }
 
 /// The route of a node without a page.
-pub(super) fn absent() -> Router {
+pub(super) fn disabled_routes() -> Router {
     Router::new().route("/", get((StatusCode::NOT_FOUND, "this node serves no page; start it with --ui\n")))
 }
 
@@ -138,7 +138,7 @@ impl Page {
     fn event(&self, view: &View, wanted: ScreenRequest, caller: &Caller, topics: Option<&Topics>) -> String {
         let security = &self.shared.security;
         let viewer = Viewer {
-            name: caller.line(security, "").user,
+            name: caller.audit_line(security, "").user,
             has_keys: self.sites.has_keys,
             may_read: &|prefix| caller.is_permitted(security, Need::Read(prefix)),
             topics,

@@ -30,7 +30,7 @@ use tokio::{
 use tonic::{Code, transport::Channel};
 
 use super::{
-    journal::answering,
+    journal::reachable_peers,
     view::{TOO_OLD, View},
 };
 use crate::{admin::status, convert::id_to_wire, net::dial::PingFrequency, shared::Shared};
@@ -69,12 +69,12 @@ impl StatusPoller {
         loop {
             self.opened.notified().await;
             let mut connections = BTreeMap::new();
-            let mut peers = answering(&shared);
+            let mut peers = reachable_peers(&shared);
             let mut quick = 1;
             let mut due = Instant::now();
             while !self.views.is_closed() || timeout(LINGER, self.opened.notified()).await.is_ok() {
                 let began = Instant::now();
-                if std::mem::replace(&mut peers, answering(&shared)) != peers {
+                if std::mem::replace(&mut peers, reachable_peers(&shared)) != peers {
                     quick = QUICK_POLLS;
                 }
                 let Some(map) = shared.view.map().filter(|_| quick > 0 || began >= due) else {
@@ -126,7 +126,7 @@ async fn ask(
     connection: &mut Option<Connection>,
 ) -> Result<v1::StatusResponse, String> {
     if node.node == shared.identity.node() {
-        return status::of_node(shared).await.map_err(|error| error.message().to_owned());
+        return status::node_status(shared).await.map_err(|error| error.message().to_owned());
     }
     let channel = connection.get_or_insert_with(|| connect(shared, node)).clone().await?;
     let mut client = ClusterClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);

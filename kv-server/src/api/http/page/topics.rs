@@ -44,7 +44,7 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
     let mut topics = Topics::default();
     let mut names = BTreeSet::new();
     let prefixes: BTreeSet<_> =
-        caller.readable_prefixes(&gateway.shared().security).iter().filter_map(|it| of_names(it)).collect();
+        caller.readable_prefixes(&gateway.shared().security).iter().filter_map(|it| topic_name_prefix(it)).collect();
     for prefix in prefixes {
         match client.topics_with_prefix(&prefix).await {
             Ok(found) => names.extend(found),
@@ -69,7 +69,7 @@ async fn read(gateway: &Gateway, caller: &Caller, page: &watch::Sender<Topics>) 
 }
 
 /// The beginning of the names of all topics within a prefix of keys.
-fn of_names(prefix: &[u8]) -> Option<String> {
+fn topic_name_prefix(prefix: &[u8]) -> Option<String> {
     let prefix = str::from_utf8(prefix).ok()?;
     if TOPICS.starts_with(prefix) { Some(String::new()) } else { prefix.strip_prefix(TOPICS).map(str::to_owned) }
 }

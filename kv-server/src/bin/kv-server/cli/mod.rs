@@ -142,10 +142,10 @@ impl Serve {
     /// Merges all sources.
     pub(crate) fn keys(self) -> Result<Keys, Failure> {
         let file = match &self.config {
-            Some(path) => file::read(&flag_values::path(path.clone()))?.tidied(),
+            Some(path) => file::read(&flag_values::path(path.clone()))?.normalized(),
             None => Keys::default(),
         };
-        Ok(self.keys.tidied().or(file))
+        Ok(self.keys.normalized().or(file))
     }
 }
 

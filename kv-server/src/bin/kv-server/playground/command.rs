@@ -72,18 +72,18 @@ impl Command {
 
         let key = || match rest {
             "" => Err(format!("{word} what? Give a key: {word} hello")),
-            rest => whole(rest),
+            rest => unquote(rest),
         };
         let node = || rest.parse().map_err(|_| format!("which node? Give its number: {word} 2"));
         let data = || DataCommand::of_line(line).map(|data| Self::Data(Box::new(data)));
 
         match word {
-            "put" => match first(rest)? {
+            "put" => match split_first_word(rest)? {
                 (key, value) if !value.is_empty() => {
                     let (value, ttl) = without_ttl(value)?;
                     match option_in(value, "--keep-ttl")? {
-                        None => Ok(Self::Put(key.to_owned(), whole(value)?, ttl)),
-                        Some((value, "")) if ttl.is_none() => Ok(Self::PutKeepingTtl(key.to_owned(), whole(value)?)),
+                        None => Ok(Self::Put(key.to_owned(), unquote(value)?, ttl)),
+                        Some((value, "")) if ttl.is_none() => Ok(Self::PutKeepingTtl(key.to_owned(), unquote(value)?)),
                         Some(_) => {
                             Err("--keep-ttl ends the line, and excludes --ttl: put hello world --keep-ttl".to_owned())
                         }
@@ -150,7 +150,7 @@ fn without_ttl(text: &str) -> Result<(&str, Option<Duration>), String> {
 
 /// The value before an option, and the text behind that. In quotes an option is a part of the value.
 fn option_in<'a>(text: &'a str, option: &str) -> Result<Option<(&'a str, &'a str)>, String> {
-    let quoted = if text.starts_with(['"', '\'']) { text.len() - first(text)?.1.len() } else { 0 };
+    let quoted = if text.starts_with(['"', '\'']) { text.len() - split_first_word(text)?.1.len() } else { 0 };
     let is_option = |at: &usize| {
         *at >= quoted
             && text[..*at].chars().next_back().is_none_or(char::is_whitespace)
@@ -164,7 +164,7 @@ fn option_in<'a>(text: &'a str, option: &str) -> Result<Option<(&'a str, &'a str
 }
 
 /// Splits off the first word, or the quoted text at the beginning.
-fn first(text: &str) -> Result<(&str, &str), String> {
+fn split_first_word(text: &str) -> Result<(&str, &str), String> {
     let Some(quote) = text.chars().next().filter(|character| matches!(character, '"' | '\'')) else {
         let (word, rest) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
         return Ok((word, rest.trim()));
@@ -177,11 +177,11 @@ fn first(text: &str) -> Result<(&str, &str), String> {
 }
 
 /// The whole text, without quotes around it.
-fn whole(text: &str) -> Result<String, String> {
+fn unquote(text: &str) -> Result<String, String> {
     if !text.starts_with(['"', '\'']) {
         return Ok(text.to_owned());
     }
-    match first(text)? {
+    match split_first_word(text)? {
         (inside, "") => Ok(inside.to_owned()),
         _ => Err(format!("put all of it in quotes, or nothing: {text}")),
     }

@@ -162,7 +162,7 @@ impl SessionState {
             }
 
             DataCommand::Topics(command) => return command.run(client, &mut self.watches).await,
-            DataCommand::Sleep { time } => self.show_news(time, time).await,
+            DataCommand::Sleep { time } => self.show_events(time, time).await,
         }
         Ok(0)
     }
@@ -199,7 +199,7 @@ impl SessionState {
     }
 
     /// Waits for the next event of a watch, or the loss of a lock.
-    pub(super) async fn news(&mut self) -> String {
+    pub(super) async fn next_event(&mut self) -> String {
         let locks = &self.locks;
         let lost = async {
             if locks.is_empty() {
@@ -217,17 +217,17 @@ impl SessionState {
     }
 
     /// Shows the events that a command has caused, so that they stand before the next command.
-    pub(super) async fn settle(&mut self) {
+    pub(super) async fn drain_events(&mut self) {
         if !self.watches.is_empty() && !self.is_in_transaction() {
-            self.show_news(QUIET, EVENTS_TIME_MAX).await;
+            self.show_events(QUIET, EVENTS_TIME_MAX).await;
         }
     }
 
     /// Shows news until there has been none for `quiet`, and at most for `time`.
-    async fn show_news(&mut self, quiet: Duration, time: Duration) {
+    async fn show_events(&mut self, quiet: Duration, time: Duration) {
         let began = Instant::now();
         while let Some(left) = time.checked_sub(began.elapsed())
-            && let Ok(line) = tokio::time::timeout(quiet.min(left), self.news()).await
+            && let Ok(line) = tokio::time::timeout(quiet.min(left), self.next_event()).await
         {
             print_line(line);
             flushed().await;

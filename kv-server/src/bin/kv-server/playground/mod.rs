@@ -26,21 +26,21 @@ use self::{command::split_script, run::Session, sockets::Sockets};
 use crate::{
     cli, logging,
     output::{flushed, print_line},
-    serve::{raise_file_limit, system},
+    serve::{raise_file_limit, system_error},
 };
 
 /// Runs the cluster and the commands, until a signal ends them.
 pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
-    let logger = logging::begin(&arguments.log_level)?;
+    let logger = logging::init(&arguments.log_level)?;
     raise_file_limit();
-    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
+    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
     runtime.block_on(async {
         // Signals are handled before the nodes start, so that none leaves data behind.
-        let mut terminate = signal(SignalKind::terminate()).map_err(system)?;
-        let mut interrupt = signal(SignalKind::interrupt()).map_err(system)?;
-        let mut hangup = signal(SignalKind::hangup()).map_err(system)?;
+        let mut terminate = signal(SignalKind::terminate()).map_err(system_error)?;
+        let mut interrupt = signal(SignalKind::interrupt()).map_err(system_error)?;
+        let mut hangup = signal(SignalKind::hangup()).map_err(system_error)?;
         tokio::select! {
-            played = play(arguments, &logger) => played.map(ExitCode::from),
+            played = run_playground(arguments, &logger) => played.map(ExitCode::from),
             _ = terminate.recv() => Ok(ExitCode::from(SIGNALLED + 15)),
             _ = interrupt.recv() => Ok(ExitCode::from(SIGNALLED + 2)),
             // The terminal was closed.
@@ -49,7 +49,7 @@ pub(crate) fn run(arguments: cli::Playground) -> Result<ExitCode, Failure> {
     })
 }
 
-async fn play(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8, Failure> {
+async fn run_playground(arguments: cli::Playground, logger: &logging::Logger) -> Result<u8, Failure> {
     let began = Instant::now();
     let shards = arguments.shards;
     let keeps_data = arguments.data.is_some();
@@ -131,8 +131,8 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
     let terminal =
         |error: ReadlineError| Failure::new(Trouble::Internal, format!("the terminal can't be used: {error}"));
     let mut editor = DefaultEditor::new().map_err(terminal)?;
-    let above = above_prompt(&mut editor);
-    let (ask, mut typed) = lines(editor);
+    let above = spawn_printer(&mut editor);
+    let (ask, mut typed) = spawn_line_reader(editor);
 
     loop {
         // Everything printed so far must appear before the prompt.
@@ -146,7 +146,7 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
             tokio::select! {
                 biased;
                 line = typed.recv() => break line,
-                () = show_news(session, &above) => {}
+                () = show_next_event(session, &above) => {}
             }
         };
         let line = match line {
@@ -166,11 +166,11 @@ async fn prompt(session: &mut Session) -> Result<(), Failure> {
 }
 
 /// Shows the next news that comes while the prompt waits.
-async fn show_news(session: &mut Session, above: &mpsc::Sender<String>) {
+async fn show_next_event(session: &mut Session, above: &mpsc::Sender<String>) {
     match above.reserve().await {
-        Ok(room) => room.send(session.open.news().await),
+        Ok(room) => room.send(session.open.next_event().await),
         Err(_no_terminal) => {
-            print_line(session.open.news().await);
+            print_line(session.open.next_event().await);
             flushed().await;
         }
     }
@@ -178,7 +178,7 @@ async fn show_news(session: &mut Session, above: &mpsc::Sender<String>) {
 
 /// Starts a thread that writes lines above the one that is being typed, which may block until the next prompt. Without
 /// a terminal the channel is closed.
-fn above_prompt(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
+fn spawn_printer(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
     let (above, mut lines) = mpsc::channel::<String>(1);
     if let Ok(mut printer) = editor.create_external_printer() {
         thread::spawn(move || while lines.blocking_recv().is_some_and(|line| printer.print(line + "\n").is_ok()) {});
@@ -189,7 +189,7 @@ fn above_prompt(editor: &mut DefaultEditor) -> mpsc::Sender<String> {
 type InputLine = Result<String, ReadlineError>;
 
 /// Starts a thread that reads a line for each prompt that it is sent. Reading blocks, and signals must not wait for it.
-fn lines(mut editor: DefaultEditor) -> (blocking::Sender<&'static str>, mpsc::Receiver<InputLine>) {
+fn spawn_line_reader(mut editor: DefaultEditor) -> (blocking::Sender<&'static str>, mpsc::Receiver<InputLine>) {
     let (ask, asked) = blocking::channel();
     let (lines, typed) = mpsc::channel(1);
     thread::spawn(move || {

@@ -42,7 +42,7 @@ impl Session {
             Ok(command) => self.run(command).await,
             Err(message) => refuse(message),
         };
-        self.open.settle().await;
+        self.open.drain_events().await;
         Some(status)
     }
 
@@ -86,11 +86,11 @@ impl Session {
             },
 
             Command::Status => self.show_status().await,
-            Command::Kill(node) => return told(self.cluster.kill(node), &format!("node {node} is killed")),
-            Command::Restart(node) => return told(self.cluster.restart(node), &format!("node {node} starts")),
+            Command::Kill(node) => return report_result(self.cluster.kill(node), &format!("node {node} is killed")),
+            Command::Restart(node) => return report_result(self.cluster.restart(node), &format!("node {node} starts")),
             Command::Partition(one, other) => {
                 let what = format!("nodes {one:?} and {other:?} can't reach each other; \\heal restores the links");
-                return told(self.cluster.partition(&one, &other), &what);
+                return report_result(self.cluster.partition(&one, &other), &what);
             }
             Command::Heal => {
                 self.cluster.heal();
@@ -111,31 +111,33 @@ impl Session {
 
     async fn join(&mut self) -> u8 {
         let news = ProgressTracker::new();
-        match news.follow(self.cluster.join_with(|_| {}, |waits| news.tell(waits))).await {
-            Some(Ok(node)) => told(Ok(()), &format!("node {node} has joined; replicas come to it by and by")),
-            Some(Err(failure)) => told(Err(failure), ""),
-            None => self.stalled("the new node did not become ready, and was ended").await,
+        match news.run_unless_stalled(self.cluster.join_with(|_| {}, |waits| news.report_progress(waits))).await {
+            Some(Ok(node)) => report_result(Ok(()), &format!("node {node} has joined; replicas come to it by and by")),
+            Some(Err(failure)) => report_result(Err(failure), ""),
+            None => self.report_stall("the new node did not become ready, and was ended").await,
         }
     }
 
     async fn drain(&self, node: u64) -> u8 {
         let news = ProgressTracker::new();
-        match news.follow(self.cluster.drain_with(node, |waits| news.tell(waits))).await {
-            Some(drained) => told(drained, &format!("node {node} has no replicas any more; it is still a member")),
-            None => self.stalled(&format!("node {node} is not drained yet")).await,
+        match news.run_unless_stalled(self.cluster.drain_with(node, |waits| news.report_progress(waits))).await {
+            Some(drained) => {
+                report_result(drained, &format!("node {node} has no replicas any more; it is still a member"))
+            }
+            None => self.report_stall(&format!("node {node} is not drained yet")).await,
         }
     }
 
     async fn remove(&mut self, node: u64) -> u8 {
         let news = ProgressTracker::new();
-        match news.follow(self.cluster.remove_with(node, |waits| news.tell(waits))).await {
-            Some(removed) => told(removed, &format!("node {node} is no member any more")),
-            None => self.stalled(&format!("node {node} is not removed yet")).await,
+        match news.run_unless_stalled(self.cluster.remove_with(node, |waits| news.report_progress(waits))).await {
+            Some(removed) => report_result(removed, &format!("node {node} is no member any more")),
+            None => self.report_stall(&format!("node {node} is not removed yet")).await,
         }
     }
 
     /// Says why a change of members does not go on.
-    async fn stalled(&self, what: &str) -> u8 {
+    async fn report_stall(&self, what: &str) -> u8 {
         if let Ok(layout) = self.client.admin().layout().await {
             layout.sentences().into_iter().for_each(print_line);
         }
@@ -185,13 +187,13 @@ impl ProgressTracker {
         Self(Cell::new(Instant::now()))
     }
 
-    fn tell(&self, waits: &str) {
+    fn report_progress(&self, waits: &str) {
         self.0.set(Instant::now());
         print_line(waits);
     }
 
     /// The result of a change; `None` if it has stalled.
-    async fn follow<T>(&self, change: impl Future<Output = T>) -> Option<T> {
+    async fn run_unless_stalled<T>(&self, change: impl Future<Output = T>) -> Option<T> {
         let mut change = std::pin::pin!(change);
         loop {
             let left = STALL_TIMEOUT.checked_sub(self.0.get().elapsed())?;
@@ -202,7 +204,7 @@ impl ProgressTracker {
     }
 }
 
-fn told(done: Result<(), Failure>, what: &str) -> u8 {
+fn report_result(done: Result<(), Failure>, what: &str) -> u8 {
     match done {
         Ok(()) => {
             print_line(what);

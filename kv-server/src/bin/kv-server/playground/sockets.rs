@@ -11,7 +11,7 @@ use tokio::{runtime, sync::oneshot};
 use tokio_util::sync::CancellationToken;
 
 use super::run::Session;
-use crate::{output::print_error, serve::system};
+use crate::{output::print_error, serve::system_error};
 
 const RIGHTS: &str = r#"{"user":"playground","all":true}"#;
 /// Each start issues a ticket, and with `--data` these must not pile up.
@@ -42,7 +42,7 @@ impl Sockets {
         settings.limits.sockets = SOCKETS_MAX;
 
         let (report, bound) = oneshot::channel();
-        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system)?;
+        let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(system_error)?;
         thread::spawn(move || {
             let _entered = runtime.enter();
             let server = SocketServer::bind(settings);

@@ -35,7 +35,7 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
     }
 
     let command = needed.command(&arguments.directories);
-    let mut text = report::before(&cluster);
+    let mut text = report::describe_plan(&cluster);
     if arguments.directories.iter().any(|directory| directory.join(USERS_PATH).exists()) {
         text += "\n\nAuthentication stays on. Revocations that only lost nodes had are lost: check `kv user list`.";
     }
@@ -46,7 +46,7 @@ pub(crate) fn run(arguments: &Recover) -> Result<ExitCode, Failure> {
     // On a terminal the question comes after this text, so both go to the same stream.
     eprintln!("{text}\n");
     needed.confirm(&cluster, arguments, &command)?;
-    let done = report::after(&cluster);
+    let done = report::describe_next_steps(&cluster);
     cluster.carry_out()?;
     print_line(done);
     Ok(ExitCode::SUCCESS)
@@ -97,7 +97,7 @@ impl RequiredConfirmations {
     fn dry_run(&self, directories: &[PathBuf]) -> String {
         let mut command = "kv-server recover".to_owned();
         for directory in directories {
-            command += &format!(" {}", report::argument(directory));
+            command += &format!(" {}", report::shell_quote(directory));
         }
         if self.has_lost_logs {
             command += " --from-checkpoints";

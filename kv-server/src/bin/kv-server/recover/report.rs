@@ -11,7 +11,7 @@ use kv_core::{
 use kv_server::recovery::{LeftCluster, LeftNode};
 
 /// Tells what is left, what can be lost, and what can come back.
-pub(super) fn before(cluster: &LeftCluster) -> String {
+pub(super) fn describe_plan(cluster: &LeftCluster) -> String {
     let lost_logs = cluster.lost_logs();
     let mut lines: Vec<String> = cluster
         .nodes()
@@ -39,7 +39,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
             lines.push(format!(
                 "{}: node {node} has checkpoints that can't be read, which the recovery skips. Check its disk. What follows \
                  does not count on them.",
-                names(&shards)
+                shard_names(&shards)
             ));
         }
 
@@ -49,7 +49,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
                 "{}: the log of node {node} ends before its checkpoint. Its disk has lost synced writes, or the directory was \
                  copied while the node ran. The recovery skips these replicas, and counts the node for no majority. If you \
                  have a better copy, pass it instead.",
-                names(&shards)
+                shard_names(&shards)
             ));
         }
         lines.append(&mut skipped_files(cluster, node, path));
@@ -63,7 +63,7 @@ pub(super) fn before(cluster: &LeftCluster) -> String {
         );
     }
 
-    lines.append(&mut sentences(cluster.recovery(), &lost_logs));
+    lines.append(&mut describe_consequences(cluster.recovery(), &lost_logs));
     lines.extend(checkpoint_times(cluster, &lost_logs));
     if cluster.is_ahead_of_clock() {
         lines.push(
@@ -110,7 +110,7 @@ fn checkpoint_times(cluster: &LeftCluster, lost_logs: &[NodeId]) -> Option<Strin
 }
 
 /// One sentence or two for each thing that an operator must know.
-fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
+fn describe_consequences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
     let mut lines = Vec::new();
     for node in &recovery.copies {
         lines.push(format!(
@@ -137,7 +137,7 @@ fn sentences(recovery: &Recovery, lost_logs: &[NodeId]) -> Vec<String> {
     let is_whole = alike.keys().all(|fate| *fate == ShardOutcome::Whole);
     for (fate, shards) in &alike {
         let has = if shards.len() == 1 { "has" } else { "have" };
-        let names = names(shards);
+        let names = shard_names(shards);
         lines.push(match fate {
             ShardOutcome::Whole => format!("{names} {has} all acknowledged writes: a majority of the replicas is left."),
             ShardOutcome::Shortened { node, left, all } => format!(
@@ -199,7 +199,7 @@ enum ShardOutcome {
 }
 
 /// How to start the cluster after the recovery.
-pub(super) fn after(cluster: &LeftCluster) -> String {
+pub(super) fn describe_next_steps(cluster: &LeftCluster) -> String {
     let left: Vec<_> = cluster.nodes().collect();
     let members: Vec<NodeId> = left.iter().map(|left| left.node).collect();
     let address = left.first().map_or("", |left| left.peer_address);
@@ -235,7 +235,7 @@ pub(super) fn after(cluster: &LeftCluster) -> String {
 }
 
 /// Names shards: "Shards 1-4 and 7".
-fn names(shards: &[ShardId]) -> String {
+fn shard_names(shards: &[ShardId]) -> String {
     let mut ranges: Vec<(u64, u64)> = Vec::new();
     for shard in shards.iter().filter(|shard| **shard != META_SHARD) {
         match ranges.last_mut() {
@@ -247,7 +247,7 @@ fn names(shards: &[ShardId]) -> String {
         0 => first.to_string(),
         _ => format!("{first}-{last}"),
     });
-    let ranges = and(&ranges.collect::<Vec<_>>());
+    let ranges = join_with_and(&ranges.collect::<Vec<_>>());
     let has_meta = shards.contains(&META_SHARD);
     let meta = "The list of members (the meta shard)";
     match (shards.len() - usize::from(has_meta), has_meta) {
@@ -265,7 +265,7 @@ pub(super) fn nodes(nodes: &[NodeId]) -> String {
     match ids.len() {
         0 => "no node".to_owned(),
         1 => format!("node {}", ids[0]),
-        _ => format!("nodes {}", and(&ids)),
+        _ => format!("nodes {}", join_with_and(&ids)),
     }
 }
 
@@ -278,7 +278,7 @@ pub(super) fn count(count: usize, what: &str) -> String {
     }
 }
 
-fn and(parts: &[String]) -> String {
+fn join_with_and(parts: &[String]) -> String {
     match parts {
         [] => String::new(),
         [one] => one.clone(),
@@ -287,7 +287,7 @@ fn and(parts: &[String]) -> String {
 }
 
 /// A path as a shell takes it.
-pub(super) fn argument(path: &Path) -> String {
+pub(super) fn shell_quote(path: &Path) -> String {
     let text = shown_path(path);
     if path.as_os_str() != text.as_str() {
         // In these quotes a shell turns the escapes back into bytes.
@@ -326,7 +326,8 @@ mod tests {
     fn each_loss_is_told_with_its_shards() {
         let short = Left::UpTo { last: LogIndex(9), undecided: 1, voters_left: 1, voters: 3 };
         let whole = Left::Everything { undecided: 0 };
-        let text = sentences(&recovery(&[short.clone(), whole, short.clone(), short, Left::Nothing]), &[]).join("\n");
+        let text = describe_consequences(&recovery(&[short.clone(), whole, short.clone(), short, Left::Nothing]), &[])
+            .join("\n");
         for part in [
             "The list of members (the meta shard) and shards 2-3 can have lost the last acknowledged writes: 1 of 3 replicas is left",
             "Shard 1 has all acknowledged writes",
@@ -338,16 +339,16 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part}\n{text}");
         }
-        let text = sentences(&recovery(&[Left::Everything { undecided: 1 }]), &[]).join("\n");
+        let text = describe_consequences(&recovery(&[Left::Everything { undecided: 1 }]), &[]).join("\n");
         assert!(text.contains("Up to 1 entry at"), "{text}");
         assert!(text.contains("needs no recovery"), "{text}");
     }
 
     #[test]
     fn paths_are_written_as_a_shell_takes_them() {
-        assert_eq!(argument(Path::new("data/2")), "data/2");
-        assert_eq!(argument(Path::new("it's\x1b\n")), r"$'it\'s\x1b\n'");
-        assert_eq!(argument(Path::new("my data's")), r"'my data'\''s'");
-        assert_eq!(names(&[ShardId(1), ShardId(2), ShardId(4)]), "Shards 1-2 and 4");
+        assert_eq!(shell_quote(Path::new("data/2")), "data/2");
+        assert_eq!(shell_quote(Path::new("it's\x1b\n")), r"$'it\'s\x1b\n'");
+        assert_eq!(shell_quote(Path::new("my data's")), r"'my data'\''s'");
+        assert_eq!(shard_names(&[ShardId(1), ShardId(2), ShardId(4)]), "Shards 1-2 and 4");
     }
 }

@@ -15,7 +15,7 @@ pub(in crate::convert::tests) fn heartbeat(answers: bool, random: &mut Rng) -> P
 }
 
 /// Heartbeats combined into one message, as in a queue.
-pub(in crate::convert::tests) fn gathered(messages: &[PeerMessage]) -> v1::PeerMessage {
+pub(in crate::convert::tests) fn combined(messages: &[PeerMessage]) -> v1::PeerMessage {
     let mut rows = messages.iter().map(|message| HeartbeatRow::of(message).expect("a plain heartbeat is a row"));
     let mut gathered = rows.next().expect("there is one").begin();
     rows.for_each(|row| assert!(row.add_to(&mut gathered)));
@@ -33,7 +33,7 @@ fn combined_heartbeats_are_decoded_one_by_one() {
     let mut random = Rng::with_seed(3);
     for answers in [false, true] {
         let sent: Vec<_> = (0..100).map(|_| heartbeat(answers, &mut random)).collect();
-        let mut gathered = gathered(&sent);
+        let mut gathered = combined(&sent);
         let other = HeartbeatRow::of(&heartbeat(!answers, &mut random)).expect("a plain heartbeat is a row");
         assert!(!other.add_to(&mut gathered), "a question is no answer");
         assert!(!other.add_to(&mut message_to_wire(sent[0].clone())));

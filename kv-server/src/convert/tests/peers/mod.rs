@@ -30,7 +30,7 @@ use kv_core::{
 use kv_proto::v1::{self, peer_message::Body};
 use prost::Message as _;
 
-pub(super) use self::heartbeats::{gathered, heartbeat};
+pub(super) use self::heartbeats::{combined, heartbeat};
 use super::{
     super::{FromPeer, HeartbeatRow, batch_from_wire, bootstrap_to_wire, message_to_wire},
     cuts, steps,

@@ -20,7 +20,7 @@ use crate::{
     disk::{
         Probe, Stat,
         copies::unshare,
-        files::{below, cache_windows, forget_cached, read_at},
+        files::{cache_windows, drop_page_cache, join_within_root, read_at},
         guard::{disturbed, inventory::OwnFile},
         if_present, removal,
     },
@@ -29,9 +29,14 @@ use crate::{
 
 impl GuardedFiles {
     /// Makes a call that changes nothing.
-    fn look<T>(&self, what: &str, path: &str, call: impl Fn(&Files) -> io::Result<T>) -> Result<Option<T>, DiskError> {
+    fn run_read<T>(
+        &self,
+        what: &str,
+        path: &str,
+        call: impl Fn(&Files) -> io::Result<T>,
+    ) -> Result<Option<T>, DiskError> {
         let mut files = lock(&self.0);
-        let place = below(&files.inventory.root, path)?;
+        let place = join_within_root(&files.inventory.root, path)?;
         loop {
             let found = if_present(call(&files)).map_err(|error| place.error(what, &error))?;
 
@@ -44,14 +49,14 @@ impl GuardedFiles {
         }
     }
 
-    fn change<T>(
+    fn run_write<T>(
         &self,
         what: &str,
         path: &str,
         call: impl FnOnce(&mut Files) -> io::Result<T>,
     ) -> Result<T, DiskError> {
         let mut files = lock(&self.0);
-        let place = below(&files.inventory.root, path)?;
+        let place = join_within_root(&files.inventory.root, path)?;
         call(&mut files).map_err(|error| {
             // A directory of another user may have taken the place of the node's.
             if error.kind() == io::ErrorKind::PermissionDenied {
@@ -68,7 +73,7 @@ impl GuardedFiles {
 
 impl FileDisk for GuardedFiles {
     fn list(&mut self, directory: &str) -> Result<Vec<String>, DiskError> {
-        let mut names = self.look("list", directory, |files| files.at(directory).list_text())?.unwrap_or_default();
+        let mut names = self.run_read("list", directory, |files| files.at(directory).list_text())?.unwrap_or_default();
         names.extend(self.inventory().names(directory));
         names.sort_unstable();
         names.dedup();
@@ -76,11 +81,11 @@ impl FileDisk for GuardedFiles {
     }
 
     fn create_directory(&mut self, directory: &str) -> Result<(), DiskError> {
-        self.change("make", directory, |files| files.create_directory(directory))
+        self.run_write("make", directory, |files| files.create_directory(directory))
     }
 
     fn write(&mut self, path: &str, offset: u64, bytes: &[u8]) -> Result<(), DiskError> {
-        self.change("write", path, |files| files.write(path, offset, bytes))
+        self.run_write("write", path, |files| files.write(path, offset, bytes))
     }
 
     fn sync(&mut self, path: &str) -> Result<(), DiskError> {
@@ -88,25 +93,25 @@ impl FileDisk for GuardedFiles {
         if !is_unfinished(path) && self.size(path)?.is_none() {
             return Err(self.not_found("sync", path));
         }
-        self.change("sync", path, |files| files.sync(path))
+        self.run_write("sync", path, |files| files.sync(path))
     }
 
     fn forget_cached(&mut self, path: &str) -> Result<(), DiskError> {
-        self.look("open", path, |files| files.reader(path).map(|file| forget_cached(&file, 0, None))).map(drop)
+        self.run_read("open", path, |files| files.reader(path).map(|file| drop_page_cache(&file, 0, None))).map(drop)
     }
 
     fn forget_cached_part(&mut self, path: &str, offset: u64, bytes: u64) -> Result<(), DiskError> {
         let Some((from, bytes)) = cache_windows(offset, bytes) else { return Ok(()) };
-        self.look("open", path, |files| files.reader(path).map(|file| forget_cached(&file, from, Some(bytes))))
+        self.run_read("open", path, |files| files.reader(path).map(|file| drop_page_cache(&file, from, Some(bytes))))
             .map(drop)
     }
 
     fn sync_directory(&mut self, directory: &str) -> Result<(), DiskError> {
-        self.change("sync", directory, |files| files.sync_directory(directory))
+        self.run_write("sync", directory, |files| files.sync_directory(directory))
     }
 
     fn read(&mut self, path: &str, offset: u64, bytes_max: usize) -> Result<Bytes, DiskError> {
-        let read = self.look("read", path, |files| {
+        let read = self.run_read("read", path, |files| {
             let Some(content) = files.content(path) else { return read_at(&*files.reader(path)?, offset, bytes_max) };
             let rest = content.slice(offset.min(content.len() as u64) as usize..);
             Ok(rest.slice(..bytes_max.min(rest.len())))
@@ -115,7 +120,7 @@ impl FileDisk for GuardedFiles {
     }
 
     fn size(&mut self, path: &str) -> Result<Option<u64>, DiskError> {
-        self.look("look at", path, |files| match files.content(path) {
+        self.run_read("look at", path, |files| match files.content(path) {
             Some(content) => Ok(content.len() as u64),
             None => Ok(Stat::of(files.reader(path)?)?.bytes),
         })
@@ -131,18 +136,18 @@ impl FileDisk for GuardedFiles {
     }
 
     fn rename(&mut self, from: &str, to: &str) -> Result<(), DiskError> {
-        below(&self.inventory().root, to)?;
+        join_within_root(&self.inventory().root, to)?;
 
         // The core fetches a received file again if it is not found.
         let exists = |files: &Files| Ok(files.inventory.probe(from)? == Probe::Own || files.at(from).is_directory()?);
-        if !is_unfinished(from) && self.look("rename", from, exists)? != Some(true) {
+        if !is_unfinished(from) && self.run_read("rename", from, exists)? != Some(true) {
             return Err(self.not_found("rename", from));
         }
-        self.change("rename", from, |files| files.rename(from, to))
+        self.run_write("rename", from, |files| files.rename(from, to))
     }
 
     fn link(&mut self, from: &str, to: &str) -> Result<bool, DiskError> {
-        self.change("link", to, |files| {
+        self.run_write("link", to, |files| {
             let source = files.at(from);
             let target = files.at(to);
             let Some(own) = files.inventory.get(from) else { return Ok(false) };
@@ -151,7 +156,7 @@ impl FileDisk for GuardedFiles {
             }
 
             // File systems refuse links with many different errors. One that is full or broken fails the copy as well.
-            let is_linked = files.guard.make_way(&target).and_then(|()| source.hard_link(&target)).is_ok();
+            let is_linked = files.guard.free_name(&target).and_then(|()| source.hard_link(&target)).is_ok();
             if is_linked {
                 files.inventory.insert(to, own);
             }
@@ -160,7 +165,7 @@ impl FileDisk for GuardedFiles {
     }
 
     fn remove(&mut self, path: &str) -> Result<(), DiskError> {
-        match self.change("remove", path, |files| files.remove(path)) {
+        match self.run_write("remove", path, |files| files.remove(path)) {
             // The core takes no such answer here. What is left is set aside when the node needs its name.
             Err(error) if error.kind == DiskErrorKind::Full => Ok(()),
             removed => removed,
@@ -260,7 +265,7 @@ impl Files {
         let file = written.clone().map_or_else(|| self.reader(path), Ok)?;
         file.sync_all()?;
         // The cached pages go, so that a later check of the file reads what the disk has.
-        forget_cached(&file, 0, None);
+        drop_page_cache(&file, 0, None);
 
         if let (Some(own), Some(file)) = (self.inventory.get(path), written) {
             self.keep(path, own, file);

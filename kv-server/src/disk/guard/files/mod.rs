@@ -182,7 +182,7 @@ impl Files {
         self.unsynced.remove(path);
         self.newest.pop(path);
         self.rescued.remove(path);
-        self.guard.settled(&self.at(path));
+        self.guard.clear_loss(&self.at(path));
     }
 }
 

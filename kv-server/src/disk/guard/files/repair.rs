@@ -57,7 +57,7 @@ impl Files {
             }
         }
         if has_copied && self.area == Area::Checkpoints {
-            self.set_strangers_aside("");
+            self.set_foreign_files_aside("");
         }
     }
 
@@ -108,12 +108,12 @@ impl Files {
     }
 
     /// Foreign checkpoints may have come in place of the lost ones. The next start would load or delete them.
-    fn set_strangers_aside(&self, directory: &str) {
+    fn set_foreign_files_aside(&self, directory: &str) {
         for name in self.at(directory).list_text().unwrap_or_default() {
             let path = child(directory, &name);
             let is_known = self.inventory.get(&path).is_some() || self.given_up.contains(&path);
             if self.area.has_directory(&path) {
-                self.set_strangers_aside(&path);
+                self.set_foreign_files_aside(&path);
             } else if self.area.has_file(&path) && !is_known {
                 self.guard.set_aside(&self.at(&path));
             }

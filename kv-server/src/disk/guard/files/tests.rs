@@ -20,7 +20,7 @@ use kv_core::{
 
 use crate::{
     disk::{DataDirectory, FileGuard, GuardedFiles, KeyIndex},
-    telemetry::metrics::{Metrics, unlisted_counter},
+    telemetry::metrics::{Metrics, unregistered_counter},
 };
 
 const SHARD: ShardId = ShardId(1);
@@ -47,7 +47,7 @@ impl Node {
         let guard = Arc::new(FileGuard::new(directory.root().clone(), &Arc::default(), &metrics).unwrap());
         let files = GuardedFiles::checkpoints(&guard, 256).unwrap();
         let index = KeyIndex::open(files.inventory(), 1 << 20, 256, &metrics);
-        files.connect(index.clone(), unlisted_counter());
+        files.connect(index.clone(), unregistered_counter());
 
         let worker = Worker::new(Box::new(files.clone()), Box::new(index.clone())).with_compaction_trigger(2);
         let mut node = Self { worker, index, files, confirmed: LogIndex(0), _directory: directory };

@@ -90,7 +90,7 @@ impl ByteLimiter {
     }
 
     /// Whether the connection owes no more than its credit.
-    pub(crate) fn is_within(&self, traffic: &Traffic) -> bool {
+    pub(crate) fn is_within_credit(&self, traffic: &Traffic) -> bool {
         self.data_bytes.saturating_sub(traffic.whole_bytes + self.forgiven_bytes) <= traffic.credit_bytes()
     }
 
@@ -130,7 +130,7 @@ mod tests {
         let began = *now;
         for piece in 1..=bytes / PIECE as u64 {
             let traffic = Traffic { held_bytes: if is_held { piece * PIECE as u64 } else { 0 }, ..*traffic };
-            while !byte_limit.is_within(&traffic) {
+            while !byte_limit.is_within_credit(&traffic) {
                 match byte_limit.throttle_delay(*now, &traffic) {
                     Some(wait) => *now += wait,
                     None => break,
@@ -149,7 +149,7 @@ mod tests {
         let mut message = |bytes: u64, is_pressed: bool| {
             for piece in 0..bytes / PIECE as u64 {
                 let traffic = of(whole_bytes, piece * PIECE as u64, is_pressed);
-                assert!(byte_limit.is_within(&traffic), "at {piece} of {bytes} bytes");
+                assert!(byte_limit.is_within_credit(&traffic), "at {piece} of {bytes} bytes");
                 byte_limit.add_data(PIECE);
             }
             whole_bytes += bytes;

@@ -152,7 +152,7 @@ impl FrameLimiter {
     }
 
     /// Counts sent bytes.
-    pub(crate) fn sent(&mut self, bytes: usize) {
+    pub(crate) fn record_sent(&mut self, bytes: usize) {
         self.sent_bytes += bytes;
         if self.sent_bytes >= BYTES_PER_FRAME {
             self.earn((self.sent_bytes / BYTES_PER_FRAME) as i64);
@@ -226,7 +226,7 @@ mod tests {
         // Responses on one stream, with a window granted for each.
         for _ in 0..100_000 {
             assert!(frame_limit.has_allowance());
-            frame_limit.sent(BYTES_PER_FRAME);
+            frame_limit.record_sent(BYTES_PER_FRAME);
             frame_limit.read(&frame(8, 4));
         }
     }

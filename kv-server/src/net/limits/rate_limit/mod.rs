@@ -89,7 +89,7 @@ impl RateLimiter {
             }
 
             let traffic = Traffic::of(&self.connection);
-            let is_within = self.byte_limit.is_within(&traffic);
+            let is_within = self.byte_limit.is_within_credit(&traffic);
             if is_within {
                 self.throttled = None;
                 if self.frame_limit.has_allowance() {
@@ -120,7 +120,7 @@ impl RateLimiter {
     }
 
     /// Everything that had arrived was read, so the calls in it will have been accepted before the next read.
-    pub(crate) fn drained(&mut self) {
+    pub(crate) fn record_drained(&mut self) {
         self.frame_limit.allow_resets(PORTION_RESETS);
         self.portions = 0;
     }
@@ -134,7 +134,7 @@ impl RateLimiter {
         let passed = self.scan(bytes);
         if self.frame_limit.is_at_last_reset() {
             self.buffered.splice(..0, bytes[passed..].iter().copied());
-            self.end_portion();
+            self.end_reset_batch();
         }
         passed
     }
@@ -149,7 +149,7 @@ impl RateLimiter {
     }
 
     /// Pauses before the next portion of resets.
-    fn end_portion(&mut self) {
+    fn end_reset_batch(&mut self) {
         self.frame_limit.allow_resets(PORTION_RESETS);
         self.portions += 1;
 
@@ -164,7 +164,7 @@ impl RateLimiter {
     }
 
     /// Counts sent bytes.
-    pub(crate) fn sent(&mut self, bytes: usize) {
-        self.frame_limit.sent(bytes);
+    pub(crate) fn record_sent(&mut self, bytes: usize) {
+        self.frame_limit.record_sent(bytes);
     }
 }

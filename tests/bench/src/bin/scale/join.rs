@@ -87,7 +87,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
 
     let mut node = CheckedMap::new(map.clone()).map_err(text)?;
     let mut client = Router::new();
-    client.take_map(&map).map_err(text)?;
+    client.update_map(&map).map_err(text)?;
 
     let mut rounds = 0;
     let mut moved = 0;
@@ -115,7 +115,7 @@ pub(crate) fn run(map: ShardMap) -> Result<(), String> {
         let changes = node.changes_since(client.map_version()).ok_or("the node tells a whole map")?;
         let bytes = changes.changed.encode().len();
         let began = Instant::now();
-        client.take_changes(&changes).map_err(text)?;
+        client.apply_changes(&changes).map_err(text)?;
         taking += began.elapsed();
 
         if client.map() != Some(node.map()) {

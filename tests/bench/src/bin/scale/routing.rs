@@ -15,7 +15,7 @@ pub(crate) fn run(maps: &[ShardMap]) {
     let keys: Vec<Key> = (0..ROUTES).filter_map(|number| Key::new(format!("key-{number}")).ok()).collect();
     for map in maps {
         let mut router = Router::new();
-        router.take_map(map).expect("the maps of this program are valid");
+        router.update_map(map).expect("the maps of this program are valid");
         let nanos = |keys: &[Key]| {
             let mut runs = [(); RUNS].map(|()| {
                 let began = Instant::now();

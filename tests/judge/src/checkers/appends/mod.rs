@@ -130,22 +130,32 @@ impl<'a> List<'a> {
 
         for (position, element) in longest.elements.iter().enumerate() {
             let Some(&place) = self.places.get(element) else {
-                return Err(self.wrong(Class::Garbage, reader, None, format!("{element}, which nobody appended")));
+                return Err(self.make_anomaly(
+                    Class::Garbage,
+                    reader,
+                    None,
+                    format!("{element}, which nobody appended"),
+                ));
             };
             let writer = self.appends[place].writer;
             let id = self.history[writer].id;
             if self.history[writer].end() == End::Fail {
-                return Err(self.wrong(Class::G1a, reader, Some(writer), format!("{element}, though T{id} failed")));
+                return Err(self.make_anomaly(
+                    Class::G1a,
+                    reader,
+                    Some(writer),
+                    format!("{element}, though T{id} failed"),
+                ));
             }
             if self.appends[place].position.replace(position).is_some() {
-                return Err(self.wrong(Class::Duplicate, reader, Some(writer), format!("{element} twice")));
+                return Err(self.make_anomaly(Class::Duplicate, reader, Some(writer), format!("{element} twice")));
             }
             if let Some(before) = self.appends[..place].last()
                 && before.writer == writer
                 && before.position.is_none()
             {
                 let what = format!("{element} without {} before it, which T{id} appended first", before.element);
-                return Err(self.wrong(Class::IncompatibleOrder, reader, Some(writer), what));
+                return Err(self.make_anomaly(Class::IncompatibleOrder, reader, Some(writer), what));
             }
             self.order.push(place);
         }
@@ -153,7 +163,7 @@ impl<'a> List<'a> {
         for read in &self.reads {
             if let Some((one, other)) = read.elements.iter().zip(longest.elements).find(|(one, other)| one != other) {
                 let what = format!("{one} where T{} read {other}", self.history[reader].id);
-                return Err(self.wrong(Class::IncompatibleOrder, read.reader, Some(reader), what));
+                return Err(self.make_anomaly(Class::IncompatibleOrder, read.reader, Some(reader), what));
             }
         }
         Ok(())
@@ -166,24 +176,29 @@ impl<'a> List<'a> {
             let (foreign, end) = seen.split_at(seen.len().saturating_sub(own.len()));
             if !end.iter().copied().eq(own.clone()) {
                 let what = "a list that does not end with its own appends".to_owned();
-                return Err(self.wrong(Class::Internal, *reader, None, what));
+                return Err(self.make_anomaly(Class::Internal, *reader, None, what));
             }
 
             let Some(&last) = foreign.last() else { continue };
             let Append { writer, element, .. } = self.appends[last];
             if writer == *reader {
-                return Err(self.wrong(Class::Internal, *reader, None, format!("{element} before appending it")));
+                return Err(self.make_anomaly(
+                    Class::Internal,
+                    *reader,
+                    None,
+                    format!("{element} before appending it"),
+                ));
             }
             if let Some(next) = self.appends.get(last + 1).filter(|next| next.writer == writer) {
                 let what =
                     format!("{element} without {}, though T{} appended both", next.element, self.history[writer].id);
-                return Err(self.wrong(Class::G1b, *reader, Some(writer), what));
+                return Err(self.make_anomaly(Class::G1b, *reader, Some(writer), what));
             }
         }
         Ok(())
     }
 
-    fn wrong(&self, class: Class, reader: usize, other: Option<usize>, what: String) -> Anomaly {
+    fn make_anomaly(&self, class: Class, reader: usize, other: Option<usize>, what: String) -> Anomaly {
         let nodes = other.filter(|other| *other != reader).into_iter().chain([reader]);
         Anomaly {
             class,

@@ -54,14 +54,14 @@ pub(super) fn find(operations: &[RegisterOperation], furthest: &[u64]) -> Option
 /// The same, with the operation that was called at this event as the last, and up to this many operations before it.
 fn core_at(operations: &[RegisterOperation], last: usize, before_max: usize, steps: u64) -> Option<MinimalHistory> {
     let (end, _) = operations.iter().find(|operation| operation.event == last)?.end?;
-    let beginning = until(operations, end);
+    let beginning = truncate_at(operations, end);
     let mut trials = Shrinker { last, steps, were_given_up: false };
     // A write without a condition depends on nothing.
     let is_plain =
         |one: &RegisterOperation| matches!((&one.call, one.end), (RegisterCall::Write(_), Some((_, End::Ok))));
     let kept = trials.near(&beginning, before_max, is_plain);
     let kept = kept.or_else(|| trials.near(&beginning, before_max, |_| true))?;
-    let operations = trials.drop_some(kept, &beginning);
+    let operations = trials.remove_unneeded(kept, &beginning);
     Some(MinimalHistory { operations, is_cut_short: trials.were_given_up, steps: trials.steps })
 }
 
@@ -87,7 +87,7 @@ impl Shrinker {
         loop {
             let mut events: HashSet<_> = before.iter().take(count).map(|operation| operation.event).collect();
             events.insert(self.last);
-            let kept = with_what_they_need(beginning, events);
+            let kept = with_dependencies(beginning, events);
             if self.has_no_order(&kept) {
                 return Some(kept);
             }
@@ -108,7 +108,7 @@ impl Shrinker {
     }
 
     /// Leaves out operations that are not needed, in ever smaller pieces.
-    fn drop_some(
+    fn remove_unneeded(
         &mut self,
         mut kept: Vec<RegisterOperation>,
         beginning: &[RegisterOperation],
@@ -128,7 +128,7 @@ impl Shrinker {
                 let end = (start + piece).min(kept.len());
                 let left: Vec<_> = kept[..start].iter().chain(&kept[end..]).cloned().collect();
                 self.steps += beginning.len() as u64;
-                if holds_all_needed(&left, self.last, beginning) && self.has_no_order(&left) {
+                if has_all_dependencies(&left, self.last, beginning) && self.has_no_order(&left) {
                     kept = left;
                     dropped = true;
                 } else {
@@ -149,18 +149,19 @@ impl Shrinker {
 
 /// Whether all other operations can be left out, including earlier ones: a remaining operation may need them again
 /// after another was left out.
-fn holds_all_needed(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
+fn has_all_dependencies(left: &[RegisterOperation], last: usize, beginning: &[RegisterOperation]) -> bool {
     let needs = NeededValues::of(left);
     let is_left = |event| left.binary_search_by_key(&event, |operation| operation.event).is_ok();
-    is_left(last) && beginning.iter().all(|operation| needs.may_go(operation) || is_left(operation.event))
+    is_left(last) && beginning.iter().all(|operation| needs.is_removable(operation) || is_left(operation.event))
 }
 
 /// The operations called at these events, and all whose values any of them may have seen.
-fn with_what_they_need(operations: &[RegisterOperation], mut events: HashSet<usize>) -> Vec<RegisterOperation> {
+fn with_dependencies(operations: &[RegisterOperation], mut events: HashSet<usize>) -> Vec<RegisterOperation> {
     loop {
         let kept: Vec<_> = operations.iter().filter(|operation| events.contains(&operation.event)).cloned().collect();
         let needs = NeededValues::of(&kept);
-        let needed = operations.iter().filter(|operation| !needs.may_go(operation)).map(|operation| operation.event);
+        let needed =
+            operations.iter().filter(|operation| !needs.is_removable(operation)).map(|operation| operation.event);
         events.extend(needed);
         if events.len() == kept.len() {
             return kept;
@@ -169,7 +170,7 @@ fn with_what_they_need(operations: &[RegisterOperation], mut events: HashSet<usi
 }
 
 /// The facts known at an event: calls and ends at later events are ignored.
-fn until(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOperation> {
+fn truncate_at(operations: &[RegisterOperation], event: usize) -> Vec<RegisterOperation> {
     let mut kept: Vec<_> = operations.iter().filter(|operation| operation.event <= event).cloned().collect();
     for operation in &mut kept {
         operation.end = operation.end.filter(|(end, _)| *end <= event);
@@ -187,7 +188,7 @@ struct NeededValues<'a> {
 impl<'a> NeededValues<'a> {
     fn of(left: &'a [RegisterOperation]) -> Self {
         // The writes that happened, sorted by their ends, each with the latest call among those up to it.
-        let mut writes: Vec<(usize, usize)> = left.iter().filter_map(write_that_happened).collect();
+        let mut writes: Vec<(usize, usize)> = left.iter().filter_map(completed_write).collect();
         writes.sort_unstable();
         let mut latest = 0;
         for (_, call) in &mut writes {
@@ -211,7 +212,7 @@ impl<'a> NeededValues<'a> {
 
     /// Whether an order of the whole stays valid without this operation: the operation changes nothing, or no other
     /// sees its value.
-    fn may_go(&self, gone: &RegisterOperation) -> bool {
+    fn is_removable(&self, gone: &RegisterOperation) -> bool {
         let leaves = match &gone.call {
             RegisterCall::Read(_) => return true,
             RegisterCall::Write(value) | RegisterCall::Cas(_, value) => value,
@@ -225,7 +226,7 @@ impl<'a> NeededValues<'a> {
 }
 
 /// End and call of a write that happened.
-fn write_that_happened(operation: &RegisterOperation) -> Option<(usize, usize)> {
+fn completed_write(operation: &RegisterOperation) -> Option<(usize, usize)> {
     match (&operation.call, operation.end) {
         (RegisterCall::Write(_) | RegisterCall::Cas(..), Some((end, End::Ok))) => Some((end, operation.event)),
         _ => None,

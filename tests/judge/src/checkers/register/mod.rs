@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use xxhash_rust::xxh3::xxh3_128;
 
-use super::formatting::{counted, enough};
+use super::formatting::{counted, counterexample_intro};
 use crate::{
     consistency::linearizability::{
         search::{Model, Verdict, attempt},
@@ -56,7 +56,7 @@ impl Model for RegisterEffect {
         xxh3_128(&(*state as u64).to_le_bytes())
     }
 
-    fn looks(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         matches!(self, Self::Read(_))
     }
 
@@ -164,7 +164,7 @@ pub fn judge_all(
             }
             RegisterVerdict::Violated(core) => {
                 out += "verdict  VIOLATED: linearizability: no order of the operations explains every answer\n\n";
-                out += &format!("{}:\n\n", enough(core.operations.len(), operations.len(), &of_key));
+                out += &format!("{}:\n\n", counterexample_intro(core.operations.len(), operations.len(), &of_key));
                 core.operations.iter().for_each(|operation| out += &format!("  {operation}\n"));
                 if core.is_cut_short {
                     out += &format!("\n{CUT_SHORT}\n");
@@ -198,7 +198,7 @@ fn steps(operations: &[RegisterOperation]) -> Steps<RegisterEffect> {
         match operation.end {
             Some((end, End::Ok)) => steps.must.push(Step { id, from, until: end as u64, effect }),
             Some((_, End::Fail)) => {}
-            Some((_, End::Info)) | None if effect.looks() => {}
+            Some((_, End::Info)) | None if effect.is_read_only() => {}
             Some((_, End::Info)) | None => steps.may.push(Step { id, from, until: u64::MAX, effect }),
         }
     }

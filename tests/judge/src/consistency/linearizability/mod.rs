@@ -52,11 +52,11 @@ pub fn check(history: &History) -> Result<(), Violation> {
 /// Judges the operations of one key, including each `wait_durable` that concerns them.
 #[must_use]
 pub fn judge(operations: &[Operation], steps_max: u64) -> Verdict {
-    counted(operations, steps_max).0
+    judge_counting_steps(operations, steps_max).0
 }
 
 /// Does the same, and also returns the number of steps. The preparation counts as one step for each operation.
-fn counted(operations: &[Operation], steps_max: u64) -> (Verdict, u64) {
+fn judge_counting_steps(operations: &[Operation], steps_max: u64) -> (Verdict, u64) {
     let ready = operations.len() as u64;
     match steps::prepare(operations) {
         Ok(steps) => {

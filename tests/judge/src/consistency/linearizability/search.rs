@@ -69,7 +69,7 @@ pub trait Model: Ord {
     fn hash(state: &Self::State) -> u128;
 
     /// Whether the step may happen at once where it does not change the state.
-    fn looks(&self) -> bool;
+    fn is_read_only(&self) -> bool;
 
     /// The step's rank among those whose order is known.
     fn rank(&self) -> Option<u64>;
@@ -91,7 +91,7 @@ impl Model for Effect {
         state.hash()
     }
 
-    fn looks(&self) -> bool {
+    fn is_read_only(&self) -> bool {
         match self {
             Self::Write(Change { delete: true, revision: Some(Revision(0)), .. }) => true,
             Self::Write(_) => false,
@@ -310,7 +310,7 @@ impl<'a, E: Model> Search<'a, E> {
                 if !self.enter(choice, forced) {
                     // This configuration was visited before, so it leads nowhere. A forced step has no alternative.
                     if forced {
-                        match self.back() {
+                        match self.backtrack() {
                             Some(tried) => after = Some(tried),
                             None => return (Verdict::NotLinearizable(furthest.clone()), step),
                         }
@@ -329,7 +329,7 @@ impl<'a, E: Model> Search<'a, E> {
                 *furthest = self.order();
             }
 
-            match self.back() {
+            match self.backtrack() {
                 Some(tried) => after = Some(tried),
                 None => return (Verdict::NotLinearizable(furthest.clone()), step),
             }
@@ -341,7 +341,7 @@ impl<'a, E: Model> Search<'a, E> {
     fn forced(&self) -> Option<(Choice, bool)> {
         let mut at = self.list.first_call(None);
         while let Some(i) = at {
-            if self.must[i].effect.looks() && self.must[i].effect.after(self.register) == Some(self.register) {
+            if self.must[i].effect.is_read_only() && self.must[i].effect.after(self.register) == Some(self.register) {
                 return Some((Choice::Must(i), true));
             }
             at = self.list.first_call(Some(i));
@@ -396,7 +396,7 @@ impl<'a, E: Model> Search<'a, E> {
         self.register = register;
         match choice {
             Choice::Must(i) => {
-                self.list.lift(i);
+                self.list.unlink(i);
                 self.left -= 1;
                 self.ranks_done += usize::from(self.rank[i].is_some());
             }
@@ -406,12 +406,12 @@ impl<'a, E: Model> Search<'a, E> {
     }
 
     /// Takes steps back up to one that has an untried alternative, and returns that step.
-    fn back(&mut self) -> Option<Choice> {
+    fn backtrack(&mut self) -> Option<Choice> {
         loop {
             let frame = self.path.pop()?;
             match frame.choice {
                 Choice::Must(i) => {
-                    self.list.put_back(i);
+                    self.list.relink(i);
                     self.left += 1;
                     self.ranks_done -= usize::from(self.rank[i].is_some());
                 }
@@ -498,7 +498,7 @@ impl List {
         if node == 0 { u64::MAX } else { steps[node / 2 - 1].until }
     }
 
-    fn lift(&mut self, i: usize) {
+    fn unlink(&mut self, i: usize) {
         for node in [2 * i + 1, 2 * i + 2] {
             let before = self.before[node];
             let next = self.next[node];
@@ -507,7 +507,7 @@ impl List {
         }
     }
 
-    fn put_back(&mut self, i: usize) {
+    fn relink(&mut self, i: usize) {
         for node in [2 * i + 2, 2 * i + 1] {
             let before = self.before[node];
             let next = self.next[node];

@@ -7,7 +7,7 @@
 use kv_core::{command::Condition, types::Revision};
 
 use super::{
-    counted,
+    judge_counting_steps,
     search::{Verdict, stuck_at},
     steps::prepare,
 };
@@ -38,20 +38,20 @@ pub struct MinimalHistory {
 #[must_use]
 pub fn shrink(operations: Vec<Operation>, verdict: &Verdict) -> MinimalHistory {
     let mut trials = Shrinker::default();
-    let small = where_it_stood_still(&operations, verdict).and_then(|beginning| trials.small_core(&beginning));
+    let small = prefix_where_stuck(&operations, verdict).and_then(|beginning| trials.small_core(&beginning));
     let (operations, is_cut_short) = match small {
         Some(core) => (core, false),
-        None => trials.core_of_beginning(operations),
+        None => trials.core_of_prefix(operations),
     };
     MinimalHistory { operations, is_cut_short, steps: trials.steps }
 }
 
 /// The history as it was known at the answer at which the search was stuck.
-fn where_it_stood_still(operations: &[Operation], verdict: &Verdict) -> Option<Vec<Operation>> {
+fn prefix_where_stuck(operations: &[Operation], verdict: &Verdict) -> Option<Vec<Operation>> {
     let Verdict::NotLinearizable(furthest) = verdict else { return None };
     let steps = prepare(operations).ok()?;
     let event = stuck_at(&steps, furthest)?.until;
-    Some(until(operations, event))
+    Some(truncate_at(operations, event))
 }
 
 /// Judges smaller histories, and counts the steps.
@@ -68,7 +68,7 @@ impl Shrinker {
             self.were_given_up = true;
             return Verdict::Undecided;
         }
-        let (verdict, steps) = counted(operations, left.min(TRIAL_STEPS_MAX));
+        let (verdict, steps) = judge_counting_steps(operations, left.min(TRIAL_STEPS_MAX));
         self.steps += steps;
         self.were_given_up |= verdict == Verdict::Undecided;
         verdict
@@ -81,8 +81,8 @@ impl Shrinker {
     /// Looks for a very small core. Most violations show in the last answer, the write that it names, and one or two
     /// more operations. Conditions of the others seldom matter, but require the operations that made them true.
     fn small_core(&mut self, operations: &[Operation]) -> Option<Vec<Operation>> {
-        self.core_of_few(operations, |operation| unconditional(told_less(operation)))
-            .or_else(|| self.core_of_few(operations, told_less))
+        self.core_of_few(operations, |operation| unconditional(without_previous(operation)))
+            .or_else(|| self.core_of_few(operations, without_previous))
     }
 
     fn core_of_few(&mut self, operations: &[Operation], weaker: fn(&Operation) -> Operation) -> Option<Vec<Operation>> {
@@ -100,7 +100,7 @@ impl Shrinker {
             core.sort_by_key(|operation| operation.invoked);
             let verdict = self.judge(&core);
             let gone = operations.iter().filter(|other| core.iter().all(|kept| kept.id != other.id));
-            may_all_go(gone, &core, &verdict).then_some(core)
+            are_all_removable(gone, &core, &verdict).then_some(core)
         };
         if let Some(core) = with(&[]).or_else(|| others.iter().find_map(|other| with(&[other]))) {
             return Some(core);
@@ -111,33 +111,33 @@ impl Shrinker {
 
     /// Finds the core of the shortest beginning that has no order, and tells whether the search for a smaller one was
     /// given up.
-    fn core_of_beginning(&mut self, operations: Vec<Operation>) -> (Vec<Operation>, bool) {
-        let operations = self.shortest_beginning(operations);
+    fn core_of_prefix(&mut self, operations: Vec<Operation>) -> (Vec<Operation>, bool) {
+        let operations = self.shortest_prefix(operations);
         if let Some(core) = self.small_core(&operations) {
             return (core, false);
         }
-        let core = self.drop_some(operations);
+        let core = self.remove_unneeded(operations);
         (core, self.were_given_up)
     }
 
-    fn shortest_beginning(&mut self, operations: Vec<Operation>) -> Vec<Operation> {
+    fn shortest_prefix(&mut self, operations: Vec<Operation>) -> Vec<Operation> {
         let mut answers: Vec<_> =
             operations.iter().filter_map(|operation| operation.completed.as_ref()).map(|(at, _)| at.event).collect();
         answers.sort_unstable();
         // If a beginning has no order, no longer one has any, so that a binary search finds the first.
-        let first = answers.partition_point(|event| !self.has_no_order(&until(&operations, *event)));
+        let first = answers.partition_point(|event| !self.has_no_order(&truncate_at(&operations, *event)));
         match answers.get(first) {
-            Some(event) => until(&operations, *event),
+            Some(event) => truncate_at(&operations, *event),
             None => operations,
         }
     }
 
-    fn drop_some(&mut self, mut operations: Vec<Operation>) -> Vec<Operation> {
+    fn remove_unneeded(&mut self, mut operations: Vec<Operation>) -> Vec<Operation> {
         // Open writes depend on each other, since each might be what another's condition met. All are therefore tried
         // at once.
         let (open, rest): (Vec<_>, Vec<_>) = operations.iter().cloned().partition(Operation::is_open_write);
         let verdict = self.judge(&rest);
-        if may_all_go(&open, &rest, &verdict) {
+        if are_all_removable(&open, &rest, &verdict) {
             operations = rest;
         }
 
@@ -155,7 +155,7 @@ impl Shrinker {
                 let mut left = operations.clone();
                 let gone: Vec<_> = left.drain(start..end).collect();
                 let verdict = self.judge(&left);
-                if may_all_go(&gone, &left, &verdict) {
+                if are_all_removable(&gone, &left, &verdict) {
                     operations = left;
                     dropped = true;
                 } else {
@@ -175,7 +175,7 @@ impl Shrinker {
 }
 
 /// The operation without the previous entry in its answer.
-fn told_less(operation: &Operation) -> Operation {
+fn without_previous(operation: &Operation) -> Operation {
     let mut operation = operation.clone();
     if let Some((_, Answer::Written { previous, .. })) = &mut operation.completed {
         *previous = Previous::Unknown;
@@ -195,7 +195,7 @@ fn unconditional(mut operation: Operation) -> Operation {
 }
 
 /// The history as it was known at an event: later calls and answers are missing.
-fn until(operations: &[Operation], event: u64) -> Vec<Operation> {
+fn truncate_at(operations: &[Operation], event: u64) -> Vec<Operation> {
     let mut kept: Vec<_> = operations.iter().filter(|operation| operation.invoked.event <= event).cloned().collect();
     for operation in &mut kept {
         operation.completed = operation.completed.take().filter(|(at, _)| at.event <= event);
@@ -204,11 +204,11 @@ fn until(operations: &[Operation], event: u64) -> Vec<Operation> {
 }
 
 /// Whether the rest has no order according to this verdict, and would have one if the whole had.
-fn may_all_go<'a>(gone: impl IntoIterator<Item = &'a Operation>, left: &[Operation], verdict: &Verdict) -> bool {
+fn are_all_removable<'a>(gone: impl IntoIterator<Item = &'a Operation>, left: &[Operation], verdict: &Verdict) -> bool {
     match verdict {
         // A contradiction that needs no search depends only on which operation wrote which value.
         Verdict::Impossible(_) => gone.into_iter().all(|operation| !is_named(operation, left)),
-        Verdict::NotLinearizable(_) => gone.into_iter().all(|operation| may_go(operation, left)),
+        Verdict::NotLinearizable(_) => gone.into_iter().all(|operation| is_removable(operation, left)),
         Verdict::Linearizable | Verdict::Undecided => false,
     }
 }
@@ -221,7 +221,7 @@ fn is_named(operation: &Operation, left: &[Operation]) -> bool {
 }
 
 /// Whether an order of the whole stays an order without this operation.
-fn may_go(operation: &Operation, left: &[Operation]) -> bool {
+fn is_removable(operation: &Operation, left: &[Operation]) -> bool {
     let Call::Write { value, .. } = &operation.call else { return true };
     if matches!(operation.answer(), Some(Answer::Failed { .. })) && !operation.is_open_write() {
         return !is_named(operation, left);

@@ -203,7 +203,7 @@ impl<'a> HistoryBuilder<'a> {
         }
 
         self.events += 1;
-        self.times.note(entry);
+        self.times.record(entry);
         self.history.unreadable_times += usize::from(entry.has_unreadable_time);
         if matches!((entry.kind, entry.function), ("ok", "read") | ("invoke", "write")) {
             self.history.missing_values += usize::from(entry.lacks_value);
@@ -312,7 +312,7 @@ impl<'a> HistoryBuilder<'a> {
             _ => return None,
         };
 
-        let key = self.keys.entry(key.to_string()).or_insert_with_key(|key| Name::foreign(key)).clone();
+        let key = self.keys.entry(key.to_string()).or_insert_with_key(|key| Name::from_external(key)).clone();
         match (function.word()?, value) {
             ("append", _) => Some(Step::Append(key, element(value))),
             ("r", Value::Nil) => Some(Step::Read(key, Vec::new())),

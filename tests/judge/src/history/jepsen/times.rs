@@ -30,7 +30,7 @@ pub(super) struct TimeOrderCheck<'a> {
 
 impl<'a> TimeOrderCheck<'a> {
     /// Takes the next call or answer.
-    pub(super) fn note(&mut self, entry: &Entry<'a>) {
+    pub(super) fn record(&mut self, entry: &Entry<'a>) {
         let before_call = self.before_calls.remove(entry.process);
         let Some(time) = entry.time else { return };
 

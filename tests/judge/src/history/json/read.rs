@@ -90,7 +90,7 @@ impl RunReader {
     }
 
     fn invoke(&mut self, line: &Line<'_>) -> Parsed<()> {
-        let id = needed(line.id, "id")?;
+        let id = required(line.id, "id")?;
         if self.places.contains_key(&id) || self.transaction_places.contains_key(&id) {
             return Err(format!("expected an operation with an `id` of its own: {id} was called before"));
         }
@@ -100,7 +100,7 @@ impl RunReader {
         }
 
         let call = self.call(line)?;
-        let client = needed(line.client, "client")?;
+        let client = required(line.client, "client")?;
         let operation = Operation { id, client, call, invoked: moment(line)?, stamps: Vec::new(), completed: None };
         self.places.insert(id, self.operations.len());
         self.operations.push(operation);
@@ -108,7 +108,7 @@ impl RunReader {
     }
 
     fn invoke_transaction(&mut self, id: u64, line: &Line<'_>) -> Parsed<()> {
-        let client = needed(line.client, "client")?;
+        let client = required(line.client, "client")?;
         let steps = self.steps(line)?;
         self.transaction_places.insert(id, self.transactions.len());
         self.transactions.push(Transaction { id, line: None, client, invoked: moment(line)?, completed: None, steps });
@@ -136,10 +136,10 @@ impl RunReader {
     fn steps(&mut self, line: &Line<'_>) -> Parsed<Vec<Step>> {
         let element = |value: &Value| match (value.as_i64(), value.as_str()) {
             (Some(number), _) => Ok(Element::Number(number)),
-            (_, Some(text)) => Ok(Element::Text(Name::foreign(text))),
+            (_, Some(text)) => Ok(Element::Text(Name::from_external(text))),
             _ => Err("expected an element to be a whole number or a text".to_owned()),
         };
-        let steps = needed(line.steps.as_ref(), "steps")?.iter().map(|(f, key, value)| match (f.as_str(), value) {
+        let steps = required(line.steps.as_ref(), "steps")?.iter().map(|(f, key, value)| match (f.as_str(), value) {
             ("append", _) => Ok(Step::Append(self.name(key), element(value)?)),
             ("r", Value::Array(list)) => {
                 Ok(Step::Read(self.name(key), list.iter().map(element).collect::<Parsed<_>>()?))
@@ -150,23 +150,23 @@ impl RunReader {
     }
 
     fn call(&mut self, line: &Line<'_>) -> Parsed<Call> {
-        let f = needed(line.f.as_deref(), "f")?;
+        let f = required(line.f.as_deref(), "f")?;
         if f == "wait_durable" {
-            return Ok(Call::WaitDurable { token: token_of(needed(line.token, "token")?) });
+            return Ok(Call::WaitDurable { token: token_of(required(line.token, "token")?) });
         }
 
-        let key = self.name(needed(line.key.as_deref(), "key")?);
+        let key = self.name(required(line.key.as_deref(), "key")?);
         let value = match f {
             "get" => {
                 let consistency = match line.consistency.as_deref() {
                     None | Some("linearizable") => Consistency::Linearizable,
                     Some("stale") => Consistency::Stale,
-                    Some("bounded") => Consistency::Bounded(needed(line.age_micros_max, "age_micros_max")?),
+                    Some("bounded") => Consistency::Bounded(required(line.age_micros_max, "age_micros_max")?),
                     Some(other) => return Err(format!("expected linearizable, bounded or stale, found {other:?}")),
                 };
                 return Ok(Call::Get { key, consistency });
             }
-            "put" => Some(self.name(needed(line.value.as_deref(), "value")?)),
+            "put" => Some(self.name(required(line.value.as_deref(), "value")?)),
             "delete" => None,
             other => return Err(format!("expected `f` to be get, put, delete, wait_durable or txn, found {other:?}")),
         };
@@ -193,7 +193,7 @@ impl RunReader {
     }
 
     fn complete(&mut self, line: &Line<'_>) -> Parsed<()> {
-        let id = needed(line.id, "id")?;
+        let id = required(line.id, "id")?;
         let at = moment(line)?;
         if let Some(&place) = self.transaction_places.get(&id) {
             return self.complete_transaction(place, line, at);
@@ -233,12 +233,12 @@ impl RunReader {
     fn answer(&mut self, place: usize, line: &Line<'_>) -> Parsed<Answer> {
         match &self.operations[place].call {
             Call::Get { .. } => {
-                let entry = needed(line.found.as_ref(), "found")?.as_ref().map(|entry| self.seen(entry));
+                let entry = required(line.found.as_ref(), "found")?.as_ref().map(|entry| self.seen(entry));
                 let age_micros = line.age_micros.map_or(0, |age| age.unwrap_or(u64::MAX));
                 Ok(Answer::Read { entry, at: line.at.map(Revision), age_micros })
             }
             Call::Write { .. } if line.accepted == Some(true) => {
-                Ok(Answer::Accepted { token: token_of(needed(line.token, "token")?) })
+                Ok(Answer::Accepted { token: token_of(required(line.token, "token")?) })
             }
             Call::Write { .. } => {
                 let previous = match &line.previous {
@@ -249,11 +249,11 @@ impl RunReader {
                         return Err("expected `previous` of a completion to be an entry or null".into());
                     }
                 };
-                let revision = Revision(needed(line.revision, "revision")?);
+                let revision = Revision(required(line.revision, "revision")?);
                 Ok(Answer::Written { revision, previous, token: line.token.map(token_of) })
             }
             Call::WaitDurable { .. } => {
-                Ok(Answer::Durability(match needed(line.durability.as_deref(), "durability")? {
+                Ok(Answer::Durability(match required(line.durability.as_deref(), "durability")? {
                     "durable" => Durability::Durable,
                     "lost" => Durability::Lost,
                     "unknown" => Durability::Unknown,
@@ -272,7 +272,7 @@ impl RunReader {
         if let Some(known) = self.names.get(text) {
             return Name(known.clone());
         }
-        let name = Name::foreign(text);
+        let name = Name::from_external(text);
         if name.as_str() == text {
             self.names.insert(name.0.clone());
         } else {
@@ -321,16 +321,16 @@ fn event(line: &Line<'_>) -> Parsed<RunEvent> {
     let words = |text: &Option<Cow<'_, str>>| text.as_deref().unwrap_or_default().to_owned();
     let what = match &*line.kind_of_line {
         "fault" => RunEventData::Fault {
-            name: needed(line.name.as_deref(), "name")?.to_owned(),
+            name: required(line.name.as_deref(), "name")?.to_owned(),
             nodes: line.nodes.clone(),
             detail: words(&line.detail),
         },
         "leader" => RunEventData::Leader {
-            shard: needed(line.shard, "shard")?,
-            node: needed(line.node, "node")?,
-            term: needed(line.term, "term")?,
+            shard: required(line.shard, "shard")?,
+            node: required(line.node, "node")?,
+            term: required(line.term, "term")?,
         },
-        "final_reads" => RunEventData::FinalReads { event: needed(line.event, "event")? },
+        "final_reads" => RunEventData::FinalReads { event: required(line.event, "event")? },
         "note" => RunEventData::Note(words(&line.text)),
         other => {
             return Err(format!(
@@ -338,14 +338,14 @@ fn event(line: &Line<'_>) -> Parsed<RunEvent> {
             ));
         }
     };
-    Ok(RunEvent { from_micros: needed(line.from_micros, "from_micros")?, until_micros: line.until_micros, what })
+    Ok(RunEvent { from_micros: required(line.from_micros, "from_micros")?, until_micros: line.until_micros, what })
 }
 
 fn moment(line: &Line<'_>) -> Parsed<Moment> {
-    Ok(Moment { event: needed(line.event, "event")?, micros: needed(line.micros, "micros")? })
+    Ok(Moment { event: required(line.event, "event")?, micros: required(line.micros, "micros")? })
 }
 
-fn needed<T>(field: Option<T>, name: &str) -> Parsed<T> {
+fn required<T>(field: Option<T>, name: &str) -> Parsed<T> {
     field.ok_or_else(|| format!("expected a field `{name}`"))
 }
 

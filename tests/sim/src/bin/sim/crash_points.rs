@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use kv_sim::simulator::scenarios::crash_points::{CrashTestConfig, Kind, run};
 
-use super::out::say;
+use super::out::print_line;
 
 /// For every so many states, one whole cluster continues after a crash.
 const STATES_PER_CLUSTER: u64 = 5_000;
@@ -25,15 +25,15 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
             clusters: (states / 2).div_ceil(STATES_PER_CLUSTER),
         });
         let seconds = super::cpu_seconds() - before;
-        say(format_args!(
+        print_line(format_args!(
             "story {seed}, {kind:?}: {summary}\n{seconds:.1} s of CPU, {:.0} states a second",
             summary.states() as f64 / seconds
         ));
 
         if let Some(what) = summary.failure {
             failed = true;
-            say(format_args!("story {seed}: FAILED\n  {}", shortened(&what)));
-            say(format_args!(
+            print_line(format_args!("story {seed}: FAILED\n  {}", shortened(&what)));
+            print_line(format_args!(
                 "  again: cargo run --profile sim -p kv-sim -- --crash-points --states {states} --seed {seed}"
             ));
             if !keep_going {
@@ -42,7 +42,7 @@ pub(crate) fn crash_everywhere(seed: u64, runs: u64, states: u64, keep_going: bo
         }
     }
 
-    say(format_args!("{} failed; {:.2} s of CPU", u32::from(failed), super::cpu_seconds() - began));
+    print_line(format_args!("{} failed; {:.2} s of CPU", u32::from(failed), super::cpu_seconds() - began));
     if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 

@@ -10,19 +10,19 @@ use kv_sim::simulator::{
 
 use crate::{
     Arguments,
-    out::say,
+    out::print_line,
     seeds::{self, FinishedRun},
 };
 
 /// Shrinks a failed run and explains it, with the command that repeats it.
-pub(crate) fn tell(arguments: &Arguments, failed: FinishedRun) {
+pub(crate) fn report_failure(arguments: &Arguments, failed: FinishedRun) {
     let began = seeds::cpu_seconds();
     let most = arguments.shrink_secs;
     let whole = failed.report.plan.clone();
     let shrunk = shrink::shrink(failed.report, failed.history, &mut || seeds::cpu_seconds() - began < most);
     let plan = shrunk.report.plan;
     if shrunk.trials > 0 {
-        say(format_args!(
+        print_line(format_args!(
             "  cut down in {} trials, {:.0} s of CPU: {} nodes, {} shards, {} clients, {:.1} s",
             shrunk.trials,
             seeds::cpu_seconds() - began,
@@ -36,12 +36,12 @@ pub(crate) fn tell(arguments: &Arguments, failed: FinishedRun) {
     // The run is repeated because the explanation needs a timeline.
     let again = seeds::run_one(plan.clone(), Trace::new(None).with_timeline());
     for line in failure::explain(&again.report, &again.history).lines() {
-        say(format_args!("  {line}"));
+        print_line(format_args!("  {line}"));
     }
 
-    say(format_args!("  again: {}", command(arguments, &plan)));
+    print_line(format_args!("  again: {}", command(arguments, &plan)));
     if plan.to_text() != whole.to_text() {
-        say(format_args!("  before it was cut down: {}", command(arguments, &whole)));
+        print_line(format_args!("  before it was cut down: {}", command(arguments, &whole)));
     }
 
     if let Some(name) = &arguments.save {
@@ -58,7 +58,7 @@ pub(crate) fn save(name: &str, why: &str, plan: &Plan) {
     let path = seeds_directory().join(format!("{name}.seed"));
     let text = format!("# {why}\n{}", plan.to_text());
     match std::fs::write(&path, text) {
-        Ok(()) => say(format_args!("  kept as {}", path.display())),
+        Ok(()) => print_line(format_args!("  kept as {}", path.display())),
         Err(error) => eprintln!("{} can't be written: {error}", path.display()),
     }
 }
@@ -74,7 +74,7 @@ fn command(arguments: &Arguments, plan: &Plan) -> String {
     if options.light {
         command += " --light";
     }
-    for setting in plan.settings_beside(&Plan::draw(plan.seed, options)) {
+    for setting in plan.overrides_from(&Plan::draw(plan.seed, options)) {
         command += &format!(" --set {setting}");
     }
     command + " --trace"

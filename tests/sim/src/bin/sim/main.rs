@@ -28,7 +28,7 @@ use kv_sim::simulator::{
 
 use self::{
     campaign::Campaign,
-    out::say,
+    out::print_line,
     seeds::{FinishedRun, cpu_seconds},
 };
 
@@ -178,7 +178,7 @@ fn main() -> ExitCode {
         return crash_points::crash_everywhere(seed, runs, states, keep_going);
     }
     if arguments.networks {
-        return networks::bear_all(&arguments);
+        return networks::run_networks(&arguments);
     }
     if arguments.overload {
         return overload::overload(&arguments);
@@ -220,7 +220,7 @@ fn run_all(arguments: &Arguments) -> ExitCode {
     let reach = PointCoverage::default();
     let mut told = RunTotals { campaign, failed: 0, simulated_micros: 0, reach, began: cpu_seconds() };
     let jobs = if arguments.trace.is_some() { 1 } else { arguments.jobs };
-    seeds::run_each(jobs, plans, || trace(arguments), |run| told.take(arguments, run));
+    seeds::run_each(jobs, plans, || trace(arguments), |run| told.record_run(arguments, run));
     told.end(arguments)
 }
 
@@ -276,7 +276,7 @@ struct RunTotals {
 
 impl RunTotals {
     /// Adds and reports a run; returns false if it was the last.
-    fn take(&mut self, arguments: &Arguments, run: FinishedRun) -> bool {
+    fn record_run(&mut self, arguments: &Arguments, run: FinishedRun) -> bool {
         self.simulated_micros += run.report.simulated_micros;
         self.reach.add(&run.report);
         if let Some(path) = &arguments.history
@@ -299,7 +299,7 @@ impl RunTotals {
             self.failed += 1;
             // The first failure is explained in full; for later ones the seed is enough.
             if self.failed == 1 {
-                failing::tell(arguments, run);
+                failing::report_failure(arguments, run);
             }
             goes_on &= arguments.keep_going;
         } else if let Some(name) = arguments.save.as_ref().filter(|_| arguments.runs == 1) {
@@ -315,15 +315,15 @@ impl RunTotals {
             if let Err(reason) = campaign.write() {
                 return refuse(&reason);
             }
-            say(campaign.total());
+            print_line(campaign.total());
         }
-        say(format_args!(
+        print_line(format_args!(
             "{} failed; {:.0} simulated seconds in {seconds:.2} s of CPU: {:.0} a second",
             self.failed,
             self.simulated_micros as f64 / 1e6,
             self.simulated_micros as f64 / 1e6 / seconds
         ));
-        let came_to_all = points::tell(&self.reach, arguments.points, arguments.points_required);
+        let came_to_all = points::report_coverage(&self.reach, arguments.points, arguments.points_required);
         if self.failed > 0 || !came_to_all { ExitCode::FAILURE } else { ExitCode::SUCCESS }
     }
 }
@@ -331,16 +331,19 @@ impl RunTotals {
 fn print_report(arguments: &Arguments, report: &Report, seconds: f64) {
     let seed = report.plan.seed;
     if !arguments.brief {
-        say(&report.plan);
-        say(report);
-        say(format_args!("  {:.0} simulated seconds per CPU-second", report.simulated_micros as f64 / 1e6 / seconds));
+        print_line(&report.plan);
+        print_line(report);
+        print_line(format_args!(
+            "  {:.0} simulated seconds per CPU-second",
+            report.simulated_micros as f64 / 1e6 / seconds
+        ));
     }
     match &report.failure {
         None if arguments.brief => {
-            say(format_args!("seed {seed}: holds ({seconds:.1} s, trace {:016x})", report.trace_hash))
+            print_line(format_args!("seed {seed}: holds ({seconds:.1} s, trace {:016x})", report.trace_hash))
         }
-        None => say(format_args!("seed {seed}: all properties hold")),
-        Some(violation) => say(format_args!("seed {seed}: FAILED\n  {violation}")),
+        None => print_line(format_args!("seed {seed}: all properties hold")),
+        Some(violation) => print_line(format_args!("seed {seed}: FAILED\n  {violation}")),
     }
 }
 

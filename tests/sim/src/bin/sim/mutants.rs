@@ -18,7 +18,7 @@ use kv_sim::{
     simulator::scenarios::{changes, limits, pauses, sustained_faults, wakeups},
 };
 
-use super::out::say;
+use super::out::print_line;
 
 /// A bug that is not found within so many CPU seconds counts as missed.
 const CPU_SECS_MAX: f64 = 60.0;
@@ -90,7 +90,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
         };
 
         let found = match &bug.tests {
-            _ if !variant.holds_without(bug, seed) => Err("FAILS WITHOUT THE BUG"),
+            _ if !variant.passes_without(bug, seed) => Err("FAILS WITHOUT THE BUG"),
             Some(tests) if !variant.tests_pass(tests, None) => Err("ITS TESTS FAIL WITHOUT THE BUG"),
             Some(tests) if variant.tests_pass(tests, Some(&bug.name)) => Err("NOT BY ITS TESTS"),
             _ => Ok(if bug.hint.is_empty() { "yes" } else { "hinted" }),
@@ -103,7 +103,7 @@ pub(crate) fn find_all(only: &[String]) -> Result<ExitCode, String> {
         row([&name, &bug.what, found.unwrap_or_else(|why| why), &seconds, &seed.to_string(), &by]);
     }
 
-    say(format_args!("\n{} bugs looked for, {failed} failed", bugs.len()));
+    print_line(format_args!("\n{} bugs looked for, {failed} failed", bugs.len()));
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
@@ -113,7 +113,7 @@ fn root() -> PathBuf {
 }
 
 fn row(cells: [&str; 6]) {
-    say(format_args!("| {} |", cells.join(" | ")));
+    print_line(format_args!("| {} |", cells.join(" | ")));
 }
 
 impl MutantWorkspace {
@@ -175,7 +175,7 @@ impl MutantWorkspace {
     }
 
     /// Whether the seed that has found a bug holds without it.
-    fn holds_without(&self, bug: &Bug, seed: u64) -> bool {
+    fn passes_without(&self, bug: &Bug, seed: u64) -> bool {
         let ended = self.sim(None).args(search_arguments(&bug.search, &bug.hint, seed)).output();
         ended.is_ok_and(|ended| ended.status.success())
     }

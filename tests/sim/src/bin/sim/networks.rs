@@ -7,13 +7,13 @@ use std::process::ExitCode;
 
 use kv_sim::simulator::scenarios::{
     digraphs,
-    every_network::{bear, is_excepted},
+    every_network::{is_excepted, run_network},
 };
 
-use super::{Arguments, cpu_seconds, out::say, trace};
+use super::{Arguments, cpu_seconds, out::print_line, trace};
 
 /// Runs the networks that the arguments select.
-pub(super) fn bear_all(arguments: &Arguments) -> ExitCode {
+pub(super) fn run_networks(arguments: &Arguments) -> ExitCode {
     let mut run = 0;
     let mut owed = 0;
     let mut stalled = 0;
@@ -22,22 +22,22 @@ pub(super) fn bear_all(arguments: &Arguments) -> ExitCode {
     let began = cpu_seconds();
 
     for (number, network) in digraphs::all().into_iter().enumerate().skip(arguments.from).take(arguments.count) {
-        let borne = bear(number, network, trace(arguments));
+        let borne = run_network(number, network, trace(arguments));
         run += 1;
-        owed += usize::from(network.is_owed_a_leader());
+        owed += usize::from(network.can_elect_leader());
         simulated_micros += borne.report.simulated_micros;
 
         if !borne.is_live() {
             stalled += 1;
             let known = if is_excepted(number) { "known" } else { "NEW" };
-            say(format_args!("network {number} stalls shards {:?} ({known}): {network}", borne.stalled));
+            print_line(format_args!("network {number} stalls shards {:?} ({known}): {network}", borne.stalled));
         } else if !arguments.brief {
-            say(format_args!("network {number} holds: {network} (trace {:016x})", borne.report.trace_hash));
+            print_line(format_args!("network {number} holds: {network} (trace {:016x})", borne.report.trace_hash));
         }
-        if let Some(what) = borne.broken() {
+        if let Some(what) = borne.violation() {
             broken += 1;
-            say(format_args!("network {number}: FAILED\n  {what}"));
-            say(format_args!(
+            print_line(format_args!("network {number}: FAILED\n  {what}"));
+            print_line(format_args!(
                 "  again: cargo run --profile sim -p kv-sim -- --networks --from {number} --count 1 --trace"
             ));
             if !arguments.keep_going {
@@ -51,7 +51,7 @@ pub(super) fn bear_all(arguments: &Arguments) -> ExitCode {
     }
 
     let seconds = cpu_seconds() - began;
-    say(format_args!(
+    print_line(format_args!(
         "{broken} failed; {run} networks, {owed} owed a leader, {} of these live, {stalled} stalled; {:.0} simulated \
          seconds in {seconds:.2} s of CPU",
         owed - stalled,

@@ -6,7 +6,7 @@ use std::io::Write;
 const STATUS_CLOSED_PIPE: i32 = 141;
 
 /// Prints a line.
-pub(crate) fn say(line: impl std::fmt::Display) {
+pub(crate) fn print_line(line: impl std::fmt::Display) {
     if writeln!(std::io::stdout(), "{line}").is_err() {
         std::process::exit(STATUS_CLOSED_PIPE);
     }

@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use kv_sim::simulator::scenarios::overload::{self, LoadMeasurement};
 
-use super::{Arguments, cpu_seconds, out::say};
+use super::{Arguments, cpu_seconds, out::print_line};
 
 /// How long each load is measured, in seconds.
 const SECS: u64 = 4;
@@ -16,22 +16,22 @@ pub(super) fn overload(arguments: &Arguments) -> ExitCode {
         true => overload::measure_briefly(arguments.seed),
         false => overload::measure(arguments.seed, SECS, overload::loads()),
     };
-    say(format_args!("offered/s  goodput/s  attempts/s  elections  at the door  per shard  tables B  kept B"));
+    print_line(format_args!("offered/s  goodput/s  attempts/s  elections  at the door  per shard  tables B  kept B"));
     figures.search.iter().for_each(line);
     line(&figures.overload);
-    say(format_args!(
+    print_line(format_args!(
         "peak {} operations a second; at ten times the load {}",
         figures.peak.goodput, figures.overload.goodput
     ));
-    let broken = figures.broken();
-    broken.iter().for_each(|what| say(format_args!("FAILED: {what}")));
-    say(format_args!("{} failed; {:.1} s of CPU", broken.len(), cpu_seconds() - began));
+    let broken = figures.violations();
+    broken.iter().for_each(|what| print_line(format_args!("FAILED: {what}")));
+    print_line(format_args!("{} failed; {:.1} s of CPU", broken.len(), cpu_seconds() - began));
     if broken.is_empty() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn line(measured: &LoadMeasurement) {
     let LoadMeasurement { offered, goodput, attempts, elections, queues, .. } = measured;
-    say(format_args!(
+    print_line(format_args!(
         "{offered:>9}  {goodput:>9}  {attempts:>10}  {elections:>9}  {:>11}  {:>9}  {:>8}  {:>6}",
         queues.requests, queues.waiting, queues.table_bytes, queues.kept_bytes
     ));

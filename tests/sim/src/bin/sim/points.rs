@@ -3,7 +3,7 @@
 use clap::ValueEnum;
 use kv_sim::simulator::report::points_reached::{PointCoverage, Required};
 
-use crate::out::say;
+use crate::out::print_line;
 
 /// The points that must have been reached.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -15,9 +15,9 @@ pub(crate) enum RequiredPoints {
 }
 
 /// Prints the table on request; returns false if a required point was never reached.
-pub(crate) fn tell(reach: &PointCoverage, table: bool, required: Option<RequiredPoints>) -> bool {
+pub(crate) fn report_coverage(reach: &PointCoverage, table: bool, required: Option<RequiredPoints>) -> bool {
     if table {
-        say(reach);
+        print_line(reach);
     }
     let required = required.map(|which| match which {
         RequiredPoints::Day => Required::Day,
@@ -25,7 +25,7 @@ pub(crate) fn tell(reach: &PointCoverage, table: bool, required: Option<Required
     });
     let missing = required.map_or_else(Vec::new, |required| reach.missing(required));
     for point in &missing {
-        say(format_args!("never reached: {}: {}", point.name(), point.sentence()));
+        print_line(format_args!("never reached: {}: {}", point.name(), point.sentence()));
     }
     missing.is_empty()
 }

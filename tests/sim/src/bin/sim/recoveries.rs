@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use kv_sim::simulator::scenarios::{recovery, restores};
 
-use super::{Arguments, cpu_seconds, out::say, trace};
+use super::{Arguments, cpu_seconds, out::print_line, trace};
 
 /// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
 pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
@@ -20,8 +20,10 @@ pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
         match restored.and_then(|_| recovery::run(seed, trace(arguments))) {
             Ok(told) => sum = sum.and(told),
             Err(what) => {
-                say(format_args!("seed {seed}: FAILED\n  {what}"));
-                say(format_args!("  again: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace"));
+                print_line(format_args!("seed {seed}: FAILED\n  {what}"));
+                print_line(format_args!(
+                    "  again: cargo run --profile sim -p kv-sim -- --recoveries --seed {seed} --trace"
+                ));
                 failed += 1;
                 if !arguments.keep_going {
                     break;
@@ -35,7 +37,7 @@ pub(super) fn recover_all(arguments: &Arguments) -> ExitCode {
     }
 
     let recovery::RecoveryStats { anew, shortened, whole, interrupted } = sum;
-    say(format_args!(
+    print_line(format_args!(
         "{failed} failures; {whole} shards kept everything, {shortened} lost their last entries, {anew} began anew; {interrupted} \
          recoveries were interrupted; {restores} clusters were restored; {:.2} s of CPU",
         cpu_seconds() - began

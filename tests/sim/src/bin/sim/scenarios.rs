@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use kv_sim::simulator::{report::trace::Trace, scenarios::changes::ScenarioOutcome};
 
-use super::{Arguments, cpu_seconds, out::say, trace};
+use super::{Arguments, cpu_seconds, out::print_line, trace};
 
 /// Runs the seeds one after the other, and ends at the first that fails unless told to go on.
 pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) -> ScenarioOutcome) -> ExitCode {
@@ -18,13 +18,13 @@ pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) 
         runs += 1;
         if let Some(violation) = failure {
             failed += 1;
-            say(format_args!("seed {seed}: FAILED\n  {violation}\n  scenario: {name}"));
-            say(format_args!("  again: cargo run --profile sim -p kv-sim -- {option} --seed {seed} --trace"));
+            print_line(format_args!("seed {seed}: FAILED\n  {violation}\n  scenario: {name}"));
+            print_line(format_args!("  again: cargo run --profile sim -p kv-sim -- {option} --seed {seed} --trace"));
         } else if let Some(moment) = missed {
             in_vain += 1;
-            say(format_args!("seed {seed}: holds, but waited in vain until {moment} ({name})"));
+            print_line(format_args!("seed {seed}: holds, but waited in vain until {moment} ({name})"));
         } else if !arguments.brief {
-            say(format_args!("seed {seed}: holds ({name})"));
+            print_line(format_args!("seed {seed}: holds ({name})"));
         }
 
         let is_late = arguments.cpu_secs.is_some_and(|most| cpu_seconds() - began > most);
@@ -33,7 +33,7 @@ pub(super) fn play_all(arguments: &Arguments, option: &str, run: fn(u64, Trace) 
         }
     }
 
-    say(format_args!(
+    print_line(format_args!(
         "{runs} runs, {failed} failed, {in_vain} missed their step; {:.2} s of CPU",
         cpu_seconds() - began
     ));

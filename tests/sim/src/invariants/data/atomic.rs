@@ -32,7 +32,7 @@ struct Call {
 }
 
 /// A command without its place in a session, which may change between its attempts.
-fn name_of(command: &Command) -> Vec<u8> {
+fn identity_of(command: &Command) -> Vec<u8> {
     let mut command = command.clone();
     match &mut command {
         Command::Write(write) => write.session = None,
@@ -47,7 +47,7 @@ impl AtomicityChecker {
     #[must_use]
     pub fn called(&mut self, command: &Command, at: Moment) -> bool {
         self.0
-            .entry(name_of(command))
+            .entry(identity_of(command))
             .or_insert(Call { at, ran: None, is_refused: false, accepted: None, blocked: Vec::new() })
             .at
             == at
@@ -58,7 +58,7 @@ impl AtomicityChecker {
     /// # Errors
     /// If it has run before, or its caller was told that it never will.
     pub fn ran(&mut self, command: &Command, outcome: CommandOutcome) -> Result<Option<Moment>, String> {
-        let Some(call) = self.0.get_mut(&name_of(command)) else { return Ok(None) };
+        let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(None) };
         if call.ran.is_some() || call.is_refused {
             return Err(format!("{command:?} is run with {outcome:?}, after {call:?}"));
         }
@@ -71,7 +71,7 @@ impl AtomicityChecker {
     /// # Errors
     /// If it was acknowledged early for that entry.
     pub fn blocked(&mut self, command: &Command, entry: (LogIndex, Term)) -> Result<(), String> {
-        let Some(call) = self.0.get_mut(&name_of(command)) else { return Ok(()) };
+        let Some(call) = self.0.get_mut(&identity_of(command)) else { return Ok(()) };
         call.blocked.push(entry);
         if call.accepted == Some(entry) { Err(format!("{command:?} meets a lock, after {call:?}")) } else { Ok(()) }
     }
@@ -81,7 +81,7 @@ impl AtomicityChecker {
     /// # Errors
     /// If that is not the outcome of the command's run.
     pub fn answered(&mut self, command: &Command, result: &Result<Answer, Error>) -> Result<(), String> {
-        let call = self.0.get_mut(&name_of(command)).ok_or("an answer without a call")?;
+        let call = self.0.get_mut(&identity_of(command)).ok_or("an answer without a call")?;
 
         let is_right = match (result, &call.ran) {
             (Ok(Answer::Accepted { token }), _) => {

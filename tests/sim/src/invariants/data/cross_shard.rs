@@ -39,7 +39,7 @@ struct Call {
 }
 
 /// A transaction without its place in a session, and without the values that its primary shard may not see.
-fn name_of(transaction: &Transaction) -> Vec<u8> {
+fn identity_of(transaction: &Transaction) -> Vec<u8> {
     let mut bare = Transaction { session: None, ..transaction.clone() };
     bare.mutations.iter_mut().flat_map(|mutation| &mut mutation.put).for_each(|put| *put = Default::default());
     encode_batch(&[Command::Transact(Box::new(bare))]).to_vec()
@@ -67,7 +67,7 @@ impl CrossShardChecker {
     #[must_use]
     pub fn called(&mut self, transaction: &Transaction, at: Moment) -> bool {
         let call = Call { at, transaction: transaction.clone(), committed: None, is_refused: false };
-        self.calls.entry(name_of(transaction)).or_insert(call).at == at
+        self.calls.entry(identity_of(transaction)).or_insert(call).at == at
     }
 
     /// A key has changed without a lock.
@@ -92,7 +92,7 @@ impl CrossShardChecker {
         decide: &Decide,
         outcome: &Transacted,
     ) -> Result<(Moment, &Transaction), String> {
-        let call = self.calls.get_mut(&name_of(&decide.transaction)).ok_or("a commit without a call")?;
+        let call = self.calls.get_mut(&identity_of(&decide.transaction)).ok_or("a commit without a call")?;
         let Transacted::Committed { revisions, reads, .. } = outcome else {
             return Err(format!("{outcome:?} commits"));
         };
@@ -159,7 +159,7 @@ impl CrossShardChecker {
     /// # Errors
     /// If that is not the transaction's outcome.
     pub fn answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) -> Result<(), String> {
-        let call = self.calls.get_mut(&name_of(transaction)).ok_or("an answer without a call")?;
+        let call = self.calls.get_mut(&identity_of(transaction)).ok_or("an answer without a call")?;
         let told = match result {
             Err(error) if error.outcome() == Outcome::Unknown => return Ok(()),
             Err(_) => &Transacted::Aborted,

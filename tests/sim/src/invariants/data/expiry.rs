@@ -22,18 +22,18 @@ pub struct ExpiryChecker {
 
 impl ExpiryChecker {
     /// A command that was called at this time has given a key a time to live.
-    pub fn timed(&mut self, key: Key, ttl: Ttl, called_micros: u64) {
+    pub fn record_ttl(&mut self, key: Key, ttl: Ttl, called_micros: u64) {
         self.timed.insert(key, (called_micros, ttl));
     }
 
     /// A clock jumps forward.
-    pub fn jumped(&mut self, micros: u64) {
+    pub fn record_clock_jump(&mut self, micros: u64) {
         self.jumps.push(micros);
     }
 
     /// The most microseconds that a shard's clock can count between two simulated times.
     #[must_use]
-    pub fn passed_at_most(&self, since: u64, micros: u64, rate_ppm: u64) -> u64 {
+    pub fn elapsed_micros_max(&self, since: u64, micros: u64, rate_ppm: u64) -> u64 {
         let jumps = self.jumps.iter().filter(|jump| **jump >= since).count() as u64;
         ((micros - since) * rate_ppm).div_ceil(1_000_000) + jumps * STEADY_STEP_MICROS_MAX
     }
@@ -44,7 +44,7 @@ impl ExpiryChecker {
     /// If that is too early.
     pub fn expired(&self, key: &Key, micros: u64, rate_ppm: u64) -> Result<(), String> {
         let (called, ttl) = self.timed.get(key).ok_or_else(|| format!("{key:?} has expired without a time to live"))?;
-        let passed = self.passed_at_most(*called, micros, rate_ppm);
+        let passed = self.elapsed_micros_max(*called, micros, rate_ppm);
         if passed < ttl.millis() * 1_000 {
             return Err(format!("{key:?} has expired after at most {passed} us of its {ttl:?}"));
         }
@@ -61,11 +61,11 @@ mod tests {
         let key = Key::new("k").unwrap();
         let mut expiry = ExpiryChecker::default();
         expiry.expired(&key, 9, 1_000_000).expect_err("it has no time to live");
-        expiry.timed(key.clone(), Ttl::from_millis(2_000).unwrap(), 5_000_000);
+        expiry.record_ttl(key.clone(), Ttl::from_millis(2_000).unwrap(), 5_000_000);
         assert_eq!(expiry.expired(&key, 7_000_000, 1_000_000), Ok(()));
         assert_eq!(expiry.expired(&key, 6_000_000, 2_000_000), Ok(()));
         expiry.expired(&key, 6_999_999, 1_000_000).expect_err("early");
-        expiry.jumped(5_500_000);
+        expiry.record_clock_jump(5_500_000);
         assert_eq!(expiry.expired(&key, 6_000_000, 1_000_000), Ok(()));
     }
 }

@@ -25,7 +25,7 @@ impl LatenessChecker {
     ///
     /// # Errors
     /// If one is too late.
-    pub fn look(&mut self, micros: u64, deadlines: &[Deadline<'_>], late_micros_max: u64) -> Result<(), String> {
+    pub fn check(&mut self, micros: u64, deadlines: &[Deadline<'_>], late_micros_max: u64) -> Result<(), String> {
         let known = std::mem::take(&mut self.due_micros);
         for deadline in deadlines {
             let row = (deadline.at, deadline.key.clone());
@@ -51,8 +51,8 @@ mod tests {
         let deadlines = [Deadline { key: &key, at: LogTime(50), shard_time: LogTime(20) }];
         let mut lateness = LatenessChecker::default();
 
-        assert_eq!(lateness.look(1_000, &deadlines, 5), Ok(()));
-        assert_eq!(lateness.look(1_035, &deadlines, 5), Ok(()));
-        lateness.look(1_036, &deadlines, 5).expect_err("it is late");
+        assert_eq!(lateness.check(1_000, &deadlines, 5), Ok(()));
+        assert_eq!(lateness.check(1_035, &deadlines, 5), Ok(()));
+        lateness.check(1_036, &deadlines, 5).expect_err("it is late");
     }
 }

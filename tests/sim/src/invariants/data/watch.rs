@@ -71,7 +71,7 @@ impl WatchChecker {
     ///
     /// # Errors
     /// If that never happened, or is not the next of its key.
-    pub fn told(&mut self, event: &Event, versions: &Versions) -> Result<(), String> {
+    pub fn check_event(&mut self, event: &Event, versions: &Versions) -> Result<(), String> {
         let all = versions.of(&event.key);
         let is_listed = event.kind == EventKind::Exists;
         let place = all.iter().rposition(|Version { change, .. }| match is_listed {
@@ -102,7 +102,7 @@ impl WatchChecker {
 
     /// Describes a change that it has not been told yet, among those that were committed before a moment.
     #[must_use]
-    pub fn lacking(&self, versions: &Versions, before: Moment) -> Option<String> {
+    pub fn missing_change(&self, versions: &Versions, before: Moment) -> Option<String> {
         let Some(started) =
             self.started.filter(|_| !self.knows_all).or((self.knows_all && !self.is_listing).then_some(self.began))
         else {
@@ -133,11 +133,13 @@ mod tests {
         let versions = two_keys();
         let mut watched = WatchChecker::new(KeyRange::default(), is_initial, at(25));
         watched.started(at(26));
-        events.iter().try_for_each(|(kind, key, revision)| watched.told(&event(*kind, key, *revision), &versions))?;
+        events
+            .iter()
+            .try_for_each(|(kind, key, revision)| watched.check_event(&event(*kind, key, *revision), &versions))?;
         if is_initial {
             watched.synced(&versions)?;
         }
-        watched.lacking(&versions, at(99)).map_or(Ok(()), Err)
+        watched.missing_change(&versions, at(99)).map_or(Ok(()), Err)
     }
 
     #[test]

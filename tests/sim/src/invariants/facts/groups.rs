@@ -36,7 +36,7 @@ impl ConfigurationHistory {
     }
 
     /// Takes a change from a fact.
-    pub fn see(&mut self, fact: &Fact) {
+    pub fn observe(&mut self, fact: &Fact) {
         if let Fact::Configured { shard, index, configuration } = fact {
             self.shards.entry(*shard).or_default().push((*index, configuration.clone()));
         }
@@ -82,7 +82,7 @@ mod tests {
     fn each_index_has_its_configurations() {
         let mut groups = ConfigurationHistory::default();
         for (index, voters) in [(1, &[1][..]), (5, &[2]), (9, &[3])] {
-            groups.see(&configured(index, voters));
+            groups.observe(&configured(index, voters));
         }
         let from = |some: &[(LogIndex, Configuration)]| some.iter().map(|(from, _)| from.0).collect::<Vec<_>>();
         let deciding = |index| from(groups.deciding(ShardId(1), LogIndex(index)));

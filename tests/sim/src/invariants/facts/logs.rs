@@ -47,7 +47,7 @@ impl Log {
         if place == 0 { Some(self.boundary.1) } else { self.terms.get(place - 1).copied() }
     }
 
-    fn cut_after(&mut self, index: LogIndex) {
+    fn truncate_after(&mut self, index: LogIndex) {
         let kept = index.0.saturating_sub(self.boundary.0.0);
         self.terms.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
     }
@@ -64,7 +64,7 @@ impl Logs {
     ///
     /// # Errors
     /// If an entry does not continue the log, or a recovered log has a gap; with a description.
-    pub fn see(&mut self, fact: &Fact) -> Result<(), String> {
+    pub fn observe(&mut self, fact: &Fact) -> Result<(), String> {
         match fact {
             Fact::Started { place, boundary, entries, .. } => {
                 let terms = entries.iter().map(|entry| entry.term).collect();
@@ -84,7 +84,7 @@ impl Logs {
                     let (first, last) = (log.boundary.0.next(), log.last_index());
                     return Err(format!("{place} appended index {}, holding {first} to {last}", entry.index));
                 }
-                log.cut_after(LogIndex(entry.index.0 - 1));
+                log.truncate_after(LogIndex(entry.index.0 - 1));
                 log.terms.push_back(entry.term);
             }
             _ => {}

@@ -119,11 +119,11 @@ impl ShardHistory {
             configurations: vec![(BOOTSTRAP_INDEX, configuration(row))],
             ..StateHeader::default()
         };
-        Self::begun(header, bounds)
+        Self::from_header(header, bounds)
     }
 
     /// A shard with this first state, which has no records.
-    fn begun(header: StateHeader, bounds: SessionBounds) -> Self {
+    fn from_header(header: StateHeader, bounds: SessionBounds) -> Self {
         let term = header.term;
         let state = match header.arc {
             None => State::Meta(Box::new(Meta::bootstrapped(header))),
@@ -199,7 +199,7 @@ impl Model {
 
     /// Begins a shard anew, with this first state.
     pub fn begin(&mut self, shard: ShardId, first: StateHeader, bounds: SessionBounds) {
-        self.shards.insert(shard, ShardHistory::begun(first, bounds));
+        self.shards.insert(shard, ShardHistory::from_header(first, bounds));
     }
 
     /// Takes one shard from another model. Gives its arc.
@@ -224,12 +224,12 @@ impl Model {
     ) -> Result<(), String> {
         let past = self.shards.get_mut(&shard).ok_or_else(|| format!("there is no shard {shard}"))?;
         past.apply(at, commands, change).map_err(|what| format!("shard {shard}: {what}"))?;
-        self.begin_split_off(shard);
+        self.add_split_children(shard);
         Ok(())
     }
 
     /// Begins the shards that the last entry has split off.
-    fn begin_split_off(&mut self, shard: ShardId) {
+    fn add_split_children(&mut self, shard: ShardId) {
         let Some(ShardHistory { state: State::Users(users), term, .. }) = self.shards.get_mut(&shard) else { return };
         let new = users.take_split_off();
         let term = *term;
@@ -284,9 +284,9 @@ impl Model {
 
     /// Describes a lock that is held or listed.
     #[must_use]
-    pub fn left_of_a_transaction(&self) -> Option<String> {
+    pub fn leftover_lock(&self) -> Option<String> {
         self.shards.values().find_map(|past| match &past.state {
-            State::Users(users) => users.left_of_a_transaction(),
+            State::Users(users) => users.leftover_lock(),
             State::Meta(_) => None,
         })
     }
@@ -315,10 +315,10 @@ impl Model {
                 if let Some(ShardHistory { state: State::Users(users), .. }) = self.shards.get_mut(shard) {
                     self.effects.extend(users.effects.drain(..).map(|effect| (at, effect)));
                 }
-                committed.and_then(|()| self.told_before(*shard, *index))
+                committed.and_then(|()| self.check_early_digests(*shard, *index))
             }
-            Fact::Applied { place, entry, commands, .. } => self.same_outcomes(*place, entry.index, commands),
-            Fact::ReportedDigest { place, index, digest } => self.same_state(*place, *index, *digest),
+            Fact::Applied { place, entry, commands, .. } => self.check_outcomes(*place, entry.index, commands),
+            Fact::ReportedDigest { place, index, digest } => self.check_digest(*place, *index, *digest),
             _ => Ok(()),
         };
         judged.map_err(|what| Violation { property: PROPERTY, what, at })
@@ -382,7 +382,7 @@ impl Model {
         })
     }
 
-    fn same_outcomes(
+    fn check_outcomes(
         &self,
         place: ReplicaLocation,
         index: LogIndex,
@@ -397,7 +397,7 @@ impl Model {
         Err(format!("at {index} {place} came to {:?}, the model to {expected:?}", told.collect::<Vec<_>>()))
     }
 
-    fn same_state(&mut self, place: ReplicaLocation, index: LogIndex, digest: Digest) -> Result<(), String> {
+    fn check_digest(&mut self, place: ReplicaLocation, index: LogIndex, digest: Digest) -> Result<(), String> {
         let Some(model) = self.shards.get(&place.shard) else { return Ok(()) };
         match model.digest_at(index) {
             Some(known) if known == digest => Ok(()),
@@ -412,8 +412,8 @@ impl Model {
         }
     }
 
-    fn told_before(&mut self, shard: ShardId, index: LogIndex) -> Result<(), String> {
+    fn check_early_digests(&mut self, shard: ShardId, index: LogIndex) -> Result<(), String> {
         let told = self.early.remove(&(shard, index)).unwrap_or_default();
-        told.into_iter().try_for_each(|(place, digest)| self.same_state(place, index, digest))
+        told.into_iter().try_for_each(|(place, digest)| self.check_digest(place, index, digest))
     }
 }

@@ -76,11 +76,11 @@ impl Sessions {
         self.sessions.insert(id, session);
         self.bytes += SESSION_BYTES + owner_of(owner).len();
         self.changed.insert(id);
-        self.forget();
+        self.enforce_limits();
     }
 
     /// Handles a write that arrives in a session.
-    pub(super) fn ask(&mut self, stamp: SessionStamp, at: CommandPosition) -> SessionLookup {
+    pub(super) fn look_up(&mut self, stamp: SessionStamp, at: CommandPosition) -> SessionLookup {
         let Some(session) = self.sessions.get_mut(&stamp.session).filter(|session| session.owner == stamp.user) else {
             return SessionLookup::Cached(CommandOutcome::SessionExpired);
         };
@@ -101,7 +101,7 @@ impl Sessions {
     }
 
     /// Remembers the outcome of a write that was run.
-    pub(super) fn remember(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
+    pub(super) fn record_outcome(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
         let mut outcome = outcome.clone();
         if bytes_of(&outcome) > self.bounds.outcome_bytes_max {
             drop_entry(&mut outcome);
@@ -109,7 +109,7 @@ impl Sessions {
         self.bytes += bytes_of(&outcome);
         let session = self.sessions.get_mut(&stamp.session).expect("a write runs in a session that is known");
         session.outcomes.insert(stamp.sequence, outcome);
-        self.forget();
+        self.enforce_limits();
     }
 
     /// The outcome of a transaction over shards, without a use of its session.
@@ -123,19 +123,19 @@ impl Sessions {
     }
 
     /// Remembers the outcome of a transaction over shards, or drops a session that has twice its bound of outcomes.
-    pub(super) fn remember_in_any_case(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
+    pub(super) fn record_cross_shard_outcome(&mut self, stamp: SessionStamp, outcome: &CommandOutcome) {
         let session = self.sessions.get_mut(&stamp.session).expect("an undecided transaction has its session");
         self.bytes -= session.raise_floor(stamp.floor);
         if session.outcomes.len() >= 2 * self.bounds.open_max {
             return self.remove(stamp.session);
         }
         self.changed.insert(stamp.session);
-        self.remember(stamp, outcome);
+        self.record_outcome(stamp, outcome);
     }
 
     /// Enforces the limits. Beyond the number of sessions, whole sessions are forgotten. Beyond the number of bytes,
     /// the previous entries of a session are forgotten first, and then the session.
-    fn forget(&mut self) {
+    fn enforce_limits(&mut self) {
         while self.sessions.len() > self.bounds.sessions_max {
             self.evict();
         }

@@ -95,7 +95,7 @@ fn history() -> Vec<Vec<Command>> {
 }
 
 /// The outcomes and digests of the core's own state for this log.
-fn told_by_the_core(bounds: SessionBounds) -> Vec<(Vec<CommandOutcome>, Digest)> {
+fn core_results(bounds: SessionBounds) -> Vec<(Vec<CommandOutcome>, Digest)> {
     let row = row();
     let header = StateHeader {
         index: LogIndex(1),
@@ -139,7 +139,7 @@ fn the_core_comes_to_what_the_model_comes_to() {
         SessionBounds { open_max: 3, ..BOUNDS },
         SessionBounds { outcome_bytes_max: 100, ..BOUNDS },
     ] {
-        let told = told_by_the_core(bounds);
+        let told = core_results(bounds);
         assert_eq!(verdict_within(bounds, &facts(&told)), Ok(()), "{bounds:?}");
     }
 }
@@ -210,7 +210,7 @@ fn who_is_forgotten_is_known() {
 
 #[test]
 fn a_state_that_all_replicas_forget_alike_is_bad() {
-    let told = told_by_the_core(BOUNDS);
+    let told = core_results(BOUNDS);
     let mut forgotten = facts(&told);
     // All replicas hold the state of one entry before.
     forgotten.push(held(9, told[6].1));
@@ -219,7 +219,7 @@ fn a_state_that_all_replicas_forget_alike_is_bad() {
 
 #[test]
 fn a_digest_that_comes_before_its_entry_is_judged_with_it() {
-    let digest = told_by_the_core(BOUNDS)[0].1;
+    let digest = core_results(BOUNDS)[0].1;
     assert_eq!(verdict(&[held(2, digest), first_applied(2, &[])]), Ok(()));
     verdict(&[held(2, Digest(7)), first_applied(2, &[])]).unwrap_err();
 }

@@ -51,16 +51,16 @@ impl KeptPromises {
             }
             Fact::Started { place, term, vote, boundary, entries, .. } => {
                 let last_index = entries.last().map_or(boundary.0, |entry| entry.index);
-                self.come_back(*place, *term, *vote, last_index)
+                self.check_restart(*place, *term, *vote, last_index)
             }
             Fact::Installed { place, index, .. } => {
-                self.take_back(*place, *index);
+                self.lower_accepted(*place, *index);
                 None
             }
             Fact::Appended { place, entry } => {
                 // The entry is new or already there. If it replaces another one, all entries behind that are gone too.
                 // The disk is certain to hold the new entry only when the next promise is sent.
-                self.take_back(*place, LogIndex(entry.index.0.saturating_sub(1)));
+                self.lower_accepted(*place, LogIndex(entry.index.0.saturating_sub(1)));
                 let said = self.said.entry(*place).or_default();
                 said.appended = said.appended.max(entry.term);
                 None
@@ -93,7 +93,7 @@ impl KeptPromises {
         (first != vote).then(|| format!("{place} voted for {vote} in term {term}, in which it voted for {first}"))
     }
 
-    fn come_back(
+    fn check_restart(
         &mut self,
         place: ReplicaLocation,
         term: Term,
@@ -112,7 +112,7 @@ impl KeptPromises {
             .then(|| format!("{place} comes back in term {term} with the vote {vote:?}, having voted for {promised}"))
     }
 
-    fn take_back(&mut self, place: ReplicaLocation, index: LogIndex) {
+    fn lower_accepted(&mut self, place: ReplicaLocation, index: LogIndex) {
         if let Some(said) = self.said.get_mut(&place) {
             said.accepted = said.accepted.min(index);
         }

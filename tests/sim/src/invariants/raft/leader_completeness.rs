@@ -38,14 +38,14 @@ impl LeaderCompleteness {
         {
             return Err(violation(format!("{place} overwrites the committed entry at {}", entry.index)));
         }
-        self.logs.see(fact).map_err(violation)?;
+        self.logs.observe(fact).map_err(violation)?;
         match fact {
             Fact::Committed { place, index, term } => self.commit(*place, *index, *term).map_err(violation),
             Fact::Started { place, commit, .. } => {
                 self.known.insert(*place, *commit);
                 Ok(())
             }
-            Fact::BecameLeader { place, term, .. } => self.lead(*place, *term).map_err(violation),
+            Fact::BecameLeader { place, term, .. } => self.check_new_leader(*place, *term).map_err(violation),
             _ => Ok(()),
         }
     }
@@ -80,7 +80,7 @@ impl LeaderCompleteness {
         self.committed.range((shard, Term(0))..(shard, term)).map(|(_, last)| last)
     }
 
-    fn lead(&self, place: ReplicaLocation, term: Term) -> Result<(), String> {
+    fn check_new_leader(&self, place: ReplicaLocation, term: Term) -> Result<(), String> {
         let Some((index, committed_term)) = self.before(place.shard, term).max() else { return Ok(()) };
         let empty = Log::default();
         let log = self.logs.of(place).unwrap_or(&empty);

@@ -24,7 +24,7 @@ impl LogMatching {
     /// If two logs differ at or before an entry that both hold, or a log has a gap.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Violation { property: "log matching", what, at };
-        self.logs.see(fact).map_err(violation)?;
+        self.logs.observe(fact).map_err(violation)?;
         if let Fact::Started { place, boundary, entries, .. } = fact {
             return self.recover(*place, boundary.1, entries).map_err(violation);
         }

@@ -42,7 +42,7 @@ impl Monotonic {
             }
             Fact::View(view) => {
                 let last = self.last.insert(view.place, *view);
-                let what = impossible_by_itself(view).or_else(|| went_back(&last?, view));
+                let what = find_inconsistency(view).or_else(|| find_regression(&last?, view));
                 what.map_or(Ok(()), |what| Err(Violation { property: "monotonic state", what, at }))
             }
             _ => Ok(()),
@@ -50,7 +50,7 @@ impl Monotonic {
     }
 }
 
-fn impossible_by_itself(view: &ReplicaView) -> Option<String> {
+fn find_inconsistency(view: &ReplicaView) -> Option<String> {
     let place = view.place;
     if view.applied > view.commit {
         return Some(format!("{place} applied up to {}, committed is {}", view.applied, view.commit));
@@ -61,7 +61,7 @@ fn impossible_by_itself(view: &ReplicaView) -> Option<String> {
     None
 }
 
-fn went_back(last: &ReplicaView, now: &ReplicaView) -> Option<String> {
+fn find_regression(last: &ReplicaView, now: &ReplicaView) -> Option<String> {
     let place = now.place;
     if now.term < last.term {
         return Some(format!("the term of {place} went from {} to {}", last.term, now.term));

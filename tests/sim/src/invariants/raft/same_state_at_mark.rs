@@ -40,7 +40,7 @@ impl SameStateAtMark {
     /// against it.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
         let violation = |what| Err(Violation { property: "the same state at a mark", what, at });
-        self.groups.see(fact);
+        self.groups.observe(fact);
 
         match fact {
             Fact::Checkpointed { place, index, digest } => {

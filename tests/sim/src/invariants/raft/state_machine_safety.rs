@@ -43,22 +43,22 @@ impl StateMachineSafety {
                 Ok(())
             }
             Fact::Applied { place, entry, commands } => {
-                self.in_order(*place, entry.index).map_err(violation)?;
-                self.same_entry(*place, *entry, commands).map_err(violation)
+                self.check_order(*place, entry.index).map_err(violation)?;
+                self.check_same_entry(*place, *entry, commands).map_err(violation)
             }
             _ => Ok(()),
         }
     }
 
     /// After a start or the loss of its state, a replica may begin at any index: that of its checkpoint.
-    fn in_order(&mut self, place: ReplicaLocation, index: LogIndex) -> Result<(), String> {
+    fn check_order(&mut self, place: ReplicaLocation, index: LogIndex) -> Result<(), String> {
         match self.last.insert(place, index) {
             Some(last) if last.next() != index => Err(format!("{place} applied {index} after {last}")),
             _ => Ok(()),
         }
     }
 
-    fn same_entry(
+    fn check_same_entry(
         &mut self,
         place: ReplicaLocation,
         entry: EntryFingerprint,

@@ -57,7 +57,7 @@ impl SyncChecker {
     /// # Errors
     /// If something counts before it is synced.
     pub fn check(&mut self, at: Moment, fact: &Fact) -> Result<(), Violation> {
-        self.groups.see(fact);
+        self.groups.observe(fact);
         let what = match fact {
             Fact::Started { place, term, vote, boundary, entries, .. } => {
                 // A shard is founded with the state at its boundary, which counts as committed.
@@ -66,7 +66,7 @@ impl SyncChecker {
                 let last = entries.last().map_or(boundary.0, |entry| entry.index);
                 let disk = Disk { term: *term, vote: *vote, last, stands: boundary.0 };
                 self.replicas.insert(*place, disk);
-                entries.iter().for_each(|entry| self.hold(*place, entry.index, entry.term));
+                entries.iter().for_each(|entry| self.record_holder(*place, entry.index, entry.term));
                 None
             }
             Fact::Synced { place, records } => {
@@ -85,7 +85,7 @@ impl SyncChecker {
         match record {
             SyncedRecord::Entry { index, term } => {
                 disk.last = *index;
-                self.hold(place, *index, *term);
+                self.record_holder(place, *index, *term);
             }
             SyncedRecord::Boundary { index } => {
                 disk.stands = disk.stands.max(*index);
@@ -95,7 +95,7 @@ impl SyncChecker {
         }
     }
 
-    fn hold(&mut self, place: ReplicaLocation, index: LogIndex, term: Term) {
+    fn record_holder(&mut self, place: ReplicaLocation, index: LogIndex, term: Term) {
         let Some(shard) = self.shards.get_mut(&place.shard) else { return };
         if index > shard.committed {
             let holders = shard.holders.entry((index, term)).or_default();

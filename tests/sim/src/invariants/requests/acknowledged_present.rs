@@ -33,7 +33,7 @@ pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> 
             if let (Some(key), Some(Answer::Read { entry: Some(seen), .. })) =
                 (operation.call.key(), operation.answer())
             {
-                keys.entry(key).or_default().learn(seen.revision, Some(&seen.value));
+                keys.entry(key).or_default().observe(seen.revision, Some(&seen.value));
             }
             continue;
         };
@@ -41,9 +41,9 @@ pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> 
         let known = keys.entry(key).or_default();
         known.may_be_deleted |= value.is_none() && operation.is_open_write();
         if let Some(Answer::Written { revision, previous, .. }) = operation.answer() {
-            known.learn(*revision, value.as_ref());
+            known.observe(*revision, value.as_ref());
             if let Previous::Entry(seen) = previous {
-                known.learn(seen.revision, Some(&seen.value));
+                known.observe(seen.revision, Some(&seen.value));
             }
         }
     }
@@ -54,7 +54,7 @@ pub fn check(history: &History, final_reads_from: u64) -> Result<(), Violation> 
             let what = format!("key {key} was not read in the end");
             return Err(violation(what, Moment { event: final_reads_from, micros: 0 }));
         };
-        if let Some(what) = known.lost(entry.as_ref()) {
+        if let Some(what) = known.find_lost_write(entry.as_ref()) {
             return Err(violation(format!("key {key}: {what}"), *at));
         }
     }
@@ -74,14 +74,14 @@ fn final_reads(history: &History, from: u64) -> BTreeMap<&Name, (Moment, Option<
 }
 
 impl KnownKeyState {
-    fn learn(&mut self, revision: Revision, value: Option<&Name>) {
+    fn observe(&mut self, revision: Revision, value: Option<&Name>) {
         if revision > self.revision {
             self.revision = revision;
             self.value = value.cloned();
         }
     }
 
-    fn lost(&self, found: Option<&ObservedEntry>) -> Option<String> {
+    fn find_lost_write(&self, found: Option<&ObservedEntry>) -> Option<String> {
         let revision = self.revision;
         match (&self.value, found) {
             (_, Some(seen)) if seen.revision > revision => None,

@@ -46,9 +46,9 @@ impl NothingReadVanishes {
                 self.split_from.extend(commands.iter().filter_map(split));
                 Ok(())
             }
-            Fact::AnsweredRead { place, key, entry: Some(seen), .. } => {
-                self.stands(place.shard, key, seen).map_err(|what| violation(format!("{place} gave {what}"), at))
-            }
+            Fact::AnsweredRead { place, key, entry: Some(seen), .. } => self
+                .check_was_applied(place.shard, key, seen)
+                .map_err(|what| violation(format!("{place} gave {what}"), at)),
             _ => Ok(()),
         }
     }
@@ -64,7 +64,7 @@ impl NothingReadVanishes {
         }
     }
 
-    fn stands(&self, shard: ShardId, key: &Name, seen: &ObservedEntry) -> Result<(), String> {
+    fn check_was_applied(&self, shard: ShardId, key: &Name, seen: &ObservedEntry) -> Result<(), String> {
         let origins = std::iter::successors(Some(shard), |shard| self.split_from.get(shard).copied());
         let mut puts = origins.filter_map(|shard| self.puts.get(&(shard, seen.revision)));
         match puts.next() {
@@ -87,17 +87,17 @@ impl NothingReadVanishes {
                 }
                 _ => continue,
             };
-            self.stands(shard_of(key), key, seen)
+            self.check_was_applied(shard_of(key), key, seen)
                 .map_err(|what| violation(format!("a client was given {what}: {operation}"), *at))?;
             ends.push((at.event, key, seen.revision));
         }
         ends.sort_unstable_by_key(|(event, ..)| *event);
-        later_reads_know(history, &ends)
+        check_later_reads(history, &ends)
     }
 }
 
 /// Checks that no linearizable read finds an older entry than was seen before it was called.
-fn later_reads_know(history: &History, ends: &[(u64, &Name, Revision)]) -> Result<(), Violation> {
+fn check_later_reads(history: &History, ends: &[(u64, &Name, Revision)]) -> Result<(), Violation> {
     let mut highest: BTreeMap<&Name, Revision> = BTreeMap::new();
     let mut ends = ends.iter().peekable();
     for operation in history.operations() {

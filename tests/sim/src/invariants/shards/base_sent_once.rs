@@ -18,7 +18,7 @@ pub struct BaseSentOnce(BTreeMap<(ShardId, NodeId), BTreeMap<u64, bool>>);
 
 impl BaseSentOnce {
     /// Sees a message that a node sends.
-    pub fn see(&mut self, to: NodeId, message: &PeerMessage) {
+    pub fn observe(&mut self, to: NodeId, message: &PeerMessage) {
         if let PeerMessage::SnapshotChunk { shard, stream, file, offset, .. } = message {
             *self.0.entry((*shard, to)).or_default().entry(*stream).or_default() |= (*file, *offset) == (0, 0);
         }
@@ -47,7 +47,7 @@ mod tests {
         let shard = ShardId(1);
         let to = NodeId(4);
         let mut send = |stream, file, offset| {
-            judge.see(to, &PeerMessage::SnapshotChunk { shard, stream, file, offset, bytes: "piece".into() });
+            judge.observe(to, &PeerMessage::SnapshotChunk { shard, stream, file, offset, bytes: "piece".into() });
             judge.streams(shard, to)
         };
         assert_eq!([send(1, 0, 0), send(2, 0, 5), send(3, 1, 0)], [Ok(1), Ok(2), Ok(3)]);

@@ -44,7 +44,7 @@ mod tests {
         let replicas = row.iter().map(place).collect();
         let shards = vec![ShardRow { shard: ShardId(1), arc: None, epoch: Epoch(1), replicas }];
         let mut groups = ConfigurationHistory::default();
-        groups.see(&configured(1, voters));
+        groups.observe(&configured(1, voters));
         check(&ShardMap { shards, ..ShardMap::default() }, &groups)
     }
 
@@ -59,7 +59,7 @@ mod tests {
         verdict(&[(1, 1), (2, 2), (4, 4)], &[1, 2, 3]).unwrap_err();
         verdict(&[(1, 1), (2, 2), (3, 4)], &[1, 2, 3]).unwrap_err();
         let mut other = ConfigurationHistory::default();
-        other.see(&configured(1, &[1]));
+        other.observe(&configured(1, &[1]));
         let row = ShardRow { shard: ShardId(2), arc: None, epoch: Epoch(1), replicas: Vec::new() };
         check(&ShardMap { shards: vec![row], ..ShardMap::default() }, &other).unwrap_err();
     }

@@ -31,7 +31,7 @@ impl MovesEnd {
     ///
     /// # Errors
     /// If a plan has taken too long.
-    pub fn look(&mut self, now_micros: u64, map: &ShardMap) -> Result<bool, String> {
+    pub fn check(&mut self, now_micros: u64, map: &ShardMap) -> Result<bool, String> {
         self.plans.retain(|shard, (number, _)| map.members.plans.get(shard).is_some_and(|plan| plan.number == *number));
         for (shard, plan) in &map.members.plans {
             let (_, since) = *self.plans.entry(*shard).or_insert((plan.number, now_micros));
@@ -60,17 +60,17 @@ mod tests {
     #[test]
     fn plans_that_are_carried_out_or_replaced_in_time_are_good() {
         let mut moves = MovesEnd::within(10);
-        assert_eq!(moves.look(100, &planned(5)), Ok(false));
-        assert_eq!(moves.look(110, &planned(5)), Ok(false));
-        assert_eq!(moves.look(120, &planned(6)), Ok(false));
-        assert_eq!(moves.look(129, &ShardMap::default()), Ok(true));
-        assert_eq!(moves.look(140, &planned(6)), Ok(false));
+        assert_eq!(moves.check(100, &planned(5)), Ok(false));
+        assert_eq!(moves.check(110, &planned(5)), Ok(false));
+        assert_eq!(moves.check(120, &planned(6)), Ok(false));
+        assert_eq!(moves.check(129, &ShardMap::default()), Ok(true));
+        assert_eq!(moves.check(140, &planned(6)), Ok(false));
     }
 
     #[test]
     fn a_plan_that_takes_longer_is_bad() {
         let mut moves = MovesEnd::within(10);
-        assert_eq!(moves.look(100, &planned(5)), Ok(false));
-        moves.look(111, &planned(5)).unwrap_err();
+        assert_eq!(moves.check(100, &planned(5)), Ok(false));
+        moves.check(111, &planned(5)).unwrap_err();
     }
 }

@@ -89,7 +89,7 @@ mod tests {
         };
         configuration(&mut changed);
         let mut groups = ConfigurationHistory::default();
-        groups.see(&Fact::Configured { shard, index, configuration: changed });
+        groups.observe(&Fact::Configured { shard, index, configuration: changed });
         groups
     }
 

@@ -23,7 +23,7 @@ struct StreamStats {
 
 impl RepairRate {
     /// Sees a message that a node sends at this time.
-    pub fn see(&mut self, micros: u64, message: &PeerMessage) {
+    pub fn observe(&mut self, micros: u64, message: &PeerMessage) {
         if let PeerMessage::SnapshotChunk { shard, stream, bytes, .. } = message {
             let begun = StreamStats { first_micros: micros, last_micros: micros, bytes: 0 };
             let sent = self.0.entry((*shard, *stream)).or_insert(begun);
@@ -65,7 +65,7 @@ mod tests {
 
         let mut judge = RepairRate::default();
         for number in 0..=10 {
-            judge.see(number * micros / 10, &piece);
+            judge.observe(number * micros / 10, &piece);
         }
         judge.check(shard, move_bytes_per_second).is_ok()
     }

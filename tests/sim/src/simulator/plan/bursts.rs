@@ -127,7 +127,7 @@ impl Bursts {
             }
             let chosen = rng.u32(..4) == 0;
             let often = often * (0.3 + 1.4 * rng.f64());
-            if chosen && (nodes > 1 || !burst.is_of_links()) { often } else { 0.0 }
+            if chosen && (nodes > 1 || !burst.needs_peers()) { often } else { 0.0 }
         });
         Self { often, lasts_micros }
     }
@@ -146,7 +146,7 @@ impl Bursts {
 
 impl Burst {
     /// Whether this kind has no effect on a cluster of one node.
-    fn is_of_links(self) -> bool {
+    fn needs_peers(self) -> bool {
         matches!(
             self,
             Self::Split

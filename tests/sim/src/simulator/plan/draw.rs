@@ -37,7 +37,7 @@ impl Plan {
 
         let (raise_ticks, silence_ticks) = draw_membership_timeouts(seed);
         let settings = Settings {
-            waiting_requests_max: draw_waiting(seed),
+            waiting_requests_max: draw_waiting_requests_max(seed),
             checkpoint_percent: draw_checkpoints(seed),
             raise_ticks,
             silence_ticks,
@@ -93,7 +93,7 @@ impl Plan {
         let has_faults = plan.faults.happen();
         plan.divergences = Divergences::draw(seed, replication.min(nodes), has_faults);
         plan.draw_losses();
-        plan.draw_unaware();
+        plan.draw_stale_leaders();
         plan.names = DirectoryFaults::draw(seed, has_faults);
         plan.streams_cut = u64::from(has_faults && plan.stream("cut streams").u32(..6) == 0);
         plan.draw_disk_full_compactions();
@@ -214,7 +214,7 @@ fn draw_settings(rng: &mut Rng) -> Settings {
 }
 
 /// In a quarter of all runs so few requests may wait that some are refused.
-fn draw_waiting(seed: u64) -> usize {
+fn draw_waiting_requests_max(seed: u64) -> usize {
     let mut rng = Rng::with_seed(mix(seed, "bounds"));
     if rng.u32(..4) == 0 { rng.usize(2..=8) } else { Settings::default().waiting_requests_max }
 }

@@ -158,7 +158,7 @@ impl Plan {
 
     /// The choices that differ from another plan's, as `name=value` for [`Plan::set`].
     #[must_use]
-    pub fn settings_beside(&self, other: &Self) -> Vec<String> {
+    pub fn overrides_from(&self, other: &Self) -> Vec<String> {
         let (own, others) = (self.to_text(), other.to_text());
         own.lines()
             .zip(others.lines())
@@ -196,7 +196,7 @@ mod tests {
     #[test]
     fn what_differs_is_enough_to_come_from_one_plan_to_another() {
         let mut plan = Plan::draw(1, Options::default());
-        for setting in Plan::draw(2, Options::default()).settings_beside(&plan) {
+        for setting in Plan::draw(2, Options::default()).overrides_from(&plan) {
             plan.set(&setting).unwrap();
         }
         assert_eq!(plan.to_text(), Plan::draw(2, Options::default()).to_text());

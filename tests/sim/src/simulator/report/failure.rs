@@ -127,7 +127,7 @@ pub fn promise(property: &str) -> &'static str {
 pub fn explain(report: &Report, history: &History) -> String {
     let Some(violation) = &report.failure else { return "nothing failed".to_owned() };
     let mut out = format!("broken promise: {}\n{violation}\n", promise(violation.property));
-    let operations = concerned(violation, history);
+    let operations = relevant_operations(violation, history);
     if !operations.is_empty() {
         out += "what clients saw of it, or last before it:\n";
         for operation in operations {
@@ -140,7 +140,7 @@ pub fn explain(report: &Report, history: &History) -> String {
 
 /// The last operations on a key that the violation names, or else the last ones before it. None if the violation's
 /// message contains a history.
-fn concerned<'a>(violation: &Violation, history: &'a History) -> Vec<&'a kv_judge::history::Operation> {
+fn relevant_operations<'a>(violation: &Violation, history: &'a History) -> Vec<&'a kv_judge::history::Operation> {
     if violation.what.contains("\n  ") {
         return Vec::new();
     }

@@ -305,9 +305,9 @@ impl fmt::Display for Report {
 
 /// A short description of a message.
 #[must_use]
-pub fn short(message: &PeerMessage) -> String {
+pub fn summarize_message(message: &PeerMessage) -> String {
     match message {
-        PeerMessage::Raft { shard, message } => format!("s{shard} {}", short_raft(message)),
+        PeerMessage::Raft { shard, message } => format!("s{shard} {}", summarize_raft_message(message)),
         PeerMessage::SnapshotChunk { shard, stream, file, offset, bytes } => {
             format!("s{shard} chunk of stream {stream}: file {file} from {offset}, {} B", bytes.len())
         }
@@ -323,7 +323,7 @@ pub fn short(message: &PeerMessage) -> String {
     }
 }
 
-fn short_raft(message: &RaftMessage) -> String {
+fn summarize_raft_message(message: &RaftMessage) -> String {
     let mut out = format!("{:?} {}->{} t{}", message.kind, message.from, message.to, message.term);
     if message.index.0 > 0 {
         out += &format!(" i{}/t{}", message.index, message.log_term);

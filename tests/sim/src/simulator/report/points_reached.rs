@@ -90,17 +90,17 @@ pub enum Required {
 impl Required {
     /// Whether this point must have been reached.
     #[must_use]
-    pub fn asks_for(self, point: Point) -> bool {
+    pub fn includes(self, point: Point) -> bool {
         match self {
-            Self::Day => !RARE.contains(&point) && elsewhere(point).is_none(),
-            Self::Runs => elsewhere(point).is_none(),
+            Self::Day => !RARE.contains(&point) && covering_test(point).is_none(),
+            Self::Runs => covering_test(point).is_none(),
         }
     }
 }
 
 /// The script or test that reaches a point, if no run does.
 #[must_use]
-pub fn elsewhere(point: Point) -> Option<CoveringTest> {
+pub fn covering_test(point: Point) -> Option<CoveringTest> {
     ELSEWHERE.iter().find(|(other, _)| *other == point).map(|(_, elsewhere)| *elsewhere)
 }
 
@@ -130,7 +130,7 @@ impl PointCoverage {
     /// The required points that were never reached.
     #[must_use]
     pub fn missing(&self, required: Required) -> Vec<Point> {
-        let never = |point: &&Point| self.times.of(**point) == 0 && required.asks_for(**point);
+        let never = |point: &&Point| self.times.of(**point) == 0 && required.includes(**point);
         Point::ALL.iter().filter(never).copied().collect()
     }
 }
@@ -151,7 +151,7 @@ impl fmt::Display for PointCoverage {
             let name = point.name();
             let sentence = point.sentence();
             let (runs, first) = of(point);
-            match (self.times.of(point), elsewhere(point)) {
+            match (self.times.of(point), covering_test(point)) {
                 (0, None) => write!(f, "\n{name:<26} {:>10} {:>6} {:>9}  {sentence}", "never", "", "")?,
                 (0, Some(elsewhere)) => {
                     write!(f, "\n{name:<26} {:>10} {:>6} {:>9}  {sentence} ({elsewhere})", "-", "", "")?;

@@ -48,14 +48,14 @@ impl Trace {
     }
 
     /// Adds numbers to the hash.
-    pub fn note<const N: usize>(&mut self, numbers: [u64; N]) {
+    pub fn record<const N: usize>(&mut self, numbers: [u64; N]) {
         for number in numbers {
             self.hash = (self.hash ^ number).wrapping_mul(0xff51_afd7_ed55_8ccd).rotate_left(29);
         }
     }
 
     /// Writes a line of text; the line is only made if a text is wanted.
-    pub fn tell(&mut self, at: u64, line: impl FnOnce() -> String) {
+    pub fn log(&mut self, at: u64, line: impl FnOnce() -> String) {
         if let Some(text) = &mut self.text {
             // A reader that has gone away (`| head`) must not end the run, whose verdict is still useful.
             let _ = writeln!(text, "{:>11.6} {}", at as f64 / 1e6, line());
@@ -64,7 +64,7 @@ impl Trace {
 
     /// Whether a text is written.
     #[must_use]
-    pub fn tells(&self) -> bool {
+    pub fn is_logging(&self) -> bool {
         self.text.is_some()
     }
 

@@ -89,7 +89,7 @@ fn run(nodes: u64, place: Option<FaultPlacement>) -> World {
     plan.shards = 1;
     plan.workload.keys = 1;
     plan.workload.clients = 1;
-    plan.founding = BootstrapPlan::calm();
+    plan.founding = BootstrapPlan::without_faults();
 
     let mut world = World::new(plan, Trace::new(None));
     match place {
@@ -102,7 +102,7 @@ fn run(nodes: u64, place: Option<FaultPlacement>) -> World {
     }
 
     world.run_until(world.plan.faults_micros);
-    world.quieten();
+    world.begin_quiet_phase();
     world.settle();
     world
 }
@@ -116,9 +116,9 @@ impl World {
         }
         self.place = None;
         let node = place.node;
-        self.trace.tell(self.now, || format!("PLACE {place:?}"));
+        self.trace.log(self.now, || format!("PLACE {place:?}"));
         match place.what {
-            BootstrapFault::WrongSettings => self.start_otherwise(node),
+            BootstrapFault::WrongSettings => self.start_misconfigured(node),
             BootstrapFault::Cut(cut) => {
                 self.stop(node, matches!(cut, Interruption::Power | Interruption::PowerAndAll), "is hit");
                 if cut == Interruption::Disk {

@@ -46,7 +46,7 @@ impl Digraph {
 
     /// Whether any node has such links, so that a leader can be elected.
     #[must_use]
-    pub fn is_owed_a_leader(self) -> bool {
+    pub fn can_elect_leader(self) -> bool {
         (0..NODES).any(|node| self.reaches_quorum(node))
     }
 
@@ -66,7 +66,7 @@ impl Digraph {
                 !self.has(leader, node) && voters.count() <= NODES / 2
             })
         };
-        (0..NODES).filter(|node| !self.reaches_quorum(*node)).find(|leader| self.is_owed_a_leader() && traps(*leader))
+        (0..NODES).filter(|node| !self.reaches_quorum(*node)).find(|leader| self.can_elect_leader() && traps(*leader))
     }
 
     /// The same network with its nodes renamed: node `n` becomes `names[n]`.
@@ -182,12 +182,12 @@ mod tests {
     fn a_star_and_a_ring_are_owed_a_leader_and_a_one_way_ring_is_not() {
         let of = |links: &[(usize, usize)]| Digraph(links.iter().map(|(from, to)| 1 << link(*from, *to)).sum());
         let star = of(&[(0, 1), (1, 0), (0, 2), (2, 0)]);
-        assert!(star.is_owed_a_leader());
+        assert!(star.can_elect_leader());
         assert!(star.reaches_quorum(0));
         assert!(!star.reaches_quorum(1));
         assert_eq!(star.to_string(), "ab ac");
         let one_way = of(&[(0, 1), (1, 2), (2, 3), (3, 4), (4, 0)]);
-        assert!(!one_way.is_owed_a_leader());
+        assert!(!one_way.can_elect_leader());
         assert_eq!(one_way.to_string(), "a>b b>c c>d d>e e>a");
         assert_eq!(one_way.cuts().count(), 15);
         assert_eq!(star.renamed([4, 3, 2, 1, 0]).to_string(), "ce de");

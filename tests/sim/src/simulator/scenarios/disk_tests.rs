@@ -17,7 +17,7 @@ use crate::{
         report::trace::Trace,
         world::{
             World,
-            faults::disks::corruption::{CorruptionEffect, classify_corruption, ends_in_the_hole},
+            faults::disks::corruption::{CorruptionEffect, allowed_truncations, classify_corruption},
         },
     },
 };
@@ -149,7 +149,7 @@ fn damage_that_leaves_the_stamps_excuses_no_end_of_the_log() {
     let flipped = |byte: u64| {
         let after = disk.fork();
         after.flip_bit(&path, ((used - 1) * 512 + byte) * 8);
-        (ends_in_the_hole(&disk, &after).len(), classify_corruption(&disk, &after, &settings))
+        (allowed_truncations(&disk, &after).len(), classify_corruption(&disk, &after, &settings))
     };
     assert_eq!(flipped(15), (1, CorruptionEffect::Harmless), "a stamp: the log might end there, and does not");
     for byte in [16, 47, 48, 511] {

@@ -53,12 +53,12 @@ impl NetworkOutcome {
     /// Whether the network was live, if it had to be.
     #[must_use]
     pub fn is_live(&self) -> bool {
-        !self.network.is_owed_a_leader() || self.stalled.is_empty()
+        !self.network.can_elect_leader() || self.stalled.is_empty()
     }
 
     /// The promise that was broken, if any.
     #[must_use]
-    pub fn broken(&self) -> Option<String> {
+    pub fn violation(&self) -> Option<String> {
         if let Some(violation) = &self.report.failure {
             return Some(violation.to_string());
         }
@@ -83,7 +83,7 @@ pub fn is_excepted(number: usize) -> bool {
 
 /// Runs a cluster under a network.
 #[must_use]
-pub fn bear(number: usize, network: Digraph, trace: Trace) -> NetworkOutcome {
+pub fn run_network(number: usize, network: Digraph, trace: Trace) -> NetworkOutcome {
     let plan = plan(number as u64);
     let mut rng = plan.stream("names");
     let mut names: [usize; NODES] = std::array::from_fn(|node| node);
@@ -94,7 +94,7 @@ pub fn bear(number: usize, network: Digraph, trace: Trace) -> NetworkOutcome {
     for (from, to) in network.renamed(names).cuts() {
         world.network.cut(from, to);
     }
-    world.trace.tell(world.now, || format!("NETWORK {number}: {network}, nodes a to e are {names:?} (from 0)"));
+    world.trace.log(world.now, || format!("NETWORK {number}: {network}, nodes a to e are {names:?} (from 0)"));
     world.run_until(WARM_UP_MICROS + HOLD_MICROS);
     let since = world.now - SERVE_MICROS;
     let stalled = shards.into_iter().filter(|shard| world.written_at(*shard).is_none_or(|at| at < since)).collect();

@@ -3,7 +3,7 @@
 //!
 //! The first part finds the peak: the same cluster gets growing loads until more load yields no more operations that
 //! succeed within their deadline. The second part offers ten times that goodput for some seconds, without any fault,
-//! from clients that retry as the router says. [`OverloadReport::broken`] lists the promises that did not hold: a *goodput* of
+//! from clients that retry as the router says. [`OverloadReport::violations`] lists the promises that did not hold: a *goodput* of
 //! at least 90 % of the peak; *no election*; and at every check, bounded numbers of requests in the inbox and in each
 //! shard, and bounded tables and kept entries. Afterwards the cluster must recover, and all checkers judge its answers.
 //!
@@ -87,7 +87,7 @@ pub struct OverloadReport {
 impl OverloadReport {
     /// The promises that did not hold.
     #[must_use]
-    pub fn broken(&self) -> Vec<String> {
+    pub fn violations(&self) -> Vec<String> {
         let mut broken: Vec<String> =
             self.search.iter().chain([&self.overload]).filter_map(|measured| measured.failure.clone()).collect();
         // If the cluster can't even serve the first load, there is no peak to compare with.
@@ -113,7 +113,7 @@ impl OverloadReport {
 pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> OverloadReport {
     let mut search: Vec<LoadMeasurement> = Vec::new();
     for load in loads {
-        let measured = under(seed, *load, secs);
+        let measured = measure_load(seed, *load, secs);
         let is_more = search.iter().all(|before| measured.goodput * 100 > before.goodput * 105);
         search.push(measured);
         if !is_more {
@@ -121,7 +121,7 @@ pub fn measure(seed: u64, secs: u64, loads: &[u64]) -> OverloadReport {
         }
     }
     let peak = search.iter().max_by_key(|measured| measured.goodput).expect("a load was offered").clone();
-    let overload = under(seed, (TIMES * peak.goodput).max(1), secs);
+    let overload = measure_load(seed, (TIMES * peak.goodput).max(1), secs);
     OverloadReport { search, peak, overload }
 }
 
@@ -138,14 +138,14 @@ pub fn loads() -> &'static [u64] {
     &LOADS
 }
 
-fn under(seed: u64, offered: u64, secs: u64) -> LoadMeasurement {
+fn measure_load(seed: u64, offered: u64, secs: u64) -> LoadMeasurement {
     let mut world = World::new(plan(seed, offered), Trace::new(None));
     world.run_until(WARM_UP_MICROS);
     let before = (succeeded(&world), world.counts.elections, world.counts.attempts);
     let mut queues = QueueDepths::default();
     for _ in 0..secs * 1_000_000 / LOOK_MICROS {
         world.run_until(world.now + LOOK_MICROS);
-        look(&world, &mut queues);
+        sample_queues(&world, &mut queues);
     }
     let goodput = (succeeded(&world) - before.0) / secs;
     let elections = world.counts.elections - before.1;
@@ -153,7 +153,7 @@ fn under(seed: u64, offered: u64, secs: u64) -> LoadMeasurement {
     let bounds = bounds(&world.plan);
     world.closing = true;
     let failure = world.end().0.failure.map(|violation| violation.to_string());
-    let failure = failure.or_else(|| beyond(&queues, &bounds));
+    let failure = failure.or_else(|| exceeded_bound(&queues, &bounds));
     LoadMeasurement { offered, goodput, attempts, elections, queues, failure }
 }
 
@@ -162,7 +162,7 @@ fn succeeded(world: &World) -> u64 {
     told.filter(|((_, told), _)| matches!(*told, "ok" | "conflict")).map(|(_, count)| count).sum()
 }
 
-fn look(world: &World, most: &mut QueueDepths) {
+fn sample_queues(world: &World, most: &mut QueueDepths) {
     for machine in &world.machines {
         let Some(process) = &machine.process else { continue };
         most.requests = most.requests.max(process.inbox.requests());
@@ -190,7 +190,7 @@ fn bounds(plan: &Plan) -> QueueDepths {
     }
 }
 
-fn beyond(seen: &QueueDepths, bounds: &QueueDepths) -> Option<String> {
+fn exceeded_bound(seen: &QueueDepths, bounds: &QueueDepths) -> Option<String> {
     let queues = [
         ("requests at the door", seen.requests, bounds.requests),
         ("requests waiting for a shard", seen.waiting, bounds.waiting),
@@ -251,15 +251,15 @@ mod tests {
             failure: None,
         };
         let figures = |left| OverloadReport { search: Vec::new(), peak: measured(1_000), overload: measured(left) };
-        assert!(figures(900).broken().is_empty());
-        assert_eq!(figures(899).broken().len(), 1);
+        assert!(figures(900).violations().is_empty());
+        assert_eq!(figures(899).violations().len(), 1);
         let at_first = |goodput| OverloadReport {
             search: vec![LoadMeasurement { offered: 500, ..measured(goodput) }],
             ..figures(900)
         };
-        assert!(at_first(450).broken().is_empty());
-        assert_eq!(at_first(449).broken().len(), 1);
+        assert!(at_first(450).violations().is_empty());
+        assert_eq!(at_first(449).violations().len(), 1);
         let full = QueueDepths { requests: 11, ..QueueDepths::default() };
-        assert!(beyond(&full, &QueueDepths { requests: 10, ..QueueDepths::default() }).is_some());
+        assert!(exceeded_bound(&full, &QueueDepths { requests: 10, ..QueueDepths::default() }).is_some());
     }
 }

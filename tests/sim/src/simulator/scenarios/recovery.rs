@@ -29,7 +29,9 @@ use kv_core::{
         record::{EntryKind, LogEntry},
     },
     range::KeyRange,
-    recovery::{Disks, Left, Recovery, RecoveryError, SurvivingNode, carry_out, read_checkpoints, read_surviving_node},
+    recovery::{
+        Disks, Left, Recovery, RecoveryError, SurvivingNode, execute_recovery, read_checkpoints, read_surviving_node,
+    },
     shard_map::{ReplicaPlace, ShardMap},
     types::{LogIndex, NodeId, Revision, ShardId},
     watch::ChangesRequest,
@@ -160,7 +162,7 @@ fn recovered_after(
         return Err(violation.to_string());
     }
 
-    world.quieten();
+    world.begin_quiet_phase();
     let places = world.newest_revisions();
     let left = world.lose_nodes(&mut rng);
     if left.is_empty() {
@@ -171,7 +173,7 @@ fn recovered_after(
     if world.plan.stream("recovery of rotten files").u32(..3) == 0 {
         for node in &left {
             let what = world.corrupt_file(*node, ANY_REPLICA, false);
-            world.trace.tell(world.now, || format!("rot on node {}: {what:?}", node + 1));
+            world.trace.log(world.now, || format!("rot on node {}: {what:?}", node + 1));
         }
     }
 
@@ -184,7 +186,7 @@ fn recovered_after(
     let (recovery, survivors) = world.recover(&left, &logless, revision_bump, &mut rng, &mut told)?;
 
     world.membership.users.recovered(&left);
-    world.data.forget();
+    world.data.record_data_loss();
     // The recovery may have undone a split that a client knows. A real client has lost all its streams by now, so it
     // gets the map when it connects again, whether or not its router wants one.
     world.plan.clients.pushes = true;
@@ -325,7 +327,8 @@ impl World {
                 (survivor, disks)
             });
             let life = ClusterIncarnation { number: attempt, run: rng.u64(1..) };
-            let carried_out = carry_out(&recovery, (record.cluster_id(), life), directories.collect(), &settings);
+            let carried_out =
+                execute_recovery(&recovery, (record.cluster_id(), life), directories.collect(), &settings);
 
             let kept: Vec<_> = recovery.shards.iter().map(|shard| (shard.shard, shard.place)).collect();
             let first_recovery = first_recovery.get_or_insert(recovery);
@@ -379,7 +382,7 @@ impl World {
         let settings = LogSettings { level_max: Level::NEWEST, ..self.plan.log_settings() };
         let left: Vec<usize> = before.iter().map(|survivor| survivor.node.0 as usize - 1).collect();
         let layout = self.machines[left[0]].record().layout();
-        keeps_every_shard(recovery, before)?;
+        check_no_shard_lost(recovery, before)?;
 
         let mut models = Model::default();
         for kept in &recovery.shards {
@@ -438,7 +441,7 @@ impl World {
 }
 
 /// Judges that every shard goes on of which a replica with a state is left.
-fn keeps_every_shard(recovery: &Recovery, survivors: &[SurvivingNode]) -> Result<(), String> {
+fn check_no_shard_lost(recovery: &Recovery, survivors: &[SurvivingNode]) -> Result<(), String> {
     for left in survivors {
         for (shard, found) in &left.recovered.shards {
             let has_state = found.boundary.index > LogIndex(0) && left.checkpoints.contains_key(&found.replica);

@@ -93,12 +93,12 @@ pub fn run(seed: u64, trace: impl Fn() -> Trace) -> Result<Option<Restore>, Stri
     let (Some(mut lost), Some(mut restored)) = (future(0)?, future(1)?) else { return Ok(None) };
 
     if let Some((survivor, newcomer)) = lost.serve_a_consumer(0).zip(restored.serve_a_consumer(1)) {
-        restored.judge_consumer(&survivor, &newcomer);
+        restored.check_consumer(&survivor, &newcomer);
     }
     let survivor = lost.serve_a_client(2);
     let newcomer = restored.serve_a_client(4);
     if let Some((survivor, newcomer)) = survivor.zip(newcomer) {
-        restored.judge_survivor(how, &survivor, &newcomer);
+        restored.check_surviving_client(how, &survivor, &newcomer);
     }
 
     match lost.failure.or(restored.failure) {
@@ -113,7 +113,7 @@ fn copied(seed: u64, trace: Trace) -> Option<World> {
     plan.faults_micros = plan.faults_micros.min(8_000_000);
     let mut world = World::new(plan, trace);
     world.run_until(world.plan.faults_micros);
-    world.quieten();
+    world.begin_quiet_phase();
     world.settle();
     let has_generations = world.observer.map().is_some_and(|map| map.members.level >= Level::GENERATIONS);
     (has_generations || world.failure.is_some()).then_some(world)
@@ -182,7 +182,7 @@ impl World {
         None
     }
 
-    fn judge_consumer(&mut self, survivor: &Consumer, newcomer: &Consumer) {
+    fn check_consumer(&mut self, survivor: &Consumer, newcomer: &Consumer) {
         if Cursor::behind(0, &survivor.message).fits(&Head { next: 1, ..Head::default() }, Some(&newcomer.message)) {
             self.fail(NAME, format!("a subscriber behind {survivor:?} goes on behind {newcomer:?}"));
         }
@@ -198,7 +198,7 @@ impl World {
         if let Answer::Transacted(told) = answer { Some(*told) } else { None }
     }
 
-    fn judge_survivor(&mut self, how: Restore, survivor: &SurvivingClient, newcomer: &SurvivingClient) {
+    fn check_surviving_client(&mut self, how: Restore, survivor: &SurvivingClient, newcomer: &SurvivingClient) {
         if survivor.session == newcomer.session {
             return self.fail(NAME, format!("session {} is given again", survivor.session));
         }

@@ -62,7 +62,7 @@ pub fn run(seed: u64, mut trace: Trace) -> ScenarioOutcome {
         let verdict = play(&mut run);
         let micros = run.cluster.host(NodeId(1)).now().0;
         for line in run.cluster.trace.drain(..) {
-            trace.tell(micros, || line);
+            trace.log(micros, || line);
         }
         verdict.err().map(|what| Violation { property: PROPERTY, what, at: Moment { event: round, micros } })
     });
@@ -179,7 +179,7 @@ impl Run {
         for node in cluster.nodes() {
             cluster.start(node).expect("a node starts on an empty disk");
         }
-        cluster.meet();
+        cluster.connect_all();
 
         let mut run = Self { cluster, rng: Rng::with_seed(seed) };
         run.tick(REST_TICKS);
@@ -195,7 +195,7 @@ impl Run {
         // After this read a follower has a recent proof, although the leader does not know it to be watched.
         if self.rng.bool() {
             let consistency = Consistency::Bounded { age_micros_max: 1_000 };
-            self.cluster.ask(node, SHARD, None, DEADLINE_MILLIS, Operation::Get { key: key("a"), consistency });
+            self.cluster.submit(node, SHARD, None, DEADLINE_MILLIS, Operation::Get { key: key("a"), consistency });
             // With a held link, the probe is still under way when the caller comes.
             self.hold_some();
             self.cluster.settle();
@@ -272,7 +272,7 @@ impl Run {
     }
 
     fn ask(&mut self, node: NodeId, operation: Operation) -> RequestId {
-        let request = self.cluster.ask(node, SHARD, None, DEADLINE_MILLIS, operation);
+        let request = self.cluster.submit(node, SHARD, None, DEADLINE_MILLIS, operation);
         self.cluster.settle();
         request
     }

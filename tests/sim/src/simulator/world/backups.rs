@@ -110,7 +110,7 @@ impl Store {
         let mut found_by_pair = Vec::new();
         for pair in pairs {
             let (met, found) = compare(&BackupDiff::new(prefix.clone()), *pair)?;
-            with_locks.unite(met);
+            with_locks.absorb(met);
             found_by_pair.push(found);
         }
 
@@ -190,8 +190,8 @@ impl RunningBackup {
             let file = &copy.offer.files[copy.file];
             if copy.read.len() as u64 >= file.bytes {
                 let mut check = FileHashVerifier::new(file);
-                check.take(&copy.read);
-                if !check.is_whole() {
+                check.update(&copy.read);
+                if !check.is_intact() {
                     return Err(Error::not_applied(ErrorKind::Corrupt, "a file has rotted on its node"));
                 }
                 store.0.insert(path_of(file), std::mem::take(&mut copy.read).into());
@@ -222,7 +222,7 @@ impl World {
             BackupEvent::Begin => self.begin_backup(),
             BackupEvent::Arrive(id, cut, call) => {
                 let node = call.node.0 as usize - 1;
-                self.trace.tell(self.now, || format!("backup {}: {call:?}", cut.0));
+                self.trace.log(self.now, || format!("backup {}: {call:?}", cut.0));
                 if (call.shard, call.step) == (META_SHARD, BackupStep::Prepare)
                     && let Some(backup) = self.backups.running.get_mut(&cut)
                     && let Some(process) = &self.machines[node].process
@@ -313,9 +313,9 @@ impl World {
         };
 
         let backup = running.remove(&id).expect("it was found above");
-        self.trace.tell(self.now, || format!("backup {} ends: {ended:?}", id.0));
+        self.trace.log(self.now, || format!("backup {} ends: {ended:?}", id.0));
         *self.counts.operations.entry(("backup", if ended.is_ok() { "ok" } else { "failed" })).or_default() += 1;
-        match ended.map(|()| self.judge_backup(&backup)) {
+        match ended.map(|()| self.check_backup(&backup)) {
             Ok(Ok(())) => self.backups.last_began = self.backups.last_began.max(backup.began.micros),
             Ok(Err((property, what))) => self.fail(property, format!("backup {}: {what}", id.0)),
             Err(error) => self.backups.last_error = Some(error),
@@ -327,7 +327,7 @@ impl World {
         self.schedule_backup();
     }
 
-    fn judge_backup(&mut self, backup: &RunningBackup) -> Result<(), (&'static str, String)> {
+    fn check_backup(&mut self, backup: &RunningBackup) -> Result<(), (&'static str, String)> {
         self.take_effects();
         let shards = backup.cut.complete().into_iter().flatten().map(|(shard, part)| {
             let OfferedFiles { digest, files, .. } = &backup.copies[shard].offer;
@@ -346,15 +346,15 @@ impl World {
         let genuine: Vec<_> = entries.iter().filter(|(key, _)| !super::data::forger::is_forged(key)).cloned().collect();
         topics::judge_backup(&genuine)?;
         self.data.backups.judge(self.data.spread.versions(), backup.began, entries.clone())?;
-        let contents = self.judge_marks(backup, &entries.into_iter().collect())?;
+        let contents = self.check_marks(backup, &entries.into_iter().collect())?;
 
-        self.judge_undo(&shards, &contents).map_err(|what| (undo::NAME, what))?;
+        self.check_undo(&shards, &contents).map_err(|what| (undo::NAME, what))?;
         self.backups.last_judged = Some((shards, contents));
         Ok(())
     }
 
     /// Judges the differences between the last backup and this one: of all keys, and of those with one first byte.
-    fn judge_undo(&self, shards: &[BackupShard], later: &ExpectedContents) -> Result<(), String> {
+    fn check_undo(&self, shards: &[BackupShard], later: &ExpectedContents) -> Result<(), String> {
         let Some((parents, earlier)) = &self.backups.last_judged else { return Ok(()) };
         let pairs = shards.iter().map(|shard| Some((parents.iter().find(|parent| parent.contains(shard))?, shard)));
         // With two operators, a backup from before a split can end after one from behind it.
@@ -368,7 +368,7 @@ impl World {
     }
 
     /// Judges a backup by the indexes of its marks, and returns the model's state there.
-    fn judge_marks(
+    fn check_marks(
         &mut self,
         backup: &RunningBackup,
         entries: &BTreeMap<Key, Entry>,

@@ -37,7 +37,7 @@ impl<E> Queue<E> {
     }
 
     /// Schedules an event that happens at random, on average `often` times a simulated minute; never if that is 0.
-    pub fn push_by_chance(&mut self, now: u64, rng: &mut Rng, often: f64, event: E) {
+    pub fn push_at_random_time(&mut self, now: u64, rng: &mut Rng, often: f64, event: E) {
         if often > 0.0 {
             let after = random::exponential(rng, 60_000_000.0 / often);
             self.push(now + after as u64 + 1, event);

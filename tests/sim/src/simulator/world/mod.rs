@@ -330,10 +330,10 @@ impl World {
         world.schedule_disk_fault();
         world.schedule_divergence();
         world.schedule_loss();
-        world.schedule_unaware();
+        world.schedule_stale_leader();
         world.schedule_operator();
-        world.schedule_look();
-        world.schedule_name_fault();
+        world.schedule_state_comparison();
+        world.schedule_directory_fault();
         world.schedule_stream_cut();
         world.schedule_members();
         world.schedule_data();
@@ -353,14 +353,14 @@ impl World {
             self.now = at;
             self.observer.advance(at);
             self.counts.events += 1;
-            self.happen(event);
+            self.dispatch(event);
         }
         if self.failure.is_none() {
             self.now = until;
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn dispatch(&mut self, event: Event) {
         match event {
             Event::Tick { node, start } => self.tick(node, start),
             Event::Turn { node, start } => self.turn(node, start),
@@ -374,12 +374,12 @@ impl World {
             }
             Event::Undelivered { node, start, to } => {
                 if self.is_current(node, start) {
-                    self.give(node, Input::Undelivered { to: NodeId(to as u64 + 1), shard: None });
+                    self.enqueue_input(node, Input::Undelivered { to: NodeId(to as u64 + 1), shard: None });
                 }
             }
 
             Event::Release { node, start } => self.release(node, start),
-            Event::Burst { next } => self.next_of_burst(next),
+            Event::Burst { next } => self.burst_event(next),
             Event::Start { node, start } => self.start(node, start),
 
             Event::Request { client, node, request, remaining_micros } => {
@@ -396,11 +396,11 @@ impl World {
             Event::Wake { client, operation, wake } => self.client_wake(client, operation, wake),
 
             Event::Diverge => self.diverge(),
-            Event::CompareState => self.look(),
-            Event::PlannedStop(operating) => self.operate(&operating),
+            Event::CompareState => self.compare_next_state(),
+            Event::PlannedStop(operating) => self.planned_stop_event(&operating),
             Event::LeaderLoss(loss) => self.loss_event(&loss),
-            Event::StaleLeader(unaware) => self.unaware_event(&unaware),
-            Event::DirectoryFault => self.inject_name_fault(),
+            Event::StaleLeader(unaware) => self.stale_leader_event(&unaware),
+            Event::DirectoryFault => self.inject_directory_fault(),
             Event::StreamCut => self.cut_a_stream(),
             Event::Fault { kind } => {
                 if !self.quiet {
@@ -424,7 +424,7 @@ impl World {
             Event::Data(event) => self.data_event(event),
             Event::Backup(event) => self.backup_event(event),
             Event::Reader(event) => self.reader_event(event),
-            Event::CutFault { node } => self.strike_in_a_cut(node),
+            Event::CutFault { node } => self.inject_cut_fault(node),
         }
     }
 
@@ -434,31 +434,31 @@ impl World {
     }
 
     /// Postpones an event that needs the node's threads to the end of their pause; returns whether it did.
-    pub(super) fn put_off(&mut self, node: usize, event: Event) -> bool {
-        let until = self.machines[node].stands_until(self.now);
+    pub(super) fn defer_if_paused(&mut self, node: usize, event: Event) -> bool {
+        let until = self.machines[node].frozen_until(self.now);
         let paused = until > self.now;
         if paused {
             self.queue.push(until, event);
-            self.held_up_until(until);
+            self.extend_grace_period(until);
         }
         paused
     }
 
     fn tick(&mut self, node: usize, start: u64) {
-        if !self.is_current(node, start) || self.put_off(node, Event::Tick { node, start }) {
+        if !self.is_current(node, start) || self.defer_if_paused(node, Event::Tick { node, start }) {
             return;
         }
 
         if self.plan.storage.prompt_reports
             && let Some(bytes) = self.machines[node].disk.bytes_free()
         {
-            self.give(node, Input::DiskFree { bytes });
+            self.enqueue_input(node, Input::DiskFree { bytes });
         }
 
         // After a stall the node gets one tick, not all that were missed.
         let process = self.machines[node].process.as_ref().expect("the process is current");
         if !process.inbox.own().any(|input| matches!(input, Input::Tick)) {
-            self.give(node, Input::Tick);
+            self.enqueue_input(node, Input::Tick);
         }
         let after = self.machines[node].clock.to_simulated(self.plan.settings.tick_micros);
         self.queue.push(self.now + after, Event::Tick { node, start });
@@ -469,10 +469,10 @@ impl World {
             return;
         }
         let bytes = self.machines[node].disk.bytes_free().unwrap_or(DISK_BYTES);
-        self.give(node, Input::DiskFree { bytes });
+        self.enqueue_input(node, Input::DiskFree { bytes });
 
         let busy_micros = self.machines[node].process.as_mut().map_or(0, |it| std::mem::take(&mut it.busy_micros));
-        self.give(node, Input::CpuUsage { thousandths: (busy_micros * 1_000 / REPORT_MICROS) as u32 });
+        self.enqueue_input(node, Input::CpuUsage { thousandths: (busy_micros * 1_000 / REPORT_MICROS) as u32 });
         self.queue.push(self.now + REPORT_MICROS, Event::DiskFree { node, start });
     }
 
@@ -509,7 +509,7 @@ impl World {
     }
 
     /// Schedules the next event of a burst.
-    pub(super) fn schedule_next(&mut self, after: u64, next: BurstEvent) {
+    pub(super) fn schedule_burst_event(&mut self, after: u64, next: BurstEvent) {
         self.queue.push(self.now + after, Event::Burst { next });
     }
 

@@ -21,15 +21,15 @@ const LOOK_MICROS: u64 = 100_000;
 /// How long clients continue their work after the faults, in microseconds, so that the backlog is processed under load.
 const WORK_ON_MICROS: u64 = 2_000_000;
 
-/// The approximate size of a session with the outcomes of a few writes, for [`World::writers_at_last`].
+/// The approximate size of a session with the outcomes of a few writes, for [`World::final_writer_count`].
 const SESSION_BYTES_ABOUT: usize = 300;
 
 impl World {
     /// Ends all faults, and starts all nodes that may start.
-    pub fn quieten(&mut self) {
+    pub fn begin_quiet_phase(&mut self) {
         self.quiet = true;
         self.network.heal();
-        self.trace.tell(self.now, || "QUIET".to_owned());
+        self.trace.log(self.now, || "QUIET".to_owned());
         self.trace.mark(self.now, None, || "faults end".to_owned());
 
         for node in 0..self.machines.len() {
@@ -39,11 +39,11 @@ impl World {
             machine.starved = None;
             machine.pause_in_turn = None;
             machine.pause_after_sync = None;
-            machine.clock.settle(self.now);
+            machine.clock.reset_rate(self.now);
             machine.stalled_until = 0;
             machine.crash_after_operations = None;
             machine.heal_disk();
-            self.put_right(node);
+            self.correct_settings(node);
 
             if !self.is_member(node) {
                 continue;
@@ -55,7 +55,7 @@ impl World {
         }
 
         self.upgrade_all();
-        self.send_away();
+        self.choose_absent_nodes();
     }
 
     /// Waits for each condition of health in turn. A condition that is not met in time fails the run.
@@ -65,15 +65,15 @@ impl World {
         self.closing = true;
 
         self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
-        self.wait_until_right(limit);
+        self.wait_until_repaired(limit);
         self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
 
         // These reads come before any new write: afterwards a loss in all replicas alike would go unnoticed.
         self.read_all(limit);
 
-        let writers = self.writers_at_last();
+        let writers = self.final_writer_count();
         for (number, key) in self.keys.in_use().to_vec().into_iter().enumerate() {
-            self.put_at_last(number % writers, key, limit);
+            self.final_put(number % writers, key, limit);
         }
         self.wait_for(limit, "in quiet, every operation ends", Self::still_open);
         self.observer.final_reads_from = self.observer.moment().event;
@@ -81,12 +81,12 @@ impl World {
 
         if !self.away.is_empty() && self.failure.is_none() {
             limit = self.now + self.plan.quiet_micros_max;
-            self.bring_back();
-            self.wait_until_right(limit);
+            self.restore_absent_nodes();
+            self.wait_until_repaired(limit);
             self.wait_for(limit, "in quiet, every shard gets one leader", Self::leaderless);
         }
 
-        self.rest(self.now.max(limit) + self.plan.quiet_micros_max);
+        self.await_stable_membership(self.now.max(limit) + self.plan.quiet_micros_max);
         let before = self.now;
         self.end_backups();
         self.end_snapshots();
@@ -102,7 +102,7 @@ impl World {
     /// Ends the faults, waits for health, and judges the whole run.
     #[must_use]
     pub fn end(mut self) -> (Report, History) {
-        self.quieten();
+        self.begin_quiet_phase();
         self.settle();
         self.finish()
     }
@@ -128,7 +128,7 @@ impl World {
 
     /// How many clients write at the end: as many as a shard certainly remembers sessions of. More clients would evict
     /// each other's sessions and begin again and again, and no promise says that one of them succeeds.
-    fn writers_at_last(&self) -> usize {
+    fn final_writer_count(&self) -> usize {
         let bounds = self.plan.settings.session_bounds;
         let remembered = bounds.sessions_max.min(bounds.bytes_max / SESSION_BYTES_ABOUT);
         remembered.clamp(1, self.clients.len())
@@ -138,7 +138,7 @@ impl World {
     fn read_all(&mut self, limit: u64) {
         for (number, key) in self.keys.all().into_iter().enumerate() {
             let client = number % self.clients.len();
-            self.get_at_last(client, key, limit);
+            self.final_get(client, key, limit);
         }
         self.wait_for(limit, "in quiet, every operation ends", Self::still_open);
     }
@@ -158,13 +158,13 @@ impl World {
 
     /// Waits until every altered state was replaced, before the last operations: the answers of replicas that are known
     /// to be wrong are lost on the way. Opening a session now and then makes a mark due, and changes no key.
-    fn wait_until_right(&mut self, limit: u64) {
+    fn wait_until_repaired(&mut self, limit: u64) {
         while self.failure.is_none() {
             let Some(what) = self.still_diverged() else { return };
             if self.now >= limit {
                 return self.fail("in quiet, a state that was made to differ is found and replaced", what);
             }
-            self.change_where_somebody_differs();
+            self.write_to_diverged_shards();
             self.run_until((self.now + LOOK_MICROS).min(limit));
         }
     }
@@ -185,7 +185,7 @@ impl World {
             if leaders.len() != 1 || !leaders[0].2 {
                 return Some(format!(
                     "shard {shard} has the leaders (term, node from 0, serving) {leaders:?}; {}",
-                    self.looks_of(shard)
+                    self.describe_replicas(shard)
                 ));
             }
         }
@@ -203,7 +203,7 @@ impl World {
             let statuses = || self.machines.iter().filter_map(move |machine| machine.shard_status(shard));
             let newest = statuses().map(|status| status.last_index).max().unwrap_or_default();
             if statuses().any(|status| !status.live || status.applied < newest) {
-                return Some(format!("shard {shard} at {newest}; {}", self.looks_of(shard)));
+                return Some(format!("shard {shard} at {newest}; {}", self.describe_replicas(shard)));
             }
         }
 
@@ -219,7 +219,7 @@ impl World {
                 && machine.refused.is_none()
                 && self.is_member(*node)
                 // Such a machine asks to join again, and is rightly refused if it was removed meanwhile.
-                && !machine.has_forgotten_to_have_joined()
+                && !machine.lost_join_response()
                 && !(*node < initial_members.len() && waits_in_vain(machine))
         };
 
@@ -240,7 +240,7 @@ impl World {
     }
 
     /// Each node's view of a shard, for the message of a failure.
-    pub(crate) fn looks_of(&self, shard: ShardId) -> String {
+    pub(crate) fn describe_replicas(&self, shard: ShardId) -> String {
         let mut out = String::new();
         for (node, machine) in self.machines.iter().enumerate() {
             match machine.shard_status(shard) {

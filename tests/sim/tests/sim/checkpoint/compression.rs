@@ -88,7 +88,7 @@ fn random_values_give_no_compressed_block() {
 }
 
 /// A base of so many keys, and enough deltas for a merge. The level rises with the third delta.
-fn history_across_the_raise(base_keys: usize) -> History {
+fn history_across_level_raise(base_keys: usize) -> History {
     let mut checkpoints = vec![(RAW, texts(0..base_keys, 0))];
     for delta in 1..=COMPACTION_WIDTH {
         let level = if delta < 3 { RAW } else { COMPRESSED };
@@ -99,7 +99,7 @@ fn history_across_the_raise(base_keys: usize) -> History {
 }
 
 /// Checks that a replica's files give a checkpoint: as they are, after a start, without their indexes, and on a peer.
-fn assert_whole(bench: &Bench, history: &History, number: usize) {
+fn assert_intact(bench: &Bench, history: &History, number: usize) {
     let index = history.index(number);
     assert_eq!(bench.tree(), history.points[number].records);
 
@@ -120,26 +120,26 @@ fn assert_whole(bench: &Bench, history: &History, number: usize) {
 
 #[test]
 fn a_chain_of_two_formats_is_read_loaded_and_moved_whole() {
-    let history = history_across_the_raise(1_000);
+    let history = history_across_level_raise(1_000);
     let mut bench = Bench::bootstrap(&history);
     let _before = points::take();
     bench.write(&history, 1..=5);
 
     assert_eq!(bench.formats(), [1, 1, 1, 2, 2]);
     assert_eq!(points::take().of(Point::ChainOfTwoFormats), 1);
-    assert_whole(&bench, &history, 5);
+    assert_intact(&bench, &history, 5);
 }
 
 #[test]
 fn a_compaction_of_two_formats_gives_format_2() {
     // The deltas outweigh the small base, so they are merged with it. The large one stays as it is.
     for (base_keys, formats) in [(20, &[2_u8][..]), (1_000, &[1, 2][..])] {
-        let history = history_across_the_raise(base_keys);
+        let history = history_across_level_raise(base_keys);
         let mut bench = Bench::bootstrap(&history);
         bench.write(&history, 1..=COMPACTION_WIDTH + 1);
 
         assert_eq!(bench.formats(), formats);
-        assert_whole(&bench, &history, COMPACTION_WIDTH + 1);
+        assert_intact(&bench, &history, COMPACTION_WIDTH + 1);
     }
 }
 
@@ -200,7 +200,7 @@ fn lookups_and_scans_equal_a_model_however_little_memory_the_indexes_have() {
 
 #[test]
 fn the_same_records_give_the_same_files_in_steps_of_any_size() {
-    for (history, last) in [(mixed_history(), 3), (history_across_the_raise(20), COMPACTION_WIDTH + 1)] {
+    for (history, last) in [(mixed_history(), 3), (history_across_level_raise(20), COMPACTION_WIDTH + 1)] {
         let contents = |records_max: usize| {
             let mut bench = Bench::new().start_with(&history, AMPLE_PLAN, |worker| {
                 worker.with_compression(SMALL_BLOCK_BYTES).with_slices_of(records_max)

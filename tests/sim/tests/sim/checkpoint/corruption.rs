@@ -226,7 +226,7 @@ fn a_tree_that_lies_while_a_checkpoint_is_written_is_found_out() {
 
         for number in 1..=COMPACTION_WIDTH + 1 {
             if number == lie_at {
-                bench.store.flip_in(REPLICA, &mut random);
+                bench.store.hide_random_key(REPLICA, &mut random);
             }
             bench.submit_write(&history, number);
             let mut events = VecDeque::from(bench.run());

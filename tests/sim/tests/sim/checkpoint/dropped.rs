@@ -118,7 +118,7 @@ fn each_checkpoint_between_cut_and_drop_gives_the_same_sum_and_no_other_gives_on
 #[test]
 fn files_that_do_not_add_up_to_their_digest_give_no_sum() {
     let mut leader = Parent::new(1);
-    leader.bench.store.flip_in(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
+    leader.bench.store.hide_random_key(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
     let Some(Command::Write(write)) = up_to_the_cut().into_iter().next() else { panic!("no write") };
     // The checkpoint misses the record that this replaces, so each file is intact and their digest wrong.
     leader.checkpoint(&[Command::Write(Write { key: Key::new("key-0").unwrap(), ..write })]);

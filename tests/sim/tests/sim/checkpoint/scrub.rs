@@ -15,13 +15,13 @@ use crate::checkpoint::{
 const SLICES: usize = 40;
 
 #[test]
-fn a_filter_that_misses_a_key_is_found_and_the_tree_made_anew() {
+fn a_filter_that_misses_a_key_is_detected_and_the_tree_rebuilt() {
     let history = History::new(31, 6, 800, 40);
     let mut bench = Bench::bootstrap(&history);
     bench.write(&history, 1..=6);
     assert!(bench.scrub(SLICES).is_empty(), "nothing is wrong");
     assert!(points::take().of(Point::ScrubPassed) > 0);
-    bench.store.flip_in(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
+    bench.store.hide_random_key(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
     let found = bench.scrub(SLICES);
     assert!(matches!(found[..], [CheckpointEvent::TreeFailed { .. }]), "once: {found:?}");
     let loaded = bench.load(history.index(6), None, None);

@@ -191,7 +191,7 @@ fn a_search_for_leftovers_does_not_end_in_a_tree_that_lacks_one() {
     let mut parent = Parent::new(100);
     let child = parent.split(split(2, 1)).shard();
     parent.checkpoint(&[Command::Settle(child)]);
-    parent.bench.store.flip_in(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
+    parent.bench.store.hide_random_key(REPLICA, &mut fastrand::Rng::with_seed(1)).unwrap();
     let header = Box::new(parent.state.header().clone());
     let from = bytes::Bytes::new();
     parent.bench.worker.submit(CheckpointJob::FindLeftovers { shard: SHARD, replica: REPLICA, header, from });

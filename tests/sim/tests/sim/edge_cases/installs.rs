@@ -5,7 +5,7 @@
 //! and checkpoints and the simulator cover the cases in between.
 
 use kv_core::{settings::Settings, types::NodeId};
-use kv_sim::script::{cluster::Cluster, commands::command_of};
+use kv_sim::script::{cluster::Cluster, commands::run_command};
 
 const SENDER: NodeId = NodeId(1);
 const RECEIVER: NodeId = NodeId(3);
@@ -16,12 +16,12 @@ const INSTALL_TICKS: u64 = 14;
 const RECOVERY_TICKS: u64 = 130;
 
 fn run(cluster: &mut Cluster, command: &str) {
-    command_of(cluster, &command.split_whitespace().collect::<Vec<_>>()).expect("it is a command");
+    run_command(cluster, &command.split_whitespace().collect::<Vec<_>>()).expect("it is a command");
     cluster.settle();
 }
 
 /// A cluster whose third node is so far behind that it needs a snapshot.
-fn one_is_behind() -> Cluster {
+fn cluster_with_lagging_node() -> Cluster {
     let settings = Settings { kept_bytes_max: 4_000, stream_ticks_max: 40, ..Settings::default() };
     let mut cluster = Cluster::new(3, 1, &settings);
     for node in cluster.nodes() {
@@ -34,14 +34,14 @@ fn one_is_behind() -> Cluster {
     cluster
 }
 
-fn saw(cluster: &Cluster, what: &str) -> bool {
+fn trace_contains(cluster: &Cluster, what: &str) -> bool {
     cluster.trace.iter().any(|line| line.contains(what))
 }
 
 /// Begins an install, and crashes a node after so many steps of its disk. Returns false if the install was finished
 /// before.
 fn crash_after(node: NodeId, steps: u64, keeps_all: bool) -> bool {
-    let mut cluster = one_is_behind();
+    let mut cluster = cluster_with_lagging_node();
     cluster.host(node).disk.power_off_after(steps);
     let nodes = cluster.nodes();
     for _ in 0..INSTALL_TICKS {
@@ -58,7 +58,7 @@ fn crash_after(node: NodeId, steps: u64, keeps_all: bool) -> bool {
         let started = cluster.start(node);
         assert_eq!(started, Ok(()), "after {steps} steps of node {node}, all kept: {keeps_all}");
     } else {
-        assert!(saw(&cluster, "n3 syncs install"), "what is crashed is an install");
+        assert!(trace_contains(&cluster, "n3 syncs install"), "what is crashed is an install");
         cluster.host(node).disk.kill();
     }
 
@@ -75,7 +75,7 @@ fn crash_after(node: NodeId, steps: u64, keeps_all: bool) -> bool {
         "after {steps} steps of node {node}, all kept: {keeps_all}: {states:?}\n{}",
         trace()
     );
-    assert!(!saw(&cluster, "out of service"), "after {steps} steps of node {node}\n{}", trace());
+    assert!(!trace_contains(&cluster, "out of service"), "after {steps} steps of node {node}\n{}", trace());
     has_crashed
 }
 

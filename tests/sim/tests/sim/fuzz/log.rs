@@ -244,7 +244,7 @@ fn check_corruption_detected(disk: &Segments) {
 }
 
 /// Opens a node with this log. The node must refuse it, or take a turn.
-fn begin(recovered: Recovered) -> String {
+fn start_node(recovered: Recovered) -> String {
     let opening = OpenParams {
         users: None,
         node: NodeId(1),
@@ -293,7 +293,7 @@ fn log_recovery() {
                 if appended.is_ok() {
                     check_corruption_detected(&disk);
                 }
-                begin(recovered)
+                start_node(recovered)
             }
             Err(LogError::Corrupt { what, .. }) => what,
             Err(error) => error.to_string(),

@@ -124,7 +124,7 @@ fn write(entries: &mut Entries, writes: Vec<PlannedWrite>) {
 
 /// The writes after the expiry of these keys.
 fn expire(entries: &Entries, keys: &[Key]) -> Vec<PlannedWrite> {
-    let expired = |key: &Key| Some(ExpiredKey::of(ExpiredKey::concerns(key, MOMENT.level)?.1, entries[key].clone()));
+    let expired = |key: &Key| Some(ExpiredKey::of(ExpiredKey::classify(key, MOMENT.level)?.1, entries[key].clone()));
     let expired: Vec<_> = keys.iter().filter_map(expired).collect();
     let writes = after_expiry(&partition(), &expired, MOMENT, &mut |key| {
         entries.get(key).filter(|_| !keys.contains(key)).cloned()
@@ -257,7 +257,7 @@ fn topic_timers() {
         entries.insert(key.clone(), entry(rest));
         expire(
             &entries,
-            &keys.iter().filter(|key| ExpiredKey::concerns(key, MOMENT.level).is_some()).cloned().collect::<Vec<_>>(),
+            &keys.iter().filter(|key| ExpiredKey::classify(key, MOMENT.level).is_some()).cloned().collect::<Vec<_>>(),
         );
         format!("{decoded:?} {}", commands.iter().map(|command| outcome(command, &entries)).collect::<String>())
     });
@@ -285,7 +285,7 @@ fn topic_commands() {
         let said = match mode % 3 {
             0 => bounded(COMMAND_TIMES, input.len(), || decode_batch(&bytes)).map(|batch| {
                 assert!(rest.is_empty() || encode_batch(&batch) == bytes, "one batch has two encodings");
-                batch.iter().filter_map(Command::on_topic).map(|command| outcome(command, &queues[1])).collect()
+                batch.iter().filter_map(Command::topic_command).map(|command| outcome(command, &queues[1])).collect()
             }),
             1 => bounded(2, input.len(), || decode_step_result(bytes.clone())).map(|result| {
                 if let Ok(StepAnswer::Decided(..)) = result {

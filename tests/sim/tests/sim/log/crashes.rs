@@ -11,7 +11,7 @@ use crate::log::sample::{Model, batch, boundary, create, entry, settings, vote};
 const SEGMENT_BYTES: usize = 8 * 1024;
 
 /// A log with one shard and a few entries.
-fn begun() -> (SimDisk, Model) {
+fn small_log() -> (SimDisk, Model) {
     let disk = SimDisk::new();
     let mut log = Log::create(disk.log(), settings(SEGMENT_BYTES)).unwrap();
     let mut model = Model::default();
@@ -49,7 +49,7 @@ fn crash_keeping(disk: &SimDisk, subset: u32) {
 
 #[test]
 fn every_subset_of_a_torn_block_is_cut_twice_at_the_same_place() {
-    let (begun, model) = begun();
+    let (begun, model) = small_log();
     let sizes = [300, 900, 1_400, 2_400];
     let second_sizes = [200, 1_000, 1_900];
     let mut states = 0;
@@ -93,7 +93,7 @@ fn every_subset_of_a_torn_block_is_cut_twice_at_the_same_place() {
 }
 
 /// Batches that rotate and recycle segments, overwrite entries, and give up a prefix of the log.
-fn story() -> Vec<Vec<Record>> {
+fn workload_batches() -> Vec<Vec<Record>> {
     let mut story = vec![vec![create(2)], vec![vote(2, 7, 12, 1)]];
     let mut last = 3;
     for round in 0..6 {
@@ -114,12 +114,12 @@ fn a_crash_at_every_step_loses_nothing_that_was_acknowledged() {
     for seed in 0..6 {
         let mut random = fastrand::Rng::with_seed(seed);
         for steps in 0.. {
-            let (disk, mut model) = begun();
+            let (disk, mut model) = small_log();
             let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
 
             disk.power_off_after(steps);
             let mut in_flight = None;
-            for records in story() {
+            for records in workload_batches() {
                 let batch = batch(records);
                 if log.append(&batch).is_err() {
                     in_flight = Some(after(&model, &batch));
@@ -158,9 +158,9 @@ fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
     let mut refused = 0;
     for seed in 0..300 {
         let mut random = fastrand::Rng::with_seed(seed);
-        let (disk, mut model) = begun();
+        let (disk, mut model) = small_log();
         let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
-        let story = story();
+        let story = workload_batches();
         let lies_from = random.usize(..story.len());
         let ends = random.usize(1..=story.len());
 
@@ -198,7 +198,7 @@ fn a_disk_that_lies_about_syncs_costs_the_end_of_the_log_and_invents_nothing() {
 #[test]
 fn what_is_told_after_a_failed_sync_survives_the_power() {
     for keep_cache_of_second in [false, true] {
-        let (disk, model) = begun();
+        let (disk, model) = small_log();
         let failed = batch(vec![entry(1, 4, 1, 900)]);
         let (mut log, _) = Log::open(disk.log(), settings(SEGMENT_BYTES)).unwrap();
 
@@ -226,7 +226,7 @@ fn what_is_told_after_a_failed_sync_survives_the_power() {
 
 #[test]
 fn a_failed_sync_of_the_recovery_is_not_believed() {
-    let (disk, model) = begun();
+    let (disk, model) = small_log();
     let torn = batch(vec![entry(1, 4, 1, 1_900)]);
     append_unsynced(&disk, &torn);
     crash_keeping(&disk, 0b1010);
@@ -244,7 +244,7 @@ fn a_failed_sync_of_the_recovery_is_not_believed() {
 }
 
 #[test]
-fn an_interrupted_creation_is_begun_anew() {
+fn an_interrupted_creation_is_restarted() {
     for seed in 0..50 {
         for steps in 0.. {
             let disk = SimDisk::new();

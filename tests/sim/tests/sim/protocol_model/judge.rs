@@ -39,7 +39,7 @@ impl Model {
             return Err(Violation::CommittedTwice);
         }
         for (key, uses) in state.keys.iter_mut().zip(uses) {
-            demand(uses.accepts(key.truth), Violation::FalseCompare)?;
+            ensure(uses.accepts(key.truth), Violation::FalseCompare)?;
             key.truth = uses.action.unwrap_or(key.truth);
         }
         Ok(())
@@ -52,13 +52,13 @@ impl Model {
         let transactions = self.scenario.transactions;
         let is_true = (transactions.iter().zip(&state.fates))
             .any(|(other, fate)| other.number == transactions[txn].number && fate.committed == Some(reads));
-        demand(is_true, Violation::WrongAnswer)
+        ensure(is_true, Violation::WrongAnswer)
     }
 
     /// Judges the state as it is, and then as recovery would leave it.
     pub(super) fn judge_state(&self, state: &State) -> CheckResult {
         for fate in &state.fates {
-            demand(!(fate.committed.is_some() && fate.reported_aborted), Violation::CommittedAndAborted)?;
+            ensure(!(fate.committed.is_some() && fate.reported_aborted), Violation::CommittedAndAborted)?;
         }
         self.judge_values(state)?;
         self.judge_recovery(state)
@@ -69,7 +69,7 @@ impl Model {
         for (at, key) in state.keys.iter().enumerate() {
             let committer = key.holder().filter(|_| key.lock(key.newest).is_listed);
             let pending = committer.and_then(|txn| self.scenario.transactions[txn].uses[at].action);
-            demand(pending.unwrap_or(key.value) == key.truth, Violation::WrongValue)?;
+            ensure(pending.unwrap_or(key.value) == key.truth, Violation::WrongValue)?;
         }
         Ok(())
     }
@@ -84,7 +84,7 @@ impl Model {
             if !self.has(Fault::RecoverySkipsLists) {
                 (1..=end.keys[key].newest).for_each(|revision| self.forget(&mut end, LockName { key, revision }));
             }
-            demand(end.keys[key].locks.iter().all(|lock| !lock.is_listed), Violation::ListStays)?;
+            ensure(end.keys[key].locks.iter().all(|lock| !lock.is_listed), Violation::ListStays)?;
         }
         self.judge_values(&end)
     }
@@ -102,7 +102,7 @@ impl Model {
         if lock.may_commit || lock.may_drop {
             self.finish(state, name, if lock.may_commit { Verdict::Commit } else { Verdict::Drop });
         }
-        demand(!state.keys[key].is_locked, Violation::LockStays)
+        ensure(!state.keys[key].is_locked, Violation::LockStays)
     }
 }
 
@@ -116,9 +116,9 @@ pub(super) fn follow_read(before: &State, after: &mut State) {
 
 /// A read answers with the key's present value.
 pub(super) fn judge_read(value_was_true: bool) -> CheckResult {
-    demand(value_was_true, Violation::StaleRead)
+    ensure(value_was_true, Violation::StaleRead)
 }
 
-fn demand(holds: bool, otherwise: Violation) -> CheckResult {
+fn ensure(holds: bool, otherwise: Violation) -> CheckResult {
     if holds { Ok(()) } else { Err(otherwise) }
 }

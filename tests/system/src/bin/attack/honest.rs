@@ -85,7 +85,7 @@ impl Newcomers {
     }
 
     /// A newcomer connects, writes, reads its write, and leaves. It knows only the attacked node.
-    async fn come(self: Arc<Self>, address: String, number: u64) {
+    async fn run_newcomer(self: Arc<Self>, address: String, number: u64) {
         let began = Instant::now();
         let key = format!("newcomer/{number}");
         let value = format!("{number}");
@@ -153,7 +153,7 @@ impl HonestClients {
             let address = cluster.addresses(attacked).client.to_string();
             async move {
                 for number in 0.. {
-                    tokio::spawn(Arc::clone(&newcomers).come(address.clone(), number));
+                    tokio::spawn(Arc::clone(&newcomers).run_newcomer(address.clone(), number));
                     sleep(NEWCOMER_INTERVAL).await;
                 }
             }
@@ -186,9 +186,11 @@ impl HonestClients {
         let judged = checkers::judge(&run);
         for finding in &judged.findings {
             match &finding.status {
-                Status::Violated(violated) => broken.push(format!("{}: {}", finding.promise.words(), violated.why)),
+                Status::Violated(violated) => {
+                    broken.push(format!("{}: {}", finding.promise.description(), violated.why))
+                }
                 // An undecided promise has not passed.
-                Status::Undecided(why) => broken.push(format!("undecided: {}: {why}", finding.promise.words())),
+                Status::Undecided(why) => broken.push(format!("undecided: {}: {why}", finding.promise.description())),
                 _ => {}
             }
         }
@@ -216,7 +218,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_newcomers_wrong_read_outlasts_its_window() {
+    fn a_newcomers_wrong_read_is_kept_after_its_window() {
         for wrong in [None, Some(Bytes::from("6"))] {
             let newcomers = Newcomers::default();
             newcomers.record("7", Ok(Some("7".into())), DEADLINE);

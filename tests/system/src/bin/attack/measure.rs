@@ -48,7 +48,7 @@ impl WindowTotals {
     }
 
     /// The sum as figures.
-    pub(crate) fn half(&self) -> PhaseStats {
+    pub(crate) fn stats(&self) -> PhaseStats {
         let puts = &self.record.puts;
         let gets = &self.record.gets;
         let mut newcomers = self.newcomers.took.clone();
@@ -83,12 +83,12 @@ pub(crate) struct Peak {
 }
 
 impl Peak {
-    pub(crate) fn most(&self) -> Usage {
+    pub(crate) fn peak(&self) -> Usage {
         self.most.get()
     }
 
     /// Measures once.
-    pub(crate) fn look(&self, process: u32) -> Result<Usage, String> {
+    pub(crate) fn sample(&self, process: u32) -> Result<Usage, String> {
         let usage = usage::usage(process)?;
         let most = self.most.get();
         self.most.set(Usage {
@@ -105,7 +105,7 @@ impl Peak {
         loop {
             tokio::select! {
                 done = &mut what => return Ok(done),
-                () = sleep(SAMPLE_INTERVAL) => { self.look(process)?; }
+                () = sleep(SAMPLE_INTERVAL) => { self.sample(process)?; }
             }
         }
     }

@@ -36,10 +36,10 @@ const RESIDENT_GROWTH_MAX_BYTES: u64 = 768 * 1024 * 1024;
 
 /// Measures it. Returns whether all requirements held.
 pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, String> {
-    on_core(0)?;
+    pin_to_core(0)?;
     let flags: Vec<_> = options.server_flags.split_whitespace().collect();
     let mut cluster = layout.start(&flags).await?;
-    on_core(1)?;
+    pin_to_core(1)?;
 
     let client = cluster.client(DEADLINE).await?;
     load::fill(&[Kv::from(client.clone())], &plan(options, 64)).await?;
@@ -50,7 +50,7 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
     let length = Duration::from_secs(options.secs);
     let mut peak: Option<(u32, f64)> = None;
     for out in OUTSTANDING {
-        let window = under(&cluster, options, out, length).await?;
+        let window = measure_load(&cluster, options, out, length).await?;
         let is_more = peak.is_none_or(|(_, before)| window.per_second() > before * MORE);
         if !is_more {
             break;
@@ -62,7 +62,7 @@ pub(crate) async fn run(options: &Options, layout: &Layout) -> Result<bool, Stri
     let status = async || client.status().await.map_err(|error| error.to_string());
     let terms_before = terms(&status().await?);
     let resident_before = resident(&cluster)?;
-    let window = under(&cluster, options, out * TIMES, length).await?;
+    let window = measure_load(&cluster, options, out * TIMES, length).await?;
 
     let mut broken = Vec::new();
     if window.per_second() < goodput * GOODPUT_LEAST {
@@ -94,7 +94,7 @@ fn plan(options: &Options, out: u32) -> Plan {
 }
 
 /// Measures a window with this number of outstanding calls, and prints its line of the table.
-async fn under(cluster: &LocalCluster, options: &Options, out: u32, length: Duration) -> Result<Window, String> {
+async fn measure_load(cluster: &LocalCluster, options: &Options, out: u32, length: Duration) -> Result<Window, String> {
     let mut clients = Vec::new();
     for _ in 0..out.div_ceil(CALLS_A_CLIENT) {
         clients.push(Kv::from(cluster.client(DEADLINE).await?));
@@ -125,7 +125,7 @@ fn resident(cluster: &LocalCluster) -> Result<u64, String> {
 /// Binds this thread, and all that it starts from now on, to one core. On a machine with a single core this has no
 /// effect.
 #[cfg(target_os = "linux")]
-fn on_core(core: usize) -> Result<(), String> {
+fn pin_to_core(core: usize) -> Result<(), String> {
     use rustix::{
         io::Errno,
         thread::{CpuSet, sched_setaffinity},
@@ -139,6 +139,6 @@ fn on_core(core: usize) -> Result<(), String> {
 }
 
 #[cfg(not(target_os = "linux"))]
-fn on_core(_core: usize) -> Result<(), String> {
+fn pin_to_core(_core: usize) -> Result<(), String> {
     Err("the overload needs Linux, to give the servers a core of their own".to_owned())
 }

@@ -114,16 +114,16 @@ async fn try_kind(
         quiet.add(window, newcomers, usage::usage(node)?.cpu.saturating_sub(cpu));
 
         let mut attackers = Attackers::start(kind, &target.to_string(), options)?;
-        peak.during(node, attackers.begun()).await??;
+        peak.during(node, attackers.wait_ready()).await??;
         peak.during(node, sleep(SETTLE_PAUSE)).await?;
         let own = attackers.cpu()?;
         let began = Instant::now();
         let mut next_length = length;
         loop {
-            let cpu = peak.look(node)?.cpu;
+            let cpu = peak.sample(node)?.cpu;
             let (window, newcomers) = peak.during(node, honest.window(next_length)).await?;
             let awaits_newcomer = options.no_times && newcomers.took.is_empty();
-            attacked.add(window, newcomers, peak.look(node)?.cpu.saturating_sub(cpu));
+            attacked.add(window, newcomers, peak.sample(node)?.cpu.saturating_sub(cpu));
 
             next_length = length.min(NEWCOMER_TIMEOUT.saturating_sub(began.elapsed()));
             if !awaits_newcomer || next_length.is_zero() {
@@ -140,7 +140,7 @@ async fn try_kind(
         tally.sent_bytes += one.sent_bytes;
         tally.open_max = tally.open_max.max(one.open_max);
         let ended = Instant::now();
-        let look = async || match peak.look(node) {
+        let look = async || match peak.sample(node) {
             Ok(now) if !files_are_back(before.files, now.files) => Err(()),
             looked => Ok(looked.map(drop)),
         };
@@ -152,7 +152,7 @@ async fn try_kind(
         }
     }
 
-    let most = peak.most();
+    let most = peak.peak();
     let mut line = Line {
         kind: kind.name(),
         version: env!("CARGO_PKG_VERSION"),
@@ -160,8 +160,8 @@ async fn try_kind(
         rounds: options.rounds,
         secs: options.secs,
         rate: options.rate,
-        quiet: quiet.half(),
-        attacked: attacked.half(),
+        quiet: quiet.stats(),
+        attacked: attacked.stats(),
         resident_before_bytes: before.resident_bytes,
         resident_peak_bytes: most.resident_bytes,
         files_before: before.files,
@@ -215,7 +215,7 @@ impl Attackers {
     }
 
     /// Waits until the attack has begun.
-    async fn begun(&mut self) -> Result<(), String> {
+    async fn wait_ready(&mut self) -> Result<(), String> {
         match self.line(START_TIMEOUT).await?.trim() {
             "ready" => Ok(()),
             other => Err(format!("the attackers said {other:?}")),

@@ -72,7 +72,7 @@ impl SupervisedCommand {
     }
 
     /// The command's exit status, once it has ended.
-    pub(super) fn ended(&mut self) -> Option<ExitStatus> {
+    pub(super) fn exit_status(&mut self) -> Option<ExitStatus> {
         self.status = self.status.or_else(|| self.read_status());
         self.status
     }
@@ -82,7 +82,7 @@ impl SupervisedCommand {
         match self.socket.read_exact(&mut status) {
             Ok(()) => Some(ExitStatus::from_raw(i32::from_ne_bytes(status))),
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => None,
-            Err(_) => self.keeper.ended(),
+            Err(_) => self.keeper.exit_status(),
         }
     }
 }
@@ -96,7 +96,7 @@ impl Drop for SupervisedCommand {
 
 /// The keeper's program.
 pub(crate) fn main(command: &[OsString]) -> ExitCode {
-    match keep(command) {
+    match supervise(command) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("chaos: {} can't be run: {error}", command.join(" ".as_ref()).display());
@@ -105,7 +105,7 @@ pub(crate) fn main(command: &[OsString]) -> ExitCode {
     }
 }
 
-fn keep(command: &[OsString]) -> io::Result<()> {
+fn supervise(command: &[OsString]) -> io::Result<()> {
     #[cfg(target_os = "linux")]
     rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
     #[cfg(not(target_os = "linux"))]

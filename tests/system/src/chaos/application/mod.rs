@@ -91,7 +91,7 @@ impl Application {
         self.start(copy)?;
         let state = &self.copies[copy - 1];
         let ended = self.wait_for(|| match &mut *state.borrow_mut() {
-            State::Running(kept) => kept.ended(),
+            State::Running(kept) => kept.exit_status(),
             State::Killed | State::Idle { .. } => None,
         });
         ended.await?;
@@ -106,7 +106,7 @@ impl Application {
     pub(super) async fn verify(&self) -> Result<(), String> {
         let Some(script) = &self.options.verify else { return Ok(()) };
         let mut kept = self.spawn(&["sh".into(), "-c".into(), script.into()], None)?;
-        let result = self.wait_for(|| kept.ended()).await;
+        let result = self.wait_for(|| kept.exit_status()).await;
         // Dropping the command also waits for the rest of its output.
         drop(kept);
         result.map_err(|how| output::with_tail(format!("--verify failed: {how}"), &self.output_path(None)))
@@ -120,7 +120,7 @@ impl Application {
     /// The copies that run, each with the process id of its keeper.
     pub(crate) fn running(&self) -> Vec<(usize, u32)> {
         let running = (1..).zip(&self.copies).filter_map(|(copy, state)| match &mut *state.borrow_mut() {
-            State::Running(kept) => kept.ended().is_none().then(|| (copy, kept.id())),
+            State::Running(kept) => kept.exit_status().is_none().then(|| (copy, kept.id())),
             State::Killed | State::Idle { .. } => None,
         });
         running.collect()

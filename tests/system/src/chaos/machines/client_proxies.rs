@@ -72,7 +72,7 @@ impl ClientProxies {
         tokio::spawn(async move {
             loop {
                 match listener.accept().await {
-                    Ok((client, _)) => drop(tokio::spawn(carry(client, target, faults.clone()))),
+                    Ok((client, _)) => drop(tokio::spawn(proxy_connection(client, target, faults.clone()))),
                     Err(_) => sleep(Duration::from_millis(10)).await,
                 }
             }
@@ -81,7 +81,7 @@ impl ClientProxies {
     }
 
     /// The proxy before an address, if it has one.
-    pub(crate) fn before(&self, target: SocketAddr) -> Option<SocketAddr> {
+    pub(crate) fn proxy_for(&self, target: SocketAddr) -> Option<SocketAddr> {
         self.addresses.get(&target).copied()
     }
 
@@ -111,7 +111,11 @@ struct Connection {
 }
 
 /// Carries a connection until either end closes it.
-async fn carry(mut client: TcpStream, target: SocketAddr, faults: watch::Receiver<Vec<Arc<Fault>>>) -> io::Result<()> {
+async fn proxy_connection(
+    mut client: TcpStream,
+    target: SocketAddr,
+    faults: watch::Receiver<Vec<Arc<Fault>>>,
+) -> io::Result<()> {
     let mut node = TcpStream::connect(target).await?;
     client.set_nodelay(true)?;
     node.set_nodelay(true)?;
@@ -127,14 +131,14 @@ async fn carry(mut client: TcpStream, target: SocketAddr, faults: watch::Receive
     let (from_client, to_client) = client.split();
     let (from_node, to_node) = node.split();
     tokio::select! {
-        ended = connection.pass(from_client, to_node, &[Effect::Partitioned, Effect::Stall]) => ended,
-        ended = connection.pass(from_node, to_client, &[Effect::AnswersLost, Effect::Partitioned, Effect::Stall]) => ended,
+        ended = connection.forward(from_client, to_node, &[Effect::Partitioned, Effect::Stall]) => ended,
+        ended = connection.forward(from_node, to_client, &[Effect::AnswersLost, Effect::Partitioned, Effect::Stall]) => ended,
     }
 }
 
 impl Connection {
     /// Passes the bytes of one direction on, which these effects hold back.
-    async fn pass(
+    async fn forward(
         &self,
         mut from: impl AsyncRead + Unpin,
         mut to: impl AsyncWrite + Unpin,
@@ -153,7 +157,7 @@ impl Connection {
             for fault in lasting.iter().filter(|fault| effects.contains(&fault.effect)) {
                 let is_stall = fault.effect == Effect::Stall;
                 let is_spared = is_stall && self.earlier_faults.iter().any(|earlier| Arc::ptr_eq(earlier, fault));
-                if is_spared || !self.is_of(fault.keeper).await {
+                if is_spared || !self.is_owned_by(fault.keeper).await {
                     continue;
                 }
                 fault.held.fetch_add(1, Ordering::Relaxed);
@@ -173,7 +177,7 @@ impl Connection {
         }
     }
 
-    async fn is_of(&self, keeper: u32) -> bool {
+    async fn is_owned_by(&self, keeper: u32) -> bool {
         let owners = || self.owners.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(known) = owners().get(&keeper) {
             return *known;
@@ -198,7 +202,7 @@ mod tests {
         let target = node.local_addr().unwrap();
         let mut proxies = ClientProxies::default();
         proxies.add(target).unwrap();
-        let mut near = TcpStream::connect(proxies.before(target).unwrap()).await.unwrap();
+        let mut near = TcpStream::connect(proxies.proxy_for(target).unwrap()).await.unwrap();
         let (mut far, _) = node.accept().await.unwrap();
         let has_held = async |fault: &Fault| {
             while fault.held.load(Ordering::Relaxed) == 0 {
@@ -233,7 +237,7 @@ mod tests {
         let mut proxies = ClientProxies::default();
         proxies.add(target).unwrap();
         let connect = async || {
-            let mut near = TcpStream::connect(proxies.before(target).unwrap()).await.unwrap();
+            let mut near = TcpStream::connect(proxies.proxy_for(target).unwrap()).await.unwrap();
             let (mut far, _) = node.accept().await.unwrap();
             near.write_u8(1).await.unwrap();
             assert_eq!(far.read_u8().await.unwrap(), 1);

@@ -203,7 +203,7 @@ impl Cluster {
     /// The addresses at which the user's command reaches one of the ports of each machine.
     pub(crate) fn for_command(&self, port: fn(Addresses) -> SocketAddr) -> Vec<String> {
         let targets = self.machines().map(|node| port(self.addresses(node)));
-        targets.map(|target| self.client_proxies.before(target).unwrap_or(target).to_string()).collect()
+        targets.map(|target| self.client_proxies.proxy_for(target).unwrap_or(target).to_string()).collect()
     }
 
     /// The settings.
@@ -265,7 +265,7 @@ impl Cluster {
         if self.setup.http_data {
             command.env("KV_HTTP_DATA", "true");
         }
-        if let Some(proxy) = self.client_proxies.before(self.addresses(node).client) {
+        if let Some(proxy) = self.client_proxies.proxy_for(self.addresses(node).client) {
             command.env("KV_CLIENT_ADDRESS", proxy.to_string());
         }
 
@@ -296,7 +296,7 @@ impl Cluster {
     }
 
     /// From its next start on the node is a new one, which joins the cluster.
-    pub(crate) fn renew(&mut self, node: usize) {
+    pub(crate) fn reset_as_joiner(&mut self, node: usize) {
         let others: Vec<_> = self.machines().filter(|other| *other != node).collect();
         self.local.make_joiner(node, &others);
 
@@ -307,7 +307,7 @@ impl Cluster {
     }
 
     /// Notes the id that a new node has got.
-    pub(crate) fn name(&mut self, node: usize, id: u64) {
+    pub(crate) fn set_id(&mut self, node: usize, id: u64) {
         self.nodes[node - 1].id = id;
     }
 
@@ -317,12 +317,12 @@ impl Cluster {
     }
 
     /// From its next start on the node runs the older server, or the newer one.
-    pub(crate) fn exchange(&mut self, node: usize, is_older: bool) {
+    pub(crate) fn set_older(&mut self, node: usize, is_older: bool) {
         self.nodes[node - 1].is_older = is_older;
     }
 
     /// The last lines of a node's output.
-    pub(crate) fn last_words(&self, node: usize) -> String {
+    pub(crate) fn log_tail(&self, node: usize) -> String {
         last_lines(&self.log_file(node), SHOWN_LINES)
     }
 }
@@ -346,7 +346,7 @@ impl Drop for Cluster {
         let all: Vec<_> = (1..=self.nodes.len()).collect();
         let _ended = self.kill(&all);
         if let Some(namespaces) = &self.namespaces {
-            namespaces.end_all();
+            namespaces.kill_all();
         }
         for disk in self.disks.drain(..) {
             if let Err(error) = disk.unmount() {

@@ -123,7 +123,7 @@ impl Disk {
 /// Unmounts the disks of runs that were killed. A run's directory holds the id of its process, which no longer exists.
 pub(crate) fn clear_leftovers() {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    for mounted_at in leftovers(&mounts, |directory| maker(directory).is_some_and(|id| !is_alive(id))) {
+    for mounted_at in leftovers(&mounts, |directory| owner_pid(directory).is_some_and(|id| !is_alive(id))) {
         // The loop device is removed with it, once no process has an open file there.
         let _gone = run(Command::new("umount").arg("--lazy").arg(&mounted_at));
     }
@@ -141,7 +141,7 @@ fn leftovers(mounts: &str, is_left: impl Fn(&Path) -> bool) -> Vec<PathBuf> {
 }
 
 /// The id of the process that made a run's directory.
-fn maker(directory: &Path) -> Option<u32> {
+fn owner_pid(directory: &Path) -> Option<u32> {
     fs::read_to_string(directory.join(MAKER)).ok()?.trim().parse().ok()
 }
 
@@ -167,7 +167,7 @@ mod tests {
             left.display(),
             runs.display()
         );
-        let found = leftovers(&mounts, |directory| maker(directory).is_some_and(|id| !is_alive(id)));
+        let found = leftovers(&mounts, |directory| owner_pid(directory).is_some_and(|id| !is_alive(id)));
         assert_eq!(found, [left.join("data").join("2")]);
     }
 }

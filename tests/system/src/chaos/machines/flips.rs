@@ -36,7 +36,7 @@ impl Flip {
     }
 
     /// Whether the file still holds the flipped bit.
-    pub(crate) fn is_there(&self) -> Result<bool, String> {
+    pub(crate) fn is_present(&self) -> Result<bool, String> {
         let mut byte = [0];
         let read = File::open(&self.path).and_then(|file| file.read_exact_at(&mut byte, self.offset as u64));
         read.map_err(|error| format!("{}: {error}", self.path.display())).map(|()| byte[0] == self.now)
@@ -152,9 +152,9 @@ mod tests {
             assert_eq!(differ, 1);
             assert_ne!(before[place][flip.offset], 0);
 
-            assert!(flip.is_there().unwrap());
+            assert!(flip.is_present().unwrap());
             fs::write(&flip.path, &before[place]).unwrap();
-            assert!(!flip.is_there().unwrap());
+            assert!(!flip.is_present().unwrap());
             fs::write(&flip.path, &after).unwrap();
             flip.undo().unwrap();
             assert_eq!(files.iter().map(|path| whole(path)).collect::<Vec<_>>(), before);

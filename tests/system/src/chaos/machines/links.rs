@@ -84,7 +84,7 @@ impl Links {
         let touched = Arc::clone(&self.touched);
         tokio::spawn(async move {
             while let Some((near, far)) = carried.recv().await {
-                tokio::spawn(carry(near, far, seen.clone(), Arc::clone(&touched)));
+                tokio::spawn(proxy_connection(near, far, seen.clone(), Arc::clone(&touched)));
             }
         });
         self.links.insert((from, to), link);
@@ -145,7 +145,7 @@ fn accept_all(listener: &TcpListener, target: SocketAddr, accepted: &mpsc::Sende
 }
 
 /// Carries a connection until either end closes it or it is cut.
-async fn carry(near: StdStream, far: StdStream, seen: watch::Receiver<Link>, touched: Arc<AtomicU64>) {
+async fn proxy_connection(near: StdStream, far: StdStream, seen: watch::Receiver<Link>, touched: Arc<AtomicU64>) {
     let cuts = seen.borrow().cuts;
     let asynchronous = |stream: StdStream| {
         stream.set_nonblocking(true)?;
@@ -155,8 +155,8 @@ async fn carry(near: StdStream, far: StdStream, seen: watch::Receiver<Link>, tou
     let (near_read, near_write) = near.into_split();
     let (far_read, far_write) = far.into_split();
     let mut cut = seen.clone();
-    let forth = pass(near_read, far_write, seen.clone(), &touched, |link| link.holds_forth > 0);
-    let back = pass(far_read, near_write, seen, &touched, |link| link.holds_back > 0);
+    let forth = forward(near_read, far_write, seen.clone(), &touched, |link| link.holds_forth > 0);
+    let back = forward(far_read, near_write, seen, &touched, |link| link.holds_back > 0);
     tokio::select! {
         _ = forth => {}
         _ = back => {}
@@ -166,7 +166,7 @@ async fn carry(near: StdStream, far: StdStream, seen: watch::Receiver<Link>, tou
     }
 }
 
-async fn pass(
+async fn forward(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
     mut seen: watch::Receiver<Link>,

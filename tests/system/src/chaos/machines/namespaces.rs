@@ -11,7 +11,7 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use super::tools::{Tool, ask, is_alive, run};
+use super::tools::{Tool, capture_output, is_alive, run};
 
 /// The beginning of all names. With process id and node they stay below the 15 letters of a link's name.
 const PREFIX: &str = "kvc";
@@ -35,10 +35,10 @@ pub(crate) struct Network {
 
 impl Namespaces {
     /// Whether namespaces can be made here, or why not. Root in a container may lack the right.
-    pub(crate) fn possible() -> Result<(), String> {
+    pub(crate) fn check_available() -> Result<(), String> {
         let tried = Self::new(1)?;
         let network = tried.network();
-        let rule = network.loses(1, 0.5);
+        let rule = network.loss_rule(1, 0.5);
         network.add_rule(&rule).and_then(|()| network.remove_rule(&rule))
     }
 
@@ -60,9 +60,9 @@ impl Namespaces {
     }
 
     /// Ends all processes in them.
-    pub(crate) fn end_all(&self) {
+    pub(crate) fn kill_all(&self) {
         for node in 1..=self.network.nodes {
-            end_all_in(&self.network.name(node));
+            kill_all_in(&self.network.name(node));
         }
     }
 
@@ -117,7 +117,7 @@ impl Network {
     }
 
     /// Drops all packets that go from a node to another; `None` stands for the clients.
-    pub(crate) fn blocks(&self, from: Option<usize>, to: Option<usize>) -> Option<Rule> {
+    pub(crate) fn block_rule(&self, from: Option<usize>, to: Option<usize>) -> Option<Rule> {
         let address =
             |node: Option<usize>| node.map_or_else(|| format!("{}.1", self.network), |node| self.address(node));
         let (node, chain, flag, other) = match (from, to) {
@@ -129,7 +129,7 @@ impl Network {
     }
 
     /// Drops each packet that comes to a node with this probability.
-    pub(crate) fn loses(&self, node: usize, probability: f64) -> Rule {
+    pub(crate) fn loss_rule(&self, node: usize, probability: f64) -> Rule {
         let probability = format!("{probability:.3}");
         let words = ["INPUT", "-m", "statistic", "--mode", "random", "--probability", &probability, "-j", "DROP"];
         Rule { node, words: words.map(str::to_owned).to_vec() }
@@ -154,7 +154,7 @@ impl Network {
     /// The number of packets that a rule dropped, or an identical rule. Packets go to the first in the kernel's list.
     pub(crate) fn dropped(&self, rule: &Rule) -> Result<u64, String> {
         let program = Tool::Iptables.path().ok_or_else(|| Tool::Iptables.missing().unwrap_or_default())?;
-        let listed = ask(self.command(rule.node, &program).args(["-w", "-nvxL"]).args(&rule.words[..1]))?;
+        let listed = capture_output(self.command(rule.node, &program).args(["-w", "-nvxL"]).args(&rule.words[..1]))?;
         Ok(dropped_in(&listed, &rule.words))
     }
 }
@@ -201,25 +201,25 @@ fn remove(id: u32, nodes: usize) {
 
 /// Removes the remains of killed runs: namespaces with the processes in them, and links.
 pub(crate) fn clear_leftovers() {
-    for name in left_in("/var/run/netns") {
-        end_all_in(&name);
+    for name in leftovers_in("/var/run/netns") {
+        kill_all_in(&name);
         let _gone = ip(&["netns", "del", &name]);
     }
     // The namespace may have removed the pair of links already.
-    for link in left_in("/sys/class/net") {
+    for link in leftovers_in("/sys/class/net") {
         let _gone = ip(&["link", "del", &link]);
     }
 }
 
 /// The names in a directory that belong to runs whose process has ended.
-fn left_in(directory: &str) -> Vec<String> {
+fn leftovers_in(directory: &str) -> Vec<String> {
     let names = fs::read_dir(directory).into_iter().flatten().flatten();
     let names = names.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|name| maker(name).is_some_and(|id| !is_alive(id))).collect()
+    names.filter(|name| owner_pid(name).is_some_and(|id| !is_alive(id))).collect()
 }
 
 /// The process id in a name of ours: `kvc7-1` and its links `kvc7-1o` and `kvc7-1i`, or the bridge `kvc7b`.
-fn maker(name: &str) -> Option<u32> {
+fn owner_pid(name: &str) -> Option<u32> {
     let rest = name.strip_prefix(PREFIX)?;
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let id = match rest.split_once('-') {
@@ -229,7 +229,7 @@ fn maker(name: &str) -> Option<u32> {
     is_number(id).then(|| id.parse().ok())?
 }
 
-fn end_all_in(namespace: &str) {
+fn kill_all_in(namespace: &str) {
     let Some(program) = Tool::Ip.path() else { return };
     let Ok(output) = Command::new(program).args(["netns", "pids", namespace]).output() else { return };
     for id in String::from_utf8_lossy(&output.stdout).split_whitespace() {
@@ -245,12 +245,12 @@ mod tests {
     #[test]
     fn only_what_runs_made_has_a_maker() {
         for ours in ["kvc7-1", "kvc7-12o", "kvc7-1i", "kvc7b"] {
-            assert_eq!(maker(ours), Some(7), "{ours}");
+            assert_eq!(owner_pid(ours), Some(7), "{ours}");
         }
         for other in
             ["kvc", "kvc7", "kvcb", "kvc-1", "kvc7-", "kvc7-o", "kvc7-1x", "kvc7-1-2", "kvc7bb", "kvc+7b", "eth0", "lo"]
         {
-            assert_eq!(maker(other), None, "{other}");
+            assert_eq!(owner_pid(other), None, "{other}");
         }
     }
 
@@ -264,9 +264,9 @@ mod tests {
                       5      300 DROP       0    --  *      *       0.0.0.0/0            0.0.0.0/0            statistic mode random\n";
         let network = Network { nodes: 3, network: "198.18.7".to_owned(), rules: Arc::default() };
         let dropped = |rule: Rule| dropped_in(listed, &rule.words);
-        assert_eq!(dropped(network.blocks(Some(2), Some(1)).unwrap()), 5);
-        assert_eq!(dropped(network.blocks(None, Some(1)).unwrap()), 40);
-        assert_eq!(dropped(network.blocks(Some(3), Some(1)).unwrap()), 0);
-        assert_eq!(dropped(network.loses(1, 0.3)), 5);
+        assert_eq!(dropped(network.block_rule(Some(2), Some(1)).unwrap()), 5);
+        assert_eq!(dropped(network.block_rule(None, Some(1)).unwrap()), 40);
+        assert_eq!(dropped(network.block_rule(Some(3), Some(1)).unwrap()), 0);
+        assert_eq!(dropped(network.loss_rule(1, 0.3)), 5);
     }
 }

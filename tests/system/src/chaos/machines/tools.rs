@@ -90,11 +90,11 @@ pub(crate) fn is_alive(id: u32) -> bool {
 
 /// Runs a command and waits for its end.
 pub(crate) fn run(command: &mut Command) -> Result<(), String> {
-    ask(command).map(drop)
+    capture_output(command).map(drop)
 }
 
 /// Runs a command, waits for its end, and returns its output.
-pub(crate) fn ask(command: &mut Command) -> Result<String, String> {
+pub(crate) fn capture_output(command: &mut Command) -> Result<String, String> {
     let output = command.stdin(Stdio::null()).output().map_err(|error| format!("{command:?}: {error}"))?;
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
@@ -104,7 +104,7 @@ pub(crate) fn ask(command: &mut Command) -> Result<String, String> {
 }
 
 /// Runs a blocking function without blocking the clients.
-pub(crate) async fn aside<T: Send + 'static>(
+pub(crate) async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?

@@ -25,7 +25,7 @@ const ANSWERS_LOST_MS: std::ops::Range<u64> = 5_500..7_000;
 const HEAD_START: Duration = Duration::from_millis(300);
 
 /// The copies that run and are not paused, each with its keeper, in a random order.
-fn awake(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32)> {
+fn unpaused_copies(world: &World, random: &mut fastrand::Rng) -> Vec<(usize, u32)> {
     let mut copies = world.application.get().map(|application| application.running()).unwrap_or_default();
     copies.retain(|(copy, _)| !world.paused_copies.borrow().contains(copy));
     random.shuffle(&mut copies);
@@ -47,7 +47,7 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
     let mut paused = None;
 
     for secs in application.pause_secs() {
-        let mut victims = awake(world, random);
+        let mut victims = unpaused_copies(world, random);
         if paused.is_none() {
             victims.truncate(victims.len().saturating_sub(1).max(1));
         }
@@ -124,7 +124,7 @@ fn stop(keepers: &[u32]) -> Vec<Vec<u32>> {
 
 /// Kills all processes of a copy, and starts its command again.
 pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let (Some(application), Some((copy, _))) = (world.application.get(), awake(world, random).pop()) else {
+    let (Some(application), Some((copy, _))) = (world.application.get(), unpaused_copies(world, random).pop()) else {
         return Ok(false);
     };
 
@@ -138,7 +138,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
 /// Cuts a copy off, or loses the answers to it.
 pub(super) async fn disconnect(world: &World, random: &mut fastrand::Rng, effect: Effect) -> Result<bool, String> {
-    let Some((copy, keeper)) = awake(world, random).pop() else { return Ok(false) };
+    let Some((copy, keeper)) = unpaused_copies(world, random).pop() else { return Ok(false) };
     let (name, millis) = match effect {
         Effect::Partitioned | Effect::Stall => ("app-cut", PARTITIONED_MS),
         Effect::AnswersLost => ("app-answers", ANSWERS_LOST_MS),

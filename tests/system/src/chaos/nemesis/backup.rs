@@ -21,19 +21,19 @@ pub(super) async fn drill(world: &World) -> Result<bool, String> {
         let cluster = world.cluster.borrow();
         (cluster.setup().server.clone(), cluster.setup().directory.clone(), cluster.setup().older.is_some())
     };
-    if changes::possible(world).await.is_none() {
+    if changes::layout_if_changeable(world).await.is_none() {
         return Ok(false);
     }
 
     let store = Store::create(&directory.join("backups").to_string_lossy(), StoreOptions::default()).await;
     let store = store.map_err(|error| error.to_string())?;
-    let alone = world.alone().await;
+    let alone = world.sole_fault().await;
     let from = world.recorder.micros();
     let drill = match Drill::back_up(&world.client, &store, &format!("drill/{from}/")).await {
         Ok(drill) => drill,
         Err(Error::Cluster(error)) => {
-            if alone.still(world) && !has_older {
-                world.violated(format!("a backup of a whole cluster failed: {error}"));
+            if alone.still_holds(world) && !has_older {
+                world.record_violation(format!("a backup of a whole cluster failed: {error}"));
             }
             world.hold(PAUSE).await;
             return Ok(false);
@@ -46,7 +46,7 @@ pub(super) async fn drill(world: &World) -> Result<bool, String> {
     let new = LocalCluster::start(&server, data.path(), 5, &["--shards", "5"]).await?;
     match drill.restore(&new.client(Duration::from_secs(60)).await?, &store).await {
         Ok(count) => world.record_until("backup", from, until, &[], format!("{count} transactions are restored")),
-        Err(error) => world.violated(format!("the drill with backup {} failed: {error}", drill.backup.id)),
+        Err(error) => world.record_violation(format!("the drill with backup {} failed: {error}", drill.backup.id)),
     }
 
     drop(new);

@@ -65,16 +65,16 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
         flip_somewhere(&files_below(&victim.data)?.into_iter().filter(is_state).collect::<Vec<_>>(), random)?
     };
 
-    let is_there = what.as_ref().map_or(Ok(false), Flip::is_there)?;
+    let is_there = what.as_ref().map_or(Ok(false), Flip::is_present)?;
     let Some(flip) = what.filter(|_| is_there) else {
-        victim.comes_back().await?;
+        victim.restart_and_check().await?;
         return Ok(false);
     };
 
     let short = flip.path.strip_prefix(&victim.data).unwrap_or(&flip.path).display().to_string();
     if wants_log {
         world.out.borrow_mut().insert(victim.taken.node);
-        victim.refuses(EXIT_CORRUPT, "log").await?;
+        victim.expect_start_refused(EXIT_CORRUPT, "log").await?;
         world.record_until(
             "flip",
             victim.from,
@@ -84,7 +84,7 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
         );
     } else {
         victim.record("flip", format!("one bit of {short}"));
-        victim.comes_back().await?;
+        victim.restart_and_check().await?;
     }
     Ok(true)
 }
@@ -93,17 +93,17 @@ pub(super) async fn flip(world: &World, random: &mut fastrand::Rng) -> Result<bo
 pub(super) async fn log_flip(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
     let Some(flip) = flip_in_the_log(&files_below(&victim.data.join("log"))?)? else {
-        victim.comes_back().await?;
+        victim.restart_and_check().await?;
         return Ok(false);
     };
     let what = format!("one bit of log/{}, until it had refused to start", flip.name());
     for _ in 0..REFUSALS {
-        victim.refuses(EXIT_CORRUPT, "log").await?;
+        victim.expect_start_refused(EXIT_CORRUPT, "log").await?;
     }
-    victim.others_serve().await;
+    victim.check_others_serve().await;
     flip.undo()?;
     victim.record("log-flip", what);
-    victim.comes_back().await?;
+    victim.restart_and_check().await?;
     Ok(true)
 }
 
@@ -112,15 +112,15 @@ pub(super) async fn wipe(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let Some(victim) = Victim::kill(world, random).await else { return Ok(false) };
     let aside = victim.data.with_extension("aside");
     rename(&victim.data, &aside)?;
-    victim.refuses(EXIT_DATA_DIRECTORY, "wiped").await?;
-    victim.others_serve().await;
+    victim.expect_start_refused(EXIT_DATA_DIRECTORY, "wiped").await?;
+    victim.check_others_serve().await;
     // The refused start has made a directory of its own.
     if victim.data.exists() {
         fs::remove_dir_all(&victim.data).map_err(|error| format!("{}: {error}", victim.data.display()))?;
     }
     rename(&aside, &victim.data)?;
     victim.record("wipe", "its data directory was gone until it had refused to start".to_owned());
-    victim.comes_back().await?;
+    victim.restart_and_check().await?;
     Ok(true)
 }
 
@@ -133,20 +133,20 @@ pub(super) async fn index_lost(world: &World, random: &mut fastrand::Rng) -> Res
         fs::remove_dir_all(&index).map_err(|error| format!("{}: {error}", index.display()))?;
         victim.record("index-lost", format!("{bytes} bytes of it"));
     }
-    victim.comes_back().await?;
+    victim.restart_and_check().await?;
     Ok(bytes > 0)
 }
 
 impl<'a> Victim<'a> {
     /// Kills a node of the minority. `None` if none can be had.
     async fn kill(world: &'a World, random: &mut fastrand::Rng) -> Option<Self> {
-        let alone = world.alone().await;
+        let alone = world.sole_fault().await;
         if world.stops.get() {
             return None;
         }
         let nodes = world.cluster.borrow().setup().nodes;
         // The last nodes are the minority: places on the ring do not depend on a node's number.
-        let taken = world.take(nodes - random.usize(0..(nodes - 1) / 2))?;
+        let taken = world.reserve(nodes - random.usize(0..(nodes - 1) / 2))?;
         let data = world.cluster.borrow().data(taken.node);
         let from = world.recorder.micros();
         world.kill(&[taken.node]);
@@ -154,8 +154,8 @@ impl<'a> Victim<'a> {
     }
 
     /// Whether nothing but this fault can excuse a failure.
-    fn is_alone(&self) -> bool {
-        self.alone.still(self.world) && self.world.out.borrow().is_empty()
+    fn is_sole_fault(&self) -> bool {
+        self.alone.still_holds(self.world) && self.world.out.borrow().is_empty()
     }
 
     fn record(&self, name: &str, detail: String) {
@@ -175,16 +175,16 @@ impl<'a> Victim<'a> {
     }
 
     /// Starts the node, which must end with this exit code and say this word.
-    async fn refuses(&self, code: i32, word: &str) -> Result<(), String> {
+    async fn expect_start_refused(&self, code: i32, word: &str) -> Result<(), String> {
         let world = self.world;
         let node = self.taken.node;
         world.may_end.borrow_mut().insert(node);
         world.cluster.borrow_mut().spawn(node)?;
-        let ended = world.wait_ended(node, REFUSAL_TIMEOUT).await;
-        let said = world.cluster.borrow().last_words(node);
+        let ended = world.wait_for_exit(node, REFUSAL_TIMEOUT).await;
+        let said = world.cluster.borrow().log_tail(node);
         if ended.and_then(|status| status.code()) != Some(code) || !said.contains(word) {
             world.kill(&[node]);
-            world.violated(format!(
+            world.record_violation(format!(
                 "node {node} had to refuse its start with exit code {code} and the word {word:?}: {ended:?}, {said}"
             ));
         }
@@ -192,29 +192,35 @@ impl<'a> Victim<'a> {
     }
 
     /// Every shard has to take a write without the node.
-    async fn others_serve(&self) {
+    async fn check_others_serve(&self) {
         let shards = self.world.arcs.borrow().shards();
         let took = join_all(shards.iter().map(|shard| self.world.probe(*shard))).await;
         let silent: Vec<_> =
             shards.iter().zip(took).filter(|(_, took)| took.is_none()).map(|(shard, _)| shard).collect();
-        if !silent.is_empty() && self.is_alone() {
-            self.world.late(format!("without node {} no write was taken by shards {silent:?}", self.taken.node));
+        if !silent.is_empty() && self.is_sole_fault() {
+            self.world.record_missed_deadline(format!(
+                "without node {} no write was taken by shards {silent:?}",
+                self.taken.node
+            ));
         }
     }
 
     /// Starts the node. It has to be ready in time, and to answer for every key of its shards from its own replicas.
-    async fn comes_back(self) -> Result<(), String> {
+    async fn restart_and_check(self) -> Result<(), String> {
         let world = self.world;
         let node = self.taken.node;
         world.may_end.borrow_mut().remove(&node);
         world.cluster.borrow_mut().spawn(node)?;
 
-        if !self.is_alone() {
+        if !self.is_sole_fault() {
             return Ok(());
         }
-        if let Err(lacks) = world.wait_whole(REPAIR_TIMEOUT).await {
-            if self.is_alone() {
-                world.late(format!("not whole {} s after node {node} was back: {lacks}", REPAIR_TIMEOUT.as_secs()));
+        if let Err(lacks) = world.wait_healthy(REPAIR_TIMEOUT).await {
+            if self.is_sole_fault() {
+                world.record_missed_deadline(format!(
+                    "not whole {} s after node {node} was back: {lacks}",
+                    REPAIR_TIMEOUT.as_secs()
+                ));
             }
             return Ok(());
         }
@@ -228,8 +234,8 @@ impl<'a> Victim<'a> {
             unanswered.map(|keys| keys.first().map(|(key, why)| format!("{} keys, first {key}: {why}", keys.len())));
         match unanswered {
             Ok(None) => {}
-            Ok(Some(why)) | Err(why) if self.is_alone() => {
-                world.violated(format!("node {node} is back and does not answer for all it holds: {why}"));
+            Ok(Some(why)) | Err(why) if self.is_sole_fault() => {
+                world.record_violation(format!("node {node} is back and does not answer for all it holds: {why}"));
             }
             Ok(Some(_)) | Err(_) => {}
         }

@@ -5,7 +5,7 @@
 use std::{fs, path::Path, process::Command, time::Duration};
 
 use crate::chaos::{
-    machines::tools::{aside, run},
+    machines::tools::{run, run_blocking},
     world::World,
 };
 
@@ -18,7 +18,7 @@ const FULL_MS: std::ops::Range<u64> = 3_000..10_000;
 
 /// Fills a node's disk, below its reserve or entirely.
 pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let Some(taken) = world.take_any(random) else { return Ok(false) };
+    let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let disk = world.cluster.borrow().disk(taken.node).ok_or("nodes have no disks of their own")?;
     let left = if random.bool() { RESERVE_BYTES / 2 } else { 0 };
     let filler = disk.directory().join("filler");
@@ -30,7 +30,7 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
     }
     let path = filler.clone();
     let directory = disk.directory().to_owned();
-    let free = aside(move || fill(&path, &directory, left)).await?;
+    let free = run_blocking(move || fill(&path, &directory, left)).await?;
     let is_full = free <= left + SLACK_BYTES;
     if is_full {
         world.hold(Duration::from_millis(random.u64(FULL_MS))).await;
@@ -41,7 +41,7 @@ pub(super) async fn full(world: &World, random: &mut fastrand::Rng) -> Result<bo
     // Without this sync a later power cut brings the file back, and the disk stays full.
     fs::File::open(disk.directory()).and_then(|directory| directory.sync_all()).map_err(named)?;
 
-    let ended = world.cluster.borrow_mut().has_ended(taken.node);
+    let ended = world.cluster.borrow_mut().take_exit_status(taken.node);
     if world.cluster.borrow().process(taken.node).is_none() {
         world.cluster.borrow_mut().spawn(taken.node)?;
     }

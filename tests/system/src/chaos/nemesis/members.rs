@@ -27,15 +27,15 @@ pub(super) async fn join(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let has_grown = world.nodes().len() > world.cluster.borrow().setup().nodes;
     let spare = world.cluster.borrow().spare().filter(|_| !has_grown || random.bool());
     let Some(node) = spare else { return leave(world, random).await };
-    let Some(layout) = changes::possible(world).await else { return Ok(false) };
+    let Some(layout) = changes::layout_if_changeable(world).await else { return Ok(false) };
     let Some(mut change) = Change::of(world, node) else { return Ok(false) };
     let from = world.recorder.micros();
-    start_anew(world, node)?;
+    start_as_joiner(world, node)?;
     let joined = async {
         let id = until_member(world, &mut change, node, &layout).await?;
         let aim = format!("node {id} holds a replica, or is filled");
         loop {
-            let layout = change.look(&aim).await?;
+            let layout = change.poll(&aim).await?;
             if layout.node(id).is_some_and(|new| new.replicas > 0 || new.standing == Standing::Active) {
                 return Ok(format!("node {id} joined"));
             }
@@ -47,11 +47,11 @@ pub(super) async fn join(world: &World, random: &mut fastrand::Rng) -> Result<bo
 /// Any node leaves, and its machine becomes a spare one.
 async fn leave(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let _leaving = world.changes.leaving.lock().await;
-    let Some((taken, mut change, _)) = dispensable(world, random).await else { return Ok(false) };
+    let Some((taken, mut change, _)) = reserve_removable_node(world, random).await else { return Ok(false) };
     let node = taken.node;
     let from = world.recorder.micros();
     let left = async {
-        let (old, how) = dismiss(world, &mut change, node, random.bool()).await?;
+        let (old, how) = remove_node(world, &mut change, node, random.bool()).await?;
         until_removed(&mut change, old).await?;
         world.cluster.borrow_mut().vacate(node);
         Ok(format!("node {old}: {how}"))
@@ -62,12 +62,12 @@ async fn leave(world: &World, random: &mut fastrand::Rng) -> Result<bool, String
 /// Replaces any node by a new one at the same addresses.
 pub(super) async fn replace(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let _leaving = world.changes.leaving.lock().await;
-    let Some((taken, mut change, layout)) = dispensable(world, random).await else { return Ok(false) };
+    let Some((taken, mut change, layout)) = reserve_removable_node(world, random).await else { return Ok(false) };
     let node = taken.node;
     let from = world.recorder.micros();
     let replaced = async {
-        let (old, how) = dismiss(world, &mut change, node, random.bool()).await?;
-        start_anew(world, node)?;
+        let (old, how) = remove_node(world, &mut change, node, random.bool()).await?;
+        start_as_joiner(world, node)?;
         drop(taken);
         let new = until_member(world, &mut change, node, &layout).await?;
         until_removed(&mut change, old).await?;
@@ -78,7 +78,7 @@ pub(super) async fn replace(world: &World, random: &mut fastrand::Rng) -> Result
 
 /// Drains any node for a while. The fault counts if it lost a replica, or its place as a preferred leader.
 pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let Some(layout) = changes::possible(world).await else { return Ok(false) };
+    let Some(layout) = changes::layout_if_changeable(world).await else { return Ok(false) };
     let Some(node) = random.choice(world.nodes()) else { return Ok(false) };
     let Some(mut change) = Change::of(world, node) else { return Ok(false) };
 
@@ -93,17 +93,17 @@ pub(super) async fn drain(world: &World, random: &mut fastrand::Rng) -> Result<b
     let drained = async {
         let aim = format!("node {id} is drained");
         while !change.request(id, v1::Standing::Draining).await {
-            change.look(&aim).await?;
+            change.poll(&aim).await?;
         }
 
         let until = Instant::now() + Duration::from_millis(random.u64(DRAINED_MS));
         let mut after = before;
         while after.0 > 0 && Instant::now() < until && !world.stops.get() {
-            after = held(&change.look(&aim).await?);
+            after = held(&change.poll(&aim).await?);
         }
 
         while !change.request(id, v1::Standing::Active).await {
-            change.look(&format!("node {id} takes replicas again")).await?;
+            change.poll(&format!("node {id} takes replicas again")).await?;
         }
         let has_lost = after.0 < before.0 || after.1 < before.1;
         Ok(has_lost.then(|| format!("node {id}: replicas and preferred leaderships from {before:?} to {after:?}")))
@@ -118,18 +118,18 @@ fn has_all_replicas(layout: &Layout) -> bool {
 }
 
 /// Reserves any node, if the cluster can do without one.
-async fn dispensable<'a>(
+async fn reserve_removable_node<'a>(
     world: &'a World,
     random: &mut fastrand::Rng,
 ) -> Option<(NodeReservation<'a>, Change<'a>, Layout)> {
-    let layout = changes::possible(world).await.filter(has_all_replicas)?;
-    let taken = world.take_any(random)?;
+    let layout = changes::layout_if_changeable(world).await.filter(has_all_replicas)?;
+    let taken = world.reserve_any(random)?;
     let change = Change::of(world, taken.node)?;
     Some((taken, change, layout))
 }
 
 /// Requests the removal of a node. It is killed before, or else has to end by itself. Returns its id and its fate.
-async fn dismiss(
+async fn remove_node(
     world: &World,
     change: &mut Change<'_>,
     node: usize,
@@ -138,15 +138,15 @@ async fn dismiss(
     let id = NodeId(world.cluster.borrow().id(node));
     if is_lost {
         world.kill(&[node]);
-        while is_staying(&look_leaving(change, id, &format!("node {id} is being removed")).await?, id) {}
+        while is_staying(&poll_leaving(change, id, &format!("node {id} is being removed")).await?, id) {}
         return Ok((id, "its disk was lost"));
     }
     world.may_end.borrow_mut().insert(node);
-    while world.cluster.borrow_mut().has_ended(node).is_none() {
-        look_leaving(change, id, &format!("node {id} is removed and ends")).await?;
+    while world.cluster.borrow_mut().take_exit_status(node).is_none() {
+        poll_leaving(change, id, &format!("node {id} is removed and ends")).await?;
     }
     world.may_end.borrow_mut().remove(&node);
-    let words = world.cluster.borrow().last_words(node);
+    let words = world.cluster.borrow().log_tail(node);
     if !words.contains("removed") {
         return Err(format!("node {id} ended while it left, and did not say that it was removed: {words}"));
     }
@@ -158,8 +158,8 @@ fn is_staying(layout: &Layout, id: NodeId) -> bool {
 }
 
 /// Looks at the cluster, and asks a node to leave unless it does.
-async fn look_leaving(change: &mut Change<'_>, id: NodeId, aim: &str) -> Result<Layout, String> {
-    let layout = change.look(aim).await?;
+async fn poll_leaving(change: &mut Change<'_>, id: NodeId, aim: &str) -> Result<Layout, String> {
+    let layout = change.poll(aim).await?;
     if is_staying(&layout, id) {
         change.request(id, v1::Standing::Leaving).await;
     }
@@ -169,7 +169,7 @@ async fn look_leaving(change: &mut Change<'_>, id: NodeId, aim: &str) -> Result<
 async fn until_removed(change: &mut Change<'_>, id: NodeId) -> Result<(), String> {
     let aim = format!("node {id} is removed, and each shard has {REPLICAS} replicas");
     loop {
-        let layout = look_leaving(change, id, &aim).await?;
+        let layout = poll_leaving(change, id, &aim).await?;
         if layout.node(id).is_none() && has_all_replicas(&layout) {
             return Ok(());
         }
@@ -177,13 +177,13 @@ async fn until_removed(change: &mut Change<'_>, id: NodeId) -> Result<(), String
 }
 
 /// Starts a node with an empty directory, so that it joins.
-fn start_anew(world: &World, node: usize) -> Result<(), String> {
+fn start_as_joiner(world: &World, node: usize) -> Result<(), String> {
     let mut cluster = world.cluster.borrow_mut();
     let data = cluster.data(node);
     if data.exists() {
         fs::remove_dir_all(&data).map_err(|error| format!("{}: {error}", data.display()))?;
     }
-    cluster.renew(node);
+    cluster.reset_as_joiner(node);
     cluster.spawn(node)
 }
 
@@ -191,10 +191,10 @@ fn start_anew(world: &World, node: usize) -> Result<(), String> {
 async fn until_member(world: &World, change: &mut Change<'_>, node: usize, before: &Layout) -> Result<NodeId, String> {
     let address = world.cluster.borrow().addresses(node).client.to_string();
     loop {
-        let layout = change.look(&format!("the new node at {address} is a member")).await?;
+        let layout = change.poll(&format!("the new node at {address} is a member")).await?;
         let new = layout.nodes.iter().find(|new| new.client_address == address && before.node(new.node).is_none());
         if let Some(new) = new {
-            world.cluster.borrow_mut().name(node, new.node.0);
+            world.cluster.borrow_mut().set_id(node, new.node.0);
             return Ok(new.node);
         }
     }

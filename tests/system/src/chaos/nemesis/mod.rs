@@ -195,7 +195,7 @@ impl Nemesis {
     }
 
     /// A description in one line.
-    pub(crate) fn about(self) -> &'static str {
+    pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Kill => "kill -9 of the node that leads most shards; the time to the next write is measured",
             Self::KillAll => "kill -9 of all nodes at once",
@@ -246,7 +246,7 @@ impl Nemesis {
     }
 
     /// Its requirements.
-    pub(crate) fn needs(self) -> &'static [Requirement] {
+    pub(crate) fn requirements(self) -> &'static [Requirement] {
         match self {
             Self::Kill | Self::KillAll | Self::Pause | Self::Starve | Self::Transfer => &[],
             Self::Flip | Self::LogFlip | Self::Wipe => &[],
@@ -269,8 +269,8 @@ impl Nemesis {
     }
 
     /// The reason why it can't run here, if there is one.
-    pub(crate) fn lacks(self, namespaces: bool) -> Option<String> {
-        self.needs().iter().find_map(|need| need.lacks(namespaces))
+    pub(crate) fn unavailable_reason(self, namespaces: bool) -> Option<String> {
+        self.requirements().iter().find_map(|need| need.unavailable_reason(namespaces))
     }
 
     /// Makes its fault once, holds it and undoes it. Returns `false` if there was nothing to do or the fault had no
@@ -306,7 +306,7 @@ impl Nemesis {
             Self::Wipe => corruption::wipe(world, random).await,
             Self::IndexLost => corruption::index_lost(world, random).await,
 
-            Self::Upgrade => upgrade::exchange(world, random).await,
+            Self::Upgrade => upgrade::swap_binary(world, random).await,
             Self::Replace => members::replace(world, random).await,
             Self::Join => members::join(world, random).await,
             Self::Drain => members::drain(world, random).await,
@@ -329,7 +329,7 @@ impl fmt::Display for Nemesis {
 }
 
 impl Requirement {
-    fn lacks(self, namespaces: bool) -> Option<String> {
+    fn unavailable_reason(self, namespaces: bool) -> Option<String> {
         match self {
             Self::Root => (!tools::is_root()).then(|| "it needs root".to_owned()),
             Self::Namespaces => (!namespaces).then(|| "it needs network namespaces".to_owned()),
@@ -366,9 +366,9 @@ pub(crate) async fn repeat(
             continue;
         }
 
-        world.begin();
+        world.begin_round();
         let did = nemesis.round(world, &mut random).await;
-        world.end();
+        world.end_round();
         if did.is_err() {
             // Without this nemesis the run is not the one that was asked for, so it ends.
             world.stops.set(true);

@@ -69,10 +69,10 @@ pub(super) async fn partition(world: &World, random: &mut fastrand::Rng) -> Resu
 /// lacks them.
 pub(super) async fn isolate(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     // Without a healthy majority there is no successor, and the writes survive.
-    if world.wait_whole(HEALTHY_TIMEOUT).await.is_err() || world.stops.get() {
+    if world.wait_healthy(HEALTHY_TIMEOUT).await.is_err() || world.stops.get() {
         return Ok(false);
     }
-    let _reserved = world.take_all();
+    let _reserved = world.reserve_all();
 
     let status = world.status().await?;
     let leaders: Vec<_> = status.shards.iter().filter_map(|shard| shard.leader).collect();
@@ -137,7 +137,7 @@ pub(super) async fn loss(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let network = world.network.clone().ok_or("there are no network namespaces")?;
     let probability = f64::from(random.u32(20..400)) / 1_000.0;
     let nodes = world.nodes();
-    let rules = nodes.iter().map(|node| network.loses(*node, probability)).collect();
+    let rules = nodes.iter().map(|node| network.loss_rule(*node, probability)).collect();
     let from = world.recorder.micros();
     let blocked = world.add_rules(rules).await?;
     world.hold(Duration::from_millis(random.u64(HELD_MS))).await;

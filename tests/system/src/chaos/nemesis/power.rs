@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 
 use crate::chaos::{
-    machines::{disks::Disk, tools::aside},
+    machines::{disks::Disk, tools::run_blocking},
     world::{NodeReservation, World},
 };
 
@@ -18,19 +18,19 @@ const HEALTHY_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Cuts the power of one node.
 pub(super) async fn one(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let Some(taken) = world.take_any(random) else { return Ok(false) };
+    let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     cut(world, random, "power", vec![taken]).await
 }
 
 /// Cuts the power of all nodes.
 pub(super) async fn all(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let taken = world.take_all();
+    let taken = world.reserve_all();
     if taken.is_empty() {
         return Ok(false);
     }
     let did = cut(world, random, "power-all", taken).await;
     // The cluster should take some writes before the next cut.
-    let _whole = world.wait_whole(HEALTHY_TIMEOUT).await;
+    let _whole = world.wait_healthy(HEALTHY_TIMEOUT).await;
     did
 }
 
@@ -51,12 +51,12 @@ async fn cut(
         nodes.iter().map(|node| world.cluster.borrow().disk(*node).ok_or("no disks")).collect();
     let disks = disks?;
     disks.iter().try_for_each(Disk::write_unsynced)?;
-    let copies = join_all(disks.iter().cloned().map(|disk| aside(move || disk.copy()))).await;
+    let copies = join_all(disks.iter().cloned().map(|disk| run_blocking(move || disk.copy()))).await;
     world.kill(&nodes);
 
     let copies: Vec<_> = copies.into_iter().collect::<Result<_, _>>()?;
     let replaced = disks.into_iter().zip(copies).map(|(disk, copy)| {
-        aside(move || {
+        run_blocking(move || {
             disk.replace_with(&copy)?;
             disk.has_lost_unsynced()
         })

@@ -18,7 +18,7 @@ use tokio::time::sleep;
 
 use crate::{
     chaos::world::World,
-    harness::usage::{cpu, stands_still},
+    harness::usage::{cpu, is_stopped},
 };
 
 /// How long the next kill of all nodes waits for the cluster to be whole.
@@ -45,7 +45,7 @@ const CPU_SLACK: Duration = Duration::from_millis(40);
 
 /// Kills the node that leads most shards, and measures when each of them takes a write again.
 pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let alone = world.alone().await;
+    let alone = world.sole_fault().await;
     if world.stops.get() {
         return Ok(false);
     }
@@ -53,7 +53,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
     let (victim, led) = busiest(world, &world.status().await?);
     // With other faults active there may be no leader, or the busiest node may be reserved. Then any other node is
     // killed.
-    let taken = victim.and_then(|node| world.take(node)).or_else(|| world.take_any(random));
+    let taken = victim.and_then(|node| world.reserve(node)).or_else(|| world.reserve_any(random));
     let Some(taken) = taken else { return Ok(false) };
     let led = if victim == Some(taken.node) { led } else { Vec::new() };
 
@@ -70,7 +70,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
     let took: Vec<_> = waits.into_iter().flatten().collect();
     // With another fault at the same time this would not measure the kill.
-    if !took.is_empty() && alone.still(world) {
+    if !took.is_empty() && alone.still_holds(world) {
         world.failovers.borrow_mut().kills.push(took);
     }
     Ok(true)
@@ -78,7 +78,7 @@ pub(super) async fn kill(world: &World, random: &mut fastrand::Rng) -> Result<bo
 
 /// Kills all nodes at once.
 pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let taken = world.take_all();
+    let taken = world.reserve_all();
     let nodes: Vec<_> = taken.iter().map(|taken| taken.node).collect();
     if nodes.is_empty() {
         return Ok(false);
@@ -94,16 +94,16 @@ pub(super) async fn kill_all(world: &World, random: &mut fastrand::Rng) -> Resul
     }
     world.record("kill-all", from, &nodes, "SIGKILL of all".to_owned());
     // The cluster should take some writes before the next kill.
-    let _whole = world.wait_whole(HEALTHY_TIMEOUT).await;
+    let _whole = world.wait_healthy(HEALTHY_TIMEOUT).await;
     Ok(true)
 }
 
 /// Stops a node for a while. The fault counts if no thread of it ran meanwhile. If it is the busiest node, this measures
 /// when each of its shards takes a write again.
 pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let alone = world.alone().await;
+    let alone = world.sole_fault().await;
     let (busy, led) = if random.bool() { busiest(world, &world.status().await?) } else { (None, Vec::new()) };
-    let taken = busy.and_then(|node| world.take(node)).or_else(|| world.take_any(random));
+    let taken = busy.and_then(|node| world.reserve(node)).or_else(|| world.reserve_any(random));
     let Some(taken) = taken else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let time = Duration::from_millis(random.u64(STOPPED_MS));
@@ -112,9 +112,9 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
     let from = world.recorder.micros();
     world.cluster.borrow_mut().stop(taken.node);
     let hold = async {
-        let used_before = still(process).await;
+        let used_before = wait_stopped(process).await;
         world.hold(time).await;
-        let stood = used_before.is_some() && used_before == used_if_still(process);
+        let stood = used_before.is_some() && used_before == cpu_time_if_stopped(process);
         world.cluster.borrow_mut().resume(taken.node);
         if stood {
             world.record("pause", from, &[taken.node], "SIGSTOP, SIGCONT; no thread of it ran".to_owned());
@@ -124,17 +124,17 @@ pub(super) async fn pause(world: &World, random: &mut fastrand::Rng) -> Result<b
     let (waits, stood) = tokio::join!(join_all(led.iter().map(|shard| world.probe(*shard))), hold);
 
     let took: Vec<_> = waits.into_iter().flatten().collect();
-    if stood && !took.is_empty() && alone.still(world) {
+    if stood && !took.is_empty() && alone.still_holds(world) {
         world.failovers.borrow_mut().freezes.push(took);
     }
     Ok(stood)
 }
 
 /// The CPU time of a node once all of its threads stand still; `None` if they don't.
-async fn still(process: u32) -> Option<Duration> {
+async fn wait_stopped(process: u32) -> Option<Duration> {
     let began = Instant::now();
     while began.elapsed() < STOP_TIMEOUT {
-        let used = used_if_still(process);
+        let used = cpu_time_if_stopped(process);
         if used.is_some() {
             return used;
         }
@@ -143,14 +143,14 @@ async fn still(process: u32) -> Option<Duration> {
     None
 }
 
-fn used_if_still(process: u32) -> Option<Duration> {
-    if stands_still(process) == Ok(true) { cpu(process).ok() } else { None }
+fn cpu_time_if_stopped(process: u32) -> Option<Duration> {
+    if is_stopped(process) == Ok(true) { cpu(process).ok() } else { None }
 }
 
 /// Lets a node run only a small part of the time. The fault counts if the node stood still in between, and used some
 /// CPU time, but no more than it could in the time that it ran.
 pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let Some(taken) = world.take_any(random) else { return Ok(false) };
+    let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let from = world.recorder.micros();
     let still = Duration::from_millis(random.u64(STARVED_STILL_MS));
@@ -165,7 +165,7 @@ pub(super) async fn starve(world: &World, random: &mut fastrand::Rng) -> Result<
         world.cluster.borrow_mut().stop(taken.node);
         sleep(still).await;
         stops += 1;
-        seen += usize::from(stands_still(process) == Ok(true));
+        seen += usize::from(is_stopped(process) == Ok(true));
         world.cluster.borrow_mut().resume(taken.node);
         let resumed = Instant::now();
         sleep(Duration::from_millis(STARVED_RUNS_MS)).await;

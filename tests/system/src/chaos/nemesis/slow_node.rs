@@ -22,9 +22,9 @@ const STAYS_SLOW_MS: std::ops::Range<u64> = 500..5_000;
 
 /// Delays each sync of the node that leads most shards.
 pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let alone = world.alone().await;
+    let alone = world.sole_fault().await;
     let (victim, led) = busiest(world, &world.status().await?);
-    let Some(taken) = victim.and_then(|node| world.take(node)) else { return Ok(false) };
+    let Some(taken) = victim.and_then(|node| world.reserve(node)) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let must_transfer_leadership = can_spare_a_leader(&world.layout().await?);
 
@@ -33,9 +33,9 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     let trace = world.cluster.borrow().trace_file(taken.node);
     let tampered = SyscallInjector::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
     let took = wait_for_leader_transfers(world, taken.node).await?;
-    let is_judged = must_transfer_leadership && alone.still(world) && !world.stops.get();
+    let is_judged = must_transfer_leadership && alone.still_holds(world) && !world.stops.get();
     world.hold(Duration::from_millis(random.u64(STAYS_SLOW_MS))).await;
-    let late = tampered.end("sync");
+    let late = tampered.detach("sync");
     if late == 0 {
         return Ok(false);
     }
@@ -43,7 +43,7 @@ pub(super) async fn slow_disk(world: &World, random: &mut fastrand::Rng) -> Resu
     match took {
         Some(took) if is_judged => world.failovers.borrow_mut().slow_nodes.push(took),
         None if is_judged => {
-            world.late(format!(
+            world.record_missed_deadline(format!(
                 "node {} still leads {LEADER_TRANSFER_TIMEOUT:?} after its disk became slow",
                 taken.node
             ));

@@ -15,7 +15,7 @@ const PAUSE_PER_SHARD: Duration = Duration::from_millis(300);
 
 /// Splits the shard of a random position. The fault counts once its arc is shorter and the new shard goes on by itself.
 pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let Some(layout) = changes::possible(world).await else { return Ok(false) };
+    let Some(layout) = changes::layout_if_changeable(world).await else { return Ok(false) };
     let position = random.u64(..);
     let before = layout.shards.iter().find(|shard| shard.arc.as_ref().is_some_and(|arc| arc.contains(&position)));
     let Some(before) = before else { return Ok(false) };
@@ -25,7 +25,7 @@ pub(super) async fn split(world: &World, random: &mut fastrand::Rng) -> Result<b
     let split = async {
         let mut aim = format!("shard {shard} is split");
         loop {
-            let layout = change.look(&aim).await?;
+            let layout = change.poll(&aim).await?;
             let Some(now) = layout.shard(shard).filter(|now| now.splits_into.is_none()) else { continue };
             if now.arc != before.arc {
                 return Ok(format!("shard {shard}; there are {} shards", layout.shards.len() - 1));

@@ -28,7 +28,7 @@ const AWAY_MS: std::ops::Range<u64> = 300..3_000;
 
 /// The node's next sync fails: it must end, and come back.
 pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let Some(taken) = world.take_any(random) else { return Ok(false) };
+    let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let from = world.recorder.micros();
 
@@ -41,28 +41,28 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
     let mut ended = None;
     while ended.is_none() && began.elapsed() < EXIT_TIMEOUT {
         sleep(Duration::from_millis(20)).await;
-        ended = world.cluster.borrow_mut().has_ended(taken.node);
+        ended = world.cluster.borrow_mut().take_exit_status(taken.node);
         if world.cluster.borrow().process(taken.node).is_none() {
             break;
         }
     }
-    let failed = tampered.end(LOG_SYNC);
+    let failed = tampered.detach(LOG_SYNC);
     if ended.is_none() && failed > 0 {
         // The last sync may have failed just now.
         sleep(FINAL_EXIT_TIMEOUT).await;
-        ended = world.cluster.borrow_mut().has_ended(taken.node);
+        ended = world.cluster.borrow_mut().take_exit_status(taken.node);
     }
 
     match ended {
         Some(status) if status.code() != Some(EXIT_DISK) => {
-            let words = world.cluster.borrow().last_words(taken.node);
-            world.violated(format!(
+            let words = world.cluster.borrow().log_tail(taken.node);
+            world.record_violation(format!(
                 "node {} ended with {status}, not with {EXIT_DISK}, after a failed sync: {words}",
                 taken.node
             ));
         }
         None if failed > 0 => {
-            world.violated(format!("node {} goes on after {failed} syncs of its log failed", taken.node));
+            world.record_violation(format!("node {} goes on after {failed} syncs of its log failed", taken.node));
         }
         _ => {}
     }
@@ -84,14 +84,14 @@ pub(super) async fn fails(world: &World, random: &mut fastrand::Rng) -> Result<b
 
 /// The node's syncs take long.
 pub(super) async fn slow(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
-    let Some(taken) = world.take_any(random) else { return Ok(false) };
+    let Some(taken) = world.reserve_any(random) else { return Ok(false) };
     let Some(process) = world.cluster.borrow().process(taken.node) else { return Ok(false) };
     let from = world.recorder.micros();
     let delay = random.u64(DELAY_MS);
     let trace = world.cluster.borrow().trace_file(taken.node);
     let tampered = SyscallInjector::new(process, SYNCS, &format!("delay_enter={}", delay * 1_000), trace)?;
     world.hold(Duration::from_millis(random.u64(SLOW_MS))).await;
-    let late = tampered.end("sync");
+    let late = tampered.detach("sync");
     if late > 0 {
         world.record("sync-slow", from, &[taken.node], format!("{delay} ms more, {late} times"));
     }

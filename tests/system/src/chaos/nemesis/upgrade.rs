@@ -17,7 +17,7 @@ const HEALTHY_TIMEOUT: Duration = Duration::from_secs(60);
 const LEVEL_RAISE_DELAY: Duration = Duration::from_secs(60);
 
 /// Exchanges the server of one node. Nothing is left to do once all nodes are upgraded.
-pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
+pub(super) async fn swap_binary(world: &World, random: &mut fastrand::Rng) -> Result<bool, String> {
     let (older, newer): (Vec<usize>, Vec<usize>) =
         world.nodes().into_iter().partition(|node| world.cluster.borrow().is_older(*node));
     if older.is_empty() {
@@ -28,51 +28,57 @@ pub(super) async fn exchange(world: &World, random: &mut fastrand::Rng) -> Resul
     let nobody_leaves = world.changes.leaving.try_lock().ok().filter(|_| !newer.is_empty() && random.u8(..4) == 0);
     let goes_back = nobody_leaves.is_some();
     let nodes = if goes_back { newer } else { older };
-    let Some(taken) = world.take(nodes[random.usize(..nodes.len())]) else { return Ok(false) };
+    let Some(taken) = world.reserve(nodes[random.usize(..nodes.len())]) else { return Ok(false) };
     let node = taken.node;
     let from = world.recorder.micros();
 
     world.may_end.borrow_mut().insert(node);
-    end(world, node).await;
-    world.cluster.borrow_mut().exchange(node, goes_back);
+    shut_down(world, node).await;
+    world.cluster.borrow_mut().set_older(node, goes_back);
     let began = world.cluster.borrow_mut().spawn(node);
     world.may_end.borrow_mut().remove(&node);
     began?;
     let detail = if goes_back { "back to the older version" } else { "to the newer version" };
     world.record("upgrade", from, &[node], detail.to_owned());
 
-    if let Err(lacks) = world.wait_whole(HEALTHY_TIMEOUT).await
-        && world.faults_now() == 1
+    if let Err(lacks) = world.wait_healthy(HEALTHY_TIMEOUT).await
+        && world.active_faults() == 1
     {
-        world.late(format!("not whole {} s after node {node} was exchanged: {lacks}", HEALTHY_TIMEOUT.as_secs()));
+        world.record_missed_deadline(format!(
+            "not whole {} s after node {node} was exchanged: {lacks}",
+            HEALTHY_TIMEOUT.as_secs()
+        ));
     }
 
     let is_done = !world.nodes().into_iter().any(|node| world.cluster.borrow().is_older(node));
     drop(taken);
     if is_done
-        && let Err(why) = until_raised(world).await
+        && let Err(why) = wait_for_level_raise(world).await
         // A node that stays out can hold the rise up for ever.
         && world.out.borrow().is_empty()
     {
-        world.late(format!("upgrade: {why}"));
+        world.record_missed_deadline(format!("upgrade: {why}"));
     }
     Ok(true)
 }
 
 /// Waits until the cluster has the level of this build.
-async fn until_raised(world: &World) -> Result<(), String> {
+async fn wait_for_level_raise(world: &World) -> Result<(), String> {
     let mut change = Change::new(world).after(LEVEL_RAISE_DELAY);
     let aim = format!("the cluster has level {}", Level::NEWEST);
-    while change.look(&aim).await?.level < Level::NEWEST.0 {}
+    while change.poll(&aim).await?.level < Level::NEWEST.0 {}
     println!("upgraded    {aim} after {} s of the run", world.recorder.micros() / 1_000_000);
     Ok(())
 }
 
 /// Tells a node to end, and waits until it has.
-async fn end(world: &World, node: usize) {
-    world.cluster.borrow_mut().tell_to_end(node);
-    if world.wait_ended(node, EXIT_TIMEOUT).await.is_none() {
-        world.late(format!("node {node} was told to end, and still runs after {} s", EXIT_TIMEOUT.as_secs()));
+async fn shut_down(world: &World, node: usize) {
+    world.cluster.borrow_mut().terminate(node);
+    if world.wait_for_exit(node, EXIT_TIMEOUT).await.is_none() {
+        world.record_missed_deadline(format!(
+            "node {node} was told to end, and still runs after {} s",
+            EXIT_TIMEOUT.as_secs()
+        ));
         world.kill(&[node]);
     }
 }

@@ -11,7 +11,7 @@ pub(crate) struct Arcs(BTreeMap<u64, ShardId>);
 
 impl Arcs {
     /// Notes the shards of a layout, which may be an old one.
-    pub(crate) fn learn(&mut self, layout: &Layout) {
+    pub(crate) fn update(&mut self, layout: &Layout) {
         self.0.extend(layout.shards.iter().filter_map(|shard| Some((*shard.arc.as_ref()?.start(), shard.shard))));
     }
 

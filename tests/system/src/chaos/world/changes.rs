@@ -53,7 +53,7 @@ pub(crate) struct Change<'a> {
 }
 
 /// The layout, if members and shards can change: the cluster has the level for that, and no node stays out.
-pub(crate) async fn possible(world: &World) -> Option<Layout> {
+pub(crate) async fn layout_if_changeable(world: &World) -> Option<Layout> {
     let layout = world.layout().await.ok()?;
     let has_level = layout.level >= kv_core::level::Level::MEMBERS.0;
     (has_level && world.out.borrow().is_empty() && !world.stops.get()).then_some(layout)
@@ -69,7 +69,7 @@ pub(crate) fn record(world: &World, name: &str, from: u64, nodes: &[usize], done
         // A node that stays out can hold a change up for ever.
         Err(_) if !world.out.borrow().is_empty() => {}
         Err(why) => {
-            world.late(format!("{name}: {why}"));
+            world.record_missed_deadline(format!("{name}: {why}"));
             world.stops.set(true);
         }
     }
@@ -82,7 +82,7 @@ pub(crate) async fn settle(world: &World) -> Result<(), String> {
     let ids: BTreeSet<_> = world.nodes().into_iter().map(|node| world.cluster.borrow().id(node)).collect();
     let aim = format!("the nodes {ids:?} are the hosts, all their members have joined, and no change is under way");
     loop {
-        let layout = change.look(&aim).await?;
+        let layout = change.poll(&aim).await?;
         if BTreeSet::from_iter(layout.nodes.iter().map(|node| node.host.0)) == ids
             && layout.nodes.iter().all(|node| node.standing == Standing::Active)
             && layout.shards.iter().all(|shard| shard.reason.is_none())
@@ -127,7 +127,7 @@ impl<'a> Change<'a> {
     ///
     /// # Errors
     /// The time for `aim` is over.
-    pub(crate) async fn look(&mut self, aim: &str) -> Result<Layout, String> {
+    pub(crate) async fn poll(&mut self, aim: &str) -> Result<Layout, String> {
         sleep(POLL_INTERVAL).await;
         let layout = self.world.layout().await?;
         let faults = self.world.faults.borrow().values().sum();

@@ -35,7 +35,7 @@ use crate::{
             cluster::Cluster,
             links::Links,
             namespaces::{Network, Rule},
-            tools::aside,
+            tools::run_blocking,
         },
     },
     harness::until,
@@ -122,8 +122,8 @@ pub(crate) struct SoleFault(Option<u64>);
 
 impl SoleFault {
     /// Whether no other fault has been active since. Only then did this fault cause a failure.
-    pub(crate) fn still(self, world: &World) -> bool {
-        self.0 == Some(world.faults_begun()) && world.faults_now() == 1
+    pub(crate) fn still_holds(self, world: &World) -> bool {
+        self.0 == Some(world.faults_begun()) && world.active_faults() == 1
     }
 }
 
@@ -171,32 +171,32 @@ impl World {
     }
 
     /// Reserves a node, if it is free and runs.
-    pub(crate) fn take(&self, node: usize) -> Option<NodeReservation<'_>> {
-        let free = self.cluster.borrow().runs(node) && !self.out.borrow().contains(&node);
+    pub(crate) fn reserve(&self, node: usize) -> Option<NodeReservation<'_>> {
+        let free = self.cluster.borrow().is_running(node) && !self.out.borrow().contains(&node);
         // Made only if the node was free, since dropping it frees the node.
         (free && self.taken.borrow_mut().insert(node)).then(|| NodeReservation { world: self, node })
     }
 
     /// Reserves any node.
-    pub(crate) fn take_any(&self, random: &mut fastrand::Rng) -> Option<NodeReservation<'_>> {
+    pub(crate) fn reserve_any(&self, random: &mut fastrand::Rng) -> Option<NodeReservation<'_>> {
         let mut nodes = self.nodes();
         random.shuffle(&mut nodes);
-        nodes.into_iter().find_map(|node| self.take(node))
+        nodes.into_iter().find_map(|node| self.reserve(node))
     }
 
     /// Reserves all nodes that run.
-    pub(crate) fn take_all(&self) -> Vec<NodeReservation<'_>> {
-        self.nodes().into_iter().filter_map(|node| self.take(node)).collect()
+    pub(crate) fn reserve_all(&self) -> Vec<NodeReservation<'_>> {
+        self.nodes().into_iter().filter_map(|node| self.reserve(node)).collect()
     }
 
     /// A nemesis begins a round.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn begin_round(&self) {
         let (begun, now) = self.begun.get();
         self.begun.set((begun + 1, now + 1));
     }
 
     /// A nemesis has ended a round.
-    pub(crate) fn end(&self) {
+    pub(crate) fn end_round(&self) {
         let (begun, now) = self.begun.get();
         self.begun.set((begun, now.saturating_sub(1)));
     }
@@ -212,14 +212,14 @@ impl World {
     }
 
     /// The number of rounds that are not over.
-    pub(crate) fn faults_now(&self) -> u64 {
+    pub(crate) fn active_faults(&self) -> u64 {
         self.begun.get().1
     }
 
     /// Waits for a whole cluster if no other fault is at work, and notes whether it is whole.
-    pub(crate) async fn alone(&self) -> SoleFault {
-        let wait = if self.faults_now() == 1 { SOLE_FAULT_TIMEOUT } else { Duration::ZERO };
-        SoleFault(self.wait_whole(wait).await.is_ok().then(|| self.faults_begun()))
+    pub(crate) async fn sole_fault(&self) -> SoleFault {
+        let wait = if self.active_faults() == 1 { SOLE_FAULT_TIMEOUT } else { Duration::ZERO };
+        SoleFault(self.wait_healthy(wait).await.is_ok().then(|| self.faults_begun()))
     }
 
     /// Counts and records a fault that has ended just now.
@@ -262,14 +262,14 @@ impl World {
             links.iter().for_each(|(from, to)| self.links.block(*from, *to));
             return Ok(BlockedTraffic { rules: Vec::new(), links, touched });
         };
-        let rules = pairs.iter().filter_map(|(from, to)| network.blocks(*from, *to)).collect();
+        let rules = pairs.iter().filter_map(|(from, to)| network.block_rule(*from, *to)).collect();
         self.add_rules(rules).await
     }
 
     /// Adds rules by which packets are dropped.
     pub(crate) async fn add_rules(&self, rules: Vec<Rule>) -> Result<BlockedTraffic, String> {
         let network = self.network.clone().ok_or("there are no network namespaces")?;
-        aside(move || {
+        run_blocking(move || {
             rules.iter().try_for_each(|rule| network.add_rule(rule))?;
             Ok(BlockedTraffic { rules, links: Vec::new(), touched: 0 })
         })
@@ -280,7 +280,7 @@ impl World {
     pub(crate) async fn unblock(&self, blocked: BlockedTraffic) -> Result<u64, String> {
         blocked.links.iter().for_each(|(from, to)| self.links.unblock(*from, *to));
         let Some(network) = self.network.clone() else { return Ok(self.links.touched() - blocked.touched) };
-        aside(move || {
+        run_blocking(move || {
             let dropped = blocked.rules.iter().map(|rule| network.dropped(rule)).sum::<Result<u64, String>>()?;
             blocked.rules.iter().try_for_each(|rule| network.remove_rule(rule))?;
             Ok(dropped)
@@ -294,8 +294,8 @@ impl World {
         let ended = self.cluster.borrow_mut().kill(nodes);
         for (node, status) in ended {
             if !self.may_end.borrow().contains(&node) {
-                let words = self.cluster.borrow().last_words(node);
-                self.violated(format!(
+                let words = self.cluster.borrow().log_tail(node);
+                self.record_violation(format!(
                     "node {node} had ended by itself with {status} when it was to be killed: {words}"
                 ));
             }
@@ -321,12 +321,12 @@ impl World {
 
     async fn detail(&self) -> Result<ClusterDetail, String> {
         let detail = self.client.detailed_status().await.map_err(|error| error.to_string())?;
-        self.arcs.borrow_mut().learn(&detail.layout);
+        self.arcs.borrow_mut().update(&detail.layout);
         Ok(detail)
     }
 
     /// The reason why the cluster is not whole; `None` if it is.
-    pub(crate) async fn lacks(&self) -> Option<String> {
+    pub(crate) async fn unhealthy_reason(&self) -> Option<String> {
         let status = match self.status().await {
             Ok(status) => status,
             Err(error) => return Some(error),
@@ -363,13 +363,13 @@ impl World {
     }
 
     /// Waits until the cluster is whole. The error says what is missing.
-    pub(crate) async fn wait_whole(&self, time: Duration) -> Result<(), String> {
-        until(time, async || self.lacks().await.map_or(Ok(()), Err)).await
+    pub(crate) async fn wait_healthy(&self, time: Duration) -> Result<(), String> {
+        until(time, async || self.unhealthy_reason().await.map_or(Ok(()), Err)).await
     }
 
     /// Waits until a node has ended by itself; `None` if it has not within this time.
-    pub(crate) async fn wait_ended(&self, node: usize, time: Duration) -> Option<ExitStatus> {
-        until(time, async || self.cluster.borrow_mut().has_ended(node).ok_or(())).await.ok()
+    pub(crate) async fn wait_for_exit(&self, node: usize, time: Duration) -> Option<ExitStatus> {
+        until(time, async || self.cluster.borrow_mut().take_exit_status(node).ok_or(())).await.ok()
     }
 
     /// A new caller for a probe.
@@ -409,18 +409,18 @@ impl World {
     }
 
     /// Records a violation.
-    pub(crate) fn violated(&self, what: String) {
-        self.found(Kind::Violation, what);
+    pub(crate) fn record_violation(&self, what: String) {
+        self.record_problem(Kind::Violation, what);
     }
 
     /// Records that the cluster has missed a deadline. That is a violation unless the machine is overloaded.
-    pub(crate) fn late(&self, what: String) {
+    pub(crate) fn record_missed_deadline(&self, what: String) {
         let (kind, what) = pressure::blame(what);
-        self.found(kind, what);
+        self.record_problem(kind, what);
     }
 
     /// Records a reason why the run has not passed.
-    pub(crate) fn found(&self, kind: Kind, what: String) {
+    pub(crate) fn record_problem(&self, kind: Kind, what: String) {
         if !self.is_interrupted.get() {
             self.outcome.borrow_mut().add(kind, what.clone());
             // The other lines of a command's failure repeat output that was just shown.

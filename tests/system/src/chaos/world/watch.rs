@@ -25,7 +25,7 @@ pub(crate) async fn watch(world: &World) {
     let mut leaders: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
     let mut said = Instant::now();
     loop {
-        look_for_the_dead(world);
+        handle_unexpected_exits(world);
         if let Ok(status) = world.status().await {
             for shard in &status.shards {
                 let Some(leader) = shard.leader else { continue };
@@ -57,7 +57,7 @@ pub(crate) async fn watch(world: &World) {
 }
 
 /// Records a violation for every node that ended without a fault that has to end it, and starts the node again.
-pub(crate) fn look_for_the_dead(world: &World) {
+pub(crate) fn handle_unexpected_exits(world: &World) {
     if world.is_interrupted.get() {
         return;
     }
@@ -66,20 +66,20 @@ pub(crate) fn look_for_the_dead(world: &World) {
         if world.may_end.borrow().contains(&node) || world.out.borrow().contains(&node) {
             continue;
         }
-        let ended = world.cluster.borrow_mut().has_ended(node);
+        let ended = world.cluster.borrow_mut().take_exit_status(node);
         if let Some(status) = ended {
-            let words = world.cluster.borrow().last_words(node);
-            world.violated(format!("node {node} ended by itself with {status}: {words}"));
+            let words = world.cluster.borrow().log_tail(node);
+            world.record_violation(format!("node {node} ended by itself with {status}: {words}"));
             let mut deaths = world.deaths.borrow_mut();
             let deaths = deaths.entry(node).or_default();
             *deaths += 1;
             if *deaths == DEATHS_MAX {
-                world.violated(format!("node {node} is not started again"));
+                world.record_violation(format!("node {node} is not started again"));
                 world.out.borrow_mut().insert(node);
                 continue;
             }
             if let Err(error) = world.cluster.borrow_mut().spawn(node) {
-                world.violated(format!("node {node} can't be started again: {error}"));
+                world.record_violation(format!("node {node} can't be started again: {error}"));
             }
         }
     }

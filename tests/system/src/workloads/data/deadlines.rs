@@ -60,7 +60,7 @@ pub(super) async fn run(mut task: Task) -> Finding {
 async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
     let mut lifetimes = Vec::new();
     let mut written = 0_u64;
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         written += 1;
         let key = task.key(&format!("{number}/{written}"));
         let client = task.client();
@@ -71,7 +71,7 @@ async fn write(mut task: Task, number: usize) -> Vec<Lifetime> {
             1 => client.transact(Transaction::new().put_with_ttl(&key, "1", ttl)).await.map(drop),
             _ => client.put(&key, "1").ttl(ttl).durability(Durability::Sync).await.map(drop),
         };
-        if task.noted(result).is_ok() {
+        if task.record_failure(result).is_ok() {
             let mut lifetime = Lifetime { key, called, ttl, is_renewed: false, found: 0, absent: None };
             follow(&mut task, &mut lifetime).await;
             lifetimes.push(lifetime);
@@ -89,7 +89,7 @@ async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
         if renewal.take_if(|at| *at <= called).is_some() {
             // The time to live is the same, so a renewal with an unknown outcome can only make the key later.
             let result = client.renew(&lifetime.key, lifetime.ttl).await;
-            match task.noted(result) {
+            match task.record_failure(result) {
                 Ok(_) => {
                     lifetime.called = called;
                     lifetime.is_renewed = true;
@@ -100,7 +100,7 @@ async fn follow(task: &mut Task, lifetime: &mut Lifetime) {
             continue;
         }
         let result = client.get(&lifetime.key).consistency(Consistency::Linearizable).await;
-        match task.noted(result) {
+        match task.record_failure(result) {
             Ok(Some(_)) => lifetime.found += 1,
             Ok(None) => lifetime.absent = Some(task.now()),
             Err(_) => {}
@@ -118,14 +118,14 @@ fn judge(record: &Record) -> Finding {
     let gone = lifetimes.iter().filter(|lifetime| lifetime.absent.is_some()).count();
     let summary = format!("{} keys, {renewed} renewed, {found} reads found one, {gone} seen to go", lifetimes.len());
     let mut finding = Finding::new("deadlines", summary);
-    finding.needs(lifetimes.len(), "no write with a time to live was acknowledged");
-    finding.needs(found, "no read found a key");
-    finding.needs(gone, "no read saw a key go");
+    finding.require_nonzero(lifetimes.len(), "no write with a time to live was acknowledged");
+    finding.require_nonzero(found, "no read found a key");
+    finding.require_nonzero(gone, "no read saw a key go");
 
     for Lifetime { key, called, ttl, absent, .. } in lifetimes {
         if let Some(absent) = absent.filter(|absent| *absent + *ttl / DRIFT_ONE_IN < *called + *ttl) {
             let early = *called + *ttl - absent;
-            finding.violated(format!(
+            finding.record_violation(format!(
                 "{key} was absent at {absent:.3?}, {early:.3?} early: a call at {called:.3?} gave it {ttl:?} to live"
             ));
         }
@@ -134,7 +134,7 @@ fn judge(record: &Record) -> Finding {
     match &record.left {
         Ok(left) => {
             for key in left {
-                finding.violated(format!("{key} was still there {EXPIRY_TIMEOUT:?} after the last write"));
+                finding.record_violation(format!("{key} was still there {EXPIRY_TIMEOUT:?} after the last write"));
             }
         }
         Err(error) => finding.unread = Some(error.clone()),

@@ -29,7 +29,7 @@ impl Finding {
         Self { workload, summary, evidence: Vec::new(), violations: 0, idle: None, unread: None }
     }
 
-    pub(super) fn violated(&mut self, evidence: String) {
+    pub(super) fn record_violation(&mut self, evidence: String) {
         self.violations += 1;
         if self.evidence.len() < SHOWN_MAX {
             self.evidence.push(evidence);
@@ -37,7 +37,7 @@ impl Finding {
     }
 
     /// Notes that the workload proves nothing if this count is 0.
-    pub(super) fn needs(&mut self, count: usize, otherwise: &str) {
+    pub(super) fn require_nonzero(&mut self, count: usize, otherwise: &str) {
         if count == 0 {
             self.idle.get_or_insert_with(|| otherwise.to_owned());
         }
@@ -116,9 +116,9 @@ mod tests {
     fn a_finding_reaches_the_verdict_and_the_page() {
         let held = Finding::new("locks", "7 grants".into());
         let mut idle = held.clone();
-        idle.needs(0, "nobody wrote");
+        idle.require_nonzero(0, "nobody wrote");
         let mut broken = held.clone();
-        broken.violated("two holders".into());
+        broken.record_violation("two holders".into());
 
         for (finding, worst, said) in [
             (held, None, "7 grants"),

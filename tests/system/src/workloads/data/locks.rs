@@ -74,7 +74,7 @@ async fn contend(task: Task, number: usize) -> Record {
     let mut contender = Contender { task, lock, data, record: Record::default() };
     // The first contender begins with a stall, so that a short run has one.
     let mut stalls = number == 0;
-    while contender.task.goes_on().await {
+    while contender.task.pause_and_continue().await {
         let has_held = if stalls { contender.stall().await } else { contender.hold().await };
         if has_held {
             stalls = contender.task.random.u32(..STALLS_ONE_IN) == 0;
@@ -88,7 +88,7 @@ impl Contender {
     async fn hold(&mut self) -> bool {
         let asked = self.task.now();
         let result = self.task.client().lock(&self.lock).ttl(TTL).wait(TTL).await;
-        let Ok(guard) = self.task.noted(result) else { return false };
+        let Ok(guard) = self.task.record_failure(result) else { return false };
         let token = guard.token();
         let fence = Transaction::new().fence(&guard);
         self.record.grants.push(Grant { token: token.0, asked, got: self.task.now() });
@@ -97,7 +97,7 @@ impl Contender {
         }
         let released = guard.release().await;
         // A lock that is not released expires.
-        let _released = self.task.noted(released);
+        let _released = self.task.record_failure(released);
         // This write races with the next holder. The pause also gives the others their turn.
         sleep(Duration::from_millis(self.task.random.u64(..300))).await;
         self.write(&fence, token).await;
@@ -109,7 +109,9 @@ impl Contender {
         let asked = self.task.now();
         let put = self.task.client().put(&self.lock, "stalls").if_absent().ttl(TTL).durability(Durability::Sync);
         let result = put.await;
-        let Some(token) = self.task.noted(result).ok().and_then(|receipt| receipt.revision) else { return false };
+        let Some(token) = self.task.record_failure(result).ok().and_then(|receipt| receipt.revision) else {
+            return false;
+        };
         self.record.grants.push(Grant { token: token.0, asked, got: self.task.now() });
         self.record.stalls += 1;
         let fence = Transaction::new().require(&self.lock, token);
@@ -129,7 +131,7 @@ impl Contender {
     async fn write(&mut self, fence: &Transaction, token: Revision) -> bool {
         let write = fence.clone().get(&self.data).put(&self.data, token.0.to_string());
         let result = self.task.client().transact(write).await;
-        let committed = match self.task.noted(result) {
+        let committed = match self.task.record_failure(result) {
             Ok(committed) => committed,
             Err(error) => return error.kind() == ErrorKind::Conflict,
         };
@@ -154,9 +156,9 @@ fn judge(locks: &[Record]) -> Finding {
     let summary =
         format!("{grants} holders, {writes} fenced writes, {stalls} stalls, {refused} writes refused after a stall");
     let mut finding = Finding::new("locks", summary);
-    finding.needs(grants - stalls, "no guard got a lock");
-    finding.needs(writes, "no fenced write was acknowledged");
-    finding.needs(refused, "the fence refused no holder that had stalled");
+    finding.require_nonzero(grants - stalls, "no guard got a lock");
+    finding.require_nonzero(writes, "no fenced write was acknowledged");
+    finding.require_nonzero(refused, "the fence refused no holder that had stalled");
 
     for (lock, record) in locks.iter().enumerate() {
         let mut grants = record.grants.clone();
@@ -170,9 +172,9 @@ fn judge(locks: &[Record]) -> Finding {
             let write = format!("lock{lock}: a write under token {token} committed at revision {revision}");
             let later = grants.get(grants.partition_point(|grant| grant.token <= token));
             if revision <= token || grants.binary_search_by_key(&token, |grant| grant.token).is_err() {
-                finding.violated(format!("{write}, when no holder had that token"));
+                finding.record_violation(format!("{write}, when no holder had that token"));
             } else if let Some(Grant { token, got, .. }) = later.filter(|later| later.token <= revision) {
-                finding.violated(format!("{write}, after a later holder got token {token} at {got:.3?}"));
+                finding.record_violation(format!("{write}, after a later holder got token {token} at {got:.3?}"));
             }
         }
     }
@@ -185,9 +187,12 @@ fn judge_tokens(lock: usize, grants: &[Grant], finding: &mut Finding) {
     for (before, grant) in grants.iter().zip(&grants[1..]) {
         let Grant { token, got, .. } = grant;
         if before.token == *token {
-            finding.violated(format!("lock{lock}: two holders got token {token}, at {:.3?} and {got:.3?}", before.got));
+            finding.record_violation(format!(
+                "lock{lock}: two holders got token {token}, at {:.3?} and {got:.3?}",
+                before.got
+            ));
         } else if *got < latest.asked {
-            finding.violated(format!(
+            finding.record_violation(format!(
                 "lock{lock}: a holder had token {token} at {got:.3?}, and one that asked at {:.3?} got the lower {}",
                 latest.asked, latest.token
             ));

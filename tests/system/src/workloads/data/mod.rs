@@ -211,20 +211,20 @@ impl Task {
         self.common.began.elapsed()
     }
 
-    fn stops(&self) -> bool {
+    fn is_stopping(&self) -> bool {
         self.common.stops.load(Ordering::Relaxed)
     }
 
     /// Pauses, and says whether the task should make another call.
-    async fn goes_on(&mut self) -> bool {
+    async fn pause_and_continue(&mut self) -> bool {
         sleep(Duration::from_millis(self.random.u64(1..=PAUSE_MILLIS_MAX))).await;
-        !self.stops()
+        !self.is_stopping()
     }
 
     /// The same after so many pauses, for calls that cost more.
-    async fn goes_on_after(&mut self, pauses: usize) -> bool {
+    async fn continue_after_pauses(&mut self, pauses: usize) -> bool {
         for _ in 0..pauses {
-            if !self.goes_on().await {
+            if !self.pause_and_continue().await {
                 return false;
             }
         }
@@ -232,7 +232,7 @@ impl Task {
     }
 
     /// Counts a failure, and passes the result on. A conflict is a regular answer.
-    fn noted<T>(&self, result: kv_client::Result<T>) -> kv_client::Result<T> {
+    fn record_failure<T>(&self, result: kv_client::Result<T>) -> kv_client::Result<T> {
         if let Err(error) = &result
             && error.kind() != ErrorKind::Conflict
         {
@@ -249,7 +249,7 @@ impl Task {
         let began = Instant::now();
         loop {
             let result = call(self.client()).await;
-            match self.noted(result) {
+            match self.record_failure(result) {
                 Ok(answer) => return Ok(answer),
                 Err(error) if began.elapsed() > RETRY_TIMEOUT => return Err(error.to_string()),
                 Err(_) => {}
@@ -270,7 +270,9 @@ impl Task {
         for (kind, (count, last)) in self.failures.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             finding.summary.push_str(&format!("; {count} calls failed as {kind}"));
             if last.kind() == ErrorKind::Invalid {
-                finding.violated(format!("{count} valid calls were refused as invalid, the last one with: {last}"));
+                finding.record_violation(format!(
+                    "{count} valid calls were refused as invalid, the last one with: {last}"
+                ));
             }
             if let Some(idle) = &mut finding.idle {
                 idle.push_str(&format!("; the last call that failed as {kind}: {last}"));

@@ -76,7 +76,7 @@ async fn publish(mut task: Task, number: usize, dialer: Dialer) -> Results {
 
     let mut channel = None;
     let mut results = Results::new();
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         if channel.is_none() {
             channel = dialer.0().await.ok();
         }
@@ -134,7 +134,7 @@ fn judge(results: &Results, stored: &[String]) -> Finding {
     let summary =
         format!("{} sent, {acknowledged} acknowledged, {unknown} unknown, {} stored", results.len(), stored.len());
     let mut finding = Finding::new("publishes", summary);
-    finding.needs(acknowledged, "no publish was acknowledged");
+    finding.require_nonzero(acknowledged, "no publish was acknowledged");
 
     let mut copies = BTreeMap::<_, usize>::new();
     for message in stored {
@@ -142,14 +142,16 @@ fn judge(results: &Results, stored: &[String]) -> Finding {
     }
     for (message, result) in results {
         match (result, copies.remove(message).unwrap_or(0)) {
-            (_, count @ 2..) => finding.violated(format!("{message} was sent once, and is stored {count} times")),
-            (Ok(()), 0) => finding.violated(format!("{message} was acknowledged, and is lost")),
-            (Err(Outcome::NotApplied), 1) => finding.violated(format!("{message} was rejected, and is stored")),
+            (_, count @ 2..) => {
+                finding.record_violation(format!("{message} was sent once, and is stored {count} times"))
+            }
+            (Ok(()), 0) => finding.record_violation(format!("{message} was acknowledged, and is lost")),
+            (Err(Outcome::NotApplied), 1) => finding.record_violation(format!("{message} was rejected, and is stored")),
             _ => {}
         }
     }
     for message in copies.keys() {
-        finding.violated(format!("nobody published {message}"));
+        finding.record_violation(format!("nobody published {message}"));
     }
     finding
 }

@@ -119,7 +119,7 @@ pub(super) async fn run(mut task: Task) -> Finding {
 
 async fn publish(mut task: Task, number: usize) -> Vec<Publish> {
     let mut publishes = Vec::new();
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         let [log, queue] = any_topics(&mut task);
         let message = format!("{number}.{}", publishes.len());
         let is_to_queue = task.random.bool();
@@ -129,7 +129,8 @@ async fn publish(mut task: Task, number: usize) -> Vec<Publish> {
         };
         let result =
             task.client().transact(transaction).await.map(|committed| committed.published.expect("it publishes"));
-        let result = task.noted(result).map(|at| (at.partition as usize, at.offset)).map_err(|error| error.outcome());
+        let result =
+            task.record_failure(result).map(|at| (at.partition as usize, at.offset)).map_err(|error| error.outcome());
         publishes.push(Publish { message, is_to_queue, result });
     }
     publishes
@@ -140,16 +141,17 @@ async fn consume(mut task: Task, group: &str, is_drained: &AtomicBool) -> Vec<De
     while !is_drained.load(Ordering::Relaxed) {
         let [_, queue] = any_topics(&mut task);
         let called = task.now();
-        let claimed = task.noted(queue.consume(group).visibility(VISIBILITY).batch(4).claim(RETRY_DELAY).await);
+        let claimed =
+            task.record_failure(queue.consume(group).visibility(VISIBILITY).batch(4).claim(RETRY_DELAY).await);
         let answered = task.now();
-        let stalls = !task.stops() && task.random.u32(..30) == 0;
+        let stalls = !task.is_stopping() && task.random.u32(..30) == 0;
         if stalls || claimed.is_err() {
             sleep(VISIBILITY.mul_f64(2.0 * task.random.f64())).await;
         }
         for delivery in claimed.unwrap_or_default() {
             let name = format!("{group}/{}", text(&delivery.value));
             let counted = task.client().transact(Transaction::new().ack(&delivery).increment(task.key(&name), 1)).await;
-            let _or_delivered_again = task.noted(counted);
+            let _or_delivered_again = task.record_failure(counted);
             deliveries.push(Delivery { name, attempts: delivery.attempts(), called, answered });
         }
     }
@@ -164,7 +166,7 @@ async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool)
         let [log, _] = any_topics(&mut task);
         let read = async {
             let mut subscriber = log.subscribe().from(start.clone()).await?;
-            let quiet = if task.stops() { 4 * RETRY_DELAY } else { RETRY_DELAY / 2 };
+            let quiet = if task.is_stopping() { 4 * RETRY_DELAY } else { RETRY_DELAY / 2 };
             while let Ok(Some(received)) = timeout(quiet, subscriber.next()).await {
                 match received? {
                     Received::Message(message) => {
@@ -177,7 +179,7 @@ async fn subscribe(mut task: Task, record: &mut Record, is_drained: &AtomicBool)
             Ok(())
         };
 
-        match task.noted(read.await) {
+        match task.record_failure(read.await) {
             Err(error) if matches!(error.kind(), ErrorKind::HistoryLost | ErrorKind::NotFound) => {
                 return record.faults.push(error.to_string());
             }
@@ -205,19 +207,19 @@ fn judge(mut record: Record) -> Finding {
         record.deliveries.len()
     );
     let mut finding = Finding::new("topics", summary);
-    finding.needs(read, "the subscriber got no message");
-    finding.needs(record.deliveries.len(), "no consumer got a message");
-    record.faults.drain(..).for_each(|fault| finding.violated(fault));
+    finding.require_nonzero(read, "the subscriber got no message");
+    finding.require_nonzero(record.deliveries.len(), "no consumer got a message");
+    record.faults.drain(..).for_each(|fault| finding.record_violation(fault));
 
     let mut places = BTreeMap::new();
     for (partition, messages) in record.log.iter().enumerate() {
         if let Some((expected, (offset, _))) = (0..).zip(messages).find(|(expected, (offset, _))| offset != expected) {
-            finding.violated(format!("partition {partition} gave the offset {offset} in place of {expected}"));
+            finding.record_violation(format!("partition {partition} gave the offset {offset} in place of {expected}"));
         }
         for (_, message) in
             messages.iter().filter(|(offset, message)| places.insert(message.clone(), (partition, *offset)).is_some())
         {
-            finding.violated(format!("the log has {message} twice"));
+            finding.record_violation(format!("the log has {message} twice"));
         }
     }
 
@@ -227,10 +229,10 @@ fn judge(mut record: Record) -> Finding {
         let is_sent = record.keys.remove(&format!("sent/{message}")).is_some();
         match result {
             Ok(at) if !(if *is_to_queue { is_sent } else { place == Some(*at) }) => {
-                finding.violated(format!("{message} was acknowledged at {at:?}, and is lost"))
+                finding.record_violation(format!("{message} was acknowledged at {at:?}, and is lost"))
             }
             Err(Outcome::NotApplied) if is_sent || place.is_some() => {
-                finding.violated(format!("{message} was refused, and is there"))
+                finding.record_violation(format!("{message} was refused, and is there"))
             }
             _ => {}
         }
@@ -238,7 +240,7 @@ fn judge(mut record: Record) -> Finding {
         for group in GROUPS {
             let count = record.keys.remove(&format!("{group}/{message}")).flatten().unwrap_or(0);
             if count != i64::from(is_sent) {
-                finding.violated(format!(
+                finding.record_violation(format!(
                     "group {group} has counted {message} {count} times; its key is written: {is_sent}"
                 ));
             }
@@ -246,7 +248,7 @@ fn judge(mut record: Record) -> Finding {
     }
 
     for invented in places.keys().chain(record.keys.keys()).collect::<BTreeSet<_>>() {
-        finding.violated(format!("nobody has published {invented}"));
+        finding.record_violation(format!("nobody has published {invented}"));
     }
 
     // A message may be delivered again only as a new attempt, and only once it is no longer hidden from other
@@ -255,7 +257,7 @@ fn judge(mut record: Record) -> Finding {
         if pair[0].attempts == pair[1].attempts
             || pair[1].answered + VISIBILITY / DRIFT_ONE_IN < pair[0].called + VISIBILITY
         {
-            finding.violated(format!("two consumers had one message at once: {pair:?}"));
+            finding.record_violation(format!("two consumers had one message at once: {pair:?}"));
         }
     }
     finding

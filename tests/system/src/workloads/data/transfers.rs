@@ -110,9 +110,9 @@ async fn audit(mut task: Task, bank: usize) -> Vec<Audit> {
     let read = accounts(&task, bank).iter().fold(Transaction::new(), Transaction::get);
     let mut audits = Vec::new();
     loop {
-        let is_last = !task.goes_on().await;
+        let is_last = !task.pause_and_continue().await;
         let result = task.client().transact(read.clone()).await;
-        if let Ok(committed) = task.noted(result) {
+        if let Ok(committed) = task.record_failure(result) {
             let balances = committed.reads.into_iter().flatten().map(|entry| number(&entry?.value)).collect();
             audits.push(Audit { bank, at: task.now(), balances });
         }
@@ -126,12 +126,12 @@ async fn transfer(mut task: Task, mover: usize) -> Tally {
     let bank = mover % BANKS;
     let mut accounts = accounts(&task, bank);
     let mut tally = Tally { key: key_of(&task, bank, &format!("count/{mover}")), ..Tally::default() };
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         task.random.shuffle(&mut accounts);
         let amount = task.random.i64(1..=20);
         let steps = [(accounts[0].clone(), -amount), (accounts[1].clone(), amount), (tally.key.clone(), 1)];
         let result = add_to_each(task.client(), steps.to_vec()).await;
-        tally.add(task.noted(result));
+        tally.add(task.record_failure(result));
     }
     tally
 }
@@ -164,9 +164,9 @@ async fn count(mut task: Task, counter: usize) -> Tally {
 
 async fn increment(mut task: Task, key: String) -> Vec<kv_client::Result<i64>> {
     let mut results = Vec::new();
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         let result = task.client().increment(&key, 1).await;
-        results.push(task.noted(result));
+        results.push(task.record_failure(result));
     }
     results
 }
@@ -182,15 +182,16 @@ fn judge(record: &Record) -> Finding {
     let summary =
         format!("{transfers} transfers, {audits} reads of all accounts, {increments} increments, {unknown} unknown");
     let mut finding = Finding::new("transfers", summary);
-    finding.needs(transfers, "no transfer was acknowledged");
-    finding.needs(audits, "no read of all accounts succeeded");
-    finding.needs(increments, "no increment was acknowledged");
+    finding.require_nonzero(transfers, "no transfer was acknowledged");
+    finding.require_nonzero(audits, "no read of all accounts succeeded");
+    finding.require_nonzero(increments, "no increment was acknowledged");
     finding.unread = record.end.as_ref().err().cloned();
 
     for Audit { bank, at, balances } in &record.audits {
         let sum = balances.iter().try_fold(0_i64, |sum, balance| sum.checked_add((*balance)?));
         if sum != Some(SUM) {
-            finding.violated(format!("at {at:.3?} the accounts of bank{bank} did not sum to {SUM}: {balances:?}"));
+            finding
+                .record_violation(format!("at {at:.3?} the accounts of bank{bank} did not sum to {SUM}: {balances:?}"));
         }
     }
 
@@ -199,7 +200,7 @@ fn judge(record: &Record) -> Finding {
         let mut sums = tally.sums.clone();
         sums.sort_unstable();
         if let Some(pair) = sums.windows(2).find(|pair| pair[0] == pair[1]) {
-            finding.violated(format!("two acknowledged calls both raised {key} to {}", pair[0]));
+            finding.record_violation(format!("two acknowledged calls both raised {key} to {}", pair[0]));
         }
 
         let Ok(end) = &record.end else { continue };
@@ -208,13 +209,13 @@ fn judge(record: &Record) -> Finding {
         let highest = sums.last().copied().unwrap_or(0);
         // A call of unknown outcome may or may not have counted, so the final value has a range.
         match end.get(key).copied().unwrap_or(Some(0)) {
-            None => finding.violated(format!("{key} holds no number in the end")),
+            None => finding.record_violation(format!("{key} holds no number in the end")),
             Some(value) if !(acknowledged as i64..=(acknowledged + unknown) as i64).contains(&value) => finding
-                .violated(format!(
+                .record_violation(format!(
                     "{key} ends at {value} after {acknowledged} acknowledged and {unknown} unknown calls"
                 )),
             Some(value) if value < highest => {
-                finding.violated(format!("{key} ends at {value}, but a call had raised it to {highest}"));
+                finding.record_violation(format!("{key} ends at {value}, but a call had raised it to {highest}"));
             }
             Some(_) => {}
         }

@@ -93,7 +93,7 @@ impl Machines {
     /// line.
     async fn exits_with(&mut self, machine: usize, words: &str) -> String {
         let process = self.processes[machine].as_mut().unwrap();
-        until(PATIENCE, async || process.ended().ok_or("it still runs")).await.unwrap();
+        until(PATIENCE, async || process.exit_status().ok_or("it still runs")).await.unwrap();
         let message = last_lines(&self.log(machine), 1);
         assert!(message.contains(words), "{message}");
         message

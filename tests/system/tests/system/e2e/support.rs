@@ -5,7 +5,7 @@ use std::{future::Future, time::Duration};
 
 use kv_client::Client;
 use kv_server::testing::TestCluster;
-use kv_tests::harness::{self, what_is_missing};
+use kv_tests::harness::{self, unhealthy_reason};
 use tokio::time::timeout;
 
 /// Default test timeout. It is far longer than any operation takes, even on a machine that is busy with other tests.
@@ -43,7 +43,7 @@ pub(crate) async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut look
 pub(crate) async fn whole(cluster: &TestCluster, client: &Client) {
     timeout(PATIENCE, cluster.ready()).await.expect("the nodes become ready").unwrap();
     let running = cluster.nodes().filter(|node| cluster.server(*node).is_some()).count();
-    let look = async || what_is_missing(&client.status().await.unwrap(), running).map_or(Ok(()), Err);
+    let look = async || unhealthy_reason(&client.status().await.unwrap(), running).map_or(Ok(()), Err);
     harness::until(PATIENCE, look).await.expect("the cluster becomes whole");
 }
 

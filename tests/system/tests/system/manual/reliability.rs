@@ -5,7 +5,7 @@ use std::{env, fs};
 
 use kv_judge::records::{
     chaos, matrix,
-    page::{Records, filled},
+    page::{Records, regenerate},
 };
 
 use super::{read, root};
@@ -23,7 +23,7 @@ fn its_faults_are_those_of_the_records() {
     let page = read(PAGE);
     assert!(page.contains("<!-- records: matrix -->"), "the matrix is not shown");
 
-    let now = filled(&page, &records).unwrap();
+    let now = regenerate(&page, &records).unwrap();
     if env::var_os("KV_REGENERATE").is_some() {
         fs::write(root().join(PAGE), now).unwrap();
     } else {

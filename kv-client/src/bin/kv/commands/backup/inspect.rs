@@ -65,7 +65,7 @@ pub(super) async fn scan(session: Session, wanted: Scan, output: &Output) -> Res
 pub(super) async fn get(session: Session, wanted: Get, output: &Output) -> Result<(), Exit> {
     let session = session.for_reading(&wanted.source.reading)?;
     let verified = open(&session, &wanted.source).await?;
-    let entry = session.follow(verified.get(wanted.key.as_encoded_bytes())).await.map_err(stopped(""))?;
+    let entry = session.with_progress(verified.get(wanted.key.as_encoded_bytes())).await.map_err(stopped(""))?;
     let entry = entry.ok_or(Exit::NotFound)?;
     write_entry(&entry.key, &entry.value, entry.revision, None, output)
 }
@@ -73,7 +73,8 @@ pub(super) async fn get(session: Session, wanted: Get, output: &Output) -> Resul
 /// Reads all of the backup, since the write of a transaction counts only if another shard says so.
 async fn open(session: &Session, source: &Source) -> Result<Verified, Exit> {
     let store = session.open(&source.url).await?;
-    let backup = session.follow(store.find(source.at.as_ref().unwrap_or(&At::Newest))).await.map_err(stopped(""))?;
+    let backup =
+        session.with_progress(store.find(source.at.as_ref().unwrap_or(&At::Newest))).await.map_err(stopped(""))?;
     eprintln!("reading {}", name(&backup));
-    session.follow(store.salvage(&backup)).await.map_err(stopped(""))
+    session.with_progress(store.salvage(&backup)).await.map_err(stopped(""))
 }

@@ -72,7 +72,7 @@ pub(crate) async fn run(common: &Common, command: BackupCommand, output: &Output
 
 async fn list(session: &Session, url: &str, output: &Output) -> Result<(), Exit> {
     let store = session.open(url).await?;
-    let listed = session.follow(store.list()).await.map_err(stopped(""))?;
+    let listed = session.with_progress(store.list()).await.map_err(stopped(""))?;
     let rows = listed.iter().flatten().map(|backup| {
         let encrypted = if backup.is_encrypted { "yes" } else { "no" }.to_owned();
         let protected = if backup.is_protected { "yes" } else { "no" }.to_owned();
@@ -88,11 +88,11 @@ async fn list(session: &Session, url: &str, output: &Output) -> Result<(), Exit>
         // Scripts rely on the cluster being the last field.
         Format::Raw => rows.into_iter().try_for_each(|[row @ .., _]| output.line(row.join("\t")))?,
     }
-    end(listed.into_iter().filter_map(Result::err).collect(), "")
+    report_errors(listed.into_iter().filter_map(Result::err).collect(), "")
 }
 
 /// Tells all errors, and ends with the last and a sentence on what to do.
-fn end(mut errors: Vec<Error>, advice: &str) -> Result<(), Exit> {
+fn report_errors(mut errors: Vec<Error>, advice: &str) -> Result<(), Exit> {
     let last = errors.pop();
     errors.iter().for_each(|error| eprintln!("kv: {error}"));
     last.map_or(Ok(()), Err).map_err(stopped(advice))

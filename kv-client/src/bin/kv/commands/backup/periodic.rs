@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 
 use super::{
     session::{Session, stopped},
-    take::{NOT_MADE, check_pruned, tell},
+    take::{NOT_MADE, check_pruned, print_result},
 };
 use crate::{
     backup::{BackupOptions, Error, Store, Taken},
@@ -62,13 +62,13 @@ impl PeriodicBackup<'_> {
             // Only a success puts it back. A quick run would not find the files that a failed one has copied.
             let recent = last_prune.take().filter(|last| last.is_recent(self.options.retention.last));
 
-            let result = self.session.follow(self.take_one(recent.is_some(), has_cluster_failed)).await;
+            let result = self.session.with_progress(self.take_one(recent.is_some(), has_cluster_failed)).await;
             let has_failed = result.is_err();
             has_cluster_failed = matches!(result, Err(RunError::Other(Error::Cluster(_))));
             match result {
                 Ok(taken) => {
                     has_succeeded = true;
-                    match tell(&taken, output) {
+                    match print_result(&taken, output) {
                         Ok(()) => {}
                         // A closed pipe never reopens, but a full disk can be cleared.
                         Err(Exit::OutputClosed) => return Err(Exit::OutputClosed),
@@ -166,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_failure_that_outlasts_the_interval_is_followed_by_a_delay() {
+    fn a_failure_longer_than_the_interval_is_followed_by_a_delay() {
         let secs = Duration::from_secs;
         assert_eq!(delay(secs(10), secs(60), true), secs(10));
         assert_eq!(delay(secs(3_600), secs(60), true), RETRY_AFTER);

@@ -104,13 +104,13 @@ pub(super) async fn prune(session: &Session, wanted: Prune, output: &Output) -> 
             store.prune(&retention).await
         }
     };
-    let pruned = session.follow_to_its_end(pruning).await.map_err(stopped(LEFT_WHOLE))?;
-    tell(&pruned, wanted.dry_run, output)
+    let pruned = session.with_progress_and_cleanup(pruning).await.map_err(stopped(LEFT_WHOLE))?;
+    print_result(&pruned, wanted.dry_run, output)
 }
 
 pub(super) async fn protect(session: &Session, wanted: Protect, output: &Output) -> Result<(), Exit> {
     let store = session.open(&wanted.url).await?;
-    let backup = session.follow_to_its_end(store.protect(&wanted.at)).await.map_err(stopped(""))?;
+    let backup = session.with_progress_and_cleanup(store.protect(&wanted.at)).await.map_err(stopped(""))?;
     if output.format == Format::Json {
         return output.line(as_json(&backup));
     }
@@ -119,11 +119,11 @@ pub(super) async fn protect(session: &Session, wanted: Protect, output: &Output)
 
 pub(super) async fn remove(session: &Session, wanted: Remove, output: &Output) -> Result<(), Exit> {
     let store = session.open(&wanted.url).await?;
-    let pruned = session.follow_to_its_end(store.remove(&wanted.ids, wanted.force)).await;
-    tell(&pruned.map_err(stopped("`kv backup list` shows the backups that are left."))?, false, output)
+    let pruned = session.with_progress_and_cleanup(store.remove(&wanted.ids, wanted.force)).await;
+    print_result(&pruned.map_err(stopped("`kv backup list` shows the backups that are left."))?, false, output)
 }
 
-fn tell(Pruned { removed, kept, freed_bytes }: &Pruned, is_dry_run: bool, output: &Output) -> Result<(), Exit> {
+fn print_result(Pruned { removed, kept, freed_bytes }: &Pruned, is_dry_run: bool, output: &Output) -> Result<(), Exit> {
     if output.format == Format::Json {
         return output
             .line(json!({ "removed": removed, "kept": kept, "freed_bytes": freed_bytes, "dry_run": is_dry_run }));

@@ -93,12 +93,12 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
 
     let prepared = prepare(&session, &store, &client, &wanted).await.map_err(unchanged)?;
     prepared.check_has_keys(&wanted).map_err(unchanged)?;
-    let new_users = if wanted.with_users { tell_users(&client, &prepared.verified).await? } else { Vec::new() };
+    let new_users = if wanted.with_users { print_new_users(&client, &prepared.verified).await? } else { Vec::new() };
     if wanted.dry_run {
-        return prepared.tell_dry_run(&wanted, &new_users, output);
+        return prepared.print_dry_run(&wanted, &new_users, output);
     }
     if (prepared.needs_consent() || !new_users.is_empty()) && !wanted.yes {
-        ask(&prepared.backup)?;
+        confirm(&prepared.backup)?;
     }
 
     // By the time of a retry, the newest backup may be one of the half-restored cluster.
@@ -111,7 +111,7 @@ pub(crate) async fn run(common: &Common, wanted: Restore, output: &Output) -> Re
         ),
     };
     let writing = prepared.write(&client, wanted.with_users);
-    let (written, users, mut left_out) = session.follow_to_its_end(writing).await.map_err(stopped(&state))?;
+    let (written, users, mut left_out) = session.with_progress_and_cleanup(writing).await.map_err(stopped(&state))?;
     left_out.iter().for_each(|sentence| eprintln!("kv: {sentence}"));
     left_out.extend(prepared.left_out());
 
@@ -132,12 +132,12 @@ async fn prepare(
 ) -> Result<PreparedRestore, Error> {
     let cluster = client.cluster_id().await?;
     let selection = wanted.selection();
-    let backup = session.follow(store.find_for(wanted.at.as_ref().unwrap_or(&At::Newest), cluster)).await?;
+    let backup = session.with_progress(store.find_for(wanted.at.as_ref().unwrap_or(&At::Newest), cluster)).await?;
     if selection.is_none() {
         check_restore(client, &backup).await?;
     }
     if !wanted.dry_run {
-        match session.follow(store.pin(&backup)).await {
+        match session.with_progress(store.pin(&backup)).await {
             Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove this backup meanwhile."),
             pinned => pinned?,
         }
@@ -145,7 +145,7 @@ async fn prepare(
 
     let verifying =
         async { if wanted.skip_damaged { store.salvage(&backup).await } else { store.verify(&backup).await } };
-    let verified = session.follow(verifying).await?;
+    let verified = session.with_progress(verifying).await?;
     let is_foreign = cluster != backup.cluster;
     let origin = if is_foreign { format!("another cluster, {}", backup.cluster) } else { "this cluster".to_owned() };
     let state = if verified.left_out().is_empty() { "is whole" } else { "is damaged, but has whole shards" };
@@ -156,12 +156,12 @@ async fn prepare(
 
     let mut prepared = PreparedRestore { backup, verified, plan: None, is_foreign };
     if let Some(selection) = selection {
-        let plan = session.follow(prepared.verified.plan(client, selection)).await?;
-        tell_preview(plan.preview(), wanted);
-        tell_no_effect(plan.preview());
+        let plan = session.with_progress(prepared.verified.plan(client, selection)).await?;
+        print_preview(plan.preview(), wanted);
+        warn_if_no_effect(plan.preview());
         prepared.plan = Some(plan);
     } else {
-        session.follow(prepared.verified.leave_out_torn_parts()).await?;
+        session.with_progress(prepared.verified.leave_out_torn_parts()).await?;
     }
     prepared.left_out().iter().for_each(|sentence| eprintln!("kv: {sentence}"));
     Ok(prepared)
@@ -197,7 +197,7 @@ impl PreparedRestore {
         self.preview().is_some_and(|preview| self.is_foreign || preview.overwritten + preview.other_ttls > 0)
     }
 
-    fn tell_dry_run(&self, wanted: &Restore, users: &[String], output: &Output) -> Result<(), Exit> {
+    fn print_dry_run(&self, wanted: &Restore, users: &[String], output: &Output) -> Result<(), Exit> {
         let keys = self.verified.keys();
         let into_empty = Preview { keys, missing: keys, ..Preview::default() };
         let preview = self.preview().unwrap_or(&into_empty);
@@ -239,7 +239,7 @@ fn unchanged(error: Error) -> Exit {
     stopped(if matches!(error, Error::Damaged(_)) { after_damage } else { UNCHANGED })(error)
 }
 
-fn tell_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, wanted: &Restore) {
+fn print_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }: &Preview, wanted: &Restore) {
     let which = if wanted.key.is_some() { "for this key" } else { "with this prefix" };
     if wanted.only_missing {
         return eprintln!("it has {} {which}, of which the cluster lacks {missing}", counted(*keys));
@@ -256,14 +256,14 @@ fn tell_preview(Preview { keys, missing, overwritten, examples, other_ttls, .. }
 }
 
 /// Warns of a restore that changes no value, as happens if the backup already contains the mistake.
-fn tell_no_effect(preview: &Preview) {
+fn warn_if_no_effect(preview: &Preview) {
     if preview.keys > 0 && preview.missing + preview.overwritten == 0 {
         eprintln!("no value would change; if this backup was taken after the mistake, choose an earlier one with --at");
     }
 }
 
 /// Lists the users that would be added, and returns their names.
-async fn tell_users(client: &Client, verified: &Verified) -> Result<Vec<String>, Exit> {
+async fn print_new_users(client: &Client, verified: &Verified) -> Result<Vec<String>, Exit> {
     let present = client.admin().users().await.map_err(|error| unchanged(error.into()))?;
     let mut users = verified.users();
     users.retain(|(name, _)| present.users.iter().all(|user| user.name != *name));
@@ -276,9 +276,9 @@ async fn tell_users(client: &Client, verified: &Verified) -> Result<Vec<String>,
     Ok(users.into_iter().map(|(name, _)| name).collect())
 }
 
-fn ask(backup: &Backup) -> Result<(), Exit> {
+fn confirm(backup: &Backup) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
         return Err(Exit::Usage(format!("nothing was written; agree to the above with --yes, and --at {}", backup.id)));
     }
-    if input::agrees("Restore?") { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
+    if input::prompt_yes_no("Restore?") { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
 }

@@ -75,11 +75,11 @@ impl Session {
     }
 
     pub(super) async fn open(&self, url: &str) -> Result<Store, Exit> {
-        self.follow(Store::open(url, self.options.clone())).await.map_err(stopped(""))
+        self.with_progress(Store::open(url, self.options.clone())).await.map_err(stopped(""))
     }
 
     /// Shows the progress of the work: a bar on a terminal, else a line now and then. It tells each warning as it comes.
-    pub(super) async fn follow<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn with_progress<T>(&self, work: impl Future<Output = T>) -> T {
         let template = "{prefix} [{bar:30}] {binary_bytes} of {binary_total_bytes}, {binary_bytes_per_sec}, {eta} left";
         let style = ProgressStyle::with_template(template).expect("the template is valid").progress_chars("=> ");
         let bar = ProgressBar::new(0).with_style(style).with_finish(ProgressFinish::AndClear);
@@ -110,10 +110,10 @@ impl Session {
     }
 
     /// The same for work that writes. From here on SIGINT and SIGTERM let it clean up and say how far it got.
-    pub(super) async fn follow_to_its_end<T>(&self, work: impl Future<Output = T>) -> T {
+    pub(super) async fn with_progress_and_cleanup<T>(&self, work: impl Future<Output = T>) -> T {
         let tracker = self.options.tracker.clone();
         tokio::spawn(signals::interrupted().map(move |()| tracker.interrupt()));
-        self.follow(work).await
+        self.with_progress(work).await
     }
 }
 

@@ -86,8 +86,8 @@ pub(super) async fn run(common: &Common, wanted: Take, session: Session, output:
 
     let client = common.connect().await?;
     let taking = async { Store::create(&url, session.options.clone()).await?.back_up(&client, &options).await };
-    let taken = session.follow_to_its_end(taking).await.map_err(stopped(NOT_MADE))?;
-    tell(&taken, output)?;
+    let taken = session.with_progress_and_cleanup(taking).await.map_err(stopped(NOT_MADE))?;
+    print_result(&taken, output)?;
     check_pruned(&taken, &options)
 }
 
@@ -113,7 +113,7 @@ fn is_meant_as_subcommand(word: &str) -> bool {
     is_known || (is_slip && word.bytes().all(|byte| byte.is_ascii_alphabetic()))
 }
 
-pub(super) fn tell(taken: &Taken, output: &Output) -> Result<(), Exit> {
+pub(super) fn print_result(taken: &Taken, output: &Output) -> Result<(), Exit> {
     if !taken.is_noted {
         log("kv: the cluster has not noted the backup's time, so `kv status` does not show it");
     }

@@ -65,12 +65,12 @@ pub(crate) async fn run(common: &Common, wanted: UndoCommand, output: &Output) -
     let (window, undo) = prepare(&session, &store, &client, &wanted).await.map_err(unchanged)?;
     let preview = match wanted.dry_run {
         true => list_keys(&session, &undo, &client, output).await?,
-        false => session.follow(undo.preview(&client, |_, _, _| {})).await.map_err(unchanged)?,
+        false => session.with_progress(undo.preview(&client, |_, _, _| {})).await.map_err(unchanged)?,
     };
-    tell_preview(&window, &preview, &wanted.url);
-    tell_no_changes(&undo, &preview, &wanted);
-    tell_excess(&window, &wanted);
-    tell_open_end(&window, &wanted);
+    print_preview(&window, &preview, &wanted.url);
+    explain_no_changes(&undo, &preview, &wanted);
+    warn_if_window_too_wide(&window, &wanted);
+    warn_if_open_ended(&window, &wanted);
 
     if preview.changed > 0 && !wanted.skip_changed {
         print_json(&window, &preview, false, output)?;
@@ -86,14 +86,14 @@ pub(crate) async fn run(common: &Common, wanted: UndoCommand, output: &Output) -
     let mut report = preview.clone();
     if preview.undone > 0 {
         if !wanted.yes {
-            ask(preview.undone, &window)?;
+            confirm(preview.undone, &window)?;
         }
         let state = format!("Some keys may be undone. To finish, run the command again with {}.", ends(&window));
-        report = session.follow_to_its_end(undo.apply(&client)).await.map_err(stopped(&state))?;
+        report = session.with_progress_and_cleanup(undo.apply(&client)).await.map_err(stopped(&state))?;
     }
 
     if report.changed != preview.changed {
-        tell_changed(&report);
+        print_changed_keys(&report);
     }
     print_json(&window, &report, true, output)?;
     if report.changed > 0 && !wanted.skip_changed {
@@ -111,17 +111,17 @@ async fn prepare(
     wanted: &UndoCommand,
 ) -> Result<(Window, Undo), Error> {
     let cluster = client.cluster_id().await?;
-    let window = session.follow(store.window(&wanted.from, &wanted.to, cluster)).await?;
+    let window = session.with_progress(store.window(&wanted.from, &wanted.to, cluster)).await?;
 
     // Also for a dry run, whose reader will come back with these ids.
     for backup in [&window.earlier, &window.later] {
-        match session.follow(store.pin(backup)).await {
+        match session.with_progress(store.pin(backup)).await {
             Err(Error::Store(cause)) => eprintln!("kv: {cause}\n    So a prune could remove backup {}.", backup.id),
             pinned => pinned?,
         }
     }
 
-    let undo = session.follow(store.compare(&window, wanted.prefix.as_encoded_bytes())).await?;
+    let undo = session.with_progress(store.compare(&window, wanted.prefix.as_encoded_bytes())).await?;
     Ok((window, undo))
 }
 
@@ -172,7 +172,7 @@ fn print_key(key: &[u8], kind: ChangeKind, verdict: Verdict, output: &Output) ->
     output.bytes(&line)
 }
 
-fn tell_preview(window: &Window, preview: &UndoReport, url: &str) {
+fn print_preview(window: &Window, preview: &UndoReport, url: &str) {
     let UndoReport { deleted, overwritten, created, .. } = *preview;
     let times = format!("from {} to {}", time(&window.earlier), time(&window.later));
     eprintln!("{times}: {} deleted, {overwritten} overwritten, {created} created", counted(deleted));
@@ -199,7 +199,7 @@ fn tell_preview(window: &Window, preview: &UndoReport, url: &str) {
     if preview.already_undone > 0 {
         eprintln!("already in the earlier state: {}", counted(preview.already_undone));
     }
-    tell_changed(preview);
+    print_changed_keys(preview);
 }
 
 /// Quotes a word for a command that the user may paste into a shell.
@@ -209,7 +209,7 @@ fn shell_word(word: &str) -> String {
 }
 
 /// Explains an empty result, which would otherwise look like a repair.
-fn tell_no_changes(undo: &Undo, preview: &UndoReport, wanted: &UndoCommand) {
+fn explain_no_changes(undo: &Undo, preview: &UndoReport, wanted: &UndoCommand) {
     let UndoReport { deleted, overwritten, created, expiring, parts, tickets, .. } = *preview;
     if deleted + overwritten + created + expiring + parts + tickets > 0 {
         return;
@@ -223,7 +223,7 @@ fn tell_no_changes(undo: &Undo, preview: &UndoReport, wanted: &UndoCommand) {
 }
 
 /// Warns that the newest backup is not the end of the mistake: it may contain later good writes, or miss bad ones.
-fn tell_open_end(window: &Window, wanted: &UndoCommand) {
+fn warn_if_open_ended(window: &Window, wanted: &UndoCommand) {
     if wanted.to != WindowEnd::Backup(At::Newest) {
         return;
     }
@@ -243,7 +243,7 @@ fn tell_open_end(window: &Window, wanted: &UndoCommand) {
 }
 
 /// The backups around a time may be far from it, above all once those nearby are pruned.
-fn tell_excess(window: &Window, wanted: &UndoCommand) {
+fn warn_if_window_too_wide(window: &Window, wanted: &UndoCommand) {
     let secs_between =
         |earlier: SystemTime, later: SystemTime| later.duration_since(earlier).unwrap_or_default().as_secs();
     if let WindowEnd::Time(from) = &wanted.from
@@ -258,7 +258,7 @@ fn tell_excess(window: &Window, wanted: &UndoCommand) {
     }
 }
 
-fn tell_changed(UndoReport { changed, changed_examples, .. }: &UndoReport) {
+fn print_changed_keys(UndoReport { changed, changed_examples, .. }: &UndoReport) {
     let mut keys: Vec<_> = changed_examples.iter().map(|key| shown(key)).collect();
     if let more @ 1.. = changed - keys.len() as u64 {
         keys.push(format!("and {more} more, which --dry-run lists"));
@@ -299,10 +299,10 @@ fn print_json(window: &Window, report: &UndoReport, is_applied: bool, output: &O
     }))
 }
 
-fn ask(keys: u64, window: &Window) -> Result<(), Exit> {
+fn confirm(keys: u64, window: &Window) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
         return Err(Exit::Usage(format!("nothing was written; agree to the above with --yes, and {}", ends(window))));
     }
     let question = format!("Undo {}?", counted(keys));
-    if input::agrees(&question) { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
+    if input::prompt_yes_no(&question) { Ok(()) } else { Err(Exit::Failure("nothing was written".to_owned())) }
 }

@@ -4,7 +4,7 @@ use kv_client::console::counted;
 use serde_json::json;
 
 use super::{
-    end, name,
+    name, report_errors,
     session::{Reading, Session, stopped},
 };
 use crate::{
@@ -30,17 +30,17 @@ pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Re
     let store = session.open(&wanted.url).await?;
     let mut backups = Vec::new();
     if wanted.at.is_none() {
-        backups = session.follow(store.list()).await.map_err(stopped(""))?;
+        backups = session.with_progress(store.list()).await.map_err(stopped(""))?;
     }
     if backups.is_empty() {
-        backups.push(session.follow(store.find(wanted.at.as_ref().unwrap_or(&At::Newest))).await);
+        backups.push(session.with_progress(store.find(wanted.at.as_ref().unwrap_or(&At::Newest))).await);
     }
 
     let mut whole = Vec::new();
     let mut errors = Vec::new();
     for backup in backups {
         let id = backup.as_ref().ok().filter(|_| wanted.at.is_none()).map(|backup| backup.id.clone());
-        match session.follow(verify_backup(&store, backup, wanted.reading.has_identity())).await {
+        match session.with_progress(verify_backup(&store, backup, wanted.reading.has_identity())).await {
             Err(Error::Store(_)) if is_removed(&store, id.as_deref()).await => {
                 eprintln!("kv: backup {} was removed meanwhile", id.unwrap_or_default());
             }
@@ -50,7 +50,7 @@ pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Re
                 output.line(format!("OK  {}: {verification}", name(&backup)))?;
             }
             Err(error @ (Error::Damaged(_) | Error::Invalid(_))) => errors.push(error),
-            Err(error) => return end([errors, vec![error]].concat(), ""),
+            Err(error) => return report_errors([errors, vec![error]].concat(), ""),
         }
     }
 
@@ -58,7 +58,7 @@ pub(super) async fn run(session: Session, wanted: Verify, output: &Output) -> Re
         output.line(json!({ "whole": whole }))?;
     }
     let is_damaged = errors.iter().any(|error| matches!(error, Error::Damaged(_)));
-    end(errors, if is_damaged { AFTER_DAMAGE } else { "" })
+    report_errors(errors, if is_damaged { AFTER_DAMAGE } else { "" })
 }
 
 /// Returns the backup with the number of its keys, unless only its hashes can be proven.

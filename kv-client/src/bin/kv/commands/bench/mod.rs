@@ -82,7 +82,7 @@ async fn measure(
     let before = UsageSample::take(&targets[0].client).await?;
     let mut load = Load::start(targets.to_vec(), plan.clone()).map_err(Exit::Usage)?;
     let measured = match options.count {
-        Some(count) => count_out(&targets[0], &mut load, before, count).await,
+        Some(count) => measure_fixed_count(&targets[0], &mut load, before, count).await,
         None => repeat(&targets[0], &mut load, options).await,
     };
     load.until_stopped().await;
@@ -102,7 +102,7 @@ async fn targets(common: &Common, options: &Options) -> Result<Vec<Kv>, Exit> {
 }
 
 /// Runs the number of operations that the plan asks for, as one measurement.
-async fn count_out(
+async fn measure_fixed_count(
     target: &Kv,
     load: &mut Load,
     before: UsageSample,
@@ -131,7 +131,7 @@ async fn count_out(
 async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<Measurement>, UsageSample), Exit> {
     let warming = Progress::of_time(options.warm_up);
     warming.phase("warming up".to_owned());
-    let mut goes_on = watch(load, options.warm_up, &warming).await.1;
+    let mut goes_on = measure_window(load, options.warm_up, &warming).await.1;
     warming.clear();
     if !goes_on {
         return Err(Exit::Failure("interrupted before anything was measured".to_owned()));
@@ -142,7 +142,7 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
     let progress = Progress::of_time(options.duration);
     for number in 1..=options.repeat {
         progress.phase(format!("measuring {number}/{}", options.repeat));
-        let (window, uninterrupted) = watch(load, options.duration, &progress).await;
+        let (window, uninterrupted) = measure_window(load, options.duration, &progress).await;
         let after = UsageSample::take(&target.client).await?;
         measured.push(Measurement { window, usage: Usage::between(&before, &after) });
         before = after;
@@ -158,7 +158,7 @@ async fn repeat(target: &Kv, load: &mut Load, options: &Options) -> Result<(Vec<
 }
 
 /// Measures one window. The flag is false if an interrupt ended it early.
-async fn watch(load: &Load, length: Duration, progress: &Progress) -> (Window, bool) {
+async fn measure_window(load: &Load, length: Duration, progress: &Progress) -> (Window, bool) {
     let began = load.begin();
     let until = began + length;
     let mut interrupt = std::pin::pin!(crate::signals::ctrl_c());

@@ -130,7 +130,7 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
             let nodes =
                 nodes.iter().flatten().map(|named| named.find(&layout, |_| true)).collect::<Result<Vec<_>, _>>()?;
             if cancel {
-                keep(&admin, &nodes, wait, output).await
+                cancel_removal(&admin, &nodes, wait, output).await
             } else {
                 remove(&admin, nodes, yes, wait, output).await
             }
@@ -139,7 +139,7 @@ pub(crate) async fn run(common: &Common, command: NodeCommand, output: &Output) 
 }
 
 /// Takes removals back. A node that is drained or dead, and not being removed, stays as it is.
-async fn keep(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &Output) -> Result<(), Exit> {
+async fn cancel_removal(admin: &Admin, nodes: &[NodeId], wait: Option<Duration>, output: &Output) -> Result<(), Exit> {
     let layout = admin.layout().await?;
     let (members, strangers): (Vec<NodeId>, Vec<NodeId>) = nodes.iter().partition(|node| layout.node(**node).is_some());
     let is_leaving = |node: &NodeId| layout.node(*node).is_some_and(|node| node.standing == Standing::Leaving);
@@ -234,7 +234,7 @@ async fn remove(
 
     if forecast.weakened().next().is_some() {
         if !yes {
-            ask(&forecast)?;
+            confirm_fewer_replicas(&forecast)?;
         }
         removal = removal.allow_fewer_replicas();
     }
@@ -249,7 +249,7 @@ async fn remove(
 }
 
 /// Asks whether to go on although shards will survive fewer failures.
-fn ask(forecast: &Forecast) -> Result<(), Exit> {
+fn confirm_fewer_replicas(forecast: &Forecast) -> Result<(), Exit> {
     if !io::stdin().is_terminal() {
         return Err(Exit::Usage(
             "nothing was changed: add a node first, or accept fewer replicas with --yes".to_owned(),
@@ -258,7 +258,7 @@ fn ask(forecast: &Forecast) -> Result<(), Exit> {
     let them = if forecast.removed.len() == 1 { "it" } else { "them" };
     let silent = nodes_that(forecast.silent.iter().copied(), "is", "are");
     let although = silent.map_or_else(|| " all the same".to_owned(), |silent| format!(" although {silent} silent"));
-    match input::agrees(&format!("Remove {them}{although}?")) {
+    match input::prompt_yes_no(&format!("Remove {them}{although}?")) {
         true => Ok(()),
         false => Err(Exit::Failure("nothing was changed".to_owned())),
     }

@@ -34,7 +34,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(200);
 /// cluster closed, or until the time is up.
 pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Result<(), Exit> {
     let mut display = wanted.wait.map(|_| Display::new("waiting"));
-    let detail = look(common, &wanted, display.as_mut()).await;
+    let detail = poll(common, &wanted, display.as_mut()).await;
     display.iter().for_each(Display::clear);
     let detail = detail?;
 
@@ -51,7 +51,7 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
     }
 
     if let Some(wait) = wanted.wait
-        && let Some(awaited) = awaited(&detail, wanted.settled)
+        && let Some(awaited) = unmet_conditions(&detail, wanted.settled)
     {
         let lacks = match (status.is_whole(), detail.is_caught_up()) {
             _ if detail.layout.restoring.is_some() => "the cluster was still closed",
@@ -66,12 +66,12 @@ pub(crate) async fn run(common: &Common, wanted: Status, output: &Output) -> Res
 }
 
 /// Looks at the cluster until nothing is awaited any more, or the time is up.
-async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
+async fn poll(common: &Common, wanted: &Status, mut display: Option<&mut Display>) -> Result<ClusterDetail, Exit> {
     let began = Instant::now();
     let wait = wanted.wait.unwrap_or_default();
     let mut tell = |percent, awaited| {
         if let Some(display) = &mut display {
-            display.tell(percent, awaited);
+            display.show_wait(percent, awaited);
         }
     };
 
@@ -86,7 +86,7 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
     let mut most = 1;
     loop {
         let detail = client.detailed_status().await?;
-        let awaited = awaited(&detail, wanted.settled).filter(|_| began.elapsed() + LOOK_EVERY <= wait);
+        let awaited = unmet_conditions(&detail, wanted.settled).filter(|_| began.elapsed() + LOOK_EVERY <= wait);
         let Some(awaited) = awaited else { return Ok(detail) };
 
         // The bar measures against the most steps that were ever left, and stays below 100 % while anything is awaited.
@@ -98,9 +98,9 @@ async fn look(common: &Common, wanted: &Status, mut display: Option<&mut Display
 }
 
 /// The things that `--wait` still waits for; `None` if it is done.
-fn awaited(detail: &ClusterDetail, settled: bool) -> Option<String> {
+fn unmet_conditions(detail: &ClusterDetail, settled: bool) -> Option<String> {
     let layout = &detail.layout;
-    if let Some(closed) = closed(layout) {
+    if let Some(closed) = restore_notice(layout) {
         return Some(closed);
     }
     if detail.is_caught_up() {
@@ -224,11 +224,11 @@ fn backups(layout: &Layout) -> String {
         let age = humantime::format_duration(Duration::from_secs(time.elapsed().unwrap_or_default().as_secs()));
         format!("\nthe last backup is of {}, {age} ago", humantime::format_rfc3339_seconds(time))
     });
-    last.into_iter().chain(closed(layout).map(|closed| format!("\n{closed}"))).collect()
+    last.into_iter().chain(restore_notice(layout).map(|closed| format!("\n{closed}"))).collect()
 }
 
 /// The sentence about a restore that keeps the cluster closed, if one does.
-fn closed(layout: &Layout) -> Option<String> {
+fn restore_notice(layout: &Layout) -> Option<String> {
     let id = layout.restoring.as_ref()?;
     Some(format!(
         "no key is served until backup {id} is restored; if that was interrupted, run the same `kv restore` again, or `kv \

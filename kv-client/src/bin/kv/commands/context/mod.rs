@@ -140,7 +140,7 @@ fn has_parameter(address: &str, name: &str) -> bool {
 
 /// Settles the cluster and the token of a command. An option counts before a variable, and a variable before the current
 /// context. Afterwards `common.endpoints` has no token, and may be shown.
-pub(crate) fn settle(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
+pub(crate) fn resolve(common: &mut Common, matches: &ArgMatches) -> Result<(), Exit> {
     common.context.take_if(|name| pasted::bare(name).is_empty());
     let endpoints = matches.value_source("endpoints");
     let named = common.context.as_ref().and(matches.value_source("context"));

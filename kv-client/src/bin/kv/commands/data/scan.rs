@@ -159,7 +159,7 @@ pub(crate) async fn delete(client: Client, prefix: &[u8], yes: bool, output: &Ou
             [] => "every key of the cluster".to_owned(),
             _ => format!("every key that begins with \"{}\"", shown(prefix)),
         };
-        if !input::agrees(&format!("Delete {which} ({})?", counted(total))) {
+        if !input::prompt_yes_no(&format!("Delete {which} ({})?", counted(total))) {
             return Err(Exit::Failure("nothing was deleted".to_owned()));
         }
     }

@@ -82,14 +82,14 @@ pub(super) async fn change(
     let mut changed = 0;
     if chosen.message.is_empty() {
         for group in &groups {
-            changed += fate.of_all(group).await?;
+            changed += fate.apply_to_all(group).await?;
         }
     }
     let mut missed = Vec::new();
     for &(partition, offset) in &chosen.message {
         let before = changed;
         for group in &groups {
-            changed += u64::from(fate.of_one(group, partition, offset).await?);
+            changed += u64::from(fate.apply_to_one(group, partition, offset).await?);
         }
         missed.extend((changed == before).then(|| format!("{partition}-{offset}")));
     }
@@ -109,14 +109,14 @@ pub(super) async fn change(
 }
 
 impl DeadLetterAction {
-    async fn of_all(self, group: &Group) -> kv_client::Result<u64> {
+    async fn apply_to_all(self, group: &Group) -> kv_client::Result<u64> {
         match self {
             Self::Retry => group.retry_dead().await,
             Self::Discard { .. } => group.discard_dead().await,
         }
     }
 
-    async fn of_one(self, group: &Group, partition: u32, offset: u64) -> kv_client::Result<bool> {
+    async fn apply_to_one(self, group: &Group, partition: u32, offset: u64) -> kv_client::Result<bool> {
         match self {
             Self::Retry => group.retry_message(partition, offset).await,
             Self::Discard { .. } => group.discard_message(partition, offset).await,

@@ -63,7 +63,7 @@ fn confirm(yes: bool, question: &str) -> Result<(), Exit> {
     if !yes && !io::stdin().is_terminal() {
         return Err(Exit::Usage("nothing was changed: there is no terminal to ask on. Confirm with --yes".to_owned()));
     }
-    if yes || input::agrees(&shown(question.as_bytes())) {
+    if yes || input::prompt_yes_no(&shown(question.as_bytes())) {
         Ok(())
     } else {
         Err(Exit::Failure("nothing was changed".to_owned()))

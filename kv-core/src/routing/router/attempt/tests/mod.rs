@@ -48,7 +48,7 @@ fn map() -> ShardMap {
 
 fn router() -> Router {
     let mut router = Router::new();
-    router.take_map(&map()).unwrap();
+    router.update_map(&map()).unwrap();
     router
 }
 
@@ -88,7 +88,7 @@ fn without_a_map_it_waits_and_wants_one() {
     assert!(matches!(attempt.next(&mut router, LastResult::Nothing, Time(0), 7), Decision::Wait { .. }));
     assert!(router.map_wanted());
     assert!(router.route(&key()).is_none());
-    router.take_map(&map()).unwrap();
+    router.update_map(&map()).unwrap();
     assert!(!router.map_wanted());
     assert_eq!(sent_to(&attempt.next(&mut router, LastResult::Nothing, Time(10), 7)), Some(nodes()[0]));
     let target = router.route(&key()).unwrap();
@@ -209,7 +209,7 @@ fn one_slow_operation_does_not_make_a_node_that_answers_pass_for_down() {
 fn a_leader_that_answers_others_stays_known_when_one_operation_is_slow() {
     let mut router = router();
     let shard = row().shard;
-    router.take_leader(shard, nodes()[2]);
+    router.record_leader(shard, nodes()[2]);
     let mut slow = attempt(OperationKind::Read);
     assert_eq!(sent_to(&slow.next(&mut router, LastResult::Nothing, Time(5), 0)), Some(nodes()[2]));
     router.node_answered(nodes()[2], Time(6));
@@ -220,7 +220,7 @@ fn a_leader_that_answers_others_stays_known_when_one_operation_is_slow() {
         "others would all be told that the preferred leader does not lead"
     );
     // A leader from which no message has come is forgotten.
-    router.take_leader(shard, nodes()[0]);
+    router.record_leader(shard, nodes()[0]);
     let _ = slow.next(&mut router, LastResult::NoAnswer, Time(2 * SECOND), 0);
     assert_eq!(router.leader(shard), None);
 }
@@ -384,7 +384,7 @@ enum AttemptFate {
     Silent,
 }
 
-fn world() -> impl Strategy<Value = AttemptFate> {
+fn attempt_fate() -> impl Strategy<Value = AttemptFate> {
     use ErrorKind::*;
     let kinds = prop::sample::select(vec![
         NotLeader, NotLeader, NotLeader, StaleEpoch, StaleEpoch, NoQuorum, Overloaded, DiskFull, Timeout, Corrupt,
@@ -423,7 +423,7 @@ proptest! {
         kind in prop::sample::select(vec![
             OperationKind::Read, OperationKind::ReadAnywhere, OperationKind::Write, OperationKind::SessionWrite,
         ]),
-        worlds in prop::collection::vec((world(), 0_u64..200_000, any::<u64>()), 1..40),
+        worlds in prop::collection::vec((attempt_fate(), 0_u64..200_000, any::<u64>()), 1..40),
     ) {
         let mut router = router();
         let mut attempt = attempt(kind);

@@ -6,7 +6,7 @@ use super::*;
 const SHORT: u64 = 50;
 
 /// Reads with a deadline that no node can meet, and reports this result. Returns the node that was asked.
-fn reads_in_vain(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<NodeId> {
+fn failing_read(router: &mut Router, last: LastResult<'_>, at: Time) -> Option<NodeId> {
     let mut read = Attempt::new(OperationKind::Read, (&key()).into(), at.plus_micros(SHORT));
     let asked = sent_to(&read.next(router, LastResult::Nothing, at, u64::MAX));
     let told = read.next(router, last, at.plus_micros(SHORT), u64::MAX);
@@ -32,10 +32,10 @@ fn a_short_deadline_that_passes_costs_its_caller_only() {
         LastResult::Nothing,
     ] {
         let mut router = router();
-        router.take_leader(row().shard, nodes()[2]);
+        router.record_leader(row().shard, nodes()[2]);
         for round in 0..1_000 {
             let at = Time(round * 100);
-            assert_eq!(reads_in_vain(&mut router, last, at), Some(nodes()[2]), "{last:?}, round {round}");
+            assert_eq!(failing_read(&mut router, last, at), Some(nodes()[2]), "{last:?}, round {round}");
             assert_eq!(asks(&mut router, at.plus_micros(SHORT)), Some(nodes()[2]), "{last:?}, round {round}");
         }
     }
@@ -46,7 +46,7 @@ fn an_answer_that_comes_too_late_for_its_caller_shows_that_the_node_is_up() {
     let mut router = router();
     for second in 0..4 {
         let at = Time(second * SECOND);
-        assert_eq!(reads_in_vain(&mut router, LastResult::NoAnswer, at), Some(nodes()[0]));
+        assert_eq!(failing_read(&mut router, LastResult::NoAnswer, at), Some(nodes()[0]));
         router.node_answered(nodes()[0], at.plus_micros(1_000));
     }
     assert_eq!(asks(&mut router, Time(4 * SECOND)), Some(nodes()[0]));
@@ -56,7 +56,7 @@ fn an_answer_that_comes_too_late_for_its_caller_shows_that_the_node_is_up() {
 fn a_node_from_which_nothing_comes_is_passed_over_however_short_the_deadlines_are() {
     let mut router = router();
     let asked: Vec<_> =
-        (0..=10).map(|round| reads_in_vain(&mut router, LastResult::NoAnswer, Time(round * SECOND / 10))).collect();
+        (0..=10).map(|round| failing_read(&mut router, LastResult::NoAnswer, Time(round * SECOND / 10))).collect();
     assert_eq!(asked, [Some(nodes()[0]); 11], "the node is skipped only after a second of silence");
     assert_eq!(asks(&mut router, Time(SECOND + 2 * SHORT)), Some(nodes()[1]));
 }
@@ -66,7 +66,7 @@ fn a_trial_that_was_too_short_to_tell_leaves_it_to_the_next_caller() {
     let mut router = router();
     router.node_failed(nodes()[0], Time(0), 0);
     let due = Time(super::super::super::NODE_BACKOFF_MICROS_MIN);
-    assert_eq!(reads_in_vain(&mut router, LastResult::NotSent, due), Some(nodes()[0]));
+    assert_eq!(failing_read(&mut router, LastResult::NotSent, due), Some(nodes()[0]));
     assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[0]), "it need not wait for another turn");
     assert_eq!(asks(&mut router, due.plus_micros(SHORT)), Some(nodes()[1]), "and one is enough");
 }

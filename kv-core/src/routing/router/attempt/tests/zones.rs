@@ -12,7 +12,7 @@ fn router_in_b(zones: [&str; 3]) -> Router {
 
     let mut router = Router::new();
     router.set_zone("b".to_owned());
-    router.take_map(&map).unwrap();
+    router.update_map(&map).unwrap();
     router
 }
 

@@ -273,7 +273,7 @@ impl Keys {
     }
 
     /// The keys with their texts, words and paths as they were meant.
-    pub(super) fn tidied(mut self) -> Self {
+    pub(super) fn normalized(mut self) -> Self {
         let texts = [
             &mut self.peers,
             &mut self.cluster_id,
@@ -319,7 +319,7 @@ impl Keys {
     }
 
     /// A configuration that says to which cluster the node belongs, and where its data is.
-    fn place(&self) -> Result<Config, Failure> {
+    fn base_config(&self) -> Result<Config, Failure> {
         let join = parse_addresses("join", self.join.as_deref())?;
         let peers = parse_addresses("peers", self.peers.as_deref())?;
         let has_no_id = !join.is_empty() || !peers.is_empty();
@@ -364,7 +364,7 @@ impl Keys {
 
     /// The server's configuration.
     pub(crate) fn config(self) -> Result<Config, Failure> {
-        let mut config = self.place()?;
+        let mut config = self.base_config()?;
         config.tls = self.tls()?;
         config.audit_log = self.audit_log()?;
 

@@ -99,7 +99,7 @@ fn extend<'a>(left: &mut Vec<Timed<'a>>, order: &mut Vec<&'a Operation>) -> bool
 /// revisions exist which grow and agree with all answers.
 fn play(order: &[&Operation]) -> bool {
     let mut register = Register::default();
-    order.iter().all(|operation| register.takes(operation)) && register.has_revisions()
+    order.iter().all(|operation| register.try_apply(operation)) && register.has_revisions()
 }
 
 /// The state of a register after an order of operations.
@@ -113,9 +113,9 @@ struct Register {
 
 impl Register {
     /// Applies an operation if it may come next, and returns whether it may.
-    fn takes(&mut self, operation: &Operation) -> bool {
+    fn try_apply(&mut self, operation: &Operation) -> bool {
         match (&operation.call, operation.answer()) {
-            (Call::Get { .. }, Some(Answer::Read { entry, .. })) => self.is(entry.as_ref()),
+            (Call::Get { .. }, Some(Answer::Read { entry, .. })) => self.can_hold(entry.as_ref()),
             (Call::Write { condition, .. }, Some(Answer::Failed { current: Some(current), .. })) => {
                 let fails = match condition {
                     Condition::Always => false,
@@ -124,12 +124,12 @@ impl Register {
                 };
                 fails && self.is_at(current.0)
             }
-            (Call::Write { value, condition, .. }, answer) => self.changes(value.as_ref(), *condition, answer),
+            (Call::Write { value, condition, .. }, answer) => self.try_write(value.as_ref(), *condition, answer),
             _ => false,
         }
     }
 
-    fn changes(&mut self, value: Option<&Name>, condition: Condition, answer: Option<&Answer>) -> bool {
+    fn try_write(&mut self, value: Option<&Name>, condition: Condition, answer: Option<&Answer>) -> bool {
         let condition_holds = match condition {
             Condition::Always => true,
             Condition::Absent => self.held.is_none(),
@@ -142,7 +142,7 @@ impl Register {
         let previous_fits = match &previous {
             Previous::Unknown => true,
             Previous::Absent => self.held.is_none(),
-            Previous::Entry(seen) => self.is(Some(seen)),
+            Previous::Entry(seen) => self.can_hold(Some(seen)),
         };
         let changes = value.is_some() || self.held.is_some();
         if changes {
@@ -154,10 +154,10 @@ impl Register {
     }
 
     /// Whether the register can hold exactly this entry.
-    fn is(&mut self, seen: Option<&ObservedEntry>) -> bool {
+    fn can_hold(&mut self, seen: Option<&ObservedEntry>) -> bool {
         match (seen, &self.held) {
             (None, None) => true,
-            (Some(seen), Some((_, name))) => seen.value == *name && self.is_told(seen.revision.0),
+            (Some(seen), Some((_, name))) => seen.value == *name && self.try_bind_revision(seen.revision.0),
             _ => false,
         }
     }
@@ -166,12 +166,12 @@ impl Register {
     fn is_at(&mut self, revision: u64) -> bool {
         match self.held {
             None => revision == 0,
-            Some(_) => revision != 0 && self.is_told(revision),
+            Some(_) => revision != 0 && self.try_bind_revision(revision),
         }
     }
 
     /// Whether the present value can have this revision. If so, it has it from now on.
-    fn is_told(&mut self, revision: u64) -> bool {
+    fn try_bind_revision(&mut self, revision: u64) -> bool {
         self.held.as_ref().is_some_and(|(change, _)| *self.told[*change].get_or_insert(revision) == revision)
     }
 

@@ -8,7 +8,7 @@ use kv_core::{
 };
 
 use super::{
-    BACKED_UP, CheckResult, demand, group_of,
+    BACKED_UP, CheckResult, ensure, group_of,
     ledger::size_of_all,
     restore::{ExpectedDeliveries, RestoredPartition},
 };
@@ -54,17 +54,17 @@ pub fn judge_backup(entries: &[(Key, Entry)]) -> CheckResult {
     }
 
     for (partition, found) in &partitions {
-        demand(found.is_whole(), BACKED_UP, || format!("{partition:?}: {found:?}"))?;
+        ensure(found.is_consistent(), BACKED_UP, || format!("{partition:?}: {found:?}"))?;
         let mut restored = RestoredPartition::new(partition, entries);
         for (name, group) in found.groups.iter().filter_map(|(name, group)| Some((name, group.as_ref()?))) {
-            restored.consume(name, group, &found.owed_to(name, group))?;
+            restored.consume(name, group, &found.expected_deliveries(name, group))?;
         }
     }
     Ok(())
 }
 
 impl PartitionKeys<'_> {
-    fn is_whole(&self) -> bool {
+    fn is_consistent(&self) -> bool {
         let Some(head) = &self.head else { return false };
         let fits = |(name, group): &(Name, Option<Group>)| {
             head.groups.contains(name) && group.as_ref().is_some_and(|group| group.next <= head.next)
@@ -84,7 +84,7 @@ impl PartitionKeys<'_> {
             && self.timers.len() as u64 == self.extra.delayed.count + self.extra.retries
     }
 
-    fn owed_to(&self, name: &Name, group: &Group) -> ExpectedDeliveries {
+    fn expected_deliveries(&self, name: &Name, group: &Group) -> ExpectedDeliveries {
         let head = self.head.as_ref().expect("the partition is whole");
         let group_id = self.extra.group(name).map(|group| group.returns.group_id);
         let retried = self.timers.iter().filter_map(|timer| match timer {

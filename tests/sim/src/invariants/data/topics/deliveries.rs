@@ -10,7 +10,7 @@ use kv_core::{
     types::{LogTime, Ttl},
 };
 
-use super::{CheckResult, CommandTimes, FAIR, IN_ORDER, KEPT, NO_LATE_ACK, ONE_CONSUMER, REACHES_ALL, demand};
+use super::{CheckResult, CommandTimes, FAIR, IN_ORDER, KEPT, NO_LATE_ACK, ONE_CONSUMER, REACHES_ALL, ensure};
 
 /// The messages that a group has been given.
 #[derive(Debug, Default)]
@@ -95,7 +95,7 @@ impl HiddenPeriod {
     /// Whether it is over by the shard's clock, and by simulated time as far as the clocks of the run allow.
     pub(super) fn has_passed(self, times: &CommandTimes<'_>) -> bool {
         self.is_over(times)
-            && times.expiry.passed_at_most(self.called_micros, times.ran_micros, times.rate_ppm) >= self.micros
+            && times.expiry.elapsed_micros_max(self.called_micros, times.ran_micros, times.rate_ppm) >= self.micros
     }
 }
 
@@ -209,19 +209,19 @@ impl Deliveries {
 
         for &(offset, attempts) in &claimed.deliveries {
             if let Some(DeliveryState::Open(OpenDelivery { token, hidden, .. })) = self.states.get(&offset) {
-                demand(hidden.has_passed(times), ONE_CONSUMER, || {
+                ensure(hidden.has_passed(times), ONE_CONSUMER, || {
                     format!("{offset} is delivered again within {hidden:?}")
                 })?;
-                demand(*token != Some(claimed.token), NO_LATE_ACK, || {
+                ensure(*token != Some(claimed.token), NO_LATE_ACK, || {
                     format!("two deliveries of {offset} have one token")
                 })?;
             }
             let passed = rules.listed.range(self.next..).next().filter(|first| times.lists_retries && **first < offset);
-            demand(passed.is_none(), REACHES_ALL, || format!("a claim of {offset} passes over {passed:?}"))?;
+            ensure(passed.is_none(), REACHES_ALL, || format!("a claim of {offset} passes over {passed:?}"))?;
             self.judge_choice((offset, attempts), rules, times)?;
 
             if offset >= self.next {
-                self.make_place(times);
+                self.evict_idle_delivery(times);
                 self.next = offset + 1;
             }
             let hidden = HiddenPeriod::new(visibility, times);
@@ -238,7 +238,7 @@ impl Deliveries {
 
         let length = claimed.deliveries.len();
         let is_whole = length == count as usize || (length < count as usize && !self.can_claim(rules, times));
-        demand(is_whole, IN_ORDER, || format!("the claim could go on with {:?}", self.choice(rules, times)))
+        ensure(is_whole, IN_ORDER, || format!("the claim could go on with {:?}", self.choice(rules, times)))
     }
 
     fn judge_choice(&mut self, delivery: (u64, u32), rules: Rules<'_>, times: &CommandTimes<'_>) -> CheckResult {
@@ -248,7 +248,7 @@ impl Deliveries {
         self.is_turn_of_new ^= choice.compete;
 
         let is_unfair = choice.compete && [choice.retry, choice.new].contains(&Some(delivery));
-        demand(right == Some(delivery), if is_unfair { FAIR } else { IN_ORDER }, || {
+        ensure(right == Some(delivery), if is_unfair { FAIR } else { IN_ORDER }, || {
             format!("a claim gets {delivery:?}, and not {right:?} of {choice:?}")
         })
     }
@@ -282,7 +282,7 @@ impl Deliveries {
     }
 
     /// If all places are taken, the idle delivery that is due last leaves for a new message.
-    fn make_place(&mut self, times: &CommandTimes<'_>) {
+    fn evict_idle_delivery(&mut self, times: &CommandTimes<'_>) {
         let idle = self.open().filter(|(_, open)| !open.is_running(times));
         if self.open().count() >= PENDING_MAX
             && let Some((offset, &open)) = idle.max_by_key(|(_, open)| open.due())
@@ -367,7 +367,7 @@ impl Deliveries {
     }
 
     /// Gives the dead ones among these offsets new attempts, or settles them.
-    pub(super) fn end_dead(&mut self, offsets: &[u64], retries: bool) {
+    pub(super) fn resolve_dead(&mut self, offsets: &[u64], retries: bool) {
         for &offset in offsets {
             match self.is_dead(offset) {
                 true if !retries => _ = self.states.remove(&offset),
@@ -449,7 +449,7 @@ impl Deliveries {
         for (offset, open) in left {
             let may_leave = !stored.contains(&offset) || (times.has_timers && !rules.is_ordered);
             let is_void = times.lists_retries && !rules.is_ordered && !stored.contains(&offset);
-            demand(is_void || (may_leave && !open.is_running(times)), KEPT, || {
+            ensure(is_void || (may_leave && !open.is_running(times)), KEPT, || {
                 format!("the group forgets {offset}: {open:?}")
             })?;
             self.states.insert(offset, DeliveryState::AwaitingRetry(open));

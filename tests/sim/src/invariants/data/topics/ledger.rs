@@ -15,7 +15,7 @@ use super::{
     COUNTED, CheckResult, CommandTimes, IN_ORDER, KEPT, NO_GAP, ON_TIME, OWN_LEVEL, REACHES_ALL, STORED_ONCE,
     TIME_RUNS,
     deliveries::{Deliveries, HiddenPeriod, Rules},
-    demand,
+    ensure,
     records::Records,
 };
 use crate::invariants::facts::{TopicRun, TopicStep};
@@ -84,7 +84,7 @@ impl Ledger {
 
     /// A stored message that a group has neither settled nor given up as dead.
     #[must_use]
-    pub fn owed_to(&self, group: &Name) -> Option<u64> {
+    pub fn unsettled_for(&self, group: &Name) -> Option<u64> {
         let Some(group) = self.groups.get(group) else { return self.reachable().first().copied() };
         let is_new_or_open =
             |offset| self.reachable().contains(&offset) && !group.has_settled(offset) && !group.is_dead(offset);
@@ -114,7 +114,7 @@ impl Ledger {
         let is_right = (from..=self.next()).contains(&passed.end)
             && last.is_none_or(|last| self.published.get(passed.end as usize) == Some(last))
             && self.stored.range(passed).all(|offset| self.records.ever_outside_head.contains(offset));
-        demand(is_right, IN_ORDER, || {
+        ensure(is_right, IN_ORDER, || {
             format!("a subscriber goes from {from} to {to} with {last:?}, of {:?}", self.stored)
         })
     }
@@ -154,7 +154,7 @@ impl Ledger {
                 Some((_, KeyKind::Id)) => Some(self.tuning.dedup_window),
                 _ => Some(*ttl),
             };
-            ttl.into_iter().for_each(|ttl| times.expiry.timed(key.clone(), ttl, times.called_micros));
+            ttl.into_iter().for_each(|ttl| times.expiry.record_ttl(key.clone(), ttl, times.called_micros));
         }
 
         let mut kinds = step.writes.iter().filter_map(|(key, _)| Some(Partition::of_key(key.as_bytes())?.1));
@@ -163,7 +163,7 @@ impl Ledger {
             KeyKind::Index | KeyKind::Page(_) => !times.lists_retries,
             _ => !times.has_timers,
         });
-        demand(too_new.is_none(), OWN_LEVEL, || format!("it writes a key of {too_new:?}"))
+        ensure(too_new.is_none(), OWN_LEVEL, || format!("it writes a key of {too_new:?}"))
     }
 
     pub(super) fn ran(&mut self, run: &TopicRun, times: &mut CommandTimes<'_>) -> CheckResult {
@@ -197,7 +197,7 @@ impl Ledger {
             let can_claim = self.groups[name].can_claim(self.rules(times), times);
             let has_returns = self.records.extra.group(name).is_some_and(|group| group.returns.count() > 0);
             let is_right = claimed.has_more == can_claim || (claimed.has_more && (has_returns || self.may_search));
-            demand(is_right, IN_ORDER, || format!("whether another claim gets something is {can_claim}"))?;
+            ensure(is_right, IN_ORDER, || format!("whether another claim gets something is {can_claim}"))?;
         }
         Ok(())
     }
@@ -211,8 +211,8 @@ impl Ledger {
             let at = self.delayed.iter().position(|(delayed, _)| *delayed == message);
             let (_, hidden) =
                 at.map(|at| self.delayed.remove(at)).ok_or((STORED_ONCE, format!("{message:?} is not delayed")))?;
-            demand(hidden.has_passed(times), ON_TIME, || format!("{message:?} comes within {hidden:?}"))?;
-            demand(offset == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
+            ensure(hidden.has_passed(times), ON_TIME, || format!("{message:?} comes within {hidden:?}"))?;
+            ensure(offset == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
             self.store(message);
         }
         self.end(times)
@@ -281,7 +281,7 @@ impl Ledger {
             })?,
             (TopicAction::RetryDead(name, offsets) | TopicAction::DiscardDead(name, offsets), _) => {
                 self.with_group(name, times, |group, _| {
-                    group.end_dead(offsets, matches!(action, TopicAction::RetryDead(..)));
+                    group.resolve_dead(offsets, matches!(action, TopicAction::RetryDead(..)));
                     Ok(())
                 })?;
             }
@@ -343,7 +343,7 @@ impl Ledger {
             (Refusal::NoGroup, _) => action.group().is_some() && group.is_none(),
             _ => false,
         };
-        demand(has_reason, COUNTED, || {
+        ensure(has_reason, COUNTED, || {
             format!("the refusal has no reason with {:?} and {:?}", self.limits, self.stored)
         })
     }
@@ -353,7 +353,7 @@ impl Ledger {
         let first = Publication { offset: self.next(), is_delayed: delay.is_some(), is_duplicate: false };
         let earlier = id.as_ref().and_then(|id| self.ids.get(&id[..]));
         let right = earlier.map_or(first, |earlier| Publication { is_duplicate: true, ..*earlier });
-        demand(told == right, STORED_ONCE, || format!("the result should be {right:?}"))?;
+        ensure(told == right, STORED_ONCE, || format!("the result should be {right:?}"))?;
         if told.is_duplicate {
             return Ok(());
         }
@@ -370,10 +370,10 @@ impl Ledger {
     }
 
     fn append(&mut self, first: u64, new: &[Value]) -> CheckResult {
-        demand(first == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
+        ensure(first == self.next(), NO_GAP, || format!("the next offset is {}", self.next()))?;
         let written = std::mem::take(&mut self.written);
         let is_own = written.iter().cloned().eq((first..).zip(new.iter().cloned()));
-        demand(is_own, STORED_ONCE, || format!("{written:?} are other messages"))?;
+        ensure(is_own, STORED_ONCE, || format!("{written:?} are other messages"))?;
 
         self.judge_new(new)?;
         new.iter().for_each(|message| self.store(message.clone()));
@@ -383,8 +383,8 @@ impl Ledger {
     fn judge_new(&self, new: &[Value]) -> CheckResult {
         let is_known =
             |message| self.published.contains(message) || self.delayed.iter().any(|(delayed, _)| delayed == message);
-        demand(!new.iter().any(is_known), STORED_ONCE, || format!("{new:?} were stored before"))?;
-        demand(self.has_capacity(new), COUNTED, || format!("they exceed {:?}", self.limits))
+        ensure(!new.iter().any(is_known), STORED_ONCE, || format!("{new:?} were stored before"))?;
+        ensure(self.has_capacity(new), COUNTED, || format!("they exceed {:?}", self.limits))
     }
 
     fn store(&mut self, message: Value) {
@@ -413,9 +413,9 @@ impl Ledger {
         let is_abandoned =
             !self.reachable().contains(&offset) && !self.groups.values().any(|group| group.is_awaiting_retry(offset));
 
-        if !(self.is_spent(offset) && !self.records.is_pinned(offset) || is_purged || is_abandoned) {
+        if !(self.is_fully_settled(offset) && !self.records.is_pinned(offset) || is_purged || is_abandoned) {
             let frees_capacity = self.limits.drops_oldest && !new.is_empty() && !self.has_capacity(new);
-            demand(frees_capacity && self.reachable().first() == Some(&offset), KEPT, || {
+            ensure(frees_capacity && self.reachable().first() == Some(&offset), KEPT, || {
                 format!("{offset} is deleted")
             })?;
             self.dropped += 1;
@@ -426,7 +426,7 @@ impl Ledger {
     }
 
     /// Whether a queue is done with a message.
-    fn is_spent(&self, offset: u64) -> bool {
+    fn is_fully_settled(&self, offset: u64) -> bool {
         self.limits.is_queue && !self.groups.is_empty() && self.groups.values().all(|group| group.has_settled(offset))
     }
 
@@ -447,7 +447,7 @@ impl Ledger {
 
     /// Judges the records after a step.
     fn end(&mut self, times: &CommandTimes<'_>) -> CheckResult {
-        demand(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
+        ensure(self.written.is_empty(), STORED_ONCE, || format!("nobody has published {:?}", self.written))?;
 
         // A parked message that is listed again was found by a search, or its retry has ended.
         self.listed.extend(self.stored.iter().filter(|offset| self.head.stored.contains(**offset)));
@@ -463,9 +463,9 @@ impl Ledger {
         self.records.emptied.clear();
 
         for offset in std::mem::take(&mut self.records.newly_parked) {
-            demand(!times.lists_retries, REACHES_ALL, || format!("{offset} is stored, but no longer listed"))?;
+            ensure(!times.lists_retries, REACHES_ALL, || format!("{offset} is stored, but no longer listed"))?;
             let is_free = self.limits.is_queue && self.groups.values().all(|group| group.can_do_without(offset));
-            demand(is_free && self.records.is_pinned(offset), KEPT, || format!("the head no longer names {offset}"))?;
+            ensure(is_free && self.records.is_pinned(offset), KEPT, || format!("the head no longer names {offset}"))?;
             self.records.ever_outside_head.insert(offset);
         }
 
@@ -475,19 +475,19 @@ impl Ledger {
 
     fn judge_head(&self) -> CheckResult {
         let head = &self.head;
-        demand(head.next == self.next(), NO_GAP, || format!("{head:?} follows {} messages", self.next()))?;
+        ensure(head.next == self.next(), NO_GAP, || format!("{head:?} follows {} messages", self.next()))?;
         let counts = (size_of_all(self.messages(&self.listed)).1, self.dropped, self.limits);
         let mut named: Vec<_> = head.stored.from(0).chain(self.records.paged()).collect();
         named.sort();
         let is_true = (head.bytes, head.dropped, head.limits) == counts
             && named.iter().eq(&self.listed)
             && BTreeSet::from_iter(&head.groups).into_iter().eq(self.groups.keys());
-        demand(is_true, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.listed))?;
+        ensure(is_true, COUNTED, || format!("{head:?} should have {counts:?} and {:?}", self.listed))?;
 
         // After a rewind or the removal of a group, a retry that nobody needs may keep its message until it ends.
         let is_kept = |offset| self.lists_retries && self.records.is_pinned(offset);
-        let spent = self.listed.iter().find(|offset| self.is_spent(**offset) && !is_kept(**offset));
-        demand(spent.is_none() || head.needs_sweep, COUNTED, || format!("the queue keeps {spent:?}, which is settled"))
+        let spent = self.listed.iter().find(|offset| self.is_fully_settled(**offset) && !is_kept(**offset));
+        ensure(spent.is_none() || head.needs_sweep, COUNTED, || format!("the queue keeps {spent:?}, which is settled"))
     }
 
     fn judge_timers(&self, times: &CommandTimes<'_>) -> CheckResult {
@@ -495,18 +495,18 @@ impl Ledger {
         let parked = self.stored.difference(&self.listed).map(|offset| (*offset, &self.published[*offset as usize]));
         records.judge_counts(&parked.collect())?;
         let has_options = (records.extra.tuning, records.extra.is_ordered) == (self.tuning, self.is_ordered);
-        demand(has_options, COUNTED, || format!("{:?} should have {:?}", records.extra, self.tuning))?;
+        ensure(has_options, COUNTED, || format!("{:?} should have {:?}", records.extra, self.tuning))?;
 
         let has_timers = records.delayed().eq(self.delayed.iter().map(|(message, _)| message));
-        demand(has_timers, ON_TIME, || format!("the timers are not those of {:?}", self.delayed))?;
+        ensure(has_timers, ON_TIME, || format!("the timers are not those of {:?}", self.delayed))?;
 
         for (name, group) in &self.groups {
             let retried = records.retried_by(name);
             let lost = group.awaiting_retry().find(|offset| self.stored.contains(offset) && !retried.contains(offset));
-            demand(lost.is_none(), KEPT, || format!("{name} has no retry for {lost:?}"))?;
+            ensure(lost.is_none(), KEPT, || format!("{name} has no retry for {lost:?}"))?;
 
             let waiting = group.needing_clock(&self.listed, times).filter(|_| !records.has_clock);
-            demand(waiting.is_none(), TIME_RUNS, || {
+            ensure(waiting.is_none(), TIME_RUNS, || {
                 format!("no key has a deadline, and {name} waits for {waiting:?}")
             })?;
         }

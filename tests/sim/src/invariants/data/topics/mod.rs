@@ -67,7 +67,7 @@ pub const RESTORED: &str = "a restored partition delivers what it owes";
 /// The error has the property that does not hold, and the evidence.
 pub type CheckResult = Result<(), (&'static str, String)>;
 
-fn demand(holds: bool, property: &'static str, evidence: impl FnOnce() -> String) -> CheckResult {
+fn ensure(holds: bool, property: &'static str, evidence: impl FnOnce() -> String) -> CheckResult {
     if holds { Ok(()) } else { Err((property, evidence())) }
 }
 
@@ -131,7 +131,7 @@ impl TopicChecker {
                 }
             }
             KeyKind::Message(offset) => {
-                demand(ledger.exists, COUNTED, || format!("{change:?} has no head"))?;
+                ensure(ledger.exists, COUNTED, || format!("{change:?} has no head"))?;
                 ledger.changed(offset, change);
             }
             _ => ledger.records.changed(ledger.head.topic_id, kind, rest, change)?,
@@ -150,7 +150,7 @@ impl TopicChecker {
             Some(ledger) => {
                 ledger.ran(run, &mut CommandTimes::of(&run.step, called_micros, ran_micros, rate_ppm, expiry))
             }
-            None => demand(run.result == Err(Refusal::NoTopic), COUNTED, || "there is no such topic".to_owned()),
+            None => ensure(run.result == Err(Refusal::NoTopic), COUNTED, || "there is no such topic".to_owned()),
         };
         judged.map_err(|(property, what)| (property, format!("{what}, in {run:?}")))
     }

@@ -9,7 +9,7 @@ use kv_core::{
     watch::{Event, EventKind},
 };
 
-use super::{COUNTED, CheckResult, demand, group_of, ledger::size_of_all};
+use super::{COUNTED, CheckResult, ensure, group_of, ledger::size_of_all};
 
 /// The records of one partition.
 #[derive(Debug, Default)]
@@ -122,13 +122,13 @@ impl Records {
         let extra = &self.extra;
         let amount = |(count, bytes)| MessageTotals { count, bytes };
         let delayed = amount(size_of_all(self.delayed()));
-        demand(extra.delayed == delayed, COUNTED, || format!("{extra:?} has timers for {delayed:?}"))?;
+        ensure(extra.delayed == delayed, COUNTED, || format!("{extra:?} has timers for {delayed:?}"))?;
 
         let pages: Vec<_> = self.pages.iter().map(|(number, page)| (*number, page.count())).collect();
-        demand(self.index.pages == pages, COUNTED, || format!("{:?} should have {pages:?}", self.index))?;
+        ensure(self.index.pages == pages, COUNTED, || format!("{:?} should have {pages:?}", self.index))?;
         let (count, bytes) = size_of_all(parked.values().copied());
         let is_counted = extra.parked == amount((count + self.index.count(), bytes));
-        demand(is_counted, COUNTED, || format!("{extra:?} has parked {:?}", parked.keys()))?;
+        ensure(is_counted, COUNTED, || format!("{extra:?} has parked {:?}", parked.keys()))?;
 
         let mut pins = BTreeMap::<_, Pin>::new();
         for retry in self.retries() {
@@ -137,13 +137,13 @@ impl Records {
         for (offset, message) in parked {
             pins.entry(*offset).or_default().parked_bytes = Some(message.as_bytes().len() as u64);
         }
-        demand(pins == self.pins, COUNTED, || format!("the pins are {:?}, and should be {pins:?}", self.pins))?;
+        ensure(pins == self.pins, COUNTED, || format!("the pins are {:?}, and should be {pins:?}", self.pins))?;
 
         let count =
             |of: Option<u64>| self.retries().filter(|retry| of.is_none_or(|id| id == retry.group_id)).count() as u64;
         let is_counted = extra.retries == count(None)
             && extra.groups.iter().all(|group| group.retries == count(Some(group.returns.group_id)));
-        demand(is_counted, COUNTED, || format!("{extra:?} has {} retries", count(None)))?;
+        ensure(is_counted, COUNTED, || format!("{extra:?} has {} retries", count(None)))?;
 
         let queues = || extra.groups.iter().map(|group| &group.returns).chain(&extra.retired);
         let stranded = self.slots.keys().find(|slot| match slot {
@@ -152,6 +152,6 @@ impl Records {
             }
             Slot::Timer { .. } => false,
         });
-        demand(stranded.is_none(), COUNTED, || format!("{stranded:?} is in no queue of {extra:?}"))
+        ensure(stranded.is_none(), COUNTED, || format!("{stranded:?} is in no queue of {extra:?}"))
     }
 }

@@ -13,7 +13,7 @@ use kv_core::{
     types::{Entry, Key, LogTime, Revision, Ttl, Value},
 };
 
-use super::{CheckResult, RESTORED, demand};
+use super::{CheckResult, RESTORED, ensure};
 
 /// The offsets that a group must get after a restore.
 #[derive(Debug)]
@@ -57,7 +57,7 @@ impl<'a> RestoredPartition<'a> {
             |offset, token| TopicAction::Ack(name.clone(), vec![Settlement { offset, token, verdict: Verdict::Done }]);
         for old in &before.pending {
             let result = self.run(ack(old.offset, old.token));
-            demand(result == Err(Refusal::Late), RESTORED, || format!("{old:?} is acknowledged: {result:?}"))?;
+            ensure(result == Err(Refusal::Late), RESTORED, || format!("{old:?} is acknowledged: {result:?}"))?;
         }
 
         let mut got = BTreeSet::new();
@@ -71,7 +71,7 @@ impl<'a> RestoredPartition<'a> {
                 let is_right = is_there
                     && (is_first || owed.retried.contains(&offset))
                     && self.run(ack(offset, claimed.token)).is_ok();
-                demand(is_right, RESTORED, || format!("{name} gets {offset}, after {before:?}"))?;
+                ensure(is_right, RESTORED, || format!("{name} gets {offset}, after {before:?}"))?;
             }
         }
 
@@ -79,7 +79,7 @@ impl<'a> RestoredPartition<'a> {
         let living =
             owed.retried.iter().filter(|offset| after.as_ref().is_none_or(|after| !after.dead.contains(**offset)));
         let missed: Vec<_> = owed.once.iter().chain(living).filter(|offset| !got.contains(offset)).collect();
-        demand(missed.is_empty(), RESTORED, || format!("{name} never gets {missed:?}, after {before:?}"))
+        ensure(missed.is_empty(), RESTORED, || format!("{name} never gets {missed:?}, after {before:?}"))
     }
 
     fn moment(&self) -> Moment {

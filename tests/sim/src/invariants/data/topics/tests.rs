@@ -121,7 +121,7 @@ impl Fixture {
         step
     }
 
-    fn pass(&mut self, micros: u64) {
+    fn advance_time(&mut self, micros: u64) {
         self.time.0 += micros;
         self.micros += micros;
     }
@@ -218,10 +218,10 @@ fn a_message_is_owed_to_each_group_until_that_has_settled_it() {
     let mut story = Fixture::new();
     for offset in 0..2 {
         let token = story.claim("a");
-        assert_eq!(story.ledger().owed_to(&name("a")), Some(offset));
+        assert_eq!(story.ledger().unsettled_for(&name("a")), Some(offset));
         story.run(ack("a", offset, token)).unwrap();
     }
-    assert_eq!(["a", "b"].map(|group| story.ledger().owed_to(&name(group))), [None, Some(0)]);
+    assert_eq!(["a", "b"].map(|group| story.ledger().unsettled_for(&name(group))), [None, Some(0)]);
 }
 
 #[test]
@@ -247,7 +247,7 @@ fn a_retry_that_takes_the_turn_of_a_new_message_is_refused() {
     let mut story = Fixture::new();
     for _ in 0..2 {
         story.claim("a");
-        story.pass(SECOND);
+        story.advance_time(SECOND);
     }
     assert_eq!(story.forge(claim("a"), delivers(0, 3)), Err(FAIR));
 }
@@ -257,7 +257,7 @@ fn a_timer_that_fires_early_or_in_vain_is_refused() {
     let fire = |micros, forge: fn(&mut Vec<PlannedWrite>)| {
         let mut story = Fixture::new();
         story.run(publish("later", Some(Ttl::clamped(1_000)), None)).unwrap();
-        story.pass(micros);
+        story.advance_time(micros);
         story.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), forge)
     };
     assert_eq!(fire(SECOND, |_| {}), Ok(()));
@@ -339,7 +339,7 @@ fn postponed_after_a_rewind(old_timer_fires: bool) -> Fixture {
     let token = story.claim("a");
 
     // Now 128 deliveries are due, so the old retry has to wait in the return queue until one of them leaves.
-    story.pass(SECOND);
+    story.advance_time(SECOND);
     if old_timer_fires {
         story.expire(|kind| matches!(kind, KeyKind::Slot(Slot::Timer { .. })), |_| {}).unwrap();
     }

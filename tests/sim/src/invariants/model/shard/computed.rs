@@ -66,7 +66,7 @@ impl Shard {
         let mut expired = BTreeMap::<_, Vec<_>>::new();
         let is_paused = self.level() >= Level::RESTORES_WITHOUT_EXPIRY && self.header.notes.restore.is_running();
         for (deadline, key) in due {
-            let of_topic = ExpiredKey::concerns(key, self.level());
+            let of_topic = ExpiredKey::classify(key, self.level());
             let is_held = of_topic.as_ref().is_some_and(|(partition, _)| self.holds_expiries_of(partition));
             let entry = self.entry(key);
 
@@ -122,7 +122,7 @@ impl Shard {
         let (revision, key) = match write {
             PlannedWrite::Put(key, value, Some(ttl)) => {
                 let deadline = LogTime(self.header.time.0 + 1_000 * ttl.millis());
-                self.hold_row(deadline, &key, true);
+                self.set_deadline_row(deadline, &key, true);
                 (self.put(&key, &value, Some(deadline)), key)
             }
             PlannedWrite::Put(key, value, None) | PlannedWrite::PutGroup(key, value) => {

@@ -38,7 +38,7 @@ pub struct EarlierState {
 }
 
 impl Shard {
-    pub(super) fn remember(&mut self, undo: Undo) {
+    pub(super) fn push_undo(&mut self, undo: Undo) {
         self.undo_log.push((self.header.index, undo));
     }
 

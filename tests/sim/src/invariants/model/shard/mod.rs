@@ -17,7 +17,7 @@ use kv_core::{
     state::{
         record::{
             SplitChild, StateHeader, TERMS_MAX,
-            codec::{StoredEntry, deadline_key, deadline_of_key, entry_key, listed_key, listed_of_key},
+            codec::{StoredEntry, commit_list_key, deadline_key, deadline_of_key, entry_key, parse_commit_list_key},
             digest::RecordSum,
             generations::GENERATIONS_MAX,
         },
@@ -229,10 +229,10 @@ impl Shard {
             }
 
             Command::Cluster(_) | Command::DescribeNode(_) => CommandOutcome::WrongShardKind,
-            Command::Write(_) | Command::Transact(_) => self.once(at, command),
+            Command::Write(_) | Command::Transact(_) => self.run_once(at, command),
             Command::Step(step) => self.step(at, step),
             Command::Time(time) => {
-                self.remember(Undo::Time(self.header.time));
+                self.push_undo(Undo::Time(self.header.time));
                 self.header.time = self.header.time.max(*time);
                 CommandOutcome::ClockSet
             }
@@ -286,19 +286,19 @@ impl Shard {
         };
         for (key, entry) in &self.entries {
             if ring::position(key.as_bytes()) >= split.cut && ring::position(key.as_bytes()) <= arc.last {
-                new.hold(key, Some(entry.clone()));
+                new.set_entry(key, Some(entry.clone()));
             }
         }
         for (deadline, key) in
             self.rows.iter().filter(|(_, key)| split_child.arc().contains(ring::position(key.as_bytes())))
         {
-            new.hold_row(*deadline, key, true);
+            new.set_deadline_row(*deadline, key, true);
         }
         for lock in self.locks.values().filter(|lock| split_child.arc().contains(lock.id().position)) {
-            new.hold_lock(&lock.key, Some(lock.clone()));
+            new.set_lock(&lock.key, Some(lock.clone()));
         }
         for (primary, lock) in self.list.iter().filter(|(primary, _)| split_child.arc().contains(*primary)) {
-            new.hold_listed(*primary, *lock, true);
+            new.set_listed(*primary, *lock, true);
         }
         new.sessions.count_changes(&mut new.sum);
         new.bytes_most = new.bytes;
@@ -307,7 +307,7 @@ impl Shard {
         self.sizes_at_splits.push(std::mem::take(&mut self.bytes_most));
         self.split_off.push((split.child, index, new));
         self.header.offshoots.push(split_child);
-        self.remember(Undo::Arc(arc));
+        self.push_undo(Undo::Arc(arc));
         self.header.arc = Some(Arc { first: arc.first, last: Position(split.cut.0 - 1) });
         self.header.epoch = split.epoch;
         CommandOutcome::Divided
@@ -333,7 +333,7 @@ impl Shard {
             .map(|(key, stored)| (entry_key(key).to_vec(), stored.encode().len()))
             .chain(rows.map(|(deadline, key)| (deadline_key(*deadline, key).to_vec(), 0)))
             .chain(locks.map(|(key, value)| (key.to_vec(), value.len())))
-            .chain(listed.map(|(primary, lock)| (listed_key(*primary, *lock).to_vec(), 0)))
+            .chain(listed.map(|(primary, lock)| (commit_list_key(*primary, *lock).to_vec(), 0)))
             .chain(handed.map(|(key, value)| (key.clone(), value.len())))
             .collect();
 
@@ -360,7 +360,7 @@ impl Shard {
             Some((b'k', name)) => {
                 if let Some(key) = leftover(name) {
                     let before = self.bytes;
-                    self.hold(&key, None);
+                    self.set_entry(&key, None);
                     self.leftover_bytes = self.leftover_bytes.saturating_sub(before - self.bytes);
                 }
             }
@@ -368,17 +368,17 @@ impl Shard {
                 if let Some((deadline, key)) =
                     deadline_of_key(record).and_then(|(deadline, name)| Some((deadline, leftover(name)?)))
                 {
-                    self.hold_row(deadline, &key, false);
+                    self.set_deadline_row(deadline, &key, false);
                 }
             }
             Some((b'l', name)) => {
                 if let Some(key) = leftover(name) {
-                    self.hold_lock(&key, None);
+                    self.set_lock(&key, None);
                 }
             }
             Some((b'p', _)) => {
-                if let Some((primary, lock)) = listed_of_key(record).filter(|(primary, _)| !is_kept(*primary)) {
-                    self.hold_listed(primary, lock, false);
+                if let Some((primary, lock)) = parse_commit_list_key(record).filter(|(primary, _)| !is_kept(*primary)) {
+                    self.set_listed(primary, lock, false);
                 }
             }
             Some((b't', rest)) => {
@@ -393,7 +393,7 @@ impl Shard {
     }
 
     /// Sets or removes the entry of a key.
-    fn hold(&mut self, key: &Key, entry: Option<StoredEntry>) {
+    fn set_entry(&mut self, key: &Key, entry: Option<StoredEntry>) {
         let record_key = entry_key(key);
         if let Some(record) = entry.as_ref().map(StoredEntry::encode) {
             self.sum.add(&record_key, &record);
@@ -407,11 +407,11 @@ impl Shard {
             self.sum.subtract(&record_key, &record);
             self.bytes -= (record_key.len() + record.len()) as u64;
         }
-        self.remember(Undo::Entry(key.clone(), old));
+        self.push_undo(Undo::Entry(key.clone(), old));
     }
 
     /// Sets or removes the record that orders a key by a deadline.
-    fn hold_row(&mut self, deadline: LogTime, key: &Key, is_held: bool) {
+    fn set_deadline_row(&mut self, deadline: LogTime, key: &Key, is_held: bool) {
         let row = (deadline, key.clone());
         let record = [&b"d"[..], &deadline.0.to_be_bytes(), key.as_bytes()].concat();
         if is_held && self.rows.insert(row.clone()) {

@@ -11,7 +11,7 @@ use kv_core::{
         },
     },
     state::{
-        record::codec::{StoredEntry, listed_key},
+        record::codec::{StoredEntry, commit_list_key},
         transactions::locks::{Intent, KeyLock},
     },
     types::{Entry, Key, LogIndex, Position, Revision},
@@ -32,18 +32,22 @@ impl Shard {
             Step::Prepare(prepare) => self.prepare(prepare),
             Step::Decide(decide) => {
                 let outcome = self.decide(at, decide);
-                self.ruled(outcome, decide.transaction.position(), decide.granted.iter().map(GrantedLock::id).collect())
+                self.decision_answer(
+                    outcome,
+                    decide.transaction.position(),
+                    decide.granted.iter().map(GrantedLock::id).collect(),
+                )
             }
             Step::Resolve(resolve) => {
                 let outcome = self.resolve(resolve);
-                self.ruled(outcome, resolve.owner.primary, resolve.locks.clone())
+                self.decision_answer(outcome, resolve.owner.primary, resolve.locks.clone())
             }
             Step::Finish(locks) => {
                 locks.iter().for_each(|(lock, resolution)| self.finish(*lock, *resolution == Resolution::Commit));
                 StepAnswer::Done
             }
             Step::Forget(locks) => {
-                locks.iter().for_each(|(primary, lock)| self.hold_listed(*primary, *lock, false));
+                locks.iter().for_each(|(primary, lock)| self.set_listed(*primary, *lock, false));
                 StepAnswer::Done
             }
         };
@@ -66,7 +70,7 @@ impl Shard {
     }
 
     /// A lock in its arc, or one on its list.
-    pub(in crate::invariants::model) fn left_of_a_transaction(&self) -> Option<String> {
+    pub(in crate::invariants::model) fn leftover_lock(&self) -> Option<String> {
         let lock = self.locks.values().find(|lock| self.owns(&lock.key)).map(|lock| format!("{lock:?} is held"));
         lock.or_else(|| {
             self.list.iter().find(|(primary, _)| self.has(*primary)).map(|listed| format!("{listed:?} is listed"))
@@ -101,7 +105,7 @@ impl Shard {
                     },
                 };
                 self.header.revision = self.header.revision.next();
-                self.hold_lock(
+                self.set_lock(
                     key,
                     Some(KeyLock { key: key.clone(), owner: *owner, revision: self.header.revision, intent }),
                 );
@@ -114,12 +118,12 @@ impl Shard {
     }
 
     fn decide(&mut self, at: (LogIndex, u32), decide: &Decide) -> CommandOutcome {
-        let outcome = match self.sessions.ask(decide.stamp, at) {
+        let outcome = match self.sessions.look_up(decide.stamp, at) {
             SessionLookup::Cached(CommandOutcome::SessionFull) => outcome_of(AbortReason::Aborted),
             SessionLookup::Cached(outcome) => return outcome,
             SessionLookup::Miss => self.run(decide),
         };
-        self.sessions.remember_in_any_case(decide.stamp, &outcome);
+        self.sessions.record_cross_shard_outcome(decide.stamp, &outcome);
         outcome
     }
 
@@ -159,7 +163,7 @@ impl Shard {
             Transacted::Committed { revisions, reads: Some(whole.reads.iter().filter_map(read).collect()), topic };
 
         for lock in decide.granted.iter().filter(|lock| lock.is_written) {
-            self.hold_listed(whole.position(), lock.id(), true);
+            self.set_listed(whole.position(), lock.id(), true);
         }
         self.effects.insert(first_effect, Effect::Committed(Box::new(decide.clone()), committed.clone()));
         CommandOutcome::Transacted(Box::new(committed))
@@ -169,11 +173,11 @@ impl Shard {
         if let SessionLookup::Cached(outcome) = self.sessions.peek(owner.stamp()) {
             return outcome;
         }
-        self.sessions.remember_in_any_case(resolve.stamp(), &outcome_of(*reason));
+        self.sessions.record_cross_shard_outcome(resolve.stamp(), &outcome_of(*reason));
         outcome_of(*reason)
     }
 
-    fn ruled(&self, outcome: CommandOutcome, primary: Position, mut locks: Vec<LockId>) -> StepAnswer {
+    fn decision_answer(&self, outcome: CommandOutcome, primary: Position, mut locks: Vec<LockId>) -> StepAnswer {
         locks.retain(|lock| self.list.contains(&(primary, *lock)));
         let decision = match outcome {
             CommandOutcome::Transacted(transacted) => (*transacted).into(),
@@ -188,16 +192,16 @@ impl Shard {
         else {
             return;
         };
-        self.hold_lock(&key, None);
+        self.set_lock(&key, None);
         let (kind, value) = match intent {
             Intent::Put(value, lifetime) if commits => {
                 let deadline = self.deadline_after_put(&key, lifetime);
-                self.hold(&key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
+                self.set_entry(&key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
                 (EventKind::Put, value)
             }
             Intent::Delete if commits => {
                 self.replace_deadline(&key, None);
-                self.hold(&key, None);
+                self.set_entry(&key, None);
                 (EventKind::Delete, Default::default())
             }
             _ => return self.effects.push(Effect::LockReleased(id, None)),
@@ -208,8 +212,8 @@ impl Shard {
     }
 
     /// Sets or removes the lock of a key.
-    pub(super) fn hold_lock(&mut self, key: &Key, lock: Option<KeyLock>) {
-        self.remember(Undo::Lock(key.clone(), self.locks.get(key).cloned().map(Box::new)));
+    pub(super) fn set_lock(&mut self, key: &Key, lock: Option<KeyLock>) {
+        self.push_undo(Undo::Lock(key.clone(), self.locks.get(key).cloned().map(Box::new)));
         if let Some((record_key, record)) = self.locks.remove(key).as_ref().map(KeyLock::record) {
             self.sum.subtract(&record_key, &record);
         }
@@ -221,12 +225,12 @@ impl Shard {
     }
 
     /// Puts a lock on the list of a primary shard, or takes it off.
-    pub(super) fn hold_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
-        self.remember(Undo::Listed(primary, lock, self.list.contains(&(primary, lock))));
+    pub(super) fn set_listed(&mut self, primary: Position, lock: LockId, is_listed: bool) {
+        self.push_undo(Undo::Listed(primary, lock, self.list.contains(&(primary, lock))));
         if is_listed && self.list.insert((primary, lock)) {
-            self.sum.add(&listed_key(primary, lock), &[]);
+            self.sum.add(&commit_list_key(primary, lock), &[]);
         } else if !is_listed && self.list.remove(&(primary, lock)) {
-            self.sum.subtract(&listed_key(primary, lock), &[]);
+            self.sum.subtract(&commit_list_key(primary, lock), &[]);
         }
     }
 }

@@ -16,9 +16,9 @@ use crate::invariants::model::{Effect, sessions::SessionLookup};
 
 impl Shard {
     /// Runs a write or a transaction, unless its session knows the outcome.
-    pub(super) fn once(&mut self, at: (LogIndex, u32), command: &Command) -> CommandOutcome {
+    pub(super) fn run_once(&mut self, at: (LogIndex, u32), command: &Command) -> CommandOutcome {
         if let Some(stamp) = command.stamp()
-            && let SessionLookup::Cached(outcome) = self.sessions.ask(stamp, at)
+            && let SessionLookup::Cached(outcome) = self.sessions.look_up(stamp, at)
         {
             return outcome;
         }
@@ -40,7 +40,7 @@ impl Shard {
         };
 
         if let Some(stamp) = command.stamp() {
-            self.sessions.remember(stamp, &outcome);
+            self.sessions.record_outcome(stamp, &outcome);
         }
         self.effects.push(Effect::Ran(command.clone(), outcome.clone()));
         outcome
@@ -70,7 +70,7 @@ impl Shard {
             (Action::PutKeepingTtl(value), _) => self.put(key, value, old.as_ref().and_then(|old| old.deadline)),
             (Action::Renew(_) | Action::Persist, Some(old)) => {
                 let deadline = self.replace_deadline(key, write.action.ttl());
-                self.hold(key, Some(StoredEntry { deadline, entry: old.entry.clone() }));
+                self.set_entry(key, Some(StoredEntry { deadline, entry: old.entry.clone() }));
                 current
             }
             (Action::Increment(by, ttl), _) => {
@@ -131,7 +131,7 @@ impl Shard {
         if deadline > self.header.time || !self.owns(key) || self.locks.contains_key(key) {
             return Revision(0);
         }
-        self.hold_row(deadline, key, false);
+        self.set_deadline_row(deadline, key, false);
         let is_due = self.entries.get(key).is_some_and(|held| held.deadline == Some(deadline));
         if is_due { self.remove(key, EventKind::Expired) } else { Revision(0) }
     }
@@ -143,10 +143,10 @@ impl Shard {
     /// Removes the row of a key's deadline, and adds that of a new one. A put that reads nothing leaves the old row.
     pub(super) fn replace_deadline(&mut self, key: &Key, ttl: Option<Ttl>) -> Option<LogTime> {
         if let Some(old) = self.entries.get(key).and_then(|held| held.deadline) {
-            self.hold_row(old, key, false);
+            self.set_deadline_row(old, key, false);
         }
         let deadline = LogTime(self.header.time.0 + 1_000 * ttl?.millis());
-        self.hold_row(deadline, key, true);
+        self.set_deadline_row(deadline, key, true);
         self.effects.push(Effect::TtlSet(key.clone(), ttl?));
         Some(deadline)
     }
@@ -162,7 +162,7 @@ impl Shard {
 
     pub(super) fn put(&mut self, key: &Key, value: &Value, deadline: Option<LogTime>) -> Revision {
         let revision = self.change(EventKind::Put, key, value.clone());
-        self.hold(key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
+        self.set_entry(key, Some(StoredEntry { entry: Entry { revision, value: value.clone() }, deadline }));
         revision
     }
 
@@ -171,7 +171,7 @@ impl Shard {
             return Revision(0);
         }
         self.replace_deadline(key, None);
-        self.hold(key, None);
+        self.set_entry(key, None);
         self.change(kind, key, Value::default())
     }
 

@@ -30,7 +30,7 @@ impl Plan {
     /// Three runs in four become short ones with many transactions over shards, moves and splits. The
     /// others keep all that they have drawn, such as joins, older builds and altered states.
     pub(super) fn add_backups(&mut self) {
-        self.leave_cuts_out();
+        self.disable_cuts();
         let mut rng = self.stream("aimed at backups");
         if rng.u32(..4) > 0 {
             self.aim_at_transactions();

@@ -53,7 +53,7 @@ impl BootstrapPlan {
 
     /// A founding without faults, to which single ones can be added.
     #[must_use]
-    pub fn calm() -> Self {
+    pub fn without_faults() -> Self {
         Self { from_empty: true, starts_within_micros: 1, early_micros: 1, ..Self::default() }
     }
 }

@@ -88,7 +88,7 @@ impl Plan {
     /// such runs clocks often jump. In another quarter partitions last longer than a watch may be silent.
     pub fn aim_at_data(&mut self) {
         let mut rng = self.stream("aimed at data");
-        self.leave_cuts_out();
+        self.disable_cuts();
         self.faults_micros = rng.u64(10..=25) * 1_000_000;
         self.shards = rng.u64(1..=3);
         self.members = Members { splits: rng.u64(..=5), moves: self.members.moves.min(6.0), ..Members::default() };

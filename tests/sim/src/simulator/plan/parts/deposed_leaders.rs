@@ -19,7 +19,7 @@ pub struct StaleLeaders {
 
 impl Plan {
     /// Draws these choices for some seeds. They need three voters: of two, neither is elected without the other's vote.
-    pub(crate) fn draw_unaware(&mut self) {
+    pub(crate) fn draw_stale_leaders(&mut self) {
         let mut rng = Rng::with_seed(mix(self.seed, "unaware leaders"));
         if rng.u32(..100) < SHARE_PERCENT && self.voters(ShardId(1)) >= 3 && self.faults.happen() {
             self.unaware.often = 8.0 + 20.0 * rng.f64();

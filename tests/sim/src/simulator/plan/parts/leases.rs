@@ -25,7 +25,7 @@ impl Plan {
     /// they may.
     pub fn aim_at_leases(&mut self) {
         let mut rng = self.stream("aimed at leases");
-        self.leave_cuts_out();
+        self.disable_cuts();
         self.nodes = [3, 3, 5][rng.usize(..3)];
         self.replication = [3, self.nodes][rng.usize(..2)];
         self.shards = 1;

@@ -66,7 +66,7 @@ impl Plan {
     }
 
     /// Removes the readers and the operator, from a run that aims at something else.
-    pub(crate) fn leave_cuts_out(&mut self) {
+    pub(crate) fn disable_cuts(&mut self) {
         self.snapshots = Snapshots::default();
         self.backups = Backups::default();
     }

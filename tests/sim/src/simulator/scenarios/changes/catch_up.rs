@@ -49,7 +49,7 @@ pub(super) fn little_log(plan: &mut Plan) {
 pub(super) fn move_under_writes(stage: &mut ScenarioDriver) -> StepResult {
     let (leader, receiver) = begin(stage)?;
     stage.finish_moves(|stage| {
-        stage.pass(SECOND / 10);
+        stage.run_for(SECOND / 10);
         let world = &mut *stage.world;
         if let Err(what) = streams(world, receiver) {
             world.fail(base_sent_once::NAME, what);
@@ -80,7 +80,7 @@ pub(super) fn crash_in_a_further_round(stage: &mut ScenarioDriver) -> StepResult
     }
     // For so long the sender may wait for a stream that the receiver has forgotten.
     stage.within(20 * SECOND, |world| world.membership.map.members.plans.is_empty());
-    stage.finish_moves(|stage| stage.pass(SECOND / 10));
+    stage.finish_moves(|stage| stage.run_for(SECOND / 10));
     stage.world.shorten_values();
     Ok(())
 }
@@ -90,7 +90,7 @@ pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = fill(stage);
     stage.reorder(SHARD, &[b, a, c])?;
     let settings = &stage.world.plan.settings;
-    stage.pass((settings.hand_over_ticks * settings.tick_micros).saturating_sub(3 * SECOND));
+    stage.run_for((settings.hand_over_ticks * settings.tick_micros).saturating_sub(3 * SECOND));
     stage.request_move(SHARD, &[b, a, d])?;
     stage.until_voters_changed()?;
     // Small replicas often have equal files, so the count of bases alone would seldom show a hand-over.
@@ -102,22 +102,22 @@ pub(super) fn leader_transfer_is_due(stage: &mut ScenarioDriver) -> StepResult {
 }
 
 /// The new replica falls behind the log just when it gets its vote, and the leader is the one to go.
-pub(super) fn leader_goes_while_the_receiver_lags(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn leader_removed_while_receiver_lags(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = fill(stage);
     stage.request_move(SHARD, &[d, b, c])?;
     stage.until("the vote is proposed", |world| {
         writes_step(world, a, |step| matches!(step, ConfigurationStep::Vote { .. }))
     })?;
     stage.isolate(&[d], MessageFilter::Shard(SHARD));
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     stage.unmute();
     end_with_one_base(stage, d);
     Ok(())
 }
 
 pub(super) fn end_with_one_base(stage: &mut ScenarioDriver, receiver: usize) {
-    stage.finish_moves(|stage| stage.pass(SECOND / 10));
-    stage.pass(2 * SECOND);
+    stage.finish_moves(|stage| stage.run_for(SECOND / 10));
+    stage.run_for(2 * SECOND);
     if let Err(what) = streams(stage.world, receiver) {
         stage.world.fail(base_sent_once::NAME, what);
     }
@@ -127,7 +127,7 @@ pub(super) fn end_with_one_base(stage: &mut ScenarioDriver, receiver: usize) {
 /// Fills the shard. Returns its [nodes](ScenarioDriver::nodes).
 fn fill(stage: &mut ScenarioDriver) -> [usize; 6] {
     let micros = stage.world.plan.stream("time to fill").u64(20 * SECOND..26 * SECOND);
-    stage.pass(micros);
+    stage.run_for(micros);
     stage.nodes(SHARD)
 }
 

@@ -32,7 +32,7 @@ pub(super) fn host_is_lost(stage: &mut ScenarioDriver) -> StepResult {
     let leader = stage.world.leader_of(META_SHARD).ok_or("the meta shard has a leader")?;
     let plan = ClusterCommand::Plan { shard: SHARD, epoch, nodes };
     stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(plan)));
-    stage.pass(5 * SECOND);
+    stage.run_for(5 * SECOND);
     host.iter().for_each(|node| stage.lose(*node));
     if !stage.within(60 * SECOND, |world| !host.iter().any(|node| holds(world, node))) {
         stage.world.fail("a lost host is repaired", format!("{:?}", stage.world.membership.map));

@@ -94,13 +94,13 @@ fn upgrade_with_a_hold(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the upgraded node runs", |world| world.machines[0].process.is_some())?;
     hold_level(stage.world, true);
 
-    stage.pass(4 * SECOND);
+    stage.run_for(4 * SECOND);
     (stage.world.observer.level(SHARD) == Some(Level::THIRD)).then_some(()).ok_or("the shard stays at level 3")
 }
 
 fn hold_level(world: &mut World, is_held: bool) {
     for node in 0..world.machines.len() {
-        world.give(node, Input::HoldLevel(is_held));
+        world.enqueue_input(node, Input::HoldLevel(is_held));
     }
 }
 

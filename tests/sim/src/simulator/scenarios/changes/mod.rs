@@ -33,29 +33,29 @@ use crate::simulator::{
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
-    ("a leader is cut off at each step", usual, moves::leaders_cut_off),
-    ("a new replica never comes", usual, moves::unresponsive_successor),
-    ("a fourth replica never comes", usual, moves::unresponsive_addition),
-    ("a live voter is to go, a silent one to stay", usual, moves::unresponsive_survivor),
-    ("a silent voter is replaced", usual, moves::unresponsive_voter),
-    ("the leader is replaced", busy, moves::leader_goes),
-    ("the old majority is cut off", usual, moves::old_quorum_isolated),
-    ("the old majority restarts", usual, moves::old_quorum_restarts),
+    ("a leader is cut off at each step", default_plan, moves::leaders_cut_off),
+    ("a new replica never comes", default_plan, moves::unresponsive_successor),
+    ("a fourth replica never comes", default_plan, moves::unresponsive_addition),
+    ("a live voter is to go, a silent one to stay", default_plan, moves::unresponsive_survivor),
+    ("a silent voter is replaced", default_plan, moves::unresponsive_voter),
+    ("the leader is replaced", busy, moves::leader_replaced),
+    ("the old majority is cut off", default_plan, moves::old_quorum_isolated),
+    ("the old majority restarts", default_plan, moves::old_quorum_restarts),
     ("a crash keeps changes without their commit index", small_blocks, moves::commit_index_lost),
-    ("only the old voter hears that the joint configuration is left", usual, moves::leader_lost_while_leaving),
-    ("a leader has a plan that was given up", usual, moves::outdated_plan),
-    ("a removed replica is asked for its vote", usual, moves::removed_replica_asked),
-    ("a replica of the meta shard is removed while cut off", usual, moves::removed_unawares),
+    ("only the old voter hears that the joint configuration is left", default_plan, moves::leader_lost_while_leaving),
+    ("a leader has a plan that was given up", default_plan, moves::outdated_plan),
+    ("a removed replica is asked for its vote", default_plan, moves::removed_replica_asked),
+    ("a replica of the meta shard is removed while cut off", default_plan, moves::removed_without_notification),
     ("the power goes while a replica comes and goes", short_log, moves::crashes_at_both_ends),
     ("the log outruns a snapshot", short_log, moves::slow_installs),
     ("a third of the nodes is silent", short_minutes, moves::many_unresponsive),
-    ("a voter is to go while the others disagree", frequent_marks, moves::witness_goes),
+    ("a voter is to go while the others disagree", frequent_marks, moves::tiebreaker_removed),
     ("two of five voters are lost while the others disagree", frequent_marks, moves::dispute_among_five),
     ("a split stays uncommitted", busy, splits::uncommitted),
-    ("all nodes crash before the new shard exists", usual, splits::all_crash),
-    ("one node is slow to make the new shard", usual, splits::slow_node),
-    ("a crash keeps the new shard's files only", usual, splits::files_without_creation),
-    ("a split is requested during a move", usual, splits::during_a_move),
+    ("all nodes crash before the new shard exists", default_plan, splits::all_crash),
+    ("one node is slow to make the new shard", default_plan, splits::slow_node),
+    ("a crash keeps the new shard's files only", default_plan, splits::files_without_creation),
+    ("a split is requested during a move", default_plan, splits::during_a_move),
     ("a move outlasts the log in memory", catch_up::little_memory, catch_up::move_under_writes),
     ("a move outlasts its streams", catch_up::short_streams, catch_up::move_under_writes),
     ("a move outlasts the log on disk", catch_up::little_log, catch_up::move_under_writes),
@@ -75,7 +75,7 @@ const SCENARIOS: &[Scenario] = &[
     (
         "the leader is to go while the new voter lags",
         catch_up::little_memory,
-        catch_up::leader_goes_while_the_receiver_lags,
+        catch_up::leader_removed_while_receiver_lags,
     ),
     ("a host with three members is lost", hosts::three_members, hosts::host_is_lost),
     ("an empty node comes while repairs are paused", replacements::spares, replacements::paused),
@@ -89,9 +89,9 @@ const SCENARIOS: &[Scenario] = &[
         level_raises::third_level_and_frequent_marks,
         level_raises::during_a_split,
     ),
-    ("a dead node's replica is replaced at the default rate", repairs::default_rate, repairs::hurried),
-    ("a dead node's replica is replaced at a chosen rate", repairs::chosen_rate, repairs::limited),
-    ("a dead node's replica is replaced at a raised rate", repairs::raised_rate, repairs::hurried),
+    ("a dead node's replica is replaced at the default rate", repairs::default_rate, repairs::accelerated_repair),
+    ("a dead node's replica is replaced at a chosen rate", repairs::chosen_rate, repairs::rate_limited_repair),
+    ("a dead node's replica is replaced at a raised rate", repairs::raised_rate, repairs::accelerated_repair),
 ];
 
 /// So many seeds in a row play each scenario once.
@@ -124,13 +124,13 @@ pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     let mut world = World::new(plan, trace);
     let mut stage = ScenarioDriver::new(&mut world);
     let missed = stage.begin().and_then(|()| play(&mut stage)).err();
-    stage.pass(SECOND);
-    stage.quieten();
+    stage.run_for(SECOND);
+    stage.heal_faults();
     world.settle();
     ScenarioOutcome { name, failure: world.finish().0.failure, missed }
 }
 
-fn usual(_: &mut Plan) {}
+fn default_plan(_: &mut Plan) {}
 
 fn second_level(plan: &mut Plan) {
     plan.members.level = 2;

@@ -43,7 +43,7 @@ pub(super) fn unresponsive_successor(stage: &mut ScenarioDriver) -> StepResult {
     let [a, _, _, d, e, _] = stage.nodes(SHARD);
     stage.lose(e);
     stage.request_move(SHARD, &[a, d, e])?;
-    stage.pass(4 * SECOND);
+    stage.run_for(4 * SECOND);
     stage.lose(a);
     Ok(())
 }
@@ -62,7 +62,7 @@ pub(super) fn unresponsive_addition(stage: &mut ScenarioDriver) -> StepResult {
 pub(super) fn unresponsive_survivor(stage: &mut ScenarioDriver) -> StepResult {
     let [a, _, c, ..] = stage.nodes(SHARD);
     stage.lose(c);
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
     stage.request_move(SHARD, &[a, c])
 }
 
@@ -75,7 +75,7 @@ pub(super) fn unresponsive_voter(stage: &mut ScenarioDriver) -> StepResult {
 }
 
 /// The leader is replaced while slow logs keep some writes uncommitted at each step.
-pub(super) fn leader_goes(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn leader_replaced(stage: &mut ScenarioDriver) -> StepResult {
     let [_, b, c, d, ..] = stage.nodes(SHARD);
     stage.world.machines.iter_mut().for_each(|machine| machine.slow_factor = 20);
     stage.move_to(SHARD, &[d, b, c])
@@ -91,13 +91,13 @@ pub(super) fn old_quorum_isolated(stage: &mut ScenarioDriver) -> StepResult {
         writes_step(world, b, |step| matches!(step, ConfigurationStep::Vote { .. }))
     })?;
     stage.world.network.hold(b, a, stage.world.now + SECOND / 4);
-    stage.pass(SECOND / 5);
+    stage.run_for(SECOND / 5);
     // `b` does not hear at once what its acknowledgements have committed.
     stage.world.network.hold(a, b, stage.world.now + SECOND / 8);
     stage.until_voters_changed()?;
     stage.unmute();
     stage.isolate(&[b, c], MessageFilter::Shard(SHARD));
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     Ok(())
 }
 
@@ -107,7 +107,7 @@ pub(super) fn old_quorum_restarts(stage: &mut ScenarioDriver) -> StepResult {
     old_quorum_isolated(stage)?;
     stage.slow_checkpoints(Some(4 * SECOND));
     stage.restart(b);
-    stage.pass(4 * SECOND);
+    stage.run_for(4 * SECOND);
     Ok(())
 }
 
@@ -119,7 +119,7 @@ pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     stage.request_move(SHARD, &[a, b, c, d, e])?;
     stage.until_voters_changed()?;
     stage.crash(c);
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     stage.world.schedule_start(b, 0);
     stage.until("the changes have come", |world| writes_step(world, b, |step| *step == ConfigurationStep::Leave))?;
     stage.until("the commit index is next", |world| {
@@ -128,9 +128,9 @@ pub(super) fn commit_index_lost(stage: &mut ScenarioDriver) -> StepResult {
     stage.isolate(&[b, c], MessageFilter::Shard(SHARD));
     stage.restart(b);
     // `c` comes just in time for its vote: a campaign of its own would tell `b` the commit index.
-    stage.pass(SECOND / 2);
+    stage.run_for(SECOND / 2);
     stage.world.schedule_start(c, 0);
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     Ok(())
 }
 
@@ -153,7 +153,7 @@ pub(super) fn outdated_plan(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, ..] = stage.nodes(SHARD);
     stage.crash(d);
     stage.request_move(SHARD, &[a, b, d])?;
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
     stage.isolate(&[b], MessageFilter::AllBut(SHARD));
     stage.move_to(SHARD, &[a, b, c])?;
     stage.world.ask_for_transfer(a, SHARD, NodeId(b as u64 + 1));
@@ -169,13 +169,13 @@ pub(super) fn removed_replica_asked(stage: &mut ScenarioDriver) -> StepResult {
     stage.unmute();
     stage.isolate(&[c], MessageFilter::AllBut(SHARD));
     stage.mute(&[c], &[a, d, e, f], MessageFilter::All);
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
     stage.restart(b);
     Ok(())
 }
 
 /// Nobody tells a removed replica of the meta shard anything, so its node has to ask for the map.
-pub(super) fn removed_unawares(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn removed_without_notification(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, d, e, f] = stage.nodes(META_SHARD);
     stage.isolate(&[e], MessageFilter::All);
     stage.move_to(META_SHARD, &[a, b, c, d, f])
@@ -196,7 +196,7 @@ pub(super) fn crashes_at_both_ends(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("the tombstone is next", |world| {
         writes(world, c, |record| matches!(record, Record::Tombstone { .. }))
     })?;
-    stage.pass(SECOND / 4);
+    stage.run_for(SECOND / 4);
     stage.restart(c);
     Ok(())
 }
@@ -236,15 +236,15 @@ pub(super) fn many_unresponsive(stage: &mut ScenarioDriver) -> StepResult {
 
 /// The state of `b` is altered while `c` is cut off, and then `c` is to go. Only `c` can tell whose state is right. It
 /// reaches the leader first, and `b` a while later.
-pub(super) fn witness_goes(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn tiebreaker_removed(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     stage.isolate(&[c], MessageFilter::Shard(SHARD));
     dispute(stage, a, b)?;
     stage.request_move(SHARD, &[a, b])?;
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
     stage.unmute();
     stage.mute(&[b], &[c], MessageFilter::Shard(SHARD));
-    stage.pass(4 * SECOND);
+    stage.run_for(4 * SECOND);
     Ok(())
 }
 

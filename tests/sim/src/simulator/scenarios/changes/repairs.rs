@@ -34,12 +34,12 @@ pub(super) fn chosen_rate(plan: &mut Plan) {
 }
 
 /// The default rate would take seven ticks for these 12 MiB.
-pub(super) fn hurried(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn accelerated_repair(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 192)
 }
 
 /// The chosen rate takes two seconds for these 2 MiB.
-pub(super) fn limited(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn rate_limited_repair(stage: &mut ScenarioDriver) -> StepResult {
     repair(stage, 32)
 }
 
@@ -53,7 +53,7 @@ fn repair(stage: &mut ScenarioDriver, values: usize) -> StepResult {
         stage.world.call(0, Operation::Write { write, durability: None });
         stage.until("the value is written", |world| world.data.calls_open == 0)?;
     }
-    stage.pass(SECOND);
+    stage.run_for(SECOND);
 
     let lost = stage.nodes(SHARD)[1];
     stage.crash(lost);

@@ -36,7 +36,7 @@ pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
     let member = rng.usize(..6);
     claim(stage, 0, member);
     for round in 0..8 {
-        keeps(stage, member, rng.u64(5..9), "no living member is replaced");
+        assert_member_kept(stage, member, rng.u64(5..9), "no living member is replaced");
         let restarted = if rng.bool() { member } else { stage.nodes(META_SHARD)[0] };
         // After a power cut the connections seem open until the node is back. Only after a kill does the leader miss it.
         if round < 4 {
@@ -46,7 +46,7 @@ pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
         }
         stage.world.schedule_start(restarted, 3 * SECOND / 2);
     }
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
     stage.lose(member);
     until_replaced(stage, member)
 }
@@ -55,10 +55,10 @@ pub(super) fn living_member(stage: &mut ScenarioDriver) -> StepResult {
 pub(super) fn no_quorum(stage: &mut ScenarioDriver) -> StepResult {
     let [_, lost, away, ..] = stage.nodes(SHARD);
     cut_off(stage.world, away);
-    stage.pass(4 * SECOND);
+    stage.run_for(4 * SECOND);
     stage.lose(lost);
     claim(stage, 0, lost);
-    keeps(stage, lost, 15, "no member is replaced whose shard has no majority");
+    assert_member_kept(stage, lost, 15, "no member is replaced whose shard has no majority");
     stage.world.network.heal();
     until_replaced(stage, lost)
 }
@@ -69,7 +69,7 @@ pub(super) fn paused(stage: &mut ScenarioDriver) -> StepResult {
     let lost = stage.nodes(SHARD)[1];
     stage.lose(lost);
     claim(stage, 0, lost);
-    keeps(stage, lost, 15, "no member is replaced while repairs are paused");
+    assert_member_kept(stage, lost, 15, "no member is replaced while repairs are paused");
 
     set(stage, Setting::RepairPaused, None)?;
     until_replaced(stage, lost)
@@ -84,11 +84,11 @@ pub(super) fn lost_twice(stage: &mut ScenarioDriver) -> StepResult {
     claim(stage, 0, lost);
     for _ in 0..rng.u32(..5) {
         cut_off(stage.world, rng.usize(..6));
-        stage.pass(rng.u64(..5 * SECOND));
+        stage.run_for(rng.u64(..5 * SECOND));
         stage.world.network.heal();
     }
     stage.until("the empty node has joined", |world| world.machines[successor].process.is_some())?;
-    stage.pass(rng.u64(..3 * SECOND));
+    stage.run_for(rng.u64(..3 * SECOND));
     stage.lose(successor);
     claim(stage, 1, lost);
     until_replaced(stage, lost).and_then(|()| until_replaced(stage, successor))
@@ -110,7 +110,7 @@ fn member_state(world: &World, node: usize) -> Standing {
 }
 
 /// Fails the run if the cluster gives a member up within so many seconds.
-fn keeps(stage: &mut ScenarioDriver, member: usize, seconds: u64, property: &'static str) {
+fn assert_member_kept(stage: &mut ScenarioDriver, member: usize, seconds: u64, property: &'static str) {
     if stage.within(seconds * SECOND, |world| !member_state(world, member).takes_replicas()) {
         stage.world.fail(property, format!("node {} is being removed", member + 1));
     }

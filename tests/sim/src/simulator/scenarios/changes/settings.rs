@@ -18,7 +18,7 @@ pub(super) fn five_and_back(stage: &mut ScenarioDriver) -> StepResult {
     for replicas in [5, 3] {
         set(stage, Setting::Replication, Some(replicas))?;
         for shard in [SHARD, META_SHARD] {
-            stage.pass(rng.u64(..3 * SECOND / 2));
+            stage.run_for(rng.u64(..3 * SECOND / 2));
             stage.restart(stage.nodes(shard)[0]);
         }
         if !stage.within(60 * SECOND, |world| world.check_settings().is_ok())
@@ -36,7 +36,7 @@ pub(super) fn repair_waits(stage: &mut ScenarioDriver) -> StepResult {
     let lost = stage.nodes(SHARD)[1];
     let is_dead = |world: &World| world.membership.map.members.standing(NodeId(lost as u64 + 1)) == Standing::Dead;
     stage.crash(lost);
-    stage.pass(20 * SECOND);
+    stage.run_for(20 * SECOND);
     set(stage, Setting::RepairPaused, Some(1))?;
     if stage.within(25 * SECOND, is_dead) {
         stage.world.fail("a repair waits as the settings say", format!("node {} is declared dead", lost + 1));

@@ -34,12 +34,12 @@ pub(super) fn all_crash(stage: &mut ScenarioDriver) -> StepResult {
     let [a, b, c, ..] = stage.nodes(SHARD);
     propose(stage, a)?;
     stage.slow_checkpoints(Some(4 * SECOND));
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     for node in [a, b, c] {
         stage.restart(node);
     }
     // They elect a leader, and so know all that is committed, before their states are loaded.
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     Ok(())
 }
 
@@ -65,11 +65,11 @@ pub(super) fn files_without_creation(stage: &mut ScenarioDriver) -> StepResult {
     })?;
     stage.crash(c);
     stage.until_split()?;
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
     stage.isolate(&[c], MessageFilter::Shard(CHILD));
     stage.world.schedule_start(c, 0);
     stage.until("the late node has the new shard", |world| holds(world, c, CHILD))?;
-    stage.pass(SECOND / 10);
+    stage.run_for(SECOND / 10);
     stage.restart(c);
     Ok(())
 }
@@ -122,7 +122,7 @@ pub(super) fn late_for_two_splits(stage: &mut ScenarioDriver) -> StepResult {
     stage.crash(c);
     stage.request_split()?;
     stage.until_dropped(1)?;
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     stage.request_split_of(CHILD)?;
     stage.until("the child's split is prepared", |world| {
         world.membership.map.members.splits.get(&CHILD).is_some_and(Split::is_prepared)

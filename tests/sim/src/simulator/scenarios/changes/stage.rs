@@ -53,7 +53,7 @@ impl<'a> ScenarioDriver<'a> {
     pub(crate) fn begin(&mut self) -> StepResult {
         self.until("the level is raised", |world| world.observer.level(SHARD) >= Some(Level::MEMBERS))?;
         let micros = self.world.plan.stream("first order").u64(SECOND..2 * SECOND);
-        self.pass(micros);
+        self.run_for(micros);
         Ok(())
     }
 
@@ -64,7 +64,7 @@ impl<'a> ScenarioDriver<'a> {
         nodes
     }
 
-    pub(crate) fn pass(&mut self, micros: u64) {
+    pub(crate) fn run_for(&mut self, micros: u64) {
         self.world.run_until(self.world.now + micros);
     }
 
@@ -128,7 +128,7 @@ impl<'a> ScenarioDriver<'a> {
     /// Requests a move that has to end.
     pub(crate) fn move_to(&mut self, shard: ShardId, nodes: &[usize]) -> StepResult {
         self.request_move(shard, nodes)?;
-        self.finish_moves(|stage| stage.pass(SECOND / 10));
+        self.finish_moves(|stage| stage.run_for(SECOND / 10));
         Ok(())
     }
 
@@ -136,7 +136,7 @@ impl<'a> ScenarioDriver<'a> {
     pub(super) fn finish_moves(&mut self, meanwhile: impl Fn(&mut Self)) {
         let mut moves = MovesEnd::within(WAIT_MICROS_MAX);
         while self.world.failure.is_none() {
-            match moves.look(self.world.now, &self.world.membership.map) {
+            match moves.check(self.world.now, &self.world.membership.map) {
                 Ok(true) => return,
                 Ok(false) => meanwhile(self),
                 Err(what) => self.world.fail(moves_end::NAME, what),
@@ -181,7 +181,7 @@ impl<'a> ScenarioDriver<'a> {
     }
 
     pub(super) fn mute(&mut self, one: &[usize], other: &[usize], about: MessageFilter) {
-        self.world.trace.tell(self.world.now, || format!("MUTE {about:?} between {one:?} and {other:?}, from 0"));
+        self.world.trace.log(self.world.now, || format!("MUTE {about:?} between {one:?} and {other:?}, from 0"));
         self.world.mutes.push(Mute { sides: [one.to_vec(), other.to_vec()], about });
     }
 
@@ -220,10 +220,10 @@ impl<'a> ScenarioDriver<'a> {
     }
 
     /// Ends all faults but the absence of lost nodes.
-    pub(super) fn quieten(mut self) {
+    pub(super) fn heal_faults(mut self) {
         self.unmute();
         self.slow_checkpoints(None);
-        self.world.quieten();
+        self.world.begin_quiet_phase();
         for node in self.away {
             // Cancels the start that was just scheduled.
             self.world.machines[node].start += 1;

@@ -11,7 +11,7 @@ use crate::simulator::{report::trace::Trace, world::World};
 ///
 /// # Errors
 /// The first property that does not hold, with the step of the crash.
-pub(super) fn go_on(story: &Recording, times: u64, count: &mut u64) -> Result<(), String> {
+pub(super) fn continue_after_crashes(story: &Recording, times: u64, count: &mut u64) -> Result<(), String> {
     let mut rng = Rng::with_seed(story.plan.seed);
     for (_, part) in (0..times).zip(story.parts.iter().cycle()) {
         let step = rng.usize(part.steps.clone()) as u64;

@@ -56,7 +56,7 @@ fn grow(stage: &mut ScenarioDriver) -> StepResult {
     stage.until_split()?;
     stage.until_dropped(1)?;
     stage.until("the dropped half is merged away", |world| world.dropped_on_disk(NODE).is_none())?;
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
     stage.move_to(SHARD, &[0, 1, 2])?;
     stage.until("the replica is gone", |world| world.membership.map.members.removed.is_empty())
 }

@@ -135,7 +135,7 @@ pub fn run(effort: CrashTestConfig) -> Summary {
             summary.not_seen = not_seen;
             summary.failure = failure;
             if summary.failure.is_none() {
-                summary.failure = cluster::go_on(&story, effort.clusters, &mut summary.clusters).err();
+                summary.failure = cluster::continue_after_crashes(&story, effort.clusters, &mut summary.clusters).err();
             }
         }
     }
@@ -165,7 +165,7 @@ impl Crasher<'_> {
     fn crash_everywhere(&mut self, story: &Recording) -> Result<(), String> {
         let steps = story.moments.len() as u64;
         for (number, (image, promise)) in (0..).zip(&story.moments) {
-            let promise = &self.with_an_older_tree(story, number as usize, promise);
+            let promise = &self.with_stale_tree(story, number as usize, promise);
             self.kill_first(image, promise, self.states / 8 * (number + 1) / steps)
                 .map_err(|what| format!("step {number}, killed: {what}"))?;
 
@@ -196,9 +196,9 @@ impl Crasher<'_> {
     /// crashed at every step of the recovery.
     fn crash_twice(&mut self, disk: &SimDisk, promise: &ExpectedState, second_most: u64) -> Result<(), String> {
         if self.summary.in_recovery + self.summary.same_block >= second_most || self.rng.bool() {
-            return self.restarter.judge(disk.clone(), promise, None).map(drop);
+            return self.restarter.restart_and_check(disk.clone(), promise, None).map(drop);
         }
-        let (in_recovery, same_block) = self.crash_all_along(disk, promise)?;
+        let (in_recovery, same_block) = self.crash_at_each_recovery_step(disk, promise)?;
         self.summary.in_recovery += in_recovery;
         self.summary.same_block += same_block;
         Ok(())
@@ -207,14 +207,14 @@ impl Crasher<'_> {
     /// Starts the machine as it is after a kill, as long as fewer than `most` states were visited after kills.
     fn kill_first(&mut self, image: &Image, promise: &ExpectedState, most: u64) -> Result<(), String> {
         if self.summary.after_kill < most {
-            let (in_recovery, same_block) = self.crash_all_along(&image.disk(), promise)?;
+            let (in_recovery, same_block) = self.crash_at_each_recovery_step(&image.disk(), promise)?;
             self.summary.after_kill += 1 + in_recovery + same_block;
         }
         Ok(())
     }
 
     /// In half of the cases, replaces the key index by an older state of it, since the index is never made durable.
-    fn with_an_older_tree(&mut self, story: &Recording, number: usize, promise: &ExpectedState) -> ExpectedState {
+    fn with_stale_tree(&mut self, story: &Recording, number: usize, promise: &ExpectedState) -> ExpectedState {
         let back = if self.rng.bool() { 0 } else { self.rng.usize(..=TREE_MOMENTS_BACK) };
         let (_, older) = &story.moments[number.saturating_sub(back)];
         ExpectedState { tree: older.tree.clone(), ..promise.clone() }
@@ -222,9 +222,9 @@ impl Crasher<'_> {
 
     /// Starts the machine, and crashes it at every step of its recovery and of the next batch. Returns how many states
     /// of each kind were visited.
-    fn crash_all_along(&mut self, disk: &SimDisk, promise: &ExpectedState) -> Result<(u64, u64), String> {
+    fn crash_at_each_recovery_step(&mut self, disk: &SimDisk, promise: &ExpectedState) -> Result<(u64, u64), String> {
         let mut tape = Tape::new(self.restarter.node, disk);
-        let told = self.restarter.judge(disk.clone(), promise, Some(&mut tape))?;
+        let told = self.restarter.restart_and_check(disk.clone(), promise, Some(&mut tape))?;
         let recovered = disk.images_taken();
         let bytes = self.rng.usize(..SAME_BLOCK_BYTES);
         self.restarter.write_another(&told, bytes, &mut tape)?;
@@ -249,7 +249,7 @@ impl Crasher<'_> {
         for subset in &chosen {
             let disk = image.after_power_loss(&unsynced, |number| subset.has(number));
             self.restarter
-                .judge(disk, promise, None)
+                .restart_and_check(disk, promise, None)
                 .map_err(|what| format!("{unsynced:?}, of which survives {subset:?}: {what}"))?;
         }
         Ok(chosen.len() as u64)

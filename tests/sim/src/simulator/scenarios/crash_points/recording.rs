@@ -137,7 +137,7 @@ fn play(world: &mut World) {
 
     world.stop(NODE, false, "killed");
     if let Some(tape) = &mut world.tape {
-        tape.note(NODE, || TapeEvent::Corrupted);
+        tape.record(NODE, || TapeEvent::Corrupted);
     }
     let start = world.machines[NODE].start;
     assert!(world.injector.atlas.admits_all_files(NODE, start), "the others are whole");

@@ -55,7 +55,7 @@ impl<'a> Restarter<'a> {
     ///
     /// # Errors
     /// The property that does not hold.
-    pub(super) fn judge(
+    pub(super) fn restart_and_check(
         &mut self,
         disk: SimDisk,
         promise: &ExpectedState,
@@ -70,7 +70,7 @@ impl<'a> Restarter<'a> {
         self.outputs.clear();
         self.inputs.clear();
 
-        self.judge_durable(promise)?;
+        self.check_durable(promise)?;
         let told = match self.machine.open(&self.story.plan, NOW_MICROS, &mut self.outputs) {
             Ok(StartOutcome::Node(recovered)) => recovered,
             Ok(StartOutcome::Bootstrapping(_)) | Err(StartError::SettingsMismatch(_) | StartError::BuildTooOld) => {
@@ -84,11 +84,11 @@ impl<'a> Restarter<'a> {
         }
 
         if let Some(tape) = &mut tape {
-            tape.note(self.node, || TapeEvent::Opened(told.clone()));
+            tape.record(self.node, || TapeEvent::Opened(told.clone()));
         }
 
         self.settle(tape)?;
-        self.judge_states(promise, &told)?;
+        self.check_states(promise, &told)?;
         Ok(told)
     }
 
@@ -106,10 +106,10 @@ impl<'a> Restarter<'a> {
         let entry = LogEntry { index: last.next(), term, kind, context, data };
         let records = vec![Record::HardState { shard: *shard, hard_state }, Record::Entry { shard: *shard, entry }];
         let batch = LogBatch { number: BatchNumber(u64::MAX), records, ..LogBatch::default() };
-        tape.note(self.node, || TapeEvent::Begun(batch.clone()));
+        tape.record(self.node, || TapeEvent::Begun(batch.clone()));
         process.writing = Some(batch);
         process.write_log()?;
-        tape.note(self.node, || TapeEvent::Synced);
+        tape.record(self.node, || TapeEvent::Synced);
         Ok(())
     }
 
@@ -127,7 +127,7 @@ impl<'a> Restarter<'a> {
                     }
                     Output::Notice(Notice::StateLost { shard, .. }) => {
                         if let Some(tape) = &mut tape {
-                            tape.note(self.node, || TapeEvent::StateLost(shard));
+                            tape.record(self.node, || TapeEvent::StateLost(shard));
                         }
                     }
                     _ => {}
@@ -136,11 +136,11 @@ impl<'a> Restarter<'a> {
 
             if let Some(batch) = &process.writing {
                 if let Some(tape) = &mut tape {
-                    tape.note(self.node, || TapeEvent::Begun(batch.clone()));
+                    tape.record(self.node, || TapeEvent::Begun(batch.clone()));
                 }
                 let (_, report) = process.write_log()?;
                 if let Some(tape) = &mut tape {
-                    tape.note(self.node, || TapeEvent::Synced);
+                    tape.record(self.node, || TapeEvent::Synced);
                 }
                 self.inputs.push(Input::Synced(report));
             }
@@ -166,7 +166,7 @@ impl<'a> Restarter<'a> {
         Err(format!("the node is not at rest after {ROUNDS_MAX} rounds"))
     }
 
-    fn judge_durable(&mut self, promise: &ExpectedState) -> Result<(), String> {
+    fn check_durable(&mut self, promise: &ExpectedState) -> Result<(), String> {
         // Works on a copy: looking at the files may make them durable, and must not help the start that follows.
         let footers = newest_footers(&mut self.machine.disk.fork().files()).map_err(|error| format!("{error:?}"))?;
         let found: BTreeMap<ReplicaId, LogIndex> =
@@ -181,7 +181,7 @@ impl<'a> Restarter<'a> {
         Ok(())
     }
 
-    fn judge_states(&mut self, promise: &ExpectedState, told: &Recovered) -> Result<(), String> {
+    fn check_states(&mut self, promise: &ExpectedState, told: &Recovered) -> Result<(), String> {
         let directories = self.machine.disk.files().list("").map_err(|error| error.to_string())?;
         if let Some(replica) = told.tombstones.keys().find(|replica| directories.contains(&format!("r{replica}"))) {
             return Err(format!("replica {replica} was removed, and still has files"));
@@ -205,12 +205,12 @@ impl<'a> Restarter<'a> {
             if status.applied < committed {
                 return Err(format!("shard {shard} stands at {}, and {committed} is committed", status.applied));
             }
-            self.judge_digest(shard)?;
+            self.check_digest(shard)?;
         }
         Ok(())
     }
 
-    fn judge_digest(&mut self, shard: ShardId) -> Result<(), String> {
+    fn check_digest(&mut self, shard: ShardId) -> Result<(), String> {
         let Some((index, digest)) = self.machine.state_digest(shard) else { return Ok(()) };
         match self.story.digests.get(&(shard, index)) {
             None => self.not_seen += 1,

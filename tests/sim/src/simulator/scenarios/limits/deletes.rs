@@ -37,7 +37,7 @@ pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
         for number in first..first + VALUES_OF_A_CHECKPOINT {
             write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
         }
-        stage.pass(3 * SECOND);
+        stage.run_for(3 * SECOND);
     }
 
     let before = stored_bytes(stage.world);
@@ -47,7 +47,7 @@ pub(crate) fn compressed_values(stage: &mut ScenarioDriver) -> StepResult {
     for number in 0..VALUES {
         write(stage, key(0, number), Action::Delete)?;
     }
-    stage.pass(5 * SECOND);
+    stage.run_for(5 * SECOND);
 
     let after = stored_bytes(stage.world);
     if after > before / 4 {
@@ -68,13 +68,13 @@ pub(crate) fn bulk_load(stage: &mut ScenarioDriver) -> StepResult {
         for number in numbers {
             write(stage, key(0, number), Action::Put(large_value(&mut rng, LARGE_VALUE_BYTES / 8)))?;
         }
-        stage.pass(3 * SECOND);
+        stage.run_for(3 * SECOND);
     }
 
     let written = stage.world.plan.replication * (VALUES * LARGE_VALUE_BYTES) as u64;
     (stored_bytes(stage.world) > written / 3).then_some(()).ok_or("the last values are in raw files")?;
 
-    stage.pass(100 * SECOND);
+    stage.run_for(100 * SECOND);
     let stored = stored_bytes(stage.world);
     if stored > written / 5 {
         stage.world.fail("an idle node compresses its files", format!("{written} bytes still take {stored}"));
@@ -138,6 +138,6 @@ fn is_written(stage: &mut ScenarioDriver, number: usize, action: Action) -> bool
     let write =
         Write { key: key(0, number), action, condition: Condition::Always, return_previous: false, session: None };
     let request = stage.world.ask_for_answer(0, SHARD, Operation::Write { write, durability: Some(Durability::Sync) });
-    stage.pass(SECOND / WRITES_PER_SECOND);
+    stage.run_for(SECOND / WRITES_PER_SECOND);
     matches!(stage.world.take_answer(request), Some(Ok(_)))
 }

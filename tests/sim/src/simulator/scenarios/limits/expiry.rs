@@ -30,7 +30,7 @@ fn ttl(seconds: u64) -> Ttl {
 }
 
 /// Writes a key with a time to live, and returns when it is due.
-fn write_timed(stage: &mut ScenarioDriver, number: usize, seconds: u64) -> Result<u64, &'static str> {
+fn write_with_ttl(stage: &mut ScenarioDriver, number: usize, seconds: u64) -> Result<u64, &'static str> {
     stage.world.closing = true;
     write(stage, key(0, number), Action::PutWithTtl(stage.world.data.value(number), ttl(seconds)))?;
     stage.world.take_effects();
@@ -39,7 +39,7 @@ fn write_timed(stage: &mut ScenarioDriver, number: usize, seconds: u64) -> Resul
 }
 
 /// Fails the run unless all keys with deadlines are gone at this time.
-fn judge_gone_at(stage: &mut ScenarioDriver, micros: u64) {
+fn assert_expired_at(stage: &mut ScenarioDriver, micros: u64) {
     stage.world.run_until(micros.max(stage.world.now));
     stage.world.take_effects();
     if let Some(key) = stage.world.observer.key_with_deadline(|_| true) {
@@ -59,30 +59,30 @@ fn transfer(stage: &mut ScenarioDriver, to: usize) -> StepResult {
 }
 
 /// Writes a key for whose sake the time is noted only every 8 s, and returns when it is due.
-fn write_lasting(stage: &mut ScenarioDriver) -> Result<u64, &'static str> {
+fn write_with_long_ttl(stage: &mut ScenarioDriver) -> Result<u64, &'static str> {
     stage.until("the shard has level 3", |world| world.observer.level(SHARD) >= Some(Level::SHARED_TIME))?;
-    write_timed(stage, 0, 250)
+    write_with_ttl(stage, 0, 250)
 }
 
 /// An election does not give a key its time again.
 pub(crate) fn election(stage: &mut ScenarioDriver) -> StepResult {
-    let due = write_lasting(stage)?;
-    stage.pass(6 * SECOND);
+    let due = write_with_long_ttl(stage)?;
+    stage.run_for(6 * SECOND);
     let leader = leader(stage)?;
     stage.world.stop(leader, true, "loses power");
-    judge_gone_at(stage, due + 2 * SECOND);
+    assert_expired_at(stage, due + 2 * SECOND);
     Ok(())
 }
 
 /// A replica that has just started gets the time with the leadership.
 pub(crate) fn leader_transfer(stage: &mut ScenarioDriver) -> StepResult {
-    let due = write_timed(stage, 0, 30)?;
-    stage.pass(20 * SECOND);
+    let due = write_with_ttl(stage, 0, 30)?;
+    stage.run_for(20 * SECOND);
     let other = (leader(stage)? + 1) % 3;
     restart(stage, other);
-    stage.pass(4 * SECOND);
+    stage.run_for(4 * SECOND);
     transfer(stage, other)?;
-    judge_gone_at(stage, due + 2 * SECOND);
+    assert_expired_at(stage, due + 2 * SECOND);
     Ok(())
 }
 
@@ -111,8 +111,8 @@ fn pass_with_loss(stage: &mut ScenarioDriver, micros: u64, timed: &Cell<LogIndex
 
 /// Both followers restart in turn, and then the leader does, again and again. So each new leader has just started. A majority is up
 /// throughout, and no restart loses time. Every second leader is back before the others miss it.
-pub(crate) fn restarts_in_turn(stage: &mut ScenarioDriver) -> StepResult {
-    let mut due = write_lasting(stage)?;
+pub(crate) fn rolling_restarts(stage: &mut ScenarioDriver) -> StepResult {
+    let mut due = write_with_long_ttl(stage)?;
     let timed = Cell::default();
     for round in 0..6 {
         due += pass_with_loss(stage, 2 * SECOND, &timed);
@@ -125,32 +125,32 @@ pub(crate) fn restarts_in_turn(stage: &mut ScenarioDriver) -> StepResult {
             due += pass_with_loss(stage, 3 * SECOND / 2, &timed);
         }
     }
-    judge_gone_at(stage, due + SECOND);
+    assert_expired_at(stage, due + SECOND);
     Ok(())
 }
 
 /// A crash of all nodes costs a key the time for which they are down, and a thirtieth of what it has left.
 pub(crate) fn restart_of_all(stage: &mut ScenarioDriver) -> StepResult {
-    let due = write_timed(stage, 0, 60)?;
-    stage.pass(29 * SECOND);
+    let due = write_with_ttl(stage, 0, 60)?;
+    stage.run_for(29 * SECOND);
     (0..3).for_each(|node| restart(stage, node));
-    judge_gone_at(stage, due + 4 * SECOND);
+    assert_expired_at(stage, due + 4 * SECOND);
     Ok(())
 }
 
 /// The followers restart while the leader is paused, so the shard's time falls behind the leader's estimate. Then a key gets
 /// a deadline, and the old leader leads again. Its old estimate must not make that key go early.
 pub(crate) fn deposed_leader(stage: &mut ScenarioDriver) -> StepResult {
-    let first_due = write_lasting(stage)?;
-    stage.pass(6 * SECOND);
+    let first_due = write_with_long_ttl(stage)?;
+    stage.run_for(6 * SECOND);
     let old = leader(stage)?;
     stage.world.machines[old].paused_until = stage.world.now + 4 * SECOND;
     (0..3).filter(|node| *node != old).for_each(|node| restart(stage, node));
-    stage.pass(3 * SECOND);
-    let due = write_timed(stage, 1, 45)?;
-    stage.pass(2 * SECOND);
+    stage.run_for(3 * SECOND);
+    let due = write_with_ttl(stage, 1, 45)?;
+    stage.run_for(2 * SECOND);
     transfer(stage, old)?;
-    judge_gone_at(stage, due.max(first_due + 8 * SECOND) + 2 * SECOND);
+    assert_expired_at(stage, due.max(first_due + 8 * SECOND) + 2 * SECOND);
     Ok(())
 }
 
@@ -167,8 +167,8 @@ pub(crate) fn during_a_restore(stage: &mut ScenarioDriver) -> StepResult {
     };
     stage
         .until("the shard has level 4", |world| world.observer.level(SHARD) >= Some(Level::RESTORES_WITHOUT_EXPIRY))?;
-    let due = write_timed(stage, 0, 5)?;
-    stage.pass(2 * SECOND);
+    let due = write_with_ttl(stage, 0, 5)?;
+    stage.run_for(2 * SECOND);
     note(stage, Restore::CHECKING)?;
 
     stage.world.run_until(due + 3 * SECOND);
@@ -176,7 +176,7 @@ pub(crate) fn during_a_restore(stage: &mut ScenarioDriver) -> StepResult {
         stage.world.fail("no key expires during a restore", "the key is gone".to_owned());
     }
     note(stage, Restore::ENDED)?;
-    judge_gone_at(stage, stage.world.now + SECOND);
+    assert_expired_at(stage, stage.world.now + SECOND);
     Ok(())
 }
 
@@ -188,7 +188,7 @@ fn begin_timed_writes(stage: &mut ScenarioDriver, tag: usize, ttl: Ttl) {
 }
 
 /// 6,144 keys are due at once. They go in small entries, and within half a second. One entry a tick would take 1.2 s.
-pub(crate) fn many_at_once(stage: &mut ScenarioDriver) -> StepResult {
+pub(crate) fn mass_expiry(stage: &mut ScenarioDriver) -> StepResult {
     const TAGS: usize = 48;
     for tag in 0..TAGS {
         begin_timed_writes(stage, tag, ttl(2));
@@ -196,7 +196,7 @@ pub(crate) fn many_at_once(stage: &mut ScenarioDriver) -> StepResult {
             until_answered(stage)?;
         }
     }
-    judge_gone_at(stage, stage.world.now + 2 * SECOND + SECOND / 2);
+    assert_expired_at(stage, stage.world.now + 2 * SECOND + SECOND / 2);
 
     let all = KeyRange::default();
     let mut counts = BTreeMap::new();
@@ -221,7 +221,7 @@ pub(crate) fn writers_outrun_commits(stage: &mut ScenarioDriver) -> StepResult {
     let short = Ttl::from_millis(100).expect("the time is short");
     for tag in 0..TAGS {
         begin_timed_writes(stage, tag, short);
-        stage.pass(SECOND / 100);
+        stage.run_for(SECOND / 100);
     }
 
     // This key was written 0.8 s ago. That is enough for its time to live, its own commit, and two expiries.

@@ -76,10 +76,10 @@ pub(super) fn short_puts(stage: &mut ScenarioDriver) -> StepResult {
             }
         }
         short.push(put(stage.world, 1_000 + step, SHORT_BYTES, &mut rng)?);
-        stage.pass(STEP_MICROS);
+        stage.run_for(STEP_MICROS);
     }
     stage.world.plan.costs.step_micros = step_micros;
-    stage.pass(2 * SECOND);
+    stage.run_for(2 * SECOND);
 
     let answers = short.into_iter().map(|request| stage.world.take_answer(request));
     let failed: Vec<_> = answers.filter(|answer| !matches!(answer, Some(Ok(_)))).collect();
@@ -114,7 +114,7 @@ pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
     let mut puts = Vec::new();
     for number in 0..KEYS {
         puts.push(put(stage.world, number, VALUE_BYTES, &mut rng)?);
-        stage.pass(STEP_MICROS);
+        stage.run_for(STEP_MICROS);
     }
 
     let nodes = |world: &World| world.membership.map.row(SHARD).map(ShardRow::nodes).unwrap_or_default();
@@ -138,7 +138,7 @@ pub(super) fn replacement(stage: &mut ScenarioDriver) -> StepResult {
         stage.world.fail(moves_end::NAME, format!("writes of {bytes_per_second} bytes a second outrun a replacement"));
     }
 
-    stage.pass(SECOND);
+    stage.run_for(SECOND);
     let failed = puts.into_iter().filter(|put| !matches!(stage.world.take_answer(*put), Some(Ok(_)))).count();
     if failed > 0 {
         stage.world.fail("writes go on during a replacement", format!("{failed} puts failed"));

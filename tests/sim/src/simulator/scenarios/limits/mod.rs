@@ -29,23 +29,23 @@ type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepRes
 const SCENARIOS: &[Scenario] = &[
     ("a scan passes many deleted keys", scans::small_turns, scans::deleted_keys),
     ("a watch has no changes for long, and then its reader stops", watches::short_history, watches::quiet_then_stopped),
-    ("the leader of a key with a deadline crashes", usual, expiry::election),
-    ("a replica that has just started gets the leadership", usual, expiry::leader_transfer),
-    ("all nodes restart", usual, expiry::restart_of_all),
-    ("a deposed leader is ahead of the shard's time", usual, expiry::deposed_leader),
-    ("many keys are due at once", usual, expiry::many_at_once),
+    ("the leader of a key with a deadline crashes", default_plan, expiry::election),
+    ("a replica that has just started gets the leadership", default_plan, expiry::leader_transfer),
+    ("all nodes restart", default_plan, expiry::restart_of_all),
+    ("a deposed leader is ahead of the shard's time", default_plan, expiry::deposed_leader),
+    ("many keys are due at once", default_plan, expiry::mass_expiry),
     ("transactions lock two keys in opposite orders", transactions::two_shards, transactions::opposite_orders),
-    ("one node after the other crashes while a key has a deadline", usual, expiry::restarts_in_turn),
-    ("transactions that only read meet a writer", transactions::two_shards, transactions::readers_give_way),
-    ("a key is due during a restore", usual, expiry::during_a_restore),
+    ("one node after the other crashes while a key has a deadline", default_plan, expiry::rolling_restarts),
+    ("transactions that only read meet a writer", transactions::two_shards, transactions::readers_yield_to_writer),
+    ("a key is due during a restore", default_plan, expiry::during_a_restore),
     ("each commit sets more deadlines than a small expiry ends", expiry::slow_syncs, expiry::writers_outrun_commits),
     ("values that were compressed are deleted", deletes::always_compressed, deletes::compressed_values),
     ("keys are deleted from a full disk", deletes::one_small_disk, deletes::full_disk),
     ("keys are deleted from a full disk with a chosen reserve", deletes::chosen_reserve, deletes::full_disk),
     ("a bulk load leaves raw deltas", deletes::always_compressed, deletes::bulk_load),
-    ("readers lock keys beside due timers", timers::lasting_locks, timers::readers_lock_a_partition),
+    ("readers lock keys beside due timers", timers::long_held_locks, timers::readers_lock_a_partition),
     ("delayed messages come due on a full disk", timers::small_disk, timers::due_messages_fill_the_disk),
-    ("forged timers come due", usual, timers::forged_timers),
+    ("forged timers come due", default_plan, timers::forged_timers),
     ("long puts fill the log of a shard", heavy_writers::small_shard, heavy_writers::short_puts),
     ("long puts fill the memory of all nodes", heavy_writers::small_nodes, heavy_writers::short_puts),
     (
@@ -84,4 +84,4 @@ fn run_scenario((name, adjust, play): Scenario, seed: u64, trace: Trace) -> Scen
     ScenarioOutcome { name, failure: world.end().0.failure, missed }
 }
 
-fn usual(_: &mut Plan) {}
+fn default_plan(_: &mut Plan) {}

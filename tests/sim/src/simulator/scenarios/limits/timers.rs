@@ -68,7 +68,7 @@ pub(crate) fn publish(
 ) -> bool {
     let action = TopicAction::Publish(Publishing { messages, delay: Some(ttl(delay_micros)), id: None });
     let Ok(request) = send(stage, partition, action) else { return false };
-    stage.pass(SECOND / 10);
+    stage.run_for(SECOND / 10);
     matches!(stage.world.take_answer(request), Some(Ok(_)))
 }
 
@@ -78,7 +78,7 @@ fn small_messages(world: &mut World) -> Vec<Value> {
 }
 
 /// With slow syncs, few transactions are enough for locks that overlap.
-pub(crate) fn lasting_locks(plan: &mut Plan) {
+pub(crate) fn long_held_locks(plan: &mut Plan) {
     plan.shards = 2;
     plan.costs.sync_micros_min = 10_000;
     plan.costs.sync_micros_max = 15_000;
@@ -98,11 +98,11 @@ pub(crate) fn readers_lock_a_partition(stage: &mut ScenarioDriver) -> StepResult
         publish(stage, &partition, messages, due - stage.world.now);
     }
     write(stage, key(own_tag, 0), Action::PutWithTtl(Value::default(), ttl(SECOND)))?;
-    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
+    stage.world.check_expiry_lateness(LATE_MICROS_MAX, |_| true);
 
     let readers = rng.usize(10..16);
     read_for(stage.world, &partition, other, readers, 3 * SECOND)?;
-    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
+    stage.world.check_expiry_lateness(LATE_MICROS_MAX, |_| true);
 
     let messages = small_messages(stage.world);
     let request = send(stage, &partition, TopicAction::Append(messages))?;
@@ -129,7 +129,7 @@ fn read_for(
                 && let Some(result) = world.take_answer(*request)
             {
                 world.take_effects();
-                world.spread_answered(transaction, &result);
+                world.cross_shard_answered(transaction, &result);
                 *call = None;
             }
 
@@ -175,7 +175,7 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResu
     }
     let lease = key(0, 0);
     write(stage, lease.clone(), Action::PutWithTtl(Value::default(), ttl(due + 2 * SECOND - stage.world.now)))?;
-    stage.world.judge_lateness(LATE_MICROS_MAX, |key| *key == lease);
+    stage.world.check_expiry_lateness(LATE_MICROS_MAX, |key| *key == lease);
 
     let mut refusals = 0;
     while refusals < 20 {
@@ -195,12 +195,12 @@ pub(crate) fn due_messages_fill_the_disk(stage: &mut ScenarioDriver) -> StepResu
     {
         stage.world.fail("due messages leave room for deletes", "half of the reserve is gone".to_owned());
     }
-    stage.world.judge_lateness(LATE_MICROS_MAX, |key| *key == lease);
+    stage.world.check_expiry_lateness(LATE_MICROS_MAX, |key| *key == lease);
 
     stage.world.machines[0].disk.set_bytes_max(None);
-    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
-    stage.pass(5 * SECOND);
-    stage.world.judge_lateness(LATE_MICROS_MAX, |_| true);
+    stage.world.check_expiry_lateness(LATE_MICROS_MAX, |_| true);
+    stage.run_for(5 * SECOND);
+    stage.world.check_expiry_lateness(LATE_MICROS_MAX, |_| true);
     Ok(())
 }
 
@@ -216,7 +216,7 @@ pub(crate) fn forged_timers(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.call(0, Operation::Transact(Box::new(Transaction { mutations, ..Transaction::default() })));
     until_answered(stage)?;
 
-    stage.pass(3 * SECOND);
+    stage.run_for(3 * SECOND);
     if let Some(key) = stage.world.observer.key_with_deadline(|_| true) {
         stage.world.fail("an expiry writes no more than its keys say", format!("{key:?} was written again"));
     }

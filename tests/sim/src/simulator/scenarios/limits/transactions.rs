@@ -42,7 +42,7 @@ pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
         stage.world.ask_for_transfer(other, OTHER_SHARD, NodeId(nodes[1] as u64 + 1));
     }
     stage.until("the chosen nodes lead the shards", |world| world.leader_of(OTHER_SHARD) == Some(nodes[1]))?;
-    stage.pass(SECOND / 10);
+    stage.run_for(SECOND / 10);
 
     let world = &mut *stage.world;
     let [one, other] = tags(world)?;
@@ -57,7 +57,7 @@ pub(crate) fn opposite_orders(stage: &mut ScenarioDriver) -> StepResult {
             for (caller, open) in calls.iter_mut().enumerate() {
                 if let Some(result) = world.take_answer(open.0) {
                     world.take_effects();
-                    world.spread_answered(&open.1, &result);
+                    world.cross_shard_answered(&open.1, &result);
                     *open = call(world, caller);
                 }
             }
@@ -99,7 +99,7 @@ pub(super) fn tags(world: &World) -> Result<[(ShardId, usize); 2], &'static str>
 
 /// One caller writes two keys again and again, first alone, and then beside callers that read both as often as they can. The
 /// writer must keep half of its commits, and the readers must get through too.
-pub(crate) fn readers_give_way(stage: &mut ScenarioDriver) -> StepResult {
+pub(crate) fn readers_yield_to_writer(stage: &mut ScenarioDriver) -> StepResult {
     stage.until("both shards have level 3", |world| {
         [SHARD, OTHER_SHARD].into_iter().all(|shard| world.observer.level(shard) >= Some(Level::READ_ONLY_PREPARES))
     })?;
@@ -126,7 +126,7 @@ fn contend<const N: usize>(world: &mut World, readers: usize) -> Result<[[u64; N
             {
                 let before = world.data.commits;
                 world.take_effects();
-                world.spread_answered(transaction, &result);
+                world.cross_shard_answered(transaction, &result);
                 if let Some(count) = commits[caller.min(1)].get_mut(((world.now - start) / PERIOD_MICROS) as usize) {
                     *count += world.data.commits - before;
                 }

@@ -29,7 +29,7 @@ pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
         stage.world.restart_watch(0);
         pass(stage, 4);
         let status = stage.world.machines[0].shard_status(SHARD).ok_or("the node has a replica")?;
-        let place = stage.world.data.watches[0].place().ok_or("the watch has started")?;
+        let place = stage.world.data.watches[0].token_revision().ok_or("the watch has started")?;
         if place.0 + status.history_revisions < status.revision.0 {
             stage.world.fail("a watch that is read keeps its place", format!("its token is at {place}: {status:?}"));
         }
@@ -50,14 +50,14 @@ pub(crate) fn quiet_then_stopped(stage: &mut ScenarioDriver) -> StepResult {
     pass(stage, 6);
     stage.until("the stopped watch has lost its place", |world| world.data.watches[0].losses > 0)?;
     write(stage, key(0, 0), Action::Put(stage.world.data.value(0)))?;
-    stage.world.wait_for(stage.world.now + SECOND, watch::NAME, World::untold);
+    stage.world.wait_for(stage.world.now + SECOND, watch::NAME, World::undelivered_change);
     Ok(())
 }
 
 /// Lets seconds pass in which no node keeps much more than its bound. A node cuts its histories at each tick.
 fn pass(stage: &mut ScenarioDriver, seconds: u64) {
     for _ in 0..10 * seconds {
-        stage.pass(SECOND / 10);
+        stage.run_for(SECOND / 10);
         let nodes = stage.world.machines.iter().filter_map(|machine| machine.process.as_ref());
         if let Some(bytes) = nodes.map(|process| process.node.history_bytes()).find(|bytes| *bytes > 2 * HISTORY_BYTES)
         {

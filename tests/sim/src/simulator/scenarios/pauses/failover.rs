@@ -29,16 +29,16 @@ pub(super) fn five_replicas(plan: &mut Plan) {
 
 pub(super) fn kill(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.stop(stage.draw_leader(), false, "killed");
-    stage.bound_pause(KILL_MICROS_MAX);
+    stage.assert_pause_at_most(KILL_MICROS_MAX);
     Ok(())
 }
 
 pub(super) fn kill_with_leases(stage: &mut ScenarioDriver) -> StepResult {
     stage.world.stop(stage.draw_leader(), false, "killed");
-    bound_election(stage, ELECTION_WITH_LEASES_MICROS_MAX);
+    assert_elected_within(stage, ELECTION_WITH_LEASES_MICROS_MAX);
 
     // A client that has just missed the new leader waits a quarter of the time for which it has searched.
-    stage.bound_pause(ELECTION_WITH_LEASES_MICROS_MAX / 4);
+    stage.assert_pause_at_most(ELECTION_WITH_LEASES_MICROS_MAX / 4);
     Ok(())
 }
 
@@ -49,9 +49,9 @@ pub(super) fn kill_with_late_messages(stage: &mut ScenarioDriver) -> StepResult 
     let late_micros = stage.world.plan.stream("late messages").u64(..8 * MILLI);
     stage.world.network.hold(victim, (victim + 1) % 3, kill_at + late_micros);
 
-    stage.pass(200 * MILLI);
+    stage.run_for(200 * MILLI);
     stage.world.stop(victim, false, "killed");
-    stage.bound_pause(KILL_MICROS_MAX);
+    stage.assert_pause_at_most(KILL_MICROS_MAX);
     Ok(())
 }
 
@@ -61,7 +61,7 @@ pub(super) fn kill_one_of_five(stage: &mut ScenarioDriver) -> StepResult {
     let led: Vec<_> =
         stage.world.shards().into_iter().filter(|it| stage.world.leader_of(*it) == Some(victim)).collect();
     stage.world.stop(victim, false, "killed");
-    stage.pass(KILL_MICROS_MAX);
+    stage.run_for(KILL_MICROS_MAX);
 
     let leaderless = led.iter().filter(|shard| stage.world.leader_of(**shard).is_none()).count();
     if leaderless > 1 + led.len() / 4 {
@@ -73,15 +73,15 @@ pub(super) fn kill_one_of_five(stage: &mut ScenarioDriver) -> StepResult {
 pub(super) fn kill_gathered(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.gather()?;
     stage.world.stop(victim, false, "killed");
-    stage.bound_pause(KILL_MICROS_MAX);
+    stage.assert_pause_at_most(KILL_MICROS_MAX);
     Ok(())
 }
 
 /// Only a follower on a slow node gets the leader's last appends, so the other one can't win the election.
-pub(super) fn kill_beside_a_slow_node(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn kill_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     let slow = stage.draw_leader();
     stage.world.set_slow(slow, SlownessKind::Disk, true);
-    stage.pass(8 * SECOND);
+    stage.run_for(8 * SECOND);
     if leaderships(stage.world)[slow] > 0 {
         return Err("the slow node gives its leaderships away");
     }
@@ -89,17 +89,17 @@ pub(super) fn kill_beside_a_slow_node(stage: &mut ScenarioDriver) -> StepResult 
     let victim = stage.draw_leader();
     let healthy = 3 - slow - victim;
     stage.world.network.hold(victim, healthy, stage.world.now + SECOND);
-    stage.pass(200 * MILLI);
+    stage.run_for(200 * MILLI);
     stage.world.stop(victim, false, "killed");
-    bound_election(stage, ELECTION_BESIDE_SLOW_MICROS_MAX);
+    assert_elected_within(stage, ELECTION_BESIDE_SLOW_MICROS_MAX);
     Ok(())
 }
 
 /// Lets so much time pass. Fails the run if a shard has had no leader in all of it.
-fn bound_election(stage: &mut ScenarioDriver, micros_max: u64) {
+fn assert_elected_within(stage: &mut ScenarioDriver, micros_max: u64) {
     let mut leaderless = stage.world.shards();
     for _ in 0..micros_max / (10 * MILLI) {
-        stage.pass(10 * MILLI);
+        stage.run_for(10 * MILLI);
         leaderless.retain(|shard| stage.world.leader_of(*shard).is_none());
     }
     if !leaderless.is_empty() {
@@ -117,7 +117,7 @@ pub(super) fn freeze(stage: &mut ScenarioDriver) -> StepResult {
         let links = stage.world.links_of(victim);
         stage.world.network.cut_silently(&links);
     }
-    stage.bound_pause(FREEZE_MICROS_MAX);
+    stage.assert_pause_at_most(FREEZE_MICROS_MAX);
     Ok(())
 }
 
@@ -130,7 +130,7 @@ pub(super) fn resets(stage: &mut ScenarioDriver) -> StepResult {
     // The planner's first hand-over comes after ten seconds.
     for _ in 0..10 {
         stage.world.reset_connection((leader + 1) % 3, leader);
-        stage.pass(rng.u64(..600 * MILLI));
+        stage.run_for(rng.u64(..600 * MILLI));
     }
 
     let after = terms(stage.world);

@@ -49,11 +49,11 @@ impl ScenarioDriver<'_> {
                 let what = format!("after {seconds} s the nodes lead {:?} shards", leaderships(self.world));
                 return self.world.fail("leaders settle in time", what);
             }
-            self.pass(100 * MILLI);
+            self.run_for(100 * MILLI);
         }
 
         let micros = self.world.plan.stream("after settling").u64(SECOND / 2..SECOND);
-        self.pass(micros);
+        self.run_for(micros);
     }
 
     /// Gathers the leaders, and returns their node.
@@ -94,9 +94,9 @@ impl ScenarioDriver<'_> {
 
     /// Lets two seconds pass. Fails the run if a write in a session fails, or ends more than `micros_max` after both
     /// now and its own beginning. A write without a session can only wait for its node.
-    pub(super) fn bound_pause(&mut self, micros_max: u64) {
+    pub(super) fn assert_pause_at_most(&mut self, micros_max: u64) {
         let from = self.world.now;
-        self.pass(2 * SECOND);
+        self.run_for(2 * SECOND);
 
         let is_bad = |call: &&CompletedCall| {
             call.is_in_session && (call.failure.is_some() || call.ended > call.began.max(from) + micros_max)

@@ -31,11 +31,11 @@ pub(super) fn under_load(stage: &mut ScenarioDriver) -> StepResult {
 
         // The followers have an entry long before its leader may apply it.
         stage.world.machines[leader].slow_factor = 6;
-        stage.pass(20 * MILLI);
+        stage.run_for(20 * MILLI);
         stage.world.ask_for_transfer(leader, shard, NodeId(successor as u64 + 1));
         stage.until("the successor leads", |world| world.leader_of(shard) == Some(successor))?;
         stage.world.machines[leader].slow_factor = 1;
-        stage.pass(rng.u64(50 * MILLI..100 * MILLI));
+        stage.run_for(rng.u64(50 * MILLI..100 * MILLI));
     }
 
     let is_bad = |call: &&CompletedCall| call.failure.is_some() || call.ended - call.began > LEADER_TRANSFER_MICROS_MAX;
@@ -54,6 +54,6 @@ pub(super) fn stalled_disk(stage: &mut ScenarioDriver) -> StepResult {
     let victim = stage.draw_leader();
     stage.world.machines[victim].stalled_until = stage.world.now + 4 * SECOND;
     // Half a second to notice the stall, a quarter to wait, and the client's own pause.
-    stage.bound_pause(1_400 * MILLI);
+    stage.assert_pause_at_most(1_400 * MILLI);
     Ok(())
 }

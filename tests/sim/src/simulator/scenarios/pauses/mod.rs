@@ -25,32 +25,32 @@ use crate::simulator::{
 type Scenario = (&'static str, fn(&mut Plan), fn(&mut ScenarioDriver) -> StepResult);
 
 const SCENARIOS: &[Scenario] = &[
-    ("a node is killed", usual, failover::kill),
-    ("a node is killed while its last messages are under way", usual, failover::kill_with_late_messages),
+    ("a node is killed", default_plan, failover::kill),
+    ("a node is killed while its last messages are under way", default_plan, failover::kill_with_late_messages),
     ("a node with read leases is killed", failover::leases, failover::kill_with_leases),
     ("a node of five is killed", failover::five_replicas, failover::kill_one_of_five),
-    ("the node with all leaders is killed", usual, failover::kill_gathered),
-    ("a node freezes, or all its packets are dropped", usual, failover::freeze),
-    ("one follower's connections are reset again and again", usual, failover::resets),
-    ("a disk is slow", usual, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Disk)),
-    ("a node lacks CPU time", usual, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Cpu)),
-    ("a node's links are slow", usual, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Link)),
-    ("a node is slow now and then", usual, slow_nodes::now_and_then),
-    ("all nodes are slow", usual, slow_nodes::all_are_slow),
+    ("the node with all leaders is killed", default_plan, failover::kill_gathered),
+    ("a node freezes, or all its packets are dropped", default_plan, failover::freeze),
+    ("one follower's connections are reset again and again", default_plan, failover::resets),
+    ("a disk is slow", default_plan, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Disk)),
+    ("a node lacks CPU time", default_plan, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Cpu)),
+    ("a node's links are slow", default_plan, |stage| slow_nodes::one_is_slow(stage, SlownessKind::Link)),
+    ("a node is slow now and then", default_plan, slow_nodes::intermittently_slow),
+    ("all nodes are slow", default_plan, slow_nodes::all_are_slow),
     ("the node with all leaders is overloaded", slow_nodes::weak_machines, slow_nodes::overload),
     ("leaderships are handed over a hundred times", leader_transfers::mixed_writes, leader_transfers::under_load),
-    ("a leader's disk stalls", usual, leader_transfers::stalled_disk),
+    ("a leader's disk stalls", default_plan, leader_transfers::stalled_disk),
     ("a cluster is founded", placement::any_size, placement::bootstrap),
     ("leaders are gathered, and spread again", placement::zones, placement::modes),
-    ("an operator chooses leaders", usual, placement::choices),
+    ("an operator chooses leaders", default_plan, placement::choices),
     ("one key is larger than a shard should be", placement::one_large_key, placement::no_futile_split),
-    ("a node is killed while another is slow", usual, failover::kill_beside_a_slow_node),
+    ("a node is killed while another is slow", default_plan, failover::kill_with_slow_node),
     ("a node's links lose long messages", step_down::long_values, step_down::long_messages_are_lost),
-    ("a node is drained while another is slow", step_down::little_load, step_down::drain_beside_a_slow_node),
+    ("a node is drained while another is slow", step_down::little_load, step_down::drain_with_slow_node),
     ("a node of the leader zone stops", step_down::shared_zone, step_down::stop_in_the_leader_zone),
     ("a node of the leader zone is killed", step_down::shared_zone, step_down::kill_in_the_leader_zone),
     ("a node is in a crash loop", step_down::little_load, step_down::crash_loop),
-    ("a disk stays slow while nobody writes", usual, slow_nodes::slow_and_idle),
+    ("a disk stays slow while nobody writes", default_plan, slow_nodes::slow_and_idle),
     ("equal nodes are in distant sites", slow_nodes::several_nodes, slow_nodes::sites),
 ];
 
@@ -79,4 +79,4 @@ pub fn run(seed: u64, trace: Trace) -> ScenarioOutcome {
     ScenarioOutcome { name, failure: world.end().0.failure, missed }
 }
 
-fn usual(_: &mut Plan) {}
+fn default_plan(_: &mut Plan) {}

@@ -77,7 +77,7 @@ pub(super) fn modes(stage: &mut ScenarioDriver) -> StepResult {
     without_reordering(stage, |stage| {
         stage.world.stop(gathered_on, false, "killed");
         stage.world.schedule_start(gathered_on, 4 * SECOND);
-        stage.pass(8 * SECOND);
+        stage.run_for(8 * SECOND);
     });
 
     let near = (gathered_on + 1) % 3;
@@ -105,7 +105,7 @@ pub(super) fn choices(stage: &mut ScenarioDriver) -> StepResult {
         stage.reorder(shard, &[0, 1, 2])?;
     }
 
-    stage.pass(5 * SECOND);
+    stage.run_for(5 * SECOND);
     let map = &stage.world.membership.map;
     if let Some(row) = map.shards[1..=8].iter().find(|row| row.preferred_leader() != Some(map.nodes[0].node)) {
         stage.world.fail("an operator's choice lasts", format!("shard {} has the order {:?}", row.shard, row.nodes()));
@@ -123,7 +123,7 @@ pub(super) fn no_futile_split(stage: &mut ScenarioDriver) -> StepResult {
         !world.membership.map.members.splits.is_empty() || nodes.any(|it| !it.node.status().indivisible.is_empty())
     })?;
 
-    stage.pass(10 * SECOND);
+    stage.run_for(10 * SECOND);
     if stage.world.membership.map.shards.len() > 2 {
         stage.world.fail("a split parts data", "the shard of a single key was split".to_owned());
     }

@@ -53,14 +53,14 @@ fn settled_leader(stage: &mut ScenarioDriver) -> Result<usize, &'static str> {
 
 pub(super) fn one_is_slow(stage: &mut ScenarioDriver, how: SlownessKind) -> StepResult {
     let victim = settled_leader(stage)?;
-    stage.pass(5 * SECOND);
+    stage.run_for(5 * SECOND);
     let onset = stage.world.now;
     let healthy = percentile(stage, onset - 5 * SECOND..onset, 99);
 
     // Longer than a recovery and a return would take.
     stage.world.set_slow(victim, how, true);
-    stage.pass(5 * SECOND);
-    without_changes(stage, |stage| stage.pass(28 * SECOND));
+    stage.run_for(5 * SECOND);
+    without_changes(stage, |stage| stage.run_for(28 * SECOND));
 
     let slow = percentile(stage, onset + 5 * SECOND..onset + 10 * SECOND, 99);
     if slow > 2 * healthy || leaderships(stage.world)[victim] > 0 {
@@ -74,18 +74,18 @@ pub(super) fn one_is_slow(stage: &mut ScenarioDriver, how: SlownessKind) -> Step
 }
 
 /// The node is never well for as long as a recovery takes.
-pub(super) fn now_and_then(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn intermittently_slow(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settled_leader(stage)?;
     stage.world.set_slow(victim, SlownessKind::Disk, true);
     stage.until("the node leads nothing", |world| world.counts.turned_slow > 0 && leaderships(world)[victim] == 0)?;
-    stage.pass(SECOND);
+    stage.run_for(SECOND);
 
     without_changes(stage, |stage| {
         for _ in 0..3 {
             stage.world.set_slow(victim, SlownessKind::Disk, false);
-            stage.pass(8 * SECOND);
+            stage.run_for(8 * SECOND);
             stage.world.set_slow(victim, SlownessKind::Disk, true);
-            stage.pass(4 * SECOND);
+            stage.run_for(4 * SECOND);
         }
     });
     Ok(())
@@ -97,7 +97,7 @@ pub(super) fn all_are_slow(stage: &mut ScenarioDriver) -> StepResult {
 
     without_changes(stage, |stage| {
         (0..3).for_each(|node| stage.world.set_slow(node, how, true));
-        stage.pass(20 * SECOND);
+        stage.run_for(20 * SECOND);
     });
     Ok(())
 }
@@ -109,7 +109,7 @@ pub(super) fn overload(stage: &mut ScenarioDriver) -> StepResult {
 
     without_changes(stage, |stage| {
         stage.world.plan.workload.operations_per_second = 3_000;
-        stage.pass(5 * SECOND);
+        stage.run_for(5 * SECOND);
         stage.world.plan.workload.operations_per_second = usual;
     });
     Ok(())
@@ -119,10 +119,10 @@ pub(super) fn overload(stage: &mut ScenarioDriver) -> StepResult {
 pub(super) fn slow_and_idle(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settled_leader(stage)?;
     stage.world.set_slow(victim, SlownessKind::Disk, true);
-    stage.pass(8 * SECOND);
+    stage.run_for(8 * SECOND);
 
     stage.without_writes(|stage| {
-        without_changes(stage, |stage| stage.pass(70 * SECOND));
+        without_changes(stage, |stage| stage.run_for(70 * SECOND));
         stage.world.set_slow(victim, SlownessKind::Disk, false);
         stage.settle_within(60);
     });
@@ -140,10 +140,10 @@ pub(super) fn sites(stage: &mut ScenarioDriver) -> StepResult {
     let positions = (0..stage.world.plan.nodes).map(|node| node % 2 * distance_micros).collect();
     stage.world.network.place_nodes(positions);
 
-    stage.pass(15 * SECOND);
+    stage.run_for(15 * SECOND);
     stage.world.stop(1, false, "killed");
     stage.world.schedule_start(1, 3 * SECOND);
-    stage.pass(10 * SECOND);
+    stage.run_for(10 * SECOND);
 
     if stage.world.counts.turned_slow > 0 {
         stage.world.fail(STEADY, "a node counts as slow for the distance between the sites".to_owned());

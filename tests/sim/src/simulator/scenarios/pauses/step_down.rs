@@ -44,7 +44,7 @@ pub(super) fn shared_zone(plan: &mut Plan) {
 /// Lets time pass, and fails the run if a shard acknowledges no write for ten seconds.
 fn expect_commits(stage: &mut ScenarioDriver, seconds: u64) {
     for _ in 0..10 * seconds {
-        stage.pass(SECOND / 10);
+        stage.run_for(SECOND / 10);
         for shard in (1..=stage.world.plan.shards).map(ShardId) {
             let written_at = stage.world.written_at(shard).unwrap_or(0);
             if stage.world.now > written_at + 10 * SECOND {
@@ -75,11 +75,11 @@ pub(super) fn long_messages_are_lost(stage: &mut ScenarioDriver) -> StepResult {
     Ok(())
 }
 
-pub(super) fn drain_beside_a_slow_node(stage: &mut ScenarioDriver) -> StepResult {
+pub(super) fn drain_with_slow_node(stage: &mut ScenarioDriver) -> StepResult {
     stage.settle_within(20);
     let slow = stage.draw_leader();
     stage.world.set_slow(slow, SlownessKind::Link, true);
-    stage.pass(10 * SECOND);
+    stage.run_for(10 * SECOND);
 
     let counts = leaderships(stage.world);
     if counts[slow] > 0 {
@@ -91,7 +91,7 @@ pub(super) fn drain_beside_a_slow_node(stage: &mut ScenarioDriver) -> StepResult
         ClusterCommand::SetMemberState { node: stage.world.machines[drained].id(), member_state: Standing::Draining };
     let leader = stage.world.leader_of(META_SHARD).ok_or("the meta shard has a leader")?;
     stage.world.ask_for(leader, META_SHARD, Operation::ChangeCluster(Box::new(command)));
-    stage.pass(10 * SECOND);
+    stage.run_for(10 * SECOND);
     expect_no_leadership(stage, drained);
     Ok(())
 }
@@ -109,9 +109,9 @@ pub(super) fn stop_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult 
     let victim = settle_in_the_leader_zone(stage)?;
     // Under writes, the other node of the zone could lag just when the leader chooses.
     stage.without_writes(|stage| {
-        stage.pass(SECOND);
-        stage.world.give(victim, Input::PrepareToStop);
-        stage.pass(SECOND);
+        stage.run_for(SECOND);
+        stage.world.enqueue_input(victim, Input::PrepareToStop);
+        stage.run_for(SECOND);
     });
 
     stage.world.stop(victim, false, "is stopped");
@@ -122,7 +122,7 @@ pub(super) fn stop_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult 
 pub(super) fn kill_in_the_leader_zone(stage: &mut ScenarioDriver) -> StepResult {
     let victim = settle_in_the_leader_zone(stage)?;
     stage.world.stop(victim, false, "killed");
-    stage.pass(15 * SECOND);
+    stage.run_for(15 * SECOND);
     expect_no_leadership(stage, OUTSIDER);
     Ok(())
 }
@@ -135,7 +135,7 @@ pub(super) fn crash_loop(stage: &mut ScenarioDriver) -> StepResult {
     for crashes in 1..=6 {
         stage.world.stop(victim, false, "killed");
         stage.world.schedule_start(victim, SECOND);
-        stage.pass(19 * SECOND);
+        stage.run_for(19 * SECOND);
         if crashes >= 3 {
             expect_no_leadership(stage, victim);
         }

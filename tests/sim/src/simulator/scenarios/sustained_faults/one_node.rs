@@ -104,13 +104,13 @@ impl Victim {
             2 => links.retain(|_| self.rng.bool()),
             _ => {}
         }
-        world.trace.tell(world.now, || format!("TROUBLE on the links {links:?}, from 0"));
+        world.trace.log(world.now, || format!("TROUBLE on the links {links:?}, from 0"));
         links
     }
 
     fn begin(&mut self, world: &mut World, fault: SustainedFault, end: u64) {
         let node = self.node;
-        world.trace.tell(world.now, || format!("TROUBLE {fault:?} of n{} until {end}", node + 1));
+        world.trace.log(world.now, || format!("TROUBLE {fault:?} of n{} until {end}", node + 1));
 
         match fault {
             SustainedFault::LongLoss => {

@@ -39,9 +39,10 @@ impl ProgressChecker {
             self.send_probes(world);
             world.run_until(end.min(world.now + LOOK_MICROS));
 
-            self.judge_commits(world);
-            world
-                .judge_lateness(self.late_micros_max, |key| !self.is_disk_full || ExpiredKey::appended_bytes(key) == 0);
+            self.check_commits(world);
+            world.check_expiry_lateness(self.late_micros_max, |key| {
+                !self.is_disk_full || ExpiredKey::appended_bytes(key) == 0
+            });
         }
     }
 
@@ -59,7 +60,7 @@ impl ProgressChecker {
         }
     }
 
-    fn judge_commits(&mut self, world: &mut World) {
+    fn check_commits(&mut self, world: &mut World) {
         self.probes.retain(|(shard, request)| {
             let answer = world.take_answer(*request);
             if let Some(Ok(_)) = answer {
@@ -70,7 +71,10 @@ impl ProgressChecker {
 
         for (shard, at) in &self.committed_at {
             if world.now > at + STALL_MICROS_MAX {
-                world.fail(COMMITS, format!("shard {shard} last committed at {at}; {}", world.looks_of(*shard)));
+                world.fail(
+                    COMMITS,
+                    format!("shard {shard} last committed at {at}; {}", world.describe_replicas(*shard)),
+                );
             }
         }
     }

@@ -47,14 +47,14 @@ impl World {
     }
 
     /// A node stands still until this time. Messages from before a correction of settings wait for it so long.
-    pub(crate) fn held_up_until(&mut self, until: u64) {
+    pub(crate) fn extend_grace_period(&mut self, until: u64) {
         if let Some(at) = self.put_right_at.as_mut().filter(|at| self.now < **at + LATELY_MICROS) {
             *at = until.max(*at);
         }
     }
 
     /// Checks that the reason for which a node ended is true.
-    pub(crate) fn check_sentence(&mut self, node: usize, sentence: &str) {
+    pub(crate) fn check_exit_reason(&mut self, node: usize, sentence: &str) {
         let id = NodeId(node as u64 + 1);
         let current = self.machines[node].member.as_ref().map(Member::incarnation);
         let named_otherwise = |machine: &Machine| {
@@ -63,7 +63,7 @@ impl World {
         };
         let wiped = is_about_a_wiped_disk(sentence) && self.machines.iter().any(named_otherwise);
         if is_about_an_older_copy(sentence) {
-            if !self.is_put_back(node) {
+            if !self.is_rolled_back(node) {
                 self.fail("a node ends only for a reason", format!("node {} ended: {sentence}", node + 1));
             }
             return;

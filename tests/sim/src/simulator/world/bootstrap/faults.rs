@@ -46,12 +46,12 @@ impl World {
             match self.bootstrap_rng.usize(..kinds.len() + 4) {
                 number @ 0..6 => self.inject_at(kinds[number], node),
                 number if number < kinds.len() + 2 => self.lose_disk(node),
-                _ => self.start_otherwise(node),
+                _ => self.start_misconfigured(node),
             }
         } else if self.bootstrap_rng.f64() * (bootstrap.wipe + bootstrap.otherwise) < bootstrap.wipe {
             self.lose_disk(node);
         } else {
-            self.start_otherwise(node);
+            self.start_misconfigured(node);
         }
         self.schedule_bootstrap_fault();
     }
@@ -102,7 +102,7 @@ impl World {
     }
 
     /// Starts a node with settings that differ from the others', and schedules their correction.
-    pub(crate) fn start_otherwise(&mut self, node: usize) {
+    pub(crate) fn start_misconfigured(&mut self, node: usize) {
         let is_otherwise = |machine: &Machine| machine.member.as_ref().is_some_and(|member| member.otherwise.is_some());
         if self.machines.iter().any(is_otherwise) {
             // Two nodes with the same wrong settings would be right together.
@@ -131,7 +131,7 @@ impl World {
     }
 
     /// Corrects the settings of a node and restarts it, if they are wrong.
-    pub(crate) fn put_right(&mut self, node: usize) {
+    pub(crate) fn correct_settings(&mut self, node: usize) {
         let was_otherwise = self.machines[node].member.as_mut().and_then(|member| member.otherwise.take()).is_some();
         if was_otherwise {
             // A node that stands still gets the messages from before only afterwards.

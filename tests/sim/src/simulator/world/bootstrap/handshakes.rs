@@ -59,7 +59,7 @@ impl World {
         connection: Connection,
         message: BootstrapMessage,
     ) {
-        let until = self.machines[to].stands_until(self.now);
+        let until = self.machines[to].frozen_until(self.now);
         if until > self.now {
             let event = BootstrapEvent::Message { from, to, connection, message };
             return self.queue.push(until, Event::Bootstrap(event));
@@ -71,8 +71,8 @@ impl World {
             return;
         }
 
-        self.trace.note([self.now, from as u64, to as u64, message.encode().len() as u64]);
-        self.trace.tell(self.now, || format!("n{} hears of n{}: {}", to + 1, from + 1, short(&message)));
+        self.trace.record([self.now, from as u64, to as u64, message.encode().len() as u64]);
+        self.trace.log(self.now, || format!("n{} hears of n{}: {}", to + 1, from + 1, summarize(&message)));
         let message = BootstrapMessage::decode(message.encode());
         let Ok(message) = message else {
             return self.fail("what is sent decodes", format!("{message:?}"));
@@ -110,12 +110,12 @@ impl World {
         match met {
             Ok(admission) => {
                 if let Some(member) = &mut self.machines[from].member {
-                    member.refusals.accepted(NodeId(to as u64 + 1));
+                    member.refusals.record_acceptance(NodeId(to as u64 + 1));
                 }
                 Some(admission)
             }
             Err(refusal) => {
-                self.trace.tell(self.now, || format!("n{} refuses n{}: {refusal}", to + 1, from + 1));
+                self.trace.log(self.now, || format!("n{} refuses n{}: {refusal}", to + 1, from + 1));
                 let at = self.now + self.plan.links.delay_micros_min;
                 let event = BootstrapEvent::Refused { node: from, start: connection.from_start, by: to, refusal };
                 self.queue.push(at, Event::Bootstrap(event));
@@ -131,8 +131,10 @@ impl World {
         let Some(member) = machine.member.as_mut().filter(|_| runs && machine.start == start) else { return };
         let words = refusal.to_string();
         let now = machine.clock.at(self.now);
-        if let Some(expelled) = member.refusals.refused(now, NodeId(by as u64 + 1), refusal.kind(), &words, nodes) {
-            self.end_by_itself(node, expelled.sentence);
+        if let Some(expelled) =
+            member.refusals.record_refusal(now, NodeId(by as u64 + 1), refusal.kind(), &words, nodes)
+        {
+            self.exit_with_reason(node, expelled.sentence);
         }
     }
 
@@ -161,7 +163,7 @@ impl World {
     }
 }
 
-fn short(message: &BootstrapMessage) -> String {
+fn summarize(message: &BootstrapMessage) -> String {
     match message {
         BootstrapMessage::Announcement(other) => format!(
             "unfounded {:08x}, bound to {:08x?}{}",

@@ -214,7 +214,7 @@ impl World {
             BootstrapEvent::Refused { node, start, by, refusal } => self.bootstrap_refused(node, start, by, refusal),
             BootstrapEvent::Fault | BootstrapEvent::CorrectSettings { .. } if self.quiet => {}
             BootstrapEvent::Fault => self.inject_bootstrap_fault(),
-            BootstrapEvent::CorrectSettings { node } => self.put_right(node),
+            BootstrapEvent::CorrectSettings { node } => self.correct_settings(node),
             BootstrapEvent::Starts(event) => self.starts_event(event),
         }
     }
@@ -224,7 +224,7 @@ impl World {
         if machine.start != start || !machine.is_bootstrapping() {
             return;
         }
-        if self.put_off(node, Event::Bootstrap(BootstrapEvent::Tick { node, start })) {
+        if self.defer_if_paused(node, Event::Bootstrap(BootstrapEvent::Tick { node, start })) {
             return;
         }
         let after = self.machines[node].clock.to_simulated(self.plan.settings.tick_micros);
@@ -254,8 +254,8 @@ impl World {
                         if let Err(reason) = self.machines[node].store(&file) {
                             return self.fail_stop(node, &reason);
                         }
-                        self.trace.note([self.now, node as u64, file.incarnation.0 as u64]);
-                        self.trace.tell(self.now, || format!("n{} is {}", node + 1, told(&file)));
+                        self.trace.record([self.now, node as u64, file.incarnation.0 as u64]);
+                        self.trace.log(self.now, || format!("n{} is {}", node + 1, describe_identity(&file)));
                         self.check_one_record();
                         let bootstrapper =
                             self.machines[node].member.as_mut().and_then(|member| member.bootstrapper.as_mut());
@@ -263,11 +263,11 @@ impl World {
                     }
                     BootstrapOutput::Bootstrapped(record) => self.finish_bootstrap(node, record),
                     BootstrapOutput::Waiting(reason) => {
-                        self.trace.tell(self.now, || format!("n{} is {reason}", node + 1));
+                        self.trace.log(self.now, || format!("n{} is {reason}", node + 1));
                         let member = self.machines[node].member.as_mut().expect("it has a founder");
                         member.waits_for = Some(reason);
                     }
-                    BootstrapOutput::Stop(sentence) => return self.end_by_itself(node, sentence),
+                    BootstrapOutput::Stop(sentence) => return self.exit_with_reason(node, sentence),
                 }
             }
         }
@@ -279,20 +279,20 @@ impl World {
         let Some(directory) = self.machines[node].member.as_mut().and_then(|member| member.directory.take()) else {
             return;
         };
-        self.trace.tell(self.now, || format!("n{} is founded in cluster {}", node + 1, record.cluster_id()));
+        self.trace.log(self.now, || format!("n{} is founded in cluster {}", node + 1, record.cluster_id()));
         self.check_record(node, &record);
         self.machines[node].adopt_bootstrap_record(record);
         let mut outputs = Vec::new();
         match self.machines[node].begin(&self.plan, self.now, directory, &mut outputs) {
-            Ok(recovered) => self.up(node, start, &recovered, &mut outputs),
+            Ok(recovered) => self.on_started(node, start, &recovered, &mut outputs),
             Err(_) => self.fail("who is founded can begin", format!("node {} could not", node + 1)),
         }
     }
 
     /// Ends a node's process for a reason that it gives itself. A node whose disk was wiped or is an older copy stays
     /// down; any other is restarted.
-    pub(crate) fn end_by_itself(&mut self, node: usize, sentence: String) {
-        self.check_sentence(node, &sentence);
+    pub(crate) fn exit_with_reason(&mut self, node: usize, sentence: String) {
+        self.check_exit_reason(node, &sentence);
         self.counts.ended_by_themselves += 1;
         self.stop(node, false, &format!("ends: {sentence}"));
         let member = self.machines[node].member.as_mut().expect("only a member ends so");
@@ -305,7 +305,7 @@ impl World {
     }
 }
 
-fn told(file: &IdentityFile) -> String {
+fn describe_identity(file: &IdentityFile) -> String {
     let record = file.record.as_ref().map(|record| record.cluster_id().to_string());
     format!(
         "{:08x}, bound to {:08x?}, of cluster {record:?}",

@@ -47,14 +47,14 @@ pub(crate) enum StartsEvent {
 
 impl World {
     /// Whether a node's disk was replaced by an older copy, so that it may take no part.
-    pub(crate) fn is_put_back(&self, node: usize) -> bool {
+    pub(crate) fn is_rolled_back(&self, node: usize) -> bool {
         self.machines[node].member.as_ref().is_some_and(|member| member.is_put_back)
     }
 
     pub(crate) fn schedule_copy(&mut self) {
         let often = self.plan.founding.put_back;
         let event = Event::Bootstrap(BootstrapEvent::Starts(StartsEvent::Copy));
-        self.queue.push_by_chance(self.now, &mut self.copies_rng, often, event);
+        self.queue.push_at_random_time(self.now, &mut self.copies_rng, often, event);
     }
 
     pub(crate) fn schedule_count(&mut self, node: usize) {
@@ -81,7 +81,7 @@ impl World {
             StartsEvent::Copy => {
                 if !self.quiet {
                     let node = self.copies_rng.usize(..self.plan.nodes as usize);
-                    self.copy_or_put_back(node);
+                    self.copy_or_roll_back_disk(node);
                     self.schedule_copy();
                 }
             }
@@ -123,8 +123,8 @@ impl World {
         let is_new = starts.meet(id, met, answers)?;
 
         // A node whose own disk is an older copy has forgotten whom it met; no node listens to it.
-        let is_heard = !self.is_put_back(node);
-        if is_heard && self.is_put_back(other) && met.start.run == self.member(other).starts.own().start.run {
+        let is_heard = !self.is_rolled_back(node);
+        if is_heard && self.is_rolled_back(other) && met.start.run == self.member(other).starts.own().start.run {
             let what = format!("node {} listens to node {}, whose disk was put back", node + 1, other + 1);
             self.fail("an older copy takes no part", what);
         }
@@ -160,12 +160,12 @@ impl World {
     }
 
     /// Replaces a disk by its older copy if all other nodes would notice. Otherwise copies the disk.
-    fn copy_or_put_back(&mut self, node: usize) {
+    fn copy_or_roll_back_disk(&mut self, node: usize) {
         let id = NodeId(node as u64 + 1);
         let is_bootstrapped = self.machines[node].on_disk().is_some_and(|file| file.record.is_some());
         if !is_bootstrapped
             || !self.all_are_bootstrapped()
-            || self.is_put_back(node)
+            || self.is_rolled_back(node)
             || self.machines[node].refused.is_some()
         {
             return;

@@ -115,9 +115,9 @@ impl Client {
             router.set_zone(zone_of(NodeId(node)));
         }
         if plan.clients.old_map {
-            router.take_map(&maps::of_long_ago(&bootstrap_record.layout())).expect("an old map is a map");
+            router.update_map(&maps::stale_map(&bootstrap_record.layout())).expect("an old map is a map");
         } else if !plan.clients.one_endpoint {
-            router.take_map(&bootstrap_record.layout()).expect("the layout of a founding record is a map");
+            router.update_map(&bootstrap_record.layout()).expect("the layout of a founding record is a map");
         }
         Self {
             router,
@@ -183,7 +183,7 @@ impl World {
     }
 
     /// Writes a key in the quiet phase; the write must succeed.
-    pub(crate) fn put_at_last(&mut self, client: usize, key: Key, deadline: u64) {
+    pub(crate) fn final_put(&mut self, client: usize, key: Key, deadline: u64) {
         self.retry_final_put(client, key, deadline, UNCERTAIN_MAX);
     }
 
@@ -194,7 +194,7 @@ impl World {
     }
 
     /// Reads a key linearizably in the quiet phase; the read must succeed.
-    pub(crate) fn get_at_last(&mut self, client: usize, key: Key, deadline: u64) {
+    pub(crate) fn final_get(&mut self, client: usize, key: Key, deadline: u64) {
         self.begin(client, Operation::Get { key, consistency: Consistency::Linearizable }, deadline, Some(0));
     }
 
@@ -202,8 +202,8 @@ impl World {
         let call = record::call(&operation, self.plan.slow_ppm_max(), self.plan.operated.async_by_default);
         let moment = self.observer.own_moment();
         let recorded = self.observer.history.invoke(client as u64, call, moment);
-        self.trace.note([self.now, client as u64, recorded]);
-        self.trace.tell(self.now, || format!("c{client} asks {recorded}: {operation:?}"));
+        self.trace.record([self.now, client as u64, recorded]);
+        self.trace.log(self.now, || format!("c{client} asks {recorded}: {operation:?}"));
         self.open(client, operation, deadline, (Some(recorded), None), must_succeed);
     }
 
@@ -241,12 +241,12 @@ impl World {
         let number = here.add(open);
         match shard {
             Some(shard) => self.in_session(client, number, shard),
-            None => self.go_on(client, number, LastResult::Nothing),
+            None => self.advance_operation(client, number, LastResult::Nothing),
         }
     }
 
     /// Asks the router for the next step of an operation, and takes it.
-    pub(crate) fn go_on(&mut self, client: usize, number: u64, last: LastResult<'_>) {
+    pub(crate) fn advance_operation(&mut self, client: usize, number: u64, last: LastResult<'_>) {
         let now = Time(self.now);
         let here = &mut self.clients[client];
         let Some(open) = here.open.get_mut(&number) else { return };
@@ -313,7 +313,7 @@ impl World {
 
     pub(crate) fn send_request(&mut self, client: usize, node: usize, request: Request, remaining_micros: u64) {
         let id = request.id;
-        self.trace.tell(self.now, || format!("c{client} -> n{} request {id} for shard {}", node + 1, request.shard));
+        self.trace.log(self.now, || format!("c{client} -> n{} request {id} for shard {}", node + 1, request.shard));
         let end = self.machines.len() + client;
         match self.network.send(self.now, end, node, 0) {
             Delivery::Arrives(at, _) => {
@@ -323,8 +323,8 @@ impl World {
                 let held = if held > 0 && prompt > 0 && rng.u32(..100) < prompt { 0 } else { held };
                 let at = at + if held > 0 { rng.u64(..=held) } else { 0 };
 
-                if Self::may_come_twice(&request.operation)
-                    && let Some(later) = self.network.again()
+                if Self::may_be_duplicated(&request.operation)
+                    && let Some(later) = self.network.draw_duplicate_delay()
                 {
                     let request = Box::new(Request { id: RequestId(id.0 | TWICE), ..request.clone() });
                     self.queue.push(at + later, Event::Request { client, node, request, remaining_micros });
@@ -339,7 +339,7 @@ impl World {
 
     pub(crate) fn client_wake(&mut self, client: usize, operation: u64, wake: u64) {
         if self.clients[client].open.get(&operation).is_some_and(|open| open.wakes == wake) {
-            self.go_on(client, operation, LastResult::Nothing);
+            self.advance_operation(client, operation, LastResult::Nothing);
         }
     }
 
@@ -353,7 +353,7 @@ impl World {
         let Some((number, _)) = here.requests.remove(&request) else { return };
         if here.open.get(&number).is_some_and(|open| open.request == Some(request)) {
             let is_gone = matches!(last, LastResult::NodeDown | LastResult::ConnectionLost);
-            self.go_on(client, number, last);
+            self.advance_operation(client, number, last);
             if is_gone && self.plan.members.change() {
                 // As in production: the node may be another by now, or have left.
                 self.ask_for_map(client);
@@ -376,7 +376,7 @@ impl World {
                 let open = here.close(number);
                 self.succeeded(client, open, answer);
             }
-            Err(error) => self.go_on(client, number, LastResult::Refused(&error)),
+            Err(error) => self.advance_operation(client, number, LastResult::Refused(&error)),
         }
     }
 
@@ -392,10 +392,10 @@ impl World {
         match (&answer, &open.operation) {
             (Answer::Got { entry, .. }, Operation::Get { key, .. }) => {
                 let revision = entry.as_ref().map(|entry| entry.revision).unwrap_or_default();
-                here.workload.saw(key, revision);
+                here.workload.record_revision(key, revision);
             }
             (Answer::Written { revision, .. }, Operation::Write { write, .. }) => {
-                here.workload.saw(&write.key, *revision);
+                here.workload.record_revision(&write.key, *revision);
             }
             (Answer::Accepted { token }, _) if here.rng.u32(..100) < ASKED_PERCENT => {
                 here.tokens.push(*token);
@@ -404,7 +404,7 @@ impl World {
         }
 
         let told = record::answer(&answer);
-        self.told(client, &open, told);
+        self.record_answer(client, &open, told);
     }
 
     fn give_up(&mut self, client: usize, number: u64, error: Error) {
@@ -448,7 +448,7 @@ impl World {
                 let uncertain_max = uncertain_max - u32::from(uncertain);
                 let key = key.clone();
                 let deadline = open.deadline;
-                self.told(client, open, record::failure(error));
+                self.record_answer(client, open, record::failure(error));
                 return self.retry_final_put(client, key, deadline, uncertain_max);
             }
         }
@@ -457,19 +457,19 @@ impl World {
             let what = format!("{:?} failed: {error}", open.operation);
             self.fail("in quiet, every shard takes writes and answers reads", what);
         }
-        self.told(client, open, record::failure(error));
+        self.record_answer(client, open, record::failure(error));
     }
 
-    fn told(&mut self, client: usize, open: &PendingOperation, told: history::Answer) {
+    fn record_answer(&mut self, client: usize, open: &PendingOperation, told: history::Answer) {
         let Some(recorded) = open.recorded else { return };
-        self.note_latency(open, &told);
-        let key = (record::asked(&open.operation), record::told(&told));
+        self.record_latency(open, &told);
+        let key = (record::operation_label(&open.operation), record::result_label(&told));
         if let Operation::Write { write, .. } = &open.operation {
-            self.keys.written(&write.key, &told);
+            self.keys.record_write(&write.key, &told);
         }
         *self.counts.operations.entry(key).or_default() += 1;
-        self.trace.note([self.now, client as u64, recorded]);
-        self.trace.tell(self.now, || format!("c{client} is told {recorded}: {told:?}"));
+        self.trace.record([self.now, client as u64, recorded]);
+        self.trace.log(self.now, || format!("c{client} is told {recorded}: {told:?}"));
         let moment = self.observer.own_moment();
         self.observer.history.complete(recorded, told, moment);
     }

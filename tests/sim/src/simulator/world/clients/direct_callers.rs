@@ -64,10 +64,10 @@ impl World {
         let call = record::call(&operation, self.plan.slow_ppm_max(), self.plan.operated.async_by_default);
         let moment = self.observer.own_moment();
         let recorded = self.observer.history.invoke(client as u64, call, moment);
-        self.trace.note([now, id.0, recorded]);
-        self.trace.tell(now, || format!("beside n{} {recorded} is asked as {id}: {operation:?}", node + 1));
+        self.trace.record([now, id.0, recorded]);
+        self.trace.log(now, || format!("beside n{} {recorded} is asked as {id}: {operation:?}", node + 1));
         self.direct_callers.pending.insert(id, PendingCall { spell, recorded, operation: operation.clone() });
-        self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
+        self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
     /// Records the answer to a direct caller.
@@ -78,8 +78,12 @@ impl World {
             Ok(answer) => record::answer(answer),
             Err(error) => record::failure(error),
         };
-        *self.counts.operations.entry((record::asked(&operation), record::told(&told))).or_default() += 1;
-        self.answered_in_spell(spell, &operation, &told);
+        *self
+            .counts
+            .operations
+            .entry((record::operation_label(&operation), record::result_label(&told)))
+            .or_default() += 1;
+        self.record_episode_answer(spell, &operation, &told);
         let moment = self.observer.own_moment();
         self.observer.history.complete(recorded, told, moment);
     }

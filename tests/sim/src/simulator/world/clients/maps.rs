@@ -23,7 +23,7 @@ pub(crate) enum MapEvent {
 }
 
 /// A map that is older than the cluster's first, in which every shard has another owner.
-pub(crate) fn of_long_ago(map: &ShardMap) -> ShardMap {
+pub(crate) fn stale_map(map: &ShardMap) -> ShardMap {
     let mut old = map.clone();
     old.version = MapVersion(0);
     for row in &mut old.shards {
@@ -63,7 +63,7 @@ impl World {
             MapEvent::Request { client, node } => self.send_map(client, node),
             MapEvent::Response { client, map } => {
                 self.counts.maps += 1;
-                if let Err(error) = self.clients[client].router.take_map(&map) {
+                if let Err(error) = self.clients[client].router.update_map(&map) {
                     self.fail("a node's map can be right", error.to_string());
                 }
             }

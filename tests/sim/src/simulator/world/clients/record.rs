@@ -74,7 +74,7 @@ pub fn failure(error: &Error) -> history::Answer {
 
 /// The kind of an operation, in one word.
 #[must_use]
-pub fn asked(operation: &Operation) -> &'static str {
+pub fn operation_label(operation: &Operation) -> &'static str {
     match operation {
         Operation::Get { consistency: io::Consistency::Linearizable, .. } => "get",
         Operation::Get { consistency: io::Consistency::Bounded { .. }, .. } => "get-bounded",
@@ -100,7 +100,7 @@ pub fn asked(operation: &Operation) -> &'static str {
 
 /// The result of an operation, in one word.
 #[must_use]
-pub fn told(answer: &history::Answer) -> &'static str {
+pub fn result_label(answer: &history::Answer) -> &'static str {
     use kv_core::error::{ErrorKind, Outcome};
     match answer {
         history::Answer::Failed { kind: ErrorKind::Conflict, .. } => "conflict",

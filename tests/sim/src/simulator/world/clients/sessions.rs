@@ -74,7 +74,7 @@ impl World {
                     data: None,
                 };
                 let opening = here.add(open);
-                self.go_on(client, opening, LastResult::Nothing);
+                self.advance_operation(client, opening, LastResult::Nothing);
             }
             return;
         };
@@ -89,14 +89,14 @@ impl World {
             self.observer.history.stamp(recorded, history::Stamp { shard, session: id, sequence });
         }
 
-        self.go_on(client, number, LastResult::Nothing);
+        self.advance_operation(client, number, LastResult::Nothing);
     }
 
     /// Waits for room in a session: its oldest open write holds the floor, and the shard remembers no more writes above
     /// that.
     fn await_session_capacity(&mut self, client: usize, number: u64) {
         let now = self.now;
-        self.trace.tell(now, || format!("c{client} waits for room in a session"));
+        self.trace.log(now, || format!("c{client} waits for room in a session"));
         let open = self.clients[client].open.get_mut(&number).expect("the caller has just seen it open");
         if now + CAPACITY_POLL_MICROS < open.deadline {
             // The write looks for its shard and for a session again from the beginning.

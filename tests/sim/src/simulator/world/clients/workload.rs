@@ -104,7 +104,7 @@ impl Keys {
     }
 
     /// Counts the unknown outcomes of a key's writes. A key with too many is replaced by another of its shard.
-    pub fn written(&mut self, key: &Key, told: &Answer) {
+    pub fn record_write(&mut self, key: &Key, told: &Answer) {
         let Some(place) = self.in_use.iter().position(|other| other == key) else { return };
         self.unknown[place] += match told {
             Answer::Failed { outcome: Outcome::Unknown, .. } => 1,
@@ -206,7 +206,7 @@ impl Workload {
     }
 
     /// Remembers the newest revision of a key that the client has seen.
-    pub fn saw(&mut self, key: &Key, revision: Revision) {
+    pub fn record_revision(&mut self, key: &Key, revision: Revision) {
         let seen = self.seen.entry(key.clone()).or_default();
         *seen = (*seen).max(revision);
     }

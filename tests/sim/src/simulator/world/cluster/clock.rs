@@ -101,7 +101,7 @@ impl Clock {
     }
 
     /// Returns to the rate that the clock began with.
-    pub fn settle(&mut self, now: u64) {
+    pub fn reset_rate(&mut self, now: u64) {
         let (first, last) = (self.pieces[0].drift_ppm, self.last().drift_ppm);
         if first != last {
             self.run_at(now, (TRUE_RATE_PPM as i64 + first) as u64);
@@ -185,7 +185,7 @@ mod tests {
         let twice = |by| clock.shown_at(Time(500_000), by);
         assert!((5_999_990..=6_000_000).contains(&twice(7_000_000)), "shown twice: the last time counts");
         assert!((498_990..=499_000).contains(&twice(4_000_000)), "or the last before that");
-        clock.settle(7_000_000);
+        clock.reset_rate(7_000_000);
         assert_eq!(clock.at(8_000_000).micros_since(clock.at(7_000_000)), 1_000_000);
     }
 }

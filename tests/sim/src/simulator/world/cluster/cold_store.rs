@@ -73,7 +73,7 @@ impl ColdStore {
         Ok(())
     }
 
-    fn look(&self, tree: ReplicaId, key: &[u8]) -> Result<(), NotRead> {
+    fn simulate_lookup(&self, tree: ReplicaId, key: &[u8]) -> Result<(), NotRead> {
         let cache = &mut *self.cache.borrow_mut();
         if let Some(at) = cache.fetched.iter().position(|fetched| fetched.0 == tree && fetched.1 == key) {
             // Runs have few keys, which would otherwise stay warm.
@@ -87,7 +87,7 @@ impl ColdStore {
         Ok(())
     }
 
-    fn keep(&self, fetch: &Fetch) {
+    fn cache_fetch(&self, fetch: &Fetch) {
         let cache = &mut *self.cache.borrow_mut();
         if cache.rng.u32(..100) >= cache.plan.lost_percent {
             let key = match &fetch.lookup {
@@ -106,17 +106,17 @@ fn beginning<'a>(span: &Span<'a>) -> &'a [u8] {
 
 impl StateStore for ColdStore {
     fn try_get(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
-        self.look(tree, key)?;
+        self.simulate_lookup(tree, key)?;
         Ok(self.store.get(tree, key)?)
     }
 
     fn try_get_caching(&self, tree: ReplicaId, key: &[u8]) -> Result<Option<Bytes>, NotRead> {
-        self.look(tree, key)?;
+        self.simulate_lookup(tree, key)?;
         self.store.try_get_caching(tree, key)
     }
 
     fn try_scan(&self, tree: ReplicaId, span: &Span<'_>) -> Result<Scanned, NotRead> {
-        self.look(tree, beginning(span))?;
+        self.simulate_lookup(tree, beginning(span))?;
         Ok(self.store.scan_in_turn(tree, span)?)
     }
 
@@ -175,8 +175,8 @@ impl World {
 
     pub(crate) fn fetched(&mut self, node: usize, start: u64, fetch: Box<Fetch>) {
         if self.is_current(node, start) {
-            self.machines[node].process.as_ref().expect("the process is current").store.keep(&fetch);
-            self.give(node, Input::Fetched(fetch));
+            self.machines[node].process.as_ref().expect("the process is current").store.cache_fetch(&fetch);
+            self.enqueue_input(node, Input::Fetched(fetch));
         }
     }
 }

@@ -18,24 +18,24 @@ impl World {
     }
 
     pub(crate) fn log_written(&mut self, node: usize, start: u64) {
-        if !self.is_current(node, start) || self.put_off(node, Event::LogWritten { node, start }) {
+        if !self.is_current(node, start) || self.defer_if_paused(node, Event::LogWritten { node, start }) {
             return;
         }
         if self.machines[node].stalled_until > self.now {
             return self.queue.push(self.machines[node].stalled_until, Event::LogWritten { node, start });
         }
 
-        self.note_writing(node);
+        self.record_pending_batch(node);
         let process = self.machines[node].process.as_mut().expect("the process is current");
         match process.write_log() {
             Ok((batch, mut report)) => {
                 report.sync_micros = self.now - process.writing_since;
-                self.note(node, || TapeEvent::Synced);
+                self.record_on_tape(node, || TapeEvent::Synced);
                 self.observe_synced(node, &batch);
-                self.trace.note([self.now, report.number.0, report.bytes]);
+                self.trace.record([self.now, report.number.0, report.bytes]);
                 self.counts.syncs += 1;
                 self.pause_after_sync(node);
-                self.give(node, Input::Synced(report));
+                self.enqueue_input(node, Input::Synced(report));
             }
             Err(reason) => self.fail_stop(node, &reason),
         }
@@ -53,7 +53,7 @@ impl World {
     }
 
     pub(crate) fn step(&mut self, node: usize, start: u64) {
-        if !self.is_current(node, start) || self.put_off(node, Event::Step { node, start }) {
+        if !self.is_current(node, start) || self.defer_if_paused(node, Event::Step { node, start }) {
             return;
         }
         if self.machines[node].stalled_until > self.now {
@@ -65,19 +65,19 @@ impl World {
         let (events, idle) = process.step();
         let tree = self.tape.is_some().then(|| self.machines[node].store.fork());
         if let Some(tree) = tree {
-            self.note(node, || TapeEvent::Tree(tree));
+            self.record_on_tape(node, || TapeEvent::Tree(tree));
         }
 
         for event in events {
             if let CheckpointEvent::Durable { replica, footer, .. } = &event {
-                self.note(node, || TapeEvent::Durable(*replica, footer.header.index));
+                self.record_on_tape(node, || TapeEvent::Durable(*replica, footer.header.index));
             }
             if let CheckpointEvent::DiskFailed { reason } = event {
                 return self.fail_stop(node, &reason);
             }
             self.observe_checkpoint(node, &event);
-            self.refetches.see(node, &event);
-            self.give(node, Input::Checkpoint(Box::new(event)));
+            self.refetches.observe(node, &event);
+            self.enqueue_input(node, Input::Checkpoint(Box::new(event)));
         }
 
         self.record_verifications(node);
@@ -89,18 +89,18 @@ impl World {
     }
 
     /// Adds a note to the tape, if this machine's disk is recorded.
-    pub(crate) fn note(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
+    pub(crate) fn record_on_tape(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
         if let Some(tape) = &mut self.tape {
-            tape.note(node, note);
+            tape.record(node, note);
         }
     }
 
     /// Notes the batch that the log is about to write.
-    pub(crate) fn note_writing(&mut self, node: usize) {
+    pub(crate) fn record_pending_batch(&mut self, node: usize) {
         if let Some(tape) = &mut self.tape
             && let Some(batch) = self.machines[node].process.as_ref().and_then(|process| process.writing.as_ref())
         {
-            tape.note(node, || TapeEvent::Begun(batch.clone()));
+            tape.record(node, || TapeEvent::Begun(batch.clone()));
         }
     }
 }

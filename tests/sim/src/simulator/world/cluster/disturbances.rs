@@ -40,7 +40,7 @@ pub enum DisturbanceEffect {
 
 impl Disturbances {
     /// Draws the effect on an envelope. Uses no randomness in calm weather.
-    pub fn turn(&self, rng: &mut Rng) -> DisturbanceEffect {
+    pub fn draw_effect(&self, rng: &mut Rng) -> DisturbanceEffect {
         let mut happens = |ppm: u32| ppm > 0 && rng.u32(..1_000_000) < ppm;
         if happens(self.loss_ppm) {
             return DisturbanceEffect::Lost;
@@ -58,7 +58,7 @@ impl Disturbances {
     }
 
     /// Draws whether a message is delivered twice, and how much later the second time.
-    pub fn again(&self, rng: &mut Rng) -> Option<u64> {
+    pub fn draw_duplicate_delay(&self, rng: &mut Rng) -> Option<u64> {
         let again = self.duplicate_ppm > 0 && rng.u32(..1_000_000) < self.duplicate_ppm;
         again.then(|| rng.u64(..200_000))
     }
@@ -125,16 +125,18 @@ mod tests {
         let mut rng = Rng::with_seed(1);
         let before = rng.clone();
         assert_eq!(
-            (Disturbances::default().turn(&mut rng), Disturbances::default().again(&mut rng)),
+            (Disturbances::default().draw_effect(&mut rng), Disturbances::default().draw_duplicate_delay(&mut rng)),
             (DisturbanceEffect::Unchanged, None)
         );
         assert_eq!(rng, before);
         let half = Disturbances { loss_ppm: 500_000, duplicate_ppm: 500_000, ..Disturbances::default() };
-        let lost = (0..10_000).filter(|_| half.turn(&mut rng) == DisturbanceEffect::Lost).count();
-        let twice = (0..10_000).filter(|_| half.again(&mut rng).is_some()).count();
+        let lost = (0..10_000).filter(|_| half.draw_effect(&mut rng) == DisturbanceEffect::Lost).count();
+        let twice = (0..10_000).filter(|_| half.draw_duplicate_delay(&mut rng).is_some()).count();
         assert!((4_700..5_300).contains(&lost), "{lost} {twice}");
         assert!((4_700..5_300).contains(&twice), "{lost} {twice}");
         let minutes = Disturbances { minutes_ppm: 1_000_000, ..Disturbances::default() };
-        assert!(matches!(minutes.turn(&mut rng), DisturbanceEffect::Delayed(micros) if micros >= MINUTES_MICROS_MIN));
+        assert!(
+            matches!(minutes.draw_effect(&mut rng), DisturbanceEffect::Delayed(micros) if micros >= MINUTES_MICROS_MIN)
+        );
     }
 }

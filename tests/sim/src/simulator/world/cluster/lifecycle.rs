@@ -10,7 +10,7 @@ use super::{
     tape::TapeEvent,
 };
 use crate::{
-    disk::names_a_fault,
+    disk::is_injected_fault,
     simulator::{
         plan::mix,
         world::{Event, World},
@@ -21,8 +21,8 @@ impl World {
     /// Stops a process that can't trust its disk any more. It is started again like any process that ended.
     pub(crate) fn fail_stop(&mut self, node: usize, reason: &str) {
         self.counts.fail_stops += 1;
-        self.judge_stop(node, reason);
-        self.trace.tell(self.now, || format!("n{} stops: {reason}", node + 1));
+        self.check_stop_reason(node, reason);
+        self.trace.log(self.now, || format!("n{} stops: {reason}", node + 1));
         self.trace.mark(self.now, Some(node), || format!("stops: {reason}"));
         // If the call failed because the power was lost, the disk loses all that was not synced.
         let power = self.machines[node].disk.is_off();
@@ -32,29 +32,29 @@ impl World {
 
     /// Fails the run if a node stops without a reason. Each stop needs a fault that the disk reported since the process
     /// began; a damaged file explains one stop only.
-    fn judge_stop(&mut self, node: usize, reason: &str) {
+    fn check_stop_reason(&mut self, node: usize, reason: &str) {
         let names = |(at, path): &(usize, String)| *at == node && reason.contains(path.as_str());
         let damaged = self.damaged_paths.iter().find(|damaged| names(damaged)).cloned();
         let is_damaged = damaged.is_some_and(|damaged| self.damaged_paths.remove(&damaged));
-        if !self.machines[node].disk.is_off() && !is_a_reason(reason) && !is_damaged {
+        if !self.machines[node].disk.is_off() && !is_valid_stop_reason(reason) && !is_damaged {
             self.fail("a node ends only for a reason", format!("node {} stopped: {reason}", node + 1));
         }
     }
 
     /// Ends a node's process. If the power is lost too, the disk loses all that was not synced.
     pub(crate) fn stop(&mut self, node: usize, power: bool, why: &str) {
-        self.trace.tell(self.now, || format!("n{} {why}", node + 1));
+        self.trace.log(self.now, || format!("n{} {why}", node + 1));
         self.trace.mark(self.now, Some(node), || why.to_owned());
         let was_up = self.machines[node].process.is_some();
-        self.note_writing(node);
+        self.record_pending_batch(node);
         self.record_undetected_exit(node, power);
         self.machines[node].stop(power);
         self.readers.costs.process_ended(node, self.now);
-        self.let_tree_go_back(node, power);
+        self.roll_back_tree(node, power);
         self.machines[node].paused_until = 0;
         self.machines[node].pause_in_turn = None;
         self.machines[node].pause_after_sync = None;
-        self.trace.note([self.now, node as u64, u64::from(power), u64::from(was_up)]);
+        self.trace.record([self.now, node as u64, u64::from(power), u64::from(was_up)]);
         if was_up {
             self.break_connections(node);
             self.end_connections(node, power);
@@ -86,27 +86,27 @@ impl World {
         if machine.start != start || machine.runs() || machine.refused.is_some() || !self.is_member(node) {
             return;
         }
-        if self.machines[node].has_forgotten_to_have_joined() {
+        if self.machines[node].lost_join_response() {
             return self.retry_join(node);
         }
 
         let mut outputs = std::mem::take(&mut self.outputs);
         match self.machines[node].open(&self.plan, self.now, &mut outputs) {
             Ok(StartOutcome::Node(recovered)) => {
-                self.up(node, start, &recovered, &mut outputs);
+                self.on_started(node, start, &recovered, &mut outputs);
                 self.begin_with_users(node);
             }
             Ok(StartOutcome::Bootstrapping(first)) => self.begin_bootstrap(node, start, first),
             Err(StartError::Corrupt(reason)) => {
                 self.counts.refused_starts += 1;
-                self.trace.tell(self.now, || format!("n{} refuses to start: {reason}", node + 1));
+                self.trace.log(self.now, || format!("n{} refuses to start: {reason}", node + 1));
                 self.trace.mark(self.now, Some(node), || "refuses to start".to_owned());
                 if !self.injector.may_be_corrupt(node) {
                     self.fail("a whole log is never refused", format!("node {} refused to start: {reason}", node + 1));
                 }
             }
             Err(StartError::SettingsMismatch(reason)) => {
-                self.trace.tell(self.now, || format!("n{} may not start so: {reason}", node + 1));
+                self.trace.log(self.now, || format!("n{} may not start so: {reason}", node + 1));
                 // The settings must still be wrong now: a node that was corrected has no reason to refuse.
                 if self.machines[node].member.as_ref().is_none_or(|member| member.otherwise.is_none()) {
                     self.fail("a node ends only for a reason", format!("node {} did not start: {reason}", node + 1));
@@ -117,8 +117,8 @@ impl World {
                 self.start_newer(node);
             }
             Err(StartError::Disk(reason)) => {
-                self.trace.tell(self.now, || format!("n{} could not start: {reason}", node + 1));
-                if !is_a_reason(&reason) {
+                self.trace.log(self.now, || format!("n{} could not start: {reason}", node + 1));
+                if !is_valid_stop_reason(&reason) {
                     self.fail("a node ends only for a reason", format!("node {} did not start: {reason}", node + 1));
                 }
                 self.schedule_start(node, 100_000);
@@ -130,21 +130,21 @@ impl World {
     }
 
     /// Reports a node that has started, and schedules its first events.
-    pub(crate) fn up(&mut self, node: usize, start: u64, recovered: &Recovered, outputs: &mut Vec<Output>) {
+    pub(crate) fn on_started(&mut self, node: usize, start: u64, recovered: &Recovered, outputs: &mut Vec<Output>) {
         self.counts.starts += 1;
         self.observe_start(node, recovered);
-        self.judge_formats(node);
-        self.note(node, || TapeEvent::Opened(recovered.clone()));
+        self.check_file_formats(node);
+        self.record_on_tape(node, || TapeEvent::Opened(recovered.clone()));
         self.observe_turn(node, outputs);
         self.perform(node, outputs);
-        self.trace.tell(self.now, || format!("n{} is up", node + 1));
+        self.trace.log(self.now, || format!("n{} is up", node + 1));
         self.trace.mark(self.now, Some(node), || "is up".to_owned());
-        self.trace.note([self.now, node as u64, start]);
+        self.trace.record([self.now, node as u64, start]);
 
-        self.give(node, Input::Describe(self.machines[node].description(&self.plan)));
+        self.enqueue_input(node, Input::Describe(self.machines[node].description(&self.plan)));
         let start_seed = mix(self.plan.seed, &format!("start {start} of node {node}"));
         if self.plan.storage.reserves_compaction_headroom(start_seed) {
-            self.give(node, Input::ReserveCompactionHeadroom);
+            self.enqueue_input(node, Input::ReserveCompactionHeadroom);
         }
 
         self.queue.push(self.now, Event::Tick { node, start });
@@ -155,8 +155,8 @@ impl World {
 }
 
 /// Whether a process may end with this message.
-fn is_a_reason(words: &str) -> bool {
-    names_a_fault(words) || words.contains("the power was lost")
+fn is_valid_stop_reason(words: &str) -> bool {
+    is_injected_fault(words) || words.contains("the power was lost")
 }
 
 #[cfg(test)]

@@ -342,7 +342,7 @@ impl Machine {
             .with_compaction_trigger(plan.merge_deltas)
             .with_compression(block_bytes)
             .with_memory(memory_bytes)
-            .with_all_values_long();
+            .with_all_values_large();
         self.process = Some(Process {
             node,
             store,
@@ -418,7 +418,7 @@ impl Machine {
 
     /// The time until which the machine's threads stand still; not later than `now` if they run.
     #[must_use]
-    pub fn stands_until(&self, now: u64) -> u64 {
+    pub fn frozen_until(&self, now: u64) -> u64 {
         let throttled = self.starved.map_or(0, |starved| {
             let into = (now + starved.period - starved.phase) % starved.period;
             if into < starved.period / STARVED_PART { 0 } else { now + starved.period - into }
@@ -460,7 +460,7 @@ impl Process {
     /// # Errors
     /// The message of the panic, if the node panics.
     pub fn turn(&mut self, now: Time, inputs: &mut Vec<Input>, outputs: &mut Vec<Output>) -> Result<(), String> {
-        catch_unwind(AssertUnwindSafe(|| self.node.turn(now, inputs, outputs))).map_err(|panic| words(&*panic))
+        catch_unwind(AssertUnwindSafe(|| self.node.turn(now, inputs, outputs))).map_err(|panic| panic_message(&*panic))
     }
 
     /// Writes and syncs the batch that waits for the log, and returns it with the log's report.
@@ -507,7 +507,7 @@ pub(crate) fn start_error(error: LogError) -> StartError {
 }
 
 /// The message of a panic.
-fn words(panic: &(dyn std::any::Any + Send)) -> String {
+fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
     let text = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
     text.or_else(|| panic.downcast_ref::<String>().cloned()).unwrap_or_else(|| "without words".to_owned())
 }

@@ -103,7 +103,7 @@ impl Network {
     pub fn send(&mut self, now: u64, from: Endpoint, to: Endpoint, lane: usize) -> Delivery {
         self.counts.sent += 1;
         let link = from * self.ends + to;
-        let turn = self.weather.turn(&mut self.weather_rng);
+        let turn = self.weather.draw_effect(&mut self.weather_rng);
         let lost = self.cuts[link] > 0
             || self.chance(self.links.drop_ppm)
             || matches!(turn, DisturbanceEffect::Lost | DisturbanceEffect::Corrupted);
@@ -139,7 +139,7 @@ impl Network {
             self.counts.twice += 1;
             again = Some(at + self.jitter());
         }
-        if let Some(later) = self.weather.again(&mut self.weather_rng) {
+        if let Some(later) = self.weather.draw_duplicate_delay(&mut self.weather_rng) {
             self.counts.twice += 1;
             again = Some(at + later);
         }
@@ -147,8 +147,8 @@ impl Network {
     }
 
     /// Whether a client's request or answer is delivered once more, and how much later.
-    pub fn again(&mut self) -> Option<u64> {
-        self.weather.again(&mut self.weather_rng)
+    pub fn draw_duplicate_delay(&mut self) -> Option<u64> {
+        self.weather.draw_duplicate_delay(&mut self.weather_rng)
     }
 
     /// Cuts a link in one direction.
@@ -188,7 +188,7 @@ impl Network {
     pub fn drop_long(&self, from: Endpoint, to: Endpoint, messages: &mut Vec<PeerMessage>) {
         let bytes_max = self.message_bytes_max[from * self.ends + to];
         if bytes_max < usize::MAX {
-            messages.retain(|message| message.bytes_about() <= bytes_max);
+            messages.retain(|message| message.estimated_bytes() <= bytes_max);
         }
     }
 

@@ -30,8 +30,8 @@ impl World {
         };
         request.deadline = Time(machine.clock.at(self.now).0 + remaining_micros);
         process.serving.insert(request.id, (client, request.shard, request.operation.clone(), self.now));
-        self.trace.note([self.now, request.id.0, request.shard.0]);
-        self.give(node, Input::Request(request));
+        self.trace.record([self.now, request.id.0, request.shard.0]);
+        self.enqueue_input(node, Input::Request(request));
     }
 
     pub(crate) fn reply(&mut self, node: usize, request: RequestId, mut result: Result<Answer, Error>) {
@@ -63,8 +63,8 @@ impl World {
         if matches!(result, Ok(Answer::Written { .. })) {
             self.written_at.insert(shard, self.now);
         }
-        self.trace.note([self.now, request.0, u64::from(result.is_ok())]);
-        self.trace.tell(self.now, || format!("n{} answers {request}: {result:?}", node + 1));
+        self.trace.record([self.now, request.0, u64::from(result.is_ok())]);
+        self.trace.log(self.now, || format!("n{} answers {request}: {result:?}", node + 1));
         if request.0 & TWICE != 0 {
             return;
         }
@@ -80,7 +80,7 @@ impl World {
 
         self.push_map(client, node);
         if let Delivery::Arrives(at, _) = self.network.send(self.now, node, self.machines.len() + client, 0) {
-            if let Some(later) = self.network.again() {
+            if let Some(later) = self.network.draw_duplicate_delay() {
                 self.queue.push(at + later, Event::Reply { client, request, result: Box::new(result.clone()) });
             }
             self.queue.push(at, Event::Reply { client, request, result: Box::new(result) });
@@ -122,6 +122,6 @@ impl World {
     /// Sends a request of the simulator itself under this number.
     pub(crate) fn ask_as(&mut self, id: RequestId, node: usize, shard: ShardId, operation: Operation) {
         let deadline = Time(self.machines[node].clock.at(self.now).0 + 1_000_000);
-        self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
+        self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 }

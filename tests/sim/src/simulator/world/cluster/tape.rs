@@ -69,7 +69,7 @@ impl Tape {
     }
 
     /// Adds a note, if it is about the recorded machine.
-    pub(crate) fn note(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
+    pub(crate) fn record(&mut self, node: usize, note: impl FnOnce() -> TapeEvent) {
         if node == self.node {
             self.notes.push((self.disk.images_taken(), note()));
         }
@@ -86,7 +86,7 @@ impl Tape {
         let mut out = Vec::new();
         for (number, image) in self.disk.take_images().into_iter().enumerate() {
             while let Some((_, note)) = notes.next_if(|(at, _)| *at <= number) {
-                promise.take(note, shards)?;
+                promise.apply(note, shards)?;
             }
             out.push((image, promise.clone()));
         }
@@ -100,7 +100,7 @@ impl ExpectedState {
         *told == *self.settled || self.in_flight.as_deref() == Some(told)
     }
 
-    fn take(&mut self, note: TapeEvent, shards: &[ShardId]) -> Result<(), String> {
+    fn apply(&mut self, note: TapeEvent, shards: &[ShardId]) -> Result<(), String> {
         match note {
             TapeEvent::Begun(batch) => {
                 let mut with = (*self.settled).clone();

@@ -20,7 +20,7 @@ use crate::simulator::world::{Event, World};
 impl World {
     /// Queues an input for a node's next turn. If the inbox is full, a request is refused, and a message is lost as on
     /// a connection that the node does not read.
-    pub(crate) fn give(&mut self, node: usize, input: Input) {
+    pub(crate) fn enqueue_input(&mut self, node: usize, input: Input) {
         let machine = &mut self.machines[node];
         let start = machine.start;
         let local = machine.clock.at(self.now);
@@ -28,7 +28,7 @@ impl World {
 
         match &input {
             Input::Peer { .. } if !process.inbox.has_capacity_for_peers() => return,
-            Input::Peer { message, .. } => process.inbox.push_peer(message.bytes_about(), input),
+            Input::Peer { message, .. } => process.inbox.push_peer(message.estimated_bytes(), input),
             Input::Request(request) if !process.inbox.has_capacity_for_requests(1) => {
                 process.busy_until = process.busy_until.max(self.now) + self.plan.refuse_micros;
                 return self.reply(node, request.id, Err(overloaded()));
@@ -49,7 +49,7 @@ impl World {
     }
 
     pub(crate) fn turn(&mut self, node: usize, start: u64) {
-        if !self.is_current(node, start) || self.put_off(node, Event::Turn { node, start }) {
+        if !self.is_current(node, start) || self.defer_if_paused(node, Event::Turn { node, start }) {
             return;
         }
 
@@ -95,7 +95,7 @@ impl World {
         }
 
         self.counts.turns += 1;
-        self.trace.note([self.now, node as u64, count as u64, outputs.len() as u64]);
+        self.trace.record([self.now, node as u64, count as u64, outputs.len() as u64]);
         if let Some(message) = panicked {
             self.fail("no node panics", format!("node {} panicked in a turn: {message}", node + 1));
         }
@@ -146,7 +146,7 @@ impl World {
                 Output::Fetch(fetch) => self.schedule_fetch(node, fetch),
                 Output::Reply { request, result } => self.reply(node, request, result),
                 Output::MapChanged(map) => new_map = Some(map),
-                Output::EnforceUsers(_) => self.judge_users(node),
+                Output::EnforceUsers(_) => self.check_users(node),
                 Output::StoreUsers(users) => new_users = Some(users),
                 Output::RequireLevel(level) => self.require_level(node, level),
                 Output::Notice(notice) => self.notice(node, &notice),
@@ -173,17 +173,17 @@ impl World {
     }
 
     pub(crate) fn notice(&mut self, node: usize, notice: &Notice) {
-        self.trace.tell(self.now, || format!("n{} {notice:?}", node + 1));
+        self.trace.log(self.now, || format!("n{} {notice:?}", node + 1));
         match notice {
             Notice::StateLost { shard, .. } => {
                 self.counts.states_lost += 1;
                 self.trace.mark(self.now, Some(node), || format!("loses its state of s{shard}"));
-                self.note(node, || TapeEvent::StateLost(*shard));
+                self.record_on_tape(node, || TapeEvent::StateLost(*shard));
             }
             Notice::Verified { shard, .. } => {
                 self.machines[node].process.iter_mut().for_each(|process| process.unverified.push(*shard));
                 self.record_verifications(node);
-                self.note(node, || TapeEvent::Verified(*shard));
+                self.record_on_tape(node, || TapeEvent::Verified(*shard));
             }
 
             Notice::Quarantined { shard, reason } => {
@@ -191,7 +191,7 @@ impl World {
                 let what = format!("node {} took shard {shard} out of service: {reason}", node + 1);
                 self.fail("no replica has to leave its group", what);
             }
-            Notice::RolledBack { shard, .. } if !self.is_put_back(node) => {
+            Notice::RolledBack { shard, .. } if !self.is_rolled_back(node) => {
                 let what = format!("node {} takes its disk for an older copy, because of shard {shard}", node + 1);
                 self.fail("a node ends only for a reason", what);
             }
@@ -215,16 +215,16 @@ impl World {
     }
 
     pub(crate) fn send(&mut self, from: usize, to: usize, lane: usize, mut messages: Vec<PeerMessage>) {
-        self.keep_unaware(from, to, &mut messages);
+        self.filter_stale_leader_messages(from, to, &mut messages);
         self.network.drop_long(from, to, &mut messages);
         if messages.is_empty() {
             return self.spare.push(messages);
         }
 
-        if self.trace.tells() {
+        if self.trace.is_logging() {
             for message in &messages {
-                self.trace.tell(self.now, || {
-                    format!("n{} -> n{} {}", from + 1, to + 1, crate::simulator::report::short(message))
+                self.trace.log(self.now, || {
+                    format!("n{} -> n{} {}", from + 1, to + 1, crate::simulator::report::summarize_message(message))
                 });
             }
         }
@@ -234,7 +234,7 @@ impl World {
         let fate = self.network.send(self.now, from, to, lane);
         match fate {
             Delivery::Arrives(at, again) => {
-                self.trace.note([at, messages.len() as u64]);
+                self.trace.record([at, messages.len() as u64]);
                 let connection = self.connection(from, to);
                 if let Some(again) = again {
                     let messages = messages.clone();
@@ -261,7 +261,7 @@ impl World {
         let has_handshake = on.is_none_or(|connection| {
             self.is_introduction_accepted(from, to) && self.admit(from, to, &connection) == Some(Admission::Member)
         });
-        let is_heard = has_handshake && self.machines[to].build == build && self.lets_in(from, to);
+        let is_heard = has_handshake && self.machines[to].build == build && self.admits_peer(from, to);
         if self.machines[to].process.is_none() || !is_heard {
             let start = self.machines[from].start;
             let at = self.now + self.plan.links.delay_micros_min;
@@ -274,8 +274,8 @@ impl World {
         }
         for message in messages.drain(..) {
             self.check_readable(from, to, &message);
-            self.aim_at_a_cut(from, to, &message);
-            self.give(to, Input::Peer { from: NodeId(from as u64 + 1), message });
+            self.schedule_cut_fault(from, to, &message);
+            self.enqueue_input(to, Input::Peer { from: NodeId(from as u64 + 1), message });
         }
         self.spare.push(messages);
     }

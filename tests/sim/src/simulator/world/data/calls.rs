@@ -94,7 +94,7 @@ impl World {
             return self.begin_increments(client);
         }
         if self.plan.data.spread_percent > 0 && self.data.rng.u32(..100) < self.plan.data.spread_percent {
-            return self.begin_spread(client);
+            return self.begin_cross_shard(client);
         }
         let operation = self.data.draw_operation(self.plan.data.ttl_millis_max);
         self.call(client, operation);
@@ -122,7 +122,7 @@ impl World {
     /// Sends a transaction with any hash tags, and returns whether it did.
     pub(super) fn transact(&mut self, client: usize, transaction: Transaction) -> bool {
         if transaction.is_spread() {
-            self.call_spread(client, transaction, self.now + self.plan.workload.deadline_micros)
+            self.call_cross_shard(client, transaction, self.now + self.plan.workload.deadline_micros)
         } else {
             self.call(client, Operation::Transact(Box::new(transaction)))
         }
@@ -134,7 +134,7 @@ impl World {
         let number = self.data.last;
         let is_new = self.data.atomic.called(&command_of(&operation), at);
         if is_new {
-            self.trace.tell(self.now, || format!("c{client} asks data {number}: {operation:?}"));
+            self.trace.log(self.now, || format!("c{client} asks data {number}: {operation:?}"));
             self.data.calls_open += 1;
             self.open(client, operation, self.now + self.plan.workload.deadline_micros, (None, Some(number)), None);
         }

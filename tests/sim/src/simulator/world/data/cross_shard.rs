@@ -16,7 +16,7 @@ use crate::{
 
 impl DataClients {
     /// Two to five keys. One in six of such transactions only reads.
-    fn draw_spread(&mut self, ttl_millis_max: u64) -> Transaction {
+    fn draw_cross_shard(&mut self, ttl_millis_max: u64) -> Transaction {
         let ttl = Ttl::from_millis(self.rng.u64(1..=ttl_millis_max)).expect("the plan's times are short");
         let mut transaction = Transaction::default();
         let writes = self.rng.u32(..6) > 0;
@@ -44,25 +44,25 @@ impl DataClients {
 }
 
 impl World {
-    pub(super) fn begin_spread(&mut self, client: usize) {
-        let transaction = self.data.draw_spread(self.plan.data.ttl_millis_max);
-        self.call_spread(client, transaction, self.now + self.plan.workload.deadline_micros);
+    pub(super) fn begin_cross_shard(&mut self, client: usize) {
+        let transaction = self.data.draw_cross_shard(self.plan.data.ttl_millis_max);
+        self.call_cross_shard(client, transaction, self.now + self.plan.workload.deadline_micros);
     }
 
     /// Sends a transaction, unless a like one was sent before. Returns whether it did.
-    pub(super) fn call_spread(&mut self, client: usize, transaction: Transaction, deadline: u64) -> bool {
+    pub(super) fn call_cross_shard(&mut self, client: usize, transaction: Transaction, deadline: u64) -> bool {
         let at = self.observer.own_moment();
         let number = self.data.last;
         let is_new = self.data.spread.called(&transaction, at);
         if is_new {
-            self.trace.tell(self.now, || format!("c{client} asks data {number}: {transaction:?}"));
+            self.trace.log(self.now, || format!("c{client} asks data {number}: {transaction:?}"));
             self.data.calls_open += 1;
             self.open(client, Operation::Transact(Box::new(transaction)), deadline, (None, Some(number)), None);
         }
         is_new
     }
 
-    pub(crate) fn spread_answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) {
+    pub(crate) fn cross_shard_answered(&mut self, transaction: &Transaction, result: &Result<Answer, Error>) {
         self.data.calls_open -= 1;
         if let Err(what) = self.data.spread.answered(transaction, result) {
             self.fail(atomic::NAME, what);
@@ -88,7 +88,7 @@ impl World {
             return;
         }
 
-        let left = |world: &Self| world.observer.left_of_a_transaction();
+        let left = |world: &Self| world.observer.leftover_lock();
         self.wait_for(limit, nothing_left_over::NAME, left);
 
         let commits = self.data.commits;
@@ -102,7 +102,7 @@ impl World {
             // The read of a key that is never written makes each try differ.
             let reads = vec![key(0, KEYS.1 + self.data.last as usize)];
             let mutations = (0..KEYS.0).map(put).collect();
-            self.call_spread(0, Transaction { reads, mutations, ..Transaction::default() }, self.now + 5_000_000);
+            self.call_cross_shard(0, Transaction { reads, mutations, ..Transaction::default() }, self.now + 5_000_000);
             self.run_until(self.now + 1_000_000);
         }
 

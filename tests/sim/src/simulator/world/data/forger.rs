@@ -200,10 +200,10 @@ impl World {
     }
 
     /// No ledger tells the judge of expiry about the deadlines that the rules set in the forger's topic.
-    pub(super) fn note_forged_step(&mut self, step: &TopicStep) {
+    pub(super) fn record_forged_step(&mut self, step: &TopicStep) {
         *self.counts.operations.entry(("topic", "forged")).or_default() += 1;
         for (key, ttl) in &step.timed {
-            self.data.expiry.timed(key.clone(), *ttl, 0);
+            self.data.expiry.record_ttl(key.clone(), *ttl, 0);
         }
     }
 

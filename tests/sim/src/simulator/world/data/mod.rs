@@ -131,7 +131,7 @@ impl DataClients {
     }
 
     /// The cluster has lost committed entries.
-    pub(crate) fn forget(&mut self) {
+    pub(crate) fn record_data_loss(&mut self) {
         self.is_after_loss = true;
     }
 
@@ -143,7 +143,7 @@ impl DataClients {
 
     /// A node's clock jumps forward.
     pub(crate) fn clock_jumped(&mut self, micros: u64) {
-        self.expiry.jumped(micros);
+        self.expiry.record_clock_jump(micros);
     }
 
     fn may_begin_call(&self) -> bool {
@@ -209,9 +209,9 @@ impl World {
                     if self.data.rng.u32(..4) == 0 { self.begin_scan(client) } else { self.begin_call(client) }
                 }
             }
-            DataEvent::Watch(number) => self.go_on_watching(number),
+            DataEvent::Watch(number) => self.continue_watch(number),
             DataEvent::Topic(user) => self.use_topic(user),
-            DataEvent::Ask(id, ask) => self.send_ask(id, *ask),
+            DataEvent::Ask(id, ask) => self.send_watch_request(id, *ask),
         }
     }
 
@@ -221,16 +221,18 @@ impl World {
             return;
         }
         self.take_effects();
-        self.trace.tell(self.now, || format!("data {number} is told {result:?} to {operation:?}"));
+        self.trace.log(self.now, || format!("data {number} is told {result:?} to {operation:?}"));
         let told = result
             .as_ref()
             .map_or_else(|error| if error.outcome() == Outcome::Unknown { "unknown" } else { "failed" }, |_| "ok");
-        *self.counts.operations.entry((record::asked(operation), told)).or_default() += 1;
+        *self.counts.operations.entry((record::operation_label(operation), told)).or_default() += 1;
         let is_on_topic = self.topic_answered(number, operation, &result);
         match operation {
             Operation::AwaitMessages(_) | Operation::GetTtl { .. } if is_on_topic => {}
             Operation::Page { .. } | Operation::GetTtl { .. } => self.scan_answered(number, result),
-            Operation::Transact(transaction) if transaction.is_spread() => self.spread_answered(transaction, &result),
+            Operation::Transact(transaction) if transaction.is_spread() => {
+                self.cross_shard_answered(transaction, &result)
+            }
             _ => self.call_answered(operation, &result),
         }
     }
@@ -255,23 +257,25 @@ impl World {
                     self.data.backups.also_wrote(&run.step.writes)
                 }
                 Effect::Changed(change) | Effect::LockReleased(_, Some(change)) if !is_forged(&change.key) => {
-                    self.judge_topic_change(change)
+                    self.check_topic_change(change)
                 }
                 _ => {}
             }
 
             match effect {
-                Effect::OnTopic(run) if is_forged(run.command.partition.head()) => self.note_forged_step(&run.step),
-                Effect::ExpiredInTopic(partition, step) if is_forged(partition.head()) => self.note_forged_step(&step),
-                Effect::OnTopic(run) => self.judge_topic_run(&run, at.micros, rate_ppm),
+                Effect::OnTopic(run) if is_forged(run.command.partition.head()) => self.record_forged_step(&run.step),
+                Effect::ExpiredInTopic(partition, step) if is_forged(partition.head()) => {
+                    self.record_forged_step(&step)
+                }
+                Effect::OnTopic(run) => self.check_topic_run(&run, at.micros, rate_ppm),
                 Effect::ExpiredInTopic(partition, step) => {
-                    self.judge_topic_expiry(&partition, &step, at.micros, rate_ppm)
+                    self.check_topic_expiry(&partition, &step, at.micros, rate_ppm)
                 }
                 Effect::TtlSet(key, ttl) => timed.push((key, ttl)),
                 Effect::Ran(command, outcome) => match self.data.atomic.ran(&command, outcome) {
                     Ok(called) => timed
                         .drain(..)
-                        .for_each(|(key, ttl)| self.data.expiry.timed(key, ttl, called.unwrap_or(at).micros)),
+                        .for_each(|(key, ttl)| self.data.expiry.record_ttl(key, ttl, called.unwrap_or(at).micros)),
                     Err(what) => self.fail(atomic::NAME, what),
                 },
                 Effect::Blocked(command, entry) => {
@@ -283,7 +287,8 @@ impl World {
                     Ok((called, transaction)) => {
                         for Mutation { key, put } in &transaction.mutations {
                             let ttl = put.as_ref().and_then(|(_, lifetime)| lifetime.ttl());
-                            ttl.into_iter().for_each(|ttl| self.data.expiry.timed(key.clone(), ttl, called.micros));
+                            ttl.into_iter()
+                                .for_each(|ttl| self.data.expiry.record_ttl(key.clone(), ttl, called.micros));
                         }
                     }
                     Err(what) => self.fail(atomic::NAME, what),
@@ -311,10 +316,10 @@ impl World {
 
     /// Fails the run if one of these keys is still there so long after its deadline. It takes an earlier call to learn
     /// when a key is due.
-    pub(crate) fn judge_lateness(&mut self, late_micros_max: u64, is_judged: impl Fn(&Key) -> bool) {
+    pub(crate) fn check_expiry_lateness(&mut self, late_micros_max: u64, is_judged: impl Fn(&Key) -> bool) {
         let mut deadlines = self.observer.deadlines();
         deadlines.retain(|deadline| is_judged(deadline.key));
-        if let Err(what) = self.data.lateness.look(self.now, &deadlines, late_micros_max) {
+        if let Err(what) = self.data.lateness.check(self.now, &deadlines, late_micros_max) {
             self.fail(lateness::NAME, what);
         }
     }
@@ -339,7 +344,7 @@ impl World {
         self.wait_for(limit, "in quiet, no key outlives its deadline", waits);
         if !self.data.is_after_loss {
             self.take_effects();
-            self.wait_for(limit, watch::NAME, Self::untold);
+            self.wait_for(limit, watch::NAME, Self::undelivered_change);
         }
 
         let tables = std::mem::take(&mut self.data.tables);

@@ -53,7 +53,7 @@ impl World {
 
         match single {
             Some(key) => self.ask_for_scan(number, client, Operation::GetTtl { key, consistency }),
-            None => self.go_on_scanning(number),
+            None => self.continue_scan(number),
         }
     }
 
@@ -67,7 +67,7 @@ impl World {
         self.data.last += 1;
         let scanning = ActiveScan { client: 0, consistency, merge, count_max: usize::MAX, unanswered: 0, scanned };
         self.data.scans.insert(self.data.last, scanning);
-        self.go_on_scanning(self.data.last);
+        self.continue_scan(self.data.last);
     }
 
     /// Begins a linearizable read of one key.
@@ -89,7 +89,7 @@ impl World {
     }
 
     /// Takes pages, until the scan is done or has to ask shards.
-    fn go_on_scanning(&mut self, number: u64) {
+    fn continue_scan(&mut self, number: u64) {
         let Some(scanning) = self.data.scans.get_mut(&number) else { return };
         let merge = scanning.merge.as_mut().expect("a single read has no pages");
         let requests = loop {
@@ -120,7 +120,7 @@ impl World {
                 scanning.unanswered -= 1;
                 match merge.take(*page) {
                     Err(error) => self.fail(scan::NAME, error.to_string()),
-                    Ok(()) if scanning.unanswered == 0 => self.go_on_scanning(number),
+                    Ok(()) if scanning.unanswered == 0 => self.continue_scan(number),
                     Ok(()) => {}
                 }
             }

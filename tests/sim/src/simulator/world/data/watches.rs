@@ -48,7 +48,7 @@ pub(crate) struct ActiveWatch {
 
 impl ActiveWatch {
     /// The revision in its last token, if it follows one shard.
-    pub(crate) fn place(&self) -> Option<Revision> {
+    pub(crate) fn token_revision(&self) -> Option<Revision> {
         if let Start::After(token) = &self.start { token.first_place().0 } else { None }
     }
 }
@@ -88,7 +88,7 @@ impl World {
     }
 
     /// Sends the requests that a watch has, unless its reader has stopped.
-    pub(super) fn go_on_watching(&mut self, number: usize) {
+    pub(super) fn continue_watch(&mut self, number: usize) {
         let watching = &mut self.data.watches[number];
         let client = watching.client;
         let newest = self.clients[client].router.map();
@@ -106,10 +106,10 @@ impl World {
         let Some(watcher) = &mut watching.watcher else {
             let watcher = Watcher::new(watching.range.clone(), watching.start.clone(), false, ClusterId(1), map);
             let news = watching.watcher.insert(watcher.expect("range and token are the watch's own")).started();
-            return self.tell_watch(number, news);
+            return self.deliver_to_watch(number, news);
         };
 
-        for ask in watcher.asks(map, watching.near) {
+        for ask in watcher.next_calls(map, watching.near) {
             self.data.last += 1;
             let id = RequestId(WATCHES | self.data.last);
             self.data.asked.insert(id, (number, ask.id));
@@ -117,13 +117,13 @@ impl World {
         }
     }
 
-    pub(super) fn send_ask(&mut self, id: RequestId, ask: WatchCall) {
+    pub(super) fn send_watch_request(&mut self, id: RequestId, ask: WatchCall) {
         let Some((number, _)) = self.data.asked.get(&id) else { return };
         let client = self.data.watches[*number].client;
         let Some(node) = (ask.node.0 as usize).checked_sub(1) else {
             return self.watch_answered(id, Err(Error::not_applied(ErrorKind::NoQuorum, "the map names no node")));
         };
-        self.trace.tell(self.now, || format!("watch {number} asks {id}: {ask:?}"));
+        self.trace.log(self.now, || format!("watch {number} asks {id}: {ask:?}"));
         let operation = Operation::Changes(Box::new(ask.request));
         let request = Request { id, shard: ask.shard, epoch: None, deadline: Time(0), operation };
         self.queue.push(self.now + ask.deadline_micros + 1_000_000, Event::NoAnswer { client, request: id });
@@ -142,7 +142,7 @@ impl World {
             Err(error) => Err(error),
         };
         match &result {
-            Ok(Some(changes)) => self.judge_silence(number, changes),
+            Ok(Some(changes)) => self.check_watch_staleness(number, changes),
             _ => self.ask_for_map(self.data.watches[number].client),
         }
 
@@ -151,7 +151,7 @@ impl World {
         match watcher.handle_response(id, result, map, Time(self.now)) {
             Ok(mut news) => {
                 news.extend(watcher.progress());
-                self.tell_watch(number, news);
+                self.deliver_to_watch(number, news);
             }
             Err(error) if error.kind() != ErrorKind::NoQuorum => self.fail(watch::NAME, error.to_string()),
             Err(_) => self.restart_watch(number),
@@ -159,7 +159,7 @@ impl World {
     }
 
     /// A replica that is cut off must say so, and not that nothing has changed.
-    fn judge_silence(&mut self, number: usize, changes: &Changes) {
+    fn check_watch_staleness(&mut self, number: usize, changes: &Changes) {
         let watching = &mut self.data.watches[number];
         let is_missed = |(key, versions): (&Key, &[Version])| {
             let next = versions.iter().rev().take_while(|version| version.change.revision > changes.revision).last();
@@ -179,13 +179,13 @@ impl World {
     }
 
     /// Gives news to the reader, which may break off in the middle.
-    fn tell_watch(&mut self, number: usize, news: Vec<(News, WatchToken)>) {
+    fn deliver_to_watch(&mut self, number: usize, news: Vec<(News, WatchToken)>) {
         let percent = if self.quiet || news.is_empty() { 0 } else { self.plan.data.interrupted_percent };
         let is_interrupted = self.data.rng.u32(..100) < percent;
         let breaks_off = is_interrupted && self.data.rng.bool();
 
         for (news, token) in news {
-            self.trace.tell(self.now, || format!("watch {number} is told {news:?} with {token:?}"));
+            self.trace.log(self.now, || format!("watch {number} is told {news:?} with {token:?}"));
             let now = self.observer.own_moment();
             match self.read_news(number, &news, token, (breaks_off, now)) {
                 Ok(true) => {}
@@ -200,7 +200,7 @@ impl World {
             let micros = self.data.rng.u64(..self.plan.data.pause_micros_max.max(1));
             self.pause_watch(number, micros);
         } else {
-            self.go_on_watching(number);
+            self.continue_watch(number);
         }
     }
 
@@ -223,7 +223,7 @@ impl World {
             News::Synced => watching.judge.synced(versions)?,
             News::Events(events) => {
                 for event in events {
-                    watching.judge.told(event, versions)?;
+                    watching.judge.check_event(event, versions)?;
                     let Start::After(before) = &mut watching.start else {
                         return Err("an event before the start".to_owned());
                     };
@@ -249,8 +249,9 @@ impl World {
     }
 
     /// Describes a change that a watch has not heard of.
-    pub(crate) fn untold(&self) -> Option<String> {
-        let lacking = |watching: &ActiveWatch| watching.judge.lacking(&self.data.versions, self.observer.moment());
+    pub(crate) fn undelivered_change(&self) -> Option<String> {
+        let lacking =
+            |watching: &ActiveWatch| watching.judge.missing_change(&self.data.versions, self.observer.moment());
         self.data
             .watches
             .iter()

@@ -9,7 +9,7 @@ use crate::simulator::world::World;
 
 impl World {
     /// Chooses the nodes that stay away, as the quiet phase begins.
-    pub(crate) fn send_away(&mut self) {
+    pub(crate) fn choose_absent_nodes(&mut self) {
         if self.plan.operated.away == 0 || !self.all_are_bootstrapped() {
             return;
         }
@@ -45,7 +45,7 @@ impl World {
     }
 
     /// Brings all absent nodes back.
-    pub(crate) fn bring_back(&mut self) {
+    pub(crate) fn restore_absent_nodes(&mut self) {
         for node in std::mem::take(&mut self.away) {
             self.trace.mark(self.now, Some(node), || "comes back".to_owned());
             if self.plan.operated.away_cut_off {

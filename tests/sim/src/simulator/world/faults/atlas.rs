@@ -55,7 +55,7 @@ impl Atlas {
     }
 
     /// Takes the groups as they are now. With `is_closed` no further damage is allowed.
-    pub fn take_groups(&mut self, groups: BTreeMap<ShardId, Group>, is_closed: bool) {
+    pub fn update_groups(&mut self, groups: BTreeMap<ShardId, Group>, is_closed: bool) {
         self.shards = groups;
         self.is_closed = is_closed;
     }
@@ -106,14 +106,14 @@ impl Atlas {
     }
 
     /// Notes that an altered state is right again, in this start of its node.
-    pub fn is_right_again(&mut self, node: usize, shard: ShardId, start: u64) {
+    pub fn record_repaired(&mut self, node: usize, shard: ShardId, start: u64) {
         if let Some(damaged) = self.files.get_mut(&(node, shard)) {
             *damaged = start;
         }
     }
 
     /// Notes that a start has loaded a state that was altered before.
-    pub fn is_wrong_again(&mut self, node: usize, shard: ShardId) {
+    pub fn record_diverged_again(&mut self, node: usize, shard: ShardId) {
         self.files.insert((node, shard), u64::MAX);
     }
 
@@ -197,7 +197,7 @@ mod tests {
         assert!(atlas.admits_files(0, ShardId(1), 3));
         atlas.record_verified(0, ShardId(1), 9);
         assert!(!atlas.admits_files(1, ShardId(1), 9));
-        atlas.is_right_again(0, ShardId(1), 9);
+        atlas.record_repaired(0, ShardId(1), 9);
         atlas.record_verified(0, ShardId(1), 10);
         assert!(atlas.admits_files(1, ShardId(1), 9));
     }
@@ -235,7 +235,7 @@ mod tests {
             BTreeMap::from([(ShardId(1), Group { replicas: BTreeMap::new(), voters })])
         };
 
-        atlas.take_groups(group(&[&[0, 1, 2], &[2, 3, 4]]), false);
+        atlas.update_groups(group(&[&[0, 1, 2], &[2, 3, 4]]), false);
         assert!(atlas.admits_log(0));
         assert!(atlas.admits_log(3));
         assert!(!atlas.admits_log(1));
@@ -245,12 +245,12 @@ mod tests {
         assert!(atlas.admits_voters(ShardId(1), &[0, 1, 4].into()));
 
         // The group has moved to both damaged nodes all the same: neither may be damaged once more.
-        atlas.take_groups(group(&[&[0, 3, 4]]), false);
+        atlas.update_groups(group(&[&[0, 3, 4]]), false);
         assert!(!atlas.admits_log(0));
         assert!(!atlas.admits_log(3));
         assert!(atlas.has_corrupt_log(0));
 
-        atlas.take_groups(group(&[&[0, 1, 2]]), false);
+        atlas.update_groups(group(&[&[0, 1, 2]]), false);
         assert!(atlas.admits_log(0));
     }
 

@@ -160,14 +160,21 @@ impl StaleLeaderInjector {
         Self { rng: plan.stream("unaware"), often: plan.unaware.often, drawn: 0, spells: Vec::new() }
     }
 
-    fn spell(&mut self, number: u64) -> Option<&mut Episode> {
+    fn episode(&mut self, number: u64) -> Option<&mut Episode> {
         self.spells.iter_mut().find(|spell| spell.number == number)
     }
 }
 
 impl Episode {
     /// Decides the fate of a message that is sent now. `heard` is the leader's present term, if its process runs.
-    fn turn(&mut self, now: u64, from: usize, to: usize, message: &PeerMessage, heard: Option<Term>) -> MessageAction {
+    fn filter_message(
+        &mut self,
+        now: u64,
+        from: usize,
+        to: usize,
+        message: &PeerMessage,
+        heard: Option<Term>,
+    ) -> MessageAction {
         let late = |rng: &mut Rng, most: u64| {
             if most == 0 { MessageAction::Deliver } else { MessageAction::DeliverAt(now + rng.u64(most / 2..=most)) }
         };
@@ -207,12 +214,12 @@ impl Episode {
 
 impl World {
     /// Schedules the next period, if the plan has any.
-    pub(crate) fn schedule_unaware(&mut self) {
+    pub(crate) fn schedule_stale_leader(&mut self) {
         let StaleLeaderInjector { rng, often, .. } = &mut self.unaware;
-        self.queue.push_by_chance(self.now, rng, *often, Event::StaleLeader(StaleLeaderEvent::Begin));
+        self.queue.push_at_random_time(self.now, rng, *often, Event::StaleLeader(StaleLeaderEvent::Begin));
     }
 
-    pub(crate) fn unaware_event(&mut self, unaware: &StaleLeaderEvent) {
+    pub(crate) fn stale_leader_event(&mut self, unaware: &StaleLeaderEvent) {
         if self.quiet {
             return self.unaware.spells.clear();
         }
@@ -224,18 +231,18 @@ impl World {
                 // one.
                 let rng = Rng::with_seed(self.unaware.rng.u64(..));
                 if self.plan.unaware.kept.keeps(self.unaware.drawn) {
-                    self.begin_spell(rng);
+                    self.begin_episode(rng);
                 }
-                self.schedule_unaware();
+                self.schedule_stale_leader();
             }
             StaleLeaderEvent::TransferLeadership { number } => self.transfer_leadership_unnoticed(*number),
             StaleLeaderEvent::RestartVoters { number } => self.restart_voters(*number),
             StaleLeaderEvent::ResetConnections { node } => self.reset_connections_of(*node),
-            StaleLeaderEvent::SendRequests { number } => self.go_on_with_spell(*number),
+            StaleLeaderEvent::SendRequests { number } => self.continue_episode(*number),
         }
     }
 
-    fn begin_spell(&mut self, mut rng: Rng) {
+    fn begin_episode(&mut self, mut rng: Rng) {
         let shard = ShardId(rng.u64(1..=self.plan.shards));
         let Some((node, term)) = self.newest_leader(shard) else { return };
         let keys = self.keys.in_shard(shard);
@@ -277,10 +284,10 @@ impl World {
         };
 
         self.counts.unaware += 1;
-        self.trace.tell(self.now, || format!("UNAWARE {spell:?}"));
+        self.trace.log(self.now, || format!("UNAWARE {spell:?}"));
         self.trace.mark(self.now, Some(node), || format!("unaware {number}: {how:?}, the leader of s{shard}"));
         self.unaware.spells.push(spell);
-        self.go_on_with_spell(number);
+        self.continue_episode(number);
 
         match how {
             DeposeMethod::HandsOver | DeposeMethod::HandsOverLate => {
@@ -300,7 +307,7 @@ impl World {
     }
 
     fn restart_voters(&mut self, number: u64) {
-        let Some(&mut Episode { node, shard, .. }) = self.unaware.spell(number) else { return };
+        let Some(&mut Episode { node, shard, .. }) = self.unaware.episode(number) else { return };
         for other in (0..self.machines.len()).filter(|other| *other != node) {
             if self.machines[other].shard_status(shard).is_some() {
                 self.stop(other, false, "is killed while it may have promised");
@@ -333,8 +340,8 @@ impl World {
 
     /// Lets the direct callers send their next requests. The period ends when its time is over or the node no longer
     /// leads.
-    fn go_on_with_spell(&mut self, number: u64) {
-        let Some(spell) = self.unaware.spell(number) else { return };
+    fn continue_episode(&mut self, number: u64) {
+        let Some(spell) = self.unaware.episode(number) else { return };
         let shard = spell.shard;
         let node = spell.node;
         let key = spell.key.clone();
@@ -347,17 +354,17 @@ impl World {
         let status = self.machines[node].shard_status(shard);
         let leads = status.is_some_and(|status| status.role == Role::Leader && status.term == term);
         if !leads || self.now >= until {
-            return self.end_spell(number);
+            return self.end_episode(number);
         }
 
         if reads {
-            self.unaware.spell(number).expect("it goes on").reads += 1;
+            self.unaware.episode(number).expect("it goes on").reads += 1;
             self.read_directly(node, shard, key.clone(), number);
         }
 
         let newest = self.newest_leader(shard).filter(|(other, _)| *other != node || is_left_alone);
         if let Some((other, _)) = newest {
-            let spell = self.unaware.spell(number).expect("it goes on");
+            let spell = self.unaware.episode(number).expect("it goes on");
             self.counts.unaware_deposed += u64::from(other != node && !spell.is_deposed);
             spell.is_deposed |= other != node;
             if !spell.writes {
@@ -369,24 +376,24 @@ impl World {
         self.queue.push((self.now + period).min(until), Event::StaleLeader(StaleLeaderEvent::SendRequests { number }));
     }
 
-    fn end_spell(&mut self, number: u64) {
+    fn end_episode(&mut self, number: u64) {
         let Some(place) = self.unaware.spells.iter().position(|spell| spell.number == number) else { return };
         let spell = self.unaware.spells.remove(place);
         if spell.writes {
             // The node that was asked may be gone, so the outcome of the write is unknown.
             let unknown =
                 history::Answer::Failed { kind: ErrorKind::Timeout, outcome: Outcome::Unknown, current: None };
-            self.keys.written(&spell.key, &unknown);
+            self.keys.record_write(&spell.key, &unknown);
         }
     }
 
     /// Notes that a direct caller got an answer.
-    pub(crate) fn answered_in_spell(&mut self, number: u64, operation: &Operation, told: &history::Answer) {
-        let Some(spell) = self.unaware.spell(number) else { return };
+    pub(crate) fn record_episode_answer(&mut self, number: u64, operation: &Operation, told: &history::Answer) {
+        let Some(spell) = self.unaware.episode(number) else { return };
         match operation {
             Operation::Write { write, .. } => {
                 spell.writes = false;
-                self.keys.written(&write.key, told);
+                self.keys.record_write(&write.key, told);
             }
             _ => spell.reads -= 1,
         }
@@ -394,7 +401,7 @@ impl World {
 
     /// Removes the messages that a leader must not hear, or that its followers must not hear, and schedules those that
     /// are only delayed.
-    pub(crate) fn keep_unaware(&mut self, from: usize, to: usize, messages: &mut Vec<PeerMessage>) {
+    pub(crate) fn filter_stale_leader_messages(&mut self, from: usize, to: usize, messages: &mut Vec<PeerMessage>) {
         if self.unaware.spells.is_empty() || self.quiet {
             return;
         }
@@ -404,7 +411,7 @@ impl World {
         let machines = &self.machines;
         for spell in self.unaware.spells.iter_mut().filter(|spell| spell.node == from || spell.node == to) {
             let heard = machines[spell.node].shard_status(spell.shard).map(|status| status.term);
-            messages.retain(|message| match spell.turn(now, from, to, message, heard) {
+            messages.retain(|message| match spell.filter_message(now, from, to, message, heard) {
                 MessageAction::Deliver => true,
                 MessageAction::Lost => false,
                 MessageAction::DeliverAt(at) => {

@@ -10,7 +10,7 @@ use crate::simulator::world::{Event, World};
 
 impl World {
     /// Now and then has a fault strike the sender or the receiver of a step, just before or after the receiver takes it.
-    pub(crate) fn aim_at_a_cut(&mut self, from: usize, to: usize, message: &PeerMessage) {
+    pub(crate) fn schedule_cut_fault(&mut self, from: usize, to: usize, message: &PeerMessage) {
         let PeerMessage::Cut(message) = message else { return };
         let is_renewal = matches!(message.step, CutStep::Renew(_) | CutStep::Renewed);
         let rng = &mut self.cut_faults_rng;
@@ -21,7 +21,7 @@ impl World {
         }
     }
 
-    pub(crate) fn strike_in_a_cut(&mut self, node: usize) {
+    pub(crate) fn inject_cut_fault(&mut self, node: usize) {
         if self.quiet {
             return;
         }

@@ -135,7 +135,7 @@ impl Injector {
 
     /// Draws the next fault and the time until then, in microseconds; `None` if the plan has no faults.
     pub fn draw(&mut self) -> Option<(u64, FaultKind)> {
-        random::next_of(&mut self.rng, &self.kinds)
+        random::draw_next_event(&mut self.rng, &self.kinds)
     }
 
     /// Whether a node's log may have been damaged.
@@ -145,8 +145,8 @@ impl Injector {
     }
 
     /// Draws how long a fault lasts, in microseconds, from an exponential distribution.
-    fn lasts(&mut self) -> u64 {
-        random::lasting(&mut self.rng, self.lasts_micros)
+    fn draw_duration(&mut self) -> u64 {
+        random::draw_duration(&mut self.rng, self.lasts_micros)
     }
 }
 
@@ -165,7 +165,7 @@ impl World {
     /// Injects a fault, at this node if the kind concerns a single one.
     pub(crate) fn inject_at(&mut self, kind: FaultKind, node: usize) {
         self.counts.faults[kind as usize] += 1;
-        self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
+        self.trace.log(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
         let number = self.injector.drawn;
         self.trace.mark(self.now, kind.node(node), || format!("fault {number}: {kind:?}"));
 
@@ -185,7 +185,7 @@ impl World {
                 }
             }
             FaultKind::Pause => {
-                let lasts = self.injector.lasts();
+                let lasts = self.injector.draw_duration();
                 self.host_with(node).into_iter().for_each(|node| self.machines[node].paused_until = self.now + lasts);
             }
 
@@ -245,7 +245,7 @@ impl World {
     pub(crate) fn restart_delay(&mut self) -> u64 {
         match self.injector.rng.u32(..3) {
             0 => self.injector.rng.u64(1_000..50_000),
-            _ => self.injector.lasts(),
+            _ => self.injector.draw_duration(),
         }
     }
 
@@ -275,7 +275,7 @@ impl World {
     }
 
     fn fix_later(&mut self, fix: Fix) {
-        let after = self.injector.lasts();
+        let after = self.injector.draw_duration();
         self.schedule_fix(after, fix);
     }
 

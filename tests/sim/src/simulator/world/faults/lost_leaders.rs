@@ -51,7 +51,7 @@ impl World {
     /// Schedules the next loss, if the plan has any.
     pub(crate) fn schedule_loss(&mut self) {
         let LeaderLossInjector { rng, often, .. } = &mut self.losses;
-        self.queue.push_by_chance(self.now, rng, *often, Event::LeaderLoss(LeaderLossEvent::Isolate));
+        self.queue.push_at_random_time(self.now, rng, *often, Event::LeaderLoss(LeaderLossEvent::Isolate));
     }
 
     pub(crate) fn loss_event(&mut self, loss: &LeaderLossEvent) {
@@ -65,22 +65,22 @@ impl World {
                 let shard = ShardId(self.losses.rng.u64(1..=self.plan.shards));
                 let cut_micros = self.losses.rng.u64(..=self.losses.cut_micros_max);
                 if self.plan.losses.kept.keeps(self.losses.drawn) {
-                    self.cut_a_leader_off(shard, cut_micros);
+                    self.isolate_leader(shard, cut_micros);
                 }
                 self.schedule_loss();
             }
-            LeaderLossEvent::Fail { node } => self.lose(*node),
+            LeaderLossEvent::Fail { node } => self.fail_leader(*node),
         }
     }
 
-    fn cut_a_leader_off(&mut self, shard: ShardId, cut_micros: u64) {
+    fn isolate_leader(&mut self, shard: ShardId, cut_micros: u64) {
         let Some(node) = self.leader_of(shard) else { return };
         self.counts.losses += 1;
         let hears = self.losses.rng.bool();
         let mut links = self.peer_links_of(node);
         links.retain(|(from, _)| *from == node || !hears);
         self.network.cut_all(&links);
-        self.trace.tell(self.now, || format!("LOSS of node {}, the leader of shard {shard}", node + 1));
+        self.trace.log(self.now, || format!("LOSS of node {}, the leader of shard {shard}", node + 1));
         let number = self.losses.drawn;
         self.trace.mark(self.now, Some(node), || format!("loss {number}: cut off, the leader of s{shard}"));
         // The cut lasts at least three election timeouts, so that a leader that is only cut off is deposed.
@@ -89,7 +89,7 @@ impl World {
         self.queue.push(self.now + cut_micros, Event::LeaderLoss(LeaderLossEvent::Fail { node }));
     }
 
-    fn lose(&mut self, node: usize) {
+    fn fail_leader(&mut self, node: usize) {
         let kind = self.losses.rng.u8(..4);
         // The node returns either before the others have missed it, or when another may lead.
         let most = if self.losses.rng.bool() { 20_000 } else { 4 * self.plan.election_micros() };

@@ -52,10 +52,10 @@ impl World {
     /// Schedules the next stop, if the plan has any.
     pub(crate) fn schedule_operator(&mut self) {
         let Operator { rng, stops } = &mut self.operator;
-        self.queue.push_by_chance(self.now, rng, *stops, Event::PlannedStop(PlannedStopEvent::RequestStop));
+        self.queue.push_at_random_time(self.now, rng, *stops, Event::PlannedStop(PlannedStopEvent::RequestStop));
     }
 
-    pub(crate) fn operate(&mut self, operating: &PlannedStopEvent) {
+    pub(crate) fn planned_stop_event(&mut self, operating: &PlannedStopEvent) {
         match operating {
             PlannedStopEvent::RequestStop if self.quiet => {}
             PlannedStopEvent::RequestStop => {
@@ -64,7 +64,7 @@ impl World {
                 if self.machines[node].process.is_some() {
                     self.counts.asked_to_stop += 1;
                     self.trace.mark(self.now, Some(node), || "is asked to stop".to_owned());
-                    self.give(node, Input::PrepareToStop);
+                    self.enqueue_input(node, Input::PrepareToStop);
                     let until = self.now + STOP_MICROS_MAX;
                     self.queue.push(
                         self.now + LOOK_MICROS,
@@ -73,13 +73,13 @@ impl World {
                 }
                 self.schedule_operator();
             }
-            PlannedStopEvent::Poll { node, start, until } => self.look_at_leaving(*node, *start, *until),
+            PlannedStopEvent::Poll { node, start, until } => self.poll_stopping_node(*node, *start, *until),
         }
     }
 
     /// Stops a node that is ready for it. In the quiet phase the node stops at once: one that is about to stop would
     /// lead no shard any more.
-    fn look_at_leaving(&mut self, node: usize, start: u64, until: u64) {
+    fn poll_stopping_node(&mut self, node: usize, start: u64, until: u64) {
         if !self.is_current(node, start) {
             return;
         }

@@ -61,12 +61,12 @@ impl World {
     }
 
     /// Judges that a node has no file which an older build might have to read, and could not.
-    pub(crate) fn judge_formats(&mut self, node: usize) {
+    pub(crate) fn check_file_formats(&mut self, node: usize) {
         let machine = &self.machines[node];
         let known_level = self.membership.map.members.level;
         // A build that does not run may yet be refused by its directory.
         let build = if machine.process.is_some() { machine.build } else { Level::NEWEST };
-        if known_level.min(build) >= Level::COMPRESSION || self.is_put_back(node) {
+        if known_level.min(build) >= Level::COMPRESSION || self.is_rolled_back(node) {
             return;
         }
 

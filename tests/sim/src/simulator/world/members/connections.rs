@@ -98,7 +98,7 @@ impl World {
     pub(crate) fn reset_connection(&mut self, node: usize, peer: usize) {
         let start = self.machines[node].start;
         if self.membership.contacts.of(node, peer).take().is_some_and(|contact| contact.starts.0 == start) {
-            self.give(node, Input::Contact { peer: NodeId(peer as u64 + 1), level: None });
+            self.enqueue_input(node, Input::Contact { peer: NodeId(peer as u64 + 1), level: None });
         }
     }
 
@@ -108,8 +108,8 @@ impl World {
         let is_connected = self.membership.contacts.of(node, other).is_some_and(|contact| contact.starts == starts);
         if is_connected && self.machines[other].process.is_some() {
             let peer = NodeId(other as u64 + 1);
-            self.give(node, Input::Undelivered { to: peer, shard: None });
-            self.give(node, Input::Contact { peer, level: Some(self.machines[other].build) });
+            self.enqueue_input(node, Input::Undelivered { to: peer, shard: None });
+            self.enqueue_input(node, Input::Contact { peer, level: Some(self.machines[other].build) });
         }
     }
 
@@ -120,27 +120,27 @@ impl World {
         }
     }
 
-    pub(super) fn look_at_connections(&mut self, node: usize, start: u64) {
+    pub(super) fn poll_connections(&mut self, node: usize, start: u64) {
         if !self.is_current(node, start) {
             return;
         }
-        let until = self.machines[node].stands_until(self.now);
+        let until = self.machines[node].frozen_until(self.now);
         if until > self.now {
             return self.push_member_event(until - self.now, MemberEvent::Connections { node, start });
         }
         for other in (0..self.machines.len()).filter(|other| *other != node) {
-            self.look_at_connection(node, other);
+            self.poll_connection(node, other);
         }
         self.push_member_event(LOOK_MICROS, MemberEvent::Connections { node, start });
     }
 
-    fn look_at_connection(&mut self, node: usize, other: usize) {
+    fn poll_connection(&mut self, node: usize, other: usize) {
         let peer = NodeId(other as u64 + 1);
         let starts = (self.machines[node].start, self.machines[other].start);
-        let is_let_in = self.machines[other].process.is_some() && self.are_on_terms(node, other);
+        let is_let_in = self.machines[other].process.is_some() && self.are_builds_compatible(node, other);
         // A starved node stands still at nearly every look, but runs in between.
         let answers = is_let_in
-            && self.machines[other].stands_until(self.now) < self.now + LOOK_MICROS
+            && self.machines[other].frozen_until(self.now) < self.now + LOOK_MICROS
             && self.network.is_open(node, other)
             && self.network.is_open(other, node);
         let is_dark = self.machines[other].process.is_none() && self.membership.contacts.lost_power[other];
@@ -156,35 +156,35 @@ impl World {
             let was_told = known.starts.0 == starts.0;
             *contact = None;
             if was_told {
-                self.give(node, Input::Contact { peer, level: None });
+                self.enqueue_input(node, Input::Contact { peer, level: None });
             }
         }
 
         if answers {
             *self.membership.contacts.of(node, other) = Some(Contact { starts, missed_polls: 0 });
-            self.give(node, Input::Contact { peer, level: Some(self.machines[other].build) });
+            self.enqueue_input(node, Input::Contact { peer, level: Some(self.machines[other].build) });
         }
     }
 
     /// The core requires a level of all peers: connections with others are closed at once.
     pub(crate) fn require_level(&mut self, node: usize, level: Level) {
-        self.trace.tell(self.now, || format!("n{} requires level {level} of its peers", node + 1));
+        self.trace.log(self.now, || format!("n{} requires level {level} of its peers", node + 1));
         self.machines[node].required = level;
         for other in (0..self.machines.len()).filter(|other| *other != node) {
-            if !self.are_on_terms(node, other) {
-                self.look_at_connection(node, other);
+            if !self.are_builds_compatible(node, other) {
+                self.poll_connection(node, other);
             }
         }
     }
 
     /// Whether two nodes let each other in: the build of each has the level that the other requires.
-    fn are_on_terms(&self, one: usize, other: usize) -> bool {
+    fn are_builds_compatible(&self, one: usize, other: usize) -> bool {
         let (one, other) = (&self.machines[one], &self.machines[other]);
         one.required <= other.build && other.required <= one.build
     }
 
     /// Whether messages may pass between two nodes. A node that hears from a peer that it is removed ends for good.
-    pub(crate) fn lets_in(&mut self, from: usize, to: usize) -> bool {
+    pub(crate) fn admits_peer(&mut self, from: usize, to: usize) -> bool {
         let own = NodeId(from as u64 + 1);
         let member_state = self.machines[to].process.as_ref().map(|process| {
             let map = process.node.map();
@@ -193,16 +193,16 @@ impl World {
         });
         match member_state {
             Some((Standing::Removed, _)) => {
-                self.is_expelled(from);
+                self.exit_as_removed(from);
                 false
             }
             // The receiver has not heard yet of a node that has joined: it refuses for the time being.
             Some((_, false)) => false,
-            _ => self.are_on_terms(from, to),
+            _ => self.are_builds_compatible(from, to),
         }
     }
 
-    fn is_expelled(&mut self, node: usize) {
+    fn exit_as_removed(&mut self, node: usize) {
         if self.machines[node].process.is_some() && self.machines[node].refused.is_none() {
             self.counts.removed += 1;
             self.stop(node, false, "hears that it was removed, and ends");
@@ -214,7 +214,7 @@ impl World {
     /// Checks that an older build can read a message that has come to it.
     pub(crate) fn check_readable(&mut self, from: usize, to: usize, message: &PeerMessage) {
         if self.machines[to].build < Level::NEWEST && level_needed(message) > self.machines[to].build {
-            let message = crate::simulator::report::short(message);
+            let message = crate::simulator::report::summarize_message(message);
             let what = format!("node {} sends node {}, whose build is older: {message}", from + 1, to + 1);
             self.fail("an older build is sent nothing that it can't read", what);
         }

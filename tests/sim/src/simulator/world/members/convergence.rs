@@ -30,7 +30,7 @@ const LOOK_MICROS: u64 = 100_000;
 
 impl World {
     /// Waits until members no longer change, and judges what is there then.
-    pub(crate) fn rest(&mut self, limit: u64) {
+    pub(crate) fn await_stable_membership(&mut self, limit: u64) {
         if self.plan.members.newest() < Level::MEMBERS {
             return;
         }
@@ -38,18 +38,18 @@ impl World {
         let mut moves = MovesEnd::within(self.plan.quiet_micros_max);
         let mut operations_at = self.now;
         while self.failure.is_none() {
-            let lacking = match moves.look(self.now, &self.membership.map) {
+            let lacking = match moves.check(self.now, &self.membership.map) {
                 Err(what) => return self.fail(moves_end::NAME, what),
                 Ok(false) => Some((moves_end::NAME, "there are plans".to_owned())),
-                Ok(true) => self.unrest(),
+                Ok(true) => self.unmet_membership_condition(),
             };
-            let Some((property, what)) = lacking else { return self.judge_splits() };
+            let Some((property, what)) = lacking else { return self.check_splits() };
             if self.now >= limit {
                 return self.fail(property, what);
             }
 
             if self.now >= operations_at {
-                self.give_last_operations();
+                self.remove_dead_nodes();
                 operations_at = self.now + OPERATIONS_MICROS;
             }
             self.run_until((self.now + LOOK_MICROS).min(limit));
@@ -57,7 +57,7 @@ impl World {
     }
 
     /// The first property that does not hold yet, with a description.
-    fn unrest(&self) -> Option<(&'static str, String)> {
+    fn unmet_membership_condition(&self) -> Option<(&'static str, String)> {
         if let Some(what) = self.still_joining() {
             return Some(("who joins is a member", what));
         }
@@ -73,7 +73,7 @@ impl World {
             return Some(("in quiet, the level is raised", what));
         }
 
-        if let Some(what) = self.lacks_users() {
+        if let Some(what) = self.member_missing_users() {
             return Some((permissions::NAME, what));
         }
 

@@ -21,7 +21,7 @@ impl World {
         if self.plan.members.change() || !self.membership.plans.is_empty() {
             let groups = self.shards().into_iter().filter_map(|shard| Some((shard, self.group(shard)?))).collect();
             // Until a majority of the new replicas exists, all replicas of the old shard may be needed.
-            self.injector.atlas.take_groups(groups, !self.membership.map.members.splits.is_empty());
+            self.injector.atlas.update_groups(groups, !self.membership.map.members.splits.is_empty());
         }
         &mut self.injector.atlas
     }

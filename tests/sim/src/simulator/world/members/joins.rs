@@ -66,7 +66,7 @@ impl Joiner {
 
 impl Machine {
     /// Whether the machine has joined, and crashed before it had stored what it was told.
-    pub(crate) fn has_forgotten_to_have_joined(&self) -> bool {
+    pub(crate) fn lost_join_response(&self) -> bool {
         let has_no_map = self.join_response.as_ref().is_some_and(|newcomer| newcomer.map.is_none());
         has_no_map && matches!(self.disk.files().size(IDENTITY), Ok(None))
     }
@@ -139,7 +139,7 @@ impl World {
     }
 
     /// Sends a machine its id and the map, from the node that has led the join.
-    pub(super) fn welcome(&mut self, from: usize, joiner: usize, node: NodeId) {
+    pub(super) fn send_join_accepted(&mut self, from: usize, joiner: usize, node: NodeId) {
         let map = self.machines[from].process.as_ref().map(|process| process.node.map().clone());
         let place = self.plan.nodes as usize + joiner;
         if let (Some(map), Delivery::Arrives(at, _)) = (map, self.network.send(self.now, from, place, 0)) {

@@ -71,10 +71,10 @@ impl World {
     /// Takes a node's new map, and stores it. Without room on the disk the node goes on with the map that it has stored
     /// before.
     pub(crate) fn take_map(&mut self, node: usize, map: &ShardMap) {
-        self.trace.tell(self.now, || {
+        self.trace.log(self.now, || {
             format!("n{} has map {} of {} shards, {:?}", node + 1, map.version, map.shards.len(), map.members)
         });
-        self.membership.see_map(map);
+        self.membership.observe_map(map);
         if self.machines[node].build < Level::MEMBERS {
             return;
         }

@@ -101,7 +101,7 @@ impl Membership {
     }
 
     /// Looks at a node's new map.
-    fn see_map(&mut self, map: &ShardMap) {
+    fn observe_map(&mut self, map: &ShardMap) {
         if map.version <= self.map.version {
             return;
         }
@@ -128,7 +128,7 @@ impl World {
 
     pub(crate) fn member_event(&mut self, event: MemberEvent) {
         match event {
-            MemberEvent::Connections { node, start } => self.look_at_connections(node, start),
+            MemberEvent::Connections { node, start } => self.poll_connections(node, start),
             MemberEvent::Closed { node, peer, start } => self.connection_closed(node, peer, start),
             MemberEvent::Build => self.change_build(),
             MemberEvent::Join { joiner } => self.ask_to_join(joiner),

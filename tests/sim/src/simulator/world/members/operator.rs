@@ -74,7 +74,7 @@ impl AdminOperation {
     /// The nodes that are to have the shard's replicas, if it is an operation for replicas.
     pub(super) fn voters(&self) -> Option<(ShardId, BTreeSet<usize>)> {
         match &self.command {
-            ClusterCommand::Plan { shard, nodes, .. } => Some((*shard, places(nodes))),
+            ClusterCommand::Plan { shard, nodes, .. } => Some((*shard, node_indexes(nodes))),
             _ => None,
         }
     }
@@ -94,7 +94,7 @@ fn draw_setting(rng: &mut Rng) -> ClusterCommand {
     ClusterCommand::Policy(PolicyChange::Set(setting, (rng.u32(..5) > 0).then(|| values[rng.usize(..2)])))
 }
 
-fn places(nodes: &[NodeId]) -> BTreeSet<usize> {
+fn node_indexes(nodes: &[NodeId]) -> BTreeSet<usize> {
     nodes.iter().map(|node| node.0 as usize - 1).collect()
 }
 
@@ -108,7 +108,7 @@ impl World {
             (AdminOperationKind::Setting, members.settings),
         ];
         let kinds: Vec<_> = kinds.into_iter().filter(|(_, often)| *often > 0.0).collect();
-        if let Some((after, kind)) = random::next_of(&mut self.membership.operations_rng, &kinds) {
+        if let Some((after, kind)) = random::draw_next_event(&mut self.membership.operations_rng, &kinds) {
             self.push_member_event(after, MemberEvent::Operator(OperatorEvent::Drawn(kind)));
         }
     }
@@ -122,14 +122,14 @@ impl World {
                 // A generator of its own for each operation, so that the next one is the same whatever becomes of this one.
                 let rng = Rng::with_seed(self.membership.operations_rng.u64(..));
                 if self.plan.members.kept.keeps(self.counts.operations_drawn) {
-                    self.give_operation(kind, rng);
+                    self.issue_operation(kind, rng);
                 }
                 self.schedule_operations();
             }
         }
     }
 
-    fn give_operation(&mut self, kind: AdminOperationKind, mut rng: Rng) {
+    fn issue_operation(&mut self, kind: AdminOperationKind, mut rng: Rng) {
         if self.membership.map.members.level < Level::MEMBERS {
             return;
         }
@@ -164,7 +164,7 @@ impl World {
         } else {
             self.draw_nodes(rng, &map, row)
         };
-        let is_eligible = !nodes.is_empty() && self.atlas().admits_voters(row.shard, &places(&nodes));
+        let is_eligible = !nodes.is_empty() && self.atlas().admits_voters(row.shard, &node_indexes(&nodes));
         is_eligible.then_some(ClusterCommand::Plan { shard: row.shard, epoch: row.epoch, nodes })
     }
 
@@ -234,7 +234,7 @@ impl World {
             && let Some(joiner) = operation.joiner
             && self.membership.joiners[joiner].claims.is_some()
         {
-            self.give(node, Input::Claim(Box::new(newcomer.clone())));
+            self.enqueue_input(node, Input::Claim(Box::new(newcomer.clone())));
         }
         if is_up {
             let command = Box::new(operation.command.clone());
@@ -248,8 +248,7 @@ impl World {
     /// Takes the answer to a request of the simulator's own.
     pub(crate) fn operation_answered(&mut self, node: usize, request: RequestId, result: Result<Answer, Error>) {
         let Some(operation) = self.membership.operations.remove(&request) else { return };
-        self.trace
-            .tell(self.now, || format!("n{} answers the operation {:?}: {result:?}", node + 1, operation.command));
+        self.trace.log(self.now, || format!("n{} answers the operation {:?}: {result:?}", node + 1, operation.command));
 
         match result {
             Ok(Answer::ClusterChanged(outcome)) => self.operation_done(node, &operation, outcome),
@@ -286,7 +285,7 @@ impl World {
         match (&operation.command, outcome) {
             (_, ClusterOutcome::Joined(id)) => {
                 let joiner = operation.joiner.expect("only a machine that joins gets an id");
-                self.welcome(node, joiner, id);
+                self.send_join_accepted(node, joiner, id);
             }
             (ClusterCommand::UserStore(command), _) => self.users_changed(command),
             (ClusterCommand::Plan { .. }, _) => self.counts.moves += 1,
@@ -300,7 +299,7 @@ impl World {
 
     /// In the quiet phase: has nodes removed that are down for good, as a person would. The cluster then makes their replicas
     /// anew elsewhere.
-    pub(crate) fn give_last_operations(&mut self) {
+    pub(crate) fn remove_dead_nodes(&mut self) {
         let Some(leader) = self.leader_of(META_SHARD) else { return };
         let initial_members = &self.machines[..self.plan.nodes as usize];
         // A founder with a wiped disk knows only the other founders. If none of them is left to refuse it, it waits for ever.

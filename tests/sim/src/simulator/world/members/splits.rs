@@ -60,7 +60,7 @@ impl World {
     }
 
     /// Judges that each split was requested, or was due by the number of nodes or by the size of its shard.
-    pub(super) fn judge_splits(&mut self) {
+    pub(super) fn check_splits(&mut self) {
         let plan = &self.plan;
         let wanted = if plan.members.joins > 0 { plan.machines() * plan.settings.shards_per_node as u64 } else { 0 };
         let others = plan.members.splits + wanted.saturating_sub(plan.shards);

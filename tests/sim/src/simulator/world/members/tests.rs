@@ -148,7 +148,7 @@ fn only_an_upgraded_cluster_waits_for_acceptance() {
         let mut world = World::new(plan(Members { older, ..Members::default() }), Trace::new(None));
         world.run_until(5_000_000);
         // All nodes are upgraded, and the operator goes away.
-        world.quieten();
+        world.begin_quiet_phase();
         world.run_until(60_000_000);
         assert_eq!(world.membership.map.members.awaits_acceptance, older > 0);
     }

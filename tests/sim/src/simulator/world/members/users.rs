@@ -96,7 +96,7 @@ impl World {
         let operations = &mut self.membership.users;
         let node = operations.rng.usize(..self.machines.len());
         let command = operations.draw();
-        if let Some((after, ())) = random::next_of(&mut operations.rng, &[((), self.plan.members.users)]) {
+        if let Some((after, ())) = random::draw_next_event(&mut operations.rng, &[((), self.plan.members.users)]) {
             self.push_member_event(after, MemberEvent::Users);
         }
         self.push_operation(0, node, AdminOperation::new(ClusterCommand::UserStore(Box::new(command))));
@@ -123,7 +123,7 @@ impl World {
     }
 
     /// Judges the table of a node that has started, or has got another one.
-    pub(crate) fn judge_users(&mut self, node: usize) {
+    pub(crate) fn check_users(&mut self, node: usize) {
         let Some(process) = &self.machines[node].process else { return };
         if let Err(what) = self.membership.users.judge.decides_by(node, process.node.users()) {
             self.fail(NAME, what);
@@ -132,7 +132,7 @@ impl World {
 
     /// A node has started with the table on its disk.
     pub(crate) fn begin_with_users(&mut self, node: usize) {
-        self.judge_users(node);
+        self.check_users(node);
         if let Some(users) = self.machines[node].process.as_ref().and_then(|process| process.node.users()) {
             self.store_users(node, self.machines[node].start, Arc::clone(users));
         }
@@ -153,11 +153,11 @@ impl World {
     }
 
     /// Describes a running member that has not confirmed the newest table, or whose meta shard lacks it.
-    pub(super) fn lacks_users(&self) -> Option<String> {
+    pub(super) fn member_missing_users(&self) -> Option<String> {
         let judge = &self.membership.users.judge;
         self.membership.map.nodes.iter().find_map(|member| {
             let node = member.node.0 as usize - 1;
-            let store = self.machines[node].process.as_ref().filter(|_| !self.is_put_back(node))?.node.user_store();
+            let store = self.machines[node].process.as_ref().filter(|_| !self.is_rolled_back(node))?.node.user_store();
             let version = store.map_or(u64::MAX, |store| store.users.version()).min(judge.version_of(node));
             (version < judge.newest()).then(|| format!("node {} has version {version} of {}", node + 1, judge.newest()))
         })

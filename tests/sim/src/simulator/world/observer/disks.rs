@@ -18,10 +18,12 @@ impl World {
         let mut untold = std::mem::take(&mut self.observer.untold[node]);
         untold.clear();
         for record in &batch.records {
-            if self.observer.is_alone(record.shard()) || self.observer.elects_itself(node, record.shard(), batch) {
+            if self.observer.has_single_replica(record.shard())
+                || self.observer.elects_itself(node, record.shard(), batch)
+            {
                 untold.push(record.shard());
             } else {
-                self.recorded(node, record, facts);
+                self.observe_record(node, record, facts);
             }
         }
         self.observer.untold[node] = untold;
@@ -29,14 +31,14 @@ impl World {
 
     /// Reports that the node has synced a batch, and first those of its records that were not reported before.
     pub(crate) fn observe_synced(&mut self, node: usize, batch: &LogBatch) {
-        if self.is_put_back(node) {
+        if self.is_rolled_back(node) {
             return;
         }
 
         let mut facts = std::mem::take(&mut self.facts);
         let untold = std::mem::take(&mut self.observer.untold[node]);
         for record in batch.records.iter().filter(|record| untold.contains(&record.shard())) {
-            self.recorded(node, record, &mut facts);
+            self.observe_record(node, record, &mut facts);
         }
 
         let mut synced: BTreeMap<ReplicaLocation, Vec<SyncedRecord>> = BTreeMap::new();
@@ -53,13 +55,13 @@ impl World {
         }
 
         facts.extend(synced.into_iter().map(|(place, records)| Fact::Synced { place, records }));
-        self.tell(&mut facts);
+        self.report_facts(&mut facts);
         self.facts = facts;
     }
 
     /// Reports the contents that a start of a node found on its disk.
     pub(crate) fn observe_start(&mut self, node: usize, recovered: &Recovered) {
-        if self.is_put_back(node) {
+        if self.is_rolled_back(node) {
             return;
         }
 
@@ -91,11 +93,15 @@ impl World {
                     let replica = found.replica;
                     let boundary = found.boundary.clone();
                     let hard_state = HardState { commit: boundary.index, ..found.hard_state };
-                    self.recorded(node, &Record::Create { shard: *shard, replica, hard_state, boundary }, &mut facts);
+                    self.observe_record(
+                        node,
+                        &Record::Create { shard: *shard, replica, hard_state, boundary },
+                        &mut facts,
+                    );
                 }
                 let told = self.observer.known(node, *shard).appended;
                 for entry in found.entries.iter().filter(|entry| entry.index > told) {
-                    self.observer.note_change(*shard, entry);
+                    self.observer.record_change(*shard, entry);
                     facts.push(Fact::Appended { place, entry: mark(entry) });
                 }
             }
@@ -119,13 +125,13 @@ impl World {
             });
         }
 
-        self.tell(&mut facts);
+        self.report_facts(&mut facts);
         self.facts = facts;
     }
 
-    pub(crate) fn recorded(&mut self, node: usize, record: &Record, facts: &mut Vec<Fact>) {
+    pub(crate) fn observe_record(&mut self, node: usize, record: &Record, facts: &mut Vec<Fact>) {
         if let Record::Entry { shard, entry } = record {
-            self.observer.note_change(*shard, entry);
+            self.observer.record_change(*shard, entry);
         }
 
         let (logged, _) = self.observer.logged(node, record.shard());
@@ -189,7 +195,7 @@ impl Observer {
     }
 
     /// Remembers the change of a configuration that an entry asks for.
-    fn note_change(&mut self, shard: ShardId, entry: &LogEntry) {
+    fn record_change(&mut self, shard: ShardId, entry: &LogEntry) {
         if entry.kind == EntryKind::ConfigurationV2
             && let Ok(change) = ConfigurationChange::decode(entry.context.clone())
         {

@@ -179,7 +179,7 @@ impl Observer {
 
     /// Whether the shard's group has a single replica. Its log counts only once it is synced: such a replica may lead before
     /// its vote is synced, lose both in a crash, and lead again in the same term. No other node has seen anything of it.
-    fn is_alone(&self, shard: ShardId) -> bool {
+    fn has_single_replica(&self, shard: ShardId) -> bool {
         self.groups.newest(shard).is_some_and(|configuration| configuration.nodes.len() == 1)
     }
 
@@ -225,8 +225,8 @@ impl Observer {
 
     /// Describes a lock that is held or listed.
     #[must_use]
-    pub fn left_of_a_transaction(&self) -> Option<String> {
-        self.checkers.model().left_of_a_transaction()
+    pub fn leftover_lock(&self) -> Option<String> {
+        self.checkers.model().leftover_lock()
     }
 
     /// The level of a shard's state.
@@ -295,7 +295,7 @@ impl Observer {
         self.checkers.judge_after_loss(model);
     }
 
-    fn tell(&mut self, fact: &Fact) -> Result<(), Violation> {
+    fn report(&mut self, fact: &Fact) -> Result<(), Violation> {
         if let Some((kept, (shard, committed))) = self.kept.as_mut().zip(CommittedEntry::of(fact)) {
             kept.entry(shard).or_default().push(committed);
         }
@@ -305,15 +305,15 @@ impl Observer {
 
 impl World {
     /// Reports one fact, and ends the run if a property does not hold.
-    pub(crate) fn tell_one(&mut self, fact: &Fact) {
-        if let Err(violation) = self.observer.tell(fact) {
+    pub(crate) fn report_fact(&mut self, fact: &Fact) {
+        if let Err(violation) = self.observer.report(fact) {
             self.failure.get_or_insert(violation);
         }
     }
 
-    fn tell(&mut self, facts: &mut Vec<Fact>) {
+    fn report_facts(&mut self, facts: &mut Vec<Fact>) {
         for fact in facts.drain(..) {
-            if let Err(violation) = self.observer.tell(&fact) {
+            if let Err(violation) = self.observer.report(&fact) {
                 self.failure.get_or_insert(violation);
             }
         }

@@ -2,7 +2,7 @@
 
 use kv_core::{
     bootstrap,
-    command::{Command, decode_batch, encoded_bytes_about},
+    command::{Command, decode_batch, estimated_encoded_bytes},
     configuration::ConfigurationChange,
     io::{Answer, Consistency, Notice, Operation, Output},
     log::record::EntryKind,
@@ -26,7 +26,7 @@ impl World {
     /// Reports what a node does in a turn. Roles come before messages, applied entries before answers, and the new
     /// state of replicas last.
     pub(crate) fn observe_turn(&mut self, node: usize, outputs: &[Output]) {
-        if self.is_put_back(node) {
+        if self.is_rolled_back(node) {
             return;
         }
 
@@ -34,7 +34,7 @@ impl World {
         let mut statuses = std::mem::take(&mut self.statuses);
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
         statuses.extend(process.node.changed_shards().iter().filter_map(|shard| process.node.shard_status(*shard)));
-        self.roles(node, &statuses, &mut facts);
+        self.observe_roles(node, &statuses, &mut facts);
 
         for output in outputs {
             match output {
@@ -42,7 +42,7 @@ impl World {
                 // The message of a snapshot waits for the snapshot's files and may be sent after its term has ended; it
                 // promises nothing.
                 Output::Send { message: PeerMessage::Raft { shard, message }, .. } => {
-                    self.promised(node, *shard, message, &mut facts);
+                    self.observe_promises(node, *shard, message, &mut facts);
                 }
                 Output::Send { message: PeerMessage::SnapshotOffer { shard, manifest, .. }, .. } => {
                     let place = self.observer.place(node, *shard);
@@ -51,8 +51,8 @@ impl World {
                     facts.push(Fact::Offered { place, index, digest });
                 }
                 Output::Send { to, message } => {
-                    self.observer.bases.see(*to, message);
-                    self.observer.repair_rate.see(self.now, message);
+                    self.observer.bases.observe(*to, message);
+                    self.observer.repair_rate.observe(self.now, message);
                 }
                 Output::Notice(Notice::Diverged { shard, index, .. }) => {
                     self.counts.discarded += 1;
@@ -67,26 +67,26 @@ impl World {
             }
         }
 
-        self.applied(node, &statuses, &mut facts);
+        self.observe_applied(node, &statuses, &mut facts);
         for output in outputs {
             if let Output::Notice(Notice::StateLost { shard, .. }) = output {
                 self.observer.known(node, *shard).view.applied = LogIndex(0);
                 facts.push(Fact::StateLost { place: self.observer.place(node, *shard) });
             }
             if let Output::Reply { request, result: Ok(answer) } = output {
-                self.answered(node, *request, answer, &mut facts);
+                self.observe_answer(node, *request, answer, &mut facts);
             }
         }
 
-        self.looks(node, &statuses, &mut facts);
+        self.observe_replica_views(node, &statuses, &mut facts);
         self.observe_times(node, &facts, outputs);
-        self.tell(&mut facts);
+        self.report_facts(&mut facts);
         self.facts = facts;
         statuses.clear();
         self.statuses = statuses;
     }
 
-    fn roles(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
+    fn observe_roles(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
         for status in statuses {
             let shard = status.shard;
@@ -104,9 +104,9 @@ impl World {
         }
     }
 
-    fn promised(&mut self, node: usize, shard: ShardId, message: &RaftMessage, facts: &mut Vec<Fact>) {
+    fn observe_promises(&mut self, node: usize, shard: ShardId, message: &RaftMessage, facts: &mut Vec<Fact>) {
         use RaftMessageKind as K;
-        self.trace.note([message.kind as u64, message.term.0, message.index.0, message.commit.0]);
+        self.trace.record([message.kind as u64, message.term.0, message.index.0, message.commit.0]);
         let known = self.observer.known(node, shard);
         let vote = match message.kind {
             // The answer to a heartbeat promises nothing that a leader counts, and may be sent before its term is
@@ -125,7 +125,7 @@ impl World {
         facts.push(Fact::Promised { place, term: message.term, vote, accepted });
     }
 
-    fn answered(&mut self, node: usize, request: RequestId, answer: &Answer, facts: &mut Vec<Fact>) {
+    fn observe_answer(&mut self, node: usize, request: RequestId, answer: &Answer, facts: &mut Vec<Fact>) {
         let process = self.machines[node].process.as_ref().expect("it just took a turn");
         let Some((_, shard, operation, arrived_at)) = process.serving.get(&request) else { return };
         if self.divergence.is_altered(node, *shard) {
@@ -156,7 +156,7 @@ impl World {
                 facts.push(Fact::AcknowledgedWrite { place, revision: *revision });
             }
             (Answer::Accepted { token }, Operation::Write { write, .. }) => {
-                let bytes = encoded_bytes_about(&Command::Write(write.clone())) as u64;
+                let bytes = estimated_encoded_bytes(&Command::Write(write.clone())) as u64;
                 let held_micros = self.now - self.machines[node].last_turn.0;
                 facts.push(Fact::AcceptedAsync { place, token: *token, bytes, held_micros });
             }
@@ -170,15 +170,15 @@ impl World {
         }
     }
 
-    fn applied(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
+    fn observe_applied(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
         let process = self.machines[node].process.as_mut().expect("it just took a turn");
         for entry in process.node.take_applied() {
             self.counts.applied += 1;
-            self.trace.note([entry.shard.0, entry.index.0, entry.term.0]);
+            self.trace.record([entry.shard.0, entry.index.0, entry.term.0]);
             let place = self.observer.place(node, entry.shard);
             let status = statuses.iter().find(|status| status.shard == entry.shard);
             let term = status.map_or(entry.term, |status| status.term);
-            self.commit(node, entry.shard, entry.index, term, facts);
+            self.observe_commit(node, entry.shard, entry.index, term, facts);
 
             let (commands, change) = match contents(&entry) {
                 Ok(contents) => contents,
@@ -199,7 +199,7 @@ impl World {
                 let splits: Vec<Split> = commands.iter().filter_map(split_of).cloned().collect();
                 facts.push(Fact::FirstApplied { shard, index, term, commands, change });
                 for split in splits {
-                    self.split_off(&split, index, facts);
+                    self.observe_split(&split, index, facts);
                 }
             }
 
@@ -214,19 +214,19 @@ impl World {
 
     /// Reports that entries are committed, but only those that the node has handed to its disk: the checkers know no
     /// others.
-    fn commit(&mut self, node: usize, shard: ShardId, index: LogIndex, term: Term, facts: &mut Vec<Fact>) {
+    fn observe_commit(&mut self, node: usize, shard: ShardId, index: LogIndex, term: Term, facts: &mut Vec<Fact>) {
         let known = self.observer.known(node, shard);
         let index = index.min(known.appended);
         if index > known.committed {
             known.committed = index;
             let place = known.view.place;
-            self.configured(node, shard, index, facts);
+            self.observe_configurations(node, shard, index, facts);
             facts.push(Fact::Committed { place, index, term });
         }
     }
 
     /// Reports the changes of a configuration that are committed with an index, as the node's own log has them.
-    fn configured(&mut self, node: usize, shard: ShardId, index: LogIndex, facts: &mut Vec<Fact>) {
+    fn observe_configurations(&mut self, node: usize, shard: ShardId, index: LogIndex, facts: &mut Vec<Fact>) {
         let first = (shard, LogIndex(0), Term(0));
         while let Some((at, _)) = self.observer.changes.range(first..=(shard, index, Term(u64::MAX))).next() {
             let (_, at, _) = *at;
@@ -251,31 +251,31 @@ impl World {
         let is_known = groups.since(shard, at).first().is_some_and(|(from, _)| *from >= at);
         let next = change.filter(|_| !is_known).and_then(|change| groups.newest(shard)?.after(change).ok());
         if let Some(configuration) = next {
-            self.trace.tell(self.now, || format!("GROUP of shard {shard} from {at} on: {configuration:?}"));
+            self.trace.log(self.now, || format!("GROUP of shard {shard} from {at} on: {configuration:?}"));
             if let Err(what) = hosts_apart::check(&configuration, |node| self.host_of(node)) {
                 self.fail(hosts_apart::NAME, format!("shard {shard}: {what}"));
             }
             let fact = Fact::Configured { shard, index: at, configuration };
-            self.observer.groups.see(&fact);
+            self.observer.groups.observe(&fact);
             facts.push(fact);
         }
     }
 
     /// Reports the first configuration of a shard that was split off, unless that was done before.
-    fn split_off(&mut self, split: &Split, at: LogIndex, facts: &mut Vec<Fact>) {
+    fn observe_split(&mut self, split: &Split, at: LogIndex, facts: &mut Vec<Fact>) {
         let shard = split.child;
         let groups = &mut self.observer.groups;
         if groups.newest(shard).is_none() {
             let row = ShardRow { shard, arc: None, epoch: split.epoch, replicas: split.replicas.clone() };
             let fact = Fact::Configured { shard, index: at, configuration: bootstrap::configuration(&row) };
-            groups.see(&fact);
+            groups.observe(&fact);
             facts.push(fact);
             self.observer.committed[shard.0 as usize] = at;
             self.trace.mark(self.now, None, || format!("s{shard} is split off"));
         }
     }
 
-    fn looks(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
+    fn observe_replica_views(&mut self, node: usize, statuses: &[ShardStatus], facts: &mut Vec<Fact>) {
         for status in statuses {
             let shard = status.shard;
             // Clients and other replicas may each have so many requests waiting, and the node adds its own commands.
@@ -292,7 +292,7 @@ impl World {
                 view.applied = self.observer.known(node, shard).view.applied;
             }
             // Behind the persisted entries the log may hold some that are about to be overwritten.
-            self.commit(node, shard, view.commit.min(status.persisted), status.term, facts);
+            self.observe_commit(node, shard, view.commit.min(status.persisted), status.term, facts);
 
             let known = self.observer.known(node, shard);
             if known.view != view {

@@ -18,7 +18,7 @@ const LOOK_MICROS: u64 = 1_000_000;
 impl World {
     /// Reports an event of the checkpoint thread. A state has one digest, whichever node computes it.
     pub(crate) fn observe_checkpoint(&mut self, node: usize, event: &CheckpointEvent) {
-        if self.is_put_back(node) {
+        if self.is_rolled_back(node) {
             return;
         }
 
@@ -40,8 +40,8 @@ impl World {
                 let index = footer.header.index;
                 let digest = footer.digest;
                 self.counts.split_children += 1;
-                self.tell_one(&Fact::Checkpointed { place, index, digest });
-                return self.tell_one(&Fact::ReportedDigest { place, index, digest });
+                self.report_fact(&Fact::Checkpointed { place, index, digest });
+                return self.report_fact(&Fact::ReportedDigest { place, index, digest });
             }
             CheckpointEvent::Durable { shard, footer, .. } => {
                 self.counts.checkpoints += 1;
@@ -67,8 +67,8 @@ impl World {
             let what = format!("node {} has a state of level {} of shard {shard}", node + 1, footer.header.level);
             self.fail("an older build is sent nothing that it can't read", what);
         }
-        self.trace.note([self.now, footer.header.index.0, footer.digest.0 as u64]);
-        self.trace.tell(self.now, || {
+        self.trace.record([self.now, footer.header.index.0, footer.digest.0 as u64]);
+        self.trace.log(self.now, || {
             let what = if matches!(event, CheckpointEvent::Durable { .. }) { "checkpointed" } else { "loaded" };
             format!("n{} {what} shard {shard} at {} with digest {}", node + 1, footer.header.index, footer.digest)
         });
@@ -77,30 +77,30 @@ impl World {
         let place = self.observer.place(node, shard);
         if let CheckpointEvent::Loaded { checkpoints, .. } = event {
             for (index, digest) in checkpoints {
-                self.tell_one(&Fact::Checkpointed { place, index: *index, digest: *digest });
+                self.report_fact(&Fact::Checkpointed { place, index: *index, digest: *digest });
             }
             self.loaded_checkpoint(node, shard, checkpoints, footer.header.index);
         } else {
             self.wrote_checkpoint(node, shard, footer.header.index, footer.digest);
-            self.tell_one(&Fact::Checkpointed { place, index: footer.header.index, digest: footer.digest });
+            self.report_fact(&Fact::Checkpointed { place, index: footer.header.index, digest: footer.digest });
         }
 
-        self.is_right_again(node, shard, footer.header.index, footer.digest, loaded);
+        self.check_repaired(node, shard, footer.header.index, footer.digest, loaded);
         // A checkpoint of such a replica may be wrong, and the marks have to find that. The replica's running state is
         // compared as ever.
-        if !self.divergence.is_doubtful(node, shard) {
+        if !self.divergence.is_suspect(node, shard) {
             self.observe_digest(node, shard, footer.header.index, footer.digest);
         }
     }
 
     /// Reports the digest of a state, unless the state was altered.
     pub(crate) fn observe_digest(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
-        if self.divergence.is_altered(node, shard) || self.is_put_back(node) {
+        if self.divergence.is_altered(node, shard) || self.is_rolled_back(node) {
             return;
         }
         let place = self.observer.place(node, shard);
         let place = ReplicaLocation { node: NodeId(node as u64 + 1), shard, ..place };
-        self.tell_one(&Fact::ReportedDigest { place, index, digest });
+        self.report_fact(&Fact::ReportedDigest { place, index, digest });
     }
 
     /// Reports the digests of all states that a turn has changed.
@@ -115,13 +115,13 @@ impl World {
     }
 
     /// Schedules the next comparison of a replica's whole state.
-    pub(crate) fn schedule_look(&mut self) {
+    pub(crate) fn schedule_state_comparison(&mut self) {
         self.queue.push(self.now + LOOK_MICROS, Event::CompareState);
     }
 
     /// Reports the digest of one replica's whole state, each time of another replica. Also judges one node's files.
-    pub(crate) fn look(&mut self) {
-        self.judge_formats((self.now / LOOK_MICROS) as usize % self.machines.len());
+    pub(crate) fn compare_next_state(&mut self) {
+        self.check_file_formats((self.now / LOOK_MICROS) as usize % self.machines.len());
 
         let shards = self.shards();
         self.observer.looked_at = (self.observer.looked_at + 1) % (self.machines.len() * shards.len());
@@ -133,6 +133,6 @@ impl World {
         {
             self.observe_digest(node, shard, index, digest);
         }
-        self.schedule_look();
+        self.schedule_state_comparison();
     }
 }

@@ -147,10 +147,10 @@ impl World {
         let deadline = self.machines[node].clock.at(self.now).plus_micros(DEADLINE_MICROS);
         let operation = Operation::Snapshot(Box::new(request.clone()));
         let timeout = if self.machines[node].process.is_some() { 2 * DEADLINE_MICROS } else { 0 };
-        self.trace.tell(self.now, || format!("a reader asks n{} as {id}: {request:?}", node + 1));
+        self.trace.log(self.now, || format!("a reader asks n{} as {id}: {request:?}", node + 1));
         self.readers.pending.insert(id, (reader, PendingRequest { node, shard, request, at: self.now }));
         self.queue.push(self.now + timeout, Event::Reader(ReaderEvent::TimeOut(id)));
-        self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
+        self.enqueue_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
     }
 
     /// Any replica that believes that it may open the reader's snapshot.
@@ -163,14 +163,14 @@ impl World {
         let shards = if reader.needs_cut { vec![META_SHARD] } else { self.shards() };
         let places = shards.into_iter().flat_map(|shard| (0..self.machines.len()).map(move |node| (node, shard)));
         let leaders = places.filter(|(node, shard)| self.machines[*node].shard_status(*shard).is_some_and(fits));
-        let leaders: Vec<_> = leaders.filter(|(node, _)| !self.is_put_back(*node)).collect();
+        let leaders: Vec<_> = leaders.filter(|(node, _)| !self.is_rolled_back(*node)).collect();
         self.readers.rng.choice(leaders)
     }
 
     /// A reader's request has its result.
     pub(crate) fn reader_answered(&mut self, id: RequestId, result: Result<Answer, Error>) {
         let Some((mut reader, asked)) = self.readers.pending.remove(&id) else { return };
-        self.trace.tell(self.now, || format!("a reader's {id} is answered: {result:?}"));
+        self.trace.log(self.now, || format!("a reader's {id} is answered: {result:?}"));
         if matches!(asked.request, SnapshotRequest::Close(..)) {
             self.count_snapshot("closed");
             return self.schedule_reader();

@@ -60,12 +60,12 @@ impl Register {
         known.map_or(Revision(0), |(_, revision)| *revision)
     }
 
-    fn note(&mut self, revision: Revision, by: RequestId) {
+    fn record_writer(&mut self, revision: Revision, by: RequestId) {
         let first = *self.written_by.entry(revision).or_insert(by);
         assert_eq!(first, by, "two values at revision {revision}");
     }
 
-    fn learn(&mut self, revision: Revision, now: Time) {
+    fn record_revision(&mut self, revision: Revision, now: Time) {
         if revision > self.known() {
             self.known.push((now, revision));
         }
@@ -125,8 +125,8 @@ impl Clients {
                 self.written.insert(id, *revision);
                 if judged {
                     let register = self.registers.entry(asked.shard).or_default();
-                    register.note(*revision, id);
-                    register.learn(*revision, now);
+                    register.record_writer(*revision, id);
+                    register.record_revision(*revision, now);
                 }
             }
             (Ok(Answer::Got { entry, age_micros, .. }), Some(wanted)) => {
@@ -154,7 +154,7 @@ impl Clients {
     ) {
         self.reads_judged += 1;
         let register = self.registers.entry(asked.shard).or_default();
-        register.note(revision, by);
+        register.record_writer(revision, by);
 
         let due = match wanted {
             Consistency::Linearizable => asked.known,
@@ -168,7 +168,7 @@ impl Clients {
         assert!(revision >= due, "{asked:?} saw revision {revision} where {due} was known");
 
         if wanted == Consistency::Linearizable {
-            register.learn(revision, now);
+            register.record_revision(revision, now);
         }
     }
 

@@ -73,7 +73,7 @@ fn start() -> Cluster {
 
     for node in NODES {
         for peer in NODES.into_iter().filter(|peer| *peer != node) {
-            cluster.give(node, Input::Contact { peer, level: Some(Level::NEWEST) });
+            cluster.push_input(node, Input::Contact { peer, level: Some(Level::NEWEST) });
         }
     }
     cluster.tick(40);
@@ -100,7 +100,7 @@ fn request(cluster: &mut Cluster, command: Command, flags: u8) {
         Command::Step(step) => {
             let shard = step.positions().first().copied().map_or(META_SHARD, shard_at);
             for node in HONEST {
-                cluster.say(node, LIAR, PeerMessage::Step { shard, number: 1, step: step.clone() });
+                cluster.send_as_liar(node, LIAR, PeerMessage::Step { shard, number: 1, step: step.clone() });
             }
         }
         _ => {}
@@ -122,7 +122,7 @@ fn answer_steps(cluster: &mut Cluster, flags: u8) {
             _ => StepAnswer::Granted(step.transaction().into_iter().flat_map(Transaction::keys).map(grant).collect()),
         };
         for node in HONEST {
-            cluster.say(node, LIAR, PeerMessage::StepAnswer { number, result: Box::new(Ok(answer.clone())) });
+            cluster.send_as_liar(node, LIAR, PeerMessage::StepAnswer { number, result: Box::new(Ok(answer.clone())) });
         }
     }
 }
@@ -130,7 +130,7 @@ fn answer_steps(cluster: &mut Cluster, flags: u8) {
 /// Lets the liar claim the next term, and commit an entry for each command and then a mark.
 fn commit(cluster: &mut Cluster, shard: ShardId, commands: &[Command]) {
     for node in HONEST {
-        let (_, _, log_term, last, _) = cluster.truth(node, shard);
+        let (_, _, log_term, last, _) = cluster.true_values(node, shard);
         let term = Term(log_term + 1);
         let entry = |(index, command): (u64, &Command)| LogEntry {
             index: LogIndex(index),
@@ -151,10 +151,10 @@ fn commit(cluster: &mut Cluster, shard: ShardId, commands: &[Command]) {
             commit,
             ..heartbeat(cluster, node, shard)
         };
-        cluster.give(node, from_liar(shard, append));
+        cluster.push_input(node, from_liar(shard, append));
     }
 
-    let committed = |cluster: &Cluster| cluster.truth(HONEST[0], shard).4;
+    let committed = |cluster: &Cluster| cluster.true_values(HONEST[0], shard).4;
     let before = committed(cluster);
     cluster.driver.round();
     assert!(committed(cluster) > before, "the liar's entries are refused, and test nothing");

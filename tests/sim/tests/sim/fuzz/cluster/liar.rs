@@ -60,13 +60,13 @@ impl Cluster {
         // These lies come on top of a step and read a copy of the script, so they shift no script of the corpus.
         if step % 8 == 7 {
             let message = ping_or_pong(self.driver.now, &mut Script(script.0));
-            self.tell(node, LIAR, message, 1, spared);
+            self.send_lie(node, LIAR, message, 1, spared);
         }
 
         // Steps that were added later took over only a few numbers, so that the scripts in the corpus keep their
         // meaning.
         match step % 20 {
-            _ if step >= 250 => self.read_at_one_behind(shard, asked, script, spared),
+            _ if step >= 250 => self.read_at_lagging_follower(shard, asked, script, spared),
             _ if step >= 248 => self.hold_back(NODES[script.below(3)], NODES[script.below(3)]),
             0 => self.settle(),
             1 => self.tick(1 + script.below(12)),
@@ -83,11 +83,11 @@ impl Cluster {
                 let to = if script.byte() & 1 == 0 { to } else { node };
                 let mut message = message;
                 alter(&mut message, script);
-                self.tell(to, LIAR, message, 1, spared);
+                self.send_lie(to, LIAR, message, 1, spared);
             }
             6 => {
                 let to = NodeId(script.number(1));
-                self.give(node, Input::Undelivered { to, shard: (script.byte() & 1 == 0).then_some(shard) });
+                self.push_input(node, Input::Undelivered { to, shard: (script.byte() & 1 == 0).then_some(shard) });
             }
             7..10 => {
                 let consistency = match script.below(8) {
@@ -107,7 +107,7 @@ impl Cluster {
                 // would be two liars of three. Such a dispute ends only with a mark above that index.
                 let from = if matches!(message, PeerMessage::Marks { .. }) { LIAR } else { from };
                 let times = if script.byte() < 250 { 1 } else { 40 };
-                self.tell(node, from, message, times, spared);
+                self.send_lie(node, from, message, times, spared);
             }
         }
     }
@@ -116,7 +116,7 @@ impl Cluster {
     /// between the follower's question and the leader's answer. A script can do all of these steps one by one, but
     /// seldom does them in this order. This reveals bugs that let a replica which is behind, or which hears that it is,
     /// pass for an up-to-date one.
-    fn read_at_one_behind(
+    fn read_at_lagging_follower(
         &mut self,
         shard: ShardId,
         asked: &[NodeId],
@@ -141,27 +141,27 @@ impl Cluster {
             _ => Some(self.lie(behind, shard, script)),
         };
         if let Some(message) = message {
-            self.tell(behind, LIAR, message, 1, spared);
+            self.send_lie(behind, LIAR, message, 1, spared);
         }
         if script.byte() & 1 == 0 {
             self.settle();
         }
     }
 
-    fn tell(&mut self, to: NodeId, from: NodeId, message: PeerMessage, times: usize, spared: Option<&SparedShard>) {
+    fn send_lie(&mut self, to: NodeId, from: NodeId, message: PeerMessage, times: usize, spared: Option<&SparedShard>) {
         let message = match spared {
-            Some(spared) => spared.leave_alone(to, from, message, self),
+            Some(spared) => spared.harmless_part(to, from, message, self),
             None => Some(message),
         };
         if let Some(message) = message {
             for _ in 0..times {
-                self.say(to, from, message.clone());
+                self.send_as_liar(to, from, message.clone());
             }
         }
     }
 
     fn lie(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
-        let index = self.truth(node, shard).3;
+        let index = self.true_values(node, shard).3;
         let number = u64::from(script.byte());
         let other = ShardId(script.number(shard.0));
         let asked = if script.byte() < 230 { shard } else { other };
@@ -264,7 +264,7 @@ impl Cluster {
     }
 
     fn raft_lie(&self, node: NodeId, shard: ShardId, script: &mut Script) -> RaftMessage {
-        let (to, from, term, last, commit) = self.truth(node, shard);
+        let (to, from, term, last, commit) = self.true_values(node, shard);
         let term = script.number(term);
         let mut index = script.number(last);
         let log_term = script.number(term);

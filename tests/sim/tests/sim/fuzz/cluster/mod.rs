@@ -257,7 +257,7 @@ fn an_honest_cluster_refuses_nothing() {
 
 /// The heartbeat that the liar's replica would send to a node if it led.
 fn heartbeat(cluster: &Cluster, node: NodeId, shard: ShardId) -> RaftMessage {
-    let (to, from, term, _, commit) = cluster.truth(node, shard);
+    let (to, from, term, _, commit) = cluster.true_values(node, shard);
     Heartbeat { is_response: false, to, from, term: Term(term), commit: LogIndex(commit) }.into()
 }
 
@@ -287,7 +287,7 @@ fn a_spared_shard_that_is_not_left_alone_is_found() {
     let from = cluster.leader(spared.shard, &NODES).unwrap();
     let leads = RaftMessage { from: cluster.row(spared.shard).unwrap().replica_on(from).unwrap(), ..leads };
     let message = PeerMessage::Raft { shard: spared.shard, message: leads };
-    cluster.give(other, Input::Peer { from, message });
+    cluster.push_input(other, Input::Peer { from, message });
     cluster.tick(1);
     spared.check(&mut cluster);
 }
@@ -297,7 +297,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     let mut cluster = Cluster::start(&EVERYWHERE);
     let node = NodeId(1);
     let shard = ShardId(1);
-    let (to, _, term, last, _) = cluster.truth(node, shard);
+    let (to, _, term, last, _) = cluster.true_values(node, shard);
     let honest = heartbeat(&cluster, node, shard);
 
     let entry = |index, entry_term| LogEntry {
@@ -325,7 +325,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
 
     for (number, message) in (1..).zip(lies) {
         let shown = format!("{message:?}");
-        cluster.give(node, from_liar(shard, message));
+        cluster.push_input(node, from_liar(shard, message));
         cluster.settle();
         assert_eq!(cluster.driver.hooks.refused.values().sum::<u64>(), number, "{shown}");
     }
@@ -344,7 +344,7 @@ fn each_of_the_plainest_lies_is_refused_and_counted() {
     let lies = [unknown, other, PeerMessage::MapTell(map), ask(Vec::new()), ask(vec![claimed; 5]), answer];
     let count = lies.len() as u64;
     for message in lies {
-        cluster.give(node, Input::Peer { from: LIAR, message });
+        cluster.push_input(node, Input::Peer { from: LIAR, message });
     }
     cluster.settle();
     assert_eq!(cluster.driver.hooks.refused.values().sum::<u64>(), all + count, "{:?}", cluster.driver.hooks.refused);
@@ -372,7 +372,7 @@ fn a_follower_that_is_behind_waits_for_what_it_must_show() {
         cluster.driver.round();
         if lie {
             let probe = cluster.driver.hooks.probes[&(behind, shard)];
-            cluster.say(behind, LIAR, PeerMessage::ReadProbeAnswer { shard, probe, index: Some(LogIndex(1)) });
+            cluster.send_as_liar(behind, LIAR, PeerMessage::ReadProbeAnswer { shard, probe, index: Some(LogIndex(1)) });
         }
         cluster.settle();
 
@@ -388,7 +388,7 @@ fn a_follower_that_is_behind_waits_for_what_it_must_show() {
 }
 
 /// Gives a client a wrong answer from a shard whose answers are judged.
-fn hear(read: Consistency, value_of: impl Fn(RequestId) -> RequestId, revision: u64, age_micros: u64) {
+fn deliver_wrong_answer(read: Consistency, value_of: impl Fn(RequestId) -> RequestId, revision: u64, age_micros: u64) {
     let (mut cluster, spared) = SparedShard::begin(2);
     let shard = spared.unwrap().shard;
     let leader = cluster.leader(shard, &NODES).unwrap();
@@ -407,23 +407,23 @@ fn hear(read: Consistency, value_of: impl Fn(RequestId) -> RequestId, revision: 
 #[test]
 #[should_panic(expected = "was known")]
 fn a_read_that_lost_an_acknowledged_write_is_found() {
-    hear(Consistency::Linearizable, |write| write, 0, 0);
+    deliver_wrong_answer(Consistency::Linearizable, |write| write, 0, 0);
 }
 
 #[test]
 #[should_panic(expected = "was known")]
 fn a_read_that_is_older_than_it_says_is_found() {
-    hear(Consistency::Bounded { age_micros_max: 1_000_000 }, |write| write, 0, 1_000);
+    deliver_wrong_answer(Consistency::Bounded { age_micros_max: 1_000_000 }, |write| write, 0, 1_000);
 }
 
 #[test]
 #[should_panic(expected = "what nobody wrote there")]
 fn a_read_of_an_invented_value_is_found() {
-    hear(Consistency::Stale, |write| RequestId(write.0 + 1_000), 1, 0);
+    deliver_wrong_answer(Consistency::Stale, |write| RequestId(write.0 + 1_000), 1, 0);
 }
 
 #[test]
 #[should_panic(expected = "two values at revision")]
 fn a_revision_of_two_values_is_found() {
-    hear(Consistency::Linearizable, |_| RequestId(0), 1, 0);
+    deliver_wrong_answer(Consistency::Linearizable, |_| RequestId(0), 1, 0);
 }

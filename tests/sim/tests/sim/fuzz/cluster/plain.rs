@@ -78,18 +78,18 @@ pub(super) fn lies(at: &Node, map: &ShardMap, mut asked: OutstandingRequests, in
         let Input::Peer { from, message } = input else { continue };
         let (is_lie, about) = match message {
             PeerMessage::LeadershipAsk { leaderships, .. } => {
-                (lies_asking(map, at.id(), *from, leaderships), LieSubject::Several)
+                (is_lying_request(map, at.id(), *from, leaderships), LieSubject::Several)
             }
             PeerMessage::LeadershipAnswer { round, shards, .. } => {
                 let lies =
-                    asked.round.is_some_and(|asked| lies_answering(map, at.id(), *from, (asked, *round), shards));
+                    asked.round.is_some_and(|asked| is_lying_response(map, at.id(), *from, (asked, *round), shards));
                 (lies, LieSubject::Several)
             }
             message => {
                 (answers_for_another || is_plain_lie(map, at.id(), *from, message), LieSubject::One(message.shard()))
             }
         };
-        if is_lie && hears(at, about) {
+        if is_lie && is_in_service(at, about) {
             *lies.entry((*from, about)).or_default() += 1;
         }
     }
@@ -108,7 +108,7 @@ pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
         outputs.iter().filter(is_theirs).count() as u64
     };
 
-    let heard = || lies.iter().filter(|((_, about), _)| hears(at, *about));
+    let heard = || lies.iter().filter(|((_, about), _)| is_in_service(at, *about));
     for ((from, about), told) in heard() {
         let (told, refused) = match about {
             LieSubject::One(shard) => (*told, refused(from, Some(*shard))),
@@ -123,7 +123,7 @@ pub(super) fn check(at: &Node, lies: &Lies, outputs: &[Output]) -> u64 {
 }
 
 /// A replica that is out of service before or after a turn need not judge the messages of that turn.
-fn hears(at: &Node, about: LieSubject) -> bool {
+fn is_in_service(at: &Node, about: LieSubject) -> bool {
     let LieSubject::One(Some(shard)) = about else { return true };
     !at.shard_status(shard).is_some_and(|status| status.quarantined)
 }
@@ -134,7 +134,7 @@ fn shared_row(map: &ShardMap, shard: ShardId, nodes: [NodeId; 2]) -> Option<&Sha
     nodes.iter().all(|node| row.replica_on(*node).is_some()).then_some(row)
 }
 
-fn lies_asking(map: &ShardMap, to: NodeId, from: NodeId, claimed: &[ClaimedLeadership]) -> bool {
+fn is_lying_request(map: &ShardMap, to: NodeId, from: NodeId, claimed: &[ClaimedLeadership]) -> bool {
     let is_lie = |claimed: &ClaimedLeadership| {
         let replica = shared_row(map, claimed.shard, [to, from]).and_then(|row| row.replica_on(to));
         replica != Some(claimed.replica) || claimed.term == Term(0) || claimed.term.0 >= TERM_MAX
@@ -142,7 +142,7 @@ fn lies_asking(map: &ShardMap, to: NodeId, from: NodeId, claimed: &[ClaimedLeade
     claimed.is_empty() || claimed.len() > LEADERSHIPS_MAX || claimed.iter().any(is_lie)
 }
 
-fn lies_answering(
+fn is_lying_response(
     map: &ShardMap,
     to: NodeId,
     from: NodeId,
@@ -180,7 +180,7 @@ pub(super) fn is_plain_lie(map: &ShardMap, to: NodeId, from: NodeId, message: &P
             let mark = message.as_ref().and_then(|message| message.snapshot.as_ref());
             let differs = mark.is_some_and(|mark| (mark.index, mark.term) != (manifest.index, manifest.term));
             let message = message.as_ref();
-            is_no_manifest(manifest)
+            is_invalid_manifest(manifest)
                 || differs
                 || message.is_some_and(|message| mark.is_none() || is_plain_raft_lie(row, to, from, message))
         }
@@ -194,7 +194,7 @@ fn is_foreign(known: &ShardMap, told: &ShardMap) -> bool {
     told.shards != known.shards || ids(told) != ids(known) || told.version.0 > INDEX_MAX
 }
 
-fn is_no_manifest(manifest: &Manifest) -> bool {
+fn is_invalid_manifest(manifest: &Manifest) -> bool {
     let is_name = |name: &str| name.starts_with("base-") || name.starts_with("delta-");
     manifest.files.is_empty()
         || !manifest.files.iter().all(|file| is_name(&file.name))
@@ -215,7 +215,7 @@ fn is_plain_raft_lie(row: &ShardRow, to: NodeId, from: NodeId, message: &RaftMes
         || mark.is_some() != (message.kind == RaftMessageKind::Snapshot)
         || message.request_snapshot != LogIndex(0)
         || match message.kind {
-            RaftMessageKind::Append => has_no_place(message),
+            RaftMessageKind::Append => has_misplaced_entries(message),
             // Raft ignores the entries of these messages, and may drop them unseen.
             RaftMessageKind::Heartbeat | RaftMessageKind::TimeoutNow => false,
             _ => !message.entries.is_empty(),
@@ -223,7 +223,7 @@ fn is_plain_raft_lie(row: &ShardRow, to: NodeId, from: NodeId, message: &RaftMes
 }
 
 /// Whether the entries can't follow the entry that they claim to follow.
-fn has_no_place(append: &RaftMessage) -> bool {
+fn has_misplaced_entries(append: &RaftMessage) -> bool {
     let places = [(append.index, append.log_term)].into_iter();
     let places: Vec<_> = places.chain(append.entries.iter().map(|entry| (entry.index, entry.term))).collect();
     append.log_term == Term(0)

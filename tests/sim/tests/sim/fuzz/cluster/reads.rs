@@ -43,7 +43,7 @@ impl Cluster {
         let round = LeadershipRound { run: script.number(9), number: script.number(1) };
         let leaderships = list(count(script), script, |script| {
             let shard = some_shard(shard, script);
-            let (replica, _, term, ..) = self.truth(node, shard);
+            let (replica, _, term, ..) = self.true_values(node, shard);
             let replica = if script.byte() < 220 { replica } else { ReplicaId(script.number(replica.0)) };
             ClaimedLeadership { shard, replica, term: Term(script.number(term)) }
         });
@@ -60,7 +60,7 @@ impl Cluster {
     /// An answer to a question that a node has sent to the leader, or to one that it never sent.
     pub(super) fn probe_answer(&self, node: NodeId, shard: ShardId, script: &mut Script) -> PeerMessage {
         let asked = self.driver.hooks.probes.get(&(node, shard)).copied();
-        let near = self.truth(node, shard).3;
+        let near = self.true_values(node, shard).3;
         let probe = if script.byte() < 200 { asked.unwrap_or(1) } else { script.number(asked.unwrap_or(1)) };
         let index = (script.byte() < 200).then(|| LogIndex(script.number(near)));
         PeerMessage::ReadProbeAnswer { shard, probe, index }

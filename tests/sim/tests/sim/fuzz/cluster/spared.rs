@@ -53,18 +53,18 @@ impl SparedShard {
         let mut cluster = Cluster::start(if is_foreign { &IN_PAIRS } else { &EVERYWHERE });
         let spared = spared.map(|(shard, why)| {
             cluster.driver.hooks.clients.judge(shard);
-            Self { shard, why, stood: Self::stand(shard, &cluster) }
+            Self { shard, why, stood: Self::leadership(shard, &cluster) }
         });
         (cluster, spared)
     }
 
-    fn stand(shard: ShardId, cluster: &Cluster) -> Vec<(Term, Option<NodeId>)> {
+    fn leadership(shard: ShardId, cluster: &Cluster) -> Vec<(Term, Option<NodeId>)> {
         let status = NODES.iter().filter_map(|node| cluster.driver.nodes[node].shard_status(shard));
         status.map(|status| (status.term, status.leader)).collect()
     }
 
     /// The part of a message to a node that the liar may send without affecting the shard.
-    pub(super) fn leave_alone(
+    pub(super) fn harmless_part(
         &self,
         to: NodeId,
         from: NodeId,
@@ -101,7 +101,7 @@ impl SparedShard {
     /// brought other shards to, and no request to its leader is left without an answer.
     pub(super) fn check(&self, cluster: &mut Cluster) {
         let shard = self.shard;
-        let stands = Self::stand(shard, cluster);
+        let stands = Self::leadership(shard, cluster);
         assert_eq!(stands, self.stood, "shard {shard}, of which nobody lied, has another leader");
         let out = cluster.driver.hooks.quarantined.keys().find(|(_, other)| *other == shard);
         assert_eq!(out, None, "a replica of which nobody lied is out of service");
@@ -110,7 +110,7 @@ impl SparedShard {
         if cluster.needs_files(shard, &holders(cluster.map(), shard)) {
             return;
         }
-        let Some(is_written) = takes_a_write(cluster, leader, shard) else { return };
+        let Some(is_written) = accepts_write(cluster, leader, shard) else { return };
         let status = || NODES.map(|node| cluster.driver.nodes[&node].shard_status(shard));
         assert!(is_written, "shard {shard}, of which nobody lied, takes no writes: {:#?}", status());
 
@@ -156,7 +156,7 @@ fn holders(map: &ShardMap, shard: ShardId) -> Vec<NodeId> {
 
 /// Whether a write is acknowledged in time. The write is repeated in each tick, since a node that has just been written
 /// to at full speed refuses more until a checkpoint has made room. `None` for the meta shard, which has no keys.
-fn takes_a_write(cluster: &mut Cluster, leader: NodeId, shard: ShardId) -> Option<bool> {
+fn accepts_write(cluster: &mut Cluster, leader: NodeId, shard: ShardId) -> Option<bool> {
     let mut writes = Vec::new();
     for _ in 0..SPARED_TICKS {
         writes.push(cluster.write(leader, shard, 10)?);

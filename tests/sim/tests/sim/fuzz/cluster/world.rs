@@ -10,7 +10,7 @@ use bytes::Bytes;
 use kv_core::{
     bootstrap::BootstrapRecord,
     checkpoint::job::{CheckpointEvent, CheckpointJob},
-    command::{Action, Command, Condition, Write, encoded_bytes_about},
+    command::{Action, Command, Condition, Write, estimated_encoded_bytes},
     configuration::Configuration,
     disk::StateStore,
     error::Error,
@@ -112,7 +112,7 @@ impl Hooks for Wiretap {
     type Store = MemoryTrees;
 
     fn send(&mut self, _: Time, from: NodeId, to: NodeId, message: PeerMessage, inboxes: &mut Inboxes) {
-        self.note(from, to, &message);
+        self.record_message(from, to, &message);
         if self.held_link == Some((from, to)) && matches!(message, PeerMessage::Raft { .. }) {
             self.held_back.push((to, Input::Peer { from, message }));
             if self.held_back.len() == HELD_BACK_MAX {
@@ -138,7 +138,7 @@ impl Hooks for Wiretap {
         }
     }
 
-    fn see_job(&mut self, job: &CheckpointJob) {
+    fn observe_job(&mut self, job: &CheckpointJob) {
         if let CheckpointJob::Load { replica, initial: Some(header), install: None, .. } = job {
             self.initial.insert(*replica, header.clone());
         }
@@ -221,7 +221,7 @@ impl Hooks for Wiretap {
 
 impl Wiretap {
     /// Remembers a message, so that the liar can alter it, or answer it in place of the node that was asked.
-    fn note(&mut self, node: NodeId, to: NodeId, message: &PeerMessage) {
+    fn record_message(&mut self, node: NodeId, to: NodeId, message: &PeerMessage) {
         match message {
             PeerMessage::LeadershipAsk { round, .. } => drop(self.asked.insert(node, *round)),
             PeerMessage::ReadProbe { shard, probe, .. } => {
@@ -232,7 +232,7 @@ impl Wiretap {
             PeerMessage::Pong(_) => return,
             _ => {}
         }
-        if message.bytes_about() <= KEPT_BYTES_MAX {
+        if message.estimated_bytes() <= KEPT_BYTES_MAX {
             if self.sent.len() == 64 {
                 self.sent.pop_front();
             }
@@ -287,17 +287,17 @@ impl Cluster {
     }
 
     /// Sends a message of the liar.
-    pub(super) fn say(&mut self, to: NodeId, from: NodeId, message: PeerMessage) {
+    pub(super) fn send_as_liar(&mut self, to: NodeId, from: NodeId, message: PeerMessage) {
         self.drain_full_inbox(to);
-        self.give(to, Input::Peer { from, message });
+        self.push_input(to, Input::Peer { from, message });
     }
 
     /// Lets the nodes take turns if a node has too many bytes of waiting inputs, whoever sent them.
     fn drain_full_inbox(&mut self, to: NodeId) {
         let bytes = |input: &Input| match input {
-            Input::Peer { message, .. } => size_of::<Input>() + message.bytes_about(),
+            Input::Peer { message, .. } => size_of::<Input>() + message.estimated_bytes(),
             Input::Request(Request { operation: Operation::Write { write, .. }, .. }) => {
-                size_of::<Input>() + encoded_bytes_about(&Command::Write(write.clone()))
+                size_of::<Input>() + estimated_encoded_bytes(&Command::Write(write.clone()))
             }
             _ => size_of::<Input>(),
         };
@@ -307,7 +307,7 @@ impl Cluster {
         }
     }
 
-    pub(super) fn give(&mut self, to: NodeId, input: Input) {
+    pub(super) fn push_input(&mut self, to: NodeId, input: Input) {
         deliver(&mut self.driver.inputs, to, input);
     }
 
@@ -376,7 +376,7 @@ impl Cluster {
     fn request(&mut self, node: NodeId, shard: ShardId, (id, operation): (RequestId, Operation)) -> RequestId {
         self.drain_full_inbox(node);
         let deadline = self.driver.now.plus_micros(60_000_000);
-        self.give(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
+        self.push_input(node, Input::Request(Request { id, shard, epoch: None, deadline, operation }));
         id
     }
 
@@ -402,7 +402,7 @@ impl Cluster {
     /// The true values for a shard on a node, from which lies are made that are nearly true: the replica there and the
     /// liar's, the term, the last index and the commit index. If there is no replica, its id is 0 and the other numbers
     /// are 1.
-    pub(super) fn truth(&self, node: NodeId, shard: ShardId) -> (ReplicaId, ReplicaId, u64, u64, u64) {
+    pub(super) fn true_values(&self, node: NodeId, shard: ShardId) -> (ReplicaId, ReplicaId, u64, u64, u64) {
         let replica = |node| self.row(shard).and_then(|row| row.replica_on(node)).unwrap_or(ReplicaId(0));
         let status = self.driver.nodes.get(&node).and_then(|node| node.shard_status(shard));
         let (term, last, commit) =

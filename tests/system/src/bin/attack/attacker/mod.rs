@@ -101,7 +101,7 @@ pub(crate) async fn run(kind: &str, options: &Options) -> Result<(), String> {
     for number in 0..kind.crowd {
         let crowd = Rc::clone(&crowd);
         let random = fastrand::Rng::with_seed(options.seed ^ (number as u64 + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15));
-        tasks.spawn_local(one(crowd, kind.attack, number, random));
+        tasks.spawn_local(run_attacker(crowd, kind.attack, number, random));
     }
 
     tasks
@@ -135,7 +135,7 @@ fn raise_file_limit() {
 }
 
 /// One attacker: connection after connection.
-async fn one(crowd: Rc<AttackState>, attack: Attack, number: usize, mut random: fastrand::Rng) {
+async fn run_attacker(crowd: Rc<AttackState>, attack: Attack, number: usize, mut random: fastrand::Rng) {
     loop {
         match crowd.connect().await {
             Err(_) => crowd.count(|tally| tally.refused += 1),

@@ -30,7 +30,7 @@ pub(crate) async fn run(mut task: Task) -> Finding {
 
     let mut finding = judge(&writes.concat(), &gets.concat(), &snapshots.concat(), &plain);
     for snapshots in &snapshots {
-        finding.needs(snapshots.len(), "a reader got no snapshot");
+        finding.require_nonzero(snapshots.len(), "a reader got no snapshot");
     }
     task.complete(finding)
 }
@@ -54,10 +54,10 @@ fn version(value: &[u8]) -> u64 {
 /// The checker needs no record of an increment whose outcome is unknown.
 async fn write(mut task: Task, counter: &'static str) -> Vec<Transaction> {
     let mut history = Vec::new();
-    while task.goes_on_after(2).await {
+    while task.continue_after_pauses(2).await {
         let invoked = task.now();
         let result = task.client().increment(task.key(counter), 1).await;
-        if let Ok(value) = task.noted(result) {
+        if let Ok(value) = task.record_failure(result) {
             let call = answered(&task, &format!("increment of {counter} to {value}"), invoked);
             history.push(Transaction { writes: vec![(counter, value.unsigned_abs())], ..call });
         }
@@ -67,11 +67,11 @@ async fn write(mut task: Task, counter: &'static str) -> Vec<Transaction> {
 
 async fn get(mut task: Task) -> Vec<Transaction> {
     let mut history = Vec::new();
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         let counter = COUNTERS[task.random.usize(..COUNTERS.len())];
         let invoked = task.now();
         let result = task.client().get(task.key(counter)).await;
-        if let Ok(entry) = task.noted(result) {
+        if let Ok(entry) = task.record_failure(result) {
             let reads = vec![(counter, entry.map_or(0, |entry| version(&entry.value)))];
             history.push(Transaction { reads, ..answered(&task, "get", invoked) });
         }
@@ -81,26 +81,28 @@ async fn get(mut task: Task) -> Vec<Transaction> {
 
 async fn read_snapshots(mut task: Task, prefix: &'static str) -> Vec<Transaction> {
     let mut history = Vec::new();
-    while task.goes_on_after(READ_PAUSES).await {
+    while task.continue_after_pauses(READ_PAUSES).await {
         let invoked = task.now();
         let opened = task.client().snapshot(Keys::prefix(task.key(prefix))).await;
-        let Ok(snapshot) = task.noted(opened) else { continue };
+        let Ok(snapshot) = task.record_failure(opened) else { continue };
 
         // The moment must lie within the opening, however late the reads come.
         let opening = answered(&task, "snapshot", invoked);
         let reads = read_counters(&mut task, Source::Snapshot(snapshot), prefix).await;
-        history.extend(task.noted(reads).map(|reads| Transaction { reads, ..opening }));
+        history.extend(task.record_failure(reads).map(|reads| Transaction { reads, ..opening }));
     }
     history
 }
 
 async fn read_plainly(mut task: Task) -> Vec<Transaction> {
     let mut history = Vec::new();
-    while task.goes_on_after(READ_PAUSES).await {
+    while task.continue_after_pauses(READ_PAUSES).await {
         let invoked = task.now();
         let source = Source::Plain(task.client());
         let reads = read_counters(&mut task, source, "").await;
-        history.extend(task.noted(reads).map(|reads| Transaction { reads, ..answered(&task, "plain read", invoked) }));
+        history.extend(
+            task.record_failure(reads).map(|reads| Transaction { reads, ..answered(&task, "plain read", invoked) }),
+        );
     }
     history
 }
@@ -120,7 +122,7 @@ async fn read_counters(task: &mut Task, source: Source, prefix: &str) -> Result<
             source.scan(Keys::key(key)).await?.pop().map(|entry| entry.value)
         };
         reads.push((counter, value.as_deref().map_or(0, version)));
-        task.goes_on().await;
+        task.pause_and_continue().await;
     }
     Ok(reads)
 }
@@ -128,15 +130,15 @@ async fn read_counters(task: &mut Task, source: Source, prefix: &str) -> Result<
 fn judge(writes: &[Transaction], gets: &[Transaction], snapshots: &[Transaction], plain: &[Transaction]) -> Finding {
     let summary = format!("{} increments, {} gets, {} snapshots", writes.len(), gets.len(), snapshots.len());
     let mut finding = Finding::new("forks", summary);
-    finding.needs(gets.len(), "no get succeeded");
-    finding.needs(snapshots.len(), "no snapshot succeeded");
+    finding.require_nonzero(gets.len(), "no get succeeded");
+    finding.require_nonzero(snapshots.len(), "no snapshot succeeded");
 
     if let Err(cycle) = cycles::check(&[writes, gets, snapshots].concat()) {
-        finding.violated(cycle.to_string());
+        finding.record_violation(cycle.to_string());
     }
 
     match cycles::check(&[writes, gets, plain].concat()) {
-        Ok(()) => finding.needs(0, "plain reads passed the check too"),
+        Ok(()) => finding.require_nonzero(0, "plain reads passed the check too"),
         Err(_) => finding.summary.push_str(&format!(", {} plain reads with a cycle among them", plain.len())),
     }
     finding

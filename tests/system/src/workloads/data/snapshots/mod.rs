@@ -61,15 +61,15 @@ impl CheckedReads {
 
     fn must_be_right(&self, what: &str, finding: &mut Finding) {
         self.summarize(what, finding);
-        finding.needs(self.count, &format!("no {what} succeeded"));
+        finding.require_nonzero(self.count, &format!("no {what} succeeded"));
         for flaw in &self.wrong {
-            finding.violated(format!("one of the {what} is wrong: {flaw}"));
+            finding.record_violation(format!("one of the {what} is wrong: {flaw}"));
         }
     }
 
     fn must_fail(&self, what: &str, finding: &mut Finding) {
         self.summarize(what, finding);
-        finding.needs(self.wrong.len(), &format!("no {what} failed the check"));
+        finding.require_nonzero(self.wrong.len(), &format!("no {what} failed the check"));
     }
 
     fn summarize(&self, what: &str, finding: &mut Finding) {

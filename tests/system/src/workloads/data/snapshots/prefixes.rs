@@ -61,8 +61,8 @@ pub(crate) async fn run(mut task: Task, takes_backups: bool) -> Finding {
     scans.must_fail("plain scans", &mut finding);
     match backups {
         Some(Ok(backups)) => backups.must_be_right("backups", &mut finding),
-        Some(Err(backup::Error::Damaged(damage))) => finding.violated(format!("a backup is damaged: {damage}")),
-        Some(Err(error)) => finding.needs(0, &format!("the backups ended early: {error}")),
+        Some(Err(backup::Error::Damaged(damage))) => finding.record_violation(format!("a backup is damaged: {damage}")),
+        Some(Err(error)) => finding.require_nonzero(0, &format!("the backups ended early: {error}")),
         None => {}
     }
     task.complete(finding)
@@ -70,10 +70,10 @@ pub(crate) async fn run(mut task: Task, takes_backups: bool) -> Finding {
 
 /// A put that failed is repeated. If it still takes effect later, it changes nothing.
 async fn write(mut task: Task, writer: &Writer) {
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         let next = writer.acknowledged();
         let result = task.client().put(writer.key(next), next.to_string()).await;
-        if task.noted(result).is_ok() {
+        if task.record_failure(result).is_ok() {
             writer.acknowledged.store(next + 1, Ordering::Relaxed);
         }
     }
@@ -83,19 +83,19 @@ async fn write(mut task: Task, writer: &Writer) {
 async fn read(mut task: Task, writers: &[Writer; WRITERS]) -> (CheckedReads, CheckedReads) {
     let mut snapshots = CheckedReads::default();
     let mut scans = CheckedReads::default();
-    while task.goes_on_after(READ_PAUSES).await {
+    while task.continue_after_pauses(READ_PAUSES).await {
         let writer = &writers[task.random.usize(..WRITERS)];
         let acknowledged = writer.acknowledged();
         let opened = task.client().snapshot(writer.keys()).await;
-        if let Ok(snapshot) = task.noted(opened) {
+        if let Ok(snapshot) = task.record_failure(opened) {
             let read = scan_slowly(&mut task, Source::Snapshot(snapshot), writer, acknowledged).await;
-            snapshots.add(task.noted(read));
+            snapshots.add(task.record_failure(read));
         }
 
         if scans.wrong.len() < WRONG_SCANS_MAX {
             let source = Source::Plain(task.client());
             let read = scan_slowly(&mut task, source, writer, writer.acknowledged()).await;
-            scans.add(task.noted(read));
+            scans.add(task.record_failure(read));
         }
     }
     (snapshots, scans)
@@ -107,7 +107,7 @@ async fn scan_slowly(task: &mut Task, source: Source, writer: &Writer, acknowled
     let boundary = writer.key(writer.acknowledged() + 2);
 
     let mut entries = source.scan(writer.keys().from(writer.key(first)).to(&boundary)).await?;
-    task.goes_on_after(READ_PAUSES).await;
+    task.continue_after_pauses(READ_PAUSES).await;
     entries.extend(source.scan(writer.keys().from(&boundary)).await?);
 
     Ok(flaw(&writer.prefix, first..acknowledged, numbers(&entries)))
@@ -118,14 +118,14 @@ async fn back_up(task: &mut Task, writers: &[Writer; WRITERS]) -> backup::Result
     let store = Store::create(&directory.path().to_string_lossy(), StoreOptions::default()).await?;
 
     let mut backups = CheckedReads::default();
-    while task.goes_on_after(if backups.count == 0 { READ_PAUSES } else { BACKUP_PAUSES }).await {
+    while task.continue_after_pauses(if backups.count == 0 { READ_PAUSES } else { BACKUP_PAUSES }).await {
         // Under faults a backup may fail, but never be wrong.
         let read = match read_backup(task, &store, writers).await {
             Ok(flaw) => Ok(flaw),
             Err(backup::Error::Cluster(error)) => Err(error),
             Err(error) => return Err(error),
         };
-        backups.add(task.noted(read));
+        backups.add(task.record_failure(read));
     }
     Ok(backups)
 }

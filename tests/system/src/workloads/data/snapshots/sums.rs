@@ -53,7 +53,7 @@ pub(crate) async fn run(mut task: Task) -> Finding {
 async fn transfer(mut task: Task, mover: usize) -> usize {
     let (bank, _) = BANKS[mover % BANKS.len()];
     let mut transfers = 0;
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         let from = task.random.usize(..ACCOUNTS);
         let to = (from + task.random.usize(1..ACCOUNTS)) % ACCOUNTS;
         let amount = task.random.i64(1..=20);
@@ -65,16 +65,16 @@ async fn transfer(mut task: Task, mover: usize) -> usize {
         }
 
         let result = add_to_each(task.client(), steps).await;
-        transfers += usize::from(task.noted(result).is_ok());
+        transfers += usize::from(task.record_failure(result).is_ok());
     }
     transfers
 }
 
 async fn audit(mut task: Task, bank: &'static str) -> CheckedReads {
     let mut snapshots = CheckedReads::default();
-    while task.goes_on_after(AUDIT_PAUSES).await {
+    while task.continue_after_pauses(AUDIT_PAUSES).await {
         let read = read_snapshot(&mut task, bank).await;
-        snapshots.add(task.noted(read));
+        snapshots.add(task.record_failure(read));
     }
     snapshots
 }
@@ -95,9 +95,9 @@ async fn read_snapshot(task: &mut Task, bank: &str) -> Result<Option<String>> {
 
 async fn audit_plainly(mut task: Task, bank: &'static str) -> CheckedReads {
     let mut scans = CheckedReads::default();
-    while scans.wrong.len() < WRONG_SCANS_MAX && task.goes_on_after(AUDIT_PAUSES).await {
+    while scans.wrong.len() < WRONG_SCANS_MAX && task.continue_after_pauses(AUDIT_PAUSES).await {
         let entries = task.client().scan_prefix(task.key(bank)).await;
-        scans.add(task.noted(entries).map(|entries| flaw_of_entries(&entries)));
+        scans.add(task.record_failure(entries).map(|entries| flaw_of_entries(&entries)));
     }
     scans
 }

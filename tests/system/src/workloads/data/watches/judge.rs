@@ -87,9 +87,9 @@ pub(super) fn judge(record: &Record) -> Finding {
     );
 
     let mut finding = Finding::new("watches", summary);
-    finding.needs(puts, "no put was acknowledged");
-    finding.needs(events, "no watcher saw a put");
-    finding.needs(resumed, "no watch was made anew from its token");
+    finding.require_nonzero(puts, "no put was acknowledged");
+    finding.require_nonzero(events, "no watcher saw a put");
+    finding.require_nonzero(resumed, "no watch was made anew from its token");
 
     match &record.scan {
         Ok(scan) => judge_scan(record, &acknowledged, scan, &mut finding),
@@ -108,13 +108,13 @@ pub(super) fn judge(record: &Record) -> Finding {
         for (at, seen) in watched.seen.iter().enumerate() {
             resumed += usize::from(matches!(seen, WatchObservation::Resumed));
             if let Err(wrong) = view.take(seen) {
-                finding.violated(format!("watcher {watcher}, event {at}, made anew {resumed} times: {wrong}"));
+                finding.record_violation(format!("watcher {watcher}, event {at}, made anew {resumed} times: {wrong}"));
             }
         }
 
         for entry in record.scan.iter().flatten() {
             if let Err(wrong) = view.agrees_with(entry) {
-                finding.violated(format!("watcher {watcher}: the final scan has {entry}, but {wrong}"));
+                finding.record_violation(format!("watcher {watcher}: the final scan has {entry}, but {wrong}"));
             }
         }
     }
@@ -123,15 +123,17 @@ pub(super) fn judge(record: &Record) -> Finding {
 
 fn judge_scan(record: &Record, acknowledged: &AcknowledgedPuts<'_>, scan: &[Version], finding: &mut Finding) {
     for pair in scan.windows(2).filter(|pair| pair[0].key >= pair[1].key) {
-        finding.violated(format!("the final scan has {} after {}", pair[1].key, pair[0].key));
+        finding.record_violation(format!("the final scan has {} after {}", pair[1].key, pair[0].key));
     }
     for wrong in scan.iter().filter_map(|entry| was_put(record, entry).err()) {
-        finding.violated(format!("the final scan has {wrong}"));
+        finding.record_violation(format!("the final scan has {wrong}"));
     }
     for (key, puts) in acknowledged {
         let Some((revision, number)) = puts.last_key_value() else { continue };
         if !scan.iter().any(|entry| entry.key == *key && entry.revision >= *revision) {
-            finding.violated(format!("the final scan lacks the acknowledged {key} = {number} at revision {revision}"));
+            finding.record_violation(format!(
+                "the final scan lacks the acknowledged {key} = {number} at revision {revision}"
+            ));
         }
     }
 }

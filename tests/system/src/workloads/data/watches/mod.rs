@@ -63,12 +63,12 @@ fn version(entry: &KeyEntry) -> Version {
 async fn write(mut task: Task, writer: usize) -> Vec<((String, i64), PutOutcome)> {
     let mut puts = Vec::new();
     let mut number = 0;
-    while task.goes_on().await {
+    while task.pause_and_continue().await {
         number += 1;
         let key = writer * KEYS + task.random.usize(..KEYS);
         let key = task.key(&key.to_string());
         let result = task.client().put(&key, number.to_string()).durability(Durability::Sync).await;
-        let fate = match task.noted(result) {
+        let fate = match task.record_failure(result) {
             Ok(receipt) => receipt.revision.map_or(PutOutcome::Unknown, |revision| PutOutcome::Done(revision.0)),
             Err(error) if error.outcome() == Outcome::Unknown => PutOutcome::Unknown,
             Err(_) => PutOutcome::NotApplied,
@@ -111,7 +111,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
             }
         }
 
-        if resumes && !task.stops() && Instant::now() >= leaves {
+        if resumes && !task.is_stopping() && Instant::now() >= leaves {
             let token = watching.token().to_string();
             if let Some(anew) = resume(&mut task, &token, &mut watched).await {
                 watching = anew;
@@ -124,7 +124,7 @@ async fn watch(mut task: Task, watching: Option<Watching>, resumes: bool, goal: 
             watched.seen.push(WatchObservation::Wrong("the end of its watch".to_owned()));
             return watched;
         };
-        let seen = match task.noted(result) {
+        let seen = match task.record_failure(result) {
             Ok(Event::Put(entry)) => WatchObservation::Put(version(&entry)),
             Ok(Event::Exists(entry)) => WatchObservation::Exists(version(&entry)),
             Ok(Event::HistoryLost) => WatchObservation::HistoryLost,
@@ -148,7 +148,7 @@ async fn resume(task: &mut Task, token: &str, watched: &mut WatcherLog) -> Optio
         return None;
     };
     let result = task.client().watch_prefix(task.key("")).after(parsed).await;
-    let watching = task.noted(result).ok()?;
+    let watching = task.record_failure(result).ok()?;
     watched.seen.push(WatchObservation::Resumed);
     Some(watching)
 }

@@ -40,7 +40,7 @@ impl Replacement {
     pub(super) fn finish(self, new: &File) -> io::Result<()> {
         if let Some(old) = &self.old {
             // Only root may give a file away. Other users keep the owner by writing into the old file, as `cp` does.
-            let has_owner = take_owner(new, old);
+            let has_owner = copy_owner(new, old);
             if !has_owner && let Ok(target) = File::options().write(true).open(&self.path) {
                 return overwrite(&target, new);
             }
@@ -78,7 +78,7 @@ impl Replacement {
 }
 
 /// Returns whether the new file now has the owner and the group of the old one.
-fn take_owner(new: &File, old: &Metadata) -> bool {
+fn copy_owner(new: &File, old: &Metadata) -> bool {
     // Some file systems refuse even a change to the present owner.
     let has_it = new.metadata().is_ok_and(|new| new.uid() == old.uid() && new.gid() == old.gid());
     has_it || fchown(new, Some(old.uid()), Some(old.gid())).is_ok()

@@ -39,7 +39,7 @@ pub(super) fn read(
         let goes_on = match recognize(&object).map_err(|cause| InputError { line: object.line, cause })? {
             ParsedObject::Etcd(part) => dump.take(part, &object)?.all(&mut take),
             ParsedObject::Entry(entry) => {
-                dump.pass(&entry)?;
+                dump.inspect_native_entry(&entry)?;
                 take(entry)
             }
         };

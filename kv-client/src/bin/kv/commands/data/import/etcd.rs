@@ -197,7 +197,7 @@ impl Dump {
     }
 
     /// Looks at an entry of kv's own format. A dump with only `key` and `value` has that format, and can't be told apart.
-    pub(super) fn pass(&mut self, entry: &Entry) -> Result<(), InputError> {
+    pub(super) fn inspect_native_entry(&mut self, entry: &Entry) -> Result<(), InputError> {
         if !self.has_plain_entry {
             let texts = [&entry.key, &entry.value];
             self.has_plain_entry = texts.iter().any(|text| STANDARD.decode(text).is_err());

@@ -180,7 +180,7 @@ pub(crate) async fn run(client: Client, import: Import, source: Source, output: 
             if imported == 0 && import.from_line == 1 && report.leased == 0 && report.left_out.is_empty() {
                 eprintln!("kv: {name} has no entry; if it is an export, that had no keys or has failed");
             }
-            tell(written, report, output)
+            print_result(written, report, output)
         }
     }
 }
@@ -196,7 +196,7 @@ async fn enqueue(
     writer.send(Ok((entry, share))).await.is_ok()
 }
 
-fn tell(Imported { written, mut left_out }: Imported, report: Report, output: &Output) -> Result<(), Exit> {
+fn print_result(Imported { written, mut left_out }: Imported, report: Report, output: &Output) -> Result<(), Exit> {
     for note in report.notes {
         eprintln!("kv: {note}");
     }

@@ -91,7 +91,7 @@ impl<R: Read> Objects<R> {
             self.skip_gap(None)?;
             match self.peek()? {
                 None => return self.end().map(|()| None),
-                Some(b'\n') => self.pass(1),
+                Some(b'\n') => self.consume(1),
                 Some(_) if self.line < self.from_line => self.skip_object()?,
                 Some(byte) => {
                     let mut object = self.dump.take_if(|_| byte == b']').unwrap_or_else(|| self.open_object());
@@ -137,7 +137,7 @@ impl<R: Read> Objects<R> {
     /// Reads up to the closing brace, or up to the keys of a dump. The inner error says why neither comes.
     fn read_object(&mut self, object: &mut OpenObject) -> Result<Result<(), &'static str>, InputError> {
         loop {
-            let arrived = self.arrived()?;
+            let arrived = self.fill_buffer()?;
             if arrived.is_empty() {
                 return Ok(Err(ENDS_EARLY));
             }
@@ -146,9 +146,9 @@ impl<R: Read> Objects<R> {
                 return Ok(Err("the entry is longer than 16 MiB; a value has at most 1 MiB"));
             }
 
-            let (length, end) = object.brackets.follow(&arrived[..arrived.len().min(budget)]);
+            let (length, end) = object.brackets.scan(&arrived[..arrived.len().min(budget)]);
             object.bytes.extend_from_slice(&arrived[..length]);
-            self.pass(length);
+            self.consume(length);
             if let Some(end) = end {
                 return Ok(end);
             }
@@ -175,7 +175,7 @@ impl<R: Read> Objects<R> {
                     column = self.offset + 1;
                 }
             }
-            self.pass(1);
+            self.consume(1);
 
             // A blank outside ASCII has several bytes, so it can only be recognized once all of them are read.
             match std::str::from_utf8(&strange).map(|text| text.chars().next()) {
@@ -221,19 +221,19 @@ impl<R: Read> Objects<R> {
         Ok(())
     }
 
-    fn arrived(&mut self) -> Result<&[u8], InputError> {
+    fn fill_buffer(&mut self) -> Result<&[u8], InputError> {
         let line = self.line;
-        self.text.arrived().map_err(|cause| InputError { line, cause })
+        self.text.fill_buffer().map_err(|cause| InputError { line, cause })
     }
 
     fn peek(&mut self) -> Result<Option<u8>, InputError> {
-        Ok(self.arrived()?.first().copied())
+        Ok(self.fill_buffer()?.first().copied())
     }
 
     /// Passes so many of the bytes that have arrived, and counts their lines.
-    fn pass(&mut self, length: usize) {
+    fn consume(&mut self, length: usize) {
         self.offset += length;
-        for line_end in memchr_iter(b'\n', self.text.pass(length)) {
+        for line_end in memchr_iter(b'\n', self.text.consume(length)) {
             self.line += 1;
             self.offset = length - line_end - 1;
         }
@@ -261,7 +261,7 @@ impl Brackets {
 
     /// Takes the next piece of the text. Returns how many of its bytes belong to the object. If the object ends there, it
     /// also returns whether that is whole, or why not. It pauses where a field opens an array, which may be `kvs`.
-    fn follow(&mut self, piece: &[u8]) -> (usize, Option<Result<(), &'static str>>) {
+    fn scan(&mut self, piece: &[u8]) -> (usize, Option<Result<(), &'static str>>) {
         let mut at = 0;
         loop {
             at += self.quotes.plain_bytes(&piece[at..]);

@@ -37,7 +37,7 @@ impl<R: Read> Text<R> {
     }
 
     /// The next bytes; none at the end. It waits for the input only if all that has arrived is passed.
-    pub(super) fn arrived(&mut self) -> Result<&[u8], String> {
+    pub(super) fn fill_buffer(&mut self) -> Result<&[u8], String> {
         if self.passed == self.piece.len() && !self.has_ended {
             self.piece.clear();
             self.passed = 0;
@@ -47,8 +47,8 @@ impl<R: Read> Text<R> {
         Ok(&self.piece[self.passed..])
     }
 
-    /// Passes so many of the bytes that have [arrived](Self::arrived), and returns them.
-    pub(super) fn pass(&mut self, length: usize) -> &[u8] {
+    /// Passes so many of the bytes that have [arrived](Self::fill_buffer), and returns them.
+    pub(super) fn consume(&mut self, length: usize) -> &[u8] {
         let begin = self.passed;
         self.passed += length;
         &self.piece[begin..self.passed]
@@ -83,8 +83,8 @@ mod tests {
     fn all(input: impl Read) -> Result<String, String> {
         let mut text = Text::new(input)?;
         let mut bytes = Vec::new();
-        while let length @ 1.. = text.arrived()?.len() {
-            bytes.extend_from_slice(text.pass(length));
+        while let length @ 1.. = text.fill_buffer()?.len() {
+            bytes.extend_from_slice(text.consume(length));
         }
         text.checked(&bytes).map(str::to_owned)
     }

@@ -65,7 +65,7 @@ pub(crate) async fn run(client: Client, lock: LockCommand) -> Result<(), Exit> {
     let name = shown(lock.options.name.as_encoded_bytes());
     // From before the first attempt on: a signal that ended `kv` at once could leave the lock taken.
     let mut signals = listen().map_err(|error| Exit::Failure(format!("signals can't be received: {error}")))?;
-    let guard = take(&client, &lock.options, &mut signals).await?;
+    let guard = acquire(&client, &lock.options, &mut signals).await?;
     let ended = supervise(&lock.command, &guard, &mut signals).await;
     // The release finds a loss that no renewal has noticed yet.
     let released = if guard.is_lost() { None } else { Some(guard.release().await) };
@@ -97,7 +97,7 @@ pub(crate) fn listen() -> io::Result<impl Stream<Item = Signal> + Unpin> {
 }
 
 /// Waits for the lock or a signal. After a signal, an attempt under way is completed and undone; a second one ends that too.
-async fn take(
+async fn acquire(
     client: &Client,
     options: &options::Lock,
     signals: &mut (impl Stream<Item = Signal> + Unpin),
@@ -139,9 +139,9 @@ async fn supervise(
     let mut was_stopped = false;
     let mut is_tidying = false;
     loop {
-        if let Some(fate) = family.fate() {
+        if let Some(fate) = family.termination() {
             // A command that ends by itself may leave a service behind on purpose.
-            if !(was_stopped || fate.is_by_signal()) || !family.lives() {
+            if !(was_stopped || fate.is_by_signal()) || !family.is_alive() {
                 return Ok(Some(fate));
             }
             if !is_tidying {
@@ -153,7 +153,7 @@ async fn supervise(
         tokio::select! {
             biased;
             () = guard.lost() => {
-                end(&mut family).await;
+                terminate(&mut family).await;
                 return Ok(None);
             }
             Some(kind) = signals.next() => {
@@ -184,10 +184,10 @@ pub(crate) fn not_started(program: &OsStr, error: &io::Error) -> Exit {
 }
 
 /// Ends the command and the processes that it has started.
-pub(crate) async fn end(family: &mut ProcessTree) {
+pub(crate) async fn terminate(family: &mut ProcessTree) {
     family.send_to_all(Signal::SIGTERM);
     let until = Instant::now() + GRACE;
-    while family.lives() && Instant::now() < until {
+    while family.is_alive() && Instant::now() < until {
         sleep(LOOK).await;
     }
     family.send_to_all(Signal::SIGKILL);

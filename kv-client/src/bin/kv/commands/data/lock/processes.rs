@@ -122,14 +122,14 @@ impl ProcessTree {
     }
 
     /// How the command has ended, if it has. Adopted processes that have ended are cleared away.
-    pub(crate) fn fate(&mut self) -> Option<Termination> {
+    pub(crate) fn termination(&mut self) -> Option<Termination> {
         Commands::lock().reap();
         self.fate.get().copied()
     }
 
     /// Sends a signal to the command. Its descendants are noted first, because the signal may make them orphans.
     pub(super) fn send_to_command(&mut self, signal: Signal) {
-        self.look();
+        self.refresh_members();
         if self.fate.get().is_none() {
             send(self.command, signal);
         }
@@ -141,12 +141,12 @@ impl ProcessTree {
     }
 
     /// Whether a member lives. One look may miss a process that starts another and ends meanwhile.
-    pub(super) fn lives(&mut self) -> bool {
-        self.fate().is_none() || self.look() || self.look()
+    pub(super) fn is_alive(&mut self) -> bool {
+        self.termination().is_none() || self.refresh_members() || self.refresh_members()
     }
 
     /// Returns whether it has seen a member. New children become members, and stay so when their parent ends.
-    fn look(&mut self) -> bool {
+    fn refresh_members(&mut self) -> bool {
         let all = all();
         self.members.retain(|id, started| all.get(id).is_some_and(|process| process.started == *started));
 

@@ -23,7 +23,7 @@ use crate::{
     output::exit::Exit,
 };
 
-/// The worker waits so long for a job that it has cancelled. That is longer than [`lock::end`] takes.
+/// The worker waits so long for a job that it has cancelled. That is longer than [`lock::terminate`] takes.
 const GRACE: Duration = Duration::from_secs(10);
 
 /// All that the jobs share.
@@ -114,7 +114,7 @@ impl Runner {
             loop {
                 // Waiting first lets `kv` hear of its own signal before the end of the command.
                 children.recv().await;
-                if let Some(fate) = family.fate() {
+                if let Some(fate) = family.termination() {
                     return fate.code();
                 }
             }
@@ -135,7 +135,7 @@ impl Runner {
         };
 
         // No process of this attempt may work beside the next one.
-        lock::end(&mut family).await;
+        lock::terminate(&mut family).await;
         ended.map(Some)
     }
 

@@ -109,7 +109,7 @@ impl Printer<'_> {
         // A write can't be called back, so it goes on if a delivery is lost.
         let written = tokio::select! {
             written = &mut writing => written,
-            Err(exit) = self.keep(deliveries) => Err(exit),
+            Err(exit) = self.keep_alive(deliveries) => Err(exit),
             _ = signals.next() => {
                 let is_written = matches!(timeout(LAST_WRITE_MAX, writing).await, Ok(Ok(())));
                 self.settle_once(deliveries, if is_written { Verdict::Done } else { Verdict::Release }).await?;
@@ -135,7 +135,7 @@ impl Printer<'_> {
     }
 
     /// Extends the visibility time until a delivery is lost.
-    async fn keep(&self, deliveries: &[Delivery]) -> Result<(), Exit> {
+    async fn keep_alive(&self, deliveries: &[Delivery]) -> Result<(), Exit> {
         loop {
             sleep(self.wanted.visibility / 3).await;
             match self.group.settle(deliveries.iter().map(Delivery::id), Verdict::Extend(self.wanted.visibility)).await

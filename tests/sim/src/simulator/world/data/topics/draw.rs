@@ -295,7 +295,7 @@ impl CallGenerator<'_> {
     }
 
     /// An operator's command of level 4 or 5.
-    fn tend(&mut self, group: Name) -> TopicAction {
+    fn maintenance_action(&mut self, group: Name) -> TopicAction {
         let offset = self.rng.u64(..=self.ledger.map_or(0, Ledger::next));
         match self.rng.u32(..6) {
             0 => TopicAction::Tune(self.tuning()),
@@ -313,7 +313,7 @@ impl CallGenerator<'_> {
     pub(super) fn operate(&mut self) -> Transaction {
         let group = group(self.rng.usize(..self.groups));
         if self.uses_timers && self.rng.u32(..3) == 0 {
-            let action = self.tend(group);
+            let action = self.maintenance_action(group);
             return self.command(action);
         }
 

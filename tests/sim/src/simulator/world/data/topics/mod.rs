@@ -187,7 +187,7 @@ impl World {
             ledger.last_micros + OVERSLEPT_MICROS < now && ledger.longest_wait() <= 1_000 * TIME_MILLIS_MAX
         };
         let idle = draw.ledger.filter(|_| draw.is_draining).filter(is_idle);
-        let judged = match (result, idle.and_then(|ledger| role.lacking(ledger))) {
+        let judged = match (result, idle.and_then(|ledger| role.unprocessed_offset(ledger))) {
             (Ok(Answer::Awaited(false)), Some(offset)) => {
                 Err(("in quiet, a wait ends when its message is there", format!("{operation:?} misses {offset}")))
             }
@@ -195,27 +195,27 @@ impl World {
         };
 
         let pause = role.pause_micros(&mut draw) + if result.is_ok() { 0 } else { 200_000 };
-        self.demand(judged);
+        self.fail_on_violation(judged);
         self.schedule_topic_user(user, pause);
         true
     }
 
-    pub(super) fn judge_topic_change(&mut self, change: &watch::Event) {
+    pub(super) fn check_topic_change(&mut self, change: &watch::Event) {
         let judged = self.data.topic_judge.changed(change);
-        self.demand(judged);
+        self.fail_on_violation(judged);
     }
 
-    pub(super) fn judge_topic_run(&mut self, run: &TopicRun, micros: u64, rate_ppm: u64) {
+    pub(super) fn check_topic_run(&mut self, run: &TopicRun, micros: u64, rate_ppm: u64) {
         *self.counts.operations.entry(("topic", kind_of(run))).or_default() += 1;
         self.count_topic_writes(&run.step, None);
         let judged = self.data.topic_judge.ran(run, micros, rate_ppm, &mut self.data.expiry);
-        self.demand(judged);
+        self.fail_on_violation(judged);
     }
 
-    pub(super) fn judge_topic_expiry(&mut self, partition: &Partition, step: &TopicStep, micros: u64, rate_ppm: u64) {
+    pub(super) fn check_topic_expiry(&mut self, partition: &Partition, step: &TopicStep, micros: u64, rate_ppm: u64) {
         self.count_topic_writes(step, Some("fired"));
         let judged = self.data.topic_judge.expired(partition, step, micros, rate_ppm, &mut self.data.expiry);
-        self.demand(judged);
+        self.fail_on_violation(judged);
     }
 
     /// Counts the steps that have touched the rarer keys. `appended` is the word for one that has written a message.
@@ -232,7 +232,7 @@ impl World {
         }
     }
 
-    fn demand(&mut self, judged: CheckResult) {
+    fn fail_on_violation(&mut self, judged: CheckResult) {
         if let Err((property, what)) = judged {
             self.fail(property, what);
         }
@@ -250,7 +250,7 @@ impl World {
                 Role::Publisher | Role::Ended if !user.rests => Some(format!("{user:?} has not ended")),
                 _ => Some(format!(
                     "{user:?} lacks {}",
-                    user.role.lacking(world.data.topic_judge.ledger(&user.partition)?)?
+                    user.role.unprocessed_offset(world.data.topic_judge.ledger(&user.partition)?)?
                 )),
             })
         });

@@ -142,14 +142,14 @@ impl Role {
             Self::Consumer { .. } if draw.rng.u32(..6) == 0 => 3,
             _ => 0,
         };
-        random::lasting(draw.rng, 1_000 * draw.plan.publish_millis * pauses).min(5_000_000)
+        random::draw_duration(draw.rng, 1_000 * draw.plan.publish_millis * pauses).min(5_000_000)
     }
 
     /// The offset of a message that it has yet to deal with.
-    pub(super) fn lacking(&self, ledger: &Ledger) -> Option<u64> {
+    pub(super) fn unprocessed_offset(&self, ledger: &Ledger) -> Option<u64> {
         match self {
             Self::Consumer { .. } | Self::Subscriber { .. } if ledger.has_delayed() => Some(ledger.next()),
-            Self::Consumer { group, .. } => ledger.owed_to(group),
+            Self::Consumer { group, .. } => ledger.unsettled_for(group),
             Self::Subscriber { next, .. } => Some(*next).filter(|next| *next < ledger.next()),
             Self::Publisher | Self::Operator | Self::Ended => None,
         }

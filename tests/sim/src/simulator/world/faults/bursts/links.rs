@@ -65,13 +65,13 @@ impl World {
             _ => {}
         }
 
-        let lasts = self.bursts.lasts();
+        let lasts = self.bursts.draw_duration();
         if burst == Burst::Flap {
             let period = self.bursts.rng.u64(5_000..800_000);
             return self.flap(cuts, false, period, self.now + 2 * lasts);
         }
         self.network.cut_all(&cuts);
-        self.schedule_next(lasts, BurstEvent::Fix(cuts));
+        self.schedule_burst_event(lasts, BurstEvent::Fix(cuts));
     }
 
     /// Cuts the links if they are whole, fixes them if they are cut, and schedules the next change.
@@ -85,7 +85,7 @@ impl World {
             self.network.cut_all(&cuts);
         }
         let after = self.bursts.rng.u64(period / 2..=period + period / 2);
-        self.schedule_next(after, BurstEvent::Flap { cuts, are_cut: !are_cut, period, until });
+        self.schedule_burst_event(after, BurstEvent::Flap { cuts, are_cut: !are_cut, period, until });
     }
 
     /// Resets a node's connections, or only some of them.
@@ -104,13 +104,13 @@ impl World {
         self.network.cut_all(&cuts);
         self.reset_connections_of(node);
 
-        let lasts = self.bursts.lasts();
-        self.schedule_next(lasts, BurstEvent::Fix(cuts));
+        let lasts = self.bursts.draw_duration();
+        self.schedule_burst_event(lasts, BurstEvent::Fix(cuts));
     }
 
     /// Makes links to a node, or links everywhere, hold back their messages.
     pub(crate) fn clog(&mut self, node: usize) {
-        let until = self.now + self.bursts.lasts();
+        let until = self.now + self.bursts.draw_duration();
         let everywhere = self.bursts.rng.u32(..4) == 0;
         for (from, to) in between(self.machines.len(), |one| one == node || (everywhere && one % 2 == 0)) {
             if self.bursts.rng.bool() {
@@ -127,12 +127,12 @@ impl World {
             self.ask_for_transfer(leader, shard, to);
         }
         if self.now < until {
-            self.schedule_next(period, BurstEvent::Transfer { period, until });
+            self.schedule_burst_event(period, BurstEvent::Transfer { period, until });
         }
     }
 
     /// Whether the network may duplicate a client's request: only those that change nothing.
-    pub(crate) fn may_come_twice(operation: &Operation) -> bool {
+    pub(crate) fn may_be_duplicated(operation: &Operation) -> bool {
         matches!(operation, Operation::Get { .. } | Operation::WaitDurable { .. })
     }
 

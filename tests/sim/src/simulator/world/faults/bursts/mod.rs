@@ -91,12 +91,12 @@ impl BurstInjector {
 
     /// Draws the next burst and the time until then, in microseconds; `None` if the plan has no bursts.
     fn draw(&mut self) -> Option<(u64, Burst)> {
-        random::next_of(&mut self.rng, &self.kinds)
+        random::draw_next_event(&mut self.rng, &self.kinds)
     }
 
     /// Draws how long a burst lasts, in microseconds, from an exponential distribution.
-    pub(crate) fn lasts(&mut self) -> u64 {
-        random::lasting(&mut self.rng, self.lasts_micros)
+    pub(crate) fn draw_duration(&mut self) -> u64 {
+        random::draw_duration(&mut self.rng, self.lasts_micros)
     }
 }
 
@@ -104,12 +104,12 @@ impl World {
     /// Schedules the next burst, if the plan has any.
     pub(crate) fn schedule_burst(&mut self) {
         if let Some((after, burst)) = self.bursts.draw() {
-            self.schedule_next(after, BurstEvent::Begin(burst));
+            self.schedule_burst_event(after, BurstEvent::Begin(burst));
         }
     }
 
     /// Handles the next event of a burst; the quiet phase ends all bursts.
-    pub(crate) fn next_of_burst(&mut self, next: BurstEvent) {
+    pub(crate) fn burst_event(&mut self, next: BurstEvent) {
         if self.quiet {
             return;
         }
@@ -132,15 +132,15 @@ impl World {
     fn begin_burst(&mut self, burst: Burst) {
         let node = self.bursts.rng.usize(..self.machines.len());
         self.counts.bursts[burst as usize] += 1;
-        self.trace.tell(self.now, || format!("BURST {burst:?} (node {})", node + 1));
+        self.trace.log(self.now, || format!("BURST {burst:?} (node {})", node + 1));
         match burst {
             Burst::Split | Burst::Isolate | Burst::IsolateLeader | Burst::Bridge | Burst::Ring | Burst::Flap => {
                 self.cut_shape(burst, node);
             }
             Burst::Loss | Burst::Duplicates | Burst::Reorder | Burst::Minutes | Burst::Corrupt => {
                 self.network.weather.disturb(burst, &mut self.bursts.rng);
-                let lasts = self.bursts.lasts();
-                self.schedule_next(lasts, BurstEvent::Clear(burst));
+                let lasts = self.bursts.draw_duration();
+                self.schedule_burst_event(lasts, BurstEvent::Clear(burst));
             }
             Burst::Reset => self.reset_some(node),
             Burst::Reject => self.reject(node),
@@ -150,7 +150,7 @@ impl World {
             Burst::Sites => self.draw_sites(),
             Burst::Clog => self.clog(node),
             Burst::Transfers => {
-                let until = self.now + self.bursts.lasts();
+                let until = self.now + self.bursts.draw_duration();
                 let period = self.bursts.rng.u64(20_000..500_000);
                 self.transfer_again(period, until);
             }

@@ -26,7 +26,7 @@ impl SlownessKind {
 impl World {
     /// Makes a node slow, or ends that.
     pub(crate) fn set_slow(&mut self, node: usize, how: SlownessKind, is_slow: bool) {
-        self.trace.tell(self.now, || format!("n{} {how:?} slow: {is_slow}", node + 1));
+        self.trace.log(self.now, || format!("n{} {how:?} slow: {is_slow}", node + 1));
         match how {
             SlownessKind::Disk => self.machines[node].slow_factor = if is_slow { 100 } else { 1 },
             SlownessKind::Cpu => {
@@ -47,7 +47,10 @@ impl World {
 
         for node in (first..first + count).map(|node| node % nodes) {
             for change in 0..2 * spells {
-                self.schedule_next(change * spell_micros, BurstEvent::Slow { node, how, is_slow: change % 2 == 0 });
+                self.schedule_burst_event(
+                    change * spell_micros,
+                    BurstEvent::Slow { node, how, is_slow: change % 2 == 0 },
+                );
             }
         }
     }

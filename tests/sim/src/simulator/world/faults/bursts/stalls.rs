@@ -27,8 +27,8 @@ impl World {
                 let period = [20_000, 100_000, 500_000, 2_000_000][self.bursts.rng.usize(..4)];
                 let phase = self.bursts.rng.u64(..period);
                 self.machines[node].starved = Some(CpuThrottle { period, phase });
-                let lasts = 2 * self.bursts.lasts();
-                self.schedule_next(lasts, BurstEvent::EndStarvation(node));
+                let lasts = 2 * self.bursts.draw_duration();
+                self.schedule_burst_event(lasts, BurstEvent::EndStarvation(node));
             }
         }
     }
@@ -38,7 +38,7 @@ impl World {
         let Some(pause) = self.machines[node].pause_in_turn.take() else { return false };
         let until = self.now + pause;
         self.machines[node].paused_until = self.machines[node].paused_until.max(until);
-        self.trace.tell(self.now, || format!("n{} stands still within a turn", node + 1));
+        self.trace.log(self.now, || format!("n{} stands still within a turn", node + 1));
         self.queue.push(until, Event::Release { node, start });
         true
     }
@@ -63,7 +63,7 @@ impl World {
         if let Some(pause) = self.machines[node].pause_after_sync.take() {
             let machine = &mut self.machines[node];
             machine.paused_until = machine.paused_until.max(self.now + pause);
-            self.trace.tell(self.now, || format!("n{} stands still after a sync", node + 1));
+            self.trace.log(self.now, || format!("n{} stands still after a sync", node + 1));
         }
     }
 }

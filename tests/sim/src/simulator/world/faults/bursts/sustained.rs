@@ -17,14 +17,14 @@ impl World {
         self.network.limit_length(&links, bytes_max);
 
         let lasts = self.bursts.rng.u64(2_000_000..15_000_000);
-        self.schedule_next(lasts, BurstEvent::EndLengthLimit(links));
+        self.schedule_burst_event(lasts, BurstEvent::EndLengthLimit(links));
     }
 
     /// Schedules several kills of a node.
     pub(super) fn begin_crash_loop(&mut self, node: usize) {
         let period = self.bursts.rng.u64(1_000_000..8_000_000);
         for number in 0..self.bursts.rng.u64(3..=6) {
-            self.schedule_next(number * period, BurstEvent::Kill(node));
+            self.schedule_burst_event(number * period, BurstEvent::Kill(node));
         }
     }
 

@@ -51,7 +51,7 @@ fn stamp(sector: &[u8]) -> Stamp {
 /// A sector of a log that holds data: its file, its number, its stamp.
 type WrittenSector = (String, usize, Stamp);
 
-fn written(disk: &SimDisk) -> Vec<WrittenSector> {
+fn written_sectors(disk: &SimDisk) -> Vec<WrittenSector> {
     let mut written = Vec::new();
     for path in disk.paths().into_iter().filter(|path| path.starts_with("log/")) {
         let content = disk.content(&path).unwrap_or_default();
@@ -82,7 +82,7 @@ impl World {
             self.corrupt_log_and_check(node, corrupt_log);
         } else {
             let what = self.corrupt_file(node, ANY_REPLICA, false);
-            self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
+            self.trace.log(self.now, || format!("rot on node {}: {what:?}", node + 1));
         }
         let after = self.restart_delay();
         self.schedule_start(node, after);
@@ -103,13 +103,13 @@ impl World {
         // would be refused.
         let before = self.machines[node].before_corruption.get_or_insert_with(|| disk.fork()).fork();
         let what = damage(&disk, &mut self.injector.rng);
-        self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
+        self.trace.log(self.now, || format!("rot on node {}: {what:?}", node + 1));
 
         let settings = self.plan.log_settings();
         match classify_corruption(&before, &disk, &settings) {
             CorruptionEffect::Harmless | CorruptionEffect::Refused => {}
             CorruptionEffect::LooksTorn => {
-                self.trace.tell(self.now, || format!("n{} would forget what it acknowledged", node + 1));
+                self.trace.log(self.now, || format!("n{} would forget what it acknowledged", node + 1));
                 self.machines[node].refused = Some("its log looks torn by damage to its last blocks".to_owned());
             }
             CorruptionEffect::Wrong(what) => {
@@ -151,7 +151,7 @@ impl World {
                 .is_some_and(|status| status.live && process.worker.is_verified(status.replica))
         };
         for shard in process.unverified.extract_if(.., is_verified).collect::<Vec<_>>() {
-            if !self.divergence.repaired.has_spoiled(node, shard) && !self.lacks_its_confirmation(node, shard) {
+            if !self.divergence.repaired.has_bad_checkpoint(node, shard) && !self.is_missing_confirmation(node, shard) {
                 self.injector.atlas.record_verified(node, shard, self.machines[node].start);
             }
         }
@@ -159,7 +159,7 @@ impl World {
 
     /// Whether a replica has no confirmed checkpoint after a fault took a note of confirmation. No start fixes that: the
     /// replica has nothing to give to a peer that lags until a majority confirms another checkpoint.
-    pub(crate) fn lacks_its_confirmation(&self, node: usize, shard: ShardId) -> bool {
+    pub(crate) fn is_missing_confirmation(&self, node: usize, shard: ShardId) -> bool {
         self.machines[node].shard_status(shard).filter(|status| status.confirmed.is_none()).is_some_and(|status| {
             let directory = format!("r{}/", status.replica.0);
             let is_note = |path: &str| path.starts_with(&directory) && path.contains("/confirmed-");
@@ -182,7 +182,7 @@ impl World {
 /// Damages a log where it holds data. Flips a bit, often in the stamp or header at the beginning of a sector and often
 /// at the very end, or loses a whole sector of the newest segment.
 pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
-    let mut written = written(disk);
+    let mut written = written_sectors(disk);
     if rng.u32(..3) == 0 {
         // A recycled segment still has its old contents behind the newest block.
         let path = written.last()?.0.clone();
@@ -204,7 +204,7 @@ pub(crate) fn corrupt_log(disk: &SimDisk, rng: &mut Rng) -> Option<String> {
 pub(crate) fn corrupt_log_repeatedly(disk: &SimDisk, older: Option<&SimDisk>, rng: &mut Rng) -> Option<String> {
     let mut told = Vec::new();
     for _ in 0..rng.u32(1..6) {
-        let written = written(disk);
+        let written = written_sectors(disk);
         let (path, sector, _) = rng.choice(&written)?.clone();
         let (other, from, _) = rng.choice(&written)?.clone();
 
@@ -270,16 +270,16 @@ pub fn classify_corruption(before: &SimDisk, after: &SimDisk, settings: &LogSett
     if says == said {
         return CorruptionEffect::Harmless;
     }
-    if ends_in_the_hole(before, after).iter().any(|end| open(end).is_ok_and(|shorter| shorter == says)) {
+    if allowed_truncations(before, after).iter().any(|end| open(end).is_ok_and(|shorter| shorter == says)) {
         return CorruptionEffect::LooksTorn;
     }
-    CorruptionEffect::Wrong(format!("the log says {} instead of {}", in_short(&says), in_short(&said)))
+    CorruptionEffect::Wrong(format!("the log says {} instead of {}", summarize(&says), summarize(&said)))
 }
 
 /// Copies of the undamaged disk, cut in each way that the gap in the log's rule allows: at a block of which a sector
 /// has lost its stamp, if all sectors behind it have lost theirs as well.
-pub(crate) fn ends_in_the_hole(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk> {
-    let mut sectors = written(before);
+pub(crate) fn allowed_truncations(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk> {
+    let mut sectors = written_sectors(before);
     // A recycled segment has older blocks behind its own; they do not belong to the log.
     sectors.retain(|(path, _, stamp)| path.ends_with(&format!("{:016x}", stamp.0)));
     // In the order of their places: a stamp may have rotted before without harm.
@@ -310,7 +310,7 @@ pub(crate) fn ends_in_the_hole(before: &SimDisk, after: &SimDisk) -> Vec<SimDisk
     ends
 }
 
-fn in_short(recovered: &Recovered) -> String {
+fn summarize(recovered: &Recovered) -> String {
     let shard = |(shard, found): (&ShardId, &kv_core::log::record::RecoveredShard)| {
         let last = found.entries.last().map_or(found.boundary.index, |entry| entry.index);
         format!("shard {shard} {:?} {}..{last}", found.hard_state, found.boundary.index)

@@ -46,13 +46,13 @@ impl DirectoryFaultInjector {
 
 impl World {
     /// Schedules the next of these faults, if the plan has any.
-    pub(crate) fn schedule_name_fault(&mut self) {
+    pub(crate) fn schedule_directory_fault(&mut self) {
         let DirectoryFaultInjector { rng, often, .. } = &mut self.name_faults;
-        self.queue.push_by_chance(self.now, rng, *often, Event::DirectoryFault);
+        self.queue.push_at_random_time(self.now, rng, *often, Event::DirectoryFault);
     }
 
     /// Lets one of the next changes of names on a node fail.
-    pub(crate) fn inject_name_fault(&mut self) {
+    pub(crate) fn inject_directory_fault(&mut self) {
         if self.quiet {
             return;
         }
@@ -61,29 +61,28 @@ impl World {
         let before = rng.u64(..=NAMES_BEFORE_MAX);
         if self.all_are_bootstrapped() {
             *self.counts.disk_faults.entry(FAILED_NAMES).or_default() += 1;
-            self.trace
-                .tell(self.now, || format!("FAULT after {before} changes of names one fails (node {})", node + 1));
+            self.trace.log(self.now, || format!("FAULT after {before} changes of names one fails (node {})", node + 1));
             self.machines[node].disk.fail_names_after(before);
             // Few writes create a segment, so a fault at a random write would hardly ever hit one.
             if self.name_faults.segments.bool() {
                 let node = self.name_faults.segments.usize(..self.machines.len());
-                self.trace.tell(self.now, || format!("FAULT the next segment is made by half (node {})", node + 1));
+                self.trace.log(self.now, || format!("FAULT the next segment is made by half (node {})", node + 1));
                 self.machines[node].disk.fail_next_segment();
             }
         }
-        self.schedule_name_fault();
+        self.schedule_directory_fault();
     }
 
     /// Lets the key index of a node lose its latest writes at the end of the process. If the power is lost too, the
     /// index may lose all its long values.
-    pub(crate) fn let_tree_go_back(&mut self, node: usize, power: bool) {
+    pub(crate) fn roll_back_tree(&mut self, node: usize, power: bool) {
         let Some(rng) = &mut self.name_faults.trees else { return };
         if power && rng.u8(..4) == 0 {
-            self.machines[node].store.lose_values();
+            self.machines[node].store.truncate_indexes();
             *self.counts.disk_faults.entry(VALUES_WERE_LOST).or_default() += 1;
         }
         let writes = if rng.bool() { rng.usize(1..=WRITES_BACK_MAX) } else { return };
-        self.machines[node].store.go_back(writes);
+        self.machines[node].store.undo_writes(writes);
         *self.counts.disk_faults.entry(TREE_WENT_BACK).or_default() += 1;
     }
 }

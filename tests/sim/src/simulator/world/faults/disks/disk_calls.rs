@@ -45,7 +45,7 @@ impl DiskInjector {
     }
 
     fn draw(&mut self) -> Option<(u64, (DiskFault, &'static str))> {
-        random::next_of(&mut self.rng, &self.kinds)
+        random::draw_next_event(&mut self.rng, &self.kinds)
     }
 }
 
@@ -61,7 +61,7 @@ impl World {
     pub(crate) fn inject_disk_fault(&mut self, kind: DiskFault, name: &'static str) {
         let node = self.disk_injector.rng.usize(..self.machines.len());
         *self.counts.disk_faults.entry(name).or_default() += 1;
-        self.trace.tell(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
+        self.trace.log(self.now, || format!("FAULT {kind:?} (node {})", node + 1));
 
         // During the founding the fault would count as damage to members that have no data yet.
         let is_bootstrapped = self.all_are_bootstrapped();
@@ -96,13 +96,13 @@ impl World {
 
             DiskFault::RotRunning => {
                 let what = self.corrupt_file(node, ANY_REPLICA, true);
-                self.trace.tell(self.now, || format!("rot on running node {}: {what:?}", node + 1));
+                self.trace.log(self.now, || format!("rot on running node {}: {what:?}", node + 1));
             }
             DiskFault::RotDown => {
                 self.stop(node, true, "crashed before its files rot");
                 for _ in 0..self.disk_injector.rng.u8(1..4) {
                     let what = self.corrupt_file(node, ANY_REPLICA, true);
-                    self.trace.tell(self.now, || format!("rot on node {}: {what:?}", node + 1));
+                    self.trace.log(self.now, || format!("rot on node {}: {what:?}", node + 1));
                 }
                 let after = self.restart_delay();
                 self.schedule_start(node, after);

@@ -26,7 +26,7 @@ impl World {
         if self.quiet || self.now + silence_micros > self.plan.faults_micros {
             return;
         }
-        let Some(node) = self.takes_a_stream() else { return self.schedule_stream_cut() };
+        let Some(node) = self.find_stream_receiver() else { return self.schedule_stream_cut() };
         let links = self.peer_links_of(node);
         self.network.cut_all(&links);
         self.machines[node].bound_free_bytes(Some(self.plan.settings.disk_reserve_bytes / 2));
@@ -38,7 +38,7 @@ impl World {
     }
 
     /// Finds a node that responds and that receives a snapshot from a leader.
-    fn takes_a_stream(&self) -> Option<usize> {
+    fn find_stream_receiver(&self) -> Option<usize> {
         let processes = self.machines.iter().filter_map(|machine| machine.process.as_ref());
         let mut followers =
             processes.flat_map(|process| process.node.status().shards).flat_map(|status| status.followers);

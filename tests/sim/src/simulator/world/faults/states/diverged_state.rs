@@ -87,7 +87,7 @@ impl Divergence {
     }
 
     /// Notes that a replica's state is wrong from this index on. A key index that is wrong stays so.
-    pub(crate) fn is_wrong_from(&mut self, node: usize, shard: ShardId, index: LogIndex) {
+    pub(crate) fn record_diverged(&mut self, node: usize, shard: ShardId, index: LogIndex) {
         self.ever_altered.insert((node, shard));
         let since = self.altered.entry((node, shard)).or_insert(index);
         if *since != UNTIL_LOADED {
@@ -96,7 +96,7 @@ impl Divergence {
     }
 
     /// Whether a checkpoint of a replica may be wrong.
-    pub(crate) fn is_doubtful(&self, node: usize, shard: ShardId) -> bool {
+    pub(crate) fn is_suspect(&self, node: usize, shard: ShardId) -> bool {
         self.doubtful.contains(&(node, shard))
     }
 }
@@ -105,7 +105,7 @@ impl World {
     /// Schedules the next change, if the plan has any.
     pub(crate) fn schedule_divergence(&mut self) {
         let divergence = &mut self.divergence;
-        self.queue.push_by_chance(self.now, &mut divergence.rng, divergence.often, Event::Diverge);
+        self.queue.push_at_random_time(self.now, &mut divergence.rng, divergence.often, Event::Diverge);
     }
 
     /// Draws a replica and alters its state.
@@ -145,9 +145,9 @@ impl World {
             return false;
         }
         self.counts.diverged += 1;
-        self.divergence.is_wrong_from(node, shard, status.applied);
+        self.divergence.record_diverged(node, shard, status.applied);
         self.trace
-            .tell(self.now, || format!("ALTERED the state of shard {shard} on n{} at {}", node + 1, status.applied));
+            .log(self.now, || format!("ALTERED the state of shard {shard} on n{} at {}", node + 1, status.applied));
         true
     }
 
@@ -156,16 +156,16 @@ impl World {
         let machine = &mut self.machines[node];
         let Some(status) = machine.shard_status(shard).filter(|status| status.live) else { return false };
         let mut rng = self.divergence.trees.as_mut().map_or_else(|| Rng::with_seed(7), Rng::fork);
-        let Some(key) = machine.store.flip_in(status.replica, &mut rng) else { return false };
+        let Some(key) = machine.store.hide_random_key(status.replica, &mut rng) else { return false };
         self.counts.diverged += 1;
-        self.divergence.is_wrong_from(node, shard, UNTIL_LOADED);
-        self.trace.tell(self.now, || format!("ALTERED {key:?} of the tree of shard {shard} on n{}", node + 1));
+        self.divergence.record_diverged(node, shard, UNTIL_LOADED);
+        self.trace.log(self.now, || format!("ALTERED {key:?} of the tree of shard {shard} on n{}", node + 1));
         true
     }
 
     /// Compares a known digest of a state with the model; if they agree, the replica is right again. `loaded` tells
     /// whether the whole state was read back, so that nothing of the earlier one remains.
-    pub(crate) fn is_right_again(
+    pub(crate) fn check_repaired(
         &mut self,
         node: usize,
         shard: ShardId,
@@ -184,9 +184,9 @@ impl World {
         }
 
         self.divergence.altered.remove(&(node, shard));
-        self.injector.atlas.is_right_again(node, shard, self.machines[node].start);
-        self.trace.tell(self.now, || format!("n{} is right again about shard {shard}", node + 1));
-        self.tell_unheard(node, shard, index, loaded);
+        self.injector.atlas.record_repaired(node, shard, self.machines[node].start);
+        self.trace.log(self.now, || format!("n{} is right again about shard {shard}", node + 1));
+        self.report_withheld_entries(node, shard, index, loaded);
         if !loaded && let Some(status) = self.machines[node].shard_status(shard) {
             self.state_begins(node, shard, status.applied);
         }
@@ -195,11 +195,11 @@ impl World {
     /// Tells the checkers that a replica's state now stands at an index, and that it continues from there.
     pub(crate) fn state_begins(&mut self, node: usize, shard: ShardId, index: LogIndex) {
         let place = self.observer.state_begins(node, shard, index);
-        self.tell_one(&Fact::StateReset { place, index });
+        self.report_fact(&Fact::StateReset { place, index });
     }
 
     /// Makes a change in each shard that has a replica whose state may be wrong.
-    pub(crate) fn change_where_somebody_differs(&mut self) {
+    pub(crate) fn write_to_diverged_shards(&mut self) {
         let shards: BTreeSet<ShardId> = self.divergence.altered.keys().map(|(_, shard)| *shard).collect();
         for shard in shards {
             if let Some(leader) = self.leader_of(shard) {
@@ -235,7 +235,7 @@ impl World {
 
             self.divergence.altered.remove(&(node, shard));
             self.divergence.doubtful.insert((node, shard));
-            self.tell_unheard(node, shard, index, false);
+            self.report_withheld_entries(node, shard, index, false);
             self.state_begins(node, shard, index);
         }
         None
@@ -258,11 +258,11 @@ mod tests {
         // With so many keys, an altered record is not overwritten before the next mark.
         plan.workload.keys = 2_000;
         let mut world = World::new(plan, Trace::new(None));
-        go_on(&mut world, 8);
+        run_for(&mut world, 8);
         world
     }
 
-    fn go_on(world: &mut World, seconds: u64) {
+    fn run_for(world: &mut World, seconds: u64) {
         world.run_until(world.now + seconds * 1_000_000);
         assert_eq!(world.failure, None);
     }
@@ -283,7 +283,7 @@ mod tests {
             let node = (leader(&world) + usize::from(follower)) % 3;
             assert!(world.alter(node, SHARD, 7));
             assert!(world.still_diverged().is_some());
-            go_on(&mut world, 12);
+            run_for(&mut world, 12);
             assert_eq!((world.counts.discarded, world.still_diverged(), follower), (1, None, follower));
         }
     }
@@ -295,7 +295,7 @@ mod tests {
         let node = (leader(&world) + 1) % 3;
         assert!(world.alter_tree(node, SHARD));
         assert!(world.still_diverged().is_some());
-        go_on(&mut world, 60);
+        run_for(&mut world, 60);
         assert_eq!((world.counts.discarded, world.still_diverged()), (0, None), "it is made anew from the files here");
     }
 
@@ -308,12 +308,12 @@ mod tests {
         let away = (wrong + 2) % 3;
         world.stop(away, true, "is taken away");
         assert!(world.alter(wrong, SHARD, 7));
-        go_on(&mut world, 12);
+        run_for(&mut world, 12);
         assert!(disputed(&world, wrong), "one voice against one");
         assert!(disputed(&world, right), "one voice against one");
         assert_eq!(world.counts.discarded, 0);
         world.schedule_start(away, 0);
-        go_on(&mut world, 30);
+        run_for(&mut world, 30);
         assert_eq!(world.counts.discarded, 1);
         assert_eq!(world.still_diverged(), None);
         assert!((0..3).all(|node| !disputed(&world, node)));
@@ -326,12 +326,12 @@ mod tests {
         let wrong = leader(&world);
         let away = (wrong + 1) % 3;
         world.stop(away, true, "is taken away");
-        go_on(&mut world, 20);
+        run_for(&mut world, 20);
         let installs = world.counts.installs;
         assert!(world.alter(wrong, SHARD, 7));
-        go_on(&mut world, 6);
+        run_for(&mut world, 6);
         world.schedule_start(away, 0);
-        go_on(&mut world, 40);
+        run_for(&mut world, 40);
         assert!(world.counts.installs > installs, "the log had gone on without it");
         assert_eq!(world.counts.discarded, 1);
         assert_eq!(world.still_diverged(), None);

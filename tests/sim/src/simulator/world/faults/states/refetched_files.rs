@@ -57,7 +57,7 @@ impl Refetches {
     }
 
     /// Advances the chain by an event of a checkpoint thread.
-    pub(crate) fn see(&mut self, node: usize, event: &CheckpointEvent) {
+    pub(crate) fn observe(&mut self, node: usize, event: &CheckpointEvent) {
         if self.left == 0 {
             return;
         }

@@ -55,11 +55,11 @@ impl RepairedStates {
     }
 
     /// Whether a replica's files hold a wrong state that a start may find.
-    pub(crate) fn has_spoiled(&self, node: usize, shard: ShardId) -> bool {
+    pub(crate) fn has_bad_checkpoint(&self, node: usize, shard: ShardId) -> bool {
         self.spoiled.contains_key(&(node, shard))
     }
 
-    fn spoil(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
+    fn record_bad_checkpoint(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
         self.spoiled.entry((node, shard)).or_default().insert((index, digest));
     }
 
@@ -79,9 +79,9 @@ impl World {
     /// Handles a durable checkpoint of a replica that may be wrong: if the checkpoint is wrong, a later start may load
     /// it.
     pub(crate) fn wrote_checkpoint(&mut self, node: usize, shard: ShardId, index: LogIndex, digest: Digest) {
-        let may_be_wrong = self.divergence.is_altered(node, shard) || self.divergence.is_doubtful(node, shard);
+        let may_be_wrong = self.divergence.is_altered(node, shard) || self.divergence.is_suspect(node, shard);
         if may_be_wrong && self.observer.digest_at(shard, index) != Some(digest) {
-            self.divergence.repaired.spoil(node, shard, index, digest);
+            self.divergence.repaired.record_bad_checkpoint(node, shard, index, digest);
         }
     }
 
@@ -94,16 +94,16 @@ impl World {
         index: LogIndex,
     ) {
         if self.divergence.repaired.loads(node, shard, found, index) {
-            self.divergence.is_wrong_from(node, shard, index);
-            self.injector.atlas.is_wrong_again(node, shard);
-            self.trace.tell(self.now, || format!("n{} loaded a wrong state of shard {shard}", node + 1));
+            self.divergence.record_diverged(node, shard, index);
+            self.injector.atlas.record_diverged_again(node, shard);
+            self.trace.log(self.now, || format!("n{} loaded a wrong state of shard {shard}", node + 1));
         }
     }
 
     /// Tells the checkers which entries a replica has applied since its state was altered, now that it is known to be
     /// right at `right_at`. If the whole state was loaded, the replica will apply the entries after that again, and
     /// they are left out.
-    pub(crate) fn tell_unheard(&mut self, node: usize, shard: ShardId, right_at: LogIndex, loaded: bool) {
+    pub(crate) fn report_withheld_entries(&mut self, node: usize, shard: ShardId, right_at: LogIndex, loaded: bool) {
         let mut last = None;
         for UnreportedEntry { place, entry, mut commands } in self.divergence.repaired.take(node, shard) {
             if entry.index <= right_at {
@@ -114,10 +114,10 @@ impl World {
                 return;
             }
             if last != Some(LogIndex(entry.index.0 - 1)) {
-                self.tell_one(&Fact::StateReset { place, index: LogIndex(entry.index.0 - 1) });
+                self.report_fact(&Fact::StateReset { place, index: LogIndex(entry.index.0 - 1) });
             }
             last = Some(entry.index);
-            self.tell_one(&Fact::Applied { place, entry, commands });
+            self.report_fact(&Fact::Applied { place, entry, commands });
         }
     }
 }
@@ -149,12 +149,12 @@ mod tests {
     fn a_wrong_checkpoint_counts_until_a_start_does_not_find_it() {
         let (wrong, right) = ((LogIndex(7), Digest(1)), (LogIndex(9), Digest(2)));
         let mut repaired = RepairedStates::default();
-        repaired.spoil(0, SHARD, wrong.0, wrong.1);
+        repaired.record_bad_checkpoint(0, SHARD, wrong.0, wrong.1);
         assert!(!repaired.loads(0, SHARD, &[wrong, right], right.0));
-        assert!(repaired.has_spoiled(0, SHARD));
+        assert!(repaired.has_bad_checkpoint(0, SHARD));
         assert!(repaired.loads(0, SHARD, &[wrong], wrong.0));
-        assert!(repaired.has_spoiled(0, SHARD));
+        assert!(repaired.has_bad_checkpoint(0, SHARD));
         assert!(!repaired.loads(0, SHARD, &[right], right.0));
-        assert!(!repaired.has_spoiled(0, SHARD));
+        assert!(!repaired.has_bad_checkpoint(0, SHARD));
     }
 }
